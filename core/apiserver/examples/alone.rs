@@ -1,14 +1,17 @@
-//! An API server alone: no controllers, no scheduler, no nodes, everything in memory. It prints where it listens and how to get in.
+//! A standalone in-memory API server, without controllers, scheduler or nodes. It prints its URL
+//! and an admin token.
 //!
 //! ```text
 //! cargo run -p luthier-apiserver --example alone -- [--attached] [ADDRESS:PORT]
 //! ```
 //!
-//! With `--attached` it ends when its input does: so it does not outlive who started it, however that ends.
+//! With `--attached` it exits when its standard input closes, so it cannot outlive its parent.
 
 use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator};
 use luthier_env::{Cancel, Env};
-use luthier_pki::{Authority, ServerIdentity, Template, TokenKey, server_config};
+use luthier_pki::{
+    CertificateAuthority, CertificateTemplate, ServerIdentity, TokenKey, server_config,
+};
 use luthier_store::MemoryStore;
 use std::{error::Error, sync::Arc};
 
@@ -23,9 +26,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let listener = tokio::net::TcpListener::bind(address).await?;
     let local = listener.local_addr()?;
 
-    let authority = Authority::create(&env, "alone")?;
+    let authority = CertificateAuthority::create(&env, "alone")?;
     let names = ["localhost".to_owned(), local.ip().to_string()];
-    let shown = authority.issue(&env, &Template::server("kube-apiserver", names))?;
+    let shown = authority.issue(&env, &CertificateTemplate::server("kube-apiserver", names))?;
     let tls = server_config(
         &env,
         &ServerIdentity::new(&shown)?,

@@ -1,16 +1,16 @@
-//! The API server as its user has it.
+//! The public handle of an API server, and its builder.
 
 use crate::{
     Identity,
     admission::DefaultTolerations,
     authentication::Authenticator,
     cache,
-    computed::{Computed, Served},
+    computed::{Computed, ComputedKind},
+    encryption::Encryptor,
     kinds::Table,
     nodes::NodeDialer,
     registry::{self, Advertiser, ServiceRanges},
-    sealing::Sealer,
-    server::{Figures, Server},
+    server::{MetricsSource, Server},
 };
 use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, Env};
@@ -20,7 +20,29 @@ use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 /// The longest time that [`ApiServer::withdraw`] waits for the store.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The Kubernetes API over a store. Clones are the same server; it ends when the last one is dropped.
+/// A Kubernetes API server over a store.
+///
+/// Clones share one server, which stops when the last clone is dropped.
+///
+/// ```
+/// use k8s_openapi::api::core::v1::Namespace;
+/// use kube::Api;
+/// use luthier_apiserver::{ApiServer, Identity};
+/// use luthier_env::Env;
+/// use luthier_store::MemoryStore;
+/// use std::sync::Arc;
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+/// let env = Env::real();
+/// let store = Arc::new(MemoryStore::new(&env));
+/// let api = ApiServer::builder(env, store).build().await?;
+///
+/// // In-process clients are authorized like remote ones.
+/// let namespaces = |user| Api::<Namespace>::all(api.client(user));
+/// assert!(namespaces(Identity::admin()).get("default").await.is_ok());
+/// assert!(namespaces(Identity::new("ann")).get("default").await.is_err());
+/// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+/// ```
 #[derive(Clone, Debug)]
 pub struct ApiServer(Arc<Handle>);
 
@@ -38,7 +60,31 @@ impl Drop for Handle {
     }
 }
 
-/// Makes an [`ApiServer`].
+/// A builder of an [`ApiServer`], created by [`ApiServer::builder`].
+///
+/// ```
+/// use k8s_openapi::api::core::v1::Service;
+/// use kube::Api;
+/// use luthier_apiserver::{ApiServer, Identity, encryption::Encryptor};
+/// use luthier_env::Env;
+/// use luthier_store::MemoryStore;
+/// use std::sync::Arc;
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+/// let env = Env::real();
+/// let store = Arc::new(MemoryStore::new(&env));
+/// # let key = [7; 32];
+/// let api = ApiServer::builder(env.clone(), store)
+///     .with_encryptor(Encryptor::new(env, &key))
+///     .with_service_ranges("10.43.0.0/16".parse()?, 30000..=32767)
+///     .build()
+///     .await?;
+///
+/// let services: Api<Service> = Api::namespaced(api.client(Identity::admin()), "default");
+/// let spec = services.get("kubernetes").await?.spec.unwrap_or_default();
+/// assert_eq!(spec.cluster_ip.as_deref(), Some("10.43.0.1"));
+/// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+/// ```
 #[derive(Debug)]
 #[must_use]
 pub struct Builder {
@@ -46,7 +92,7 @@ pub struct Builder {
     store: Arc<dyn Store>,
     kinds: Table,
     authenticator: Option<Authenticator>,
-    sealer: Option<Sealer>,
+    encryptor: Option<Encryptor>,
     ranges: ServiceRanges,
     tolerations: DefaultTolerations,
     loopback: bool,
@@ -54,10 +100,10 @@ pub struct Builder {
     port: u16,
     advertised: Option<SocketAddr>,
     computed: Vec<Box<dyn Computed>>,
-    metrics: Vec<Box<dyn Figures>>,
+    metrics: Vec<Box<dyn MetricsSource>>,
 }
 
-/// The server could not start.
+/// The error returned when an [`ApiServer`] cannot start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildError(String);
 
@@ -70,14 +116,14 @@ impl fmt::Display for BuildError {
 impl std::error::Error for BuildError {}
 
 impl ApiServer {
-    /// A server with all stable kinds of Kubernetes 1.36.
+    /// Returns a builder for a server with all stable kinds of Kubernetes 1.36.
     pub fn builder(env: Env, store: Arc<dyn Store>) -> Builder {
         Builder {
             env,
             store,
             kinds: Table::builtin(),
             authenticator: None,
-            sealer: None,
+            encryptor: None,
             ranges: ServiceRanges::default(),
             tolerations: DefaultTolerations::default(),
             loopback: false,
@@ -89,13 +135,17 @@ impl ApiServer {
         }
     }
 
-    /// A client that calls this server as `identity`, without a socket. The same rules hold for it as for those outside.
+    /// Returns a client that calls this server as `identity`, without a socket. Its requests are
+    /// authorized, admitted and validated like remote ones.
     pub fn client(&self, identity: Identity) -> kube::Client {
         crate::client::client(self.0.server.clone(), identity)
     }
 
-    /// Answers on a socket until `cancel`, over TLS if it is given; then lets answers under way come to their end, for 10 s at
-    /// most. `luthier_pki::server_config` makes what fits `tls`: it asks clients for certificates, by which they are known.
+    /// Serves requests on `listener`, over TLS if `tls` is given, until `cancel` is cancelled.
+    /// Responses in flight then have 10 s to finish.
+    ///
+    /// `luthier_pki::server_config` builds a `tls` that requests client certificates, by which
+    /// clients are authenticated.
     pub async fn serve(
         &self,
         listener: tokio::net::TcpListener,
@@ -115,10 +165,10 @@ impl ApiServer {
         crate::http::serve(self.0.server.clone(), listener, tls, cancel).boxed()
     }
 
-    /// Removes the [advertised address](Builder::with_advertise_address) from the endpoints of
-    /// the Service `kubernetes`, for good. Call it before an orderly stop, so that pods do not
-    /// connect to this server until its lease ends. If the store does not answer within 2 s, this
-    /// logs a warning and returns.
+    /// Removes the [advertised address](Builder::with_advertise_address) from the endpoints of the
+    /// Service `kubernetes`, permanently. Call it before a graceful shutdown; otherwise pods keep
+    /// connecting to this server until its lease expires. If the store does not respond within 2 s,
+    /// this logs a warning and returns.
     pub async fn withdraw(&self) {
         let Some(advertiser) = &self.0.advertiser else {
             return;
@@ -135,7 +185,7 @@ impl ApiServer {
         );
     }
 
-    /// What the stages of a request share.
+    /// Returns the state that all requests share.
     pub fn server(&self) -> &Arc<Server> {
         &self.0.server
     }
@@ -148,19 +198,21 @@ impl Builder {
         self
     }
 
-    /// Serves PodGroups (`scheduling.k8s.io/v1alpha2`, alpha in Kubernetes 1.36), and lets `system:kube-scheduler` work with them.
+    /// Serves PodGroups (`scheduling.k8s.io/v1alpha2`, alpha in Kubernetes 1.36), and grants
+    /// `system:kube-scheduler` access to them.
     pub fn with_pod_groups(mut self) -> Self {
         self.kinds = self.kinds.with_pod_groups();
         self
     }
 
-    /// Serves a kind whose objects are worked out when they are read.
+    /// Serves a kind whose objects are computed on each request.
     pub fn with_computed(mut self, kind: impl Computed) -> Self {
         self.computed.push(Box::new(kind));
         self
     }
 
-    /// Adds to `/metrics` what `metrics` displays at that time, which must be in Prometheus' text format.
+    /// Appends the `Display` output of `metrics` to each response of `/metrics`. It must be in the
+    /// Prometheus text format.
     pub fn with_metrics(
         mut self,
         metrics: impl fmt::Display + fmt::Debug + Send + Sync + 'static,
@@ -169,19 +221,21 @@ impl Builder {
         self
     }
 
-    /// Tells who asks. Without it, service account tokens are signed with a key that ends with this server.
+    /// Sets the authenticator. By default, service account tokens are signed with a generated key
+    /// that is lost when this server stops.
     pub fn with_authenticator(mut self, authenticator: Authenticator) -> Self {
         self.authenticator = Some(authenticator);
         self
     }
 
-    /// Keeps Secrets encrypted in the store. Without it they are in clear there.
-    pub fn with_sealer(mut self, sealer: Sealer) -> Self {
-        self.sealer = Some(sealer);
+    /// Encrypts Secrets in the store. By default they are stored in plaintext.
+    pub fn with_encryptor(mut self, encryptor: Encryptor) -> Self {
+        self.encryptor = Some(encryptor);
         self
     }
 
-    /// From which services get addresses (10.96.0.0/12 unless changed) and node ports (30000 to 32767).
+    /// Sets the ranges from which Services get cluster IPs (default 10.96.0.0/12) and node ports
+    /// (default 30000 to 32767).
     pub fn with_service_ranges(
         mut self,
         addresses: ipnet::IpNet,
@@ -191,14 +245,15 @@ impl Builder {
         self
     }
 
-    /// Lets endpoints have loopback addresses, which Kubernetes refuses. For a cluster on one machine that has no other.
+    /// Allows loopback addresses in endpoints, which Kubernetes rejects. This is for a cluster on
+    /// one machine that has no other address.
     pub fn with_loopback_endpoints(mut self, allowed: bool) -> Self {
         self.loopback = allowed;
         self
     }
 
-    /// How long pods stay on a node that is not ready, and on one that is unreachable, unless they say otherwise: 300 s each
-    /// unless changed.
+    /// Sets the seconds that pods stay on a node that is not ready or unreachable, unless they have
+    /// their own tolerations. Both default to 300.
     pub fn with_default_toleration_seconds(mut self, not_ready: i64, unreachable: i64) -> Self {
         self.tolerations = DefaultTolerations {
             not_ready,
@@ -207,29 +262,30 @@ impl Builder {
         self
     }
 
-    /// Reaches the agents of nodes, for logs, exec, attach and port-forward; without it these are refused.
-    /// [`TlsDialer`](crate::nodes::TlsDialer) is the one for a network.
+    /// Sets the dialer that connects to kubelets for logs, exec, attach and port-forward. Without
+    /// one, these requests are rejected. Use [`TlsDialer`](crate::nodes::TlsDialer) over a network.
     pub fn with_dialer(mut self, dialer: impl NodeDialer) -> Self {
         self.dialer = Some(Arc::new(dialer));
         self
     }
 
     /// Makes the dialer trust the serving certificates that `cluster` and
-    /// [`Authority::for_nodes`](luthier_pki::Authority::for_nodes) issue. Call it after
+    /// [`CertificateAuthority::for_nodes`](luthier_pki::CertificateAuthority::for_nodes) issue. Call it after
     /// [`with_dialer`](Self::with_dialer).
     ///
     /// # Errors
-    /// When the authority for nodes cannot be derived.
+    /// If the CA for nodes cannot be derived.
     pub fn with_node_authority(
         mut self,
-        cluster: &luthier_pki::Authority,
+        cluster: &luthier_pki::CertificateAuthority,
     ) -> luthier_pki::Result<Self> {
-        let wrap = |dialer| crate::nodes::Trusting::wrap(dialer, cluster);
+        let wrap = |dialer| crate::nodes::NodeCaDialer::wrap(dialer, cluster);
         self.dialer = self.dialer.take().map(wrap).transpose()?;
         Ok(self)
     }
 
-    /// The port at which pods reach the API behind the service `kubernetes`: 6443 unless changed.
+    /// Sets the target port of the Service `kubernetes`, at which pods reach the API. The default
+    /// is 6443.
     pub fn with_port(mut self, port: u16) -> Self {
         self.port = port;
         self
@@ -249,11 +305,12 @@ impl Builder {
         self
     }
 
-    /// Reads the store, makes what a new cluster begins with, and is ready for requests when this returns.
+    /// Loads the store, creates any missing initial objects, and returns a server that is ready for
+    /// requests.
     ///
     /// # Errors
-    /// If the environment runs no tasks any more, the definition of a [`Computed`] kind cannot be read,
-    /// or the advertised address is unspecified, multicast or has port 0.
+    /// If the environment has stopped running tasks, the definition of a [`Computed`] kind is
+    /// invalid, or the advertised address is unspecified, multicast or has port 0.
     pub async fn build(self) -> Result<ApiServer, BuildError> {
         self.start_boxed().await
     }
@@ -269,7 +326,7 @@ impl Builder {
             store,
             mut kinds,
             authenticator,
-            sealer,
+            encryptor,
             ranges,
             tolerations,
             loopback,
@@ -294,7 +351,7 @@ impl Builder {
             }
             fits
         });
-        let computed: Result<Vec<_>, _> = computed.into_iter().map(Served::new).collect();
+        let computed: Result<Vec<_>, _> = computed.into_iter().map(ComputedKind::new).collect();
         let computed = computed.map_err(BuildError)?;
         computed.iter().for_each(|c| kinds.insert(c.kind.clone()));
         let authenticator = match authenticator {
@@ -309,7 +366,7 @@ impl Builder {
             store,
             kinds,
             authenticator,
-            sealer,
+            encryptor,
             ranges,
             dialer,
         );
@@ -319,9 +376,9 @@ impl Builder {
         server.other_metrics = metrics;
         let server = Arc::new(server);
         let cancel = Cancel::new();
-        let tending = [
-            registry::tend_definitions(server.clone()).boxed(),
-            registry::tend_conditions(server.clone()).boxed(),
+        let maintenance = [
+            registry::reconcile_definitions(server.clone()).boxed(),
+            registry::reconcile_conditions(server.clone()).boxed(),
         ];
         let over = cancel.cancelled();
         let (tx, ready) = tokio::sync::oneshot::channel();
@@ -344,7 +401,7 @@ impl Builder {
         let work = async move {
             luthier_env::select! {
                 () = over => {}
-                _ = futures::future::join_all(tending) => {}
+                _ = futures::future::join_all(maintenance) => {}
             }
         };
         env.spawn("apiserver/own objects", work).detach();
@@ -352,7 +409,7 @@ impl Builder {
             .await
             .map_err(|e| BuildError(e.to_string()))?;
         if let Some(advertiser) = api.0.advertiser.clone() {
-            // a failure is logged, and the task below tries again
+            // A failure is logged, and the task below retries.
             advertiser.sync().await;
             let over = api.0.cancel.cancelled();
             let work = async move {
@@ -368,21 +425,19 @@ impl Builder {
 }
 
 #[cfg(test)]
-mod definition_tests;
-#[cfg(test)]
 mod apply_null_tests;
 #[cfg(test)]
 mod canonical_tests;
 #[cfg(test)]
+mod definition_tests;
+#[cfg(test)]
 mod endpoints_tests;
 #[cfg(test)]
-mod fixture;
+mod guard_tests;
 #[cfg(test)]
 mod limit_tests;
 #[cfg(test)]
 mod oversized_inputs_tests;
-#[cfg(test)]
-mod guard_tests;
 #[cfg(test)]
 mod protocol_tests;
 #[cfg(test)]
@@ -391,5 +446,7 @@ mod request_tests;
 mod rewind_tests;
 #[cfg(test)]
 mod stream_tests;
+#[cfg(test)]
+mod test_fixture;
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Request bodies as objects of a kind.
+//! Decodes request bodies into objects of a kind.
 
 use bytes::Bytes;
 
@@ -10,20 +10,19 @@ use crate::status::{Result, Status};
 use crate::tree::{Kind as Form, Tree};
 use crate::wire;
 
-/// What is done about fields that the kind does not have, and about fields that are there twice: the query's
-/// `fieldValidation`.
+/// The handling of unknown and duplicate fields: the query parameter `fieldValidation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validation {
-    /// Nothing is said
+    /// They are ignored silently.
     Ignore,
-    /// The answer warns
+    /// The response has a warning for each.
     Warn,
-    /// The request is refused
+    /// The request is rejected.
     Strict,
 }
 
 impl Validation {
-    /// Reads the parameter; the default is `Warn`.
+    /// Parses the query parameter. The default is `Warn`.
     pub fn new(parameter: Option<&str>) -> Self {
         match parameter {
             Some("Strict") => Self::Strict,
@@ -32,7 +31,7 @@ impl Validation {
         }
     }
 
-    /// Warns of the problems or gives the text that refuses them.
+    /// Adds warnings for the problems, or returns the message that rejects them.
     pub(crate) fn judge(
         self,
         mut problems: Vec<String>,
@@ -51,12 +50,12 @@ impl Validation {
     }
 }
 
-/// Reads the body of a create or update as an object of `kind`, in the form in which the server keeps it: JSON, YAML or
-/// protobuf, as its Content-Type says. Nothing is filled in yet.
+/// Decodes the body of a create or update into the stored form of `kind`. The body is JSON, YAML or
+/// protobuf, according to its Content-Type. Defaults are not applied.
 ///
 /// # Errors
-/// 415 for other media, 413 for too many values. 400: no such text, another kind or version, a value of a wrong type, and under strict validation an
-/// unknown field.
+/// 415 for other media types, 413 for too many values. 400 for a syntax error, another kind or
+/// version, a value of the wrong type, or an unknown field under strict validation.
 pub fn read(
     kind: &Kind,
     content_type: Option<&str>,
@@ -183,10 +182,10 @@ pub fn read(
     Ok(tree)
 }
 
-/// Checks a tree against its kind and gives it the form in which the server keeps it.
+/// Checks a tree against its kind and normalizes it to the stored form.
 ///
 /// # Errors
-/// What is wrong, in words that follow `... cannot be handled as a Pod: `.
+/// The text that follows `... cannot be handled as a Pod: `.
 pub(crate) fn complete(
     kind: &Kind,
     tree: &mut Tree,
@@ -196,7 +195,7 @@ pub(crate) fn complete(
     complete_with(kind, tree, validation, warn, Vec::new())
 }
 
-/// [`complete`], where some problems are known already.
+/// Runs [`complete`] with problems that were found earlier.
 fn complete_with(
     kind: &Kind,
     tree: &mut Tree,
@@ -212,7 +211,7 @@ fn complete_with(
         }
         false => schema::decode(&kind.schema, kind.root, tree)?,
     };
-    // what YAML has twice is said in its own words
+    // Duplicate keys in YAML are reported with the YAML decoder's message.
     let told = !problems.is_empty();
     let found = found.into_iter();
     problems.extend(found.filter(|problem| !told || !problem.starts_with("duplicate field")));
@@ -225,11 +224,11 @@ fn complete_with(
     Ok(())
 }
 
-/// The first 30 bytes: as they are if they may be JSON, else in hex.
+/// Returns the first 30 bytes: as they are if they may be JSON, else in hex.
 fn beginning(body: &[u8]) -> String {
-    const SHOWN: usize = 30;
-    let (start, more) = match body.get(..SHOWN) {
-        Some(start) if body.len() > SHOWN => (start, " ..."),
+    const MAX_EXCERPT_BYTES: usize = 30;
+    let (start, more) = match body.get(..MAX_EXCERPT_BYTES) {
+        Some(start) if body.len() > MAX_EXCERPT_BYTES => (start, " ..."),
         _ => (body, ""),
     };
     match start.first() {
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_that_are_no_objects_are_shown_in_part() {
+    fn error_for_non_object_body_has_an_excerpt() {
         for (body, end) in [
             ("", "unexpected end of JSON input (<empty>)"),
             (
@@ -289,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_refused_or_warned_of() {
+    fn unknown_fields_are_rejected_or_cause_a_warning() {
         let body = r#"{"data":{"a":"1","a":"2"},"x":1}"#;
         let (kept, warnings) = read_config_map(body, Validation::Warn);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The server as a service of the same process.
+//! The in-process transport: a `kube::Client` that calls the server without a socket.
 
 use crate::{
     Identity,
@@ -12,10 +12,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use std::{convert::Infallible, sync::Arc};
 
-/// Bytes that a pipe holds in each direction.
-const PIPE: usize = 64 << 10;
+/// The capacity of an in-memory pipe in each direction.
+const PIPE_BYTES: usize = 64 << 10;
 
-/// A `kube::Client` that calls the server directly. It is always ready; a dropped call of a write drops only the waiting.
+/// Returns a `kube::Client` that calls the server directly. It is always ready. Dropping the future
+/// of a write does not cancel the write.
 pub(crate) fn client(server: Arc<Server>, identity: Identity) -> kube::Client {
     let service = tower::service_fn(move |request: Request<kube::client::Body>| {
         let (server, identity) = (server.clone(), identity.clone());
@@ -30,13 +31,13 @@ pub(crate) fn client(server: Arc<Server>, identity: Identity) -> kube::Client {
     kube::Client::new(service, "default")
 }
 
-/// A request that may take over its connection needs one: an in-memory pipe with HTTP on it.
+/// Sends a request that may upgrade its connection, over HTTP on an in-memory pipe.
 async fn upgraded(
     server: Arc<Server>,
     identity: Identity,
     request: Request<kube::client::Body>,
 ) -> Result<Response<Body>, hyper::Error> {
-    let (near, far) = tokio::io::duplex(PIPE);
+    let (near, far) = tokio::io::duplex(PIPE_BYTES);
     let env = server.env.clone();
     let work = async move {
         let service = service_fn(move |request| {

@@ -1,4 +1,4 @@
-//! Kinds whose objects are worked out when they are read, and never stored.
+//! Read-only kinds whose objects are computed on each request and never stored.
 
 use crate::{
     Identity, custom,
@@ -11,18 +11,71 @@ use async_trait::async_trait;
 use serde_json::Value;
 use std::{fmt::Debug, sync::Arc};
 
-/// A kind with the one verb `get`, answered by code of the embedder's: see [`Builder::with_computed`](crate::Builder::with_computed).
+/// A kind that supports only `get`, implemented by the embedding program. Register it with
+/// [`Builder::with_computed`](crate::Builder::with_computed).
 ///
-/// Discovery, OpenAPI, Tables and authorisation are as for a custom resource.
+/// Discovery, OpenAPI, Tables and authorization work as for a custom resource.
+///
+/// ```
+/// use luthier_apiserver::{ApiServer, Computed, Identity};
+/// use luthier_env::Env;
+/// use luthier_store::MemoryStore;
+/// use serde_json::{Value, json};
+/// use std::sync::Arc;
+///
+/// #[derive(Debug)]
+/// struct Greetings;
+///
+/// #[async_trait::async_trait]
+/// impl Computed for Greetings {
+///     fn definition(&self) -> &str {
+///         r#"{"metadata": {"name": "greetings.example.com"}, "spec": {
+///             "group": "example.com", "scope": "Namespaced",
+///             "names": {"kind": "Greeting", "listKind": "GreetingList",
+///                 "plural": "greetings", "singular": "greeting"},
+///             "versions": [{"name": "v1", "served": true, "storage": true,
+///                 "schema": {"openAPIV3Schema": {"type": "object",
+///                     "properties": {"text": {"type": "string"}}}}}]}}"#
+///     }
+///
+///     fn reader(&self) -> Identity {
+///         Identity::new("greeter")
+///     }
+///
+///     async fn get(
+///         &self,
+///         _client: kube::Client,
+///         namespace: &str,
+///         name: &str,
+///     ) -> Result<Option<Value>, String> {
+///         let metadata = json!({"namespace": namespace, "name": name});
+///         Ok(Some(json!({"metadata": metadata, "text": format!("Hello, {name}")})))
+///     }
+/// }
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+/// let env = Env::real();
+/// let store = Arc::new(MemoryStore::new(&env));
+/// let api = ApiServer::builder(env, store).with_computed(Greetings).build().await?;
+///
+/// let path = "/apis/example.com/v1/namespaces/default/greetings/ann";
+/// let request = http::Request::get(path).body(Vec::new())?;
+/// let greeting: Value = api.client(Identity::admin()).request(request).await?;
+/// assert_eq!(greeting["text"], "Hello, ann");
+/// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait Computed: Debug + Send + Sync + 'static {
-    /// Names, scope, schema and columns, as the JSON of a CustomResourceDefinition with all its names and one version.
+    /// Returns the kind's names, scope, schema and columns, as the JSON of a
+    /// CustomResourceDefinition that sets all its names and serves exactly one version.
     fn definition(&self) -> &str;
 
-    /// As whom [`get`](Self::get) reads. Whoever may get this kind learns what that makes of it.
+    /// Returns the identity of the client that is passed to [`get`](Self::get). Every user who may
+    /// get this kind sees the data derived with that identity's permissions.
     fn reader(&self) -> Identity;
 
-    /// The object, without `apiVersion` and `kind`. `None` is answered with 404, an error with 500.
+    /// Computes an object, without `apiVersion` and `kind`. The client receives 404 for `None` and
+    /// 500 for an error.
     async fn get(
         &self,
         client: kube::Client,
@@ -33,13 +86,13 @@ pub trait Computed: Debug + Send + Sync + 'static {
 
 /// A [`Computed`] with its entry in the table of kinds.
 #[derive(Debug)]
-pub(crate) struct Served {
+pub(crate) struct ComputedKind {
     pub(crate) kind: Arc<Kind>,
     pub(crate) definition: Tree,
     source: Box<dyn Computed>,
 }
 
-impl Served {
+impl ComputedKind {
     pub(crate) fn new(source: Box<dyn Computed>) -> std::result::Result<Self, String> {
         let definition = Tree::parse(source.definition().to_owned().into());
         let definition = definition.map_err(|e| format!("the definition of {source:?}: {e}"))?;

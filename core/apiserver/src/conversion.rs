@@ -1,12 +1,13 @@
-//! The two built-in kinds that have more than one version: events, which live in two groups, and autoscalers.
+//! Conversion for the two built-in kinds with several versions: Event, which is in two groups, and
+//! HorizontalPodAutoscaler.
 
 use crate::{
     kinds::Kind,
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use serde_json::{Map, Value, json};
 
-/// What an event of events.k8s.io calls what a core event calls otherwise.
+/// The fields whose names differ between an `events.k8s.io` Event and a core Event.
 const EVENT: [(&str, &str); 7] = [
     ("regarding", "involvedObject"),
     ("note", "message"),
@@ -17,13 +18,13 @@ const EVENT: [(&str, &str); 7] = [
     ("deprecatedCount", "count"),
 ];
 
-/// Where version 1 of an autoscaler keeps what it has no fields for.
+/// The annotations in which `autoscaling/v1` keeps data that it has no fields for.
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CURRENT: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// Gives an object the form of another version of its kind.
+/// Converts an object to another version of its kind.
 pub(crate) fn convert(from: &Kind, to: &Kind, object: &mut Tree) {
     let root = object.root();
     match (&*from.group, &*to.group) {
@@ -44,13 +45,13 @@ pub(crate) fn convert(from: &Kind, to: &Kind, object: &mut Tree) {
     object.set(object.root(), "apiVersion", &to.api_version());
 }
 
-fn rename(object: &mut Tree, at: At, names: [(&str, &str); 7]) {
+fn rename(object: &mut Tree, at: NodeId, names: [(&str, &str); 7]) {
     for (old, new) in names {
         object.rename(at, old, new);
     }
 }
 
-/// Fields in the order in which upstream writes them in annotations; others follow by name.
+/// Fields in the order in which Kubernetes writes them in annotations; others follow by name.
 const ORDER: [&str; 39] = [
     "type",
     "status",
@@ -93,7 +94,7 @@ const ORDER: [&str; 39] = [
     "Tolerance",
 ];
 
-/// JSON with the fields in [`ORDER`].
+/// Appends JSON with the fields in [`ORDER`].
 fn ordered(value: &Value, out: &mut String) {
     let comma = |i: usize, out: &mut String| out.push_str(if i == 0 { "" } else { "," });
     match value {
@@ -126,7 +127,7 @@ fn is_cpu(metric: &Value) -> bool {
     metric["type"] == "Resource" && metric["resource"]["name"] == "cpu"
 }
 
-/// Keeps `value` as text in an annotation, or nothing if there is none.
+/// Stores `value` as text in an annotation, unless it is empty.
 fn note(object: &mut Value, name: &str, value: &Value) {
     let empty = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
     if !empty {
@@ -136,7 +137,7 @@ fn note(object: &mut Value, name: &str, value: &Value) {
     }
 }
 
-/// Takes an annotation out, as what its text says.
+/// Removes an annotation and returns its value parsed as JSON.
 fn noted(object: &mut Value, name: &str) -> Option<Value> {
     let all = object
         .pointer_mut("/metadata/annotations")?
@@ -183,7 +184,7 @@ fn to_v1(object: &mut Value) {
             object["status"]["currentCPUUtilizationPercentage"] = percent.into();
         }
     }
-    // all of them: the field above has no room for the amount
+    // The annotation has all metrics, because the version 1 field cannot hold the amount.
     let current = current.into_iter().map(|metric| flat(metric, "current"));
     note(object, CURRENT, &current.collect());
     let conditions = take(object, "status", "conditions");
@@ -225,7 +226,8 @@ fn to_v2(object: &mut Value) {
     }
 }
 
-/// How scaling rules are called in annotations, which have the names of upstream's internal types, and in version 2.
+/// The field names of scaling rules in annotations, which use Kubernetes' internal types, and in
+/// version 2.
 const RULES: [(&str, &str); 9] = [
     ("ScaleUp", "scaleUp"),
     ("ScaleDown", "scaleDown"),
@@ -238,7 +240,7 @@ const RULES: [(&str, &str); 9] = [
     ("PeriodSeconds", "periodSeconds"),
 ];
 
-/// A value with other names of fields, in which what is missing is `null` in the one form and left out in the other.
+/// Renames the fields of a value. A missing field is `null` in one form and omitted in the other.
 fn renamed(value: Value, names: &[(&str, &str)], outward: bool) -> Value {
     match value {
         Value::Array(items) => {
@@ -258,7 +260,7 @@ fn renamed(value: Value, names: &[(&str, &str)], outward: bool) -> Value {
                     (name, renamed(value, names, outward))
                 })
                 .collect();
-            // upstream's types write what is missing as null
+            // Kubernetes' types write what is missing as null.
             let groups = [&RULES[..2], &RULES[2..6]];
             let all = groups.into_iter().filter(|group| {
                 let has = |(name, _): &(&str, &str)| out.contains_key(*name);
@@ -282,7 +284,8 @@ const SOURCES: [(&str, &str); 5] = [
     ("external", ""),
 ];
 
-/// What version 1 calls the amounts of an object's metric that others call by the same name with `target` before it.
+/// Returns the version 1 name of a metric's amount: `part` followed by `amount`, except for the
+/// `averageValue` of an object metric.
 fn amount_name(source: &str, part: &str, amount: &str) -> String {
     match (source, amount) {
         ("object", "AverageValue") => "averageValue".into(),
@@ -290,13 +293,14 @@ fn amount_name(source: &str, part: &str, amount: &str) -> String {
     }
 }
 
-/// A metric as version 1 has it: amounts stand beside the name. `part` is `target` or `current`.
+/// Converts a metric to version 1, where amounts are siblings of the name. `part` is `target` or
+/// `current`.
 fn flat(mut metric: Value, part: &str) -> Value {
     for (source, always) in SOURCES {
         let Some(found) = metric.get_mut(source).and_then(Value::as_object_mut) else {
             continue;
         };
-        // what is measured now always has an amount, were it zero
+        // A current value always has an amount, even if it is zero.
         let always = match (part, source, always) {
             ("target", _, always) => always,
             (_, "external", _) => "Value",
@@ -335,7 +339,7 @@ const AMOUNTS: [(&str, &str); 3] = [
     ("AverageUtilization", "averageUtilization"),
 ];
 
-/// The reverse of [`flat`].
+/// Converts a metric from version 1: the reverse of [`flat`].
 fn nested(mut metric: Value, part: &str) -> Value {
     for (source, _) in SOURCES {
         let Some(found) = metric.get_mut(source).and_then(Value::as_object_mut) else {
@@ -387,7 +391,7 @@ mod tests {
     use crate::kinds::Table;
 
     #[test]
-    fn an_autoscaler_comes_back_from_version_1_as_it_was() {
+    fn autoscaler_round_trips_through_v1() {
         let table = Table::builtin();
         let of = |version| {
             table
@@ -431,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_its_fields_by_their_other_names() {
+    fn event_conversion_renames_fields() {
         let table = Table::builtin();
         let core = table.resource("", "v1", "events").unwrap();
         let new = table.resource("events.k8s.io", "v1", "events").unwrap();

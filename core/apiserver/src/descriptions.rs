@@ -1,6 +1,7 @@
-//! What Kubernetes says about its types and fields, for `kubectl explain` and the columns of `kubectl get`.
+//! Kubernetes' descriptions of its types and fields, for `kubectl explain` and the columns of
+//! `kubectl get`.
 //!
-//! The texts are not kept: `k8s-openapi` has them, and they are asked for when a document is made.
+//! The texts are not cached. They are read from `k8s-openapi` when a document is rendered.
 
 use k8s_openapi::api::{
     admissionregistration::v1 as admission, apps::v1 as apps, authentication::v1 as authentication,
@@ -66,17 +67,17 @@ kinds! {
         storage::VolumeAttachment, storage::VolumeAttributesClass;
 }
 
-/// What is said about the types of some group versions.
+/// The descriptions of the types in some group versions.
 #[derive(Debug)]
 pub(crate) struct Descriptions(Map<String, Value>);
 
 impl Descriptions {
-    /// Asks for what is said about these group versions, and about what all kinds share.
+    /// Loads the descriptions for these group versions and for the types that all kinds share.
     pub(crate) fn new<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut generator = SchemaGenerator::default();
         generator.subschema_for::<meta::DeleteOptions>();
         generator.subschema_for::<meta::Status>();
-        // for ObjectMeta and the members that every resource has
+        // For ObjectMeta and the members that every resource has.
         generator.subschema_for::<core::ConfigMap>();
         for (group, version) in versions {
             add(&mut generator, group, version);
@@ -84,12 +85,12 @@ impl Descriptions {
         Self(generator.take_definitions(false))
     }
 
-    /// What a type is, by its name in OpenAPI.
+    /// Returns the description of a type, given its OpenAPI name.
     pub(crate) fn of_type(&self, name: &str) -> Option<&str> {
         self.0.get(name)?.get("description")?.as_str()
     }
 
-    /// What a field is.
+    /// Returns the description of a field.
     pub(crate) fn of_field(&self, name: &str, field: &str) -> Option<&str> {
         self.0
             .get(name)?

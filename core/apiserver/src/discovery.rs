@@ -1,8 +1,8 @@
-//! Paths that are no resources: health, version, what the API has.
+//! Non-resource paths: health checks, the version and API discovery.
 
 use crate::{
     hooks,
-    http::{Answer, Body, Format, Media, Offer},
+    http::{ApiResponse, Body, Format, Media, Offer},
     kinds::{Kind, Subresource, Table, Verbs},
     openapi,
     request::Request,
@@ -39,14 +39,18 @@ const GROUPS: [&str; 20] = [
     "flowcontrol.apiserver.k8s.io",
 ];
 
-/// The Kubernetes version whose API this is.
+/// The Kubernetes version whose API is served.
 const VERSION: (&str, &str, &str) = ("1", "36", "v1.36.2");
 
-/// How long `/readyz` waits for the store.
-const READY: Duration = Duration::from_secs(2);
+/// The time that `/readyz` waits for the store.
+const READYZ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers a request whose path names no resource.
-pub(crate) async fn answer(server: &Arc<Server>, request: &Request, method: &Method) -> Answer {
+/// Handles a request for a non-resource path.
+pub(crate) async fn answer(
+    server: &Arc<Server>,
+    request: &Request,
+    method: &Method,
+) -> ApiResponse {
     let path = request.info.path.as_str();
     let parts: Vec<&str> = path.split('/').filter(|p| !p.is_empty()).collect();
     let table = server.kinds();
@@ -58,9 +62,9 @@ pub(crate) async fn answer(server: &Arc<Server>, request: &Request, method: &Met
         {
             health(server, request, &parts).await
         }
-        ["version"] if !read => Answer::status(Status::method_not_allowed()),
+        ["version"] if !read => ApiResponse::status(Status::method_not_allowed()),
         ["version"] => document(server, request, version()),
-        ["metrics"] => Answer::new(
+        ["metrics"] => ApiResponse::new(
             200,
             "text/plain; version=0.0.4; charset=utf-8",
             Body::full(server.metrics() + &server.env.health().to_string()),
@@ -87,14 +91,14 @@ pub(crate) async fn answer(server: &Arc<Server>, request: &Request, method: &Met
         _ => {
             let address = request.header(header::HOST).unwrap_or("");
             match hooks::issuer_document(server, path, address) {
-                Some(keys) if parts[0] == "openid" => Answer::new(
+                Some(keys) if parts[0] == "openid" => ApiResponse::new(
                     200,
                     "application/jwk-set+json",
                     Body::full(keys.to_string()),
                 ),
-                Some(json) => Answer::json(200, json.to_string()),
-                None if parts[0] == "api" => Answer::status(Status::no_such_resource()),
-                None => Answer::text(404, "404 page not found\n"),
+                Some(json) => ApiResponse::json(200, json.to_string()),
+                None if parts[0] == "api" => ApiResponse::status(Status::no_such_resource()),
+                None => ApiResponse::text(404, "404 page not found\n"),
             }
         }
     }
@@ -106,7 +110,7 @@ fn merge(into: &mut Value, from: Value) {
     }
 }
 
-fn document(server: &Server, request: &Request, json: Value) -> Answer {
+fn document(server: &Server, request: &Request, json: Value) -> ApiResponse {
     let offer = Offer {
         protobuf: json.get("kind").is_some(),
         yaml: true,
@@ -115,7 +119,7 @@ fn document(server: &Server, request: &Request, json: Value) -> Answer {
     let accept = request.header(header::ACCEPT);
     let format = match Format::choose(accept, false, offer) {
         Ok(format) => format,
-        Err(status) => return Answer::status(status),
+        Err(status) => return ApiResponse::status(status),
     };
     let any = server.kinds();
     let text = json.to_string().into_bytes();
@@ -124,23 +128,24 @@ fn document(server: &Server, request: &Request, json: Value) -> Answer {
         (media, Some(kind)) => hooks::encode(server, media, kind, text),
     };
     match written {
-        Ok(bytes) => Answer::new(200, format.media.name(), Body::full(bytes)),
-        Err(status) => Answer::status(status),
+        Ok(bytes) => ApiResponse::new(200, format.media.name(), Body::full(bytes)),
+        Err(status) => ApiResponse::status(status),
     }
 }
 
-/// A server that is cut off from its store lives, but is not ready: load balancers go by that.
-async fn health(server: &Server, request: &Request, parts: &[&str]) -> Answer {
+/// Handles the health endpoints. A server that cannot reach its store is live but not ready, which
+/// load balancers rely on.
+async fn health(server: &Server, request: &Request, parts: &[&str]) -> ApiResponse {
     let store = server.env.check("etcd", "the store", Impact::Unready);
     let store = store.with_grace(Duration::ZERO);
     if matches!(
         parts,
         ["healthz" | "readyz"] | ["healthz" | "readyz", "etcd"]
     ) {
-        match server.env.timeout(READY, server.fresh()).await {
+        match server.env.timeout(READYZ_TIMEOUT, server.fresh()).await {
             Ok(Ok(_)) => {}
             Ok(Err(status)) => store.failed(status),
-            Err(_) => store.failed(format_args!("no response within {READY:?}")),
+            Err(_) => store.failed(format_args!("no response within {READYZ_TIMEOUT:?}")),
         }
     }
     let excluded = request
@@ -152,8 +157,8 @@ async fn health(server: &Server, request: &Request, parts: &[&str]) -> Answer {
     // The default roles grant the paths below an endpoint to monitoring, not to everybody.
     let path = format!("/{}", parts.join("/"));
     match server.env.health().respond(&path, &query, true) {
-        Some((code, text)) => Answer::text(code, text),
-        None => Answer::text(404, "404 page not found\n"),
+        Some((code, text)) => ApiResponse::text(code, text),
+        None => ApiResponse::text(404, "404 page not found\n"),
     }
 }
 
@@ -195,7 +200,7 @@ fn root(table: &Table) -> Value {
     json!({"paths": paths})
 }
 
-/// All named groups: Kubernetes' own, then the others by name.
+/// Returns all named groups: Kubernetes' own, then the others by name.
 fn groups(table: &Table) -> Vec<String> {
     let mut all: Vec<String> = table.iter().map(|k| k.group.to_string()).collect();
     all.retain(|g| !g.is_empty());
@@ -212,7 +217,8 @@ fn groups(table: &Table) -> Vec<String> {
     all
 }
 
-/// The versions of a group, the preferred one first: stable before beta before alpha, high before low.
+/// Returns the versions of a group, the preferred one first: stable before beta before alpha, high
+/// before low.
 pub(crate) fn versions(table: &Table, group: &str) -> Vec<String> {
     let mut all: Vec<String> = table
         .iter()
@@ -224,7 +230,7 @@ pub(crate) fn versions(table: &Table, group: &str) -> Vec<String> {
     all
 }
 
-/// `v2beta1` is (1, 2, 1); what is no such version comes last.
+/// Returns a version's sort key: `v2beta1` is (1, 2, 1). Names of another form sort last.
 fn rank(version: &str) -> (u8, u32, u32) {
     let parse = || {
         let rest = version.strip_prefix('v')?;
@@ -274,19 +280,19 @@ fn resources(
     method: &Method,
     group: &str,
     version: &str,
-) -> Answer {
+) -> ApiResponse {
     let table = server.kinds();
     let mut kinds = kinds_of(&table, group, version).peekable();
     if kinds.peek().is_none() {
         let mut of_group = table.iter().filter(|k| k.group == group).peekable();
         let known = of_group.peek().is_some() && of_group.all(|k| !k.custom);
         return match known {
-            true => Answer::status(Status::no_such_resource()),
-            false => Answer::text(404, "404 page not found\n"),
+            true => ApiResponse::status(Status::no_such_resource()),
+            false => ApiResponse::text(404, "404 page not found\n"),
         };
     }
     if !matches!(*method, Method::GET | Method::HEAD) {
-        return Answer::status(Status::method_not_allowed());
+        return ApiResponse::status(Status::method_not_allowed());
     }
     let mut all = Vec::new();
     for kind in kinds {
@@ -301,7 +307,7 @@ fn resources(
     document(server, request, list)
 }
 
-/// Custom resources have theirs in an order of their own.
+/// Lists verbs for discovery. Kubernetes uses another order for custom resources.
 fn verbs(verbs: Verbs, custom: bool) -> Value {
     const CUSTOM: [&str; 8] = [
         "delete",
@@ -350,13 +356,13 @@ const AGGREGATED_PROTOBUF: &str =
     "application/vnd.kubernetes.protobuf;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// The short form, or everything in one document for those who ask for it.
+/// Serves legacy discovery, or aggregated discovery if the client accepts it.
 fn discover(
     server: &Arc<Server>,
     request: &Request,
     core: bool,
     short: impl FnOnce() -> Value,
-) -> Answer {
+) -> ApiResponse {
     let wanted = request.header(header::ACCEPT).unwrap_or("");
     let mut aggregated = None;
     for choice in crate::http::choices(wanted) {
@@ -388,8 +394,8 @@ fn discover(
     let hex: String = digest.as_ref().iter().map(|b| format!("{b:02X}")).collect();
     let tag = format!("\"{hex}\"");
     let mut answer = match request.header(header::IF_NONE_MATCH) == Some(tag.as_str()) {
-        true => Answer::new(304, "", Body::full("")),
-        false => Answer::new(200, media, Body::full(text)),
+        true => ApiResponse::new(304, "", Body::full("")),
+        false => ApiResponse::new(200, media, Body::full(text)),
     };
     let vary: (HeaderName, HeaderValue) = (header::VARY, HeaderValue::from_static("Accept"));
     answer.headers.push(vary);
@@ -418,7 +424,7 @@ fn aggregate(table: &Table, group: &str) -> Value {
 
 fn aggregated(kind: &Kind) -> Value {
     let custom = kind.custom;
-    // Kubernetes' own kinds leave group and version of their own kind empty
+    // Kubernetes' own kinds leave group and version of their own kind empty.
     let response = |group: &str, version: &str, name: &str| match (group, version)
         == (&*kind.group, &*kind.version)
         && !custom

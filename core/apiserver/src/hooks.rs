@@ -1,6 +1,7 @@
-//! The stages of a request that are written elsewhere, in the order in which they come.
+//! The stages of a request, in the order in which they run.
 //!
-//! The registry knows no kind and no rule; it calls these. Each is one call into the module that has the matter in hand.
+//! The registry has no code for specific kinds or rules; it calls these functions. Each one
+//! delegates to the module that implements the stage.
 
 use crate::{
     Identity,
@@ -10,7 +11,7 @@ use crate::{
     custom,
     http::Media,
     kinds::{Kind, Table},
-    owners::{self, Manager},
+    managed_fields::{self, Manager},
     patch::{self, Patch},
     request::{Info, Request},
     schema,
@@ -24,42 +25,42 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use std::sync::Arc;
 
-/// What is done to an object.
+/// The operation of a write, as admission sees it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// It is new
+    /// The object is created.
     Create,
-    /// It changes
+    /// The object is changed.
     Update,
-    /// It goes
+    /// The object is deleted.
     Delete,
-    /// A stream to it is opened
+    /// A stream to the object is opened.
     Connect,
 }
 
-/// A write on its way to the store.
+/// The attributes of a write that is being admitted and validated.
 #[derive(Debug)]
 pub struct Write<'a> {
-    /// Who asks, and what for
+    /// The request, with its user and target.
     pub request: &'a Request,
-    /// Create, update, delete or connect
+    /// The operation: create, update, delete or connect.
     pub operation: Operation,
-    /// The kind of the resource (for `pods/binding`: Pod)
+    /// The kind of the parent resource: Pod for `pods/binding`.
     pub kind: &'a Arc<Kind>,
-    /// Such as `status`; empty for the object itself
+    /// The subresource, such as `status`; empty for the object itself.
     pub subresource: &'a str,
-    /// Empty where there is none
+    /// The namespace; empty for a cluster-scoped object.
     pub namespace: &'a str,
-    /// Empty before a name is generated
+    /// The object's name; empty until a name is generated.
     pub name: &'a str,
-    /// The object as it is, if it is there; with its `resourceVersion`
+    /// The current object with its `resourceVersion`, if it exists.
     pub old: Option<&'a Tree>,
 }
 
-// ---- identity (policy)
+// Authentication and authorization
 
-/// Who asks, by credentials in the headers or by the certificate shown in TLS (DER, already verified against the client CA).
-/// Impersonation is decided here too.
+/// Authenticates a request by its headers or its TLS client certificate (DER, already verified
+/// against the client CA), and applies impersonation.
 ///
 /// # Errors
 /// 401 for a bad bearer token, 403 for an impersonation that is not allowed.
@@ -76,10 +77,10 @@ pub async fn authenticate(
     impersonate(server, who, headers, info)
 }
 
-/// Who asks when `who` is known already, as in process.
+/// Applies impersonation for a user who is already authenticated, as an in-process client is.
 ///
 /// # Errors
-/// 403 if the headers ask for somebody whom `who` may not impersonate.
+/// 403 if the headers name an identity that `who` may not impersonate.
 pub fn impersonate(
     server: &Server,
     who: Identity,
@@ -89,19 +90,19 @@ pub fn impersonate(
     crate::authentication::impersonate(&server.authorizer, who, info, headers)
 }
 
-/// Whether `request.identity` may do `request.info`.
+/// Checks that `request.identity` may do `request.info`.
 ///
 /// # Errors
-/// 403
+/// 403 if the request is denied.
 pub async fn authorize(server: &Server, request: &Request) -> Result<()> {
     server.authorizer.check(&request.identity, &request.info)
 }
 
-/// Answers what was posted to a kind that is answered and not kept: the reviews of authentication.k8s.io and
-/// authorization.k8s.io. `body` is decoded and defaulted.
+/// Evaluates a review of `authentication.k8s.io` or `authorization.k8s.io`. Reviews are not stored.
+/// `body` is decoded and defaulted.
 ///
 /// # Errors
-/// 400 or 422 for questions that make no sense.
+/// 400 or 422 for an invalid review.
 pub fn review(server: &Server, request: &Request, kind: &Kind, body: &Tree) -> Result<Tree> {
     match &*kind.group {
         "authentication.k8s.io" => server
@@ -111,10 +112,10 @@ pub fn review(server: &Server, request: &Request, kind: &Kind, body: &Tree) -> R
     }
 }
 
-/// Answers a TokenRequest posted to `serviceaccounts/token`.
+/// Handles a TokenRequest posted to `serviceaccounts/token`.
 ///
 /// # Errors
-/// 404, 409 or 422
+/// 404 for a missing account or bound object, 409 for a replaced one, 422 for an invalid request.
 pub async fn request_token(server: &Server, request: &Request, body: &Tree) -> Result<Tree> {
     server
         .authenticator
@@ -122,8 +123,8 @@ pub async fn request_token(server: &Server, request: &Request, body: &Tree) -> R
         .await
 }
 
-/// The JSON documents by which others can check service account tokens; none for other paths. `address` is where this client
-/// reached the server, as `HOST:PORT`.
+/// Returns the OIDC discovery document or key set at `path`, or `None` for other paths. `address`
+/// is the `HOST:PORT` at which the client reached the server.
 pub fn issuer_document(server: &Server, path: &str, address: &str) -> Option<serde_json::Value> {
     match path.trim_end_matches('/') {
         "/.well-known/openid-configuration" => Some(server.authenticator.configuration(address)),
@@ -132,16 +133,16 @@ pub fn issuer_document(server: &Server, path: &str, address: &str) -> Option<ser
     }
 }
 
-/// Whether `request.identity` may do something else than what was asked for, such as create by PUT.
+/// Checks that `request.identity` may also do `info`, such as `create` for a PUT that creates.
 ///
 /// # Errors
-/// 403
+/// 403 if that is denied.
 pub fn authorize_as(server: &Server, request: &Request, info: &Info) -> Result<()> {
     server.authorizer.check(&request.identity, info)
 }
 
-/// Called for every change before anybody sees it, in the order of the store; at the start for every object. `resource` is
-/// `GROUP/PLURAL`; no object means that it is gone.
+/// Receives every change in store order before it becomes visible, and every object at startup.
+/// `resource` is `GROUP/PLURAL`; `new` is `None` for a deletion.
 pub fn observe(server: &Server, resource: &str, key: &str, new: Option<&Object>) {
     let Some((group, plural)) = resource.split_once('/') else {
         return;
@@ -154,13 +155,14 @@ pub fn observe(server: &Server, resource: &str, key: &str, new: Option<&Object>)
     }
 }
 
-// ---- from bytes to an object (schema)
+// Decoding
 
-/// Reads the body of a write: JSON, YAML or protobuf by its Content-Type, checked against the schema by `fieldValidation`.
-/// Nothing is defaulted yet. `kind` may be that of a subresource, such as Scale or Binding.
+/// Decodes the body of a write (JSON, YAML or protobuf, by its Content-Type) and checks it against
+/// the schema according to `fieldValidation`. Defaults are not applied. `kind` may be that of a
+/// subresource, such as Scale or Binding.
 ///
 /// # Errors
-/// 400 or 415
+/// 400 for an invalid body, 415 for an unsupported media type.
 pub fn decode(_server: &Server, request: &Request, kind: &Kind, body: Bytes) -> Result<Tree> {
     let validation = Validation::new(request.query.get("fieldValidation"));
     let content_type = request.header(header::CONTENT_TYPE);
@@ -169,16 +171,16 @@ pub fn decode(_server: &Server, request: &Request, kind: &Kind, body: Bytes) -> 
     })
 }
 
-/// Fills in what is absent.
+/// Applies defaults to absent fields.
 pub fn set_defaults(_server: &Server, kind: &Kind, object: &mut Tree) {
     crate::preparation::read(kind, object);
     schema::fill(&kind.schema, kind.root, object);
 }
 
-/// The same object in another version of its kind.
+/// Converts an object to another version of its kind.
 ///
 /// # Errors
-/// 500 if that takes a conversion webhook, which is not called.
+/// 500 if the conversion needs a webhook. Webhooks are not called.
 pub async fn convert(server: &Server, from: &Kind, to: &Kind, object: &mut Tree) -> Result<()> {
     if !to.custom && from.version == to.version && from.group == to.group {
         return Ok(());
@@ -199,16 +201,16 @@ pub async fn convert(server: &Server, from: &Kind, to: &Kind, object: &mut Tree)
     crate::conversion::convert(from, to, object);
     normalise(server, to, object)?;
     if to.custom {
-        // what an older schema let in has the defaults of the one of now
+        // An object stored under an older schema gets the defaults of the current one.
         schema::fill(&to.schema, to.root, object);
     }
     Ok(())
 }
 
-/// Refuses patches of a form that the kind does not take.
+/// Checks that the kind supports the patch type.
 ///
 /// # Errors
-/// 415
+/// 415 if it does not.
 pub fn check_patch(kind: &Kind, content_type: &str) -> Result<()> {
     match content_type.starts_with("application/apply-patch+yaml") {
         true => Ok(()),
@@ -216,11 +218,12 @@ pub fn check_patch(kind: &Kind, content_type: &str) -> Result<()> {
     }
 }
 
-/// The object that a patch makes of `old`, decoded and checked like a body. Server-side apply is a patch too, and the only
-/// one that can be given no `old`. Nothing is defaulted yet.
+/// Applies a patch to `old`, then decodes and checks the result like a request body. Only
+/// server-side apply accepts a missing `old`. Defaults are not applied.
 ///
 /// # Errors
-/// 400, 409, 415, 422
+/// 400 for a malformed patch, 409 for an apply conflict, 415 for an unsupported patch type, 422 for
+/// a patch that cannot be applied.
 pub fn patch(
     server: &Server,
     request: &Request,
@@ -231,8 +234,8 @@ pub fn patch(
     let validation = Validation::new(request.query.get("fieldValidation"));
     if is_apply(request) {
         let manager = Manager::of(request, kind, true);
-        let (config, duplicates) = owners::read_config(body)?;
-        let new = owners::apply_config(
+        let (config, duplicates) = managed_fields::read_config(body)?;
+        let new = managed_fields::apply_config(
             kind,
             old,
             &config,
@@ -268,41 +271,43 @@ fn is_apply(request: &Request) -> bool {
     request.info.verb == "patch" && content_type.starts_with("application/apply-patch+yaml")
 }
 
-/// Brings `metadata.managedFields` of `new` up to date before admission: who writes owns what changes. Server-side apply has
-/// done so in [`patch()`].
+/// Updates `metadata.managedFields` of `new` before admission: the writer owns the fields that it
+/// changes. Server-side apply has already done so in [`patch()`].
 pub fn own_fields(server: &Server, write: &Write<'_>, new: &mut Tree) {
     if !is_apply(write.request) {
         let manager = Manager::of(write.request, write.kind, false);
-        owners::update(write.kind, write.old, new, &manager, &server.time());
+        managed_fields::update(write.kind, write.old, new, &manager, &server.time());
     }
 }
 
-// ---- from an object to bytes (schema)
+// Encoding
 
-/// `columnDefinitions` of the kind's Table, as JSON.
+/// Returns the `columnDefinitions` of the kind's Table, as JSON.
 pub fn columns(_server: &Server, kind: &Kind) -> Arc<[u8]> {
     tables::columns(kind)
 }
 
-/// The cells of an object's row in a Table, as a JSON array. `object` is in the version of `kind`.
+/// Returns the cells of an object's row in a Table, as a JSON array. `object` is in the version of
+/// `kind`.
 pub fn cells(server: &Server, kind: &Kind, object: &Tree) -> Vec<u8> {
     let now = jiff::Timestamp::from_nanosecond(i128::from(server.env.wall().0));
     tables::cells(kind, object, now.unwrap_or_default())
 }
 
-/// Brings an object that the server itself changed into the form in which it is kept: fields that are always written are
-/// there, empty ones are not.
+/// Normalizes an object that the server itself changed to its stored form: fields that are always
+/// serialized are added, and empty ones are removed.
 ///
 /// # Errors
-/// 400
+/// 400 if a value has the wrong type.
 pub fn normalise(_server: &Server, kind: &Kind, object: &mut Tree) -> Result<()> {
     body::complete(kind, object, Validation::Ignore, &mut |_| {}).map_err(Status::bad_request)
 }
 
-/// Writes an answer in another form than JSON. `kind` is that of the objects; `json` may be one, a list, a Table or a Status.
+/// Re-encodes a JSON response in another media type. `kind` is that of the objects; `json` may be
+/// an object, a list, a Table or a Status.
 ///
 /// # Errors
-/// 406 for what cannot be written so.
+/// 406 if the response has no encoding in that media type.
 pub fn encode(_server: &Server, media: Media, kind: &Kind, json: Vec<u8>) -> Result<Vec<u8>> {
     if media == Media::Json {
         return Ok(json);
@@ -314,12 +319,12 @@ pub fn encode(_server: &Server, media: Media, kind: &Kind, json: Vec<u8>) -> Res
     }
 }
 
-// ---- rules (policy)
+// Admission and validation
 
-/// Admission that changes objects.
+/// Runs mutating admission.
 ///
 /// # Errors
-/// A refusal.
+/// The status of the plugin that rejects the request.
 pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Result<()> {
     let kind = write.kind;
     if kind.custom && write.operation == Operation::Create {
@@ -338,13 +343,13 @@ pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Resul
     crate::admission::mutate(server, write, new).await
 }
 
-/// What the server writes into objects of some kinds itself, once they have a name and a uid: after `mutate`, before
-/// `validate`.
+/// Sets the server-generated fields of some kinds, once the object has a name and a UID. Runs after
+/// `mutate` and before `validate`.
 pub fn prepare(server: &Server, write: &Write<'_>, new: &mut Tree) {
     crate::preparation::prepare(write, &server.time(), new);
 }
 
-/// What is wrong with an object on its own, or as the successor of `write.old`.
+/// Validates an object, on its own or as an update of `write.old`.
 pub fn validate(server: &Server, write: &Write<'_>, new: &Tree) -> Vec<FieldError> {
     let mut errors = crate::validation::validate(write.kind, write.subresource, new, write.old);
     if server.loopback || crate::registry::is_own_endpoints(write) {
@@ -372,17 +377,18 @@ pub fn validate(server: &Server, write: &Write<'_>, new: &Tree) -> Vec<FieldErro
     errors
 }
 
-/// Admission that only refuses. `new` is none for deletions.
+/// Runs validating admission. `new` is `None` for a deletion.
 ///
 /// # Errors
-/// A refusal.
+/// The status of the plugin that rejects the request.
 pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Result<()> {
     crate::admission::admit(server, write, new).await
 }
 
-// ---- at the store
+// Storage
 
-/// Text as the store keeps it: sealed for Secrets. `resource` is `GROUP/PLURAL`.
+/// Returns the value to store for `text`, encrypted if it is a Secret and the server has a key.
+/// `resource` is `GROUP/PLURAL`.
 pub fn seal(server: &Server, resource: &str, key: &[u8], text: Bytes) -> Bytes {
     match &server.sealer {
         Some(sealer) if resource == "/secrets" => sealer.seal(key, &text),
@@ -390,10 +396,10 @@ pub fn seal(server: &Server, resource: &str, key: &[u8], text: Bytes) -> Bytes {
     }
 }
 
-/// The text of a value of the store.
+/// Returns the plaintext of a stored value.
 ///
 /// # Errors
-/// If it was sealed with another key, or changed.
+/// If the value was encrypted with another key, or was modified.
 pub fn unseal(
     server: &Server,
     resource: &str,
@@ -408,7 +414,8 @@ pub fn unseal(
     }
 }
 
-/// The kinds to serve when custom resource definitions have changed; `view` has them as they are now.
+/// Returns the kinds to serve after CustomResourceDefinitions have changed. `view` has the current
+/// definitions.
 pub fn kinds(server: &Server, view: &View) -> Table {
     let definitions = view.resource("apiextensions.k8s.io", "customresourcedefinitions");
     let mut table = Table::clone(&server.kinds());

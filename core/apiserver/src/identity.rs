@@ -1,23 +1,31 @@
-//! Who asks.
+//! The identity of the user who makes a request.
 
 use std::collections::BTreeMap;
 
-/// The user that a request is made as.
+/// The user that a request runs as, like Kubernetes' `UserInfo`.
+///
+/// ```
+/// use luthier_apiserver::Identity;
+///
+/// let user = Identity::new("ann").group("developers");
+/// assert!(user.is_in("developers") && user.is_in("system:authenticated"));
+/// assert!(Identity::admin().is_in("system:masters"));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Identity {
-    /// Such as `system:kube-scheduler`
+    /// The user name, such as `system:kube-scheduler`.
     pub name: String,
-    /// uid, if who vouched for the user gave one
+    /// The user's UID; empty if the credential has none.
     pub uid: String,
-    /// Such as `system:masters`
+    /// The user's groups, such as `system:masters`.
     pub groups: Vec<String>,
-    /// What else who vouched for the user said
+    /// Additional attributes from the authenticator, such as the pod that a token is bound to.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl Identity {
-    /// An authenticated user: a member of `system:authenticated`.
+    /// Creates an authenticated user, who is a member of `system:authenticated`.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -26,12 +34,12 @@ impl Identity {
         }
     }
 
-    /// `system:admin`, who may do everything.
+    /// Returns `system:admin`, a member of `system:masters`, who has every permission.
     pub fn admin() -> Self {
         Self::new("system:admin").group("system:masters")
     }
 
-    /// Who gave no credentials.
+    /// Returns `system:anonymous`, the identity of a request without credentials.
     pub fn anonymous() -> Self {
         Self {
             name: "system:anonymous".into(),
@@ -40,7 +48,7 @@ impl Identity {
         }
     }
 
-    /// Adds a group.
+    /// Adds the user to a group.
     #[must_use]
     pub fn group(mut self, group: impl Into<String>) -> Self {
         let group = group.into();
@@ -50,7 +58,7 @@ impl Identity {
         self
     }
 
-    /// Whether the user is in a group.
+    /// Returns whether the user is in a group.
     pub fn is_in(&self, group: &str) -> bool {
         self.groups.iter().any(|g| g == group)
     }

@@ -1,4 +1,5 @@
-//! What a new cluster begins with: namespaces, priorities, roles, and the service by which pods reach the API.
+//! The initial objects of a cluster: namespaces, priority classes, roles and the Service
+//! `kubernetes`.
 //!
 //! ```
 //! let all = luthier_apiserver::initial::objects("10.43.0.1".parse().unwrap(), 6443);
@@ -9,24 +10,24 @@
 use serde_json::{Value, json};
 use std::net::IpAddr;
 
-/// An object that a new cluster gets.
+/// An object that is created in a new cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Initial {
-    /// API group
+    /// The API group.
     pub group: &'static str,
-    /// API version
+    /// The API version.
     pub version: &'static str,
-    /// Plural name
+    /// The plural resource name.
     pub resource: &'static str,
-    /// Empty for objects of the cluster
+    /// The namespace; empty for a cluster-scoped object.
     pub namespace: String,
-    /// The object, with apiVersion and kind
+    /// The object, with apiVersion and kind.
     pub object: Value,
 }
 
-/// What an API server makes when it starts and finds it missing, in the order in which to make it. `address` is the first of the service range,
-/// `port` where the server listens.
+/// Returns the objects that an API server creates at startup if they are missing, in creation
+/// order. `address` is the first of the service range; `port` is the server's port.
 pub fn objects(address: IpAddr, port: u16) -> Vec<Initial> {
     let namespaces = ["default", "kube-system", "kube-public", "kube-node-lease"];
     let mut all: Vec<Initial> = namespaces

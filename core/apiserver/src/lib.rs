@@ -1,7 +1,9 @@
-//! The Kubernetes API over any [`Store`](luthier_store::Store), in process or over HTTPS.
+//! A Kubernetes API server over any [`Store`](luthier_store::Store), in process or over HTTPS.
 //!
-//! An [`ApiServer`] answers as Kubernetes 1.36 does: kubectl, helm, client-go and kube-rs know no difference. Whoever is in the
-//! same process gets a `kube::Client` that needs no socket, and is held to the same rules as those outside.
+//! An [`ApiServer`] implements the API of Kubernetes 1.36 for clients such as kubectl, helm,
+//! client-go and kube-rs. Clients do notice differences: see [Bounds](#bounds) and [Unsupported
+//! features](#unsupported-features). Code in the same process gets a `kube::Client` that needs no
+//! socket, and passes the same authorization, admission and validation as remote clients.
 //!
 //! ```
 //! use k8s_openapi::api::core::v1::Namespace;
@@ -20,28 +22,30 @@
 //! let mut mine = Namespace::default();
 //! mine.metadata.name = Some("mine".into());
 //! namespaces.create(&PostParams::default(), &mine).await?;
-//! assert!(namespaces.list(&ListParams::default()).await?.iter().any(|n| n.metadata.name == mine.metadata.name));
+//! let all = namespaces.list(&ListParams::default()).await?;
+//! assert!(all.iter().any(|n| n.metadata.name == mine.metadata.name));
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 //!
-//! # The way of a request
-//! [`http`] finds out who asks and for what, [`hooks`] names the stages of a request in their order, [`registry`] has the verbs.
-//! An object on its way is a flat [`tree`] over its own text. What kinds there are is data: [`kinds`] and [`schema`].
-//! Lists and watches are answered from a [`cache`] that follows the store; a write is answered once that cache has seen it.
+//! # Request path
+//! [`http`] parses and authenticates a request, [`hooks`] lists its stages in order, and
+//! [`registry`] implements the verbs. An object in flight is a flat [`tree`] over its JSON text.
+//! Kinds are described by data, in [`kinds`] and [`schema`]. Lists and watches are served from a
+//! [`cache`] that watches the store, and a write returns once that cache contains it.
 //!
 //! # Wire formats
-//! | form | for |
+//! | Format | Used for |
 //! |---|---|
 //! | JSON | everything |
 //! | YAML | everything but watches |
 //! | protobuf | built-in kinds, Status and discovery; the metadata of every kind; OpenAPI v2 and v3 |
 //! | WebSocket | watches and logs; exec, attach and port-forward are passed to the node |
 //!
-//! The form of a response is chosen before anything is written, so a 406 leaves no change behind.
-//! A watch event is encoded once for all watchers that take the same form; Tables are the
-//! exception. A WebSocket may carry its bearer token as a subprotocol. Exec, attach and
-//! port-forward need the verb `create`, whatever the HTTP method. A watch of a custom resource ends
-//! when its definition is deleted or gets another spec; the client resumes it under the new one.
+//! The format of a response is chosen before anything is written, so a 406 leaves no change behind.
+//! A watch event is encoded once for all watchers that use the same format, except for Tables. A
+//! WebSocket may carry its bearer token as a subprotocol. Exec, attach and port-forward need the
+//! verb `create`, whatever the HTTP method. A watch of a custom resource ends when its definition
+//! is deleted or its spec changes; the client resumes it under the new one.
 //!
 //! # Subresources
 //! Each subresource has a field mask and a validation of its own, and passes admission. An update
@@ -51,18 +55,18 @@
 //! # Proxies
 //! The proxy of a pod, service or node passes on method, path, query, status and body unchanged,
 //! and rewrites redirects and HTML links that point to the application. A service's proxy reaches
-//! only pods of its namespace. Loopback and link-local addresses are refused, except a node's own
+//! only pods of its namespace. Loopback and link-local addresses are rejected, except a node's own
 //! under [`Builder::with_loopback_endpoints`]. With `https:` the certificate is not verified.
 //!
 //! # The Service `kubernetes`
 //! Every server creates the Service and the ServiceCIDR `kubernetes`. With
-//! [`Builder::with_advertise_address`] it is among the Service's endpoints while it lives.
+//! [`Builder::with_advertise_address`], a running server is among the Service's endpoints.
 //!
 //! # Bounds
-//! `docs/limits.md` has the whole list. What is stored is canonical JSON that serde_json,
+//! `docs/limits.md` has the whole list. Objects are stored as canonical JSON that serde_json,
 //! k8s-openapi and Go can decode.
 //!
-//! | what | bound | when it is reached |
+//! | Subject | Limit | At the limit |
 //! |---|---|---|
 //! | a body, also through a proxy; a stored object | 3 MiB | 413 |
 //! | JSON values in an object or a patch | 250,000 | 413 |
@@ -71,17 +75,17 @@
 //! | copies of a JSON patch | 3 MiB | 422 |
 //! | a request that is not long-running | 60 s, or its `timeout` | 504; 408 if its body stalls |
 //! | requests in flight, for each user | 512 seats in each lane, 48 MiB of bodies | a queue, then 429 |
-//! | changes kept of a resource for watches | 64 MiB for 1 min, 8 MiB for 5 min | a watch that lags further ends with 410 |
+//! | the changes of a resource kept for watches | 64 MiB for 1 min, 8 MiB for 5 min | a watch that lags further ends with 410 |
 //! | encoded watch events that are shared | the latest 4 MiB | a watch that lags further encodes its own |
 //! | age of a paged list | 5 min | 410, with a token that continues at the newest revision |
 //! | a WebSocket message to a watch or a log | 64 KiB | the connection is closed |
 //! | connecting to an application | 30 s | 503 |
 //! | an HTML page through a proxy | 8 MiB | its links are not rewritten |
 //! | requests at a time on an HTTP/2 connection | 1000 | the client waits |
-//! | a connection on which nothing is asked | 90 s | it is closed |
+//! | an idle connection | 90 s | it is closed |
 //! | waiting for the store to reach a revision | 3 s | 504 |
 //!
-//! # Not here yet
+//! # Unsupported features
 //! Admission webhooks and policies, the CEL rules of custom resources, NetworkPolicy, priority and
 //! fairness, and aggregated APIs are stored but not enforced; each write of one returns a Warning.
 //! A request that needs a conversion webhook fails with 500. `docs/custom-resources.md` has the
@@ -94,26 +98,27 @@ pub mod authorization;
 pub mod body;
 pub mod cache;
 mod client;
+mod compat;
 mod computed;
 mod conversion;
 pub mod custom;
 mod descriptions;
 mod discovery;
+pub mod encryption;
 pub mod hooks;
 pub mod http;
 mod identity;
 pub mod initial;
 pub mod kinds;
 mod limits;
+pub mod managed_fields;
 pub mod nodes;
 pub mod openapi;
-pub mod owners;
 pub mod patch;
 mod preparation;
 pub mod registry;
 pub mod request;
 pub mod schema;
-pub mod sealing;
 pub mod server;
 pub mod status;
 pub mod tables;
@@ -123,5 +128,8 @@ pub mod validation;
 pub mod wire;
 
 pub use api::{ApiServer, BuildError, Builder};
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use compat::{owners, sealing};
 pub use computed::Computed;
 pub use identity::Identity;

@@ -13,31 +13,33 @@ pub(crate) const MAX_BODY_BYTES: usize = 3 << 20;
 pub(crate) const MAX_OBJECT_BYTES: usize = 3 << 20;
 /// The deepest stored object. serde_json reads 127 levels, and a Table in a watch event adds four.
 pub(crate) const MAX_OBJECT_DEPTH: usize = 120;
-/// The most JSON values in an object or a patch. A value costs far more memory than its text.
+/// The maximum number of JSON values in an object or a patch. A value costs far more memory than
+/// its text.
 pub(crate) const MAX_VALUES: usize = 250_000;
 /// The longest list in an object of a built-in kind. Validation compares items with each other.
 pub(crate) const MAX_LIST_ITEMS: usize = 20_000;
-/// The most entries in a map of labels, annotations or the like. Selectors compare two such maps.
+/// The maximum number of entries in a map of labels, annotations or the like. Selectors compare two
+/// such maps.
 pub(crate) const MAX_MAP_ENTRIES: usize = 10_000;
-/// The most entries in a map of quantities, such as a container's limits.
+/// The maximum number of entries in a map of quantities, such as a container's limits.
 pub(crate) const MAX_RESOURCES: usize = 1_000;
-/// The most entries of `managedFields`.
+/// The maximum number of entries of `managedFields`.
 pub(crate) const MAX_MANAGERS: usize = 1_000;
 /// The longest name. Some kinds allow any, but it must fit a URL, with every byte escaped.
 pub(crate) const MAX_NAME_BYTES: usize = 16 << 10;
-/// The most unknown or duplicate fields that are reported, as in Kubernetes.
+/// The maximum number of unknown or duplicate fields that are reported, as in Kubernetes.
 pub(crate) const MAX_PROBLEMS: usize = 100;
 /// The longest path of a field in a warning or an error.
 pub(crate) const MAX_PATH_BYTES: usize = 512;
-/// The most errors that validation collects, and the most causes in a Status.
+/// The maximum number of errors that validation collects, and the most causes in a Status.
 pub(crate) const MAX_CAUSES: usize = 256;
-/// The most warnings in a response.
+/// The maximum number of warnings in a response.
 pub(crate) const MAX_WARNINGS: usize = 100;
-/// The most combinations of group, resource, verb and name in a role whose writer is checked for
-/// escalation. The check builds each of them.
+/// The maximum number of combinations of group, resource, verb and name in a role whose writer is
+/// checked for escalation. The check builds each of them.
 const MAX_RULE_COMBINATIONS: usize = 200_000;
-/// The most attempts of one compare-and-swap loop. Each of many concurrent writers of one object
-/// may lose to all the others, so this is above the number of writes in flight.
+/// The maximum number of attempts of one compare-and-swap loop. Each of many concurrent writers of
+/// one object may lose to all the others, so this is above the number of writes in flight.
 const MAX_ATTEMPTS: u32 = 4_096;
 
 /// Counts the attempts of a compare-and-swap loop.
@@ -132,9 +134,9 @@ pub(crate) fn check_stored(text: &[u8], old: Option<&[u8]>) -> Result<()> {
     }
 }
 
-/// Returns why a role's rules are too many to check for escalation, if they are.
+/// Returns an error message if a role has too many rules to check for escalation.
 pub(crate) fn too_many_combinations(rules: &[Rule]) -> Option<String> {
-    // each combination has copies of its strings, so a long one counts as several
+    // Each combination has copies of its strings, so a long one counts as several.
     let count = |list: &[String]| list.iter().map(|text| 1 + text.len() / 128).sum::<usize>();
     let combinations = rules.iter().map(|rule| {
         let objects = count(&rule.groups).saturating_mul(count(&rule.resources));

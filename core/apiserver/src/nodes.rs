@@ -1,8 +1,8 @@
-//! How the server reaches the agents of nodes, for logs, exec, attach and port-forward.
+//! Connections from the API server to kubelets, for logs, exec, attach and port-forward.
 
 use crate::tree::Tree;
 use async_trait::async_trait;
-use luthier_pki::{Authority, Subject};
+use luthier_pki::{CertificateAuthority, Subject};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
 use std::{fmt, io, sync::Arc};
 use tokio::{
@@ -11,39 +11,75 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// Both directions of a connection.
+/// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// A connection to a node's agent.
+/// A connection to a kubelet.
 pub type NodeStream = Box<dyn Duplex>;
 
-/// Opens connections to agents, which speak HTTP/1.1 over them. What is sent is authorised already.
+/// A source of connections to kubelets. The server sends HTTP/1.1 requests over them that it has
+/// already authorized.
 ///
-/// An agent in the same process hands out one end of a pipe; one behind a firewall may have dialled out beforehand.
+/// For a kubelet in the same process, a dialer can return one end of a pipe. For one behind a
+/// firewall, it can return a connection that the kubelet opened earlier.
+///
+/// ```
+/// use luthier_apiserver::nodes::{NodeAddress, NodeDialer, NodeStream};
+/// use tokio::io::{AsyncReadExt, AsyncWriteExt};
+///
+/// #[derive(Debug)]
+/// struct Pipe;
+///
+/// #[async_trait::async_trait]
+/// impl NodeDialer for Pipe {
+///     async fn dial(&self, _node: &NodeAddress) -> std::io::Result<NodeStream> {
+///         let (client, mut kubelet) = tokio::io::duplex(1024);
+///         kubelet.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?;
+///         Ok(Box::new(client))
+///     }
+/// }
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+/// let mut response = String::new();
+/// Pipe.dial(&NodeAddress::default()).await?.read_to_string(&mut response).await?;
+/// assert!(response.starts_with("HTTP/1.1 204"));
+/// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait NodeDialer: fmt::Debug + Send + Sync + 'static {
-    /// A new connection, encrypted and authenticated where it needs to be.
+    /// Opens a connection to the node's kubelet. The implementation is responsible for encrypting
+    /// and authenticating it where that is needed.
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream>;
 }
 
-/// Where a node says that its agent listens.
+/// The address of a kubelet, as reported in its Node's status.
+///
+/// ```
+/// use luthier_apiserver::{nodes::NodeAddress, tree::Tree};
+///
+/// let node = r#"{"metadata": {"name": "n1"}, "status": {"addresses": [
+///     {"type": "Hostname", "address": "n1"}, {"type": "InternalIP", "address": "10.0.0.1"}]}}"#;
+/// let address = NodeAddress::of(&Tree::parse(node.into()).unwrap());
+/// assert_eq!(address.hosts, ["10.0.0.1", "n1"]);
+/// assert_eq!(address.port, 10250);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeAddress {
-    /// The node's name
+    /// The node's name.
     pub name: String,
-    /// Addresses and host names, the internal ones first
+    /// The IP addresses and host names, in order of preference: `InternalIP` comes first.
     pub hosts: Vec<String>,
-    /// The agent's port
+    /// The kubelet's port.
     pub port: u16,
-    /// The authorities that issue the serving certificates of nodes, as PEM, if the server was
-    /// given them with `with_node_authority`. A dialer that uses TLS should trust these.
+    /// The CA certificates (PEM) that issue the nodes' serving certificates, if the server was
+    /// built with `with_node_authority`. A dialer that uses TLS should trust these.
     pub authorities_pem: Option<Arc<str>>,
 }
 
 impl NodeAddress {
-    /// What a Node object says.
+    /// Reads the address from a Node object. The port defaults to 10250.
     pub fn of(node: &Tree) -> Self {
         let all = node.path(&["status", "addresses"]);
         let all = all.into_iter().flat_map(|all| node.items(all));
@@ -78,17 +114,17 @@ impl NodeAddress {
 
 /// A dialer that passes the issuers of the nodes' certificates to another.
 #[derive(Debug)]
-pub(crate) struct Trusting {
+pub(crate) struct NodeCaDialer {
     inner: Arc<dyn NodeDialer>,
     authorities_pem: Arc<str>,
 }
 
-impl Trusting {
+impl NodeCaDialer {
     pub(crate) fn wrap(
         inner: Arc<dyn NodeDialer>,
-        cluster: &Authority,
+        cluster: &CertificateAuthority,
     ) -> luthier_pki::Result<Arc<dyn NodeDialer>> {
-        // Nodes that joined under an earlier release have certificates of the cluster's authority.
+        // Nodes that joined under an earlier release have certificates from the cluster CA.
         let pem = [
             cluster.for_nodes()?.certificate_pem(),
             cluster.certificate_pem(),
@@ -102,7 +138,7 @@ impl Trusting {
 }
 
 #[async_trait]
-impl NodeDialer for Trusting {
+impl NodeDialer for NodeCaDialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
         let mut node = node.clone();
         node.authorities_pem = Some(self.authorities_pem.clone());
@@ -112,14 +148,15 @@ impl NodeDialer for Trusting {
 
 /// A dialer over TCP and TLS.
 ///
-/// It trusts [`NodeAddress::authorities_pem`] and the authorities of its own configuration. Nodes
-/// report their own addresses, so a certificate for `system:node:NAME` is accepted only from the
-/// node of that name, whatever addresses it has.
+/// It trusts [`NodeAddress::authorities_pem`] and the CAs of its own configuration. Nodes report
+/// their own addresses, so a certificate for `system:node:NAME` is accepted only from the node of
+/// that name, whatever addresses it has.
 #[derive(Clone)]
 pub struct TlsDialer(Arc<ClientConfig>);
 
 impl TlsDialer {
-    /// `config` has the certificate by which agents know the API server; `luthier_pki::client_config` makes one.
+    /// Creates a dialer. `config` has the client certificate that authenticates the API server to
+    /// kubelets; `luthier_pki::client_config` builds one.
     pub fn new(config: ClientConfig) -> Self {
         Self(Arc::new(config))
     }
@@ -190,7 +227,7 @@ fn is_unknown_issuer(error: &io::Error) -> bool {
 mod tests {
     use super::*;
     use luthier_env::Env;
-    use luthier_pki::{ServerIdentity, Template, client_config, server_config};
+    use luthier_pki::{CertificateTemplate, ServerIdentity, client_config, server_config};
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
 
@@ -198,10 +235,10 @@ mod tests {
     async fn dialer_accepts_only_the_certificate_of_the_node_it_dials() {
         let env = Env::real();
         let [cluster, own, foreign] =
-            ["a", "b", "c"].map(|name| Authority::create(&env, name).unwrap());
+            ["a", "b", "c"].map(|name| CertificateAuthority::create(&env, name).unwrap());
         let nodes = cluster.for_nodes().unwrap();
         let config = client_config(&env, own.certificate_pem(), None).unwrap();
-        let dialer = Trusting::wrap(Arc::new(TlsDialer::new(config)), &cluster).unwrap();
+        let dialer = NodeCaDialer::wrap(Arc::new(TlsDialer::new(config)), &cluster).unwrap();
         for (issuer, name, accepted) in [
             (&nodes, "n1", true),
             (&cluster, "n1", true),
@@ -210,7 +247,10 @@ mod tests {
             (&nodes, "n2", false),
             (&cluster, "n2", false),
         ] {
-            let shown = issuer.issue(&env, &Template::kubelet_server(name, ["127.0.0.1"]));
+            let shown = issuer.issue(
+                &env,
+                &CertificateTemplate::kubelet_server(name, ["127.0.0.1"]),
+            );
             let shown = ServerIdentity::new(&shown.unwrap()).unwrap();
             let tls = server_config(&env, &shown, cluster.certificate_pem()).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

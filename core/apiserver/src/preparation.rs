@@ -1,5 +1,5 @@
-//! What the server writes into objects of some kinds itself, before they are checked: what follows from the rest of the
-//! object, from its predecessor, or from who asks.
+//! Fields that the server sets in some kinds before validation. They derive from the rest of the
+//! object, from its previous version or from the requesting user.
 
 use crate::{
     Identity,
@@ -7,18 +7,18 @@ use crate::{
     kinds::Kind,
     request::Request,
     schema::quantity,
-    tree::{At, New, Tree},
+    tree::{NodeId, Tree, Value},
     validation::job,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use std::collections::BTreeMap;
 
-/// Annotations by which containers had profiles of AppArmor, before there was a field: the container's name follows.
+/// The prefix of the legacy AppArmor annotations. The container's name follows it.
 pub(crate) const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
-/// Which version of its template a DaemonSet has.
+/// The annotation that holds the generation of a DaemonSet's template.
 pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
-/// Prepares an object that has its name and uid. `now` is the time as objects write it.
+/// Prepares an object that has its name and UID. `now` is the current time in RFC 3339.
 pub(crate) fn prepare(write: &Write<'_>, now: &str, new: &mut Tree) {
     let who = &write.request.identity;
     let creates = write.operation == Operation::Create;
@@ -95,7 +95,7 @@ fn pod(new: &mut Tree, now: &str) {
         .is_some_and(|g| !new.is_empty(g))
     {
         let conditions = new.array_at(status, "conditions");
-        let condition = new.push(conditions, New::Object);
+        let condition = new.push(conditions, Value::Object);
         for (name, value) in [
             ("type", "PodScheduled"),
             ("status", "False"),
@@ -123,9 +123,9 @@ fn pod(new: &mut Tree, now: &str) {
     }
 }
 
-/// Terms with keys of labels whose values are the pod's own.
-fn label_terms(pod: &Tree, spec: At) -> Vec<At> {
-    let list = |at: At, names: &[&str]| {
+/// Returns the terms that have label keys whose values come from the pod's own labels.
+fn label_terms(pod: &Tree, spec: NodeId) -> Vec<NodeId> {
+    let list = |at: NodeId, names: &[&str]| {
         let list = pod.path_from(at, names);
         list.map_or_else(Vec::new, |l| pod.items(l).collect())
     };
@@ -143,7 +143,7 @@ fn label_terms(pod: &Tree, spec: At) -> Vec<At> {
 
 fn select_own(
     new: &mut Tree,
-    term: At,
+    term: NodeId,
     field: &str,
     operator: &str,
     labels: &BTreeMap<String, String>,
@@ -161,7 +161,7 @@ fn select_own(
             continue;
         };
         let all = new.array_at(selector, "matchExpressions");
-        let one = new.push(all, New::Object);
+        let one = new.push(all, Value::Object);
         new.set(one, "key", &*key);
         new.set(one, "operator", operator);
         let values = new.array_at(one, "values");
@@ -169,7 +169,7 @@ fn select_own(
     }
 }
 
-/// Profiles that old clients name in annotations become fields, and they are told.
+/// Copies AppArmor profiles from legacy annotations to fields, and warns the client.
 fn app_armor(request: &Request, new: &mut Tree) {
     let root = new.root();
     if new.text(root, &["spec", "os", "name"]) == "windows" {
@@ -181,7 +181,7 @@ fn app_armor(request: &Request, new: &mut Tree) {
     };
     let lists = ["initContainers", "containers", "ephemeralContainers"];
     let lists = lists.into_iter().filter_map(|list| new.get(spec, list));
-    let containers: Vec<At> = lists.flat_map(|list| new.items(list)).collect();
+    let containers: Vec<NodeId> = lists.flat_map(|list| new.items(list)).collect();
     for container in containers {
         let key = format!("{APP_ARMOR}{}", new.text(container, &["name"]));
         let note = new.path(&["metadata", "annotations", &key]);
@@ -206,7 +206,7 @@ fn app_armor(request: &Request, new: &mut Tree) {
     }
 }
 
-/// The field that says the same as an annotation; none if that is no profile.
+/// Converts an AppArmor annotation to the equivalent field. Returns `None` if it is not a profile.
 pub(crate) fn app_armor_profile(note: &str) -> Option<Tree> {
     let mut profile = Tree::object();
     let root = profile.root();
@@ -224,7 +224,7 @@ pub(crate) fn app_armor_profile(note: &str) -> Option<Tree> {
     Some(profile)
 }
 
-/// Which pods go first when a node runs out of something.
+/// Returns a pod's QoS class.
 pub(crate) fn quality(pod: &Tree) -> &'static str {
     let Some(spec) = pod.path(&["spec"]) else {
         return "BestEffort";
@@ -234,11 +234,11 @@ pub(crate) fn quality(pod: &Tree) -> &'static str {
     let of_containers = containers
         .filter_map(|list| pod.get(spec, list))
         .flat_map(|list| pod.items(list));
-    let all: Vec<Option<At>> = match of_pod {
+    let all: Vec<Option<NodeId>> = match of_pod {
         Some(resources) => vec![Some(resources)],
         None => of_containers.map(|c| pod.get(c, "resources")).collect(),
     };
-    let amount = |resources: &Option<At>, list: &str, name: &str| {
+    let amount = |resources: &Option<NodeId>, list: &str, name: &str| {
         let found = resources.and_then(|r| pod.path_from(r, &[list, name]));
         let amount = found.and_then(|a| quantity::parse(&pod.str(a)?));
         amount.map_or(0, |a| a.nano())
@@ -263,8 +263,8 @@ pub(crate) fn quality(pod: &Tree) -> &'static str {
     }
 }
 
-/// The pod that an object is, or makes by a template: where its `metadata` and `spec` are.
-pub(crate) fn pod_of(kind: &Kind, object: &Tree) -> Option<At> {
+/// Returns the node with the `metadata` and `spec` of a pod, or of a workload's pod template.
+pub(crate) fn pod_of(kind: &Kind, object: &Tree) -> Option<NodeId> {
     match (&*kind.group, &*kind.plural) {
         ("", "pods") => Some(object.root()),
         ("", "podtemplates") => object.path(&["template"]),
@@ -276,7 +276,7 @@ pub(crate) fn pod_of(kind: &Kind, object: &Tree) -> Option<At> {
     }
 }
 
-/// Brings what clients may write in several ways into one, as soon as it is read.
+/// Normalizes fields that have several spellings, directly after decoding.
 pub(crate) fn read(kind: &Kind, object: &mut Tree) {
     if kind.group.is_empty() && kind.plural == "secrets" {
         return secret_texts(object);
@@ -285,7 +285,7 @@ pub(crate) fn read(kind: &Kind, object: &mut Tree) {
     let Some(spec) = pod.and_then(|pod| object.get(pod, "spec")) else {
         return;
     };
-    // an account has two names, of which the newer one wins
+    // The service account has two fields, of which the newer one wins.
     let [new, old] = ["serviceAccountName", "serviceAccount"];
     let names = [new, old].map(|field| object.text(spec, &[field]).into_owned());
     if let Some(name) = names.iter().find(|name| !name.is_empty()) {
@@ -299,7 +299,7 @@ pub(crate) fn read(kind: &Kind, object: &mut Tree) {
     }
 }
 
-/// A Secret's texts become data as soon as it is read; they are never stored or shown.
+/// Moves a Secret's `stringData` into `data`. It is never stored or returned.
 fn secret_texts(new: &mut Tree) {
     let root = new.root();
     let Some(texts) = new.remove(root, "stringData") else {
@@ -325,7 +325,7 @@ fn secret_texts(new: &mut Tree) {
     }
 }
 
-/// A claim's source has two fields, of which old clients know only the first.
+/// Synchronizes a claim's two data source fields, of which old clients use only the first.
 fn data_source(new: &mut Tree) {
     let Some(spec) = new.path(&["spec"]) else {
         return;
@@ -358,7 +358,7 @@ fn data_source(new: &mut Tree) {
     }
 }
 
-/// Labels that tell the pods of one job from those of all others, and the selector for them.
+/// Adds the labels that identify a Job's pods, and the selector for them.
 pub(crate) fn job_labels(new: &mut Tree) {
     let root = new.root();
     let own = |field| new.text(root, &["metadata", field]).into_owned();
@@ -383,7 +383,7 @@ pub(crate) fn job_labels(new: &mut Tree) {
     }
 }
 
-/// A job without labels has those of its pods.
+/// Copies the template's labels to a Job that has none.
 fn own_labels(new: &mut Tree) {
     let metadata = new.object_at(new.root(), "metadata");
     if let (None, Some(labels)) = (
@@ -395,7 +395,7 @@ fn own_labels(new: &mut Tree) {
     }
 }
 
-/// A definition remembers in which versions its resources may be stored.
+/// Records the storage version in a definition's `storedVersions`.
 fn stored_versions(new: &mut Tree) {
     let Some(versions) = new.path(&["spec", "versions"]) else {
         return;
@@ -438,7 +438,7 @@ fn template_generation(new: &mut Tree, old: Option<&Tree>) {
     new.set(annotations, TEMPLATE_GENERATION, &*generation.to_string());
 }
 
-/// A request for a certificate says who made it.
+/// Records the requesting user in a CertificateSigningRequest.
 fn requestor(new: &mut Tree, who: &Identity) {
     let root = new.root();
     let spec = new.object_at(root, "spec");
@@ -469,13 +469,13 @@ fn condition_times(new: &mut Tree, old: &Tree, now: &str) {
     let Some(list) = new.path(&["status", "conditions"]) else {
         return;
     };
-    let conditions: Vec<At> = new.items(list).collect();
+    let conditions: Vec<NodeId> = new.items(list).collect();
     for condition in conditions {
         if new.text(condition, &["lastUpdateTime"]).is_empty() {
             new.set(condition, "lastUpdateTime", now);
         }
         if new.text(condition, &["lastTransitionTime"]).is_empty() {
-            let same = |at: At, field| old.text(at, &[field]) == new.text(condition, &[field]);
+            let same = |at: NodeId, field| old.text(at, &[field]) == new.text(condition, &[field]);
             let before = old.path(&["status", "conditions"]);
             let mut before = before.into_iter().flat_map(|l| old.items(l));
             let found = before.find(|at| same(*at, "type") && same(*at, "status"));

@@ -1,4 +1,4 @@
-//! What a request asks for, read from its method, path and query before anything else is done.
+//! The attributes of a request, parsed from its method, path and query before any other stage.
 
 use crate::{Identity, kinds::Kind, registry::Selector};
 use http::{HeaderMap, Method, Uri, header};
@@ -7,50 +7,69 @@ use std::sync::{Mutex, PoisonError};
 /// A request without its body.
 #[derive(Debug)]
 pub struct Request {
-    /// Who asks
+    /// The authenticated user.
     pub identity: Identity,
-    /// What for
+    /// The verb and target.
     pub info: Info,
-    /// Decoded parameters, in order
+    /// The decoded query parameters, in order.
     pub query: Query,
-    /// All headers
+    /// The request headers.
     pub headers: HeaderMap,
     warnings: Mutex<Vec<String>>,
 }
 
-/// What is asked for, in the terms that authorisation uses.
+/// The attributes of a request that authorization uses, like Kubernetes' `RequestInfo`.
+///
+/// ```
+/// use luthier_apiserver::request::{Info, Query};
+///
+/// let uri = "/api/v1/namespaces/default/pods".parse().unwrap();
+/// let info = Info::new(&http::Method::GET, &uri, &Query::parse(""));
+/// assert_eq!(info.verb, "list");
+/// assert_eq!(info.namespace, "default");
+/// assert_eq!(info.resource, "pods");
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Info {
-    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`; for other paths the method in lower case
+    /// The verb: `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or
+    /// `deletecollection`. For a non-resource path it is the HTTP method in lower case.
     pub verb: String,
-    /// The path as it came
+    /// The path as received.
     pub path: String,
-    /// Whether it is about a resource; the fields below are empty otherwise
+    /// Whether this is a resource request. If not, the fields below are empty.
     pub is_resource: bool,
-    /// API group; empty for the core group
+    /// API group; empty for the core group.
     pub group: String,
-    /// API version
+    /// The API version.
     pub version: String,
-    /// Plural name
+    /// The plural resource name.
     pub resource: String,
-    /// Such as `status`
+    /// The subresource, such as `status`.
     pub subresource: String,
-    /// What follows the subresource, for proxies
+    /// The path after the subresource, for proxies.
     pub rest: String,
-    /// Namespace; that of a namespace is itself
+    /// The namespace. For a Namespace object it is the object's own name.
     pub namespace: String,
-    /// Name of the object
+    /// Name of the object.
     pub name: String,
-    /// The field selector of a list, watch or deletecollection, as it came
+    /// The field selector of a list, watch or deletecollection, as received.
     pub fields: String,
 }
 
-/// The parameters of a request.
+/// The query parameters of a request.
+///
+/// ```
+/// use luthier_apiserver::request::Query;
+///
+/// let query = Query::parse("watch=true&labelSelector=app%3Dweb");
+/// assert!(query.is_on("watch"));
+/// assert_eq!(query.get("labelSelector"), Some("app=web"));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query(Vec<(String, String)>, String);
 
 impl Query {
-    /// Reads what follows the `?`.
+    /// Parses a query string, without its `?`.
     pub fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|p| !p.is_empty());
         let decode = |s: &str| decode(&s.replace('+', " "));
@@ -63,22 +82,22 @@ impl Query {
         )
     }
 
-    /// The query as it was sent, with its escapes.
+    /// Returns the query as it was sent, with its escapes.
     pub(crate) fn raw(&self) -> &str {
         &self.1
     }
 
-    /// The first value of a parameter.
+    /// Returns the first value of a parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.all(name).next()
     }
 
-    /// The first value of a parameter that is not empty.
+    /// Returns the first value of a parameter, unless it is empty.
     pub fn some(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|v| !v.is_empty())
     }
 
-    /// All values of a parameter.
+    /// Returns all values of a parameter.
     pub fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0
             .iter()
@@ -86,12 +105,12 @@ impl Query {
             .map(|(_, v)| v.as_str())
     }
 
-    /// All parameters, in order.
+    /// Returns all parameters, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(k, v)| (k.as_str(), v.as_str()))
     }
 
-    /// Whether a switch is on: it is there, and neither `0` nor `false`.
+    /// Returns whether a boolean parameter is present and neither `0` nor `false`.
     pub fn is_on(&self, name: &str) -> bool {
         self.get(name)
             .is_some_and(|v| v != "0" && !v.eq_ignore_ascii_case("false"))
@@ -126,7 +145,7 @@ fn segments(path: &str) -> Vec<String> {
 }
 
 impl Info {
-    /// Reads a path of the API.
+    /// Parses the attributes from a request's method, path and query.
     pub fn new(method: &Method, uri: &Uri, query: &Query) -> Self {
         let mut info = Self {
             verb: method.as_str().to_lowercase(),
@@ -248,7 +267,7 @@ impl Info {
 }
 
 impl Request {
-    /// Puts together what was read of a request.
+    /// Creates a request from its parsed parts.
     pub fn new(identity: Identity, info: Info, query: Query, headers: HeaderMap) -> Self {
         Self {
             identity,
@@ -259,17 +278,17 @@ impl Request {
         }
     }
 
-    /// The value of a header, if it is text.
+    /// Returns the value of a header, if it is text.
     pub fn header(&self, name: impl header::AsHeaderName) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// Whether the request must change nothing.
+    /// Returns whether this is a dry run, which must change nothing.
     pub fn dry_run(&self) -> bool {
         self.query.get("dryRun") == Some("All")
     }
 
-    /// Sends a warning along with the answer.
+    /// Adds a warning to the response.
     pub fn warn(&self, message: impl Into<String>) {
         let message = message.into();
         let mut all = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -278,7 +297,7 @@ impl Request {
         }
     }
 
-    /// The warnings so far.
+    /// Returns the warnings so far.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings
             .lock()

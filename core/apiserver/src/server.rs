@@ -1,14 +1,14 @@
-//! What all requests share.
+//! The state that all requests share.
 
 use crate::{
     admission::DefaultTolerations,
     authentication::Authenticator,
     authorization::Authorizer,
     cache::{Cache, Object, View},
+    encryption::Encryptor,
     kinds::{Kind, Table},
     nodes::NodeDialer,
     registry::ServiceRanges,
-    sealing::Sealer,
     status::{Result, Status},
 };
 use luthier_env::{Cancel, Env, Rng};
@@ -19,36 +19,37 @@ use std::{
     time::Duration,
 };
 
-/// Store, cache, kinds, clock and chance: everything a stage of a request may need.
+/// The shared state of an API server: everything that a stage of a request may need.
 pub struct Server {
-    /// Time, chance and tasks
+    /// The clock, randomness and task spawner.
     pub env: Env,
-    /// Where objects are kept
+    /// The store that holds all objects.
     pub store: Arc<dyn Store>,
-    /// What was last seen of it
+    /// The watch cache over the store.
     pub cache: Arc<Cache>,
-    /// Who asks
+    /// The authenticator for incoming requests.
     pub authenticator: Authenticator,
-    /// Who may do what
+    /// The RBAC and Node authorizer.
     pub authorizer: Authorizer,
-    /// Seals Secrets, if a key was given
-    pub sealer: Option<Sealer>,
-    /// Reaches the agents of nodes
+    /// The encryptor for Secrets at rest, if a key was configured.
+    #[doc(alias = "encryptor")]
+    pub sealer: Option<Encryptor>,
+    /// The dialer that connects to kubelets.
     pub dialer: Option<Arc<dyn NodeDialer>>,
-    /// From which services get addresses and ports
+    /// The ranges from which Services get cluster IPs and node ports.
     pub ranges: ServiceRanges,
-    /// How long pods stay on nodes that are gone
+    /// The default time that pods stay on unavailable nodes.
     pub tolerations: DefaultTolerations,
-    /// Whether endpoints may have loopback addresses
+    /// Whether endpoints may have loopback addresses.
     pub loopback: bool,
-    /// Ends watches and other long answers
+    /// Cancelled at shutdown, to end watches and other long-running responses.
     pub closing: Cancel,
-    /// Told when definitions of custom resources have changed, and the view has them
+    /// Notified when the view contains changed CustomResourceDefinitions.
     pub(crate) redefined: tokio::sync::Notify,
     pub(crate) definitions: crate::custom::Catalog,
-    pub(crate) computed: Vec<crate::computed::Served>,
-    /// Of other parts of this process
-    pub(crate) other_metrics: Vec<Box<dyn Figures>>,
+    pub(crate) computed: Vec<crate::computed::ComputedKind>,
+    /// The metrics of other components of this process.
+    pub(crate) other_metrics: Vec<Box<dyn MetricsSource>>,
     pub(crate) encodings: crate::registry::Encodings,
     pub(crate) flow: crate::http::Flow,
     pub(crate) openapi_v2: crate::openapi::RenderedV2,
@@ -56,16 +57,16 @@ pub struct Server {
     uids: Mutex<Rng>,
     suffixes: Mutex<Rng>,
     draws: Mutex<Rng>,
-    /// The store's lease for new events, and until when it is taken for them.
+    /// The store lease for new Events, and the time until which it is used.
     event_lease: Mutex<Option<(LeaseId, Duration)>>,
 }
 
-/// Writes itself in Prometheus' text format.
-pub(crate) trait Figures: fmt::Display + fmt::Debug + Send + Sync {}
-impl<T: fmt::Display + fmt::Debug + Send + Sync> Figures for T {}
+/// A source of metrics, displayed in the Prometheus text format.
+pub(crate) trait MetricsSource: fmt::Display + fmt::Debug + Send + Sync {}
+impl<T: fmt::Display + fmt::Debug + Send + Sync> MetricsSource for T {}
 
-/// How long a read waits for the cache to be as new as the store.
-const FRESH: Duration = Duration::from_secs(3);
+/// The time that a read waits for the cache to catch up with the store.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Server {
     pub(crate) fn new(
@@ -73,7 +74,7 @@ impl Server {
         store: Arc<dyn Store>,
         kinds: Table,
         authenticator: Authenticator,
-        sealer: Option<Sealer>,
+        sealer: Option<Encryptor>,
         ranges: ServiceRanges,
         dialer: Option<Arc<dyn NodeDialer>>,
     ) -> Self {
@@ -104,7 +105,7 @@ impl Server {
         }
     }
 
-    /// The kinds that are served now.
+    /// Returns the kinds that are served now.
     pub fn kinds(&self) -> Arc<Table> {
         let kinds = self.kinds.read().unwrap_or_else(PoisonError::into_inner);
         kinds.clone()
@@ -114,31 +115,34 @@ impl Server {
         *self.kinds.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
     }
 
-    /// All objects as last seen: at least as new as every write that this server has acknowledged.
+    /// Returns the cached view, which includes every write that this server has acknowledged.
     pub fn view(&self) -> View {
         self.cache.view()
     }
 
-    /// All objects, as new as the store was when this was called.
+    /// Returns a view that is at least as new as the store was at the time of the call.
     ///
     /// # Errors
-    /// 504 if the cache does not come that far in 3 s.
+    /// 504 if the cache does not catch up within 3 s.
     pub async fn fresh(&self) -> Result<View> {
         let request = RangeRequest::new(Keys::one("/registry")).with_keys_only();
         let newest = self.store.range(request).await.map_err(store_failed)?;
         self.reached(newest.revision.0).await
     }
 
-    /// All objects, not older than `revision`.
+    /// Returns a view at `revision` or later.
     ///
     /// # Errors
-    /// 504 if the store does not come that far in 3 s.
+    /// 504 if that revision is not reached within 3 s.
     pub async fn reached(&self, revision: u64) -> Result<View> {
         let view = self.cache.view();
         if view.revision() >= revision {
             return Ok(view);
         }
-        let waited = self.env.timeout(FRESH, self.cache.reached(revision)).await;
+        let waited = self
+            .env
+            .timeout(CATCH_UP_TIMEOUT, self.cache.reached(revision))
+            .await;
         waited.map_err(|_| {
             let current = self.cache.view().revision();
             let message = format!("Too large resource version: {revision}, current: {current}");
@@ -152,10 +156,11 @@ impl Server {
         })
     }
 
-    /// One object, read from the store itself: for what must not miss a write that another server has just made.
+    /// Reads an object directly from the store, for callers that must see a write that another
+    /// server has just made.
     ///
     /// # Errors
-    /// What the store says.
+    /// The store's error, converted to a Status.
     pub async fn read(&self, kind: &Kind, namespace: &str, name: &str) -> Result<Option<Object>> {
         let (resource, key) = (resource_of(kind), key_of(namespace, name));
         let at = store_key(&resource, &key);
@@ -182,19 +187,19 @@ impl Server {
         *current = Some((lease, until));
     }
 
-    /// A new uid.
+    /// Generates a UID.
     pub fn uid(&self) -> String {
         let mut rng = self.uids.lock().unwrap_or_else(PoisonError::into_inner);
         rng.uuid()
     }
 
-    /// Five characters for a generated name.
+    /// Generates the five-character suffix for `generateName`.
     pub fn suffix(&self) -> String {
         let mut rng = self.suffixes.lock().unwrap_or_else(PoisonError::into_inner);
         rng.text("bcdfghjklmnpqrstvwxz2456789", 5)
     }
 
-    /// Figures for monitoring, in Prometheus' text format.
+    /// Renders the metrics in the Prometheus text format.
     pub(crate) fn metrics(&self) -> String {
         let view = self.cache.view();
         let mut out = String::from(
@@ -218,18 +223,18 @@ impl Server {
         )
     }
 
-    /// A number below `n`.
+    /// Returns a random number below `n`.
     pub(crate) fn draw(&self, n: u64) -> u64 {
         let mut rng = self.draws.lock().unwrap_or_else(PoisonError::into_inner);
         rng.below(n)
     }
 
-    /// The time in seconds, as in `creationTimestamp`.
+    /// Returns the current time in whole seconds, formatted as in `creationTimestamp`.
     pub fn time(&self) -> String {
         self.time_in(Duration::ZERO)
     }
 
-    /// What the time will be, in seconds.
+    /// Returns the time `later` from now, formatted like [`time`](Self::time).
     pub fn time_in(&self, later: Duration) -> String {
         let seconds = (self.env.wall().0 / 1_000_000_000) as i64;
         let seconds = seconds.saturating_add_unsigned(later.as_secs());
@@ -240,16 +245,16 @@ impl Server {
     }
 }
 
-/// The name of a resource among the cache's, whatever its version: `GROUP/PLURAL`.
+/// Returns the version-independent name of a resource in the cache: `GROUP/PLURAL`.
 pub fn resource_of(kind: &Kind) -> String {
     match (&*kind.group, &*kind.plural) {
-        // one store of events for both groups
+        // Both groups share one set of stored Events.
         ("events.k8s.io", "events") => "/events".into(),
         (group, plural) => format!("{group}/{plural}"),
     }
 }
 
-/// The version of a kind that the store has.
+/// Returns the storage version of a kind.
 pub fn stored_kind(table: &Table, kind: &Arc<Kind>) -> Arc<Kind> {
     if let Some(definition) = &kind.definition {
         let stored = definition.version(table, kind, definition.storage_version());
@@ -268,7 +273,7 @@ pub fn stored_kind(table: &Table, kind: &Arc<Kind>) -> Arc<Kind> {
     stored.unwrap_or(kind).clone()
 }
 
-/// Discovery's hash of a version, which tells in which one objects are stored.
+/// Returns the `storageVersionHash` that discovery publishes for a version.
 fn storage_hash(kind: &Kind) -> String {
     use base64::Engine;
     let name = format!("{}/{}/{}", kind.group, kind.version, kind.kind);
@@ -276,7 +281,7 @@ fn storage_hash(kind: &Kind) -> String {
     base64::engine::general_purpose::STANDARD.encode(&digest.as_ref()[..8])
 }
 
-/// The name of an object among those of its resource.
+/// Returns an object's key within its resource: `NAMESPACE/NAME` or `NAME`.
 pub fn key_of(namespace: &str, name: &str) -> String {
     match namespace {
         "" => name.to_owned(),
@@ -284,7 +289,7 @@ pub fn key_of(namespace: &str, name: &str) -> String {
     }
 }
 
-/// Where the store has an object.
+/// Returns an object's key in the store.
 pub fn store_key(resource: &str, key: &str) -> String {
     let core = if resource.starts_with('/') {
         "core"
@@ -294,13 +299,13 @@ pub fn store_key(resource: &str, key: &str) -> String {
     format!("/registry/{core}{resource}/{key}")
 }
 
-/// What a client is told when the store fails.
+/// Converts a store error to the Status that the client receives.
 pub fn store_failed(error: luthier_store::Error) -> Status {
     use luthier_store::ErrorKind::{Indeterminate, NoSpace, TooLarge, Unavailable};
     match error.kind() {
         NoSpace => {
             tracing::warn!(%error, "the store is full");
-            // Kubernetes passes etcd's words on, and alerts match them
+            // Kubernetes passes on etcd's message, and alerts match on it.
             Status::new(500, "", "etcdserver: mvcc: database space exceeded")
         }
         Unavailable => Status::new(503, "ServiceUnavailable", error.to_string()),

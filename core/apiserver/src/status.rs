@@ -1,4 +1,4 @@
-//! What the server answers when it does not do as asked: `Status` of meta.k8s.io/v1, in the words that clients know.
+//! API errors: `Status` of `meta.k8s.io/v1`, with Kubernetes' messages.
 //!
 //! ```
 //! use luthier_apiserver::status::{FieldError, Status};
@@ -11,66 +11,70 @@
 //! ```
 
 use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
-use crate::tree::{At, Tree};
+use crate::tree::{NodeId, Tree};
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeSet, fmt};
+
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use crate::compat::Shown;
 
 /// The longest value that an error shows; the middle of a longer one is left out.
 const MAX_SHOWN_BYTES: usize = 16 << 10;
 /// The longest message in a response, and the most text in all of its causes.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
-/// The result of what may be refused.
+/// The result of an operation that can fail with a [`Status`].
 pub type Result<T> = std::result::Result<T, Status>;
 
-/// A refusal.
+/// An API error, as returned to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// HTTP status code
+    /// The HTTP status code.
     pub code: u16,
-    /// Such as `NotFound`; empty for errors of no kind
+    /// The machine-readable reason, such as `NotFound`; empty for an unclassified error.
     pub reason: &'static str,
-    /// For people
+    /// The human-readable description.
     pub message: String,
-    /// What it is about; absent in some answers, empty (`{}`) in others
+    /// The affected object and the causes. Absent in some responses and empty (`{}`) in others.
     pub details: Option<Box<Details>>,
-    /// A token with which a list can go on that expired
+    /// The continue token with which an expired list can resume.
     pub next: String,
 }
 
-/// What a [`Status`] is about.
+/// The details of a [`Status`]: the affected object and the causes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Details {
-    /// The object's name
+    /// The object's name.
     pub name: String,
-    /// The API group
+    /// The API group.
     pub group: String,
-    /// The resource (`pods`); for invalid objects the kind (`Pod`)
+    /// The resource (`pods`); for invalid objects the kind (`Pod`).
     pub kind: String,
-    /// The object's uid
+    /// The object's uid.
     pub uid: String,
-    /// Each thing that is wrong
+    /// The individual causes of the error.
     pub causes: Vec<Cause>,
-    /// After how many seconds to try again; 0 says nothing
+    /// The seconds to wait before a retry; 0 omits the hint.
     pub retry_after_seconds: u32,
 }
 
-/// One of the things that are wrong.
+/// One cause of a [`Status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cause {
-    /// Such as `FieldValueInvalid`
+    /// The machine-readable reason, such as `FieldValueInvalid`.
     pub reason: String,
-    /// For people
+    /// The human-readable description.
     pub message: String,
-    /// Path of the field, such as `spec.ports[0].port`
+    /// Path of the field, such as `spec.ports[0].port`.
     pub field: String,
 }
 
 impl Cause {
-    /// A cause in full.
+    /// Creates a cause.
     pub fn new(
         reason: impl Into<String>,
         message: impl Into<String>,
@@ -85,7 +89,7 @@ impl Cause {
 }
 
 impl Status {
-    /// A refusal without details.
+    /// Creates a status without details.
     pub fn new(code: u16, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -106,7 +110,7 @@ impl Status {
         self
     }
 
-    /// With one more cause.
+    /// Adds a cause.
     #[must_use]
     pub fn with_cause(mut self, cause: Cause) -> Self {
         let causes = &mut self.details.get_or_insert_default().causes;
@@ -116,40 +120,40 @@ impl Status {
         self
     }
 
-    /// With a hint when to try again.
+    /// Sets the seconds that the client should wait before a retry.
     #[must_use]
     pub fn with_retry_after(mut self, seconds: u32) -> Self {
         self.details.get_or_insert_default().retry_after_seconds = seconds;
         self
     }
 
-    /// With details that say nothing, as some answers have them.
+    /// Adds empty details (`{}`), which some Kubernetes responses have.
     #[must_use]
     pub fn with_empty_details(mut self) -> Self {
         self.details.get_or_insert_default();
         self
     }
 
-    /// With a token with which the list can go on.
+    /// Sets the continue token with which the list can resume.
     #[must_use]
     pub fn with_continue(mut self, token: String) -> Self {
         self.next = token;
         self
     }
 
-    /// 404 for a path where there is no resource.
+    /// Returns 404 for a path that matches no resource.
     pub fn no_such_resource() -> Self {
         let message = "the server could not find the requested resource";
         Self::new(404, "NotFound", message).with_empty_details()
     }
 
-    /// 405 for a verb that a resource does not have.
+    /// Returns 405 for a verb that the resource does not support.
     pub fn method_not_allowed() -> Self {
         let message = "the server does not allow this method on the requested resource";
         Self::new(405, "MethodNotAllowed", message).with_empty_details()
     }
 
-    /// 404
+    /// Returns 404 `NotFound` for a missing object.
     pub fn not_found(group: &str, resource: &str, name: &str) -> Self {
         let message = format!(
             "{} {} not found",
@@ -159,7 +163,7 @@ impl Status {
         Self::new(404, "NotFound", message).about(group, resource, name)
     }
 
-    /// 409, on create
+    /// Returns 409 `AlreadyExists` for a create.
     pub fn already_exists(group: &str, resource: &str, name: &str) -> Self {
         let message = format!(
             "{} {} already exists",
@@ -169,7 +173,7 @@ impl Status {
         Self::new(409, "AlreadyExists", message).about(group, resource, name)
     }
 
-    /// 409, on update
+    /// Returns 409 `Conflict` for an update.
     pub fn conflict(group: &str, resource: &str, name: &str, why: impl fmt::Display) -> Self {
         let message = format!(
             "Operation cannot be fulfilled on {} {}: {why}",
@@ -179,7 +183,7 @@ impl Status {
         Self::new(409, "Conflict", message).about(group, resource, name)
     }
 
-    /// 403
+    /// Returns 403 `Forbidden`.
     pub fn forbidden(group: &str, resource: &str, name: &str, why: impl fmt::Display) -> Self {
         let message = match (group, resource, name) {
             ("", "", _) => format!("forbidden: {why}"),
@@ -192,17 +196,17 @@ impl Status {
         Self::new(403, "Forbidden", message).about(group, resource, name)
     }
 
-    /// 401
+    /// Returns 401 `Unauthorized`.
     pub fn unauthorized() -> Self {
         Self::new(401, "Unauthorized", "Unauthorized")
     }
 
-    /// 400
+    /// Returns 400 `BadRequest`.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, "BadRequest", message)
     }
 
-    /// 500
+    /// Returns 500 for an internal error.
     pub fn internal(why: impl fmt::Display) -> Self {
         let message = format!("Internal error occurred: {why}");
         Self::new(500, "InternalError", message).with_cause(Cause {
@@ -211,12 +215,12 @@ impl Status {
         })
     }
 
-    /// 429
+    /// Returns 429 `TooManyRequests`.
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Self {
         Self::new(429, "TooManyRequests", message).with_retry_after(retry_after_seconds)
     }
 
-    /// 422: everything that is wrong with an object of `kind`.
+    /// Returns 422 `Invalid` with the validation errors of an object of `kind`.
     pub fn invalid(group: &str, kind: &str, name: &str, mut errors: Vec<FieldError>) -> Self {
         errors.truncate(MAX_CAUSES);
         let all = aggregate(errors.iter().map(ToString::to_string));
@@ -232,7 +236,7 @@ impl Status {
         status
     }
 
-    /// The answer's body.
+    /// Returns the status as a response body.
     pub fn to_json(&self) -> Value {
         let mut out =
             json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
@@ -306,7 +310,14 @@ impl fmt::Display for Status {
 
 impl std::error::Error for Status {}
 
-/// One thing that is wrong with one field. Prints as `spec.replicas: Invalid value: -1: must be ...`.
+/// A validation error for one field.
+///
+/// ```
+/// use luthier_apiserver::status::FieldError;
+///
+/// let error = FieldError::invalid("spec.replicas", -1, "must not be negative");
+/// assert_eq!(error.to_string(), "spec.replicas: Invalid value: -1: must not be negative");
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldError {
     kind: FieldErrorKind,
@@ -315,7 +326,7 @@ pub struct FieldError {
     detail: String,
 }
 
-/// Kinds of wrong.
+/// The type of a [`FieldError`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "their names are Kubernetes'")]
@@ -335,7 +346,7 @@ pub enum FieldErrorKind {
 }
 
 impl FieldErrorKind {
-    /// The `reason` of the cause.
+    /// Returns the `reason` of the cause.
     pub fn reason(self) -> &'static str {
         self.texts().0
     }
@@ -358,18 +369,19 @@ impl FieldErrorKind {
     }
 }
 
-/// A value as messages show it: strings quoted as Go does, other things as JSON.
+/// The offending value of a [`FieldError`], formatted for its message: strings quoted as in Go,
+/// other values as JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown(String);
+pub struct BadValue(String);
 
-impl Shown {
-    /// Text that is shown as it is.
+impl BadValue {
+    /// Uses `text` verbatim.
     pub fn plain(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// A node of a tree.
-    pub fn node(tree: &Tree, at: At) -> Self {
+    /// Formats a node of a tree.
+    pub fn node(tree: &Tree, at: NodeId) -> Self {
         match tree.str(at) {
             Some(text) => Self(go_quote(&text)),
             None => Self(String::from_utf8_lossy(&tree.bytes_at(at)).into_owned()),
@@ -377,42 +389,42 @@ impl Shown {
     }
 }
 
-impl From<&str> for Shown {
+impl From<&str> for BadValue {
     fn from(text: &str) -> Self {
         Self(go_quote(text))
     }
 }
 
-impl From<&String> for Shown {
+impl From<&String> for BadValue {
     fn from(text: &String) -> Self {
         Self(go_quote(text))
     }
 }
 
-impl From<std::borrow::Cow<'_, str>> for Shown {
+impl From<std::borrow::Cow<'_, str>> for BadValue {
     fn from(text: std::borrow::Cow<'_, str>) -> Self {
         Self(go_quote(&text))
     }
 }
 
-impl From<i64> for Shown {
+impl From<i64> for BadValue {
     fn from(n: i64) -> Self {
         Self(n.to_string())
     }
 }
 
-impl From<bool> for Shown {
+impl From<bool> for BadValue {
     fn from(b: bool) -> Self {
         Self(b.to_string())
     }
 }
 
 impl FieldError {
-    /// An error of any kind.
+    /// Creates an error of the given kind.
     pub fn new(
         kind: FieldErrorKind,
         field: impl Into<String>,
-        value: Option<Shown>,
+        value: Option<BadValue>,
         detail: impl Into<String>,
     ) -> Self {
         Self {
@@ -423,39 +435,40 @@ impl FieldError {
         }
     }
 
-    /// Is missing.
+    /// Reports a required field that is missing.
     pub fn required(field: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Required, field, None, detail)
     }
 
-    /// Is malformed or out of bounds.
+    /// Reports a value that is malformed or out of bounds.
     pub fn invalid(
         field: impl Into<String>,
-        value: impl Into<Shown>,
+        value: impl Into<BadValue>,
         detail: impl Into<String>,
     ) -> Self {
         Self::new(FieldErrorKind::Invalid, field, Some(value.into()), detail)
     }
 
-    /// May not be set, here or now.
+    /// Reports a field that may not be set in this context.
     pub fn forbidden(field: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Forbidden, field, None, detail)
     }
 
-    /// Names something that is not there.
-    pub fn not_found(field: impl Into<String>, value: impl Into<Shown>) -> Self {
+    /// Reports a reference to something that does not exist.
+    pub fn not_found(field: impl Into<String>, value: impl Into<BadValue>) -> Self {
         Self::new(FieldErrorKind::NotFound, field, Some(value.into()), "")
     }
 
-    /// Is there twice.
-    pub fn duplicate(field: impl Into<String>, value: impl Into<Shown>) -> Self {
+    /// Reports a duplicate value.
+    pub fn duplicate(field: impl Into<String>, value: impl Into<BadValue>) -> Self {
         Self::new(FieldErrorKind::Duplicate, field, Some(value.into()), "")
     }
 
-    /// Is none of `supported`, which are shown in this order: sort them, as upstream mostly does.
+    /// Reports a value that is not in `supported`. These are printed in the given order; Kubernetes
+    /// usually sorts them.
     pub fn not_supported(
         field: impl Into<String>,
-        value: impl Into<Shown>,
+        value: impl Into<BadValue>,
         supported: &[&str],
     ) -> Self {
         let all: Vec<String> = supported.iter().map(|s| go_quote(s)).collect();
@@ -467,32 +480,32 @@ impl FieldError {
         Self::new(FieldErrorKind::NotSupported, field, value, detail)
     }
 
-    /// Has more than `most` bytes.
+    /// Reports a value longer than `most` bytes.
     pub fn too_long(field: impl Into<String>, most: usize) -> Self {
         let unit = if most == 1 { "byte" } else { "bytes" };
         let detail = format!("may not be more than {most} {unit}");
         Self::new(FieldErrorKind::TooLong, field, None, detail)
     }
 
-    /// Has more than `most` items.
+    /// Reports a list or map with more than `most` items.
     pub fn too_many(field: impl Into<String>, count: usize, most: usize) -> Self {
         let unit = if most == 1 { "item" } else { "items" };
         let detail = format!("must have at most {most} {unit}");
-        let count = Some(Shown(count.to_string()));
+        let count = Some(BadValue(count.to_string()));
         Self::new(FieldErrorKind::TooMany, field, count, detail)
     }
 
-    /// The path of the field.
+    /// Returns the path of the field.
     pub fn field(&self) -> &str {
         &self.field
     }
 
-    /// What kind of wrong.
+    /// Returns the type of the error.
     pub fn kind(&self) -> FieldErrorKind {
         self.kind
     }
 
-    /// The message without the field's name.
+    /// Returns the message without the field's name.
     pub fn body(&self) -> String {
         let mut out = self.kind.texts().1.to_owned();
         for part in self.value.iter().chain(Some(&self.detail)) {
@@ -518,7 +531,13 @@ fn at_most(text: String, max_bytes: usize) -> String {
     }
 }
 
-/// Several messages in one: `[a, b]`, each but once, and a single one plain.
+/// Joins messages without duplicates. A single message has no brackets.
+///
+/// ```
+/// use luthier_apiserver::status::aggregate;
+///
+/// assert_eq!(aggregate(["a", "b", "a"].map(String::from)), "[a, b]");
+/// ```
 pub fn aggregate(messages: impl IntoIterator<Item = String>) -> String {
     let mut seen = BTreeSet::new();
     let is_new = |message: &String| seen.insert(message.clone());
@@ -529,7 +548,14 @@ pub fn aggregate(messages: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-/// `pods`, `deployments.apps`
+/// Returns a group-qualified resource name.
+///
+/// ```
+/// use luthier_apiserver::status::qualified;
+///
+/// assert_eq!(qualified("", "pods"), "pods");
+/// assert_eq!(qualified("apps", "deployments"), "deployments.apps");
+/// ```
 pub fn qualified(group: &str, resource: &str) -> String {
     match group {
         "" => resource.to_owned(),
@@ -537,7 +563,11 @@ pub fn qualified(group: &str, resource: &str) -> String {
     }
 }
 
-/// Text in quotes as Go's `%q` writes it.
+/// Quotes text like Go's `%q`.
+///
+/// ```
+/// assert_eq!(luthier_apiserver::status::go_quote("a\nb"), r#""a\nb""#);
+/// ```
 pub fn go_quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -567,7 +597,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_error_stands_alone_and_several_in_brackets() {
+    fn only_multiple_errors_are_bracketed() {
         let a = || FieldError::required("a", "");
         let b = FieldError::not_supported("b", "x", &["y", "z"]);
         assert_eq!(a().to_string(), "a: Required value");
@@ -583,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn the_body_leaves_out_what_is_empty() {
+    fn status_body_omits_empty_fields() {
         let body = Status::forbidden("", "pods", "", "no").to_json();
         let expected = json!({
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",

@@ -7,10 +7,10 @@ use crate::{custom, kinds::Kind, tree::Tree};
 struct Unenforced {
     /// `PLURAL.GROUP`
     resource: &'static str,
-    /// Whether an object has the restriction
+    /// Whether an object has the restriction.
     applies: fn(&Tree) -> bool,
     subject: &'static str,
-    /// What happens instead
+    /// The effect of not enforcing it, for the warning.
     effect: &'static str,
 }
 

@@ -1,4 +1,4 @@
-//! Each pod has a service account, and its containers find a token of it.
+//! ServiceAccount admission: gives each pod a service account and mounts its token.
 
 use super::{find, forbidden, is_core, is_create, is_pod_part};
 use crate::{
@@ -6,26 +6,27 @@ use crate::{
     hooks::Write,
     server::Server,
     status::{Result, Status},
-    tree::{At, New, Tree},
+    tree::{NodeId, Tree, Value},
 };
 use std::time::Duration;
 
 const MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME: &str = "kube-api-access-";
-/// A token that its pod renews, the cluster's authority, and the pod's namespace.
+/// The sources of the projected volume: a renewed token, the cluster CA and the pod's namespace.
 const SOURCES: &str = r#"{"sources":[{"serviceAccountToken":{"expirationSeconds":3607,"path":"token"}},{"configMap":{"name":"kube-root-ca.crt","items":[{"key":"ca.crt","path":"ca.crt"}]}},{"downwardAPI":{"items":[{"path":"namespace","fieldRef":{"apiVersion":"v1","fieldPath":"metadata.namespace"}}]}}],"defaultMode":420}"#;
-/// How long a new namespace has to get its default account.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The time to wait for the default service account of a new namespace.
+const DEFAULT_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn is_mirror(pod: &Tree) -> bool {
     let path = ["metadata", "annotations", "kubernetes.io/config.mirror"];
     pod.path(&path).is_some()
 }
 
-/// Finds the account; waits a little for the one that a controller makes for every new namespace.
+/// Finds the pod's service account. Waits briefly for the default one, which a controller creates
+/// in every new namespace.
 async fn account(server: &Server, write: &Write<'_>, pod: &Tree, name: &str) -> Result<Tree> {
     let namespace = write.namespace;
-    let end = server.env.now() + PATIENCE;
+    let end = server.env.now() + DEFAULT_ACCOUNT_TIMEOUT;
     loop {
         if let Some(found) = find(server, "", "serviceaccounts", namespace, name).await? {
             return Ok(found);
@@ -45,8 +46,8 @@ async fn account(server: &Server, write: &Write<'_>, pod: &Tree, name: &str) -> 
     }
 }
 
-fn set(tree: &mut Tree, spec: At, name: &str) {
-    // the older name of the field is kept for clients that read it
+fn set(tree: &mut Tree, spec: NodeId, name: &str) {
+    // The deprecated field name is set too, for clients that read it.
     tree.set(spec, "serviceAccountName", name);
     tree.set(spec, "serviceAccount", name);
 }
@@ -88,7 +89,7 @@ pub(super) async fn assign(server: &Server, write: &Write<'_>, pod: &mut Tree) -
 fn mount(
     server: &Server,
     pod: &mut Tree,
-    spec: At,
+    spec: NodeId,
 ) -> std::result::Result<(), crate::tree::SyntaxError> {
     let volumes = pod.get(spec, "volumes").into_iter();
     let names = volumes
@@ -101,7 +102,7 @@ fn mount(
     let mut used = false;
     for list in ["initContainers", "containers"] {
         let containers = pod.get(spec, list).into_iter();
-        let containers: Vec<At> = containers.flat_map(|c| pod.items(c)).collect();
+        let containers: Vec<NodeId> = containers.flat_map(|c| pod.items(c)).collect();
         for container in containers {
             let mounts = pod.array_at(container, "volumeMounts");
             let taken = pod
@@ -111,7 +112,7 @@ fn mount(
                 continue;
             }
             used = true;
-            let mount = pod.push(mounts, New::Object);
+            let mount = pod.push(mounts, Value::Object);
             pod.set(mount, "name", volume.as_str());
             pod.set(mount, "readOnly", true);
             pod.set(mount, "mountPath", MOUNT);
@@ -119,7 +120,7 @@ fn mount(
     }
     if used && there.is_none() {
         let volumes = pod.array_at(spec, "volumes");
-        let added = pod.push(volumes, New::Object);
+        let added = pod.push(volumes, Value::Object);
         pod.set(added, "name", volume.as_str());
         pod.set_json(added, "projected", SOURCES.as_bytes())?;
     }
@@ -163,7 +164,7 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, pod: &Tree) -> Res
             .collect::<Vec<_>>()
     };
     let (mountable, pull) = (names("secrets"), names("imagePullSecrets"));
-    let items = |at: At, field: &str| {
+    let items = |at: NodeId, field: &str| {
         let list = pod.get(at, field).into_iter();
         list.flat_map(|l| pod.items(l)).collect::<Vec<_>>()
     };

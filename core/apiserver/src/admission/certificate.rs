@@ -1,4 +1,4 @@
-//! Who may approve and sign certificates.
+//! Permission checks for approving and signing CertificateSigningRequests.
 
 use super::{forbidden, is_create};
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use luthier_pki::SigningRequest;
 
-/// The request that an object carries.
+/// Parses the PKCS #10 request in a CertificateSigningRequest.
 pub(super) fn request(csr: &Tree) -> std::result::Result<SigningRequest, String> {
     let text = csr.text(csr.root(), &["spec", "request"]);
     let pem = STANDARD.decode(&*text).map_err(|e| e.to_string())?;

@@ -8,7 +8,7 @@ use crate::{
     request::Info,
     server::Server,
     status::{FieldError, Result, Status},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::collections::BTreeSet;
 
@@ -85,7 +85,7 @@ pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()
     }
 }
 
-fn items(tree: &Tree, at: At, path: &[&str]) -> Vec<At> {
+fn items(tree: &Tree, at: NodeId, path: &[&str]) -> Vec<NodeId> {
     let list = tree.path_from(at, path).into_iter();
     list.flat_map(|list| tree.items(list)).collect()
 }
@@ -108,7 +108,7 @@ fn changed_drivers(old: &Tree, new: &Tree) -> BTreeSet<String> {
 /// Returns the node of an allocation that selects exactly one by name.
 fn allocated_node(claim: &Tree) -> Option<String> {
     let only = |at, path: &[&str]| {
-        <[At; 1]>::try_from(items(claim, at, path))
+        <[NodeId; 1]>::try_from(items(claim, at, path))
             .ok()
             .map(|[one]| one)
     };

@@ -1,4 +1,5 @@
-//! Admin access reaches devices that others are using, so only namespaces that are labelled for it may ask for it (KEP-5018).
+//! Restricts admin access to devices to namespaces that are labelled for it (KEP-5018), because it
+//! reaches devices that others are using.
 
 use super::{find, is_create};
 use crate::{
@@ -33,7 +34,7 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Res
         let is_set = |item| tree.path_from(item, flag).and_then(|at| tree.bool(at)) == Some(true);
         tree.items(tree.path(list)?).position(is_set)
     };
-    // What was granted stays when the label goes
+    // Access that was granted stays valid when the label is removed.
     let (Some(i), None) = (asks(new), write.old.and_then(asks)) else {
         return Ok(());
     };

@@ -1,4 +1,4 @@
-//! Limits of a namespace (LimitRange): what containers get when they say nothing, and what they may ask for.
+//! LimitRanger admission: applies a namespace's default resources and enforces its bounds.
 
 use super::{forbidden, is_core, is_create, is_pod_part};
 use crate::{
@@ -6,14 +6,14 @@ use crate::{
     schema::quantity::{self, Quantity},
     server::Server,
     status::{Result, aggregate},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::collections::BTreeMap;
 
-/// Amounts by resource, as they are written.
+/// Quantities by resource name, as text.
 type Amounts = BTreeMap<String, String>;
 
-fn amounts(tree: &Tree, at: At, path: &[&str]) -> Amounts {
+fn amounts(tree: &Tree, at: NodeId, path: &[&str]) -> Amounts {
     let list = tree.path_from(at, path).into_iter();
     let fields = list.flat_map(|l| tree.fields(l));
     fields
@@ -21,14 +21,14 @@ fn amounts(tree: &Tree, at: At, path: &[&str]) -> Amounts {
         .collect()
 }
 
-/// The limits that hold in the namespace of a write, each with its tree.
+/// Returns the LimitRanges in the namespace of a write.
 fn ranges(server: &Server, write: &Write<'_>) -> Vec<Tree> {
     let view = server.view();
     let ranges = view.resource("", "limitranges").namespace(write.namespace);
     ranges.map(|r| r.tree()).collect()
 }
 
-fn limits(range: &Tree) -> Vec<At> {
+fn limits(range: &Tree) -> Vec<NodeId> {
     let limits = range.path(&["spec", "limits"]).into_iter();
     limits.flat_map(|l| range.items(l)).collect()
 }
@@ -57,7 +57,7 @@ pub(super) fn fill(server: &Server, write: &Write<'_>, pod: &mut Tree) -> Result
             ("initContainers", "init container"),
         ] {
             let containers = pod.get(spec, list).into_iter();
-            let containers: Vec<At> = containers.flat_map(|c| pod.items(c)).collect();
+            let containers: Vec<NodeId> = containers.flat_map(|c| pod.items(c)).collect();
             for container in containers {
                 let name = pod.text(container, &["name"]).into_owned();
                 let resources = pod.object_at(container, "resources");
@@ -141,7 +141,7 @@ pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()
     }
 }
 
-fn containers(pod: &Tree) -> Vec<At> {
+fn containers(pod: &Tree) -> Vec<NodeId> {
     let lists = ["containers", "initContainers"].into_iter();
     let lists = lists.filter_map(|list| pod.path(&["spec", list]));
     lists.flat_map(|list| pod.items(list)).collect()
@@ -219,10 +219,11 @@ fn too_large(
     }
 }
 
-/// What a pod asks for as a whole: its containers and sidecars together, or more if starting takes more.
+/// Returns a pod's total: the sum of its containers and sidecars, or the peak during initialization
+/// if that is higher.
 pub(super) fn total(pod: &Tree, field: &str) -> Amounts {
     type Sums = BTreeMap<String, Quantity>;
-    let of = |container: At| -> Sums {
+    let of = |container: NodeId| -> Sums {
         let own = amounts(pod, container, &["resources", field]);
         own.into_iter()
             .filter_map(|(k, v)| Some((k, quantity::parse(&v)?)))

@@ -1,4 +1,4 @@
-//! Objects live in namespaces that are there and stay.
+//! NamespaceLifecycle admission: objects are created only in active namespaces.
 
 use super::{find, forbidden, is_create};
 use crate::{

@@ -1,4 +1,5 @@
-//! A node's agent changes its own node and the pods that run there, nothing else. New nodes are not ready.
+//! NodeRestriction admission: a kubelet may change only its own Node and the pods bound to it. New
+//! nodes are also tainted as not ready.
 
 mod mirror;
 mod token;
@@ -9,13 +10,13 @@ use crate::{
     hooks::{Operation, Write},
     server::Server,
     status::{Result, Status, go_quote},
-    tree::{New, Tree},
+    tree::{Tree, Value},
 };
 use std::collections::BTreeSet;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
-/// Labels of Kubernetes' own that an agent may set on its node.
+/// The Kubernetes labels that a kubelet may set on its node.
 const OWN_LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
     "kubernetes.io/os",
@@ -30,7 +31,7 @@ const OWN_LABELS: [&str; 11] = [
     "topology.kubernetes.io/region",
 ];
 
-/// `new` is none for deletions.
+/// Restricts the writes of a kubelet. `new` is `None` for a deletion.
 pub(super) async fn restrict(
     server: &Server,
     write: &Write<'_>,
@@ -48,7 +49,7 @@ pub(super) async fn restrict(
             new.text(t, &["key"]) == NOT_READY && new.text(t, &["effect"]) == "NoSchedule"
         });
         if !there {
-            let taint = new.push(taints, New::Object);
+            let taint = new.push(taints, Value::Object);
             new.set(taint, "key", NOT_READY);
             new.set(taint, "effect", "NoSchedule");
         }

@@ -1,11 +1,11 @@
-//! What pods get from classes, nodes and the cluster: priority, tolerations, overhead, labels.
+//! Admission that sets a pod's priority, tolerations, overhead and topology labels.
 
 use super::{find, forbidden, is_core, is_create};
 use crate::{
     hooks::{Operation, Write},
     server::Server,
     status::{Result, go_quote},
-    tree::{At, New, Tree},
+    tree::{NodeId, Tree, Value},
 };
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -15,12 +15,12 @@ const PLACES: [&str; 2] = [
     "topology.kubernetes.io/region",
 ];
 
-/// How long a pod stays on a node that is gone, in seconds, unless the pod says otherwise.
+/// The `tolerationSeconds` given to pods that do not set their own for an unavailable node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DefaultTolerations {
-    /// On a node that is not ready
+    /// Seconds that a pod stays on a node that is not ready.
     pub not_ready: i64,
-    /// On a node that nobody hears from
+    /// Seconds that a pod stays on a node that is unreachable.
     pub unreachable: i64,
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn fill(server: &Server, write: &Write<'_>, new: &mut Tree) -> 
     Ok(())
 }
 
-/// Labels that say where the node is, copied to what runs there.
+/// Copies the node's topology labels to `new`.
 fn place(server: &Server, node: &str, new: &mut Tree) {
     let view = server.view();
     let Some(node) = view.get("", "nodes", "", node).filter(|_| !node.is_empty()) else {
@@ -85,7 +85,7 @@ fn place(server: &Server, node: &str, new: &mut Tree) {
     }
 }
 
-/// The class that holds where none is named: of several the lowest.
+/// Returns the default PriorityClass; if there are several, the lowest.
 fn default_class(server: &Server) -> Option<Tree> {
     let view = server.view();
     let classes = view.resource("scheduling.k8s.io", "priorityclasses").iter();
@@ -102,7 +102,7 @@ fn value(class: &Tree) -> i64 {
     value.and_then(|v| class.i64(v)).unwrap_or(0)
 }
 
-fn priority(server: &Server, write: &Write<'_>, pod: &mut Tree, spec: At) -> Result<()> {
+fn priority(server: &Server, write: &Write<'_>, pod: &mut Tree, spec: NodeId) -> Result<()> {
     let refuse = |pod: &Tree, why: String| Err(forbidden(write, Some(pod), why));
     let name = pod.text(spec, &["priorityClassName"]).into_owned();
     let class = if name.is_empty() {
@@ -157,7 +157,7 @@ fn priority(server: &Server, write: &Write<'_>, pod: &mut Tree, spec: At) -> Res
     Ok(())
 }
 
-pub(super) fn tolerations(default: DefaultTolerations, pod: &mut Tree, spec: At) {
+pub(super) fn tolerations(default: DefaultTolerations, pod: &mut Tree, spec: NodeId) {
     let tolerates = |pod: &Tree, taint: &str| {
         let list = pod.get(spec, "tolerations").into_iter();
         let mut all = list.flat_map(|l| pod.items(l));
@@ -170,12 +170,12 @@ pub(super) fn tolerations(default: DefaultTolerations, pod: &mut Tree, spec: At)
         (NOT_READY, default.not_ready),
         (UNREACHABLE, default.unreachable),
     ];
-    // which are missing is told before any is added
+    // Missing entries are reported before any is added.
     let missing =
         defaults.map(|(taint, seconds)| (!tolerates(pod, taint)).then_some((taint, seconds)));
     for (taint, seconds) in missing.into_iter().flatten() {
         let list = pod.array_at(spec, "tolerations");
-        let toleration = pod.push(list, New::Object);
+        let toleration = pod.push(list, Value::Object);
         pod.set(toleration, "key", taint);
         pod.set(toleration, "operator", "Exists");
         pod.set(toleration, "effect", "NoExecute");
@@ -187,7 +187,7 @@ async fn class_of(
     server: &Server,
     write: &Write<'_>,
     pod: &Tree,
-    spec: At,
+    spec: NodeId,
 ) -> Result<Option<Tree>> {
     let name = pod.text(spec, &["runtimeClassName"]);
     if name.is_empty() {
@@ -202,7 +202,12 @@ async fn class_of(
     }
 }
 
-async fn runtime_class(server: &Server, write: &Write<'_>, pod: &mut Tree, spec: At) -> Result<()> {
+async fn runtime_class(
+    server: &Server,
+    write: &Write<'_>,
+    pod: &mut Tree,
+    spec: NodeId,
+) -> Result<()> {
     let Some(class) = class_of(server, write, pod, spec).await? else {
         return Ok(());
     };

@@ -1,7 +1,8 @@
-//! ResourceQuota: what a namespace may have of each thing.
+//! ResourceQuota admission: enforces the limits on a namespace's total usage.
 //!
-//! What a new object takes is added to the quota's `status.used` by compare and swap, so that two that come together cannot both
-//! take the last of it. A controller counts again what is there; it gives back what went, and what was charged for nothing.
+//! The usage of a new object is added to the quota's `status.used` by compare-and-swap, so that two
+//! concurrent requests cannot both take the remainder. The quota controller recounts the usage,
+//! which releases the charges for deleted objects and failed requests.
 
 use super::forbidden;
 use crate::{
@@ -11,17 +12,17 @@ use crate::{
     schema::quantity,
     server::{Server, key_of, store_failed, store_key},
     status::{Result, Status},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use luthier_store::{Compare, Put, Revision, Txn};
 use std::collections::{BTreeMap, BTreeSet};
 
-const ONE: i128 = 1_000_000_000;
-/// What a request for all devices of a class is charged: the most that a claim can be allocated.
+const NANOS_PER_UNIT: i128 = 1_000_000_000;
+/// The charge for a request for all devices of a class: the most that a claim can be allocated.
 const MAX_DEVICES: i64 = 32;
 const RESOURCE: &str = "/resourcequotas";
-/// Of these each container must say how much it takes, if a quota counts them.
-const TO_BE_SAID: [&str; 6] = [
+/// The resources that every container must specify if a quota counts them.
+const REQUIRED_RESOURCES: [&str; 6] = [
     "cpu",
     "memory",
     "requests.cpu",
@@ -30,7 +31,7 @@ const TO_BE_SAID: [&str; 6] = [
     "limits.memory",
 ];
 
-/// Amounts in billionths, by the names that quotas have for them.
+/// Quantities in billionths, by their resource names in quotas.
 type Usage = BTreeMap<String, i128>;
 
 pub(super) async fn charge(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
@@ -45,7 +46,7 @@ pub(super) async fn charge(server: &Server, write: &Write<'_>, new: &Tree) -> Re
     if names.is_empty() {
         return Ok(());
     }
-    // Every quota is checked before the first is written, so that a refusal charges nothing.
+    // Every quota is checked before the first is written, so that a rejection charges nothing.
     for name in &names[1..] {
         charge_one(server, write, new, name, true).await?;
     }
@@ -68,14 +69,14 @@ fn is_counted(write: &Write<'_>, new: &Tree) -> bool {
         (Operation::Create, _, "") => true,
         _ if write.operation != Operation::Update || !write.kind.group.is_empty() => false,
         (_, "services" | "persistentvolumeclaims", "") | (_, "pods", "resize") => true,
-        // the pod can move into the scope Terminating
+        // The pod can move into the scope Terminating.
         (_, "pods", "") => changes(&["spec", "activeDeadlineSeconds"]),
         (_, "persistentvolumeclaims", "status") => changes(&["status", "allocatedResources"]),
         _ => false,
     }
 }
 
-/// Whether it is done; another may have written the quota in the meantime.
+/// Charges one quota. Returns false if a concurrent write changed the quota first.
 async fn charge_one(
     server: &Server,
     write: &Write<'_>,
@@ -110,7 +111,7 @@ async fn charge_one(
         .filter_map(|(k, v)| Some((k.to_owned(), quota.str(v)?.into_owned())))
         .collect();
     if is_pod {
-        let missing = unsaid(new, &limits);
+        let missing = missing_resources(new, &limits);
         if !missing.is_empty() {
             let why = format!("failed quota: {name}: must specify {missing}");
             return Err(forbidden(write, Some(new), why));
@@ -160,14 +161,14 @@ async fn charge_one(
     Ok(done.succeeded)
 }
 
-fn texts(tree: &Tree, at: Option<At>) -> Vec<String> {
+fn texts(tree: &Tree, at: Option<NodeId>) -> Vec<String> {
     let items = at.into_iter().flat_map(|l| tree.items(l));
     items
         .filter_map(|i| Some(tree.str(i)?.into_owned()))
         .collect()
 }
 
-/// Whether the quota's scopes take in the object. All but one are about pods.
+/// Returns whether the quota's scopes match the object. All scopes but one apply to pods.
 fn covers(quota: &Tree, write: &Write<'_>, object: &Tree) -> bool {
     let matches = |scope: &str, term| match (&*write.kind.group, &*write.kind.plural) {
         ("", "pods") => in_scope(object, scope, term),
@@ -184,7 +185,7 @@ fn covers(quota: &Tree, write: &Write<'_>, object: &Tree) -> bool {
 }
 
 /// Returns whether a scope's term selects a class name, which is empty if there is none.
-fn selects(class: &str, term: Option<(&Tree, At)>) -> bool {
+fn selects(class: &str, term: Option<(&Tree, NodeId)>) -> bool {
     let Some((quota, term)) = term else {
         return !class.is_empty();
     };
@@ -199,7 +200,7 @@ fn selects(class: &str, term: Option<(&Tree, At)>) -> bool {
     }
 }
 
-fn has_attributes_class(claim: &Tree, term: Option<(&Tree, At)>) -> bool {
+fn has_attributes_class(claim: &Tree, term: Option<(&Tree, NodeId)>) -> bool {
     let paths: [&[&str]; 3] = [
         &["spec", "volumeAttributesClassName"],
         &["status", "currentVolumeAttributesClassName"],
@@ -217,7 +218,7 @@ fn has_attributes_class(claim: &Tree, term: Option<(&Tree, At)>) -> bool {
     }
 }
 
-fn in_scope(pod: &Tree, scope: &str, term: Option<(&Tree, At)>) -> bool {
+fn in_scope(pod: &Tree, scope: &str, term: Option<(&Tree, NodeId)>) -> bool {
     let ends = pod.path(&["spec", "activeDeadlineSeconds"]).is_some();
     let class = pod.text(pod.root(), &["status", "qosClass"]);
     match scope {
@@ -241,8 +242,8 @@ fn in_scope(pod: &Tree, scope: &str, term: Option<(&Tree, At)>) -> bool {
     }
 }
 
-/// Which containers do not say what they must, as `limits.cpu for: a,b; memory for: a`.
-fn unsaid(pod: &Tree, limits: &BTreeMap<String, String>) -> String {
+/// Lists the containers that omit a required resource, as `limits.cpu for: a,b; memory for: a`.
+fn missing_resources(pod: &Tree, limits: &BTreeMap<String, String>) -> String {
     let is_set = |list| {
         pod.path(&["spec", "resources", list])
             .is_some_and(|at| !pod.is_empty(at))
@@ -252,9 +253,12 @@ fn unsaid(pod: &Tree, limits: &BTreeMap<String, String>) -> String {
     }
     let lists = ["containers", "initContainers"].into_iter();
     let lists = lists.filter_map(|list| pod.path(&["spec", list]));
-    let containers: Vec<At> = lists.flat_map(|l| pod.items(l)).collect();
+    let containers: Vec<NodeId> = lists.flat_map(|l| pod.items(l)).collect();
     let mut parts = Vec::new();
-    for name in limits.keys().filter(|n| TO_BE_SAID.contains(&n.as_str())) {
+    for name in limits
+        .keys()
+        .filter(|n| REQUIRED_RESOURCES.contains(&n.as_str()))
+    {
         let (list, resource) = match name.split_once('.') {
             Some((list, resource)) => (list, resource),
             None => ("requests", name.as_str()),
@@ -274,7 +278,7 @@ fn unsaid(pod: &Tree, limits: &BTreeMap<String, String>) -> String {
     parts.join("; ")
 }
 
-fn amount(tree: &Tree, at: At, path: &[&str]) -> i128 {
+fn amount(tree: &Tree, at: NodeId, path: &[&str]) -> i128 {
     let found = tree.path_from(at, path);
     let found = found.and_then(|f| quantity::parse(&tree.str(f)?));
     found.map_or(0, |q| q.nano())
@@ -283,7 +287,7 @@ fn amount(tree: &Tree, at: At, path: &[&str]) -> i128 {
 fn usage(write: &Write<'_>, object: &Tree) -> Usage {
     let (group, plural) = (&*write.kind.group, &*write.kind.plural);
     let qualified = crate::status::qualified(group, plural);
-    let mut usage = Usage::from([(format!("count/{qualified}"), ONE)]);
+    let mut usage = Usage::from([(format!("count/{qualified}"), NANOS_PER_UNIT)]);
     if (group, plural) == ("resource.k8s.io", "resourceclaims") {
         of_devices(object, &mut usage);
     }
@@ -291,7 +295,7 @@ fn usage(write: &Write<'_>, object: &Tree) -> Usage {
         return usage;
     }
     let root = object.root();
-    usage.insert(plural.to_owned(), ONE);
+    usage.insert(plural.to_owned(), NANOS_PER_UNIT);
     match plural {
         "pods" => of_pod(object, &mut usage),
         "services" => {
@@ -302,10 +306,10 @@ fn usage(write: &Write<'_>, object: &Tree) -> Usage {
                 .filter(|p| object.get(*p, "nodePort").is_some())
                 .count();
             if kind == "LoadBalancer" {
-                usage.insert("services.loadbalancers".into(), ONE);
+                usage.insert("services.loadbalancers".into(), NANOS_PER_UNIT);
             }
             if matches!(&*kind, "LoadBalancer" | "NodePort") {
-                usage.insert("services.nodeports".into(), ONE * open as i128);
+                usage.insert("services.nodeports".into(), NANOS_PER_UNIT * open as i128);
             }
         }
         "persistentvolumeclaims" => {
@@ -320,7 +324,7 @@ fn usage(write: &Write<'_>, object: &Tree) -> Usage {
             if !class.is_empty() {
                 let of = |what: &str| format!("{class}.storageclass.storage.k8s.io/{what}");
                 usage.insert(of("requests.storage"), size);
-                usage.insert(of("persistentvolumeclaims"), ONE);
+                usage.insert(of("persistentvolumeclaims"), NANOS_PER_UNIT);
             }
         }
         _ => {}
@@ -350,17 +354,18 @@ fn of_devices(claim: &Tree, usage: &mut Usage) {
         }
         for (class, count) in largest {
             let name = format!("{class}.deviceclass.resource.k8s.io/devices");
-            *usage.entry(name).or_default() += ONE * i128::from(count);
+            *usage.entry(name).or_default() += NANOS_PER_UNIT * i128::from(count);
         }
     }
 }
 
-/// The larger of what the containers take while they run, and what the greediest takes that runs before them.
+/// Adds a pod's usage: the sum of its running containers, or its largest init container if that is
+/// more.
 fn of_pod(pod: &Tree, usage: &mut Usage) {
     let Some(spec) = pod.path(&["spec"]) else {
         return;
     };
-    let list = |name: &str| -> Vec<At> {
+    let list = |name: &str| -> Vec<NodeId> {
         let list = pod.get(spec, name).into_iter();
         list.flat_map(|l| pod.items(l)).collect()
     };
@@ -379,7 +384,7 @@ fn of_pod(pod: &Tree, usage: &mut Usage) {
         .flat_map(|at| pod.fields(at));
     names.extend(overhead.map(|(name, _)| ("requests", name.to_owned())));
     for (kind, resource) in names {
-        let of = |at: At| amount(pod, at, &["resources", kind, &resource]);
+        let of = |at: NodeId| amount(pod, at, &["resources", kind, &resource]);
         let (mut beside, mut most) = (0_i128, 0);
         for at in &first {
             if pod.text(*at, &["restartPolicy"]) == "Always" {

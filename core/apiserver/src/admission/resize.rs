@@ -1,7 +1,7 @@
-//! A pod is resized only to what its node can carry out.
+//! Rejects a pod resize that the pod's node cannot carry out.
 //!
-//! Unlike Kubernetes, a pod whose Node is missing or reports no allocatable amount is let through:
-//! the kubelet has the last word on both.
+//! Unlike in Kubernetes, a pod whose Node is missing or reports no allocatable amount is admitted:
+//! the kubelet makes the final decision in both cases.
 
 use super::{forbidden, is_pod_part, limits::total};
 use crate::{
@@ -9,14 +9,14 @@ use crate::{
     schema::quantity,
     server::Server,
     status::{Cause, Result, go_quote},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 
 pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
     let Some(old) = write.old.filter(|_| is_pod_part(write, "resize")) else {
         return Ok(());
     };
-    let differs = |is: Option<At>, was: Option<At>| match (is, was) {
+    let differs = |is: Option<NodeId>, was: Option<NodeId>| match (is, was) {
         (Some(is), Some(was)) => !new.equal(is, old, was),
         (is, was) => is.is_some() != was.is_some(),
     };
@@ -49,7 +49,7 @@ pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()
         );
         return refuse(why, "NodeCapacity");
     }
-    let init = |pod: &Tree| -> Vec<At> {
+    let init = |pod: &Tree| -> Vec<NodeId> {
         let list = pod.path(&["spec", "initContainers"]).into_iter();
         list.flat_map(|list| pod.items(list)).collect()
     };

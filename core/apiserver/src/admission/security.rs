@@ -1,4 +1,4 @@
-//! PodSecurity: namespaces say by labels what their pods may do.
+//! PodSecurity admission: enforces the Pod Security Standard that a namespace's labels select.
 
 use super::{
     find, forbidden,
@@ -9,7 +9,7 @@ use crate::{
     preparation::pod_of,
     server::Server,
     status::{FieldError, Result, Status, go_quote},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::collections::BTreeMap;
 
@@ -25,8 +25,8 @@ const IGNORED_SUBRESOURCES: [&str; 8] = [
     "proxy",
     "status",
 ];
-/// How many of a namespace's pods are looked at when it becomes stricter.
-const MOST_PODS: usize = 3000;
+/// The number of existing pods that are checked when a namespace's level becomes stricter.
+const MAX_CHECKED_PODS: usize = 3000;
 
 /// A level and the version of its rules, as `baseline:latest`.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -45,12 +45,12 @@ impl Rule {
         }
     }
 
-    fn violations(self, tree: &Tree, pod: At) -> Vec<Violation> {
+    fn violations(self, tree: &Tree, pod: NodeId) -> Vec<Violation> {
         violations(tree, pod, self.0, self.1)
     }
 }
 
-/// What a namespace demands: more is refused, or warned of.
+/// A namespace's policy: the levels above which pods are rejected or cause a warning.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 struct Policy {
     enforce: Rule,
@@ -75,7 +75,8 @@ fn version(text: &str) -> Option<Version> {
     }
 }
 
-/// What is wrong with a namespace's labels comes with it. What cannot be read is as strict as can be where it enforces.
+/// Parses a namespace's policy, and returns the errors in its labels with it. An invalid `enforce`
+/// label counts as the strictest setting.
 fn policy(namespace: &Tree) -> (Policy, Vec<FieldError>) {
     let mut errors = Vec::new();
     let labels = namespace.path(&["metadata", "labels"]);
@@ -128,7 +129,7 @@ fn policy(namespace: &Tree) -> (Policy, Vec<FieldError>) {
     (Policy { enforce, warn }, errors)
 }
 
-/// Such as `privileged (container "c" must not ..), hostPort (..)`.
+/// Formats violations as `privileged (container "c" must not ..), hostPort (..)`.
 fn details(violations: &[Violation]) -> String {
     let all: Vec<String> = violations
         .iter()
@@ -176,7 +177,7 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Res
     Ok(())
 }
 
-/// Containers and their images: all that matters here and can change in a pod.
+/// Returns the images by container name: the only relevant part of a pod that can change.
 fn images(pod: &Tree) -> BTreeMap<String, String> {
     let lists = ["initContainers", "containers", "ephemeralContainers"];
     let lists = lists.iter().filter_map(|list| pod.path(&["spec", list]));
@@ -185,7 +186,8 @@ fn images(pod: &Tree) -> BTreeMap<String, String> {
     all.map(|c| (text(c, "name"), text(c, "image"))).collect()
 }
 
-/// Labels must be good, and when a namespace becomes stricter, its user hears of pods that would not be let in now.
+/// Validates a namespace's labels. If its level becomes stricter, warns about existing pods that
+/// violate the new level.
 fn check_namespace(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
     let (now, errors) = policy(new);
     let before = write.old.map(policy);
@@ -205,7 +207,7 @@ fn check_namespace(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()>
     let pods = view.resource("", "pods").namespace(write.name);
     let pods: Vec<_> = pods.collect();
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for pod in pods.iter().take(MOST_PODS) {
+    for pod in pods.iter().take(MAX_CHECKED_PODS) {
         let tree = pod.tree();
         let bad = is.violations(&tree, tree.root());
         if !bad.is_empty() {
@@ -214,9 +216,9 @@ fn check_namespace(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()>
             names.push(pod.name().to_owned());
         }
     }
-    if pods.len() > MOST_PODS {
+    if pods.len() > MAX_CHECKED_PODS {
         write.request.warn(format!(
-            "new PodSecurity enforce level only checked against the first {MOST_PODS} of {} existing pods",
+            "new PodSecurity enforce level only checked against the first {MAX_CHECKED_PODS} of {} existing pods",
             pods.len()
         ));
     }

@@ -1,12 +1,12 @@
-//! The Pod Security Standards: what pods of the levels `baseline` and `restricted` may not ask for.
+//! The checks of the Pod Security Standards `baseline` and `restricted`.
 
 use crate::{
     status::go_quote,
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::collections::BTreeSet;
 
-/// How strict a namespace is.
+/// A Pod Security level.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     Privileged,
@@ -14,7 +14,7 @@ pub(super) enum Level {
     Restricted,
 }
 
-/// The minor version of Kubernetes whose rules hold. The newest is greater than all that exist.
+/// The Kubernetes minor version whose rules apply. `latest` is greater than every real version.
 pub(super) type Version = u32;
 pub(super) const LATEST: Version = Version::MAX;
 
@@ -33,8 +33,8 @@ const CAPABILITIES: [&str; 13] = [
     "SETUID",
     "SYS_CHROOT",
 ];
-/// Kernel settings that only touch the pod, and since when they may be set.
-const SETTINGS: [(&str, Version); 12] = [
+/// The sysctls that affect only the pod, each with the first version that allows it.
+const SAFE_SYSCTLS: [(&str, Version); 12] = [
     ("kernel.shm_rmid_forced", 0),
     ("net.ipv4.ip_local_port_range", 0),
     ("net.ipv4.tcp_syncookies", 0),
@@ -63,20 +63,25 @@ const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
 const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-/// What a pod does that its level forbids: in a few words, and in detail.
+/// A failed check: a short reason and its detail.
 pub(super) type Violation = (&'static str, String);
 
 /// A pod, or the template of one.
 struct Pod<'a> {
     tree: &'a Tree,
-    metadata: Option<At>,
-    spec: At,
-    containers: Vec<At>,
+    metadata: Option<NodeId>,
+    spec: NodeId,
+    containers: Vec<NodeId>,
     version: Version,
 }
 
-/// What of `pod` (an object with `metadata` and `spec`) the level forbids.
-pub(super) fn violations(tree: &Tree, pod: At, level: Level, version: Version) -> Vec<Violation> {
+/// Returns the checks of `level` that `pod` (an object with `metadata` and `spec`) fails.
+pub(super) fn violations(
+    tree: &Tree,
+    pod: NodeId,
+    level: Level,
+    version: Version,
+) -> Vec<Violation> {
     let Some(spec) = tree.get(pod, "spec") else {
         return Vec::new();
     };
@@ -113,7 +118,7 @@ pub(super) fn violations(tree: &Tree, pod: At, level: Level, version: Version) -
         Pod::root_user,
         Pod::strict_seccomp,
     ];
-    // a stricter rule about the same thing takes the place of the weaker one
+    // A stricter check replaces the weaker one on the same subject.
     let overridden: &[usize] = match version {
         _ if level != Level::Restricted => &[],
         0..19 => &[3],
@@ -147,27 +152,27 @@ fn many(one: &str, count: usize) -> String {
     }
 }
 
-/// Such as `containers "a", "b"`.
+/// Formats names as `containers "a", "b"`.
 fn named(what: &str, names: &[String]) -> String {
     format!("{} {}", many(what, names.len()), quoted(names))
 }
 
 impl Pod<'_> {
-    fn text(&self, at: At, path: &[&str]) -> String {
+    fn text(&self, at: NodeId, path: &[&str]) -> String {
         self.tree.text(at, path).into_owned()
     }
 
-    fn flag(&self, at: At, path: &[&str]) -> Option<bool> {
+    fn flag(&self, at: NodeId, path: &[&str]) -> Option<bool> {
         self.tree
             .path_from(at, path)
             .and_then(|f| self.tree.bool(f))
     }
 
-    fn number(&self, at: At, path: &[&str]) -> Option<i64> {
+    fn number(&self, at: NodeId, path: &[&str]) -> Option<i64> {
         self.tree.path_from(at, path).and_then(|f| self.tree.i64(f))
     }
 
-    fn texts(&self, at: At, path: &[&str]) -> Vec<String> {
+    fn texts(&self, at: NodeId, path: &[&str]) -> Vec<String> {
         let list = self.tree.path_from(at, path).into_iter();
         let items = list.flat_map(|l| self.tree.items(l));
         items
@@ -175,14 +180,14 @@ impl Pod<'_> {
             .collect()
     }
 
-    /// The names of the containers for which it holds.
-    fn containers(&self, bad: impl Fn(At) -> bool) -> Vec<String> {
+    /// Returns the names of the containers for which `bad` is true.
+    fn containers(&self, bad: impl Fn(NodeId) -> bool) -> Vec<String> {
         let found = self.containers.iter().filter(|c| bad(**c));
         found.map(|c| self.text(*c, &["name"])).collect()
     }
 
-    /// The pod itself and its containers, for which it holds, as one says it.
-    fn setters(&self, bad: impl Fn(At) -> bool) -> Option<String> {
+    /// Names the pod and those of its containers for which `bad` is true, for use in a message.
+    fn setters(&self, bad: impl Fn(NodeId) -> bool) -> Option<String> {
         let pod = bad(self.spec).then(|| "pod".to_owned());
         let names = self.containers(bad);
         let containers = (!names.is_empty()).then(|| named("container", &names));
@@ -190,7 +195,7 @@ impl Pod<'_> {
         (!all.is_empty()).then(|| all.join(" and "))
     }
 
-    /// Values of a field of the security contexts that are not among the good ones.
+    /// Returns the values of a security context field that are not in `good`.
     fn other_values(&self, field: &[&str], good: &[&str]) -> BTreeSet<String> {
         let all = self.containers.iter().chain([&self.spec]);
         let set = all.filter(|c| self.tree.path_from(**c, field).is_some());
@@ -206,7 +211,7 @@ impl Pod<'_> {
             .collect()
     }
 
-    /// With user namespaces, root in the pod is nobody outside.
+    /// Returns whether the pod has a user namespace, in which root is unprivileged on the host.
     fn has_own_users(&self) -> bool {
         self.version >= 35 && self.flag(self.spec, &["hostUsers"]) == Some(false)
     }
@@ -247,7 +252,7 @@ impl Pod<'_> {
         (!setters.is_empty()).then_some((reason, detail))
     }
 
-    fn added(&self, at: At) -> Vec<String> {
+    fn added(&self, at: NodeId) -> Vec<String> {
         self.texts(at, &["securityContext", "capabilities", "add"])
     }
 
@@ -288,8 +293,8 @@ impl Pod<'_> {
         (!details.is_empty()).then(|| ("unrestricted capabilities", details.join("; ")))
     }
 
-    /// A `host:` image runs a program of the node with the node's files. Like a Windows
-    /// `hostProcess` container, it is refused from `baseline` up, in every version.
+    /// Reports `host:` images, which run a program of the node with the node's files. Like a
+    /// Windows `hostProcess` container, they are rejected from `baseline` up, in every version.
     fn host_programs(&self) -> Option<Violation> {
         let names =
             self.containers(|at| self.text(at, &["image"]).trim_start().starts_with("host:"));
@@ -309,7 +314,7 @@ impl Pod<'_> {
         (!all.is_empty()).then(|| ("host namespaces", all.join(", ")))
     }
 
-    /// The pod's volumes: name and kind.
+    /// Returns the name and type of each of the pod's volumes.
     fn volume_kinds(&self) -> Vec<(String, String)> {
         let list = self.tree.get(self.spec, "volumes").into_iter();
         let volumes = list.flat_map(|l| self.tree.items(l));
@@ -348,8 +353,8 @@ impl Pod<'_> {
         })
     }
 
-    /// Containers that use what is the host's.
-    fn uses(&self, what: &str, quote: bool, of: impl Fn(At) -> Vec<String>) -> Option<String> {
+    /// Reports the containers that use a resource of the host.
+    fn uses(&self, what: &str, quote: bool, of: impl Fn(NodeId) -> Vec<String>) -> Option<String> {
         let names = self.containers(|at| !of(at).is_empty());
         let all: BTreeSet<String> = self.containers.iter().flat_map(|c| of(*c)).collect();
         let list = match quote {
@@ -401,7 +406,7 @@ impl Pod<'_> {
         }
     }
 
-    /// Containers that set a field to true which they must not.
+    /// Reports privileged containers.
     fn privileged(&self) -> Option<Violation> {
         let field = ["securityContext", "privileged"];
         let names = self.containers(|at| self.flag(at, &field) == Some(true));
@@ -462,7 +467,7 @@ impl Pod<'_> {
         Some(("seLinuxOptions", detail))
     }
 
-    /// Who sets a profile that is none.
+    /// Reports the pod and containers that set a forbidden seccomp profile.
     fn bad_seccomp(&self) -> Option<Violation> {
         let field = ["securityContext", "seccompProfile", "type"];
         let good = ["Localhost", "RuntimeDefault"];
@@ -531,7 +536,7 @@ impl Pod<'_> {
             .path_from(self.spec, &["securityContext", "sysctls"]);
         let items = list.into_iter().flat_map(|l| self.tree.items(l));
         let known = |name: &str| {
-            let found = SETTINGS.iter().find(|(s, _)| *s == name);
+            let found = SAFE_SYSCTLS.iter().find(|(s, _)| *s == name);
             found.is_some_and(|(_, since)| *since <= self.version)
         };
         let names = items.map(|i| self.text(i, &["name"]));

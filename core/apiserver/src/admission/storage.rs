@@ -1,9 +1,9 @@
-//! Default classes, and finalizers that keep volumes while they are used.
+//! Admission that sets default classes, and the finalizers that protect volumes in use.
 
 use super::{forbidden, is_core, is_create};
 use crate::{hooks::Write, schema::quantity, server::Server, status::Result, tree::Tree};
 
-/// The default among classes: the newest, then the first by name.
+/// Returns the default among classes: the newest, then the first by name.
 fn default_class(server: &Server, group: &str, plural: &str, marks: &[&str]) -> Option<String> {
     let view = server.view();
     let classes = view
@@ -85,7 +85,7 @@ pub(super) fn class_of(claim: &Tree) -> String {
         .into_owned()
 }
 
-/// Only a bound claim whose class allows it can grow.
+/// Rejects the expansion of a claim unless it is bound and its class allows expansion.
 pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
     let Some(old) = write
         .old

@@ -10,7 +10,8 @@ use luthier_store::{MemoryStore, StoreExt};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// A server with the namespace `a`, its default account and these objects, by their place below `/registry/`.
+/// Starts a server with the namespace `a`, its default account and these objects, keyed by their
+/// path below `/registry/`.
 async fn server(objects: &[(&str, Value)]) -> ApiServer {
     let env = Env::simulated(1);
     let store = Arc::new(MemoryStore::new(&env));
@@ -132,7 +133,7 @@ async fn a_pod_gets_its_account_token_priority_and_tolerations() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_that_pods_stay_on_lost_nodes_is_the_clusters_choice() {
+async fn default_toleration_seconds_are_configurable() {
     let env = Env::simulated(1);
     let store = Arc::new(MemoryStore::new(&env));
     let builder = ApiServer::builder(env, store).with_default_toleration_seconds(20, 30);
@@ -155,7 +156,7 @@ async fn the_time_that_pods_stay_on_lost_nodes_is_the_clusters_choice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_made_in_a_namespace_that_is_missing_or_ends() {
+async fn create_in_missing_or_terminating_namespace_is_rejected() {
     let ending = json!({"metadata": {"name": "a"}, "status": {"phase": "Terminating"}});
     let api = server(&[("core/namespaces/a", ending)]).await;
     let case = Case::new(&api, Identity::admin(), "", "configmaps");
@@ -186,7 +187,7 @@ async fn nothing_is_made_in_a_namespace_that_is_missing_or_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limits_of_a_namespace_fill_and_bound() {
+async fn limit_range_sets_defaults_and_enforces_bounds() {
     let range = json!({"metadata": {"name": "lr", "namespace": "a"}, "spec": {"limits": [
         {"type": "Container", "default": {"cpu": "500m"}, "defaultRequest": {"cpu": "100m"}, "max": {"cpu": "1"}, "min": {"cpu": "50m"}},
         {"type": "Pod", "max": {"cpu": "1500m"}}
@@ -210,7 +211,7 @@ async fn limits_of_a_namespace_fill_and_bound() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_changes_its_own_node_alone_and_not_its_taints() {
+async fn kubelet_changes_only_its_own_node_and_not_its_taints() {
     let api = server(&[]).await;
     let agent = || Identity::new("system:node:n").group("system:nodes");
     let mut case = Case::new(&api, agent(), "", "nodes");
@@ -326,7 +327,7 @@ async fn a_quota_is_charged_until_it_is_used_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pods_keep_to_the_security_standard_of_their_namespace() {
+async fn pods_must_meet_the_security_standard_of_their_namespace() {
     let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
     let strict = json!({"metadata": {"name": "a", "labels": labels}});
     let api = server(&[("core/namespaces/a", strict)]).await;

@@ -1,6 +1,6 @@
 //! Server-side apply of `null` and of empty lists.
 
-use super::fixture::*;
+use super::test_fixture::*;
 use serde_json::{Value, json};
 
 async fn apply(api: &crate::ApiServer, path: &str, manager: &str, object: Value) -> (u16, Value) {
@@ -88,7 +88,7 @@ async fn applied_empty_set_is_not_pruned() {
     .await;
     let mut object = foo("a");
     object["spec"] = json!({"set": [], "text": "1"});
-    // what kubectl leaves when it moves from client-side apply
+    // The state that kubectl leaves when it migrates from client-side apply.
     let mut migrated = object.clone();
     migrated["metadata"]["managedFields"] = json!([{
         "manager": "kubectl", "operation": "Apply", "apiVersion": "example.com/v1",

@@ -1,12 +1,12 @@
-//! What is stored is canonical and decodable, by whichever route it came and whoever stored it.
+//! Tests that stored objects are canonical and decodable, whichever route or release wrote them.
 
-use super::{fixture::*, oversized_inputs_tests::nested};
+use super::{oversized_inputs_tests::nested, test_fixture::*};
 use crate::{
     body::{self, Validation},
     cache::{self, Object},
     kinds::{Kind, Table},
     limits,
-    owners::{self, Manager},
+    managed_fields::{self, Manager},
     patch::{Patch, patched},
     schema::{self, Schema, Shape, TypeId},
     server::resource_of,
@@ -165,7 +165,7 @@ fn by_every_route(kind: &Kind, text: &str) -> Vec<Tree> {
         patch(Patch::Json, format!("[{operations}]")),
         patch(Patch::Merge, text.into()),
         patch(Patch::Strategic, text.into()),
-        owners::apply_request(kind, Some(&empty), &config, (&manager, "a"), true, now),
+        managed_fields::apply_request(kind, Some(&empty), &config, (&manager, "a"), true, now),
     ];
     results.into_iter().flatten().collect()
 }

@@ -1,7 +1,7 @@
 //! CustomResourceDefinitions through the API: their groups, schemas, versions and warnings.
 
-use super::fixture::{DEFINITIONS, FOOS, anything, definition, foo, get, json_of};
-use super::fixture::{send, settle, simulated, write};
+use super::test_fixture::{DEFINITIONS, FOOS, anything, definition, foo, get, json_of};
+use super::test_fixture::{send, settle, simulated, write};
 use crate::ApiServer;
 use bytes::Bytes;
 use http::{Response, header};
@@ -79,7 +79,7 @@ fn foo_with(name: &str, spec: Value) -> Value {
     object
 }
 
-/// The kind Foo in v1, the storage version, and in v2. Each has a field of its own.
+/// Returns the kind Foo in v1, the storage version, and in v2. Each has a field of its own.
 fn two_versions(webhook: bool) -> Value {
     let field = |name: &str| json!({"type": "object", "properties": {name: {"type": "string"}}});
     let mut definition = with_spec(field("old"));

@@ -1,6 +1,6 @@
 //! The endpoints of the Service `kubernetes`, and the default ServiceCIDR.
 
-use super::fixture::*;
+use super::test_fixture::*;
 use crate::ApiServer;
 use luthier_env::Env;
 use luthier_store::{MemoryStore, Store};
@@ -21,7 +21,7 @@ async fn master((env, store): &(Env, Arc<dyn Store>), address: &str) -> ApiServe
     builder.build().await.unwrap()
 }
 
-/// The published addresses, after checking that the slices and the Endpoints agree.
+/// Returns the published addresses, after checking that the slices and the Endpoints agree.
 async fn published(api: &ApiServer) -> Vec<String> {
     settle(api).await;
     let list = |value: &serde_json::Value| value.as_array().cloned().unwrap_or_default();

@@ -4,7 +4,7 @@ mod admission_tests;
 mod node_tests;
 mod subresource_tests;
 
-use super::fixture::{get, json_of, send, simulated, write};
+use super::test_fixture::{get, json_of, send, simulated, write};
 use crate::ApiServer;
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ const ADMIN: &str = "";
 const NODE: &str = "system:node:n";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// A server whose namespace `default` has its service account.
+/// Returns a server whose namespace `default` has its service account.
 async fn server() -> ApiServer {
     let api = simulated().await;
     let account = json!({"metadata": {"name": "default"}});
@@ -76,7 +76,7 @@ fn rule(verbs: &[&str], resource: &str) -> Value {
     json!({"apiGroups": ["*"], "verbs": verbs, "resources": [resource]})
 }
 
-/// A pod with one container and these further fields of its spec.
+/// Returns a pod with one container and these further fields of its spec.
 fn pod(name: &str, mut spec: Value) -> Value {
     if spec.get("containers").is_none() {
         spec["containers"] = json!([{"name": "c", "image": "i"}]);
@@ -177,12 +177,12 @@ async fn generate_name_outside_ascii_is_rejected_with_422() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_certificate_or_token_is_rejected_with_401() {
-    use luthier_pki::{Authority, Template};
+    use luthier_pki::{CertificateAuthority, CertificateTemplate};
     use rustls::pki_types::{CertificateDer, pem::PemObject};
     let (api, hour) = (server().await, std::time::Duration::from_secs(3600));
     let (server, env) = (api.server(), &api.server().env);
-    let template = Template::client("ann").with_lifetime(hour);
-    let issued = Authority::create(env, "ca")
+    let template = CertificateTemplate::client("ann").with_lifetime(hour);
+    let issued = CertificateAuthority::create(env, "ca")
         .unwrap()
         .issue(env, &template)
         .unwrap();

@@ -1,8 +1,8 @@
 //! The limits of `docs/limits.md` that one request or the watch log can reach.
 
 use super::{
-    fixture::*,
     oversized_inputs_tests::{self as inputs, joined, nested},
+    test_fixture::*,
 };
 use crate::cache::Scope;
 use serde_json::json;
@@ -133,7 +133,7 @@ async fn large_headers_and_a_malformed_timeout_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn request_that_outlasts_its_timeout_gets_504() {
     let api = simulated().await;
-    // waits 3 s for a revision that does not come
+    // Waits 3 s for a revision that does not come.
     let status = get(&api, &format!("{MAPS}?resourceVersion=99999&timeout=1s")).await;
     assert_eq!(status["code"], 504);
     assert!(
@@ -175,7 +175,7 @@ fn retry_loop_ends_with_409() {
     assert_eq!(error.code, 409);
 }
 
-/// Writes an object of 1 MiB `times` times, as another master would.
+/// Writes an object of 1 MiB `times` times, as another server would.
 async fn churn(api: &crate::ApiServer, key: &str, times: usize) -> u64 {
     let object = json!({"kind": "K", "metadata": {}, "data": {"a": "x".repeat(1 << 20)}});
     let text = crate::tree::Tree::from_serialize(&object).unwrap();
@@ -255,7 +255,7 @@ async fn quiet_watcher_outlives_changes_elsewhere_and_a_slow_one_expires() {
     churn(&api, "core/configmaps/busy/a", 70).await;
     churn(&api, "core/configmaps/quiet/a", 2).await;
     for watcher in &mut quiet {
-        // large changes are taken one at a time
+        // Large changes are taken one at a time.
         let counts = [(); 3].map(|()| watcher.take(64).unwrap().0.len());
         assert_eq!(counts, [1, 1, 0]);
     }

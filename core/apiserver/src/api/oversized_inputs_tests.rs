@@ -24,7 +24,7 @@ pub(crate) struct Oversized {
     pub(crate) media: &'static str,
     pub(crate) body: Vec<u8>,
     pub(crate) code: u16,
-    /// A part of the message
+    /// A part of the message.
     pub(crate) message: &'static str,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn schema() -> Value {
     json!({"type": "object", "properties": properties})
 }
 
-/// An object that is `depth` levels deep.
+/// Returns an object that is `depth` levels deep.
 pub(crate) fn nested(depth: usize, key: &str) -> String {
     format!(r#"{{"{key}":"#).repeat(depth - 1) + "{}" + &"}".repeat(depth - 1)
 }
@@ -172,7 +172,7 @@ pub(crate) fn all() -> Vec<Oversized> {
     rows.into_iter().map(row).collect()
 }
 
-/// The objects that the inputs change, each with the path of its collection.
+/// Returns the objects that the inputs change, each with the path of its collection.
 pub(crate) fn targets() -> [(&'static str, Value); 3] {
     let metadata = json!({"name": "target"});
     let template = json!({"spec": {"containers": [{"name": "c", "image": "i"}]}});

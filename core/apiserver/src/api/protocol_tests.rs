@@ -1,6 +1,6 @@
 //! Protobuf, content negotiation and OpenAPI, as Go clients use them.
 
-use super::fixture::*;
+use super::test_fixture::*;
 use crate::{
     ApiServer,
     http::Body,
@@ -15,7 +15,8 @@ use http_body_util::BodyExt;
 use luthier_store::StoreExt;
 use serde_json::{Value, json};
 
-/// The length-delimited field that is reached by these numbers, each time the first of its number.
+/// Returns the length-delimited field that is reached by these numbers, each time the first of its
+/// number.
 fn field<'a>(message: &'a [u8], path: &[u32]) -> &'a [u8] {
     path.iter()
         .fold(message, |message, number| all(message, *number)[0])
@@ -33,7 +34,7 @@ fn text(message: &[u8], path: &[u32]) -> String {
     String::from_utf8(field(message, path).to_vec()).unwrap()
 }
 
-/// The kind and the message in an envelope.
+/// Returns the kind and the message in an envelope.
 fn unwrapped(object: &[u8]) -> (String, Vec<u8>) {
     let unknown = object.strip_prefix(b"k8s\0").unwrap();
     (text(unknown, &[1, 2]), field(unknown, &[2]).to_vec())

@@ -1,6 +1,6 @@
 //! Details of requests that Kubernetes' clients rely on.
 
-use super::fixture::*;
+use super::test_fixture::*;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use std::time::Duration;

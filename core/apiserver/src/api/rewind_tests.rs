@@ -1,6 +1,6 @@
 //! A server whose store is replaced under it, and the health endpoints.
 
-use super::fixture::{MAPS, get, open, send, write};
+use super::test_fixture::{MAPS, get, open, send, write};
 use crate::ApiServer;
 use async_trait::async_trait;
 use futures::StreamExt;

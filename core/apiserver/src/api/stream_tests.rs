@@ -1,6 +1,6 @@
 //! WebSockets and proxies, over real sockets on loopback.
 
-use super::fixture::*;
+use super::test_fixture::*;
 use crate::{
     ApiServer, Identity,
     authentication::Authenticator,
@@ -13,7 +13,7 @@ use http::{Request, Response};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
 use luthier_env::{Cancel, Env};
-use luthier_pki::{Authority, ServerIdentity, Template, TokenKey};
+use luthier_pki::{CertificateAuthority, CertificateTemplate, ServerIdentity, TokenKey};
 use luthier_store::MemoryStore;
 use serde_json::{Value, json};
 use std::{convert::Infallible, net::SocketAddr, sync::Arc};
@@ -25,7 +25,7 @@ use tokio_tungstenite::{
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// Serves an application, or a node's agent, that reports the request it got.
+/// Serves an application or a kubelet that echoes the request it received.
 fn serve_echo(env: &Env, stream: NodeStream) {
     let echo = |request: Request<Incoming>| async move {
         let names = [
@@ -71,9 +71,9 @@ impl NodeDialer for EchoAgent {
 
 /// Starts an application and returns its port.
 async fn application(env: &Env, secure: bool) -> u16 {
-    let authority = Authority::create(env, "unknown").unwrap();
+    let authority = CertificateAuthority::create(env, "unknown").unwrap();
     let shown = authority
-        .issue(env, &Template::server("app", ["elsewhere"]))
+        .issue(env, &CertificateTemplate::server("app", ["elsewhere"]))
         .unwrap();
     let shown = ServerIdentity::new(&shown).unwrap();
     let tls = luthier_pki::server_config(env, &shown, authority.certificate_pem()).unwrap();
@@ -116,7 +116,8 @@ async fn cluster() -> (ApiServer, SocketAddr) {
     (api, address)
 }
 
-/// Opens a WebSocket as a browser does, with the token as a subprotocol; else returns the refusal.
+/// Opens a WebSocket as a browser does, with the token as a subprotocol; else returns the
+/// rejection.
 async fn connect(
     address: SocketAddr,
     path: &str,

@@ -39,7 +39,7 @@ fn config(name: &str) -> ConfigMap {
 }
 
 #[tokio::test(start_paused = true)]
-async fn none_of_very_many_writes_at_once_is_missed() {
+async fn no_write_of_a_large_concurrent_batch_is_missed() {
     let (api, _client) = api().await;
     let server = api.server();
     let text = r#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"name":"b"}}"#;
@@ -52,7 +52,7 @@ async fn none_of_very_many_writes_at_once_is_missed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_to_the_store_is_seen_and_can_be_watched() {
+async fn direct_store_writes_reach_the_cache_and_watchers() {
     let (api, _client) = api().await;
     let server = api.server();
     let scope = cache::Scope::Namespace("ns".into());
@@ -129,7 +129,7 @@ async fn objects_are_created_read_changed_and_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_are_chosen_by_labels_and_come_in_pages() {
+async fn lists_support_label_selectors_and_pagination() {
     let (_api, client) = api().await;
     let maps: Api<ConfigMap> = Api::namespaced(client, "ns");
     for name in ["a", "b", "c"] {
@@ -153,7 +153,7 @@ async fn lists_are_chosen_by_labels_and_come_in_pages() {
         (first.items.len(), first.metadata.remaining_item_count),
         (2, Some(1))
     );
-    // the second page is of the same moment, whatever happens in between
+    // The second page is from the same revision, despite writes in between.
     maps.create(&PostParams::default(), &config("d"))
         .await
         .unwrap();
@@ -176,7 +176,7 @@ async fn lists_are_chosen_by_labels_and_come_in_pages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_tells_what_enters_and_leaves_its_selector() {
+async fn watch_reports_objects_entering_and_leaving_its_selector() {
     let (_api, client) = api().await;
     let maps: Api<ConfigMap> = Api::namespaced(client, "ns");
     maps.create(&PostParams::default(), &config("a"))
@@ -201,7 +201,7 @@ async fn a_watch_tells_what_enters_and_leaves_its_selector() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn services_get_addresses_and_ports_that_nobody_else_has() {
+async fn services_get_unique_cluster_ips_and_node_ports() {
     let (_api, client) = api().await;
     let services: Api<Service> = Api::namespaced(client, "ns");
     let service = |name: &str| -> Service {
@@ -246,7 +246,7 @@ async fn services_get_addresses_and_ports_that_nobody_else_has() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_on_a_node_is_marked_and_goes_when_its_node_says_so() {
+async fn bound_pod_is_terminating_until_its_node_deletes_it() {
     let (_api, client) = api().await;
     let pods: Api<Pod> = Api::namespaced(client, "ns");
     let spec = json!({"nodeName": "n", "terminationGracePeriodSeconds": 30, "containers": [{"name": "c", "image": "i"}]});
@@ -263,7 +263,7 @@ async fn a_pod_on_a_node_is_marked_and_goes_when_its_node_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_gets_one_node_and_no_other() {
+async fn pod_can_be_bound_only_once() {
     let (_api, client) = api().await;
     let pods: Api<Pod> = Api::namespaced(client.clone(), "ns");
     let spec = json!({"containers": [{"name": "c", "image": "i"}]});
@@ -290,7 +290,7 @@ async fn a_pod_gets_one_node_and_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_is_no_longer_the_leader_writes_nothing() {
+async fn write_from_stale_leader_is_rejected_with_409() {
     let (_api, client) = api().await;
     let leases: Api<Lease> = Api::namespaced(client.clone(), "ns");
     let lease = |holder: &str, transitions: i32| -> Lease {
@@ -325,7 +325,7 @@ async fn whoever_is_no_longer_the_leader_writes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_eviction_needs_room_in_the_budget() {
+async fn eviction_needs_an_allowed_disruption() {
     let (_api, client) = api().await;
     let pods: Api<Pod> = Api::namespaced(client.clone(), "ns");
     let spec = json!({"nodeName": "n", "containers": [{"name": "c", "image": "i"}]});
@@ -375,7 +375,7 @@ async fn an_eviction_needs_room_in_the_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_api_service_is_told_whether_its_server_is_there() {
+async fn api_service_status_reports_backend_availability() {
     use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
     let (_api, client) = api().await;
     let all: Api<APIService> = Api::all(client);
@@ -402,7 +402,7 @@ async fn an_api_service_is_told_whether_its_server_is_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_has_one_port_of_nodes_for_both_protocols_and_keeps_it() {
+async fn service_shares_a_node_port_between_protocols_and_keeps_it() {
     let (_api, client) = api().await;
     let services: Api<Service> = Api::namespaced(client, "ns");
     let port = |name: &str, protocol: &str| json!({"name": name, "port": 53, "protocol": protocol});
@@ -423,10 +423,10 @@ async fn a_service_has_one_port_of_nodes_for_both_protocols_and_keeps_it() {
     let (address, ports) = of(&made);
     assert!(address.is_some() && ports[0].is_some_and(|p| p >= 30000));
     assert_eq!(ports[0], ports[1]);
-    // whoever does not name what was given keeps it
+    // An update that omits the allocated values keeps them.
     let again = services.replace("dns", &PostParams::default(), &new).await;
     assert_eq!(of(&again.unwrap()), (address, ports));
-    // and what only the old type needed goes with it
+    // Fields that only the old type needed are removed with it.
     let other = json!({"spec": {"type": "ExternalName", "externalName": "a.example.com"}});
     let patch = Patch::Merge(&other);
     let changed = services.patch("dns", &PatchParams::default(), &patch).await;
@@ -434,7 +434,7 @@ async fn a_service_has_one_port_of_nodes_for_both_protocols_and_keeps_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_definition_that_no_longer_holds_goes_and_keeps_no_other_waiting() {
+async fn invalid_stored_definition_is_deleted_and_does_not_block_others() {
     use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
     let (api, client) = api().await;
     let all: Api<CustomResourceDefinition> = Api::all(client);
@@ -470,7 +470,12 @@ async fn a_definition_that_no_longer_holds_goes_and_keeps_no_other_waiting() {
         let mut changes = std::pin::pin!(changes);
         let (mut gone, mut established) = (false, false);
         while !(gone && established) {
-            match changes.try_next().await.unwrap().expect("it goes on") {
+            match changes
+                .try_next()
+                .await
+                .unwrap()
+                .expect("the response continues")
+            {
                 WatchEvent::Deleted(one) => gone |= one.name_any() == odd,
                 WatchEvent::Added(one) | WatchEvent::Modified(one) if one.name_any() != odd => {
                     established |= is_established(&one);

@@ -1,31 +1,31 @@
-//! Service account tokens: what they say, and whether it still holds.
+//! The claims of service account tokens, and their verification.
 
-use super::{Authenticator, CREDENTIAL, Known, jwt};
+use super::{Authenticated, Authenticator, CREDENTIAL_ID_KEY, jwt};
 use crate::{Identity, cache::View, tree::Tree};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_pki::TokenKey;
 use serde_json::{Value, json};
 
 /// The lifetime of the tokens that the token controller writes into Secrets.
 const SECRET_TOKEN_SECONDS: u64 = 1 << 32;
 
-/// What a token is bound to beside its account.
+/// The objects that a token is bound to besides its service account.
 #[derive(Debug, Default)]
-pub(super) struct Bound {
-    pub(super) pod: Option<Named>,
-    pub(super) secret: Option<Named>,
-    pub(super) node: Option<Named>,
+pub(super) struct BoundObjects {
+    pub(super) pod: Option<ObjectRef>,
+    pub(super) secret: Option<ObjectRef>,
+    pub(super) node: Option<ObjectRef>,
 }
 
-/// An object, told apart from others that had its name.
+/// A reference to an object. The UID distinguishes it from earlier objects of the same name.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Named {
+pub(super) struct ObjectRef {
     pub(super) name: String,
     pub(super) uid: String,
 }
 
-impl Named {
+impl ObjectRef {
     pub(super) fn of(tree: &Tree) -> Self {
         let text = |field| {
             let at = tree.path(&["metadata", field])?;
@@ -53,7 +53,7 @@ impl Named {
     }
 }
 
-/// A token in the making. Times are in seconds since 1970.
+/// The claims of a token that is about to be signed. Times are in seconds since the Unix epoch.
 #[derive(Debug)]
 pub(super) struct Claims<'a> {
     pub(super) id: String,
@@ -61,11 +61,11 @@ pub(super) struct Claims<'a> {
     pub(super) audiences: &'a [String],
     pub(super) from: u64,
     pub(super) until: u64,
-    /// When its user should have renewed it.
+    /// The time by which the client should have renewed the token.
     pub(super) warn_after: Option<u64>,
     pub(super) namespace: &'a str,
-    pub(super) account: Named,
-    pub(super) bound: Bound,
+    pub(super) account: ObjectRef,
+    pub(super) bound: BoundObjects,
 }
 
 impl Claims<'_> {
@@ -97,22 +97,22 @@ impl Authenticator {
     pub(super) fn by_account_token(
         &self,
         view: &View,
-        now: Wall,
+        now: WallTime,
         token: &str,
         audiences: &[String],
-    ) -> Result<Known, String> {
+    ) -> Result<Authenticated, String> {
         let claims = jwt::verify(&self.key, token).ok_or("not a token of this cluster")?;
         if claims["iss"].as_str() != Some(&self.issuer) {
             return Err("the token has another issuer".into());
         }
-        let said: Vec<&str> = match &claims["aud"] {
+        let claimed: Vec<&str> = match &claims["aud"] {
             Value::String(one) => vec![one],
             Value::Array(all) => all.iter().filter_map(Value::as_str).collect(),
             _ => Vec::new(),
         };
         let shared: Vec<String> = audiences
             .iter()
-            .filter(|a| said.contains(&a.as_str()))
+            .filter(|a| claimed.contains(&a.as_str()))
             .cloned()
             .collect();
         if shared.is_empty() {
@@ -128,23 +128,23 @@ impl Authenticator {
         }
         let own = &claims["kubernetes.io"];
         let namespace = own["namespace"].as_str().unwrap_or_default();
-        let account = Named::read(&own["serviceaccount"]).ok_or("no service account")?;
-        let still = |resource: &str, namespace: &str, thing: &Named| {
-            let found = view.get("", resource, namespace, &thing.name);
+        let account = ObjectRef::read(&own["serviceaccount"]).ok_or("no service account")?;
+        let check_exists = |resource: &str, namespace: &str, object: &ObjectRef| {
+            let found = view.get("", resource, namespace, &object.name);
             let found = found.map(|o| o.tree());
             let same = found.is_some_and(|tree| {
                 let deleted = tree.path(&["metadata", "deletionTimestamp"]);
                 let deleted = deleted.and_then(|d| tree.str(d)?.parse::<jiff::Timestamp>().ok());
-                let over = deleted.is_some_and(|d| d.as_second() + 60 < seconds as i64);
-                Named::of(&tree).uid == thing.uid && !over
+                let expired = deleted.is_some_and(|d| d.as_second() + 60 < seconds as i64);
+                ObjectRef::of(&tree).uid == object.uid && !expired
             });
-            let gone = || format!("{resource} {namespace}/{} is gone", thing.name);
+            let gone = || format!("{resource} {namespace}/{} is gone", object.name);
             if same { Ok(()) } else { Err(gone()) }
         };
-        still("serviceaccounts", namespace, &account)?;
-        let (pod, node) = (Named::read(&own["pod"]), Named::read(&own["node"]));
-        if let Some(secret) = Named::read(&own["secret"]) {
-            still("secrets", namespace, &secret)?;
+        check_exists("serviceaccounts", namespace, &account)?;
+        let (pod, node) = (ObjectRef::read(&own["pod"]), ObjectRef::read(&own["node"]));
+        if let Some(secret) = ObjectRef::read(&own["secret"]) {
+            check_exists("secrets", namespace, &secret)?;
             let lifetime = claims["exp"].as_u64().zip(claims["iat"].as_u64());
             if lifetime.is_some_and(|(end, start)| end == start + SECRET_TOKEN_SECONDS)
                 && is_replaced(view, namespace, &secret.name, token)
@@ -153,8 +153,8 @@ impl Authenticator {
             }
         }
         match (&pod, &node) {
-            (Some(pod), _) => still("pods", namespace, pod)?,
-            (None, Some(node)) => still("nodes", "", node)?,
+            (Some(pod), _) => check_exists("pods", namespace, pod)?,
+            (None, Some(node)) => check_exists("nodes", "", node)?,
             _ => {}
         }
 
@@ -168,29 +168,30 @@ impl Authenticator {
         ];
         who.groups.splice(0..0, groups);
         who.uid = account.uid;
-        let mut say = |key: &str, value: String| {
+        let mut add_extra = |key: &str, value: String| {
             if !value.is_empty() {
                 let key = format!("authentication.kubernetes.io/{key}");
                 who.extra.insert(key, vec![value]);
             }
         };
-        for (kind, thing) in [("pod", pod), ("node", node)] {
-            if let Some(thing) = thing {
-                say(&format!("{kind}-name"), thing.name);
-                say(&format!("{kind}-uid"), thing.uid);
+        for (kind, object) in [("pod", pod), ("node", node)] {
+            if let Some(object) = object {
+                add_extra(&format!("{kind}-name"), object.name);
+                add_extra(&format!("{kind}-uid"), object.uid);
             }
         }
         if let Some(id) = claims["jti"].as_str() {
             who.extra
-                .insert(CREDENTIAL.into(), vec![format!("JTI={id}")]);
+                .insert(CREDENTIAL_ID_KEY.into(), vec![format!("JTI={id}")]);
         }
-        Ok(Known {
+        Ok(Authenticated {
             identity: who,
             audiences: shared,
         })
     }
 
-    /// The body of `/.well-known/openid-configuration`. `address` is where clients reach this server, as `HOST:PORT`.
+    /// Returns the body of `/.well-known/openid-configuration`. `address` is the `HOST:PORT` at
+    /// which clients reach this server.
     pub(crate) fn configuration(&self, address: &str) -> Value {
         json!({
             "issuer": self.issuer, "jwks_uri": format!("https://{address}/openid/v1/jwks"), "response_types_supported": ["id_token"],
@@ -198,7 +199,7 @@ impl Authenticator {
         })
     }
 
-    /// The body of `/openid/v1/jwks`: the keys by which others can check tokens.
+    /// Returns the body of `/openid/v1/jwks`: the public keys that verify tokens.
     pub(crate) fn key_set(&self) -> Value {
         use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
         let (x, y) = self.key.point();

@@ -1,11 +1,17 @@
-//! Tokens by which machines join: `ID.SECRET`, kept in Secrets of type `bootstrap.kubernetes.io/token`.
+//! Bootstrap tokens, with which nodes join: `ID.SECRET`, kept in Secrets of type
+//! `bootstrap.kubernetes.io/token`.
 
 use crate::{Identity, cache::View};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 
-/// Nothing if `token` does not look like one; else whose it is, or why it is not good.
-pub(super) fn identify(view: &View, now: Wall, token: &str) -> Option<Result<Identity, String>> {
+/// Authenticates a bootstrap token. Returns `None` if `token` does not have that format, and the
+/// reason if it is invalid.
+pub(super) fn identify(
+    view: &View,
+    now: WallTime,
+    token: &str,
+) -> Option<Result<Identity, String>> {
     let (id, secret) = token.split_once('.')?;
     let plain = |s: &str, len: usize| {
         s.len() == len
@@ -15,7 +21,7 @@ pub(super) fn identify(view: &View, now: Wall, token: &str) -> Option<Result<Ide
     (plain(id, 6) && plain(secret, 16)).then(|| check(view, now, id, secret))
 }
 
-fn check(view: &View, now: Wall, id: &str, secret: &str) -> Result<Identity, String> {
+fn check(view: &View, now: WallTime, id: &str, secret: &str) -> Result<Identity, String> {
     let name = format!("bootstrap-token-{id}");
     let unknown = || format!("no bootstrap token {id}");
     let object = view.get("", "secrets", "kube-system", &name);
@@ -31,7 +37,7 @@ fn check(view: &View, now: Wall, id: &str, secret: &str) -> Result<Identity, Str
         String::from_utf8(STANDARD.decode(&*text).ok()?).ok()
     };
     let same = |key: &str, value: &str| {
-        super::hashed(&data(key).unwrap_or_default()) == super::hashed(value)
+        super::sha256(&data(key).unwrap_or_default()) == super::sha256(value)
     };
     if !same("token-secret", secret) || !same("token-id", id) {
         return Err(unknown());

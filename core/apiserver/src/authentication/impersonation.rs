@@ -1,8 +1,9 @@
-//! Asking as somebody else, for those who may (KEP-5284, and the older form).
+//! User impersonation, both constrained (KEP-5284) and legacy.
 //!
-//! First the constrained forms are tried: a right to do *this* while being someone of a kind (`impersonate-on:user-info:list`
-//! on configmaps), and a right to be that very one (`impersonate:user-info` on users). Then the older one: the right to
-//! `impersonate` each part of the identity, whatever is done then. The first refusal is the one that is told.
+//! The constrained modes are tried first. They need a permission for the action under that mode
+//! (`impersonate-on:user-info:list` on configmaps) and a permission for the identity
+//! (`impersonate:user-info` on users). The legacy mode follows: it needs the verb `impersonate` on
+//! each part of the identity, whatever the action. The first denial is the one reported.
 
 use crate::{
     Identity,
@@ -15,7 +16,7 @@ use http::HeaderMap;
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const NODE: &str = "authentication.kubernetes.io/node-name";
 
-/// Who asks after impersonation: `who` if none is asked for.
+/// Returns the identity after impersonation, or `who` if the request has no impersonation headers.
 pub(crate) fn impersonate(
     authorizer: &Authorizer,
     who: Identity,
@@ -66,7 +67,7 @@ fn wanted(headers: &HeaderMap) -> Result<Option<Identity>> {
     )))
 }
 
-/// As Go's `%#v` shows it.
+/// Formats an identity like Go's `%#v`.
 fn go_value(who: &Identity) -> String {
     let list = |values: &[String]| {
         let all: Vec<String> = values.iter().map(|v| go_quote(v)).collect();
@@ -89,13 +90,13 @@ fn go_value(who: &Identity) -> String {
     format!("&user.DefaultInfo{{Name:{name}, UID:{uid}, Groups:{groups}, Extra:{extra}}}")
 }
 
-/// The node that a user name is for.
+/// Returns the node name in a `system:node:` user name.
 fn node(name: &str) -> Option<&str> {
     let node = name.strip_prefix("system:node:")?;
     crate::validation::name::is_subdomain(node).then_some(node)
 }
 
-/// Namespace and name of the service account that a user name is for.
+/// Returns the namespace and name in a service account's user name.
 fn account(name: &str) -> Option<(&str, &str)> {
     let (namespace, name) = name
         .strip_prefix("system:serviceaccount:")?
@@ -105,7 +106,7 @@ fn account(name: &str) -> Option<(&str, &str)> {
     good.then_some((namespace, name))
 }
 
-/// The constrained forms that fit.
+/// Returns the constrained modes that apply when `who` impersonates `wanted`.
 fn modes(who: &Identity, wanted: &Identity) -> Vec<&'static str> {
     let name_alone = wanted.uid.is_empty() && wanted.groups.is_empty() && wanted.extra.is_empty();
     if let Some(node) = node(&wanted.name) {
@@ -124,7 +125,7 @@ fn modes(who: &Identity, wanted: &Identity) -> Vec<&'static str> {
     }
 }
 
-/// One form of impersonation; without a mode the older one.
+/// The permission check for one impersonation mode. No mode means legacy impersonation.
 struct Check<'a> {
     authorizer: &'a Authorizer,
     who: &'a Identity,
@@ -185,7 +186,7 @@ impl<'a> Check<'a> {
                 }
             }
             (None, Some(node)) if let Some(mode) = self.mode => {
-                // an agent may be told to be the agent of whichever node it runs on
+                // `associated-node` lets a node agent impersonate whichever node it runs on.
                 let node = if mode == "associated-node" { "*" } else { node };
                 self.may(group, "nodes", "", "", node)?;
                 identity.groups = vec!["system:nodes".into()];

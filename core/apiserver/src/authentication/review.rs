@@ -1,4 +1,4 @@
-//! The reviews of authentication.k8s.io: who is this token, who am I.
+//! TokenReview and SelfSubjectReview of `authentication.k8s.io`.
 
 use super::Authenticator;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
 };
 use serde_json::{Value, json};
 
-/// `UserInfo` of authentication.k8s.io/v1.
+/// Converts an identity to a `UserInfo` of `authentication.k8s.io/v1`.
 pub(crate) fn user_info(who: &Identity) -> Value {
     let mut info = json!({"username": who.name});
     if !who.uid.is_empty() {
@@ -26,7 +26,8 @@ pub(crate) fn user_info(who: &Identity) -> Value {
 }
 
 impl Authenticator {
-    /// Answers a review that was posted; `kind` is its kind, `review` the decoded body. Gives the body of the answer.
+    /// Evaluates a review of the given `kind` and returns the response body. `review` is the
+    /// decoded request body.
     ///
     /// # Errors
     /// 400 without a token.

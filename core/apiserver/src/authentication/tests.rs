@@ -7,7 +7,7 @@ use luthier_store::{MemoryStore, StoreExt};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// A server whose store has these objects, by their place below `/registry/core/`.
+/// Starts a server whose store has these objects, keyed by their path below `/registry/core/`.
 async fn server(objects: &[(&str, Value)]) -> ApiServer {
     let env = Env::simulated(1);
     let store = Arc::new(MemoryStore::new(&env));
@@ -63,7 +63,7 @@ fn account() -> (&'static str, Value) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_bad_bearer_token_is_refused() {
+async fn only_an_invalid_bearer_token_is_rejected() {
     let api = server(&[]).await;
     for nobody in ["Basic YTpi", "Bearer ", "Zap x"] {
         assert_eq!(ask(api.server(), nobody).unwrap(), Identity::anonymous());
@@ -136,7 +136,7 @@ async fn a_token_ends_with_its_time_its_account_and_its_pod() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_changed_token_or_one_for_others_is_refused() {
+async fn modified_token_or_wrong_audience_is_rejected() {
     let api = server(&[account()]).await;
     let server = api.server();
     let elsewhere = token(server, json!({"audiences": ["vault"]}))
@@ -187,7 +187,7 @@ async fn a_changed_token_or_one_for_others_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_for_tokens_are_checked() {
+async fn invalid_token_requests_are_rejected() {
     let pod =
         json!({"metadata": {"name": "p", "uid": "u2"}, "spec": {"serviceAccountName": "other"}});
     let api = server(&[account(), ("pods/a/p", pod)]).await;
@@ -208,7 +208,7 @@ async fn requests_for_tokens_are_checked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_machine_joins_with_a_bootstrap_token_until_it_expires() {
+async fn bootstrap_token_authenticates_until_it_expires() {
     let data = |text: &str| STANDARD.encode(text);
     let secret = json!({
         "metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system"}, "type": "bootstrap.kubernetes.io/token",
@@ -235,7 +235,7 @@ async fn a_machine_joins_with_a_bootstrap_token_until_it_expires() {
 }
 
 #[test]
-fn impersonation_takes_a_right_and_tells_the_first_that_is_missing() {
+fn impersonation_reports_the_first_missing_permission() {
     let rbac = Authorizer::default();
     let what = crate::request::Info::new(
         &Method::GET,

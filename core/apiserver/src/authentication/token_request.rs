@@ -1,31 +1,33 @@
-//! `serviceaccounts/token`: a token for an account, bound to a pod, a secret or a node if asked for.
+//! The `serviceaccounts/token` subresource: issues a token, optionally bound to a pod, a Secret or
+//! a node.
 
 use super::{
     Authenticator,
-    account::{Bound, Claims, Named},
+    account::{BoundObjects, Claims, ObjectRef},
 };
 use crate::{
     request::Request,
     server::Server,
     status::{FieldError, Result, Status},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 
 const GROUP: &str = "authentication.k8s.io";
-/// What projected volumes ask for. Such a token lives a year and tells when its pod should have taken a new one, because
-/// old clients read it once.
-const PROJECTED: i64 = 3607;
-const YEAR: i64 = 365 * 24 * 3600;
+/// The lifetime that projected volumes request. Because old clients read a token only once, such a
+/// token is valid for a year and records when it should have been renewed.
+const PROJECTED_TOKEN_SECONDS: i64 = 3607;
+const EXTENDED_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
 
-fn text(tree: &Tree, at: At, field: &str) -> String {
+fn text(tree: &Tree, at: NodeId, field: &str) -> String {
     tree.field_str(at, field).unwrap_or_default().into_owned()
 }
 
 impl Authenticator {
-    /// Answers a TokenRequest that was posted; `body` is decoded and defaulted. Gives the body of the answer.
+    /// Handles a TokenRequest and returns the response body. `body` is decoded and defaulted.
     ///
     /// # Errors
-    /// 404 for a missing account or object, 409 for one that was replaced, 422.
+    /// 404 for a missing account or object, 409 for one that was replaced, 422 for an invalid
+    /// request.
     pub(crate) async fn request_token(
         &self,
         server: &Server,
@@ -45,7 +47,7 @@ impl Authenticator {
             }
         }
         let account = find(server, "serviceaccounts", namespace, name).await?;
-        let account = Named::of(&account);
+        let account = ObjectRef::of(&account);
         let said = text(&answer, metadata, "uid");
         if !said.is_empty() && said != account.uid {
             let why = format!(
@@ -83,14 +85,18 @@ impl Authenticator {
             Some(reference) if !answer.is_null(reference) => {
                 bind(server, request, &answer, reference).await?
             }
-            _ => Bound::default(),
+            _ => BoundObjects::default(),
         };
 
         let now = server.env.wall().0 / 1_000_000_000;
         let projected = bound.pod.is_some()
-            && lifetime == PROJECTED
+            && lifetime == PROJECTED_TOKEN_SECONDS
             && audiences.iter().all(|a| self.audiences.contains(a));
-        let life = if projected { YEAR } else { lifetime };
+        let life = if projected {
+            EXTENDED_TOKEN_SECONDS
+        } else {
+            lifetime
+        };
         let claims = Claims {
             id: server.uid(),
             issuer: &self.issuer,
@@ -127,7 +133,7 @@ impl Authenticator {
     }
 }
 
-/// An object of the core group, as new as the store has it: whoever asks has mostly just made it.
+/// Reads the latest version of an object in the core group. The caller has often just created it.
 async fn find(server: &Server, resource: &str, namespace: &str, name: &str) -> Result<Tree> {
     let missing = || Status::not_found("", resource, name);
     if let Some(object) = server.view().get("", resource, namespace, name) {
@@ -139,11 +145,16 @@ async fn find(server: &Server, resource: &str, namespace: &str, name: &str) -> R
     Ok(object.ok_or_else(missing)?.tree())
 }
 
-async fn bind(server: &Server, request: &Request, body: &Tree, reference: At) -> Result<Bound> {
+async fn bind(
+    server: &Server,
+    request: &Request,
+    body: &Tree,
+    reference: NodeId,
+) -> Result<BoundObjects> {
     let (kind, name) = (text(body, reference, "kind"), text(body, reference, "name"));
     let version = text(body, reference, "apiVersion");
     let namespace = &request.info.namespace;
-    let mut bound = Bound::default();
+    let mut bound = BoundObjects::default();
     let core = !version.contains('/');
     let found = match kind.as_str() {
         "Pod" if core => {
@@ -160,22 +171,22 @@ async fn bind(server: &Server, request: &Request, body: &Tree, reference: At) ->
             if !node.is_empty() {
                 let object = server.view().get("", "nodes", "", &node).map(|n| n.tree());
                 bound.node = Some(match object {
-                    Some(object) => Named::of(&object),
-                    None => Named {
+                    Some(object) => ObjectRef::of(&object),
+                    None => ObjectRef {
                         name: node,
                         uid: String::new(),
                     },
                 });
             }
-            bound.pod.insert(Named::of(&pod)).clone()
+            bound.pod.insert(ObjectRef::of(&pod)).clone()
         }
         "Secret" if core => {
             let secret = find(server, "secrets", namespace, &name).await?;
-            bound.secret.insert(Named::of(&secret)).clone()
+            bound.secret.insert(ObjectRef::of(&secret)).clone()
         }
         "Node" if core => {
             let node = find(server, "nodes", "", &name).await?;
-            bound.node.insert(Named::of(&node)).clone()
+            bound.node.insert(ObjectRef::of(&node)).clone()
         }
         _ => {
             let (group, version) = version.split_once('/').unwrap_or(("", &version));

@@ -1,4 +1,4 @@
-//! The roles and bindings that a cluster begins with, as objects.
+//! The default roles and bindings of a new cluster.
 
 use super::rule::Rule;
 use crate::initial::Initial;
@@ -7,12 +7,14 @@ use serde_json::{Value, json};
 const TABLE: &str = include_str!("roles.txt");
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// Kubernetes' 69 cluster roles and 50 bindings, and 7 roles and bindings in kube-system and kube-public.
+/// Returns Kubernetes' 69 cluster roles and 50 bindings, and the 7 roles and bindings in
+/// kube-system and kube-public.
 pub(crate) fn objects() -> Vec<Initial> {
     read(TABLE)
 }
 
-/// What the scheduler may do where PodGroups are served. A role of its own, since they may be turned on in a cluster that has its roles.
+/// Returns the scheduler's role and binding for PodGroups. The role is separate, because PodGroups
+/// may be enabled in a cluster whose default roles already exist.
 pub(crate) fn for_pod_groups() -> Vec<Initial> {
     read(
         "role * luthier:pod-group-scheduler
@@ -47,7 +49,7 @@ fn read(table: &'static str) -> Vec<Initial> {
     found
 }
 
-/// The rules of one of the cluster roles.
+/// Returns the rules of one of the cluster roles.
 pub(super) fn rules_of(name: &str) -> Vec<Rule> {
     let head = format!("role * {name}");
     let mut lines = TABLE.lines().skip_while(|l| *l != head).skip(1);
@@ -86,7 +88,7 @@ fn read_rule(words: &[&str]) -> Rule {
     }
 }
 
-/// A rule as roles and reviews write it.
+/// Converts a rule to its JSON form in roles and reviews.
 pub(super) fn to_json(rule: &Rule) -> Value {
     let fields = [
         ("verbs", &rule.verbs),
@@ -175,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_as_many_as_upstream() {
+    fn default_role_counts_match_kubernetes() {
         let count = |resource: &str| objects().iter().filter(|o| o.resource == resource).count();
         let counts = [
             "clusterroles",

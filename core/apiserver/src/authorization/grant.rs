@@ -1,4 +1,4 @@
-//! Nobody gives away rights that he does not have.
+//! Privilege escalation prevention: users cannot grant permissions that they lack.
 
 use super::{Authorizer, RBAC, Rule, rule::quoted_list};
 use crate::{
@@ -9,10 +9,11 @@ use crate::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Authorizer {
-    /// Refuses a new or changed role or binding that gives rights its writer does not have. Other objects pass.
+    /// Rejects a new or changed role or binding that grants permissions its writer lacks. Other
+    /// objects pass.
     ///
     /// # Errors
-    /// 403 with the rights that are missing; 404 when a binding names no role that there is.
+    /// 403 with the missing permissions; 404 if a binding refers to a role that does not exist.
     pub fn check_grant(&self, request: &Request, new: &Tree, old: Option<&Tree>) -> Result<()> {
         let what = &request.info;
         let who = &request.identity;
@@ -55,7 +56,8 @@ impl Authorizer {
                         ..Rule::default()
                     },
                 ];
-                // an aggregated role can gather any rights, and lose none that its maker wants to keep
+                // An aggregated role can collect any permission, so setting or changing aggregation
+                // needs them all.
                 if (aggregates(new) || old.is_some_and(aggregates))
                     && self.missing(request, &everything).is_some()
                 {
@@ -107,7 +109,7 @@ impl Authorizer {
         }
     }
 
-    /// What the writer lacks of `wanted`, in words.
+    /// Describes the permissions in `wanted` that the writer lacks.
     fn missing(&self, request: &Request, wanted: &[Rule]) -> Option<String> {
         if let Some(why) = crate::limits::too_many_combinations(wanted) {
             return Some(why);
@@ -120,7 +122,7 @@ impl Authorizer {
         if lacking.is_empty() {
             return None;
         }
-        // parts that differ in the verb alone are shown as one
+        // Rules that differ only in the verb are reported as one.
         let mut by_object: BTreeMap<(Vec<String>, Vec<String>, Vec<String>), Rule> =
             BTreeMap::new();
         let mut lines = BTreeSet::new();
@@ -156,7 +158,8 @@ impl Authorizer {
     }
 }
 
-/// Whether only owners and finalizers changed, which whoever deletes objects must be able to do.
+/// Returns whether only owner references and finalizers changed. The garbage collector must be able
+/// to make such updates.
 fn only_ownership_differs(new: &Tree, old: &Tree) -> bool {
     let rest = |tree: &Tree| {
         let mut tree = tree.clone();

@@ -1,36 +1,36 @@
-//! What a node's agent may see: what the pods bound to its node refer to.
+//! The Node authorizer: a kubelet may read the objects that the pods on its node refer to.
 
 use crate::{
     Identity,
     request::Info,
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Resource, namespace, name.
 type Key = (&'static str, String, String);
 
-/// Which node may read what. An agent is refused what no pod of its node refers to.
+/// The objects that each node may read. A kubelet is denied those that none of its pods refers to.
 #[derive(Debug, Default)]
 pub(super) struct NodeGraph {
     /// Pods, attachments and slices: their node and what they refer to.
     known: BTreeMap<Key, (String, BTreeSet<Key>)>,
-    /// How many objects of a node refer to a thing.
+    /// For each object, the number of references to it from each node.
     reach: BTreeMap<Key, BTreeMap<String, usize>>,
-    /// Volumes: their claim and the secrets that mounting them takes.
+    /// For each volume, its claim and the Secrets needed to mount it.
     volumes: BTreeMap<String, (Key, BTreeSet<Key>)>,
     /// The volumes that need a secret.
     secret_volumes: BTreeMap<Key, BTreeSet<String>>,
 }
 
-/// The node whose agent `who` is.
+/// Returns the node's name if `who` is a kubelet.
 pub(crate) fn node_of(who: &Identity) -> Option<&str> {
     let name = who.name.strip_prefix("system:node:")?;
     who.is_in("system:nodes").then_some(name)
 }
 
 impl NodeGraph {
-    /// Takes in the new state of an object of those that matter here.
+    /// Updates the graph with the new state of an object.
     pub(super) fn set(&mut self, resource: &str, namespace: &str, name: &str, new: Option<&Tree>) {
         let resource = match resource {
             "persistentvolumes" => return self.set_volume(name, new),
@@ -117,7 +117,8 @@ impl NodeGraph {
         }
     }
 
-    /// `Ok` if the agent of `node` may do it, else the reason why not; `None` if general rules for agents decide.
+    /// Returns `Ok` if the kubelet of `node` is allowed, the reason if it is denied, and `None` if
+    /// the static rules for nodes decide.
     pub(super) fn decide(&self, node: &str, what: &Info) -> Option<Result<(), String>> {
         let no = |why: &str| Some(Err(why.to_owned()));
         let sub = what.subresource.as_str();
@@ -255,7 +256,7 @@ fn get_only(
     then()
 }
 
-/// Where volumes of a pod name a secret in its namespace.
+/// The paths at which a pod's volumes name a Secret in its namespace.
 const VOLUME_SECRETS: [&[&str]; 10] = [
     &["secret", "secretName"],
     &["azureFile", "secretName"],
@@ -269,7 +270,7 @@ const VOLUME_SECRETS: [&[&str]; 10] = [
     &["csi", "nodePublishSecretRef", "name"],
 ];
 
-/// Where persistent volumes name a secret that the node's agent needs.
+/// The paths at which persistent volumes name a Secret that the kubelet needs.
 const PERSISTENT_SECRETS: [&[&str]; 10] = [
     &["storageos", "secretRef"],
     &["cephfs", "secretRef"],
@@ -283,17 +284,17 @@ const PERSISTENT_SECRETS: [&[&str]; 10] = [
     &["csi", "nodeExpandSecretRef"],
 ];
 
-fn items(tree: &Tree, at: At, field: &str) -> Vec<At> {
+fn items(tree: &Tree, at: NodeId, field: &str) -> Vec<NodeId> {
     let list = tree.get(at, field).into_iter();
     list.flat_map(|l| tree.items(l)).collect()
 }
 
-fn text(tree: &Tree, at: At, path: &[&str]) -> Option<String> {
+fn text(tree: &Tree, at: NodeId, path: &[&str]) -> Option<String> {
     let found = tree.str(tree.path_from(at, path)?)?;
     (!found.is_empty()).then(|| found.into_owned())
 }
 
-/// Everything in its namespace that a pod refers to.
+/// Returns the objects in its namespace that a pod refers to.
 fn references(tree: &Tree, namespace: &str, pod: &str) -> BTreeSet<Key> {
     let mut found = BTreeSet::new();
     let Some(spec) = tree.get(tree.root(), "spec") else {
@@ -348,7 +349,7 @@ fn references(tree: &Tree, namespace: &str, pod: &str) -> BTreeSet<Key> {
         let entry = generated
             .iter()
             .find(|at| text(tree, **at, &["name"]) == name);
-        let named = |at: At| text(tree, at, &["resourceClaimName"]);
+        let named = |at: NodeId| text(tree, at, &["resourceClaimName"]);
         add("resourceclaims", named(claim).or_else(|| named(*entry?)));
     }
     let extended = ["status", "extendedResourceClaimStatus", "resourceClaimName"];
@@ -365,7 +366,7 @@ pub(crate) fn refers_to(pod: &Tree) -> BTreeSet<&'static str> {
     references(&bare, "", "").iter().map(|key| key.0).collect()
 }
 
-/// The claim of a persistent volume, and the secrets that mounting it takes.
+/// Returns the claim of a persistent volume, and the Secrets needed to mount it.
 fn volume(tree: &Tree) -> Option<(Key, BTreeSet<Key>)> {
     let spec = tree.get(tree.root(), "spec")?;
     let claim_namespace = text(tree, spec, &["claimRef", "namespace"])?;
@@ -415,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_reads_what_its_pods_refer_to_while_they_are_there() {
+    fn kubelet_reads_objects_only_while_its_pods_refer_to_them() {
         let mut graph = NodeGraph::default();
         let pod = tree(
             r#"{"spec":{"nodeName":"n","serviceAccountName":"sa","volumes":[{"secret":{"secretName":"s"}},
@@ -448,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_pod_gives_no_rights() {
+    fn mirror_pod_grants_no_permissions() {
         let mut graph = NodeGraph::default();
         let pod = tree(
             r#"{"metadata":{"annotations":{"kubernetes.io/config.mirror":"x"}},"spec":{"nodeName":"n","volumes":[{"secret":{"secretName":"s"}}]}}"#,

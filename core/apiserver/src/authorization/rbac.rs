@@ -1,11 +1,11 @@
-//! Roles and bindings, indexed by whom they are for.
+//! RBAC roles and bindings, indexed by subject.
 
 use super::rule::Rule;
 use crate::{
     Identity,
     request::Info,
     status::{aggregate, go_quote},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,7 @@ struct Subject {
 }
 
 impl Subject {
-    fn read(tree: &Tree, at: At, binding_namespace: &str) -> Self {
+    fn read(tree: &Tree, at: NodeId, binding_namespace: &str) -> Self {
         let text = |name| tree.field_str(at, name).unwrap_or_default().into_owned();
         let mut subject = Self {
             kind: text("kind"),
@@ -52,7 +52,7 @@ impl Subject {
         subject
     }
 
-    /// The name of the user that it stands for.
+    /// Returns the user name that the subject matches.
     fn user(&self) -> Option<String> {
         match self.kind.as_str() {
             "User" => Some(self.name.clone()),
@@ -128,7 +128,8 @@ impl Rbac {
         }
     }
 
-    /// The bindings that are for `who` in a namespace and for the whole cluster, in a fixed order, each once.
+    /// Returns the bindings that are for `who` in a namespace and for the whole cluster, in a fixed
+    /// order, each once.
     fn bindings_of(&self, who: &Identity, namespace: &str) -> BTreeSet<&Key> {
         let of_groups = who.groups.iter().filter_map(|g| self.for_group.get(g));
         let all = self.for_user.get(&who.name).into_iter().chain(of_groups);
@@ -149,7 +150,8 @@ impl Rbac {
         found
     }
 
-    /// Why it is allowed, or why there is no opinion (mostly empty).
+    /// Returns the reason for allowing the request, or as an error the reason (usually empty) for
+    /// having no opinion.
     pub(super) fn decide(&self, who: &Identity, what: &Info) -> Result<String, String> {
         let mut missing = Vec::new();
         for key in self.bindings_of(who, &what.namespace) {
@@ -170,7 +172,8 @@ impl Rbac {
         }
     }
 
-    /// All rules that hold for `who` in a namespace, and what could not be found.
+    /// Returns all rules that apply to `who` in a namespace, and errors for the roles that are
+    /// missing.
     pub(super) fn rules_of(&self, who: &Identity, namespace: &str) -> (Vec<Rule>, Vec<String>) {
         let (mut found, mut missing) = (Vec::new(), Vec::new());
         for key in self.bindings_of(who, namespace) {
@@ -185,7 +188,7 @@ impl Rbac {
         (found, missing)
     }
 
-    /// The rules of a role; the namespace is empty for a ClusterRole.
+    /// Returns the rules of a role; the namespace is empty for a ClusterRole.
     pub(super) fn role(&self, namespace: &str, name: &str) -> Option<Arc<[Rule]>> {
         let key = (namespace.to_owned(), name.to_owned());
         self.roles.get(&key).cloned()

@@ -1,21 +1,22 @@
-//! The reviews of authorization.k8s.io: may I, may he, what may I.
+//! The access reviews and rules reviews of `authorization.k8s.io`.
 
 use super::{Authorizer, bootstrap::to_json, node_of, rule::strings};
 use crate::{
     Identity,
     request::{Info, Request},
-    status::{FieldError, Result, Shown, Status, aggregate},
-    tree::{At, Tree},
+    status::{BadValue, FieldError, Result, Status, aggregate},
+    tree::{NodeId, Tree},
 };
 use serde_json::json;
 
 const GROUP: &str = "authorization.k8s.io";
 
 impl Authorizer {
-    /// Answers a review that was posted; `kind` is its kind, `review` the decoded body. Gives the body of the answer.
+    /// Evaluates a review of the given `kind` and returns the response body. `review` is the
+    /// decoded request body.
     ///
     /// # Errors
-    /// 422 when the question makes no sense, 400 when it has no namespace.
+    /// 422 if the review is invalid, 400 if it lacks a required namespace.
     pub fn review(&self, request: &Request, kind: &str, review: &Tree) -> Result<Tree> {
         if kind == "SelfSubjectRulesReview" {
             return self.rules_review(request, review);
@@ -89,11 +90,11 @@ impl Authorizer {
     }
 }
 
-fn text(tree: &Tree, at: At, field: &str) -> String {
+fn text(tree: &Tree, at: NodeId, field: &str) -> String {
     tree.field_str(at, field).unwrap_or_default().into_owned()
 }
 
-fn subject(tree: &Tree, spec: At) -> Identity {
+fn subject(tree: &Tree, spec: NodeId) -> Identity {
     let mut who = Identity::anonymous();
     who.name = text(tree, spec, "user");
     who.uid = text(tree, spec, "uid");
@@ -106,7 +107,7 @@ fn subject(tree: &Tree, spec: At) -> Identity {
     who
 }
 
-fn asked(tree: &Tree, spec: At) -> Info {
+fn asked(tree: &Tree, spec: NodeId) -> Info {
     let mut what = Info::default();
     if let Some(at) = tree.get(spec, "resourceAttributes") {
         what.is_resource = true;
@@ -135,7 +136,7 @@ fn asked(tree: &Tree, spec: At) -> Info {
     what
 }
 
-fn validate(kind: &str, tree: &Tree, spec: Option<At>) -> Vec<FieldError> {
+fn validate(kind: &str, tree: &Tree, spec: Option<NodeId>) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let field = |name| spec.and_then(|s| tree.get(s, name));
     let resource = field("resourceAttributes");
@@ -143,12 +144,12 @@ fn validate(kind: &str, tree: &Tree, spec: Option<At>) -> Vec<FieldError> {
     match (resource, path) {
         (Some(_), Some(path)) => errors.push(FieldError::invalid(
             "spec.nonResourceAttributes",
-            Shown::node(tree, path),
+            BadValue::node(tree, path),
             "cannot be specified in combination with resourceAttributes",
         )),
         (None, None) => errors.push(FieldError::invalid(
             "spec.resourceAttributes",
-            Shown::plain("null"),
+            BadValue::plain("null"),
             "exactly one of nonResourceAttributes or resourceAttributes must be specified",
         )),
         _ => {}
@@ -173,7 +174,7 @@ fn validate(kind: &str, tree: &Tree, spec: Option<At>) -> Vec<FieldError> {
             true => "must be empty except for namespace",
             false => "must be empty",
         };
-        let shown = Shown::node(tree, metadata);
+        let shown = BadValue::node(tree, metadata);
         errors.push(FieldError::invalid("metadata", shown, detail));
     }
     if local {
@@ -193,7 +194,11 @@ fn validate(kind: &str, tree: &Tree, spec: Option<At>) -> Vec<FieldError> {
                 "spec.nonResourceAttributes",
                 "disallowed on this kind of request",
             );
-            errors.push(FieldError::invalid(field, Shown::node(tree, path), detail));
+            errors.push(FieldError::invalid(
+                field,
+                BadValue::node(tree, path),
+                detail,
+            ));
         }
     }
     errors

@@ -1,9 +1,9 @@
-//! One rule of a role: what it allows, and what it takes to grant it.
+//! RBAC policy rules: matching requests, and comparing rules for escalation checks.
 
 use crate::{
     request::Info,
     status::go_quote,
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::fmt;
 
@@ -11,20 +11,20 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rule {
-    /// What may be done; `*` is everything
+    /// The allowed verbs; `*` matches all.
     pub verbs: Vec<String>,
-    /// In which API groups
+    /// The API groups that the rule applies to.
     pub groups: Vec<String>,
-    /// To which resources, as `pods` or `pods/log`
+    /// The resources that the rule applies to, such as `pods` or `pods/log`.
     pub resources: Vec<String>,
-    /// To which objects; none named means all
+    /// The object names that the rule applies to (`resourceNames`); empty matches all.
     pub names: Vec<String>,
-    /// Paths that are no resources; a `*` at the end stands for any rest
+    /// Non-resource paths (`nonResourceURLs`); a trailing `*` matches any suffix.
     pub paths: Vec<String>,
 }
 
-/// The strings of an array field.
-pub(super) fn strings(tree: &Tree, at: At, field: &str) -> Vec<String> {
+/// Returns the strings of an array field.
+pub(super) fn strings(tree: &Tree, at: NodeId, field: &str) -> Vec<String> {
     let items = tree.get(at, field).into_iter().flat_map(|a| tree.items(a));
     items
         .filter_map(|i| Some(tree.str(i)?.into_owned()))
@@ -35,13 +35,13 @@ fn has(set: &[String], all: &str, one: &str) -> bool {
     set.iter().any(|s| s == all || s == one)
 }
 
-/// Whether a path of a rule takes in `path`.
+/// Returns whether a rule's non-resource URL matches `path`.
 fn path_covers(rule: &str, path: &str) -> bool {
     rule == path || rule.ends_with('*') && path.starts_with(rule.trim_end_matches('*'))
 }
 
 impl Rule {
-    /// The rules of a role.
+    /// Returns the rules of a role.
     pub(super) fn all(tree: &Tree) -> Vec<Self> {
         let rules = tree.get(tree.root(), "rules");
         rules
@@ -57,7 +57,7 @@ impl Rule {
             .collect()
     }
 
-    /// Whether it allows what is asked for.
+    /// Returns whether the rule allows the request.
     pub fn allows(&self, what: &Info) -> bool {
         if !has(&self.verbs, "*", &what.verb) {
             return false;
@@ -73,7 +73,7 @@ impl Rule {
             && (self.names.is_empty() || self.names.contains(&what.name))
     }
 
-    /// The smallest rules that together say the same.
+    /// Splits the rule into the smallest rules that together are equivalent to it.
     pub(super) fn parts(&self) -> Vec<Self> {
         let one = |s: &String| vec![s.clone()];
         let mut parts = Vec::new();
@@ -106,7 +106,7 @@ impl Rule {
         parts
     }
 
-    /// Whether who has this rule has all of `part`, one of [`parts`](Self::parts).
+    /// Returns whether this rule grants all of `part`, one of [`parts`](Self::parts).
     pub(super) fn covers(&self, part: &Self) -> bool {
         let all = |set: &[String], star: &str, wanted: &[String]| {
             wanted.iter().all(|w| has(set, star, w))
@@ -129,7 +129,7 @@ impl Rule {
     }
 }
 
-/// Whether a rule's resource (`pods`, `pods/log`, `*/scale`, `*`) takes in this one.
+/// Returns whether a rule's resource (`pods`, `pods/log`, `*/scale`, `*`) matches this one.
 fn matches(rule: &str, resource: &str, subresource: &str) -> bool {
     if rule == "*" {
         return true;
@@ -140,7 +140,7 @@ fn matches(rule: &str, resource: &str, subresource: &str) -> bool {
     }
 }
 
-/// As messages about missing rights show it: `{APIGroups:[""], Resources:["pods"], Verbs:["get"]}`.
+/// Formats a rule as in escalation errors: `{APIGroups:[""], Resources:["pods"], Verbs:["get"]}`.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fields = [
@@ -158,7 +158,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// `["a" "b"]`, as Go prints a list of strings.
+/// Formats a list of strings as Go does: `["a" "b"]`.
 pub(super) fn quoted_list(values: &[String]) -> String {
     let quoted: Vec<String> = values.iter().map(|v| go_quote(v)).collect();
     format!("[{}]", quoted.join(" "))
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_say_together_what_the_rule_says() {
+    fn parts_of_a_rule_are_equivalent_to_it() {
         let parts = rule("get,list", "core,apps", "a,b", "x").parts();
         assert_eq!(parts.len(), 8);
         assert_eq!(

@@ -6,7 +6,7 @@ fn tree(json: serde_json::Value) -> Tree {
     Tree::from_serialize(&json).unwrap()
 }
 
-/// With the roles of a new cluster.
+/// Returns an authorizer with the default roles.
 fn authorizer() -> Authorizer {
     let authorizer = Authorizer::default();
     for o in initial_objects() {
@@ -52,7 +52,7 @@ fn a_new_cluster_lets_everyone_see_health_and_users_discover() {
 }
 
 #[test]
-fn a_binding_that_is_removed_or_changed_gives_nothing_more() {
+fn removed_or_changed_binding_no_longer_grants_access() {
     let rbac = authorizer();
     let what = info(Method::GET, "/api/v1/namespaces/a/configmaps/x");
     let bind = |user: &str| {
@@ -75,7 +75,7 @@ fn a_binding_that_is_removed_or_changed_gives_nothing_more() {
 }
 
 #[test]
-fn a_binding_to_a_missing_role_says_so() {
+fn binding_to_missing_role_is_reported_in_the_reason() {
     let rbac = authorizer();
     let binding = serde_json::json!({"roleRef": {"kind": "Role", "name": "gone"}, "subjects": [{"kind": "Group", "name": "system:authenticated"}]});
     rbac.observe(RBAC, "rolebindings", "a", "b", Some(&tree(binding)));
@@ -123,7 +123,7 @@ fn nobody_grants_what_he_lacks() {
 }
 
 #[test]
-fn reviews_answer_for_oneself_and_for_others() {
+fn access_reviews_cover_self_and_other_users() {
     let rbac = authorizer();
     let ask = |who: Identity, kind: &str, spec: serde_json::Value| {
         let uri = "/apis/authorization.k8s.io/v1/x";

@@ -1,43 +1,44 @@
-//! The task that follows the store.
+//! The task that watches the store and updates the cache.
 
 use super::{Cache, Change, Object, View};
 use crate::{hooks, server::Server};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_store::{Changes, EventKind, KeyValue, Keys, RangeRequest, Revision, WatchRequest};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Where all objects are kept in the store.
+/// The key prefix of all objects in the store.
 const ROOT: &str = "/registry/";
-/// So many commits are published at once at most.
-const BATCH: usize = 256;
+/// The maximum number of commits that are published at once.
+const MAX_BATCH_COMMITS: usize = 256;
 /// A batch ends at this size, far below that of a log, so that one batch cannot overrun watchers.
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// How often the logs are checked for old changes.
+/// The interval at which old changes are dropped from the logs.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
 const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
-/// What happened to a key, read but not yet published.
-struct News {
+/// A change to a key that has been read but not yet published.
+struct PendingChange {
     resource: Arc<str>,
     key: String,
     revision: u64,
     new: Option<Arc<Object>>,
 }
 
-/// How news was learned.
+/// The way in which a change was detected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// Change by change.
+    /// By a watch, which delivers every change.
     Watch,
-    /// By comparing two states, which does not tell what happened between them.
+    /// By comparing two lists, which does not reveal the changes between them.
     List,
 }
 
-/// Fills the cache, tells `ready`, and keeps it up to date for as long as the store can be read.
+/// Fills the cache, signals `ready`, and keeps the cache current for as long as the store can be
+/// read.
 pub(crate) async fn follow(server: Arc<Server>, ready: tokio::sync::oneshot::Sender<()>) {
-    // one task does both, so the view cannot change between a copy and its publication
+    // One task does both, so the view cannot change between a copy and its publication.
     futures::future::join(follow_store(&server, ready), expire_logs(&server)).await;
 }
 
@@ -85,7 +86,7 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
     loop {
         let mut next = stream.next().await;
         let (mut news, mut revision, mut bytes) = (Vec::new(), 0, 0);
-        for left in (0..BATCH).rev() {
+        for left in (0..MAX_BATCH_COMMITS).rev() {
             match next {
                 Some(Ok(changes)) => {
                     revision = changes.revision.0;
@@ -109,7 +110,7 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
                 None => break,
             }
         }
-        let behind = news.len() >= BATCH || bytes >= MAX_BATCH_BYTES;
+        let behind = news.len() >= MAX_BATCH_COMMITS || bytes >= MAX_BATCH_BYTES;
         publish(server, news, revision, Origin::Watch);
         if behind {
             tokio::task::yield_now().await; // or a backlog would overrun the watchers
@@ -117,14 +118,14 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
     }
 }
 
-fn read(server: &Server, changes: Changes, news: &mut Vec<News>) {
+fn read(server: &Server, changes: Changes, news: &mut Vec<PendingChange>) {
     for event in changes.events {
         let deleted = event.kind == EventKind::Delete;
         news.extend(parse(server, &event.kv, deleted));
     }
 }
 
-fn parse(server: &Server, kv: &KeyValue, deleted: bool) -> Option<News> {
+fn parse(server: &Server, kv: &KeyValue, deleted: bool) -> Option<PendingChange> {
     let path = std::str::from_utf8(&kv.key).ok()?.strip_prefix(ROOT)?;
     let (group, rest) = path.split_once('/')?;
     let (plural, key) = rest.split_once('/')?;
@@ -147,7 +148,7 @@ fn parse(server: &Server, kv: &KeyValue, deleted: bool) -> Option<News> {
             }
         },
     };
-    Some(News {
+    Some(PendingChange {
         resource,
         key: key.to_owned(),
         revision,
@@ -155,7 +156,7 @@ fn parse(server: &Server, kv: &KeyValue, deleted: bool) -> Option<News> {
     })
 }
 
-/// Reads what the store has at a key.
+/// Decodes the value stored at a key.
 pub(crate) fn object(
     server: &Server,
     resource: &str,
@@ -166,7 +167,7 @@ pub(crate) fn object(
     Object::new(resource, key, text, kv.modified.0)
 }
 
-/// Reads everything; watches that have missed changes expire.
+/// Reloads all objects. Watches that have missed changes expire.
 async fn load(server: &Server) -> luthier_store::Result<Revision> {
     let (mut kvs, mut at) = (Vec::new(), None);
     let mut keys = Keys::prefix(ROOT);
@@ -203,14 +204,14 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
             continue;
         };
         let cached = gone.remove(&(n.resource.clone(), n.key.as_str().into()));
-        // A store that went back gives a revision to a second write.
+        // A store that was restored reuses revisions for other writes.
         let old = before.collection(&n.resource).get_key(&n.key);
         let is_same = old.map(|o| o.stored()) == n.new.as_ref().map(|o| o.stored());
         if cached != Some(n.revision) || !is_same {
             news.push(n);
         }
     }
-    news.extend(gone.into_keys().map(|(resource, key)| News {
+    news.extend(gone.into_keys().map(|(resource, key)| PendingChange {
         resource,
         key: key.to_string(),
         revision: revision.0,
@@ -221,7 +222,7 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
     Ok(revision)
 }
 
-fn publish(server: &Server, news: Vec<News>, revision: u64, origin: Origin) {
+fn publish(server: &Server, news: Vec<PendingChange>, revision: u64, origin: Origin) {
     let mut view = server.cache.view();
     let has_changed = !news.is_empty();
     let redefined = news.iter().any(|n| &*n.resource == CRDS);
@@ -265,7 +266,7 @@ impl Cache {
         self.moved.notify_waiters();
     }
 
-    fn publish(&self, view: View, logged: BTreeMap<Arc<str>, Vec<Change>>, now: Mono) {
+    fn publish(&self, view: View, logged: BTreeMap<Arc<str>, Vec<Change>>, now: MonotonicTime) {
         let mut state = self.lock();
         state.view = view;
         for (resource, changes) in logged {

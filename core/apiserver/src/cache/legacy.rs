@@ -1,23 +1,24 @@
-//! Brings what earlier releases stored into the form that is stored now.
+//! Converts objects stored by earlier releases to the current stored form.
 //!
-//! They kept base64 as it was sent, with line breaks, `null` for a value of a Secret, numbers out of
-//! range, `fieldsV1` of any depth, and nested schemas of any type. Strict decoders reject such an
-//! object, and since an update is normalised, it would seem to change an immutable field.
+//! Those releases kept base64 as it was sent, with line breaks, `null` for a value of a Secret,
+//! numbers out of range, `fieldsV1` of any depth, and nested schemas of any type. Strict decoders
+//! reject such an object, and since an update is normalized, it would seem to change an immutable
+//! field.
 
 use crate::{
     kinds::BUILTIN,
     limits::MAX_OBJECT_DEPTH,
     schema::{drop_mistyped, normal_base64},
-    tree::{At, Kind, New, Tree},
+    tree::{Kind, NodeId, Tree, Value},
 };
 
 /// The levels around a `fieldsV1`: the object, `metadata`, `managedFields` and its entry.
 const LEVELS_ABOVE_FIELDS: usize = 4;
 
-/// Stands for every member of an object or array.
+/// A path element that matches every member of an object or array.
 const EACH: &str = "*";
 
-/// The paths of a resource's fields that hold base64.
+/// Returns the paths of a resource's fields that hold base64.
 fn base64_fields(resource: &str) -> &'static [&'static [&'static str]] {
     match resource {
         "/secrets" => &[&["data", EACH]],
@@ -37,7 +38,8 @@ fn base64_fields(resource: &str) -> &'static [&'static [&'static str]] {
     }
 }
 
-/// The paths of a resource's times that k8s-openapi requires, though Kubernetes may leave them null.
+/// Returns the paths of a resource's times that k8s-openapi requires, though Kubernetes may leave
+/// them null.
 fn required_times(resource: &str) -> &'static [&'static [&'static str]] {
     const CONDITIONS: &[&str] = &["status", "conditions", EACH, "lastTransitionTime"];
     match resource {
@@ -115,7 +117,7 @@ fn cut_managed_fields(object: &mut Tree) -> bool {
                 && matches!(fields.kind(*at), Kind::Object | Kind::Array | Kind::Raw)
         });
         for (at, _) in deepest.collect::<Vec<_>>() {
-            fields.replace(at, New::Object);
+            fields.replace(at, Value::Object);
         }
         if fields.bytes() != text {
             object.replace_with(at, &fields, fields.root());
@@ -125,7 +127,7 @@ fn cut_managed_fields(object: &mut Tree) -> bool {
     changed
 }
 
-/// Normalises a stored object of `resource` (`GROUP/PLURAL`), and returns whether it changed.
+/// Normalizes a stored object of `resource` (`GROUP/PLURAL`), and returns whether it changed.
 pub(super) fn normalise(resource: &str, object: &mut Tree) -> bool {
     let mut changed = fill_required_times(resource, object);
     for path in base64_fields(resource) {
@@ -133,7 +135,7 @@ pub(super) fn normalise(resource: &str, object: &mut Tree) -> bool {
         find(object, object.root(), path, &mut values);
         for at in values {
             let normal = match object.str(at) {
-                // what is not base64 at all stays as it is
+                // Invalid base64 is left unchanged.
                 Some(text) => normal_base64(&text).unwrap_or(None),
                 None => (object.is_null(at) && path.ends_with(&[EACH])).then(String::new),
             };
@@ -146,7 +148,7 @@ pub(super) fn normalise(resource: &str, object: &mut Tree) -> bool {
     changed
 }
 
-fn find(tree: &Tree, at: At, path: &[&str], found: &mut Vec<At>) {
+fn find(tree: &Tree, at: NodeId, path: &[&str], found: &mut Vec<NodeId>) {
     match path {
         [] => found.push(at),
         [EACH, rest @ ..] => {

@@ -1,7 +1,7 @@
-//! The latest changes of a resource, and who waits for them.
+//! The log of a resource's recent changes, and its watchers.
 
 use super::{Cache, Object, State, View};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
@@ -9,31 +9,31 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// One object changed.
+/// A change to one object.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// The revision that did it.
+    /// The revision of the change.
     pub revision: u64,
-    /// What was there.
+    /// The previous state, or `None` if the object was created.
     pub old: Option<Arc<Object>>,
-    /// What is there now; none if it was deleted.
+    /// The new state, or `None` if the object was deleted.
     pub new: Option<Arc<Object>>,
 }
 
-/// Of which objects a watcher wants to hear. It hears of no others.
+/// The set of objects whose changes a watcher receives.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// Of all
+    /// All objects of the resource.
     All,
-    /// Of those in a namespace
+    /// The objects in one namespace.
     Namespace(Arc<str>),
-    /// Of one, by its key
+    /// One object, by its key.
     Object(Arc<str>),
-    /// Of pods on a node
+    /// The pods bound to one node.
     Node(Arc<str>),
 }
 
-/// The changes that a watcher should have seen next are no longer kept.
+/// The error for a watcher whose next changes have been dropped from the log.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Lagged {
     /// Changes after this revision are kept.
@@ -42,8 +42,9 @@ pub struct Lagged {
 
 /// The size of a resource's log, counted in bytes of the objects that only the log holds.
 const MAX_BYTES: usize = 8 << 20;
-/// Changes this recent may take more: a client whose server hangs needs time to notice, and to resume at another.
-const RECENT: Duration = Duration::from_secs(60);
+/// Changes younger than this have a larger byte budget: a client whose server hangs needs time to
+/// notice and to resume at another server.
+const RECENT_AGE: Duration = Duration::from_secs(60);
 const MAX_RECENT_BYTES: usize = 64 << 20;
 /// The size of the logs of all resources.
 const MAX_TOTAL_BYTES: usize = 128 << 20;
@@ -58,8 +59,8 @@ const MAX_TAKEN_BYTES: usize = 256 << 10;
 pub(super) struct Log {
     /// Number of the first change that is kept.
     first: u64,
-    /// Each with the time at which it was published.
-    changes: VecDeque<(Mono, Change)>,
+    /// The changes, each with the time at which it was published.
+    changes: VecDeque<(MonotonicTime, Change)>,
     bytes: usize,
     /// Revision of the last change that was dropped.
     dropped: u64,
@@ -71,8 +72,8 @@ pub(super) struct Log {
 #[derive(Debug, Default)]
 struct Watchers {
     by_id: BTreeMap<u64, Arc<Notify>>,
-    /// The number after that of the last dropped change in this scope. A watcher whose place is
-    /// not before it has missed nothing, however many changes of other scopes were dropped.
+    /// The number that follows the last dropped change in this scope. A watcher at or after this
+    /// position has missed nothing, however many changes of other scopes were dropped.
     dropped_before: u64,
 }
 
@@ -92,7 +93,7 @@ impl State {
     }
 
     /// Appends changes to a resource's log, and wakes their watchers.
-    pub(super) fn append(&mut self, resource: Arc<str>, changes: Vec<Change>, now: Mono) {
+    pub(super) fn append(&mut self, resource: Arc<str>, changes: Vec<Change>, now: MonotonicTime) {
         let log = self.log(resource);
         let (before, count) = (log.bytes, changes.len());
         for change in changes {
@@ -110,14 +111,14 @@ impl State {
         }
     }
 
-    /// Changes up to `revision` were missed: every watcher loses its place.
+    /// Records that changes up to `revision` were missed, which expires every watcher.
     pub(super) fn skip_to(&mut self, revision: u64) {
         self.logs.values_mut().for_each(|log| log.skip_to(revision));
         (self.floor, self.removed, self.logged_bytes) = (revision, 0, 0);
     }
 
     /// Drops old changes, and removes the empty logs of resources that are no longer served.
-    pub(super) fn expire(&mut self, now: Mono, is_served: impl Fn(&str) -> bool) {
+    pub(super) fn expire(&mut self, now: MonotonicTime, is_served: impl Fn(&str) -> bool) {
         self.logs.retain(|resource, log| {
             log.trim(now);
             log.changes.shrink_to(2 * log.changes.len());
@@ -133,10 +134,10 @@ impl State {
 }
 
 impl Log {
-    fn trim(&mut self, now: Mono) {
+    fn trim(&mut self, now: MonotonicTime) {
         while let Some((published, _)) = self.changes.front() {
             let max_bytes = match now - *published {
-                age if age < RECENT => MAX_RECENT_BYTES,
+                age if age < RECENT_AGE => MAX_RECENT_BYTES,
                 age if age < MAX_AGE => MAX_BYTES,
                 _ => 0,
             };
@@ -173,7 +174,7 @@ impl Log {
         }
     }
 
-    /// Wakes those who wait for one of the last `count` changes.
+    /// Wakes the watchers whose scope has one of the last `count` changes.
     fn wake(&self, count: usize) {
         let wake = |scope: &Scope| {
             let watchers = self.waiting.get(scope).into_iter();
@@ -189,7 +190,8 @@ impl Log {
         }
     }
 
-    /// The scopes besides [`Scope::All`] that have a change. Some without watchers are left out.
+    /// Returns the scopes besides [`Scope::All`] that have a change. Some without watchers are left
+    /// out.
     fn narrow_scopes(&self, change: &Change) -> Vec<Scope> {
         let objects = [&change.old, &change.new].map(|o| o.as_deref());
         let narrowest = self.waiting.keys().next_back();
@@ -201,7 +203,7 @@ impl Log {
         if !any.namespace().is_empty() {
             scopes.push(Scope::Namespace(any.namespace().into()));
         }
-        // looking for the field would parse objects that are not pods
+        // Looking for the field would parse objects that are not pods.
         if matches!(narrowest, Some(Scope::Node(_))) {
             let nodes = objects
                 .into_iter()
@@ -230,7 +232,7 @@ impl Scope {
     }
 }
 
-/// A place in the log of a resource.
+/// A position in the change log of a resource.
 #[derive(Debug)]
 pub struct Watcher {
     cache: Arc<Cache>,
@@ -242,7 +244,8 @@ pub struct Watcher {
 }
 
 impl Cache {
-    /// Follows a resource called `GROUP/PLURAL` from now on, and gives what is there now.
+    /// Starts a watch of the resource `GROUP/PLURAL` at the current revision, and returns the view
+    /// at that revision too.
     pub fn watch_from_now(self: &Arc<Self>, resource: &str, scope: Scope) -> (View, Watcher) {
         let mut state = self.lock();
         let view = state.view.clone();
@@ -252,7 +255,7 @@ impl Cache {
         (view, self.register(log, resource, scope, next))
     }
 
-    /// Follows a resource called `GROUP/PLURAL`: all changes after `revision`.
+    /// Starts a watch of the resource `GROUP/PLURAL` that receives all changes after `revision`.
     ///
     /// # Errors
     /// [`Lagged`] if they are no longer all kept.
@@ -299,7 +302,8 @@ impl Cache {
 }
 
 impl Watcher {
-    /// The next changes, at most `most` and fewer if they are large, which may be none, and the revision up to which nothing else is to come.
+    /// Returns the next changes and the revision up to which the watcher is then complete. There
+    /// are at most `most` changes, fewer if they are large, and possibly none.
     ///
     /// # Errors
     /// [`Lagged`] if this watcher was too slow.

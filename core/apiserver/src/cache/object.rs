@@ -1,16 +1,16 @@
-//! A stored object as it is held: its bytes, and where in them to find what selectors ask for.
+//! A cached object: its stored bytes, and the offsets of the values that selectors match.
 
-use crate::tree::{At, Tree};
+use crate::tree::{NodeId, Tree};
 use bytes::Bytes;
 use std::{borrow::Cow, sync::Arc};
 
-/// An object as the store has it at one revision. Cheap to share; parsed only when asked.
+/// A stored object at one revision. It is cheap to share and is parsed only on demand.
 #[derive(Clone)]
 pub struct Object {
     key: Arc<str>,
-    /// JSON without `resourceVersion`: `{"kind":..,"apiVersion":..,"metadata":{..},..}`
+    /// JSON without `resourceVersion`: `{"kind":..,"apiVersion":..,"metadata":{..},..}`.
     text: Bytes,
-    /// Where `"metadata"` begins.
+    /// The offset of `"metadata"` in the text.
     body: u32,
     /// Whether something had to be changed or left out, so that it can be decoded.
     lossy: bool,
@@ -27,10 +27,11 @@ type Span = (u32, u32);
 const METADATA: &[u8] = br#""metadata":{"#;
 
 impl Object {
-    /// Reads the bytes of a store's value. `resource` is `GROUP/PLURAL`, `key` is `NAMESPACE/NAME` or `NAME`.
+    /// Creates an object from a value in the store. `resource` is `GROUP/PLURAL`; `key` is
+    /// `NAMESPACE/NAME` or `NAME`.
     ///
     /// # Errors
-    /// If the text is no JSON object with metadata.
+    /// If the text is not a JSON object with metadata.
     pub fn new(resource: &str, key: &str, text: Bytes, revision: u64) -> Result<Self, String> {
         let parse = |text: &Bytes| Tree::parse_stored(text.clone()).map_err(|e| e.to_string());
         let body_of = |text: &Bytes| {
@@ -41,7 +42,7 @@ impl Object {
         let lossy = super::legacy::make_decodable(resource, &mut tree);
         let changed = super::legacy::normalise(resource, &mut tree);
         if lossy || changed || tree.source().irregular || body_of(&text).is_none() {
-            // written by an earlier release or another program: put it in the current form
+            // An earlier release or another program wrote it: convert it to the current form.
             text = encode(&tree).ok_or("no object with metadata")?;
             tree = parse(&text)?;
         }
@@ -55,7 +56,7 @@ impl Object {
         });
         let names = fields_of(resource);
         let place = |f: &Selectable| {
-            // an Event of events.k8s.io has no source, and is selected by its controller
+            // An Event of events.k8s.io has no source, and is selected by its controller.
             let reporter = || {
                 tree.path(&["reportingComponent"])
                     .filter(|_| f.0 == "source")
@@ -75,48 +76,49 @@ impl Object {
         })
     }
 
-    /// Whether the store has a value in it that clients could not decode, and that is not served.
+    /// Returns whether the stored object has a value that clients could not decode and that is
+    /// therefore not served.
     pub(super) fn is_lossy(&self) -> bool {
         self.lossy
     }
 
-    /// `NAMESPACE/NAME`, or the name alone where there is no namespace.
+    /// Returns `NAMESPACE/NAME`, or `NAME` for a cluster-scoped object.
     pub fn key(&self) -> &Arc<str> {
         &self.key
     }
 
-    /// Empty if its kind has none.
+    /// Returns the namespace, which is empty for a cluster-scoped object.
     pub fn namespace(&self) -> &str {
         self.key.split_once('/').map_or("", |(ns, _)| ns)
     }
 
-    /// The object's name.
+    /// Returns the object's name.
     pub fn name(&self) -> &str {
         self.key.split_once('/').map_or(&self.key, |(_, name)| name)
     }
 
-    /// The revision it was written at: its `resourceVersion`.
+    /// Returns the revision of the last write, which is the `resourceVersion`.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The JSON that is stored, without a `resourceVersion`.
+    /// Returns the JSON that is stored, without a `resourceVersion`.
     pub fn stored(&self) -> &Bytes {
         &self.text
     }
 
-    /// Appends its JSON.
+    /// Appends the object's JSON to `out`.
     pub fn write(&self, out: &mut Vec<u8>) {
         self.write_at(self.revision, out);
     }
 
-    /// Appends its JSON with another `resourceVersion`: watches tell deletions so.
+    /// Appends the object's JSON with another `resourceVersion`, as a watch's deletion event needs.
     pub fn write_at(&self, revision: u64, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.text[..self.body as usize]);
         self.write_body(revision, out);
     }
 
-    /// Appends its JSON without `kind` and `apiVersion`, as lists of built-in kinds have it.
+    /// Appends the object's JSON without `kind` and `apiVersion`, as in lists of built-in kinds.
     pub fn write_item(&self, out: &mut Vec<u8>) {
         out.push(b'{');
         self.write_body(self.revision, out);
@@ -146,39 +148,39 @@ impl Object {
         out.extend_from_slice(rest);
     }
 
-    /// Its JSON.
+    /// Returns the object's JSON.
     pub fn json(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.text.len() + 32);
         self.write(&mut out);
         out
     }
 
-    /// Its JSON as a tree, `resourceVersion` included.
+    /// Parses the object into a tree, including its `resourceVersion`.
     pub fn tree(&self) -> Tree {
         Tree::parse_stored(self.json().into()).expect("the text was parsed before")
     }
 
-    /// Reads it into a type of serde's.
+    /// Deserializes the object into `T`.
     ///
     /// # Errors
-    /// What the type's `Deserialize` says.
+    /// The error of `T`'s `Deserialize` implementation.
     pub fn to<T: serde::de::DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         serde_json::from_slice(&self.json())
     }
 
-    /// All labels.
+    /// Returns all labels.
     pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
         self.labels
             .iter()
             .map(|(k, v)| (self.span(*k), self.span(*v)))
     }
 
-    /// The value of a label.
+    /// Returns the value of a label.
     pub fn label(&self, name: &str) -> Option<&str> {
         self.labels().find(|(k, _)| *k == name).map(|(_, v)| v)
     }
 
-    /// The value of a field for selectors, such as `spec.nodeName`; empty if it is absent.
+    /// Returns the value of a field for selectors, such as `spec.nodeName`; empty if it is absent.
     pub fn field(&self, path: &str) -> Cow<'_, str> {
         match path {
             "metadata.name" => return Cow::Borrowed(self.name()),
@@ -212,14 +214,15 @@ impl std::fmt::Debug for Object {
     }
 }
 
-fn text_of(tree: &Tree, at: At) -> String {
+fn text_of(tree: &Tree, at: NodeId) -> String {
     match tree.str(at) {
         Some(text) => text.into_owned(),
         None => String::from_utf8_lossy(&tree.bytes_at(at)).into_owned(),
     }
 }
 
-/// The text to store: `kind`, `apiVersion` and `metadata` first, no `resourceVersion`. None for what is no object.
+/// Encodes an object for the store: `kind`, `apiVersion` and `metadata` first, without
+/// `resourceVersion`. Returns `None` if the tree is not an object.
 pub fn encode(tree: &Tree) -> Option<Bytes> {
     let root = tree.root();
     let metadata = tree.get(root, "metadata")?;
@@ -263,7 +266,7 @@ pub fn encode(tree: &Tree) -> Option<Bytes> {
     Some(out.into())
 }
 
-/// A field for selectors: its name, where it is, and what it is taken for when it is absent.
+/// A selectable field: its name, its path, and its value when it is absent.
 #[derive(Debug)]
 pub(super) struct Selectable(&'static str, &'static [&'static str], &'static str);
 
@@ -275,7 +278,7 @@ const fn field(
     Selectable(name, path, absent)
 }
 
-/// The fields of built-in kinds by which lists can be asked for, besides name and namespace.
+/// Returns the selectable fields of a built-in resource, besides name and namespace.
 pub(super) fn fields_of(resource: &str) -> &'static [Selectable] {
     match resource {
         "/pods" => {
@@ -372,7 +375,8 @@ pub(super) fn fields_of(resource: &str) -> &'static [Selectable] {
     }
 }
 
-/// Refuses a field by which a built-in resource cannot be selected, with the words for it.
+/// Checks that a built-in resource supports a field selector on `name`. The error is the message
+/// for the client.
 pub fn check_selectable(resource: &str, kind: &str, name: &str) -> Result<(), String> {
     let known = fields_of(resource);
     if matches!(name, "metadata.name" | "metadata.namespace") || known.iter().any(|f| f.0 == name) {

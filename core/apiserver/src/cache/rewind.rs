@@ -1,4 +1,4 @@
-//! Checks of a store that is read again, and may have been restored or wiped meanwhile.
+//! Detects that the store was restored or wiped before the cache reads it again.
 
 use super::View;
 use luthier_store::{Error, ErrorKind, KeyValue, Result, Revision};
@@ -6,10 +6,11 @@ use luthier_store::{Error, ErrorKind, KeyValue, Result, Revision};
 /// Every cluster has this object, and it cannot be deleted.
 const DEFAULT_NAMESPACE: &[u8] = b"/registry/core/namespaces/default";
 
-/// Compares `kvs`, read at `revision`, with the cache. Logs a store that went back.
+/// Compares `kvs`, read at `revision`, with the cache, and logs if the store's revision went back.
 ///
 /// # Errors
-/// If the store has lost the whole cluster. Following it would make nodes end all their pods.
+/// If the store has lost the whole cluster. Serving that state would make nodes stop all their
+/// pods.
 pub(super) fn check(cached: &View, kvs: &[KeyValue], revision: Revision) -> Result<()> {
     let had_cluster = cached.get("", "namespaces", "", "default").is_some();
     if had_cluster && !kvs.iter().any(|kv| kv.key == DEFAULT_NAMESPACE) {

@@ -1,10 +1,10 @@
-//! All objects as of one revision. A copy costs a few pointers.
+//! Immutable snapshots of the cache. A clone copies only a few pointers.
 
 use super::Object;
 use imbl::OrdMap;
 use std::{ops::Bound, sync::Arc};
 
-/// Every object that the server has, as of one revision.
+/// A snapshot of all objects at one revision.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     revision: u64,
@@ -16,29 +16,29 @@ pub struct View {
 pub struct Collection {
     changed: u64,
     objects: OrdMap<Arc<str>, Arc<Object>>,
-    /// Pods by `NODE/KEY`, since each node asks for its own.
+    /// Pods by `NODE/KEY`, because each kubelet lists its own.
     by_node: OrdMap<Arc<str>, Arc<Object>>,
 }
 
 static NOTHING: std::sync::LazyLock<Collection> = std::sync::LazyLock::new(Collection::default);
 
 impl View {
-    /// The revision up to which everything is in it.
+    /// Returns the revision of the snapshot.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The objects of a resource.
+    /// Returns the objects of a resource.
     pub fn resource(&self, group: &str, plural: &str) -> &Collection {
         self.collection(&format!("{group}/{plural}"))
     }
 
-    /// The objects of a resource called `GROUP/PLURAL`.
+    /// Returns the objects of a resource called `GROUP/PLURAL`.
     pub fn collection(&self, resource: &str) -> &Collection {
         self.resources.get(resource).unwrap_or(&NOTHING)
     }
 
-    /// One object. `namespace` is empty where there is none.
+    /// Looks up an object. `namespace` is empty for a cluster-scoped one.
     pub fn get(
         &self,
         group: &str,
@@ -60,7 +60,7 @@ impl View {
         }
     }
 
-    /// Writes or deletes an object; gives what was there.
+    /// Writes or deletes an object, and returns its previous state.
     pub(super) fn change(
         &mut self,
         resource: &Arc<str>,
@@ -89,29 +89,30 @@ impl View {
         old
     }
 
-    /// All resources by name, `GROUP/PLURAL`.
+    /// Returns all resources by name, `GROUP/PLURAL`.
     pub fn resources(&self) -> impl Iterator<Item = (&Arc<str>, &Collection)> {
         self.resources.iter()
     }
 }
 
 impl Collection {
-    /// The revision of the last change to any of them: what was derived from them holds until it moves.
+    /// Returns the revision of the last change to the collection. Data derived from the collection
+    /// stays valid until this changes.
     pub fn changed(&self) -> u64 {
         self.changed
     }
 
-    /// How many there are.
+    /// Returns the number of objects.
     pub fn len(&self) -> usize {
         self.objects.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the collection has no objects.
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }
 
-    /// One object. `namespace` is empty where there is none.
+    /// Looks up an object. `namespace` is empty for a cluster-scoped one.
     pub fn get(&self, namespace: &str, name: &str) -> Option<&Arc<Object>> {
         if namespace.is_empty() {
             return self.objects.get(name);
@@ -119,17 +120,17 @@ impl Collection {
         self.objects.get(format!("{namespace}/{name}").as_str())
     }
 
-    /// The object called `NAMESPACE/NAME` or `NAME`.
+    /// Returns the object called `NAMESPACE/NAME` or `NAME`.
     pub fn get_key(&self, key: &str) -> Option<&Arc<Object>> {
         self.objects.get(key)
     }
 
-    /// All of them in key order.
+    /// Iterates over all objects in key order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Object>> {
         self.objects.values()
     }
 
-    /// Those in a namespace, or all if it is empty.
+    /// Iterates over the objects in a namespace, or over all if `namespace` is empty.
     pub fn namespace<'a>(
         &'a self,
         namespace: &str,
@@ -137,7 +138,7 @@ impl Collection {
         self.after(namespace, "")
     }
 
-    /// Those in a namespace, or all if it is empty, whose key comes after or is `start`.
+    /// Iterates like [`namespace`](Self::namespace), starting at the key `start` (inclusive).
     pub fn after<'a>(
         &'a self,
         namespace: &str,
@@ -146,13 +147,13 @@ impl Collection {
         within(&self.objects, namespace, start)
     }
 
-    /// Pods of a node.
+    /// Iterates over the pods bound to `node`.
     pub fn node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         within(&self.by_node, node, "")
     }
 }
 
-/// Objects whose place begins with `folder/`, from `start` on.
+/// Iterates over the objects whose key begins with `folder/`, from `start` on.
 fn within<'a>(
     map: &'a OrdMap<Arc<str>, Arc<Object>>,
     folder: &str,

@@ -17,7 +17,7 @@ pub(super) enum Approval {
 }
 
 impl Approval {
-    /// Returns the state and its explanation; none if the definition's group is not protected.
+    /// Returns the state and its explanation; `None` if the definition's group is not protected.
     pub(super) fn of(definition: &Tree) -> Option<(Self, String)> {
         let group = definition.text(definition.root(), &["spec", "group"]);
         let is_under = |domain| {

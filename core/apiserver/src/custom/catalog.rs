@@ -31,12 +31,12 @@ pub(crate) struct Catalog(Mutex<Entries>);
 /// One revision of a definition.
 #[derive(Debug)]
 pub(crate) struct Entry {
-    /// The definition without its versions and most of its metadata
+    /// The definition without its versions and most of its metadata.
     pub(crate) summary: Tree,
-    /// The kinds to serve; none unless it is established and collides with no built-in resource
+    /// The kinds to serve; none unless it is established and collides with no built-in resource.
     pub(crate) served: Vec<Arc<Kind>>,
     object: Arc<Object>,
-    /// The uid and generation that `compiled` was made from
+    /// The uid and generation that `compiled` was made from.
     source: (String, Option<i64>),
     compiled: Arc<Compiled>,
 }

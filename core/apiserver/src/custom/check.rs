@@ -9,11 +9,11 @@ use std::sync::Arc;
 use super::format::{self, Format};
 use super::pattern::{Pattern, Patterns};
 use crate::status::FieldError;
-use crate::tree::{At, Kind as Form, Tree};
+use crate::tree::{Kind as Form, NodeId, Tree};
 
 use walk::Walk;
 
-/// What a schema demands of a value.
+/// The validations that a schema applies to a value.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Check {
     types: Vec<String>,
@@ -35,7 +35,7 @@ pub(super) struct Check {
     /// `additionalProperties: false`
     closed: bool,
     items: Option<Box<Check>>,
-    /// The fields that identify an item, if this is a list of type map
+    /// The fields that identify an item, if this is a list of type map.
     keys: Vec<String>,
     all: Vec<Check>,
     any: Vec<Check>,
@@ -52,7 +52,7 @@ struct Bound {
     exclusive: bool,
 }
 
-/// The least and the most characters, items or fields.
+/// The minimum and maximum number of characters, items or fields.
 #[derive(Debug, Clone, Copy, Default)]
 struct Count {
     min: Option<i64>,
@@ -60,7 +60,7 @@ struct Count {
 }
 
 impl Check {
-    pub(super) fn read(tree: &Tree, at: At, patterns: &mut Patterns) -> Self {
+    pub(super) fn read(tree: &Tree, at: NodeId, patterns: &mut Patterns) -> Self {
         let get = |name: &str| tree.get(at, name).filter(|at| !tree.is_null(*at));
         let text = |name| tree.field_str(at, name).unwrap_or_default().into_owned();
         let flag = |name| get(name).and_then(|at| tree.bool(at)).unwrap_or(false);
@@ -150,8 +150,8 @@ impl Check {
 /// Checks a default against its schema, both parts of a definition. `path` is that of the default.
 pub(crate) fn check_default(
     tree: &Tree,
-    schema: At,
-    value: At,
+    schema: NodeId,
+    value: NodeId,
     path: &str,
     patterns: &mut Patterns,
 ) -> Vec<FieldError> {

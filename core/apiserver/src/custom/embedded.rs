@@ -2,12 +2,12 @@
 
 use super::structure::metadata_type;
 use crate::schema::decode_at;
-use crate::status::{FieldError, Shown};
-use crate::tree::{At, Tree};
+use crate::status::{BadValue, FieldError};
+use crate::tree::{NodeId, Tree};
 use crate::validation::{embedded_metadata, name::is_label};
 
 /// Checks `apiVersion`, `kind` and `metadata` of the object at `path`.
-pub(super) fn check(tree: &Tree, at: At, path: &str) -> Vec<FieldError> {
+pub(super) fn check(tree: &Tree, at: NodeId, path: &str) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let below = |field: &str| match path {
         "" => field.to_owned(),
@@ -19,7 +19,7 @@ pub(super) fn check(tree: &Tree, at: At, path: &str) -> Vec<FieldError> {
             continue;
         };
         if let Some(fault) = type_fault(field, tree.str(value).as_deref()) {
-            let value = Shown::node(tree, value);
+            let value = BadValue::node(tree, value);
             errors.push(FieldError::invalid(below(field), value, fault));
         }
     }
@@ -31,7 +31,7 @@ pub(super) fn check(tree: &Tree, at: At, path: &str) -> Vec<FieldError> {
     copy.replace_with(root, tree, metadata);
     let (schema, of) = metadata_type();
     if let Err(cause) = decode_at(schema, of, &mut copy, root) {
-        let value = Shown::node(tree, metadata);
+        let value = BadValue::node(tree, metadata);
         errors.push(FieldError::invalid(below("metadata"), value, cause));
         return errors;
     }

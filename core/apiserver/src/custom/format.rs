@@ -62,7 +62,7 @@ pub(super) fn is_known_format(of: &str, name: &str) -> bool {
     }
 }
 
-/// Returns the host and port of an absolute URI or path, which may be empty; none if Go's
+/// Returns the host and port of an absolute URI or path, which may be empty; `None` if Go's
 /// `url.ParseRequestURI` rejects the text.
 pub(super) fn uri_host(text: &str) -> Option<&str> {
     if text.bytes().any(|b| b.is_ascii_control()) {
@@ -114,7 +114,7 @@ fn date_time(text: &str) -> bool {
         })
 }
 
-/// A duration in Go's form, or any text with a number and a unit in it, such as `3 days`.
+/// Checks for a Go duration, or any text with a number and a unit in it, such as `3 days`.
 fn duration(text: &str) -> bool {
     crate::schema::time::duration(text).is_ok()
         || is_match!(
@@ -123,7 +123,7 @@ fn duration(text: &str) -> bool {
         )
 }
 
-/// An RFC 5322 address, bare or after a display name. Comments are not supported.
+/// Checks for an RFC 5322 address, bare or after a display name. Comments are not supported.
 fn email(text: &str) -> bool {
     let text = text.trim_matches([' ', '\t']);
     let named = text.strip_suffix('>').and_then(|t| t.rsplit_once('<'));
@@ -143,7 +143,8 @@ fn email(text: &str) -> bool {
         && (is_dot_atom(domain) || literal.and_then(address_bits).is_some())
 }
 
-/// One label with a dash in second place at most, or labels that end in two letters or more.
+/// Checks for a host name: one label with a dash at most in second place, or several labels that
+/// end in two letters or more.
 fn hostname(text: &str) -> bool {
     if text.len() > 255 || text.split('.').any(|label| label.len() > 63) {
         return false;
@@ -222,7 +223,7 @@ fn isbn13(text: &str) -> bool {
     is_match!(&plain, r"^\d{13}$") && weighted_sum(digits, weights).is_multiple_of(10)
 }
 
-/// The digits of a known issuer's number, with a valid Luhn checksum.
+/// Checks for a card number of a known issuer with a valid Luhn checksum.
 fn credit_card(text: &str) -> bool {
     let plain: String = text.chars().filter(char::is_ascii_digit).collect();
     let digits = plain.chars().rev().filter_map(|c| c.to_digit(10));

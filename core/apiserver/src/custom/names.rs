@@ -1,4 +1,4 @@
-//! Whether a definition gets the names that it asks for.
+//! Name conflict detection between CustomResourceDefinitions.
 
 use std::collections::BTreeSet;
 
@@ -6,15 +6,15 @@ use super::approval::Approval;
 use super::reserved;
 use crate::kinds::Kind;
 use crate::schema::Name;
-use crate::tree::{At, New, Tree};
+use crate::tree::{NodeId, Tree, Value};
 
-/// The names that a definition asks for, and why it does not get them all.
+/// The names that a definition requests, and the conflict that denies it any of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Names {
-    /// Empty if there is no conflict
+    /// Empty if there is no conflict.
     conflict: String,
     reason: &'static str,
-    /// Whether the conflict ends the service of a definition that is established
+    /// Whether the conflict stops an established definition from being served.
     revokes: bool,
 }
 
@@ -86,12 +86,13 @@ pub(super) fn with_accepted_names(kind: &Kind, definition: &Tree) -> Kind {
     kind
 }
 
-/// Names by what they name. Plural, singular and short names share one room, kinds and list kinds another.
+/// Returns a definition's names by category. Plural, singular and short names share one namespace;
+/// kinds and list kinds share another.
 fn names(definition: &Tree, path: &[&str]) -> Vec<(&'static str, String)> {
     let Some(at) = definition.path(path) else {
         return Vec::new();
     };
-    let text = |at: At| {
+    let text = |at: NodeId| {
         definition
             .str(at)
             .map(|text| text.into_owned())
@@ -109,7 +110,7 @@ fn names(definition: &Tree, path: &[&str]) -> Vec<(&'static str, String)> {
 }
 
 impl Names {
-    /// Whether there is no conflict.
+    /// Returns whether there is no conflict.
     pub fn is_accepted(&self) -> bool {
         self.conflict.is_empty()
     }
@@ -173,7 +174,7 @@ impl Names {
     }
 }
 
-/// Whether resources of this definition can be made.
+/// Returns whether the definition is established, so that its objects can be created.
 pub(super) fn is_established(definition: &Tree) -> bool {
     let conditions = definition.path(&["status", "conditions"]).into_iter();
     conditions.flat_map(|at| definition.items(at)).any(|at| {
@@ -184,7 +185,7 @@ pub(super) fn is_established(definition: &Tree) -> bool {
 
 fn condition(
     tree: &mut Tree,
-    status: At,
+    status: NodeId,
     kind: &str,
     holds: bool,
     reason: &str,
@@ -196,7 +197,7 @@ fn condition(
         .items(conditions)
         .find(|at| tree.field_str(*at, "type").as_deref() == Some(kind));
     let holds = if holds { "True" } else { "False" };
-    let at = found.unwrap_or_else(|| tree.push(conditions, New::Object));
+    let at = found.unwrap_or_else(|| tree.push(conditions, Value::Object));
     if tree.field_str(at, "status").as_deref() != Some(holds) {
         tree.set(at, "lastTransitionTime", now);
     }

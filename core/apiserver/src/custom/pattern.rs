@@ -68,7 +68,7 @@ impl Pattern {
         &self.source
     }
 
-    /// Returns why the pattern does not compile, in Go's words where Go rejects it too.
+    /// Returns the compile error, with Go's message if Go rejects the pattern too.
     pub(crate) fn error(&self) -> Option<&str> {
         self.compiled().err()
     }
@@ -87,7 +87,7 @@ impl Pattern {
     }
 }
 
-/// What the patterns of a definition have used so far.
+/// The resources that the patterns of a definition have used so far.
 #[derive(Debug, Default)]
 struct Budget {
     instructions: u64,
@@ -137,7 +137,7 @@ impl Translation {
             regex::Error::CompiledTooBig(_) => {
                 format!("expression too large: it compiles to more than {bytes} bytes")
             }
-            // The text is ours and quoting it would mislead; the last line has the cause.
+            // Quoting the translated pattern would mislead; the last line has the cause.
             error => {
                 let error = error.to_string();
                 let cause = error.lines().last().unwrap_or_default();

@@ -1,16 +1,17 @@
-//! From a custom resource as it was sent to what the server keeps: fields that the schema does not name go.
+//! Pruning: removes the fields of a custom resource that its schema does not specify.
 
 use super::Definition;
 use crate::kinds::Kind;
 use crate::limits::{MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
 use crate::schema::{Schema, Shape, TypeId, decode_at};
-use crate::tree::{At, Kind as Form, Tree};
+use crate::tree::{Kind as Form, NodeId, Tree};
 
-/// Takes away what the schema does not keep, and gives the problems that strict validation refuses, such as
+/// Prunes unknown fields and returns the problems that strict validation rejects, such as
 /// `unknown field "spec.x"`.
 ///
 /// # Errors
-/// A value of a wrong type in `metadata`, in upstream's words. All other values are for [`validate`](super::validate).
+/// Kubernetes' message for a value of the wrong type in `metadata`. All other values are checked by
+/// [`validate`](super::validate).
 pub fn decode(kind: &Kind, tree: &mut Tree) -> Result<Vec<String>, String> {
     let Some(definition) = &kind.definition else {
         return Ok(Vec::new());
@@ -39,7 +40,7 @@ struct Prune<'a> {
 }
 
 impl Prune<'_> {
-    fn value(&mut self, tree: &mut Tree, at: At, of: TypeId, root: bool) -> Result<(), String> {
+    fn value(&mut self, tree: &mut Tree, at: NodeId, of: TypeId, root: bool) -> Result<(), String> {
         let len = self.path.len();
         match (self.schema.shape(of), tree.kind(at)) {
             (Shape::Struct { open, .. }, Form::Object) => {
@@ -57,7 +58,8 @@ impl Prune<'_> {
                         }
                         (Some(field), _) => {
                             self.value(tree, child, field.of, false)?;
-                            // null stands for nothing unless the schema lets it be; a default takes its place later
+                            // `null` is dropped unless the field is nullable; a default replaces it
+                            // later.
                             if tree.is_null(child) && !field.pointer && field.default.is_none() {
                                 gone.push(child);
                             }
@@ -107,8 +109,9 @@ impl Prune<'_> {
         }
     }
 
-    /// `metadata` has types: at the root wrong ones are refused, further in they are for validation.
-    fn metadata(&mut self, tree: &mut Tree, at: At, root: bool) -> Result<(), String> {
+    /// Decodes `metadata` by its types. Wrong types are rejected at the root, and left to
+    /// validation in embedded resources.
+    fn metadata(&mut self, tree: &mut Tree, at: NodeId, root: bool) -> Result<(), String> {
         match decode_at(self.schema, self.definition.metadata, tree, at) {
             Ok(problems) => {
                 let quoted = problems

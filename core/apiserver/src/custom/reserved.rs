@@ -7,10 +7,10 @@
 use crate::kinds::{BUILTIN, Kind};
 use crate::tree::Tree;
 
-/// Why a definition is not served.
+/// A conflict with a built-in resource, which keeps a definition from being served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Collision {
-    /// The reason of the condition `NamesAccepted`
+    /// The reason of the condition `NamesAccepted`.
     pub(crate) reason: &'static str,
     pub(crate) message: String,
 }

@@ -1,7 +1,7 @@
 //! The fields of a custom resource that its scale subresource reads.
 
 use super::ScalePaths;
-use crate::status::{FieldError, Shown};
+use crate::status::{BadValue, FieldError};
 use crate::tree::{Kind as Form, Tree};
 
 /// Checks that the fields fit a Scale. A write of the status leaves the spec unchecked.
@@ -19,12 +19,12 @@ pub(super) fn check(paths: &ScalePaths, status_only: bool, new: &Tree) -> Vec<Fi
             Some(1..) => "should be less than or equal to 2147483647",
             _ => "should be a non-negative integer",
         };
-        errors.push(FieldError::invalid(field, Shown::node(new, at), fault));
+        errors.push(FieldError::invalid(field, BadValue::node(new, at), fault));
     }
     if let Some((field, at)) = find(&paths.selector)
         && new.kind(at) != Form::String
     {
-        let value = Shown::node(new, at);
+        let value = BadValue::node(new, at);
         errors.push(FieldError::invalid(field, value, "should be a string"));
     }
     errors

@@ -1,14 +1,14 @@
-//! From the schema of a definition to the form that all kinds share.
+//! Converts a definition's OpenAPI schema to the schema form that all kinds share.
 
 use std::collections::BTreeSet;
 
 use super::{BUILTIN, shown};
 use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
 use crate::schema::{Builder, Field, ListKind, Name, Patch, Rule, Rules, Schema, Shape, TypeId};
-use crate::status::{FieldError, Shown};
-use crate::tree::{At, Kind as Form, Tree, hash};
+use crate::status::{BadValue, FieldError};
+use crate::tree::{Kind as Form, NodeId, Tree, hash};
 
-/// A schema and the types in it that have to be known.
+/// A converted schema, with the IDs of the types that callers need.
 pub(super) struct Structure {
     pub(super) schema: Schema,
     pub(super) root: TypeId,
@@ -16,7 +16,7 @@ pub(super) struct Structure {
 }
 
 /// Reads `openAPIV3Schema`.
-pub(super) fn read(definition: &Tree, schema: Option<At>) -> Structure {
+pub(super) fn read(definition: &Tree, schema: Option<NodeId>) -> Structure {
     let mut builder = Builder::default();
     let string = builder.unnamed(Shape::String);
     let (builtin, of) = metadata_type();
@@ -63,21 +63,21 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn text(&self, at: At, name: &str) -> String {
+    fn text(&self, at: NodeId, name: &str) -> String {
         self.definition
             .field_str(at, name)
             .unwrap_or_default()
             .into_owned()
     }
 
-    fn flag(&self, at: At, name: &str) -> bool {
+    fn flag(&self, at: NodeId, name: &str) -> bool {
         self.definition
             .get(at, name)
             .and_then(|at| self.definition.bool(at))
             .unwrap_or(false)
     }
 
-    /// `apiVersion`, `kind` and `metadata`.
+    /// Returns the fields `apiVersion`, `kind` and `metadata`.
     fn type_fields(&self) -> Vec<Field> {
         let of = [
             ("apiVersion", self.string),
@@ -87,13 +87,13 @@ impl Reader<'_> {
         of.map(|(name, of)| field(name.into(), of)).into()
     }
 
-    fn of(&mut self, at: At) -> TypeId {
+    fn of(&mut self, at: NodeId) -> TypeId {
         let id = self.builder.declare(Name::Borrowed(""));
         self.define(id, at, false);
         id
     }
 
-    fn define(&mut self, id: TypeId, at: At, root: bool) {
+    fn define(&mut self, id: TypeId, at: NodeId, root: bool) {
         let definition = self.definition;
         let open = self.flag(at, "x-kubernetes-preserve-unknown-fields");
         let embedded = self.flag(at, "x-kubernetes-embedded-resource");
@@ -120,7 +120,7 @@ impl Reader<'_> {
         self.builder.define(id, shape);
     }
 
-    fn list(&self, at: At) -> ListKind {
+    fn list(&self, at: NodeId) -> ListKind {
         match &*self.text(at, "x-kubernetes-list-type") {
             "set" => ListKind::Set,
             "map" => {
@@ -133,7 +133,7 @@ impl Reader<'_> {
         }
     }
 
-    fn object(&mut self, id: TypeId, at: At, root: bool, open: bool, embedded: bool) -> Shape {
+    fn object(&mut self, id: TypeId, at: NodeId, root: bool, open: bool, embedded: bool) -> Shape {
         let definition = self.definition;
         let atomic = self.text(at, "x-kubernetes-map-type") == "atomic";
         let properties = definition.get(at, "properties");
@@ -232,7 +232,7 @@ fn walk(
     schema: &Schema,
     of: TypeId,
     tree: &Tree,
-    at: At,
+    at: NodeId,
     path: &mut String,
     errors: &mut Vec<FieldError>,
 ) {
@@ -277,7 +277,7 @@ fn walk(
                 if let Some(repeated) = key.and_then(|key| seen.replace(key))
                     && errors.len() < MAX_CAUSES
                 {
-                    let value = Shown::plain(abridged(&repeated, MAX_PATH_BYTES));
+                    let value = BadValue::plain(abridged(&repeated, MAX_PATH_BYTES));
                     errors.push(FieldError::duplicate(abridged(path, MAX_PATH_BYTES), value));
                 }
                 walk(schema, *item, tree, child, path, errors);

@@ -45,7 +45,7 @@ fn a_definition_makes_a_kind_for_each_served_version() {
 }
 
 #[test]
-fn unknown_fields_go_and_defaults_come() {
+fn unknown_fields_are_pruned_and_defaults_applied() {
     let kind = kind(
         r#"{"type":"object","properties":{"spec":{"type":"object","properties":{
             "a":{"type":"string","default":"x"},"n":{"type":"string","nullable":true},
@@ -67,7 +67,7 @@ fn unknown_fields_go_and_defaults_come() {
 }
 
 #[test]
-fn values_are_checked_in_words_that_clients_know() {
+fn schema_violations_have_kubernetes_messages() {
     let kind = kind(
         r#"{"type":"object","properties":{"spec":{"type":"object","required":["r"],"properties":{"r":{},
             "n":{"type":"integer","maximum":5},"e":{"type":"string","enum":["a","b"]},
@@ -92,7 +92,7 @@ fn values_are_checked_in_words_that_clients_know() {
 }
 
 #[test]
-fn what_an_update_leaves_as_it_was_is_not_checked() {
+fn unchanged_values_are_not_validated_on_update() {
     let kind =
         kind(r#"{"type":"object","properties":{"a":{"type":"integer"},"b":{"type":"integer"}}}"#);
     let tree = |json: &str| Tree::parse(json.to_owned().into()).unwrap();
@@ -127,7 +127,7 @@ fn versions_are_ordered_by_their_stage_first() {
 }
 
 #[test]
-fn a_name_belongs_to_who_had_it_first() {
+fn first_definition_keeps_a_conflicting_name() {
     let mut first = definition(r#"{"type":"object"}"#, "");
     assert!(accepted(&first, [&first]).write(&mut first, "2020-01-01T00:00:00Z"));
     assert!(!accepted(&first, [&first]).write(&mut first, "2020-01-02T00:00:00Z"));

@@ -1,4 +1,4 @@
-//! Parts of a definition that are accepted and have no effect.
+//! Warnings for the parts of a definition that are accepted but have no effect.
 
 use std::collections::BTreeSet;
 

@@ -1,20 +1,20 @@
-//! In which form an answer is wanted.
+//! Content negotiation by the Accept header.
 
 use crate::status::{Result, Status};
 use http::{HeaderMap, HeaderName};
 
-/// The form of an answer.
+/// The negotiated format of a response.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Format {
-    /// How it is written
+    /// The encoding of the body.
     pub media: Media,
-    /// What of the objects is wanted
+    /// The representation of the objects.
     pub shape: Shape,
-    /// Indented, for people
+    /// Whether the output is indented.
     pub pretty: bool,
 }
 
-/// How an answer is written.
+/// The media type of a response.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Media {
     /// `application/json`
@@ -26,10 +26,10 @@ pub enum Media {
     Protobuf,
 }
 
-/// What of the objects is wanted.
+/// The representation of the objects in a response.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Shape {
-    /// All of it
+    /// The whole object.
     #[default]
     Whole,
     /// `PartialObjectMetadata`
@@ -39,7 +39,7 @@ pub enum Shape {
 }
 
 impl Media {
-    /// The value of Content-Type.
+    /// Returns the value of Content-Type.
     pub fn name(self) -> &'static str {
         match self {
             Self::Json => "application/json",
@@ -51,21 +51,21 @@ impl Media {
 
 /// One alternative of an Accept header.
 pub(crate) struct Choice<'a> {
-    /// Such as `application/json`
+    /// The media type, such as `application/json`.
     pub media: &'a str,
     quality: u16,
     parameters: Vec<(&'a str, &'a str)>,
 }
 
 impl Choice<'_> {
-    /// The value of a parameter, empty if it is not there.
+    /// Returns the value of a parameter, empty if it is not there.
     pub(crate) fn get(&self, name: &str) -> &str {
         let found = self.parameters.iter().find(|(k, _)| *k == name);
         found.map_or("", |(_, v)| v)
     }
 }
 
-/// The items of a comma-separated header.
+/// Returns the items of a comma-separated header.
 pub(crate) fn header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(name).into_iter();
     let items = lines
@@ -74,7 +74,7 @@ pub(crate) fn header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterat
     items.map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// The alternatives, best first: by quality, then those with fewer wildcards.
+/// Returns the alternatives, best first: by quality, then those with fewer wildcards.
 pub(crate) fn choices(accept: &str) -> Vec<Choice<'_>> {
     let mut all: Vec<Choice<'_>> = accept
         .split(',')
@@ -100,14 +100,15 @@ pub(crate) fn choices(accept: &str) -> Vec<Choice<'_>> {
 
 const REPRESENTATIONS: &str = "406: Not Acceptable\n\nAvailable representations: application/json, application/yaml, application/vnd.kubernetes.protobuf, application/json;stream=watch, application/vnd.kubernetes.protobuf;stream=watch";
 
-/// The forms that an endpoint has besides plain JSON.
+/// The formats that an endpoint supports besides plain JSON.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Offer {
-    /// Whole objects in protobuf. Their metadata has that form for every kind, a Table for none.
+    /// Whole objects in protobuf. Metadata has a protobuf form forevery kind; a Table never has
+    /// one.
     pub(crate) protobuf: bool,
-    /// YAML, which has no framing for a watch
+    /// YAML, which has no framing for a watch.
     pub(crate) yaml: bool,
-    /// A Table
+    /// A Table.
     pub(crate) table: bool,
 }
 
@@ -124,10 +125,10 @@ impl Offer {
 }
 
 impl Format {
-    /// Chooses the client's most preferred form, whatever the resource.
+    /// Chooses the client's most preferred format, regardless of the resource.
     ///
     /// # Errors
-    /// 406
+    /// 406 if no acceptable format is supported.
     pub fn negotiate(accept: Option<&str>, pretty: bool) -> Result<Self> {
         Self::first(accept, pretty, |_, _| true)
     }
@@ -188,7 +189,7 @@ impl Format {
         })
     }
 
-    /// Whether stored bytes can be sent as they are.
+    /// Returns whether stored bytes can be sent as they are.
     pub fn is_plain(self) -> bool {
         self == Self::default()
     }
@@ -199,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_best_form_that_is_known_wins() {
+    fn negotiation_picks_the_most_preferred_supported_format() {
         let of = |a| Format::negotiate(Some(a), false).map(|f| (f.media, f.shape));
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
         assert_eq!(of(table).unwrap(), (Media::Json, Shape::Table));

@@ -1,4 +1,4 @@
-//! What is sent back: bytes at once, in large pieces made while sending, or for as long as there is something to say.
+//! Response bodies: complete, generated in chunks while sending, or streamed.
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -10,7 +10,7 @@ use std::{
     task::{Context, Poll},
 };
 
-/// The body of an answer.
+/// The body of a response.
 pub struct Body(Inner, Option<super::Charge>);
 
 enum Inner {
@@ -20,12 +20,12 @@ enum Inner {
 }
 
 impl Body {
-    /// All of it.
+    /// Creates a body from complete bytes.
     pub fn full(bytes: impl Into<Bytes>) -> Self {
         Self(Inner::Full(bytes.into()), None)
     }
 
-    /// All of it, if it is there already.
+    /// Returns the bytes if the body is complete.
     pub(crate) fn whole(&self) -> Option<&Bytes> {
         match &self.0 {
             Inner::Full(bytes) => Some(bytes),
@@ -33,12 +33,12 @@ impl Body {
         }
     }
 
-    /// Pieces that are made when the one before is sent.
+    /// Creates a body whose next chunk is generated when the previous one has been sent.
     pub fn pieces(next: impl FnMut() -> Option<Bytes> + Send + 'static) -> Self {
         Self(Inner::Pieces(Box::new(next)), None)
     }
 
-    /// What comes, when it comes.
+    /// Creates a body that sends each chunk of a stream as it arrives.
     pub fn stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         Self(Inner::Stream(Box::pin(pieces)), None)
     }

@@ -33,25 +33,25 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// one, and so that progress shows.
 const SLICE_BYTES: usize = 128 << 10;
 
-/// Why a connection is to be closed.
+/// The reason for closing a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// It has had no request for some time
+pub(super) enum CloseReason {
+    /// The connection has had no request for some time.
     Idle,
-    /// Its client does not read, or has never sent a request
+    /// The client does not read, or has never sent a request.
     Stalled,
 }
 
 /// The counters of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    /// Requests so far
+    /// Requests so far.
     begun: AtomicUsize,
-    /// Requests whose response has not ended
+    /// Requests whose response has not ended.
     open: AtomicUsize,
-    /// Slices that were handed to hyper so far
+    /// Slices that were handed to hyper so far.
     slices: AtomicUsize,
-    /// The size of the pieces that hyper has not asked past
+    /// The size of the chunks that hyper has not finished sending.
     unsent_bytes: AtomicUsize,
 }
 
@@ -66,9 +66,9 @@ impl Activity {
         }
     }
 
-    /// Returns when the connection is to be closed.
-    pub(super) async fn watch(self: Arc<Self>, server: Arc<Server>) -> Verdict {
-        // intervals are counted, so a time in which this process did not run is not the client's
+    /// Waits until the connection should be closed, and returns the reason.
+    pub(super) async fn watch(self: Arc<Self>, server: Arc<Server>) -> CloseReason {
+        // Intervals are counted, so that a pause of this process is not blamed on the client.
         let (mut idle, mut stalled) = (Duration::ZERO, Duration::ZERO);
         let (mut begun, mut slices) = (0, 0);
         loop {
@@ -91,13 +91,13 @@ impl Activity {
                     ?stalled,
                     "closing a connection that is not read"
                 );
-                return Verdict::Stalled;
+                return CloseReason::Stalled;
             }
             if begun == 0 && idle >= FIRST_REQUEST_TIMEOUT {
-                return Verdict::Stalled;
+                return CloseReason::Stalled;
             }
             if idle >= IDLE_TIMEOUT {
-                return Verdict::Idle;
+                return CloseReason::Idle;
             }
         }
     }
@@ -107,7 +107,7 @@ impl Activity {
 #[derive(Debug)]
 pub(super) struct Exchange {
     activity: Arc<Activity>,
-    /// The size of the piece that is being sent, and its charge
+    /// The size of the piece that is being sent, and its charge.
     unsent: Option<(usize, Option<Charge>)>,
 }
 
@@ -144,10 +144,10 @@ pub(super) struct Metered {
     body: Body,
     /// A whole body is in memory already, so holding it back would save nothing.
     is_whole: bool,
-    /// What is left of the current piece
+    /// The unsent remainder of the current chunk.
     rest: Bytes,
     exchange: Exchange,
-    /// None for a request that was not authenticated
+    /// None for a request that was not authenticated.
     account: Option<Arc<Account>>,
     room: Option<BoxFuture<'static, ()>>,
 }
@@ -184,7 +184,8 @@ impl http_body::Body for Metered {
             this.rest = frame.into_data().unwrap_or_default();
             let bytes = this.rest.len();
             if this.is_whole && bytes < SLICE_BYTES / 4 {
-                // small responses are no sign that the large ones of this connection are read
+                // Small responses do not prove that the client reads the large ones on this
+                // connection.
                 return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.rest)))));
             }
             let charge = this.account.as_ref().map(|account| account.send(bytes));

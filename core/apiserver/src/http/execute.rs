@@ -1,7 +1,7 @@
-//! Runs an authorised request within its deadline and its share of the server.
+//! Runs an authorized request within its deadline and its share of the server.
 
 use super::{
-    Answer,
+    ApiResponse,
     flow::{Account, Lane, Seats, USER_SEATS, too_many},
     receive::{self, SMALL_BYTES},
 };
@@ -13,16 +13,16 @@ use crate::{
 use bytes::Bytes;
 use futures::FutureExt;
 use http::Method;
-use luthier_env::{Env, Mono};
+use luthier_env::{Env, MonotonicTime};
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 /// The longest time for a request that is not long-running, as in Kubernetes.
 const MAX_REQUEST_TIME: Duration = Duration::from_secs(60);
 /// The longest wait for seats.
 const MAX_QUEUE_TIME: Duration = Duration::from_secs(15);
-/// A write takes one more seat for so many bytes of its body and of the stored object.
+/// A write takes one more seat for each multiple of this size in its body and the stored object.
 const WRITE_BYTES_PER_SEAT: usize = 8 << 10;
-/// A read takes one more seat for so many bytes of the stored object.
+/// A read takes one more seat for each multiple of this size in the stored object.
 const READ_BYTES_PER_SEAT: usize = 64 << 10;
 const LIST_SEATS: usize = 8;
 const DELETE_COLLECTION_SEATS: usize = 32;
@@ -38,7 +38,7 @@ pub(super) struct Caller {
 /// The time that a request may take.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
-    start: Mono,
+    start: MonotonicTime,
     limit: Duration,
 }
 
@@ -97,13 +97,13 @@ impl Deadline {
     }
 }
 
-/// Turns a panic into a 500 that says so.
+/// Converts a panic into a 500 response that reports it.
 pub(super) async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T> {
     AssertUnwindSafe(work)
         .catch_unwind()
         .await
         .map_err(|panic| {
-            // the text may quote objects, so it goes to the log alone
+            // The text may quote objects, so it goes to the log alone.
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
             tracing::error!(panic = text, "a request panicked");
@@ -111,13 +111,13 @@ pub(super) async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T> {
         })
 }
 
-/// Answers a request for a path that is not a resource. Health checks take no seat.
+/// Handles a request for a non-resource path. Health checks take no seat.
 pub(super) async fn non_resource(
     env: &Env,
     request: &Request,
     caller: &Caller,
-    answer: impl Future<Output = Answer>,
-) -> Result<Answer> {
+    answer: impl Future<Output = ApiResponse>,
+) -> Result<ApiResponse> {
     let deadline = Deadline::new(env, request.query.some("timeout"))?;
     let _seats = match request.info.path.split('/').nth(1) {
         Some("healthz" | "livez" | "readyz") => None,
@@ -135,7 +135,7 @@ pub(super) async fn resource<B>(
     method: &Method,
     body: B,
     caller: &Caller,
-) -> Result<Answer>
+) -> Result<ApiResponse>
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -162,7 +162,7 @@ where
     };
 
     if is_long_running {
-        // a watch counts itself, since it may outlive its response as a WebSocket
+        // A watch counts itself, since it may outlive its response as a WebSocket.
         let slot = is_stream
             .then(|| caller.account.open_stream())
             .transpose()?;
@@ -183,7 +183,7 @@ where
         return done.unwrap_or_else(|| Err(deadline.exceeded()));
     }
 
-    // a write goes on when its client leaves or its `timeout` passes, so that it is not left half done
+    // A write continues after a disconnect or its `timeout`, so that it is not left half done.
     let longest = Deadline {
         limit: MAX_REQUEST_TIME,
         ..deadline
@@ -209,7 +209,7 @@ fn is_lease(call: &Call) -> bool {
     call.resource == "coordination.k8s.io/leases"
 }
 
-/// The size of the object that the path names; 0 if there is none.
+/// Returns the size of the object that the path names; 0 if there is none.
 fn stored_bytes(call: &Call) -> usize {
     if call.name().is_empty() {
         return 0;

@@ -21,7 +21,7 @@ use tokio::sync::{Notify, Semaphore};
 
 /// The seats of one user in each lane.
 pub(super) const USER_SEATS: usize = 512;
-/// The most seats that one request takes.
+/// The maximum number of seats that one request takes.
 const MAX_REQUEST_SEATS: usize = USER_SEATS / 2;
 /// The requests of one user that may wait for seats.
 pub(super) const MAX_QUEUED: usize = 2_048;
@@ -42,7 +42,7 @@ pub(super) enum Lane {
     Read,
     Write,
     LargeWrite,
-    /// Leader election and the heartbeats of nodes
+    /// Leader election and the heartbeats of nodes.
     Lease,
 }
 
@@ -57,9 +57,9 @@ enum Gauge {
 /// The seats and gauges of a class or of one user.
 #[derive(Debug)]
 struct Budget {
-    /// By [`Lane`]
+    /// By [`Lane`].
     seats: [Semaphore; 4],
-    /// By [`Gauge`]
+    /// By [`Gauge`].
     gauges: [AtomicUsize; 4],
 }
 
@@ -76,7 +76,7 @@ impl Budget {
 struct Class {
     budget: Budget,
     accounts: Mutex<BTreeMap<String, Weak<Account>>>,
-    /// Responses that wait until others have been read
+    /// Responses that wait until others have been read.
     held_back: AtomicUsize,
     sent: Notify,
 }
@@ -136,7 +136,7 @@ impl Flow {
         if user.is_in("system:nodes") {
             return (&self.nodes, name);
         }
-        // a tenant can make any number of service accounts, so those of a namespace share one
+        // A tenant can make any number of service accounts, so those of a namespace share one.
         match name.rsplit_once(':') {
             Some((namespace, _)) if name.starts_with("system:serviceaccount:") => {
                 (&self.others, namespace)
@@ -145,7 +145,7 @@ impl Flow {
         }
     }
 
-    /// Whether some response waits because clients do not read theirs.
+    /// Returns whether some response waits because clients do not read theirs.
     pub(super) fn is_congested(&self) -> bool {
         let classes = [&self.control_plane, &self.nodes, &self.others];
         classes.iter().any(|class| class.held_back.load(SeqCst) > 0)
@@ -159,14 +159,14 @@ pub(crate) struct Account {
     budget: Budget,
 }
 
-/// Returns the 429 for a limit that is reached.
+/// Returns the 429 for an exceeded limit.
 pub(super) fn too_many(what: &str, limit: usize) -> Status {
     let message = format!("Too many requests, please try again later: limit is {limit} {what}");
     Status::too_many_requests(message, 1)
 }
 
 impl Account {
-    /// The user's budget, then that of the class.
+    /// Returns the user's budget, then that of the class.
     fn budgets(&self) -> [&Budget; 2] {
         [&self.budget, &self.class.budget]
     }
@@ -223,7 +223,7 @@ impl Account {
     /// Counts bytes of a response until they are handed to the connection.
     pub(super) fn send(self: &Arc<Self>, bytes: usize) -> Charge {
         let mut charge = self.charge(Gauge::Unsent);
-        // one very large list must not stop the user's watches while it is sent
+        // One very large list must not stop the user's watches while it is sent.
         charge.add(bytes.min(MAX_UNSENT_BYTES / 2));
         charge
     }
@@ -274,7 +274,7 @@ impl Account {
 pub(super) struct Seats {
     account: Arc<Account>,
     lane: Lane,
-    /// From the user's budget and from that of the class
+    /// From the user's budget and from that of the class.
     taken: [usize; 2],
 }
 

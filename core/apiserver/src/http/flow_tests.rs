@@ -26,7 +26,7 @@ fn master(name: &str) -> Identity {
     Identity::new(name).group("system:masters")
 }
 
-/// A server whose users `a` and `b` have their names as tokens.
+/// Returns a server whose users `a` and `b` have their names as tokens.
 async fn start() -> (ApiServer, Arc<Server>) {
     let env = Env::simulated(1);
     let key = Arc::new(luthier_pki::TokenKey::generate().unwrap());
@@ -202,7 +202,7 @@ async fn watch_past_the_limit_on_streams_gets_429() {
 }
 
 #[tokio::test]
-async fn panic_becomes_a_500_that_says_so() {
+async fn panic_is_reported_as_500() {
     let status = catch_panic::<()>(async { panic!("on purpose") })
         .await
         .unwrap_err();

@@ -1,7 +1,7 @@
-//! From a request to its answer: path, credentials, rights, resource.
+//! The request pipeline: parses the path, authenticates, authorizes and dispatches.
 
 use super::{
-    Answer, Body, Format, Media, Offer,
+    ApiResponse, Body, Format, Media, Offer,
     execute::{self, Caller},
     websocket,
 };
@@ -20,14 +20,15 @@ use hyper::upgrade::OnUpgrade;
 use luthier_env::Cancel;
 use std::sync::Arc;
 
-/// The most bytes in the names and values of a request's headers.
+/// The maximum number of bytes in the names and values of a request's headers.
 pub(super) const MAX_HEADER_BYTES: usize = 64 << 10;
 /// The text of all warnings in a response, as in Kubernetes.
 const MAX_WARNINGS_BYTES: usize = 4 << 10;
 /// Each warning is cut to this if they do not all fit.
 const ABRIDGED_WARNING_BYTES: usize = 256;
 
-/// Answers a request. `identity` is known in process; on a wire it is found out here. Long answers end with `closing`.
+/// Handles a request. `identity` is given for an in-process client; others are authenticated here.
+/// Long-running responses end with `closing`.
 pub(crate) async fn handle<B>(
     server: Arc<Server>,
     request: http::Request<B>,
@@ -41,7 +42,7 @@ where
 {
     let work = respond(server, request, identity, certificate, closing);
     let done = execute::catch_panic(work).await;
-    done.unwrap_or_else(|status| Answer::status(status).into())
+    done.unwrap_or_else(|status| ApiResponse::status(status).into())
 }
 
 async fn respond<B>(
@@ -62,10 +63,10 @@ where
         .sum();
     if header_bytes > MAX_HEADER_BYTES {
         let message = format!("the headers have {header_bytes} bytes, limit is {MAX_HEADER_BYTES}");
-        return Answer::status(Status::new(431, "RequestEntityTooLarge", message)).into();
+        return ApiResponse::status(Status::new(431, "RequestEntityTooLarge", message)).into();
     }
     let upgrade = parts.extensions.remove::<OnUpgrade>();
-    // HTTP/2 has the host in the URI
+    // HTTP/2 has the host in the URI.
     if let Some(authority) = parts.uri.authority()
         && !parts.headers.contains_key(header::HOST)
         && let Ok(host) = HeaderValue::from_str(authority.as_str())
@@ -88,7 +89,7 @@ where
         Err(status) => {
             let accept = parts.headers.get(header::ACCEPT);
             let accept = accept.and_then(|accept| accept.to_str().ok());
-            return readable(&server, accept, Answer::status(status)).into();
+            return readable(&server, accept, ApiResponse::status(status)).into();
         }
     };
     websocket::remove_token(&mut parts.headers);
@@ -123,18 +124,18 @@ async fn route<B>(
     body: B,
     caller: &Caller,
     (closing, upgrade): (Cancel, Option<OnUpgrade>),
-) -> Answer
+) -> ApiResponse
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     if let Err(status) = hooks::authorize(server, &request).await {
-        return Answer::status(status);
+        return ApiResponse::status(status);
     }
     if !request.info.is_resource {
         let answer = discovery::answer(server, &request, method);
         let done = execute::non_resource(&server.env, &request, caller, answer).await;
-        return done.unwrap_or_else(Answer::status);
+        return done.unwrap_or_else(ApiResponse::status);
     }
     let call = match find(server, request, method) {
         Ok(mut call) => {
@@ -152,14 +153,14 @@ where
         call.request.warn(warning);
     }
     let done = execute::resource(&call, method, body, caller).await;
-    let answer = done.unwrap_or_else(Answer::status);
+    let answer = done.unwrap_or_else(ApiResponse::status);
     with_warnings(answer, call.request.warnings())
 }
 
 fn with_warnings(
-    mut answer: Answer,
+    mut answer: ApiResponse,
     warnings: impl IntoIterator<Item = impl AsRef<str>>,
-) -> Answer {
+) -> ApiResponse {
     let warnings: Vec<_> = warnings.into_iter().take(MAX_WARNINGS).collect();
     let max_bytes = match warnings.iter().map(|w| w.as_ref().len()).sum() {
         0..=MAX_WARNINGS_BYTES => MAX_WARNINGS_BYTES,
@@ -180,7 +181,7 @@ fn with_warnings(
     answer
 }
 
-/// What clients of kinds that have successors are told.
+/// Returns the deprecation warning for a kind that has a successor.
 fn deprecation(info: &Info) -> Option<&'static str> {
     match (&*info.group, &*info.resource) {
         ("", "componentstatuses") => Some("v1 ComponentStatus is deprecated in v1.19+"),
@@ -196,8 +197,8 @@ fn quoted(text: &str) -> String {
     format!("\"{text}\"")
 }
 
-/// A refusal in the form that the client reads.
-fn readable(server: &Server, accept: Option<&str>, mut answer: Answer) -> Answer {
+/// Encodes an error response in a media type that the client accepts.
+fn readable(server: &Server, accept: Option<&str>, mut answer: ApiResponse) -> ApiResponse {
     let media = Format::negotiate(accept, false).map(|format| format.media);
     let media = media.unwrap_or(Media::Json);
     let json = answer
@@ -215,55 +216,57 @@ fn readable(server: &Server, accept: Option<&str>, mut answer: Answer) -> Answer
     answer
 }
 
-/// The resource that a path names.
+/// Returns the resource that a path names.
 fn find(
     server: &Arc<Server>,
     request: Request,
     method: &Method,
-) -> std::result::Result<Call, Box<Answer>> {
+) -> std::result::Result<Call, Box<ApiResponse>> {
     let info = &request.info;
     let kinds = server.kinds();
     let Some(kind) = kinds.resource(&info.group, &info.version, &info.resource) else {
         let mut group = kinds.iter().filter(|k| k.group == info.group).peekable();
         let known = group.peek().is_some() && !group.any(|k| k.custom);
         return Err(Box::new(match known {
-            true => Answer::status(Status::no_such_resource()),
+            true => ApiResponse::status(Status::no_such_resource()),
             false => not_found(),
         }));
     };
     let custom = kind.custom;
     if custom && !info.subresource.is_empty() && kind.subresource(&info.subresource).is_none() {
         let missing = Status::not_found(&kind.group, &kind.plural, &info.name);
-        return Err(Box::new(Answer::status(missing)));
+        return Err(Box::new(ApiResponse::status(missing)));
     }
     let outside = !info.is_route_of(kind);
     let unknown = !info.subresource.is_empty() && kind.subresource(&info.subresource).is_none();
     if outside || unknown {
         return Err(Box::new(match custom {
             true => not_found(),
-            false => Answer::status(Status::no_such_resource()),
+            false => ApiResponse::status(Status::no_such_resource()),
         }));
     }
     if info.verb == "watch" && kind.verbs.contains("list") && !kind.verbs.contains("watch") {
-        // the path is there, and only what keeps the objects cannot do it
-        let answer = Answer::status(not_allowed(kind, info, true));
+        // The path exists; only its storage does not support the verb.
+        let answer = ApiResponse::status(not_allowed(kind, info, true));
         return Err(Box::new(with_warnings(answer, deprecation(info))));
     }
     let reads = matches!(info.verb.as_str(), "list" | "watch");
     if custom && kind.namespaced && info.namespace.is_empty() && !reads {
         return Err(Box::new(not_found()));
     }
-    // a proxy passes on HEAD and OPTIONS too
+    // A proxy passes on HEAD and OPTIONS too.
     let proxied = info.subresource == "proxy"
         && matches!(*method, Method::HEAD | Method::OPTIONS)
         && info.verb != "watch"
         && kind.namespaced != info.namespace.is_empty();
     let watches_by_write = info.verb == "watch" && method != Method::GET;
     if !proxied && (method == Method::HEAD || watches_by_write || !allows(kind, info)) {
-        return Err(Box::new(Answer::status(not_allowed(kind, info, custom))));
+        return Err(Box::new(ApiResponse::status(not_allowed(
+            kind, info, custom,
+        ))));
     }
     let pretty = request.query.is_on("pretty");
-    // the Accept header of a connection is meant for the other end
+    // For a forwarded connection, the Accept header is meant for the backend.
     let connects = matches!(
         &*info.subresource,
         "proxy" | "exec" | "attach" | "portforward"
@@ -276,11 +279,11 @@ fn find(
                 .for_each(|text| request.warn(text));
             Ok(Call::new(server.clone(), request, kind.clone(), format))
         }
-        Err(status) => Err(Box::new(Answer::status(status))),
+        Err(status) => Err(Box::new(ApiResponse::status(status))),
     }
 }
 
-/// The forms in which a resource can be returned. This is known before anything is written.
+/// Returns the forms in which a resource can be returned. This is known before anything is written.
 fn offer(kind: &Kind, info: &Info) -> Offer {
     let is_review = kind.storage_hash.is_empty() && !kind.custom && info.verb == "create";
     let is_action = matches!(&*info.subresource, "binding" | "eviction" | "token");
@@ -326,6 +329,6 @@ fn allows(kind: &Kind, info: &Info) -> bool {
     }
 }
 
-fn not_found() -> Answer {
-    Answer::text(404, "404 page not found\n")
+fn not_found() -> ApiResponse {
+    ApiResponse::text(404, "404 page not found\n")
 }

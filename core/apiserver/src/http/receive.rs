@@ -20,8 +20,8 @@ pub(super) const SMALL_BYTES: usize = 64 << 10;
 const RESERVE_BYTES: usize = 8 << 20;
 /// Charged for a request besides its body, which bounds the number of stalled ones.
 const REQUEST_BYTES: usize = 16 << 10;
-/// So much of a rejected body is read and discarded: a client that is cut off while it sends does
-/// not see the response.
+/// The number of bytes of a rejected body that are read and discarded. A client that is
+/// disconnected while it sends does not see the response.
 const MAX_DISCARDED_BYTES: usize = 64 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -59,7 +59,7 @@ where
             )),
         }
     };
-    // most bodies are one frame; the frames of others are copied, since each pins a buffer
+    // Most bodies are one frame; the frames of others are copied, since each pins a buffer.
     let (mut first, mut all) = (Bytes::new(), Vec::new());
     let mut admitted = admit(REQUEST_BYTES, 0);
     while admitted.is_ok() {

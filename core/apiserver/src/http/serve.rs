@@ -1,7 +1,7 @@
-//! The server on a socket: TLS, HTTP/1.1 and HTTP/2, limits, and an orderly end.
+//! Serves a socket: TLS, HTTP/1.1 and HTTP/2, connection limits and graceful shutdown.
 
 use super::{
-    connection::{Activity, Verdict},
+    connection::{Activity, CloseReason},
     handle,
     handle::MAX_HEADER_BYTES,
 };
@@ -20,16 +20,17 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// How long a client may take for the handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// So many bytes tell that a client has begun: the preface of HTTP/2, which hyper recognises only in one piece.
-const FIRST: usize = 24;
-/// How long a client may take from one HTTP/1 response to the end of the next request's head.
-const HEAD: Duration = Duration::from_secs(90);
-/// At the end, answers under way have so long.
-const DRAIN: Duration = Duration::from_secs(10);
-/// Requests on one HTTP/2 connection at a time.
-const STREAMS: u32 = 1000;
+/// The time that a client has for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The length of the HTTP/2 preface, which hyper recognizes only in one piece. These first bytes
+/// show that a client has started.
+const PREFACE_BYTES: usize = 24;
+/// The time that a client has from one HTTP/1 response to the end of the next request's head.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time that responses in flight have to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of concurrent requests on one HTTP/2 connection.
+const MAX_CONCURRENT_STREAMS: u32 = 1000;
 /// Open connections on one listener.
 const MAX_CONNECTIONS: usize = 16_384;
 /// The head of a request: its headers, a URL of up to 64 KiB, and their framing. It is also what
@@ -49,7 +50,7 @@ where
     }
 }
 
-/// Answers on `listener` until `cancel`, then lets answers under way come to their end.
+/// Serves `listener` until `cancel`, then drains the responses in flight.
 pub(crate) async fn serve(
     server: Arc<Server>,
     listener: TcpListener,
@@ -70,7 +71,7 @@ pub(crate) async fn serve(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                // out of file descriptors, mostly: others close in time
+                // Usually the process is out of file descriptors, until other connections close.
                 tracing::warn!(%error, "cannot accept a connection");
                 env.sleep(Duration::from_millis(50)).await;
                 continue;
@@ -95,7 +96,10 @@ pub(crate) async fn serve(
             let Some(acceptor) = acceptor else {
                 return converse(server, stream, None, closing).await;
             };
-            let shaken = server.env.timeout(HANDSHAKE, acceptor.accept(stream)).await;
+            let shaken = server
+                .env
+                .timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
+                .await;
             if let Ok(Ok(stream)) = shaken {
                 let shown = stream.get_ref().1.peer_certificates();
                 let first = shown.and_then(<[_]>::first);
@@ -107,7 +111,7 @@ pub(crate) async fn serve(
     }
     drop((listener, alive));
     closing.cancel();
-    let _ = env.timeout(DRAIN, ended.recv()).await;
+    let _ = env.timeout(DRAIN_TIMEOUT, ended.recv()).await;
 }
 
 pub(super) async fn converse(
@@ -117,8 +121,8 @@ pub(super) async fn converse(
     closing: Cancel,
 ) {
     let env = server.env.clone();
-    // nothing is kept ready for a client that says nothing, and it is not waited for without end
-    let mut stream = BufReader::with_capacity(FIRST, stream);
+    // A silent client gets no buffers, and the wait for it is bounded.
+    let mut stream = BufReader::with_capacity(PREFACE_BYTES, stream);
     let begun = luthier_env::select! {
         begun = env.timeout(super::connection::FIRST_REQUEST_TIMEOUT, stream.fill_buf()) => matches!(begun, Ok(Ok([_, ..]))),
         () = closing.cancelled() => false,
@@ -127,16 +131,17 @@ pub(super) async fn converse(
         return;
     }
     let mut builder = auto::Builder::new(Tasks(env.clone()));
-    // `pipeline_flush` must stay off: with it hyper buffers a response that is not read without bound
+    // `pipeline_flush` must stay off: with it hyper buffers a response that is not read without
+    // bound.
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS)
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
         .max_header_list_size(BUFFER_BYTES as u32)
         .max_send_buf_size(BUFFER_BYTES)
         .keep_alive_interval(Duration::from_secs(30))
@@ -158,15 +163,17 @@ pub(super) async fn converse(
         done = connection.as_mut() => Some(done),
         () = end.cancelled() => None,
         verdict = watchdog => match verdict {
-            Verdict::Idle => None,
-            Verdict::Stalled => return,
+            CloseReason::Idle => None,
+            CloseReason::Stalled => return,
         },
     };
     let done = match ended {
         Some(done) => done,
         None => {
             connection.as_mut().graceful_shutdown();
-            env.timeout(DRAIN, connection).await.unwrap_or(Ok(()))
+            env.timeout(DRAIN_TIMEOUT, connection)
+                .await
+                .unwrap_or(Ok(()))
         }
     };
     if let Err(error) = done {

@@ -1,6 +1,8 @@
 use crate::{ApiServer, Identity, authentication::Authenticator};
 use luthier_env::{Cancel, Env, Task};
-use luthier_pki::{Authority, Credentials, ServerIdentity, Template, TokenKey};
+use luthier_pki::{
+    CertificateAuthority, CertificateTemplate, Credentials, ServerIdentity, TokenKey,
+};
 use luthier_store::MemoryStore;
 use rustls::pki_types::ServerName;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -11,9 +13,9 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// A server on a socket of its own.
-struct Served {
+struct TestServer {
     env: Env,
-    authority: Authority,
+    authority: CertificateAuthority,
     address: SocketAddr,
     cancel: Cancel,
     task: Task<()>,
@@ -21,13 +23,16 @@ struct Served {
 
 const TOKEN: &str = "admin-token";
 
-impl Served {
+impl TestServer {
     async fn start() -> Self {
         let env = Env::real();
-        let authority = Authority::create(&env, "test").unwrap();
+        let authority = CertificateAuthority::create(&env, "test").unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let shown = authority.issue(&env, &Template::server("kube-apiserver", ["127.0.0.1"]));
+        let shown = authority.issue(
+            &env,
+            &CertificateTemplate::server("kube-apiserver", ["127.0.0.1"]),
+        );
         let shown = ServerIdentity::new(&shown.unwrap()).unwrap();
         let tls = luthier_pki::server_config(&env, &shown, authority.certificate_pem()).unwrap();
         let authenticator = Authenticator::new(Arc::new(TokenKey::generate().unwrap()))
@@ -58,10 +63,10 @@ impl Served {
         connector.connect(name, stream).await.unwrap()
     }
 
-    /// What comes back until the server closes the connection.
+    /// Sends `request` and returns everything received until the server closes the connection.
     async fn send(&self, credentials: Option<&Credentials>, request: &[u8]) -> String {
         let mut stream = self.connect(credentials).await;
-        // a server that refuses early may close while this is still being sent
+        // A server that rejects early may close while this is still being sent.
         let _ = stream.write_all(request).await;
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer).await;
@@ -85,7 +90,7 @@ impl Served {
         self.send(None, text.as_bytes()).await
     }
 
-    /// A connection on which a watch was asked for.
+    /// Opens a connection and starts a watch on it.
     async fn watch(&self, path: &str) -> TlsStream<TcpStream> {
         let mut stream = self.connect(None).await;
         let head = format!(
@@ -100,7 +105,7 @@ impl Served {
         let mut seen = Vec::new();
         let reading = async {
             loop {
-                // what is wanted may have come in two parts
+                // The expected text may span two reads.
                 let from = seen.len().saturating_sub(64);
                 assert_ne!(stream.read_buf(&mut seen).await.unwrap(), 0, "it goes on");
                 let new = String::from_utf8_lossy(&seen[from..]);
@@ -120,9 +125,9 @@ fn code(answer: &str) -> &str {
 }
 
 #[tokio::test]
-async fn clients_are_known_by_certificate_or_token_and_others_see_health_alone() {
-    let server = Served::start().await;
-    let admin = Template::client("admin").with_group("system:masters");
+async fn certificates_and_tokens_authenticate_and_anonymous_gets_only_health() {
+    let server = TestServer::start().await;
+    let admin = CertificateTemplate::client("admin").with_group("system:masters");
     let admin = server.authority.issue(&server.env, &admin).unwrap();
     let path = "/api/v1/namespaces/default";
     assert_eq!(code(&server.get(Some(&admin), path, "").await), "200");
@@ -139,8 +144,8 @@ async fn clients_are_known_by_certificate_or_token_and_others_see_health_alone()
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test]
-async fn bad_bodies_are_refused_and_the_rest_goes_on() {
-    let server = Served::start().await;
+async fn bad_bodies_are_rejected_and_the_server_keeps_serving() {
+    let server = TestServer::start().await;
     let (lists, objects) = ("[".repeat(100_000), r#"{"a":"#.repeat(100_000));
     let large = format!(
         r#"{{"metadata":{{"name":"l"}},"data":{{"a":"{}"}}}}"#,
@@ -159,8 +164,8 @@ async fn bad_bodies_are_refused_and_the_rest_goes_on() {
 }
 
 #[tokio::test]
-async fn yaml_that_would_grow_without_bound_is_refused() {
-    let server = Served::start().await;
+async fn yaml_alias_bomb_is_rejected() {
+    let server = TestServer::start().await;
     let mut laughs = "a0: &a0 [lol, lol, lol, lol, lol, lol, lol, lol, lol]\n".to_owned();
     for i in 1..12 {
         let before = format!("*a{}, ", i - 1).repeat(9);
@@ -183,13 +188,13 @@ async fn yaml_that_would_grow_without_bound_is_refused() {
 }
 
 #[tokio::test]
-async fn a_watch_that_is_not_read_keeps_nobody_waiting_and_is_told_what_it_missed() {
-    let server = Served::start().await;
+async fn unread_watch_does_not_block_writers_and_expires() {
+    let server = TestServer::start().await;
     let mut lazy = server.watch(MAPS).await;
     server.read_until(&mut lazy, &["200 OK"]).await;
     let mut busy = server.watch(MAPS).await;
     server.read_until(&mut busy, &["200 OK"]).await;
-    // more than connections and the server keep for a watch
+    // More than the socket buffers and the server's log hold for a watch.
     let text = "x".repeat(900 << 10);
     for i in 0..24 {
         let body = format!(r#"{{"metadata":{{"name":"m{i}"}},"data":{{"a":"{text}"}}}}"#);
@@ -204,14 +209,14 @@ async fn a_watch_that_is_not_read_keeps_nobody_waiting_and_is_told_what_it_misse
 }
 
 #[tokio::test]
-async fn connections_that_say_nothing_keep_nobody_waiting() {
-    let server = Served::start().await;
+async fn idle_connections_do_not_block_other_clients() {
+    let server = TestServer::start().await;
     let mut idle = Vec::new();
     for _ in 0..100 {
         idle.push(server.connect(None).await);
     }
     assert_eq!(code(&server.get(None, "/readyz", "").await), "200");
-    // each of them can still begin
+    // Each idle connection can still send a request.
     for stream in idle.iter_mut().step_by(10) {
         let text = "GET /readyz HTTP/1.1\r\nHost: x\r\n\r\n";
         stream.write_all(text.as_bytes()).await.unwrap();
@@ -220,8 +225,8 @@ async fn connections_that_say_nothing_keep_nobody_waiting() {
 }
 
 #[tokio::test]
-async fn http_2_is_spoken_too() {
-    let server = Served::start().await;
+async fn server_supports_http2() {
+    let server = TestServer::start().await;
     let mut stream = server.connect(None).await;
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let hello = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &settings].concat();
@@ -232,8 +237,8 @@ async fn http_2_is_spoken_too() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_when_the_server_does() {
-    let server = Served::start().await;
+async fn watch_ends_at_server_shutdown() {
+    let server = TestServer::start().await;
     let mut stream = server.watch("/api/v1/namespaces").await;
     server.read_until(&mut stream, &["ADDED"]).await;
     server.cancel.cancel();

@@ -1,6 +1,6 @@
 //! WebSocket (RFC 6455) for responses that only flow to the client: watches and logs.
 
-use super::{Answer, Body, header_items};
+use super::{ApiResponse, Body, header_items};
 use crate::status::{Result, Status};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures::{SinkExt, Stream, StreamExt};
@@ -28,14 +28,14 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that a client has to answer the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether the request asks for an upgrade to WebSocket.
+/// Returns whether the request asks for an upgrade to WebSocket.
 pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     let has =
         |name, word: &str| header_items(headers, name).any(|item| item.eq_ignore_ascii_case(word));
     has(header::UPGRADE, "websocket") && has(header::CONNECTION, "upgrade")
 }
 
-/// The subprotocols that the client offers, in its order of preference.
+/// Returns the subprotocols that the client offers, in its order of preference.
 pub(crate) fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     header_items(headers, header::SEC_WEBSOCKET_PROTOCOL).filter(|p| !p.starts_with(TOKEN_PREFIX))
 }
@@ -54,7 +54,7 @@ pub(crate) fn token(headers: &HeaderMap) -> std::result::Result<Option<String>, 
     let token = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
     match token.ok_or("the token in the subprotocol is not UTF-8 in base64url")? {
         token if token.is_empty() => Ok(None),
-        // the response must name a subprotocol, and must not repeat the token
+        // The response must name a subprotocol, and must not repeat the token.
         _ if protocols(headers).next().is_none() => Err("the token is the only subprotocol"),
         token => Ok(Some(token)),
     }
@@ -72,7 +72,7 @@ pub(crate) fn remove_token(headers: &mut HeaderMap) {
     };
 }
 
-/// A valid WebSocket handshake that is not answered yet.
+/// A valid WebSocket handshake that has no response yet.
 pub(crate) struct Handshake {
     upgrade: OnUpgrade,
     headers: Vec<(header::HeaderName, HeaderValue)>,
@@ -114,7 +114,7 @@ impl Handshake {
         env: &Env,
         closing: Cancel,
         messages: impl Stream<Item = Message> + Send + 'static,
-    ) -> Answer {
+    ) -> ApiResponse {
         let (upgrade, timer) = (self.upgrade, env.clone());
         let work = async move {
             let Ok(connection) = upgrade.await else {
@@ -134,7 +134,7 @@ impl Handshake {
                 {
                 }
             };
-            // reading answers pings, and ends when the client has closed
+            // Reading replies to pings, and ends when the client has closed.
             let mut left =
                 std::pin::pin!(async { while let Some(Ok(_)) = received.next().await {} });
             luthier_env::select! {
@@ -155,7 +155,7 @@ impl Handshake {
             let _ = timer.timeout(CLOSE_TIMEOUT, close).await;
         };
         env.spawn("apiserver/websocket", work).detach();
-        let mut answer = Answer::new(101, "", Body::full(""));
+        let mut answer = ApiResponse::new(101, "", Body::full(""));
         answer.headers = self.headers;
         answer
     }

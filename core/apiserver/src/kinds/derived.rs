@@ -1,11 +1,11 @@
-//! Defaults that follow from other fields by more than a copy: the `$words` of the table of defaults.
+//! Defaults that are computed from other fields: the `$words` in `defaults.txt`.
 
 use crate::preparation::TEMPLATE_GENERATION;
 use crate::schema::quantity;
-use crate::schema::{Condition, Name, Rule, Value};
-use crate::tree::{At, Kind as Form, New, Tree, quote};
+use crate::schema::{Condition, DefaultValue, Name, Rule};
+use crate::tree::{Kind as Form, NodeId, Tree, Value, quote};
 
-/// Reads one row after its type: conditions, then values.
+/// Parses a row of `defaults.txt` after its type: conditions, then values.
 pub(super) fn rules(row: &'static str) -> Vec<Rule> {
     let path = |text: &'static str| text.split('.').map(Name::Borrowed).collect::<Vec<_>>();
     let mut when = Vec::new();
@@ -25,9 +25,9 @@ pub(super) fn rules(row: &'static str) -> Vec<Rule> {
         let (to, value) = word.split_once('=').unwrap_or(("", word));
         let (to, over_zero) = to.strip_suffix(':').map_or((to, false), |to| (to, true));
         let value = match value.split_at(1) {
-            ("@", from) => Value::Copy(path(from)),
+            ("@", from) => DefaultValue::Copy(path(from)),
             ("$", name) => function(name),
-            _ => Value::Json(value.into()),
+            _ => DefaultValue::Json(value.into()),
         };
         let path = if to.is_empty() { Vec::new() } else { path(to) };
         rules.push(Rule {
@@ -41,31 +41,31 @@ pub(super) fn rules(row: &'static str) -> Vec<Rule> {
     rules
 }
 
-fn function(name: &str) -> Value {
+fn function(name: &str) -> DefaultValue {
     match name {
-        "stored-version" => Value::Find(stored_version),
-        "singular" => {
-            Value::Find(|tree, at| Some(json(&text(tree, at, &["names", "kind"])?.to_lowercase())))
-        }
-        "list-kind" => Value::Find(|tree, at| {
+        "stored-version" => DefaultValue::Find(stored_version),
+        "singular" => DefaultValue::Find(|tree, at| {
+            Some(json(&text(tree, at, &["names", "kind"])?.to_lowercase()))
+        }),
+        "list-kind" => DefaultValue::Find(|tree, at| {
             let kind = text(tree, at, &["names", "kind"]).filter(|kind| !kind.is_empty())?;
             Some(json(&(kind + "List")))
         }),
-        "pull-policy" => Value::Find(pull_policy),
-        "limit-range" => Value::Act(limit_range),
-        "name-label" => Value::Act(name_label),
-        "requests" => Value::Act(requests),
-        "host-ports" => Value::Act(host_ports),
-        "template-generation" => Value::Act(template_generation),
-        "claim-kinds" => Value::Act(claim_kinds),
-        "no-affinity" => Value::Act(|tree, at| {
+        "pull-policy" => DefaultValue::Find(pull_policy),
+        "limit-range" => DefaultValue::Act(limit_range),
+        "name-label" => DefaultValue::Act(name_label),
+        "requests" => DefaultValue::Act(requests),
+        "host-ports" => DefaultValue::Act(host_ports),
+        "template-generation" => DefaultValue::Act(template_generation),
+        "claim-kinds" => DefaultValue::Act(claim_kinds),
+        "no-affinity" => DefaultValue::Act(|tree, at| {
             tree.remove(at, "sessionAffinityConfig");
         }),
         other => unreachable!("the table of defaults names ${other}"),
     }
 }
 
-fn text(tree: &Tree, at: At, path: &[&str]) -> Option<String> {
+fn text(tree: &Tree, at: NodeId, path: &[&str]) -> Option<String> {
     tree.str(tree.path_from(at, path)?).map(Into::into)
 }
 
@@ -75,9 +75,9 @@ fn json(text: &str) -> String {
     String::from_utf8(out).unwrap_or_default()
 }
 
-fn stored_version(tree: &Tree, at: At) -> Option<String> {
+fn stored_version(tree: &Tree, at: NodeId) -> Option<String> {
     let versions = tree.path_from(at, &["spec", "versions"])?;
-    let stored = |version: &At| {
+    let stored = |version: &NodeId| {
         tree.get(*version, "storage")
             .and_then(|storage| tree.bool(storage))
             == Some(true)
@@ -86,8 +86,9 @@ fn stored_version(tree: &Tree, at: At) -> Option<String> {
     Some(format!("[{}]", json(&name)))
 }
 
-/// `Always` for images without tag and digest and for the tag `latest`.
-fn pull_policy(tree: &Tree, at: At) -> Option<String> {
+/// Returns the default pull policy: `Always` for the tag `latest` and for an image without tag and
+/// digest.
+fn pull_policy(tree: &Tree, at: NodeId) -> Option<String> {
     let image = text(tree, at, &["image"])
         .or_else(|| text(tree, at, &["reference"]))
         .unwrap_or_default();
@@ -103,7 +104,7 @@ fn pull_policy(tree: &Tree, at: At) -> Option<String> {
     Some(json(if latest { "Always" } else { "IfNotPresent" }))
 }
 
-/// Whether a name without tag is one that registries take.
+/// Returns whether a name without a tag is a valid image name.
 fn is_image_name(name: &str) -> bool {
     let path = name.split_once('/').map_or(name, |(_, path)| path);
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
@@ -116,8 +117,8 @@ fn is_image_name(name: &str) -> bool {
         })
 }
 
-/// A DaemonSet counts the versions of its template; whoever does not say the number says none.
-fn template_generation(tree: &mut Tree, at: At) {
+/// Defaults the template generation annotation of a DaemonSet to 0.
+fn template_generation(tree: &mut Tree, at: NodeId) {
     let metadata = tree.object_at(at, "metadata");
     let annotations = tree.object_at(metadata, "annotations");
     if tree.get(annotations, TEMPLATE_GENERATION).is_none() {
@@ -125,9 +126,9 @@ fn template_generation(tree: &mut Tree, at: At) {
     }
 }
 
-/// Claims within a StatefulSet say what they are.
-fn claim_kinds(tree: &mut Tree, at: At) {
-    let claims: Vec<At> = tree
+/// Sets `apiVersion` and `kind` in the claim templates of a StatefulSet.
+fn claim_kinds(tree: &mut Tree, at: NodeId) {
+    let claims: Vec<NodeId> = tree
         .get(at, "volumeClaimTemplates")
         .into_iter()
         .flat_map(|claims| tree.items(claims))
@@ -139,7 +140,7 @@ fn claim_kinds(tree: &mut Tree, at: At) {
 }
 
 /// Copies the fields of one object that another lacks.
-fn copy_missing(tree: &mut Tree, from: At, to: At) {
+fn copy_missing(tree: &mut Tree, from: NodeId, to: NodeId) {
     let missing: Vec<(String, Vec<u8>)> = tree
         .fields(from)
         .filter(|(name, _)| tree.get(to, name).is_none())
@@ -150,7 +151,7 @@ fn copy_missing(tree: &mut Tree, from: At, to: At) {
     }
 }
 
-fn limit_range(tree: &mut Tree, at: At) {
+fn limit_range(tree: &mut Tree, at: NodeId) {
     for (from, to) in [
         ("max", "default"),
         ("default", "defaultRequest"),
@@ -163,7 +164,7 @@ fn limit_range(tree: &mut Tree, at: At) {
     }
 }
 
-fn name_label(tree: &mut Tree, at: At) {
+fn name_label(tree: &mut Tree, at: NodeId) {
     if let Some(name) = text(tree, at, &["metadata", "name"]).filter(|name| !name.is_empty()) {
         let metadata = tree.object_at(at, "metadata");
         let labels = tree.object_at(metadata, "labels");
@@ -171,7 +172,7 @@ fn name_label(tree: &mut Tree, at: At) {
     }
 }
 
-fn containers(tree: &Tree, at: At) -> Vec<At> {
+fn containers(tree: &Tree, at: NodeId) -> Vec<NodeId> {
     let lists = ["containers", "initContainers"].map(|list| tree.path_from(at, &["spec", list]));
     lists
         .into_iter()
@@ -180,8 +181,8 @@ fn containers(tree: &Tree, at: At) -> Vec<At> {
         .collect()
 }
 
-/// What a container is limited to is what it requests, if it does not say.
-fn requests(tree: &mut Tree, at: At) {
+/// Defaults a container's requests to its limits.
+fn requests(tree: &mut Tree, at: NodeId) {
     let pod = tree.path_from(at, &["spec", "resources"]);
     let all = containers(tree, at)
         .into_iter()
@@ -206,8 +207,8 @@ fn requests(tree: &mut Tree, at: At) {
     }
 }
 
-/// What the containers of a pod request together, of what pods can request themselves.
-fn container_requests(tree: &Tree, at: At) -> Vec<(String, String)> {
+/// Sums the requests of a pod's containers, for the resources that can be set at pod level.
+fn container_requests(tree: &Tree, at: NodeId) -> Vec<(String, String)> {
     let mut sums: Vec<(String, quantity::Quantity)> = Vec::new();
     let containers = tree.path_from(at, &["spec", "containers"]).into_iter();
     for container in containers.flat_map(|list| tree.items(list)) {
@@ -233,10 +234,10 @@ fn container_requests(tree: &Tree, at: At) -> Vec<(String, String)> {
         .collect()
 }
 
-/// On the host's network a container's port is the host's.
-fn host_ports(tree: &mut Tree, at: At) {
+/// Defaults each `hostPort` to its container port in a pod on the host's network.
+fn host_ports(tree: &mut Tree, at: NodeId) {
     for container in containers(tree, at) {
-        let ports: Vec<At> = tree
+        let ports: Vec<NodeId> = tree
             .get(container, "ports")
             .into_iter()
             .flat_map(|ports| tree.items(ports))
@@ -246,7 +247,7 @@ fn host_ports(tree: &mut Tree, at: At) {
                 .get(port, "containerPort")
                 .and_then(|number| tree.i64(number));
             if let (Some(number), None) = (number, tree.get(port, "hostPort")) {
-                tree.set(port, "hostPort", New::Int(number));
+                tree.set(port, "hostPort", Value::Int(number));
             }
         }
     }

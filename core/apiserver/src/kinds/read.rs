@@ -1,19 +1,20 @@
-//! Reads the file that `cargo xtask kinds` makes.
+//! Parses the file that `cargo xtask kinds` generates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Kind, Subresource, Table, Verbs, behaviour, derived};
+use super::{Kind, Subresource, Table, Verbs, derived, strategy};
 use crate::schema::{Builder, Field, ListKind, Name, Patch, Rule, Schema, Shape, TypeId};
 use crate::tree::hash;
 
-/// Lists and maps that are refused when they are there and empty: so it must be seen that they are there.
+/// Lists and maps that are invalid when present but empty, so decoding must preserve their
+/// presence.
 const NEVER_EMPTY: [(&str, &str); 2] = [
     ("autoscaling.v2.HPAScalingRules", "policies"),
     ("core.v1.PersistentVolumeSpec", "capacity"),
 ];
 
-/// The table that the texts describe: kinds and types, and the rows of defaults.
+/// Returns the table that the texts describe: kinds and types, and the rows of defaults.
 pub(super) fn table(text: &'static str, defaults: &'static str) -> Table {
     let mut types = Types::default();
     let names = text
@@ -62,7 +63,8 @@ pub(super) fn table(text: &'static str, defaults: &'static str) -> Table {
     table
 }
 
-/// An attribute of a type that only documents need, such as `gvk=`: it is looked up in the text.
+/// Returns an attribute of a type that only documents need, such as `gvk=`: it is looked up in the
+/// text.
 pub(super) fn published(text: &'static str, name: &str, key: &str) -> Option<&'static str> {
     let types = text.lines().filter_map(|line| line.strip_prefix("T "));
     let mut named = types
@@ -70,7 +72,7 @@ pub(super) fn published(text: &'static str, name: &str, key: &str) -> Option<&'s
     attribute(named.next()?, key)
 }
 
-/// The attribute `gvk` of each type that has one, and the type's full name.
+/// Returns the attribute `gvk` of each type that has one, and the type's full name.
 pub(super) fn published_kinds(text: &'static str) -> impl Iterator<Item = (&'static str, String)> {
     let types = text.lines().filter_map(|line| line.strip_prefix("T "));
     types.filter_map(|line| Some((attribute(line, "gvk=")?, full_name(first_word(line)))))
@@ -97,7 +99,7 @@ impl Types {
             self.names[first_word(head)],
             attribute(head, "map=") == Some("atomic"),
         );
-        // published defaults that only say what zero is are no news
+        // A published default that equals the zero value has no effect.
         let news = |field: &&Field| {
             field.pointer
                 || !matches!(
@@ -198,7 +200,7 @@ impl Types {
         self.builder.unnamed(shape)
     }
 
-    /// A type by its name: one of those with fields, or one of the few that are written in a way of their own.
+    /// Returns a type by name: a struct, or one of the few types with a custom JSON form.
     fn named(&mut self, name: &'static str) -> TypeId {
         if let Some(known) = self.names.get(name) {
             return *known;
@@ -249,7 +251,7 @@ fn kind(line: &'static str, schema: &Arc<Schema>, names: &BTreeMap<&str, TypeId>
         storage_hash: attribute(line, "hash=").unwrap_or("").into(),
         schema: schema.clone(),
         root: names[attribute(line, "type=").unwrap_or("")],
-        behaviour: behaviour::of(group, plural),
+        behaviour: strategy::of(group, plural),
         custom: false,
         columns: Vec::new(),
         definition: None,
@@ -275,7 +277,7 @@ fn message_path(numbers: &str) -> u16 {
     u16::from_le_bytes([(); 2].map(|()| numbers.next().unwrap_or(0)))
 }
 
-/// Values of an enumeration; a `~` stands for a space.
+/// Parses the values of an enumeration, in which `~` stands for a space.
 fn values(all: &'static str) -> Box<[Name]> {
     let value = |value: &'static str| match value.contains('~') {
         true => Name::Owned(value.replace('~', " ")),
@@ -292,12 +294,12 @@ fn first_word(line: &str) -> &str {
     line.split(' ').next().unwrap_or_default()
 }
 
-/// The rest of the word that begins with `key`.
+/// Returns the rest of the word that begins with `key`.
 fn attribute<'a>(line: &'a str, key: &str) -> Option<&'a str> {
     line.split(' ').find_map(|word| word.strip_prefix(key))
 }
 
-/// The name of a type in OpenAPI.
+/// Returns the name of a type in OpenAPI.
 fn full_name(short: &str) -> String {
     let shared = [
         "apimachinery.",

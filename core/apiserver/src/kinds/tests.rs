@@ -2,7 +2,7 @@ use super::*;
 use crate::schema::{ListKind, Shape};
 
 #[test]
-fn every_kind_has_its_type_and_behaviour() {
+fn every_kind_has_a_type_and_a_strategy() {
     let table = Table::builtin();
     assert_eq!(table.iter().count(), 68);
     for kind in table.iter() {
@@ -10,7 +10,7 @@ fn every_kind_has_its_type_and_behaviour() {
         assert!(metadata.is_some(), "{} has no metadata", kind.kind);
         let written = kind.verbs.contains("update");
         assert!(
-            !written || kind.behaviour != Behaviour::default() || !kind.storage_hash.is_empty(),
+            !written || kind.behaviour != Strategy::default() || !kind.storage_hash.is_empty(),
             "{}",
             kind.kind
         );
@@ -18,14 +18,14 @@ fn every_kind_has_its_type_and_behaviour() {
 }
 
 #[test]
-fn groups_can_be_left_out() {
+fn with_groups_removes_other_groups() {
     let table = Table::builtin().with_groups(|group| group == "apps");
     assert!(table.resource("", "v1", "pods").is_none());
     assert!(table.resource("apps", "v1", "deployments").is_some());
 }
 
 #[test]
-fn lists_know_their_keys() {
+fn list_fields_have_their_merge_keys() {
     let table = Table::builtin();
     let services = table.kind("", "v1", "Service").unwrap();
     let ports = services

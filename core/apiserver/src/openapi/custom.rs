@@ -72,7 +72,7 @@ fn weaken(schema: &mut Map<String, Value>) {
     if nullable || untyped {
         schema.remove("type");
     }
-    // to a v2 client, a member that is null is missing
+    // To a v2 client, a member that is null is missing.
     if let Some(Value::Array(mut required)) = schema.remove("required") {
         let is_nullable = |schema: Option<&Value>| schema.is_some_and(|s| s["nullable"] == true);
         let property = |name: &Value| schema.get("properties")?.get(name.as_str()?);

@@ -1,4 +1,4 @@
-//! The paths of an OpenAPI document and what can be done at each.
+//! The paths of an OpenAPI document and their operations.
 
 use serde_json::{Map, Value, json};
 
@@ -10,7 +10,7 @@ const READ: [&str; 3] = [
     "application/yaml",
     "application/vnd.kubernetes.protobuf",
 ];
-/// Custom resources take all but the last: nothing says how to merge their lists.
+/// The patch media types. Custom resources lack the last, because they have no patch strategies.
 const PATCHES: [&str; 4] = [
     "application/json-patch+json",
     "application/merge-patch+json",
@@ -66,7 +66,7 @@ const LOG: [&str; 10] = [
     "pretty",
 ];
 
-/// `AppsV1`, `RbacAuthorizationV1`, `CoreV1`
+/// Returns a group version as operation IDs spell it: `AppsV1`, `RbacAuthorizationV1`, `CoreV1`.
 pub(super) fn camel(group: &str, version: &str) -> String {
     let group = if group.is_empty() {
         "core"
@@ -86,7 +86,7 @@ fn capital(word: &str) -> String {
         .collect()
 }
 
-/// A path with nothing but a GET.
+/// Returns a path with nothing but a GET.
 pub(super) fn lone(schemas: &mut Schemas<'_>, path: &str, id: &str, answer: &str) -> Value {
     let content = match answer {
         "" => json!({"application/json": {"schema": {"type": "string"}}}),
@@ -104,7 +104,7 @@ pub(super) fn lone(schemas: &mut Schemas<'_>, path: &str, id: &str, answer: &str
     }}})
 }
 
-/// Everything that can be done at one path.
+/// The operations of one path.
 struct Path<'a, 's> {
     schemas: &'a mut Schemas<'s>,
     kind: &'a Kind,
@@ -112,7 +112,7 @@ struct Path<'a, 's> {
     parameters: Vec<Value>,
 }
 
-/// All paths of a kind.
+/// Adds all paths of a kind.
 pub(super) fn of_kind(schemas: &mut Schemas<'_>, kind: &Kind, paths: &mut Map<String, Value>) {
     let root = format!("/{}", super::path_of(&kind.group, &kind.version));
     let (plural, name) = (&kind.plural, &kind.kind);
@@ -383,7 +383,7 @@ impl<'a, 's> Path<'a, 's> {
             .extend(names.iter().map(|name| parameter(name, "query")));
     }
 
-    /// Reading and changing one object.
+    /// Adds the operations that read and change one object.
     fn changes(
         &mut self,
         own: (&str, &str, &str),
@@ -429,7 +429,8 @@ impl<'a, 's> Path<'a, 's> {
         }
     }
 
-    /// One operation. `answer` is a schema that is not the kind's own: that of a list, of `Status`, or text if empty.
+    /// Adds one operation. `answer` names the response schema if it is not the kind's own: that of
+    /// a list or of `Status`, or plain text if it is empty.
     fn add(
         &mut self,
         method: &str,
@@ -451,7 +452,7 @@ impl<'a, 's> Path<'a, 's> {
             None => self.schemas.reference(&name),
         };
         let mut responses = Map::new();
-        // custom resources have neither protobuf nor strategic merge patches
+        // Custom resources have neither protobuf nor strategic merge patches.
         let custom = usize::from(self.kind.custom);
         let content: Map<_, _> = READ[..READ.len() - custom]
             .iter()

@@ -160,7 +160,7 @@ fn parameters(number: u32, value: &Value, out: &mut Vec<u8>) {
         ("type", 5, Scalar),
         ("uniqueItems", 19, Scalar),
     ];
-    // the paths lead through ParametersItem, Parameter and NonBodyParameter, which are all oneofs
+    // The paths lead through ParametersItem, Parameter and NonBodyParameter, which are all oneofs.
     for parameter in items(value) {
         match parameter["in"].as_str() {
             Some("body") => inside(&[number, 1, 1], Message(BODY), parameter, out),

@@ -17,7 +17,7 @@ pub(crate) struct RenderedV2(OnceLock<Builtin>);
 
 #[derive(Debug)]
 struct Builtin {
-    /// JSON objects: the document without its sections, and each of these
+    /// JSON objects: the document without its sections, and each of these.
     head: String,
     sections: [String; 2],
     protobuf: Vec<u8>,
@@ -43,7 +43,7 @@ impl RenderedV2 {
 
     pub(super) fn protobuf(&self, source: Source<'_>) -> Vec<u8> {
         let (builtin, custom) = self.parts(source);
-        // protobuf decodes two concatenated messages as their merger
+        // protobuf decodes two concatenated messages as their merger.
         [&builtin.protobuf[..], &protobuf::document(&custom)].concat()
     }
 
@@ -76,7 +76,7 @@ fn take(document: &mut Value, section: &str) -> Map<String, Value> {
     }
 }
 
-/// The text of a JSON object without its braces.
+/// Returns the text of a JSON object without its braces.
 fn members(object: &str) -> &str {
     &object[1..object.len() - 1]
 }

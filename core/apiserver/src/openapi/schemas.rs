@@ -1,4 +1,4 @@
-//! Schemas as OpenAPI writes them.
+//! Renders schemas in OpenAPI form.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use crate::tree::Tree;
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 const QUANTITY: &str = "io.k8s.apimachinery.pkg.api.resource.Quantity";
 
-/// All groups that Kubernetes has ever had, with all their versions: custom resources name the options that are the same in all.
+/// Every group and version that Kubernetes has ever had. The options types that they share list
+/// them all in the documents of custom resources.
 const EVERYWHERE: [(&str, &str); 22] = [
     ("", "v1"),
     ("admissionregistration.k8s.io", "v1 v1alpha1 v1beta1"),
@@ -43,10 +44,10 @@ const EVERYWHERE: [(&str, &str); 22] = [
 pub(super) struct Schemas<'a> {
     source: Source<'a>,
     prefix: &'static str,
-    /// The group and version that the document is of
+    /// The group and version that the document is of.
     of: (String, String),
     texts: Descriptions,
-    /// All built-in types by name
+    /// All built-in types by name.
     types: BTreeMap<&'a str, (&'a Schema, TypeId)>,
     wanted: BTreeSet<String>,
     done: Map<String, Value>,
@@ -77,13 +78,13 @@ impl<'a> Schemas<'a> {
         self
     }
 
-    /// Adds what is said about the types of a group version.
+    /// Loads the descriptions of the types in a group version.
     pub(super) fn describe(&mut self, group: &str, version: &str) {
         self.of = (group.to_owned(), version.to_owned());
         self.texts = Descriptions::new([(group, version)]);
     }
 
-    /// What is said about everything.
+    /// Loads the descriptions of all types.
     pub(super) fn describe_all(&mut self) {
         let versions: BTreeSet<(&str, &str)> = self
             .source
@@ -95,7 +96,7 @@ impl<'a> Schemas<'a> {
         self.texts = Descriptions::new(versions);
     }
 
-    /// A reference to a schema, which will be in the document.
+    /// Returns a reference to a schema, which will be in the document.
     pub(super) fn reference(&mut self, name: &str) -> Value {
         if !self.done.contains_key(name) {
             self.wanted.insert(name.to_owned());
@@ -103,7 +104,7 @@ impl<'a> Schemas<'a> {
         json!({"$ref": format!("{}{name}", self.prefix)})
     }
 
-    /// A reference to one of the types that all kinds share, such as `Status`.
+    /// Returns a reference to one of the types that all kinds share, such as `Status`.
     pub(super) fn shared(&mut self, name: &str) -> Value {
         match name {
             "Info" => self.reference("io.k8s.apimachinery.pkg.version.Info"),
@@ -111,7 +112,7 @@ impl<'a> Schemas<'a> {
         }
     }
 
-    /// The name of a kind's schema.
+    /// Returns the name of a kind's schema.
     pub(super) fn name_of(&mut self, group: &str, version: &str, kind: &str) -> String {
         if let Some(entry) = self.source.kinds.kind(group, version, kind) {
             if entry.custom {
@@ -129,7 +130,7 @@ impl<'a> Schemas<'a> {
         format!("io.k8s.api.{package}.{version}.{kind}")
     }
 
-    /// All schemas that were referred to, with those that they refer to.
+    /// Returns all schemas that were referred to, with those that they refer to.
     pub(super) fn finish(mut self) -> Map<String, Value> {
         while let Some(name) = self.wanted.pop_first() {
             let schema = match self.types.get(&*name) {
@@ -224,7 +225,7 @@ impl<'a> Schemas<'a> {
         let one =
             |group: &str, version: &str| json!({"group": group, "version": version, "kind": kind});
         let (own_group, own_version) = (&*self.of.0, &*self.of.1);
-        // options and events are the same in all groups
+        // Options and events are the same in all groups.
         let everywhere = matches!(kind, "DeleteOptions" | "WatchEvent");
         if everywhere && kinds::BUILTIN.iter().all(|kind| kind.group != *own_group) {
             let all = EVERYWHERE.iter().flat_map(|(group, versions)| {
@@ -280,7 +281,7 @@ impl<'a> Schemas<'a> {
         if let Some(key) = &patch.key {
             out["x-kubernetes-patch-merge-key"] = (&**key).into();
         }
-        // what stands beside a reference is only seen if the reference is wrapped
+        // Siblings of a `$ref` are ignored unless the reference is wrapped.
         match out.as_object_mut() {
             Some(object) if !self.is_v2() && object.contains_key("$ref") => {
                 let reference = object.remove("$ref");
@@ -332,7 +333,7 @@ impl<'a> Schemas<'a> {
         }
     }
 
-    /// A custom resource, or a list of them.
+    /// Returns the schema of a custom resource or of its list.
     fn custom(&mut self, name: &str) -> Value {
         let found = self
             .source
@@ -383,7 +384,7 @@ impl<'a> Schemas<'a> {
         out
     }
 
-    /// The schemas of `apiVersion`, `kind` and `metadata`, described as in the type `like`.
+    /// Returns the schemas of `apiVersion`, `kind` and `metadata`, described as in the type `like`.
     fn resource_members(&mut self, metadata: &str, like: &str) -> Map<String, Value> {
         let metadata = match (self.shared(metadata), self.is_v2()) {
             (reference, true) => reference,

@@ -1,6 +1,6 @@
 use super::*;
 
-/// All references lead to a schema of the document.
+/// Asserts that every reference resolves to a schema of the document.
 fn check_references(document: &Value, schemas: &Value, prefix: &str) {
     match document {
         Value::Object(fields) => {
@@ -22,7 +22,7 @@ fn check_references(document: &Value, schemas: &Value, prefix: &str) {
 }
 
 #[test]
-fn every_document_of_the_index_is_there_and_complete() {
+fn every_indexed_v3_document_exists_and_is_complete() {
     let kinds = Table::builtin();
     let source = Source {
         kinds: &kinds,
@@ -41,7 +41,7 @@ fn every_document_of_the_index_is_there_and_complete() {
 }
 
 #[test]
-fn fields_are_explained() {
+fn openapi_fields_have_descriptions() {
     let kinds = Table::builtin();
     let document = v3(
         Source {
@@ -70,7 +70,7 @@ fn fields_are_explained() {
 }
 
 #[test]
-fn the_old_document_has_everything() {
+fn v2_document_has_all_kinds() {
     let kinds = Table::builtin();
     let document = v2(Source {
         kinds: &kinds,

@@ -1,4 +1,4 @@
-//! The one OpenAPI v2 document with everything in it, for clients that do not know v3.
+//! The single OpenAPI v2 document, for clients that do not support v3.
 
 use serde_json::{Map, Value, json};
 
@@ -6,12 +6,12 @@ use super::schemas::Schemas;
 use super::{Source, operations};
 use crate::kinds::Kind;
 
-/// `/openapi/v2`
+/// Renders the document at `/openapi/v2`.
 pub fn v2(source: Source<'_>) -> Value {
     part(source, |_| true)
 }
 
-/// The document for the kinds that `wanted` selects.
+/// Returns the document for the kinds that `wanted` selects.
 pub(super) fn part(source: Source<'_>, wanted: impl Fn(&Kind) -> bool) -> Value {
     let mut schemas = Schemas::new(source).in_v2();
     if source.kinds.iter().any(|kind| !kind.custom && wanted(kind)) {
@@ -31,7 +31,8 @@ pub(super) fn part(source: Source<'_>, wanted: impl Fn(&Kind) -> bool) -> Value 
     })
 }
 
-/// Writes the operations of a path as v2 does: bodies are parameters, answers have one schema.
+/// Converts the operations of a path to v2, in which bodies are parameters and a response has one
+/// schema.
 fn path(path: &mut Value) {
     for (method, operation) in path.as_object_mut().into_iter().flatten() {
         if method == "parameters" {

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use crate::limits::too_large;
 use crate::status::Result;
 
-/// The most steps of one patch; a step is about one visit of a value. A JSON patch that adds its
-/// 10,000 fields to one object takes 50 million.
+/// The maximum number of steps of one patch; a step is about one visit of a value. A JSON patch
+/// that adds its 10,000 fields to one object takes 50 million.
 const MAX_STEPS: usize = 64_000_000;
 
 /// The steps that a patch has taken.

@@ -3,20 +3,29 @@
 use super::budget::Budget;
 use crate::limits::MAX_BODY_BYTES;
 use crate::status::{Result, Status};
-use crate::tree::{At, Kind, MAX_DEPTH, Tree};
+use crate::tree::{Kind, MAX_DEPTH, NodeId, Tree};
 
-/// How many operations a patch may have.
+/// The maximum number of operations in a patch.
 const MAX_OPERATIONS: usize = 10_000;
-/// The most bytes that all `copy` operations of a patch may add, as in Kubernetes.
+/// The maximum number of bytes that all `copy` operations of a patch may add, as in Kubernetes.
 const MAX_COPIED_BYTES: usize = MAX_BODY_BYTES;
 /// Measuring the depth of a value costs about this many steps for each value in it.
 const DEPTH_STEPS: usize = 8;
 
 /// Applies a JSON patch.
 ///
-/// Where upstream's library leaves the RFC, so does this: replacing a field that is not there adds it, copying one gives
-/// `null`, testing one against `null` passes, negative indexes count from the end, and what precedes the first `/` of a
-/// path is ignored.
+/// ```
+/// use luthier_apiserver::{patch, tree::Tree};
+///
+/// let mut object = Tree::parse(r#"{"a":1}"#.into()).unwrap();
+/// let operations = Tree::parse(r#"[{"op":"replace","path":"/a","value":2}]"#.into()).unwrap();
+/// patch::json(&mut object, &operations).unwrap();
+/// assert_eq!(object.to_string(), r#"{"a":2}"#);
+/// ```
+///
+/// It deviates from the RFC where Kubernetes' library does: replacing a missing field adds it,
+/// copying one yields `null`, testing one against `null` passes, negative indexes count from the
+/// end, and text before the first `/` of a path is ignored.
 ///
 /// # Errors
 /// 413 for too many operations or too much work. 422 if an operation cannot be done, or if the
@@ -42,7 +51,7 @@ pub fn json(object: &mut Tree, patch: &Tree) -> Result<()> {
     operations.try_for_each(|operation| run.apply(operation))
 }
 
-/// The error for an operation that cannot be done. Upstream gives no reason.
+/// Returns the error for an operation that cannot be done. Kubernetes gives no reason.
 fn rejected() -> Status {
     invalid("the server rejected our request due to an error in our request".to_owned())
 }
@@ -59,15 +68,15 @@ struct Run<'a> {
 }
 
 /// The object or array that a path leads into, and the last part of the path.
-struct Place {
-    parent: At,
+struct Location {
+    parent: NodeId,
     key: String,
-    /// Levels of nesting down to and with `parent`
+    /// Levels of nesting down to and with `parent`.
     depth: usize,
 }
 
 impl Run<'_> {
-    fn apply(&mut self, operation: At) -> Result<()> {
+    fn apply(&mut self, operation: NodeId) -> Result<()> {
         let patch = self.patch;
         let text = |name| patch.field_str(operation, name).ok_or_else(rejected);
         let place = self.locate(&text("path")?)?;
@@ -112,7 +121,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn copy(&mut self, from: &Place, to: &Place) -> Result<()> {
+    fn copy(&mut self, from: &Location, to: &Location) -> Result<()> {
         let mut text = b"null".to_vec();
         if let Some(found) = self.child(from.parent, &from.key)? {
             self.check_depth(to, self.object, found)?;
@@ -131,7 +140,7 @@ impl Run<'_> {
     }
 
     /// Keeps the object shallow enough for recursion after every operation.
-    fn check_depth(&self, place: &Place, tree: &Tree, value: At) -> Result<()> {
+    fn check_depth(&self, place: &Location, tree: &Tree, value: NodeId) -> Result<()> {
         let (depth, values) = tree.depth(value);
         if depth > 0 && place.depth + depth > MAX_DEPTH {
             return Err(invalid(format!(
@@ -142,7 +151,7 @@ impl Run<'_> {
         self.budget.spend(values * DEPTH_STEPS)
     }
 
-    fn locate(&self, path: &str) -> Result<Place> {
+    fn locate(&self, path: &str) -> Result<Location> {
         let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
         let (parents, last) = path.rsplit_once('/').ok_or_else(rejected)?;
         let (mut parent, mut depth) = (self.object.root(), 1);
@@ -154,11 +163,11 @@ impl Run<'_> {
             return Err(rejected());
         }
         let key = unescape(last);
-        Ok(Place { parent, key, depth })
+        Ok(Location { parent, key, depth })
     }
 
     /// Returns an item, which must exist, or a field, which may be missing.
-    fn child(&self, parent: At, key: &str) -> Result<Option<At>> {
+    fn child(&self, parent: NodeId, key: &str) -> Result<Option<NodeId>> {
         if self.object.kind(parent) == Kind::Array {
             return self.item(parent, key).map(Some);
         }
@@ -173,13 +182,13 @@ impl Run<'_> {
         Ok(found)
     }
 
-    fn item(&self, array: At, index: &str) -> Result<At> {
+    fn item(&self, array: NodeId, index: &str) -> Result<NodeId> {
         let index = self.index(array, index, 0)?;
         self.object.items(array).nth(index).ok_or_else(rejected)
     }
 
     /// Reads an index. A negative one counts back from `past_end` places after the last item.
-    fn index(&self, array: At, text: &str, past_end: usize) -> Result<usize> {
+    fn index(&self, array: NodeId, text: &str, past_end: usize) -> Result<usize> {
         let index: isize = text.parse().map_err(|_| rejected())?;
         let index = match usize::try_from(index) {
             Ok(index) => index,
@@ -195,8 +204,8 @@ impl Run<'_> {
         (before == index).then_some(index).ok_or_else(rejected)
     }
 
-    /// Returns the node for a value that is added: a new item, or the field of that name.
-    fn insert(&mut self, Place { parent, key, .. }: &Place) -> Result<At> {
+    /// Returns the node for an added value: a new item, or the field of that name.
+    fn insert(&mut self, Location { parent, key, .. }: &Location) -> Result<NodeId> {
         Ok(match self.object.kind(*parent) {
             Kind::Array if key == "-" => self.object.push(*parent, ()),
             Kind::Array => {
@@ -210,7 +219,7 @@ impl Run<'_> {
         })
     }
 
-    fn remove(&mut self, place: &Place) -> Result<At> {
+    fn remove(&mut self, place: &Location) -> Result<NodeId> {
         let at = self.child(place.parent, &place.key)?.ok_or_else(rejected)?;
         self.object.unlink(place.parent, at);
         Ok(at)

@@ -1,19 +1,27 @@
 //! JSON merge patch, RFC 7386.
 
-use crate::tree::{At, FieldIndex, Kind, New, Tree};
+use crate::tree::{FieldIndex, Kind, NodeId, Tree, Value};
 
-/// Applies a merge patch: objects are merged, `null` removes, everything else replaces.
+/// Applies a merge patch: objects are merged, `null` removes a field, and other values replace.
+///
+/// ```
+/// use luthier_apiserver::{patch, tree::Tree};
+///
+/// let mut object = Tree::parse(r#"{"a":1,"b":2}"#.into()).unwrap();
+/// patch::merge(&mut object, &Tree::parse(r#"{"a":null,"b":3}"#.into()).unwrap());
+/// assert_eq!(object.to_string(), r#"{"b":3}"#);
+/// ```
 pub fn merge(object: &mut Tree, patch: &Tree) {
     let at = object.root();
     merge_at(object, at, patch, patch.root());
 }
 
-fn merge_at(object: &mut Tree, at: At, patch: &Tree, from: At) {
+fn merge_at(object: &mut Tree, at: NodeId, patch: &Tree, from: NodeId) {
     if patch.kind(from) != Kind::Object {
         return object.replace_with(at, patch, from);
     }
     if object.kind(at) != Kind::Object {
-        object.replace(at, New::Object);
+        object.replace(at, Value::Object);
     }
     let (index, mut removed) = (FieldIndex::new(object, at), Vec::new());
     for (name, value) in patch.fields(from) {

@@ -1,4 +1,4 @@
-//! A PATCH request: which patch it is, and what it makes of the object.
+//! PATCH requests: selects the patch type and applies the patch.
 
 use bytes::Bytes;
 
@@ -7,11 +7,11 @@ use crate::body::{Validation, complete};
 use crate::custom;
 use crate::kinds::{BUILTIN, Kind};
 use crate::limits;
-use crate::schema::{self, Words};
+use crate::schema::{self, MessageStyle};
 use crate::status::{FieldError, Result, Status};
 use crate::tree::{Kind as Form, Tree};
 
-/// The patches that change an object; server-side apply is none of them, since it also makes one.
+/// A patch type. Server-side apply is not among them, because it can also create an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patch {
     /// `application/json-patch+json`
@@ -23,10 +23,10 @@ pub enum Patch {
 }
 
 impl Patch {
-    /// Reads the request's Content-Type.
+    /// Selects the patch type by the request's Content-Type.
     ///
     /// # Errors
-    /// 415 for what the kind does not take.
+    /// 415 if the kind does not support it.
     pub fn new(kind: &Kind, content_type: &str) -> Result<Self> {
         match content_type.split(';').next().unwrap_or_default().trim() {
             "application/json-patch+json" => Ok(Self::Json),
@@ -51,10 +51,10 @@ impl Patch {
     }
 }
 
-/// The object that a patch makes of `old`, in the form in which the server keeps it. Nothing is filled in yet.
+/// Applies a patch to `old` and returns the result in stored form. Defaults are not applied.
 ///
 /// # Errors
-/// 400, 413, 422 or 500; see the patches themselves.
+/// 400, 413, 422 or 500; see the function of each patch type.
 pub fn patched(
     kind: &Kind,
     old: &Tree,
@@ -95,12 +95,17 @@ pub fn patched(
         .map(|path| format!("duplicate field \"{path}\""))
         .collect();
     if patch == Patch::Strategic {
-        // the result is checked in other words than a body, and the patch is shown
+        // Errors in the result have other messages than those in a body, and quote the patch.
         let shown = |why| invalid(go_text(&sent, sent.root()), why);
         let mut problems: Vec<String> = twice;
         problems.extend(
-            schema::decode_in(Words::Unstructured, &kind.schema, kind.root, &mut new)
-                .map_err(shown)?,
+            schema::decode_in(
+                MessageStyle::Unstructured,
+                &kind.schema,
+                kind.root,
+                &mut new,
+            )
+            .map_err(shown)?,
         );
         validation.judge(problems, warn).map_err(shown)?;
         return complete(kind, &mut new, Validation::Ignore, warn)
@@ -114,7 +119,7 @@ pub fn patched(
         let checked = custom::check_type(kind, &new);
         let version = new.text(new.root(), &["apiVersion"]);
         if checked.is_err() && *version != *kind.api_version() {
-            // nothing is known of another version
+            // The fields of another version are all unknown.
             let fields = new.fields(new.root()).map(|(name, _)| name);
             let unknown =
                 fields.filter(|name| !matches!(*name, "apiVersion" | "kind" | "metadata"));
@@ -132,7 +137,8 @@ pub fn patched(
     Ok(new)
 }
 
-/// Refuses an object that became one of another kind: as that kind, if it is not even that.
+/// Rejects a patch that changed the object's kind. If the result does not decode as the new kind,
+/// that error is reported.
 fn keeps_kind(kind: &Kind, new: &Tree) -> std::result::Result<(), String> {
     let root = new.root();
     let said = |field: &str, own: &str| match new.text(root, &[field]) {

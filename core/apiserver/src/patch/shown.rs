@@ -1,17 +1,17 @@
-//! The object that a patch made, as upstream shows it when it is refused.
+//! Formats a patched object as Kubernetes prints it in a rejection.
 //!
-//! Upstream's patches leave alone the text of what they do not touch, which has its fields in the order of Go's structs;
-//! whatever they opened is written again, with sorted fields.
+//! Kubernetes' patches keep the text of untouched values, whose fields are in Go struct order.
+//! Objects that a patch descends into are written again with sorted fields.
 
 use super::Patch;
 use crate::kinds::Kind;
 use crate::schema::{Schema, Shape, TypeId};
-use crate::tree::{At, Kind as Form, New, Tree, quote};
+use crate::tree::{Kind as Form, NodeId, Tree, Value, quote};
 
 /// A larger object is shown as it is: sorting its fields is quadratic, and errors cut it short.
 const MAX_SORTED_VALUES: usize = 2_000;
 
-/// The text of `new`, which `sent` made of `old`.
+/// Returns the text of `new`, the result of applying `sent` to `old`.
 pub(super) fn shown(kind: &Kind, old: &Tree, new: &Tree, sent: &Tree, patch: Patch) -> String {
     if new.node_count().max(sent.node_count()) > MAX_SORTED_VALUES {
         return new.to_string();
@@ -32,7 +32,7 @@ pub(super) fn shown(kind: &Kind, old: &Tree, new: &Tree, sent: &Tree, patch: Pat
     String::from_utf8(out).unwrap_or_default()
 }
 
-/// A merge patch that opens the same objects and arrays as a JSON patch does.
+/// Returns a merge patch that descends into the same objects and arrays as a JSON patch.
 fn opened(operations: &Tree) -> Tree {
     let mut all = Tree::object();
     for operation in operations.items(operations.root()) {
@@ -47,7 +47,7 @@ fn opened(operations: &Tree) -> Tree {
                 at = all.object_at(at, &unescape(part));
             }
             if all.get(at, &unescape(last)).is_none() {
-                all.set(at, &unescape(last), New::Null);
+                all.set(at, &unescape(last), Value::Null);
             }
         }
     }
@@ -55,7 +55,7 @@ fn opened(operations: &Tree) -> Tree {
 }
 
 struct Writer<'a> {
-    /// None for custom resources, whose fields are always sorted
+    /// None for custom resources, whose fields are always sorted.
     schema: Option<&'a Schema>,
     new: &'a Tree,
     old: &'a Tree,
@@ -63,17 +63,17 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// `place` is where the value was, and where the patch has it, if they do.
+    /// Writes a value. `place` has its nodes in the old object and in the patch, where they exist.
     fn value(
         &self,
-        at: At,
+        at: NodeId,
         of: Option<TypeId>,
-        (was, patch): (Option<At>, Option<At>),
+        (was, patch): (Option<NodeId>, Option<NodeId>),
         out: &mut Vec<u8>,
     ) {
         let same_form = was.is_some_and(|was| self.old.kind(was) == self.new.kind(at));
         if patch.is_some() && !same_form {
-            // it came with the patch, and is as it was sent
+            // The value came from the patch, and is printed as it was sent.
             return self.new.write_at(at, out);
         }
         let opened = patch.filter(|patch| self.opened.kind(*patch) == Form::Object);
@@ -87,7 +87,7 @@ impl Writer<'_> {
         };
         match self.new.kind(at) {
             Form::Object => {
-                let mut fields: Vec<(&str, At)> = self.new.fields(at).collect();
+                let mut fields: Vec<(&str, NodeId)> = self.new.fields(at).collect();
                 fields.sort_by_key(|(name, _)| {
                     let place = self.place(of, name).filter(|_| opened.is_none());
                     (place.unwrap_or_default(), *name)
@@ -119,7 +119,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Where a struct has a field: the numbers of protobuf follow Go's order.
+    /// Returns the position of a field in its Go struct, which the protobuf numbers follow.
     fn place(&self, of: Option<TypeId>, name: &str) -> Option<(u16, u16)> {
         let field = self.schema?.field(of?, name)?;
         Some(match field.within {

@@ -1,14 +1,15 @@
-//! Strategic merge patch: a merge that knows the kind.
+//! Strategic merge patch: a merge patch that follows the schema's patch strategies.
 //!
-//! Lists whose fields say so are merged item by item, known by a key. Directives in the patch say what a plain merge
-//! cannot: `$patch` (replace, delete, merge), `$retainKeys`, `$setElementOrder/FIELD`, `$deleteFromPrimitiveList/FIELD`.
+//! Lists with the merge strategy are merged item by item, matched by a key. Directives express what
+//! a plain merge cannot: `$patch` (replace, delete, merge), `$retainKeys`,
+//! `$setElementOrder/FIELD`, `$deleteFromPrimitiveList/FIELD`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{budget::Budget, go_text};
 use crate::schema::{Field, Schema, Shape, TypeId};
 use crate::status::{Result, Status};
-use crate::tree::{At, FieldIndex, Kind, New, Tree};
+use crate::tree::{FieldIndex, Kind, NodeId, Tree, Value};
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -20,8 +21,8 @@ const INDEX_STEPS: usize = 64;
 /// Applies a strategic merge patch.
 ///
 /// # Errors
-/// 400 for a `$retainKeys` that leaves out what the patch sets, 413 for too much work; 500 for other patches that cannot be applied, as upstream
-/// has it.
+/// 400 for a `$retainKeys` that leaves out what the patch sets, 413 for too much work; 500 for
+/// other patches that cannot be applied, as Kubernetes has it.
 pub fn strategic(schema: &Schema, root: TypeId, object: &mut Tree, patch: &Tree) -> Result<()> {
     let at = object.root();
     let budget = Budget::default();
@@ -39,7 +40,7 @@ struct Merge<'a> {
     budget: Budget,
 }
 
-/// What is known about a list that is merged.
+/// The merge parameters of a list.
 #[derive(Clone, Copy)]
 struct List<'a> {
     item: Option<TypeId>,
@@ -49,10 +50,10 @@ struct List<'a> {
 
 impl<'a> Merge<'a> {
     /// Merges a map of the patch into one of the object.
-    fn map(&self, object: &mut Tree, at: At, of: Option<TypeId>, from: At) -> Result<()> {
+    fn map(&self, object: &mut Tree, at: NodeId, of: Option<TypeId>, from: NodeId) -> Result<()> {
         let patch = self.patch;
         if let Some(directive) = patch.get(from, DIRECTIVE) {
-            object.replace(at, New::Object);
+            object.replace(at, Value::Object);
             match patch.str(directive).as_deref() {
                 Some("replace") => {
                     for (name, value) in patch.fields(from).filter(|(name, _)| *name != DIRECTIVE) {
@@ -102,7 +103,7 @@ impl<'a> Merge<'a> {
                 (Some(there), Kind::Array) => {
                     let list = self.list(field);
                     if list.merge {
-                        let items: Vec<At> = patch.items(value).collect();
+                        let items: Vec<NodeId> = patch.items(value).collect();
                         self.merge_list(object, there, list, &items, deletes)?;
                     } else {
                         object.replace_with(there, patch, value);
@@ -135,7 +136,7 @@ impl<'a> Merge<'a> {
     }
 
     /// Removes what `$retainKeys` does not name.
-    fn retain_keys(&self, object: &mut Tree, at: At, from: At) -> Result<()> {
+    fn retain_keys(&self, object: &mut Tree, at: NodeId, from: NodeId) -> Result<()> {
         let patch = self.patch;
         let Some(keys) = patch.get(from, RETAIN_KEYS) else {
             return Ok(());
@@ -154,13 +155,13 @@ impl<'a> Merge<'a> {
         Ok(())
     }
 
-    /// Merges the lists that `$setElementOrder` names, and gives their names.
+    /// Merges the lists that `$setElementOrder` names, and returns their names.
     fn ordered_lists(
         &self,
         object: &mut Tree,
-        at: At,
+        at: NodeId,
         of: Option<TypeId>,
-        from: At,
+        from: NodeId,
     ) -> Result<BTreeSet<&'a str>> {
         let patch = self.patch;
         let mut done = BTreeSet::new();
@@ -186,16 +187,16 @@ impl<'a> Merge<'a> {
                 }
             }
             let list = self.list(of.and_then(|of| self.schema.field(of, name)));
-            let wanted: Vec<At> = patch.items(order).collect();
+            let wanted: Vec<NodeId> = patch.items(order).collect();
             if let Some(sent) = sent {
                 self.check_order(list, sent, order)?;
                 done.insert(name);
             }
             let (there, before) = match (there, sent) {
                 (Some(there), Some(sent)) => {
-                    let before: Vec<At> = object.items(there).collect();
+                    let before: Vec<NodeId> = object.items(there).collect();
                     if list.merge {
-                        let items: Vec<At> = patch.items(sent).collect();
+                        let items: Vec<NodeId> = patch.items(sent).collect();
                         self.merge_list(object, there, list, &items, false)?;
                     } else {
                         object.replace_with(there, patch, sent);
@@ -215,8 +216,8 @@ impl<'a> Merge<'a> {
         Ok(done)
     }
 
-    /// The items of the patch must stand in the order that the patch asks for.
-    fn check_order(&self, list: List<'_>, sent: At, order: At) -> Result<()> {
+    /// Checks that the patch's items are in the order that `$setElementOrder` gives.
+    fn check_order(&self, list: List<'_>, sent: NodeId, order: NodeId) -> Result<()> {
         let patch = self.patch;
         let mut wanted = patch.items(order);
         let kept = patch
@@ -239,13 +240,13 @@ impl<'a> Merge<'a> {
     fn merge_list(
         &self,
         object: &mut Tree,
-        at: At,
+        at: NodeId,
         list: List<'_>,
-        items: &[At],
+        items: &[NodeId],
         deletes: bool,
     ) -> Result<()> {
         let patch = self.patch;
-        let before: Vec<At> = object.items(at).collect();
+        let before: Vec<NodeId> = object.items(at).collect();
         self.check_kinds(object, &before, items)?;
         let objects = before
             .first()
@@ -295,7 +296,7 @@ impl<'a> Merge<'a> {
         if !deleted.is_empty() {
             self.remove_items(object, at, Some(key), |key| deleted.contains(key))?;
         }
-        let mut current: Vec<At> = object.items(at).collect();
+        let mut current: Vec<NodeId> = object.items(at).collect();
         let mut positions = self.positions(object, &current, Some(key))?;
         for item in &plain {
             let value = identity(patch, *item, Some(key)).ok_or_else(|| self.no_key(*item, key))?;
@@ -314,8 +315,8 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// [`identity`], counted against the budget.
-    fn identify(&self, tree: &Tree, item: At, key: Option<&str>) -> Result<Option<Vec<u8>>> {
+    /// Returns [`identity`], and charges it to the budget.
+    fn identify(&self, tree: &Tree, item: NodeId, key: Option<&str>) -> Result<Option<Vec<u8>>> {
         let found = identity(tree, item, key);
         let bytes = found.as_ref().map_or(0, Vec::len);
         self.budget.spend(INDEX_STEPS + tree.len(item) + bytes)?;
@@ -326,7 +327,7 @@ impl<'a> Merge<'a> {
     fn positions(
         &self,
         tree: &Tree,
-        items: &[At],
+        items: &[NodeId],
         key: Option<&str>,
     ) -> Result<BTreeMap<Vec<u8>, usize>> {
         let mut positions = BTreeMap::new();
@@ -341,7 +342,7 @@ impl<'a> Merge<'a> {
     fn remove_items(
         &self,
         object: &mut Tree,
-        at: At,
+        at: NodeId,
         key: Option<&str>,
         is_deleted: impl Fn(&Vec<u8>) -> bool,
     ) -> Result<()> {
@@ -359,7 +360,7 @@ impl<'a> Merge<'a> {
         Ok(())
     }
 
-    fn check_kinds(&self, object: &Tree, before: &[At], items: &[At]) -> Result<()> {
+    fn check_kinds(&self, object: &Tree, before: &[NodeId], items: &[NodeId]) -> Result<()> {
         let kinds = before
             .iter()
             .map(|item| object.kind(*item))
@@ -371,7 +372,7 @@ impl<'a> Merge<'a> {
         if kinds.windows(2).all(|pair| pair[0] == pair[1]) {
             return Ok(());
         }
-        let print = |tree: &Tree, items: &[At]| {
+        let print = |tree: &Tree, items: &[NodeId]| {
             let items: Vec<_> = items.iter().map(|item| go_text(tree, *item)).collect();
             format!("[{}]", items.join(" "))
         };
@@ -381,14 +382,15 @@ impl<'a> Merge<'a> {
         )))
     }
 
-    /// Puts the items that the patch speaks of in its order; the others keep theirs, and their place among them.
+    /// Sorts the items that the patch names into its order. The others keep their relative
+    /// positions.
     fn reorder(
         &self,
         object: &mut Tree,
-        at: At,
+        at: NodeId,
         key: Option<&str>,
-        before: &[At],
-        wanted: &[At],
+        before: &[NodeId],
+        wanted: &[NodeId],
     ) -> Result<()> {
         let positions = self.positions(self.patch, wanted, key)?;
         let (mut sent, mut others) = (Vec::new(), Vec::new());
@@ -402,8 +404,8 @@ impl<'a> Merge<'a> {
             }
         }
         sent.sort_by_key(|(place, _)| *place);
-        let before: BTreeMap<At, usize> = before.iter().copied().zip(0..).collect();
-        let was = |item: At| before.get(&item);
+        let before: BTreeMap<NodeId, usize> = before.iter().copied().zip(0..).collect();
+        let was = |item: NodeId| before.get(&item);
         let (mut sent, mut others) = (
             sent.into_iter().map(|(_, item)| item).peekable(),
             others.into_iter().peekable(),
@@ -428,12 +430,12 @@ impl<'a> Merge<'a> {
         Ok(())
     }
 
-    /// Takes a value that the object did not have, without what only a merge understands.
-    fn take(&self, object: &mut Tree, at: At, from: At) {
+    /// Copies a value that the object did not have from the patch, without merge directives.
+    fn take(&self, object: &mut Tree, at: NodeId, from: NodeId) {
         let patch = self.patch;
         match patch.kind(from) {
             Kind::Object => {
-                object.replace(at, New::Object);
+                object.replace(at, Value::Object);
                 for (name, value) in patch.fields(from) {
                     if !name.starts_with('$') && !patch.is_null(value) {
                         let child = object.append_field(at, name);
@@ -442,7 +444,7 @@ impl<'a> Merge<'a> {
                 }
             }
             Kind::Array => {
-                object.replace(at, New::Array);
+                object.replace(at, Value::Array);
                 for item in patch.items(from) {
                     if patch.field_str(item, DIRECTIVE).as_deref() != Some("delete") {
                         let child = object.push(at, ());
@@ -454,12 +456,12 @@ impl<'a> Merge<'a> {
         }
     }
 
-    fn unknown_directive(&self, directive: At, map: At) -> Status {
+    fn unknown_directive(&self, directive: NodeId, map: NodeId) -> Status {
         let (directive, map) = (go_text(self.patch, directive), go_text(self.patch, map));
         untyped(format!("unknown patch type: {directive} in map: {map}"))
     }
 
-    fn no_key(&self, item: At, key: &str) -> Status {
+    fn no_key(&self, item: NodeId, key: &str) -> Status {
         let item = go_text(self.patch, item);
         untyped(format!(
             "map: {item} does not contain declared merge key: {key}"
@@ -467,23 +469,24 @@ impl<'a> Merge<'a> {
     }
 }
 
-/// Returns the text by which an item is known: that of its field `key`, or its own without a key.
-fn identity(tree: &Tree, item: At, key: Option<&str>) -> Option<Vec<u8>> {
+/// Returns the text that identifies an item: that of its field `key`, or its own if there is no
+/// key.
+fn identity(tree: &Tree, item: NodeId, key: Option<&str>) -> Option<Vec<u8>> {
     let at = key.map_or(Some(item), |key| tree.get(item, key))?;
     Some(match tree.f64(at) {
-        // 80.0 is the port 80
+        // 80.0 is the port 80.
         Some(number) if tree.i64(at).is_none() => number.to_string().into_bytes(),
         _ => tree.bytes_at(at),
     })
 }
 
-/// A refusal that upstream did not foresee, and so answers with 500 and no reason.
+/// Returns the 500 without a reason that Kubernetes sends for an unclassified patch error.
 fn untyped(message: impl Into<String>) -> Status {
     Status::new(500, "", message)
 }
 
-/// How Go names the type of an untyped value.
-fn go_kind(tree: &Tree, at: At) -> &'static str {
+/// Returns Go's name for the type of an untyped value.
+fn go_kind(tree: &Tree, at: NodeId) -> &'static str {
     match tree.kind(at) {
         Kind::Null => "<nil>",
         Kind::Bool => "bool",

@@ -13,7 +13,7 @@ fn after_json(object: &str, patch: &str) -> Option<String> {
 }
 
 #[test]
-fn what_a_patch_did_not_open_is_shown_in_the_order_of_its_type() {
+fn untouched_values_are_printed_in_go_struct_order() {
     let table = Table::builtin();
     let kind = table.resource("", "v1", "configmaps").unwrap();
     let old = tree(r#"{"kind":"ConfigMap","metadata":{"uid":"u","name":"c"},"data":{"b":"1"}}"#);
@@ -38,7 +38,7 @@ fn what_a_patch_did_not_open_is_shown_in_the_order_of_its_type() {
 }
 
 #[test]
-fn json_patches_have_the_quirks_that_clients_know() {
+fn json_patch_has_the_quirks_of_kubernetes() {
     let object = r#"{"a":"1","l":["x","y"]}"#;
     for (patch, wanted) in [
         (

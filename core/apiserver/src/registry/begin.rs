@@ -1,4 +1,4 @@
-//! What a new cluster begins with.
+//! Creates the initial objects of a cluster.
 
 use super::Call;
 use crate::{
@@ -14,10 +14,10 @@ use futures::future::try_join_all;
 use http::HeaderMap;
 use std::{net::IpAddr, sync::Arc};
 
-/// Objects that are made at a time. The memory that more would take stays with the process.
-const AT_ONCE: usize = 16;
+/// The number of objects created concurrently. More would raise the process's memory for good.
+const MAX_CONCURRENT_CREATES: usize = 16;
 
-/// Makes the initial objects that are missing. Kinds that are not served are left out.
+/// Creates the initial objects that are missing, except those of kinds that are not served.
 pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
     let mut objects = objects(server, port);
     if server
@@ -28,9 +28,9 @@ pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
     {
         objects.extend(crate::authorization::for_pod_groups());
     }
-    // neighbours of one group need nothing of each other, and share their commits
+    // Consecutive objects of one group are independent, so they can share commits.
     for group in objects.chunk_by(|a, b| a.group == b.group) {
-        for together in group.chunks(AT_ONCE) {
+        for together in group.chunks(MAX_CONCURRENT_CREATES) {
             try_join_all(together.iter().map(|new| ensure(server, new))).await?;
         }
     }
@@ -93,7 +93,7 @@ pub(super) async fn ensure(server: &Arc<Server>, new: &initial::Initial) -> Resu
     hooks::normalise(server, kind, &mut tree)?;
     hooks::set_defaults(server, kind, &mut tree);
     match call.insert(tree).await {
-        // another server of a new cluster was faster
+        // Another server of a new cluster created it first.
         Err(e) if e.reason == "AlreadyExists" => Ok(()),
         done => done.map(drop),
     }

@@ -1,4 +1,4 @@
-//! From a decided change to the store, by compare and swap.
+//! Commits a change to the store by compare-and-swap.
 
 use super::Call;
 use crate::{
@@ -14,39 +14,41 @@ use luthier_store::{
 };
 use std::time::Duration;
 
-/// The header by which a leader says which term a write belongs to: `NAMESPACE/LEASE;HOLDER;TRANSITIONS`.
+/// The header that fences a leader's write to its term: `NAMESPACE/LEASE;HOLDER;TRANSITIONS`.
 pub(crate) const LEADER: &str = "luthier-leader";
 
-/// How long events are kept.
-const EVENT_LIFE: Duration = Duration::from_secs(3600);
+/// The time for which Events are kept.
+const EVENT_TTL: Duration = Duration::from_secs(3600);
 
-/// What became of a change.
+/// The outcome of a commit.
 pub(super) enum Committed {
-    /// It is in the store since this revision.
+    /// The change was committed at this revision.
     Done(u64),
-    /// The object was not as expected; this is how it is.
+    /// The compare failed. Holds the object's current state.
     Otherwise(Option<Object>),
-    /// Something that was claimed belongs to another.
+    /// An allocation belongs to another object.
     Taken,
 }
 
-/// Keys beside the object's own that are written or deleted with it, in one step: addresses and ports of services.
+/// Keys that are written or deleted in one transaction with an object: the cluster IPs and node
+/// ports of a Service.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    /// New keys, which must not be there.
+    /// Keys to create, which must not exist.
     pub(super) take: Vec<(String, Bytes)>,
     /// Keys to delete.
     pub(super) free: Vec<String>,
 }
 
-/// The term of a leader, as the Lease had it.
+/// A leader's term, as recorded in its Lease.
 struct Term {
     key: String,
     modified: Revision,
 }
 
 impl Call {
-    /// Writes `new` (none deletes) if the object was last written at `expected`; 0 means that there must be none.
+    /// Writes `new`, or deletes for `None`, if the object's revision is `expected`. 0 requires that
+    /// the object does not exist.
     pub(super) async fn commit(
         &self,
         key: &str,
@@ -66,7 +68,7 @@ impl Call {
             }
             txn = match &value {
                 Some(value) => {
-                    let lease = self.life().await?;
+                    let lease = self.event_lease_id().await?;
                     txn.then(Put::new(at.clone(), value.clone()).with_lease(lease))
                 }
                 None => txn.then(Delete::new(Keys::one(at.clone()))),
@@ -84,7 +86,7 @@ impl Call {
             }
             let done = self.server.store.txn(txn).await.map_err(store_failed)?;
             if done.succeeded {
-                // so that whoever reads here next finds it
+                // Wait for the cache, so that the next read from this server sees the write.
                 if let Err(error) = self.server.reached(done.revision.0).await {
                     tracing::warn!(key = at, %error, "a write is stored, but the cache lags behind");
                 }
@@ -135,8 +137,8 @@ impl Call {
         }))
     }
 
-    /// The store's lease that lets events end. Events of one minute share one.
-    async fn life(&self) -> Result<LeaseId> {
+    /// Returns the store lease with which Events expire. The Events of one minute share a lease.
+    async fn event_lease_id(&self) -> Result<LeaseId> {
         if self.resource != "/events" {
             return Ok(LeaseId::NONE);
         }
@@ -150,8 +152,8 @@ impl Call {
             return Ok(id);
         }
         let minute = Duration::from_secs(60);
-        // without a lease the event would be kept for ever
-        let lease = leases.grant(EVENT_LIFE + minute, None).await;
+        // Without a lease the event would be kept forever.
+        let lease = leases.grant(EVENT_TTL + minute, None).await;
         let lease = lease.map_err(store_failed)?;
         self.server.set_event_lease(lease.id, now + minute);
         Ok(lease.id)

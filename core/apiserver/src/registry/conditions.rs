@@ -1,32 +1,32 @@
-//! What the server itself finds out about objects that are about it, and writes into their status: whether the servers behind
-//! APIServices can be reached, and whether FlowSchemas name a level that is there.
+//! Maintains the status conditions that the server itself owns: whether the backend of an
+//! APIService is reachable, and whether the priority level of a FlowSchema exists.
 
 use super::{Call, create::metadata, definitions::write, update::Change};
 use crate::{
     cache::{Scope, View},
     server::Server,
     status::Result,
-    tree::{New, Tree},
+    tree::{Tree, Value},
 };
 use async_trait::async_trait;
 use std::{sync::Arc, time::Duration};
 
 const SERVICES: (&str, &str, &str) = ("apiregistration.k8s.io", "v1", "apiservices");
 const FLOWS: (&str, &str, &str) = ("flowcontrol.apiserver.k8s.io", "v1", "flowschemas");
-/// Whatever a finding depends on.
+/// The resources that these conditions depend on.
 const WATCHED: [&str; 4] = [
     "/services",
     "apiregistration.k8s.io/apiservices",
     "flowcontrol.apiserver.k8s.io/flowschemas",
     "flowcontrol.apiserver.k8s.io/prioritylevelconfigurations",
 ];
-/// Levels that are there even if nobody made them.
-const ALWAYS: [&str; 2] = ["exempt", "catch-all"];
-/// After a failure it is tried again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The priority levels that count as existing even without an object.
+const MANDATORY_LEVELS: [&str; 2] = ["exempt", "catch-all"];
+/// The delay before a retry after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Keeps the findings up to date, for as long as it is polled.
-pub(crate) async fn tend(server: Arc<Server>) {
+/// Keeps the conditions up to date for as long as it is polled.
+pub(crate) async fn reconcile(server: Arc<Server>) {
     loop {
         let watch = |resource| server.cache.watch_from_now(resource, Scope::All).1;
         let [a, b, c, d] = WATCHED.map(watch);
@@ -39,13 +39,13 @@ pub(crate) async fn tend(server: Arc<Server>) {
             },
             Err(error) => {
                 tracing::warn!(%error, "a condition cannot be written");
-                server.env.sleep(AGAIN).await;
+                server.env.sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// A condition, all but its time.
+/// A condition without its transition time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Finding {
     kind: &'static str,
@@ -105,7 +105,7 @@ fn dangling(view: &View, object: &Tree) -> Finding {
         object.root(),
         &["spec", "priorityLevelConfiguration", "name"],
     );
-    let known = ALWAYS.contains(&&*level)
+    let known = MANDATORY_LEVELS.contains(&&*level)
         || view
             .get(FLOWS.0, "prioritylevelconfigurations", "", &level)
             .is_some();
@@ -148,7 +148,7 @@ impl Change for Finding {
         let mut own = new.items(all);
         let found = own.find(|at| new.text(*at, &["type"]) == self.kind);
         drop(own);
-        let condition = found.unwrap_or_else(|| new.push(all, New::Object));
+        let condition = found.unwrap_or_else(|| new.push(all, Value::Object));
         if new.text(condition, &["status"]) != self.status {
             new.set(condition, "lastTransitionTime", &*call.server.time());
         }

@@ -1,24 +1,24 @@
-//! New objects.
+//! The verb `create`.
 
 use super::{Call, commit::Committed, options, prepare, service};
 use crate::{
     cache::{Object, encode, fill_required_times},
     hooks::{self, Operation},
-    http::Answer,
+    http::ApiResponse,
     limits::{self, Attempts, MAX_NAME_BYTES},
     server::key_of,
     status::{FieldError, Result, Status},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use bytes::Bytes;
 
-/// So many generated names are tried.
-const ATTEMPTS: usize = 8;
-/// What a generated name keeps of its base, so that with the suffix it fits a label.
-const BASE: usize = 58;
+/// The number of generated names that are tried.
+const MAX_NAME_ATTEMPTS: usize = 8;
+/// The maximum length of a generated name's prefix, so that the name fits a DNS label.
+const MAX_NAME_PREFIX_BYTES: usize = 58;
 
 impl Call {
-    pub(super) async fn create(&self, body: Bytes) -> Result<Answer> {
+    pub(super) async fn create(&self, body: Bytes) -> Result<ApiResponse> {
         options::check_write(&self.request.query, "CreateOptions")?;
         let mut new = hooks::decode(&self.server, &self.request, &self.kind, body)?;
         hooks::set_defaults(&self.server, &self.kind, &mut new);
@@ -32,7 +32,7 @@ impl Call {
         self.answer(201, made)
     }
 
-    /// Puts a new object through all stages, and gives it as it is stored.
+    /// Runs all stages for a new object, and returns it as stored.
     pub(super) async fn insert(&self, mut new: Tree) -> Result<Tree> {
         let metadata = metadata(&mut new);
         let name = text(&new, metadata, "name");
@@ -44,7 +44,7 @@ impl Call {
         if !name.is_empty() || base.is_empty() {
             return self.insert_named(new).await;
         }
-        let mut cut = base.len().min(BASE);
+        let mut cut = base.len().min(MAX_NAME_PREFIX_BYTES);
         while !base.is_char_boundary(cut) {
             cut -= 1;
         }
@@ -54,7 +54,9 @@ impl Call {
             let name = base[..cut].to_owned() + &self.server.suffix();
             named.set(metadata, "name", &name);
             match self.insert_named(named).await {
-                Err(e) if e.reason == "AlreadyExists" && attempt < ATTEMPTS => attempt += 1,
+                Err(e) if e.reason == "AlreadyExists" && attempt < MAX_NAME_ATTEMPTS => {
+                    attempt += 1;
+                }
                 Err(e) if e.reason == "AlreadyExists" => {
                     let of = crate::status::qualified(&self.kind.group, &self.kind.plural);
                     let message = format!(
@@ -77,7 +79,8 @@ impl Call {
         }
     }
 
-    /// None if something that the object claimed was taken in the meantime.
+    /// Tries to create the object once. Returns `None` if one of its allocations was taken
+    /// concurrently.
     async fn try_insert(&self, mut new: Tree) -> Result<Option<Tree>> {
         let metadata = metadata(&mut new);
         new.set(metadata, "uid", &self.server.uid());
@@ -89,7 +92,7 @@ impl Call {
         let write = self.write(Operation::Create, &name, None);
         self.refuse(&name, hooks::validate(&self.server, &write, &new))?;
         fill_required_times(&self.resource, &mut new);
-        // before admission, which charges quotas
+        // Before admission, which charges quotas.
         let text = self.encode_checked(&new, None).await?;
         hooks::admit(&self.server, &write, Some(&new)).await?;
         if !matches!(&*version, "" | "0") {
@@ -123,7 +126,7 @@ impl Call {
         status
     }
 
-    /// [`encode`](Self::encode) for a client's write, which must keep to the limits on objects.
+    /// Runs [`encode`](Self::encode) for a client's write, and enforces the limits on objects.
     pub(super) async fn encode_checked(&self, new: &Tree, old: Option<&Object>) -> Result<Bytes> {
         if old.is_none() && new.text(new.root(), &["metadata", "name"]).len() > MAX_NAME_BYTES {
             let error = FieldError::too_long("metadata.name", MAX_NAME_BYTES);
@@ -134,8 +137,8 @@ impl Call {
         Ok(text)
     }
 
-    /// The text to store of an object in the version that was asked for. No limits apply, so that
-    /// every stored object can be marked for deletion.
+    /// Encodes an object of the requested version for the store. No limits apply, so that every
+    /// stored object can be marked for deletion.
     pub(super) async fn encode(&self, tree: &Tree) -> Result<Bytes> {
         let text = if std::sync::Arc::ptr_eq(&self.kind, &self.stored) || self.skips_conversion() {
             encode(tree)
@@ -151,7 +154,7 @@ impl Call {
         if errors.is_empty() {
             return Ok(());
         }
-        // events of both groups are of one kind
+        // Events of both groups are of one kind.
         let group = match &*self.kind.group {
             "events.k8s.io" => "",
             group => group,
@@ -159,7 +162,7 @@ impl Call {
         Err(Status::invalid(group, &self.kind.kind, name, errors))
     }
 
-    /// Gives the object the namespace of the request, or refuses another one.
+    /// Sets the object's namespace to the request's, and rejects a different one.
     pub(super) fn match_namespace(&self, new: &mut Tree) -> Result<()> {
         let metadata = metadata(new);
         let given = text(new, metadata, "namespace");
@@ -169,7 +172,7 @@ impl Call {
                 new.set(metadata, "namespace", wanted);
             }
         } else if wanted.is_empty() {
-            // upstream drops it silently where a kind has no namespaces
+            // Kubernetes drops it silently where a kind has no namespaces.
             new.remove(metadata, "namespace");
         } else if given != wanted {
             return Err(Status::bad_request(
@@ -180,13 +183,13 @@ impl Call {
     }
 }
 
-/// The object's metadata, made if it is missing.
-pub(super) fn metadata(tree: &mut Tree) -> At {
+/// Returns the object's metadata, creating it if it is missing.
+pub(super) fn metadata(tree: &mut Tree) -> NodeId {
     tree.object_at(tree.root(), "metadata")
 }
 
-/// A string field; empty if it is absent.
-pub(super) fn text(tree: &Tree, at: At, name: &str) -> String {
+/// Returns a string field; empty if it is absent.
+pub(super) fn text(tree: &Tree, at: NodeId, name: &str) -> String {
     tree.field_str(at, name).unwrap_or_default().into_owned()
 }
 

@@ -1,5 +1,5 @@
-//! What becomes of the definitions of custom resources once they are stored: they get the names that they ask for, and when
-//! one is deleted, its resources go first.
+//! The lifecycle of stored CustomResourceDefinitions: accepts their names, and deletes their
+//! objects before a definition is removed.
 
 use super::{
     Call,
@@ -15,34 +15,35 @@ use crate::{
     request::{Info, Query, Request},
     server::Server,
     status::{Result, Status},
-    tree::{New, Tree},
+    tree::{Tree, Value},
 };
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, header};
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
 const DEFINITIONS: (&str, &str, &str) = ("apiextensions.k8s.io", "v1", "customresourcedefinitions");
-/// Keeps a definition until its resources are gone.
+/// The finalizer that keeps a definition until its objects are gone.
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// Resources that others have to let go are looked at again after this.
-const AGAIN: Duration = Duration::from_millis(500);
+/// The delay before objects that wait for other finalizers are checked again.
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
 
-/// Looks after all definitions, for as long as it is polled.
-pub(crate) async fn tend(server: Arc<Server>) {
+/// Reconciles all definitions for as long as it is polled.
+pub(crate) async fn reconcile(server: Arc<Server>) {
     loop {
-        match look(&server).await {
+        match reconcile_once(&server).await {
             Ok(true) => server.redefined.notified().await,
-            Ok(false) => server.env.sleep(AGAIN).await,
+            Ok(false) => server.env.sleep(RECHECK_DELAY).await,
             Err(error) => {
                 tracing::warn!(%error, "a definition of custom resources cannot be brought up to date");
-                server.env.sleep(AGAIN).await;
+                server.env.sleep(RECHECK_DELAY).await;
             }
         }
     }
 }
 
-/// Gives whether nothing is left to do. A definition that cannot be written keeps no other one waiting.
-async fn look(server: &Arc<Server>) -> Result<bool> {
+/// Reconciles once, and returns whether nothing is left to do. A definition that cannot be written
+/// does not block the others.
+async fn reconcile_once(server: &Arc<Server>) -> Result<bool> {
     let entries = server.definitions.entries();
     let mut all: Vec<Cow<'_, Tree>> = entries
         .values()
@@ -82,7 +83,7 @@ pub(super) struct Redefinition {
 }
 
 impl Redefinition {
-    /// Starts to follow the definition of `call`'s kind; none for a built-in kind.
+    /// Starts to follow the definition of `call`'s kind; `None` for a built-in kind.
     pub(super) fn of(call: &Call) -> Option<Self> {
         call.kind.custom.then(|| {
             let resource = format!("{}/{}", DEFINITIONS.0, DEFINITIONS.2);
@@ -94,7 +95,7 @@ impl Redefinition {
         })
     }
 
-    /// The revision, once the cache has reached it; 0 if the changes were missed.
+    /// Returns the revision, once the cache has reached it; 0 if the changes were missed.
     pub(super) fn revision(&mut self) -> Option<u64> {
         if self.revision.is_none() {
             self.revision = match self.watcher.take(usize::MAX) {
@@ -135,7 +136,7 @@ pub(super) fn mark(definition: &mut Tree, now: &str) {
     }
     let status = definition.object_at(root, "status");
     let conditions = definition.array_at(status, "conditions");
-    let condition = definition.push(conditions, New::Object);
+    let condition = definition.push(conditions, Value::Object);
     for (name, value) in [
         ("type", "Terminating"),
         ("status", "True"),
@@ -147,13 +148,14 @@ pub(super) fn mark(definition: &mut Tree, now: &str) {
     }
 }
 
-/// Deletes the resources of a definition, and when there are none, lets it go. Gives whether it did.
+/// Deletes the objects of a definition, and removes its finalizer when none is left. Returns
+/// whether it removed the finalizer.
 async fn end(server: &Arc<Server>, name: &str, entry: &custom::Entry) -> Result<bool> {
     let view = server.view();
     let owned = entry.owned_kind();
     let owned = owned.map(|kind| (kind, view.resource(&kind.group, &kind.plural)));
     let Some((kind, objects)) = owned.filter(|(_, objects)| !objects.is_empty()) else {
-        // by its status: what is wrong with its versions does not matter any more
+        // Written through the status, so that invalid versions cannot block the deletion.
         return match write(server, DEFINITIONS, name, "status", &Release).await {
             Err(error) if error.code != 404 => Err(error),
             _ => Ok(true),
@@ -214,7 +216,7 @@ pub(super) fn call(server: &Arc<Server>, kind: Arc<crate::kinds::Kind>, info: In
     Call::new(server.clone(), request, kind, Format::default())
 }
 
-/// The outcome for the names of an entry.
+/// The change that records the accepted names of an entry.
 struct Accept<'a>(custom::Names, &'a custom::Entry);
 
 #[async_trait]

@@ -1,4 +1,4 @@
-//! Deletion: at once, after a grace period, or when the last finalizer is gone.
+//! The verb `delete`: immediate, after a grace period, or when the last finalizer is removed.
 
 use super::{
     Call,
@@ -11,11 +11,11 @@ use super::{
 use crate::{
     cache::Object,
     hooks::{self, Operation},
-    http::Answer,
+    http::ApiResponse,
     request::Request,
     server::key_of,
     status::{Details, Result, Status},
-    tree::{New, Tree},
+    tree::{Tree, Value},
 };
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
@@ -23,27 +23,27 @@ use std::{sync::Arc, time::Duration};
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 
-/// What a deletion does to an object.
+/// The effect of a deletion on an object.
 enum Step {
-    /// It stays as it is: it is being deleted already
+    /// The object is already terminating and stays unchanged.
     Wait,
-    /// It is marked, and stays until somebody else is done with it
+    /// The object is marked as terminating and stays until its grace period and finalizers end.
     Mark(Tree),
-    /// It is marked, so that watchers see it, and goes
+    /// The object is marked, so that watchers see the mark, and then removed.
     MarkAndGo(Tree),
-    /// It goes
+    /// The object is removed.
     Go,
 }
 
-/// What a request to delete led to.
+/// The outcome of a delete request.
 pub(super) struct Deleted {
-    /// The object as it was last, in the version that was asked for
+    /// The object's last state, in the requested version.
     object: Tree,
     gone: bool,
 }
 
 impl Call {
-    pub(super) async fn delete(&self, body: Bytes) -> Result<Answer> {
+    pub(super) async fn delete(&self, body: Bytes) -> Result<ApiResponse> {
         let mut options = DeleteOptions::read(&self.request.query, &body)?;
         options.dry_run |= self.request.dry_run();
         let deleted = self.delete_one(self.name(), &options).await?;
@@ -69,8 +69,9 @@ impl Call {
         status
     }
 
-    /// Deletes what a selector finds, and answers with the list as it was.
-    pub(super) async fn delete_collection(&self, body: Bytes) -> Result<Answer> {
+    /// Deletes the objects that the selectors match, and returns their list from before the
+    /// deletion.
+    pub(super) async fn delete_collection(&self, body: Bytes) -> Result<ApiResponse> {
         let mut options = DeleteOptions::read(&self.request.query, &body)?;
         options.dry_run |= self.request.dry_run();
         let (answer, objects) = self.collect().await?;
@@ -84,7 +85,7 @@ impl Call {
         Ok(answer)
     }
 
-    /// The same request about one object.
+    /// Returns a copy of this request that targets one object.
     fn for_object(&self, object: &Arc<Object>) -> Self {
         let mut info = self.request.info.clone();
         object.name().clone_into(&mut info.name);
@@ -116,7 +117,8 @@ impl Call {
             .server
             .read(&self.stored, self.namespace(), name)
             .await?;
-        // The object as this request marked it. Whoever sees the mark may remove it first.
+        // The object as this request marked it. Another client may see the mark and remove it
+        // first.
         let mut marked: Option<Tree> = None;
         let mut attempts = crate::limits::Attempts::default();
         loop {
@@ -254,7 +256,7 @@ impl Call {
         };
         if let Some(grace) = grace {
             if marked && grace_now > 0 {
-                // a later request can only shorten the time that is left
+                // A later request can only shorten the time that is left.
                 match options.grace.map(|g| if g < 0 { 1 } else { g }) {
                     Some(g) if g < grace_now => {
                         let end = self.end_of_grace(&new, grace_now, g);
@@ -306,7 +308,7 @@ impl Call {
         moved.map_or(now.clone(), |m| m.to_string().max(now))
     }
 
-    /// Asks the garbage collector for what the options say about dependents.
+    /// Sets the garbage collector's finalizers according to the propagation policy.
     fn set_finalizers(&self, new: &mut Tree, options: &DeleteOptions, collected: bool) {
         if collected && matches!(self.resource.as_str(), "/events") {
             return;
@@ -363,11 +365,11 @@ fn has_finalizers(object: &Tree) -> bool {
 fn raise_generation(new: &mut Tree) {
     let at = metadata(new);
     if let Some(g) = new.get(at, "generation").and_then(|g| new.i64(g)) {
-        new.set(at, "generation", New::Int(g + 1));
+        new.set(at, "generation", Value::Int(g + 1));
     }
 }
 
-/// How long a pod that runs has to end. Pods that no node runs have nothing to end.
+/// Returns a pod's grace period. A pod that no node runs needs none.
 fn pod_grace(pod: &Tree, options: &DeleteOptions) -> i64 {
     let text = |path: &[&str]| {
         pod.path(path)

@@ -19,7 +19,7 @@ use crate::{
     status::{Result, Status},
     tree::Tree,
 };
-use luthier_env::{Cancel, Mono};
+use luthier_env::{Cancel, MonotonicTime};
 use luthier_store::{ErrorKind, LeaseId, Put, StoreExt, Txn};
 use serde_json::{Value, json};
 use std::{
@@ -46,7 +46,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Whether the server itself writes endpoints. They may have loopback addresses.
+/// Returns whether the server itself writes endpoints. They may have loopback addresses.
 pub(crate) fn is_own_endpoints(write: &Write<'_>) -> bool {
     write.request.info.path.is_empty()
         && write.request.identity.name == "system:apiserver"
@@ -58,19 +58,19 @@ pub(crate) fn is_own_endpoints(write: &Write<'_>) -> bool {
 pub(crate) struct Advertiser {
     server: Arc<Server>,
     address: SocketAddr,
-    /// The Service's `targetPort`
+    /// The Service's `targetPort`.
     port: u16,
-    /// Held by whoever writes
+    /// Locked for the duration of each write.
     state: tokio::sync::Mutex<State>,
     withdrawn: Cancel,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// None until the key is written
+    /// None until the key is written.
     lease: Option<LeaseId>,
-    renew_at: Option<Mono>,
-    warned_at: Option<Mono>,
+    renew_at: Option<MonotonicTime>,
+    warned_at: Option<MonotonicTime>,
 }
 
 impl Advertiser {
@@ -125,7 +125,7 @@ impl Advertiser {
         else {
             return true;
         };
-        // a conflict means that another server wrote first
+        // A conflict means that another server wrote first.
         if error.code != 409
             && state
                 .warned_at
@@ -210,7 +210,7 @@ impl Advertiser {
     }
 }
 
-/// Makes the objects agree with the keys.
+/// Updates the Endpoints and EndpointSlices to match the servers' keys.
 async fn publish(server: &Arc<Server>) -> Result<()> {
     let view = server.view();
     let keys = view.collection(MASTERS).iter();
@@ -251,7 +251,7 @@ async fn publish(server: &Arc<Server>) -> Result<()> {
     Ok(())
 }
 
-/// The Endpoints and the EndpointSlices for these servers. A slice has one port for all its
+/// Returns the Endpoints and the EndpointSlices for these servers. A slice has one port for all its
 /// addresses, so servers on further ports get a slice `kubernetes-PORT` for each.
 fn desired(live: &[SocketAddr], ipv4: bool) -> (Value, Vec<Value>) {
     let mut by_port: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
@@ -326,7 +326,7 @@ async fn ensure(
     call.update(&Given::new(new, false)).await.map(drop)
 }
 
-/// A request of the server itself; none if the resource is not served.
+/// Returns a request of the server itself; none if the resource is not served.
 fn own_call(
     server: &Arc<Server>,
     (group, plural): (&str, &str),

@@ -68,13 +68,13 @@ struct State {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     change: u64,
-    /// Differs from `change` for the object that a DELETED event carries
+    /// Differs from `change` for the object that a DELETED event carries.
     written: u64,
     object: Arc<str>,
     protobuf: bool,
     metadata: bool,
     defined: u64,
-    /// The address of the kind: a changed definition makes new kinds
+    /// The address of the kind: a changed definition makes new kinds.
     kind: usize,
 }
 
@@ -87,12 +87,12 @@ struct Entry {
 }
 
 impl Encodings {
-    /// The number of encodings made so far.
+    /// Returns the number of encodings made so far.
     pub(crate) fn made(&self) -> u64 {
         self.made.load(Ordering::Relaxed)
     }
 
-    /// Drops all encodings, because a store that went back gives their revisions out again.
+    /// Drops all encodings, because a restored store reuses their revisions.
     pub(crate) fn clear(&self) {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = State::default();
     }

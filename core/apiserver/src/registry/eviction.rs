@@ -1,4 +1,4 @@
-//! Deletion of a pod, if the disruption budget of its application has room for it.
+//! The `pods/eviction` subresource: deletes a pod if its PodDisruptionBudget allows it.
 
 use super::{
     Call, Selector,
@@ -8,22 +8,22 @@ use super::{
 };
 use crate::{
     hooks::{self, Operation},
-    http::Answer,
+    http::ApiResponse,
     status::{Cause, Result, Status},
-    tree::{New, Tree},
+    tree::{Tree, Value},
     wire::protobuf,
 };
 use bytes::Bytes;
 
 const BUDGETS: (&str, &str, &str) = ("policy", "v1", "poddisruptionbudgets");
-/// More pods than this in `status.disruptedPods` mean that nobody tends the budget.
-const MOST_DISRUPTED: usize = 2000;
+/// More entries than this in `status.disruptedPods` mean that no controller maintains the budget.
+const MAX_DISRUPTED_PODS: usize = 2000;
 
 impl Call {
-    pub(super) async fn evict(&self, body: Bytes) -> Result<Answer> {
+    pub(super) async fn evict(&self, body: Bytes) -> Result<ApiResponse> {
         options::check_write(&self.request.query, "CreateOptions")?;
         let kind = self.kind_of("eviction")?;
-        // the first version of this kind said the same
+        // The first version of Eviction has the same fields.
         let body = match std::str::from_utf8(&body) {
             _ if protobuf::is_protobuf(&body) => {
                 let renamed = protobuf::with_version(&body, "policy/v1beta1", "policy/v1");
@@ -103,7 +103,7 @@ impl Call {
         self.created()
     }
 
-    /// The names of the budgets whose selector finds the pod.
+    /// Returns the names of the budgets whose selector matches the pod.
     fn budgets_of(&self, pod: &Tree) -> Result<Vec<String>> {
         let view = self.server.view();
         let labels = pod.path(&["metadata", "labels"]);
@@ -128,7 +128,7 @@ impl Call {
         Ok(found)
     }
 
-    /// Takes one disruption from the budget, or refuses.
+    /// Takes one disruption from the budget, or rejects the eviction.
     async fn spend(&self, name: &str, pod: &Tree, dry_run: bool) -> Result<()> {
         let budget = self.about(BUDGETS, "status", name)?;
         let at = pod.path(&["metadata", "name"]).and_then(|at| pod.str(at));
@@ -174,7 +174,7 @@ impl Call {
             }
             let status = tree.object_at(tree.root(), "status");
             let disrupted = tree.object_at(status, "disruptedPods");
-            if tree.len(disrupted) > MOST_DISRUPTED {
+            if tree.len(disrupted) > MAX_DISRUPTED_PODS {
                 let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
                 return Err(Status::forbidden(
                     "policy",
@@ -204,7 +204,7 @@ impl Call {
                 let all = tree.array_at(status, "conditions");
                 let last = tree.items(all).last();
                 if let Some(condition) = last {
-                    tree.set(condition, "observedGeneration", New::Int(generation));
+                    tree.set(condition, "observedGeneration", Value::Int(generation));
                 }
             }
             Ok(())
@@ -220,7 +220,7 @@ impl Call {
     }
 }
 
-/// Whether a pod is one of those that a budget protects: neither waiting nor at its end.
+/// Returns whether budgets apply to a pod: it is neither pending nor ending.
 fn counts(pod: &Tree) -> bool {
     let phase = pod.path(&["status", "phase"]).and_then(|at| pod.str(at));
     let mut copy = pod.clone();

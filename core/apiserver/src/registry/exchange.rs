@@ -2,7 +2,7 @@
 
 use super::Call;
 use crate::{
-    http::{Answer, Body, header_items},
+    http::{ApiResponse, Body, header_items},
     nodes::NodeStream,
     status::{Result, Status},
 };
@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 
 /// Headers that concern one connection, and the client's credentials.
-const NOT_PASSED_ON: [&str; 9] = [
+const STRIPPED_HEADERS: [&str; 9] = [
     "authorization",
     "proxy-authorization",
     "proxy-connection",
@@ -36,7 +36,7 @@ impl Call {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let work = async move {
-            // a failure reaches the caller through the response or its body
+            // A failure reaches the caller through the response or its body.
             let _ = connection.with_upgrades().await;
         };
         self.server
@@ -48,7 +48,7 @@ impl Call {
 
     /// Passes a response on to the client. After an upgrade both connections are joined, byte for
     /// byte.
-    pub(super) fn relay(&self, mut response: Response<Incoming>) -> Answer {
+    pub(super) fn relay(&self, mut response: Response<Incoming>) -> ApiResponse {
         let (code, headers) = (response.status(), passed_on(response.headers()));
         if code != StatusCode::SWITCHING_PROTOCOLS {
             return answer(code, &headers, Body::stream(pieces(response.into_body())));
@@ -89,8 +89,8 @@ pub(super) fn request(
     Ok(request)
 }
 
-pub(super) fn answer(code: StatusCode, headers: &HeaderMap, body: Body) -> Answer {
-    let mut answer = Answer::new(code.as_u16(), "", body);
+pub(super) fn answer(code: StatusCode, headers: &HeaderMap, body: Body) -> ApiResponse {
+    let mut answer = ApiResponse::new(code.as_u16(), "", body);
     let all = headers
         .iter()
         .map(|(name, value)| (name.clone(), value.clone()));
@@ -98,7 +98,7 @@ pub(super) fn answer(code: StatusCode, headers: &HeaderMap, body: Body) -> Answe
     answer
 }
 
-/// The data of a body, until it ends or fails.
+/// Returns the data of a body, until it ends or fails.
 pub(super) fn pieces(body: Incoming) -> impl Stream<Item = Bytes> + Send {
     let frames = BodyStream::new(body).take_while(|f| std::future::ready(f.is_ok()));
     frames.filter_map(|f| std::future::ready(f.ok().and_then(|f| f.into_data().ok())))
@@ -119,7 +119,7 @@ pub(super) async fn read_up_to(
     (read, false)
 }
 
-/// The headers of a request or response that the next hop gets.
+/// Returns the headers of a request or response that the next hop gets.
 pub(super) fn passed_on(headers: &HeaderMap) -> HeaderMap {
     let of_connection = |name: &str| {
         header_items(headers, header::CONNECTION).any(|item| item.eq_ignore_ascii_case(name))
@@ -129,7 +129,7 @@ pub(super) fn passed_on(headers: &HeaderMap) -> HeaderMap {
         "upgrade" => upgrades,
         "connection" => false,
         name => {
-            !NOT_PASSED_ON.contains(&name)
+            !STRIPPED_HEADERS.contains(&name)
                 && !name.starts_with("impersonate-")
                 && !of_connection(name)
         }

@@ -1,4 +1,4 @@
-//! Requests that the node of a pod answers: logs, exec, attach, port-forward.
+//! Forwards logs, exec, attach and port-forward requests to the pod's kubelet.
 
 use super::{
     Call,
@@ -8,7 +8,7 @@ use super::{
 use crate::{
     hooks::{self, Operation},
     http::{
-        Answer, Body,
+        ApiResponse, Body,
         websocket::{self, Handshake, Message},
     },
     nodes::{NodeAddress, NodeStream},
@@ -28,11 +28,11 @@ const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
 
 impl Call {
-    pub(super) async fn forward(&self, method: &Method, body: Bytes) -> Result<Answer> {
+    pub(super) async fn forward(&self, method: &Method, body: Bytes) -> Result<ApiResponse> {
         let sub = self.subresource();
         let write = self.write(Operation::Connect, self.name(), None);
         if sub != "log" {
-            // a WebSocket starts with a GET, which must not let a reader run commands
+            // A WebSocket starts with a GET, which must not let a reader run commands.
             let mut info = self.request.info.clone();
             info.verb = "create".into();
             hooks::authorize_as(&self.server, &self.request, &info)?;
@@ -47,7 +47,7 @@ impl Call {
             self.check_log_options()?;
             let container = self.container(&pod, false)?;
             if node.is_empty() {
-                return Ok(Answer::new(204, "", Body::full(""))); // nothing has run yet
+                return Ok(ApiResponse::new(204, "", Body::full(""))); // nothing has run yet
             }
             let query = self.query_text(&["container"]);
             let path = format!("/containerLogs/{namespace}/{name}/{container}");
@@ -71,7 +71,7 @@ impl Call {
                 "pod {name} does not have a host assigned"
             )));
         }
-        // a node knows these by other names than clients
+        // The kubelet's parameters have other names than the API's.
         let mut query = Vec::new();
         for (ours, theirs) in [
             ("stdin", "input"),
@@ -132,7 +132,7 @@ impl Call {
         Err(Status::invalid("", "PodLogOptions", self.name(), errors))
     }
 
-    /// The container that is meant: the one named, or the only one.
+    /// Returns the target container: the one that is named, or the only one.
     fn container(&self, pod: &Tree, annotated: bool) -> Result<String> {
         let names = |field: &str| -> Vec<String> {
             let all = pod.path(&["spec", field]);
@@ -178,7 +178,7 @@ impl Call {
         }
     }
 
-    /// The parameters of the request without some of them.
+    /// Returns the request's query string without the parameters in `without`.
     fn query_text(&self, without: &[&str]) -> String {
         let all = self.request.query.iter();
         let kept = all.filter(|(name, _)| !without.contains(name));
@@ -188,7 +188,7 @@ impl Call {
         pairs.join("&")
     }
 
-    async fn logs(&self, node: &str, uri: &str) -> Result<Answer> {
+    async fn logs(&self, node: &str, uri: &str) -> Result<ApiResponse> {
         let headers = &self.request.headers;
         if !websocket::is_requested(headers) {
             return self.to_node(node, &Method::GET, uri, Bytes::new()).await;
@@ -204,7 +204,7 @@ impl Call {
         let pieces = exchange::pieces(response.await?.into_body())
             .filter(|piece| std::future::ready(!piece.is_empty()));
         let as_text = protocol == Some(BASE64);
-        // an empty first message shows that the stream is open
+        // An empty first message shows that the stream is open.
         let messages = stream::iter([Bytes::new()])
             .chain(pieces)
             .map(move |piece| match as_text {
@@ -214,13 +214,19 @@ impl Call {
         Ok(handshake.send(&self.server.env, self.closing.clone(), messages))
     }
 
-    async fn to_node(&self, name: &str, method: &Method, uri: &str, body: Bytes) -> Result<Answer> {
+    async fn to_node(
+        &self,
+        name: &str,
+        method: &Method,
+        uri: &str,
+        body: Bytes,
+    ) -> Result<ApiResponse> {
         let mut headers = passed_on(&self.request.headers);
         headers.remove(header::COOKIE);
         Ok(self.relay(self.ask_node(name, method, uri, headers, body).await?))
     }
 
-    /// Sends a request to a node's agent, and turns its errors into a Status.
+    /// Sends a request to a kubelet, and converts its errors to a Status.
     async fn ask_node(
         &self,
         name: &str,
@@ -261,7 +267,7 @@ impl Call {
     }
 }
 
-/// What a node says in plain text, as a Status.
+/// Converts a kubelet's plain-text error to a Status.
 fn refused(code: StatusCode, text: &str) -> Status {
     let reason = match code.as_u16() {
         400 => "BadRequest",

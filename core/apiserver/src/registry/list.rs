@@ -1,9 +1,9 @@
-//! Lists: of the newest state, of an exact one, or page by page.
+//! The verb `list`: at the latest revision, at an exact one, or paginated.
 
 use super::{Call, Selector, options::integer, read::version, render::open_list};
 use crate::{
     cache::{self, Collection, Object, View, check_selectable},
-    http::{Answer, Body, Shape},
+    http::{ApiResponse, Body, Shape},
     request::Query,
     server::{key_of, store_failed, store_key},
     status::{FieldError, Result, Status},
@@ -17,14 +17,14 @@ use base64::{
 use luthier_store::{ErrorKind, Keys, RangeRequest, Revision};
 use std::sync::Arc;
 
-/// Keys that are read from the store at a time for a page: about so many at most.
-const MOST_READ: usize = 10_000;
+/// The approximate maximum number of keys in one store read for a page.
+const MAX_KEYS_PER_READ: usize = 10_000;
 
 /// A continue token of an earlier revision expires after this time, kube-apiserver's compaction
 /// interval, also where the store keeps its history for longer.
-const TOKEN_LIFE_SECONDS: u64 = 300;
+const TOKEN_TTL_SECONDS: u64 = 300;
 
-/// As lenient as Go's with what is left over at the end.
+/// The base64 engine for continue tokens. Like Go's, it accepts trailing bits.
 const TOKENS: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new()
@@ -33,40 +33,41 @@ const TOKENS: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// Pieces of a list are at least so large: small ones cost HTTP/2 most of its speed.
-const PIECE: usize = 64 << 10;
+/// The minimum size of a list's chunks. Small chunks cost HTTP/2 most of its throughput.
+const MIN_CHUNK_BYTES: usize = 64 << 10;
 
 /// Parameters of lists and watches.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ListOptions {
     pub(super) selector: Selector,
     pub(super) limit: usize,
-    /// None: the newest
+    /// The requested revision; `None` for the latest.
     pub(super) version: Option<u64>,
     pub(super) exact: bool,
-    next: Option<Token>,
+    next: Option<ContinueToken>,
     pub(super) timeout: Option<u64>,
     pub(super) bookmarks: bool,
     pub(super) initial: bool,
 }
 
-/// Where a list goes on.
+/// A continue token: the position at which a list resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Token {
-    /// None: at the newest revision
+struct ContinueToken {
+    /// The revision of the list; `None` for the latest.
     revision: Option<u64>,
-    /// The first key, as seen from the namespace
+    /// The first key, relative to the namespace.
     start: String,
-    /// Unix time of the first page, in seconds
+    /// Unix time of the first page, in seconds.
     issued: Option<u64>,
 }
 
-impl Token {
+impl ContinueToken {
     fn read(text: &str) -> std::result::Result<Self, String> {
         let bad = |why: String| format!("invalid continue token: continue key is not valid: {why}");
         let bytes = TOKENS.decode(text);
         let bytes = bytes.map_err(|e| bad(e.to_string()))?;
-        // not checked as text: the first odd byte is named as a character, as upstream does
+        // As in Kubernetes, this is not checked as UTF-8: the first non-ASCII byte is reported as a
+        // character.
         if let Some(first) = bytes.first().filter(|b| !b.is_ascii()) {
             let c = *first as u32;
             let shown = match c {
@@ -129,7 +130,7 @@ impl ListOptions {
             .get("sendInitialEvents")
             .map(|_| query.is_on("sendInitialEvents"));
         if watch && initial.is_none() && matching.is_empty() && matches!(asked, "" | "0") {
-            // a watch from nowhere begins with what is there
+            // A watch without a revision starts with the existing objects.
             (initial, matching) = (Some(true), "NotOlderThan");
         }
         let errors = match watch {
@@ -141,7 +142,7 @@ impl ListOptions {
         }
         let token = match next {
             "" => None,
-            next => Some(Token::read(next).map_err(Status::bad_request)?),
+            next => Some(ContinueToken::read(next).map_err(Status::bad_request)?),
         };
         if token.is_some() && !matches!(asked, "" | "0") {
             let why = "specifying resource version is not allowed when using continue";
@@ -226,7 +227,7 @@ fn check_watch(matching: &str, next: &str, initial: Option<bool>) -> Vec<FieldEr
     errors
 }
 
-/// The name in the core group of a selectable field of `events.k8s.io`.
+/// Returns the name in the core group of a selectable field of `events.k8s.io`.
 fn event_field(name: &str) -> Result<String> {
     let renamed = match (name, name.strip_prefix("regarding.")) {
         ("reportingController", _) => Some("reportingComponent".to_owned()),
@@ -237,22 +238,23 @@ fn event_field(name: &str) -> Result<String> {
     known.ok_or_else(|| Status::bad_request(format!("field label not supported: {name}")))
 }
 
-/// Where the items of a list come from.
+/// The source of a list's items.
 enum Source {
-    /// The cache
+    /// The watch cache.
     View(Collection),
-    /// The store, as it was: enough for a page, and the number of keys after those
+    /// An earlier revision of the store: enough objects for a page, and the number of keys after
+    /// them.
     Past(Vec<Arc<Object>>, usize),
 }
 
-/// Some objects, and whether and how it goes on.
+/// A page of objects, and its continuation.
 struct Page {
     objects: Vec<Arc<Object>>,
     metadata: Vec<u8>,
 }
 
 impl Call {
-    pub(super) async fn list(self: &Arc<Self>) -> Result<Answer> {
+    pub(super) async fn list(self: &Arc<Self>) -> Result<ApiResponse> {
         let options = self.list_options(false)?;
         let (source, revision) = self.source(&options).await?;
         let account = self.server.flow.account(&self.request.identity);
@@ -271,8 +273,8 @@ impl Call {
         self.answer_list(&page.metadata, &page.objects).await
     }
 
-    /// The answer of a list, with its objects.
-    pub(super) async fn collect(&self) -> Result<(Answer, Vec<Arc<Object>>)> {
+    /// Returns the response to a list, together with its objects.
+    pub(super) async fn collect(&self) -> Result<(ApiResponse, Vec<Arc<Object>>)> {
         let options = self.list_options(false)?;
         let (source, revision) = self.source(&options).await?;
         let page = self.page(&source, &options, revision);
@@ -280,7 +282,7 @@ impl Call {
         Ok((answer, page.objects))
     }
 
-    /// Reads the parameters of a list or watch, with fields named as the store has them.
+    /// Parses the options of a list or watch, with field names converted to the storage version.
     pub(super) fn list_options(&self, watch: bool) -> Result<ListOptions> {
         let mut options = ListOptions::read(&self.request.query, watch)?;
         if self.kind.group == "events.k8s.io" && !self.kind.custom {
@@ -290,7 +292,7 @@ impl Call {
         Ok(options)
     }
 
-    /// Refuses selectors over fields that the kind does not offer.
+    /// Rejects selectors on fields that the kind does not support.
     fn check_fields(&self, selector: &Selector) -> Result<()> {
         for field in selector.fields() {
             let checked = match self.kind.custom {
@@ -332,7 +334,7 @@ impl Call {
         let view = self.server.reached(revision).await?;
         let issued = options.next.as_ref().and_then(|token| token.issued);
         let age = issued.map_or(0, |issued| self.unix_seconds().saturating_sub(issued));
-        if age > TOKEN_LIFE_SECONDS && view.revision() > revision {
+        if age > TOKEN_TTL_SECONDS && view.revision() > revision {
             return Err(self.too_old(options));
         }
         let all = view.collection(&self.resource);
@@ -342,7 +344,8 @@ impl Call {
         Ok((self.past(revision, options).await?, revision))
     }
 
-    /// The selected objects of a page as they were at a revision, and at least one more if there is one.
+    /// Returns the selected objects of a page as they were at a revision, and at least one more if
+    /// there is one.
     async fn past(&self, revision: u64, options: &ListOptions) -> Result<Source> {
         let root = store_key(&self.resource, "");
         let prefix = store_key(&self.resource, &key_of(self.namespace(), ""));
@@ -351,7 +354,7 @@ impl Call {
             *start = (prefix + &token.start).into();
         }
         let mut range = RangeRequest::new(keys).with_revision(Revision(revision));
-        range.limit = options.limit.min(MOST_READ) + usize::from(options.limit > 0);
+        range.limit = options.limit.min(MAX_KEYS_PER_READ) + usize::from(options.limit > 0);
         range.total = options.selector.is_empty();
         let mut objects = vec![];
         loop {
@@ -372,7 +375,7 @@ impl Call {
                 return Ok(Source::Past(objects, unread));
             };
             range.keys = range.keys.after(&last.key);
-            range.limit = (range.limit * 2).min(MOST_READ);
+            range.limit = (range.limit * 2).min(MAX_KEYS_PER_READ);
         }
     }
 
@@ -390,7 +393,7 @@ impl Call {
             );
         };
         let message = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
-        let again = Token {
+        let again = ContinueToken {
             revision: None,
             start: token.start.clone(),
             issued: None,
@@ -427,7 +430,7 @@ impl Call {
         }
         if let (Some(_), Some(last)) = (all.peek(), objects.last()) {
             let first_page = options.next.as_ref().and_then(|token| token.issued);
-            let token = Token {
+            let token = ContinueToken {
                 revision: Some(revision),
                 start: format!("{}\0", &last.key()[prefix.len()..]),
                 issued: first_page.or_else(|| Some(self.unix_seconds())),
@@ -444,7 +447,7 @@ impl Call {
         }
     }
 
-    /// What may be selected, without looking at what cannot be.
+    /// Returns the candidates for a selector, skipping objects that cannot match.
     pub(super) fn pick<'a>(
         &self,
         all: &'a Collection,
@@ -471,9 +474,9 @@ impl Call {
         Box::new(all.after(&namespace, start))
     }
 
-    /// A list made of stored bytes while it is sent.
-    fn stream(call: Arc<Self>, all: Collection, selector: Selector, revision: u64) -> Answer {
-        let mut piece = Vec::with_capacity(PIECE);
+    /// Returns a list body that is assembled from stored bytes while it is sent.
+    fn stream(call: Arc<Self>, all: Collection, selector: Selector, revision: u64) -> ApiResponse {
+        let mut piece = Vec::with_capacity(MIN_CHUNK_BYTES);
         let next = if call.kind.custom {
             r#""continue":"","#
         } else {
@@ -513,16 +516,16 @@ impl Call {
                 append(&mut piece, &mut first, object, custom);
             }
             piece.extend_from_slice(b"]}");
-            return Answer::json(200, piece);
+            return ApiResponse::json(200, piece);
         }
         let namespace = call.namespace().to_owned();
         let mut next = Some(String::new());
         let mut make = move || {
             let start = next.take()?;
             let mut piece = std::mem::take(&mut piece);
-            piece.reserve(PIECE / 2);
+            piece.reserve(MIN_CHUNK_BYTES / 2);
             for object in all.after(&namespace, &start) {
-                if piece.len() >= PIECE {
+                if piece.len() >= MIN_CHUNK_BYTES {
                     next = Some(object.key().to_string());
                     break;
                 }
@@ -535,16 +538,16 @@ impl Call {
             }
             Some(bytes::Bytes::from(piece))
         };
-        // most lists fit one piece, which then has a known length
+        // Most lists fit one piece, which then has a known length.
         let Some(begin) = make() else {
-            return Answer::json(200, "");
+            return ApiResponse::json(200, "");
         };
-        if begin.len() < PIECE {
-            return Answer::json(200, begin);
+        if begin.len() < MIN_CHUNK_BYTES {
+            return ApiResponse::json(200, begin);
         }
         let mut begin = Some(begin);
         let pieces = move || begin.take().or_else(&mut make);
-        Answer::new(200, "application/json", Body::pieces(pieces))
+        ApiResponse::new(200, "application/json", Body::pieces(pieces))
     }
 }
 
@@ -553,15 +556,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_come_back() {
-        let token = Token {
+    fn continue_tokens_round_trip() {
+        let token = ContinueToken {
             revision: Some(7),
             start: "a\0".into(),
             issued: Some(9),
         };
-        assert_eq!(Token::read(&token.write()).unwrap(), token);
+        assert_eq!(ContinueToken::read(&token.write()).unwrap(), token);
         assert_eq!(
-            Token::read("e30").unwrap_err(),
+            ContinueToken::read("e30").unwrap_err(),
             "invalid continue token: continue key is not valid: server does not recognize this encoded version "
         );
     }

@@ -1,8 +1,8 @@
-//! Parameters of writes.
+//! The options of write requests.
 
 use crate::{
     request::Query,
-    status::{FieldError, FieldErrorKind, Result, Shown, Status, go_quote},
+    status::{BadValue, FieldError, FieldErrorKind, Result, Status, go_quote},
     tree::Tree,
     wire,
 };
@@ -10,12 +10,13 @@ use bytes::Bytes;
 
 const META: &str = "meta.k8s.io";
 
-/// Checks `dryRun`, `fieldManager` and `fieldValidation`. `kind` is that of the options, such as `CreateOptions`.
+/// Checks `dryRun`, `fieldManager` and `fieldValidation`. `kind` is that of the options, such as
+/// `CreateOptions`.
 pub(super) fn check_write(query: &Query, kind: &str) -> Result<()> {
     check(query, kind, Vec::new())
 }
 
-/// [`check_write`] for patches: to apply, a manager must be named, and only that can be forced.
+/// Runs [`check_write`] for a patch. Apply needs a manager, and only apply can be forced.
 pub(super) fn check_patch(query: &Query, applies: bool) -> Result<()> {
     let error = match applies {
         true => query
@@ -61,13 +62,13 @@ fn dry_run(values: Vec<String>) -> Option<FieldError> {
         return None;
     }
     let shown: Vec<String> = values.iter().map(|v| go_quote(v)).collect();
-    let shown = Shown::plain(format!("[{}]", shown.join(",")));
+    let shown = BadValue::plain(format!("[{}]", shown.join(",")));
     let kind = FieldErrorKind::NotSupported;
     let detail = "supported values: \"All\"";
     Some(FieldError::new(kind, "dryRun", Some(shown), detail))
 }
 
-/// How to delete.
+/// The options of a delete request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DeleteOptions {
     pub(super) grace: Option<i64>,
@@ -86,7 +87,7 @@ pub(super) enum Policy {
 }
 
 impl DeleteOptions {
-    /// Those of the body if there is one, else those of the query.
+    /// Reads the options from the body if there is one, and from the query otherwise.
     pub(super) fn read(query: &Query, body: &Bytes) -> Result<Self> {
         let tree = match body.is_empty() {
             true => from_query(query)?,
@@ -180,7 +181,7 @@ fn from_body(body: &Bytes) -> Result<Tree> {
     Ok(tree)
 }
 
-/// A number among the parameters.
+/// Parses an integer parameter.
 pub(super) fn integer(text: &str) -> Result<i64> {
     text.parse().map_err(|_| {
         let text = go_quote(text);
@@ -193,8 +194,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_come_as_protobuf_too() {
-        // a grace of 5 s, as Go's clients write it
+    fn delete_options_are_decoded_from_protobuf() {
+        // A grace of 5 s, as Go's clients write it.
         let message = b"k8s\0\x0a\x13\x0a\x02v1\x12\x0dDeleteOptions\x12\x02\x08\x05\x1a\0\x22\0";
         let options = DeleteOptions::read(&Query::default(), &Bytes::from_static(message)).unwrap();
         assert_eq!(options.grace, Some(5));

@@ -1,4 +1,4 @@
-//! What the server itself sets in objects before they are checked and stored.
+//! Sets and resets server-owned fields before an object is validated and stored.
 
 use super::{
     Call,
@@ -8,16 +8,16 @@ use super::{
 use crate::{
     hooks::{self, Operation},
     status::{Result, Status},
-    tree::{At, New, Tree},
+    tree::{NodeId, Tree, Value},
 };
 
-/// Sets what a new object begins with.
+/// Sets the server-owned fields of a new object.
 pub(super) fn create(call: &Call, new: &mut Tree) -> Result<()> {
     let (root, at) = (new.root(), metadata(new));
     if call.kind.behaviour.generation {
         new.set(at, "generation", 1);
     }
-    // An object that is created by PUT or apply cannot be born deleted either.
+    // An object that is created by PUT or apply cannot start out as terminating either.
     for name in [
         "deletionTimestamp",
         "deletionGracePeriodSeconds",
@@ -54,14 +54,15 @@ pub(super) fn create(call: &Call, new: &mut Tree) -> Result<()> {
     settle(call, new)
 }
 
-/// Takes what clients cannot say about a new object out of it: before anybody comes to own it.
+/// Clears the fields that clients cannot set on create. Runs before field ownership is recorded.
 pub(super) fn reset_new(call: &Call, new: &mut Tree) {
     if call.kind.subresource("status").is_some() && call.resource != "/nodes" {
         new.remove(new.root(), "status");
     }
 }
 
-/// Puts back what an update of this subresource cannot change: before anybody comes to own it, and again after admission.
+/// Restores the fields that an update of this subresource cannot change. Runs before field
+/// ownership is recorded, and again after admission.
 pub(super) fn reset(call: &Call, new: &mut Tree, old: &Tree) {
     let (root, at) = (new.root(), metadata(new));
     let Some(before) = old.path(&["metadata"]) else {
@@ -86,14 +87,15 @@ pub(super) fn reset(call: &Call, new: &mut Tree, old: &Tree) {
         }
     } else if call.subresource().is_empty() && call.kind.subresource("status").is_some() {
         keep(new, root, old, old.root(), "status");
-        // what is asked for is signed as it was
+        // The spec of a signing request is immutable.
         if call.resource == "certificates.k8s.io/certificatesigningrequests" {
             keep(new, root, old, old.root(), "spec");
         }
     }
 }
 
-/// Keeps what an update of this subresource cannot change, and counts generations.
+/// Restores the fields that an update of this subresource cannot change, and updates the
+/// generation.
 pub(super) fn update(call: &Call, new: &mut Tree, old: &Tree) -> Result<()> {
     let at = metadata(new);
     let Some(before) = old.path(&["metadata"]) else {
@@ -119,19 +121,20 @@ pub(super) fn update(call: &Call, new: &mut Tree, old: &Tree) -> Result<()> {
     if counted && counts && is_other_generation(call, new, old) {
         let generation = old.get(before, "generation").and_then(|g| old.i64(g));
         let at = metadata(new);
-        new.set(at, "generation", New::Int(generation.unwrap_or(0) + 1));
+        new.set(at, "generation", Value::Int(generation.unwrap_or(0) + 1));
     }
     Ok(())
 }
 
-/// Brings an object that the server changed into the form in which it is kept, and fills in what that brought to light.
+/// Normalizes an object that the server changed, and applies the defaults that this makes
+/// necessary.
 fn settle(call: &Call, new: &mut Tree) -> Result<()> {
     hooks::normalise(&call.server, &call.kind, new)?;
     hooks::set_defaults(&call.server, &call.kind, new);
     Ok(())
 }
 
-/// Says when a volume came into its phase.
+/// Records the time at which a volume entered its phase.
 fn phase_time(call: &Call, new: &mut Tree, old: &Tree) {
     let phase = |t: &Tree| {
         let phase = t.path(&["status", "phase"]).and_then(|at| t.str(at));
@@ -153,7 +156,7 @@ fn phase_time(call: &Call, new: &mut Tree, old: &Tree) {
     }
 }
 
-/// Whether the wanted state changed, by the kind's own idea of that.
+/// Returns whether the desired state changed, by the kind's own definition of it.
 fn is_other_generation(call: &Call, new: &Tree, old: &Tree) -> bool {
     let splits = call.kind.subresource("status").is_some();
     let changed = |name: &str| {
@@ -198,7 +201,7 @@ fn only_resources(new: &mut Tree, old: &Tree) {
     let spec = new.object_at(new.root(), "spec");
     let from = asked.path(&["spec"]).unwrap_or(asked.root());
     for list in ["containers", "initContainers"] {
-        let items = |pod: &Tree| -> Vec<(At, String)> {
+        let items = |pod: &Tree| -> Vec<(NodeId, String)> {
             let items = pod
                 .path(&["spec", list])
                 .into_iter()
@@ -220,7 +223,7 @@ fn only_resources(new: &mut Tree, old: &Tree) {
     }
 }
 
-/// Whether anything but metadata changed, and the status unless it counts.
+/// Returns whether anything but metadata changed. The status is compared only if `status` is true.
 fn differs(new: &Tree, old: &Tree, status: bool) -> bool {
     let own = |name: &str| match name {
         "metadata" | "apiVersion" | "kind" => false,
@@ -239,7 +242,7 @@ fn differs(new: &Tree, old: &Tree, status: bool) -> bool {
             .any(|(name, _)| own(name) && new.get(new.root(), name).is_none())
 }
 
-fn keep(new: &mut Tree, at: At, old: &Tree, before: At, name: &str) {
+fn keep(new: &mut Tree, at: NodeId, old: &Tree, before: NodeId, name: &str) {
     match old.get(before, name) {
         Some(value) => {
             new.graft(at, name, old, value);
@@ -250,7 +253,8 @@ fn keep(new: &mut Tree, at: At, old: &Tree, before: At, name: &str) {
     }
 }
 
-/// Puts back the times of `managedFields` where nothing else changed: reading and writing back is no write.
+/// Restores the times in `managedFields` if nothing else changed, so that writing back an unchanged
+/// object is a no-op.
 pub(super) fn ignore_times(new: &mut Tree, old: &Tree) {
     let at = metadata(new);
     let lists = (
@@ -260,9 +264,9 @@ pub(super) fn ignore_times(new: &mut Tree, old: &Tree) {
     let (Some(ours), Some(theirs)) = lists else {
         return;
     };
-    let timeless = |t: &Tree, list: At| {
+    let timeless = |t: &Tree, list: NodeId| {
         let mut t = t.clone();
-        let entries: Vec<At> = t.items(list).collect();
+        let entries: Vec<NodeId> = t.items(list).collect();
         for entry in entries {
             t.remove(entry, "time");
         }
@@ -274,7 +278,7 @@ pub(super) fn ignore_times(new: &mut Tree, old: &Tree) {
     }
 }
 
-/// Whether an object that was to be deleted has nothing left to wait for.
+/// Returns whether a terminating object has nothing left to wait for.
 pub(super) fn is_finished(call: &Call, new: &Tree, old: &Tree) -> bool {
     let empty = |t: &Tree, path: &[&str]| t.path(path).is_none_or(|at| t.is_empty(at));
     let grace = old.path(&["metadata", "deletionGracePeriodSeconds"]);

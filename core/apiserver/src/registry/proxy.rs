@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     hooks::{self, Operation},
-    http::{Answer, Body},
+    http::{ApiResponse, Body},
     nodes::NodeStream,
     status::{Result, Status},
     tree::Tree,
@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_HTML_BYTES: usize = 8 << 20;
 
 impl Call {
-    pub(super) async fn proxy(&self, method: &Method, body: Bytes) -> Result<Answer> {
+    pub(super) async fn proxy(&self, method: &Method, body: Bytes) -> Result<ApiResponse> {
         let write = self.write(Operation::Connect, self.name(), None);
         hooks::admit(&self.server, &write, Some(&Tree::object())).await?;
         let target = self.proxy_target().await?;
@@ -43,9 +43,9 @@ impl Call {
         let mut headers = passed_on(&self.request.headers);
         let reads = matches!(*method, Method::GET | Method::HEAD);
         if path.is_empty() && reads && !headers.contains_key(header::UPGRADE) {
-            // relative links resolve below the proxy only if its URL ends in a slash
+            // Relative links resolve below the proxy only if its URL ends in a slash.
             let location = header_value(&with_query(&format!("{prefix}/"), query))?;
-            let mut answer = Answer::new(301, "", Body::full(""));
+            let mut answer = ApiResponse::new(301, "", Body::full(""));
             answer.headers.push((header::LOCATION, location));
             return Ok(answer);
         }
@@ -88,7 +88,7 @@ impl Call {
         mut response: Response<Incoming>,
         method: &Method,
         links: &Links<'_>,
-    ) -> Result<Answer> {
+    ) -> Result<ApiResponse> {
         let text = |name| {
             let value = response.headers().get(name);
             value.and_then(|value| value.to_str().ok()).unwrap_or("")
@@ -145,7 +145,7 @@ fn split_path(path: &str, namespaced: bool) -> (&str, &str) {
     path.split_at(end.map_or(path.len(), |(at, _)| at))
 }
 
-/// Decompresses a page; none if it is corrupt or too large.
+/// Decompresses a page; `None` if it is corrupt or too large.
 fn gunzip(compressed: &[u8]) -> Option<Vec<u8>> {
     let mut page = Vec::new();
     let mut decoder = flate2::read::MultiGzDecoder::new(compressed).take(MAX_HTML_BYTES as u64 + 1);

@@ -1,14 +1,14 @@
-//! One object, read from the store itself.
+//! Reads one object directly from the store.
 
 use super::Call;
 use crate::{
-    http::Answer,
+    http::ApiResponse,
     status::{Result, Status, go_quote},
 };
 use std::sync::Arc;
 
 impl Call {
-    pub(super) async fn get(&self) -> Result<Answer> {
+    pub(super) async fn get(&self) -> Result<ApiResponse> {
         if let Some(computed) = self
             .server
             .computed
@@ -29,13 +29,13 @@ impl Call {
             .await?;
         let object = found.ok_or_else(|| self.not_found(name))?;
         if self.sends_stored() && !self.is_older(&object) {
-            return Ok(Answer::json(200, object.json()));
+            return Ok(ApiResponse::json(200, object.json()));
         }
         self.answer(200, self.tree(&object).await?)
     }
 }
 
-/// A `resourceVersion` as a number; upstream's words if it is none.
+/// Returns a `resourceVersion` as a number; Kubernetes' wording if it is none.
 pub(super) fn version(text: &str) -> std::result::Result<u64, String> {
     text.parse().map_err(|_| {
         let shown = go_quote(text);

@@ -1,10 +1,10 @@
-//! Objects in the form that the client wants.
+//! Renders objects in the format that the client negotiated.
 
 use super::Call;
 use crate::{
     cache::Object,
     hooks,
-    http::{Answer, Body, Media, Shape},
+    http::{ApiResponse, Body, Media, Shape},
     preparation::TEMPLATE_GENERATION,
     status::{Result, Status},
     tree::{Tree, quote},
@@ -15,11 +15,15 @@ use std::sync::Arc;
 const META: &str = "meta.k8s.io/v1";
 
 impl Call {
-    /// Answers with one object of the kind that was asked for.
-    pub(crate) fn answer(&self, code: u16, object: Tree) -> Result<Answer> {
+    /// Responds with one object of the requested kind.
+    pub(crate) fn answer(&self, code: u16, object: Tree) -> Result<ApiResponse> {
         if (self.format.media, self.format.shape) == (Media::Protobuf, Shape::Whole) {
             let bytes = protobuf::any(&self.kind, &object)?;
-            return Ok(Answer::new(code, Media::Protobuf.name(), Body::full(bytes)));
+            return Ok(ApiResponse::new(
+                code,
+                Media::Protobuf.name(),
+                Body::full(bytes),
+            ));
         }
         let json = match self.format.shape {
             Shape::Whole => object.bytes(),
@@ -34,22 +38,22 @@ impl Call {
         self.written(code, json)
     }
 
-    /// Answers with a Status of success, which has only one shape.
-    pub(super) fn succeeded(&self, status: Status) -> Result<Answer> {
+    /// Responds with a success Status, which has only one representation.
+    pub(super) fn succeeded(&self, status: Status) -> Result<ApiResponse> {
         self.written(status.code, status.to_json().to_string().into_bytes())
     }
 
-    /// Answers an action such as a binding or an eviction.
-    pub(super) fn created(&self) -> Result<Answer> {
+    /// Responds to an action such as a binding or an eviction.
+    pub(super) fn created(&self) -> Result<ApiResponse> {
         self.succeeded(Status::new(201, "", ""))
     }
 
-    /// Answers with a list. `metadata` is its ListMeta in JSON.
+    /// Responds with a list. `metadata` is its ListMeta in JSON.
     pub(super) async fn answer_list(
         &self,
         metadata: &[u8],
         objects: &[Arc<Object>],
-    ) -> Result<Answer> {
+    ) -> Result<ApiResponse> {
         if self.format.media != Media::Protobuf {
             return self.written(200, self.list_of(metadata, objects).await?);
         }
@@ -69,21 +73,25 @@ impl Call {
             true => list.finish(&self.kind.api_version(), &self.kind.list_kind),
             false => list.finish(META, "PartialObjectMetadataList"),
         };
-        Ok(Answer::new(200, Media::Protobuf.name(), Body::full(bytes)))
+        Ok(ApiResponse::new(
+            200,
+            Media::Protobuf.name(),
+            Body::full(bytes),
+        ))
     }
 
-    /// Answers with JSON, written as the client wants it.
-    pub(super) fn written(&self, code: u16, json: Vec<u8>) -> Result<Answer> {
+    /// Responds with JSON, re-encoded in the negotiated format.
+    pub(super) fn written(&self, code: u16, json: Vec<u8>) -> Result<ApiResponse> {
         let media = self.format.media;
         let json = match self.format.pretty {
             true => indented(&json),
             false => json,
         };
         let bytes = hooks::encode(&self.server, media, &self.kind, json)?;
-        Ok(Answer::new(code, media.name(), Body::full(bytes)))
+        Ok(ApiResponse::new(code, media.name(), Body::full(bytes)))
     }
 
-    /// Whether stored bytes can be sent without parsing them.
+    /// Returns whether stored bytes can be sent without parsing them.
     pub(super) fn sends_stored(&self) -> bool {
         self.format.is_plain() && Arc::ptr_eq(&self.kind, &self.stored)
     }
@@ -112,7 +120,7 @@ impl Call {
         hooks::encode(&self.server, media, &self.kind, json)
     }
 
-    /// A whole list from its `metadata` and items.
+    /// Returns a whole list from its `metadata` and items.
     async fn list_of(&self, metadata: &[u8], objects: &[Arc<Object>]) -> Result<Vec<u8>> {
         let mut trees = Vec::with_capacity(objects.len());
         for object in objects {
@@ -151,7 +159,7 @@ impl Call {
         Ok(out)
     }
 
-    /// An object's metadata alone.
+    /// Returns an object's metadata alone.
     fn partial(&self, object: &Tree) -> Vec<u8> {
         let mut out =
             format!(r#"{{"kind":"PartialObjectMetadata","apiVersion":"{META}","metadata":"#);
@@ -159,7 +167,7 @@ impl Call {
         let mut object = object;
         let counted = ["metadata", "annotations", TEMPLATE_GENERATION];
         if object.path(&counted).is_some() {
-            // upstream has this number elsewhere, and adds it to whole objects alone
+            // Kubernetes stores this number elsewhere, and adds it only to whole objects.
             without = without_generation(object);
             object = &without;
         }
@@ -170,7 +178,8 @@ impl Call {
         out.into_bytes()
     }
 
-    /// A Table; without `columns` it continues one.
+    /// Returns a Table. Without `columns` it continues an earlier Table and has no column
+    /// definitions.
     pub(super) fn table(&self, metadata: &[u8], objects: &[Tree], columns: bool) -> Vec<u8> {
         let scale = match self.subresource() {
             "scale" => self.kind_of("scale").ok(),
@@ -219,7 +228,7 @@ impl Call {
     }
 }
 
-/// The beginning of a list, up to its items.
+/// Appends the beginning of a list, up to its items.
 pub(super) fn open_list(out: &mut Vec<u8>, kind: &str, version: &str, metadata: &[u8]) {
     out.extend_from_slice(br#"{"kind":"#);
     quote(kind, out);
@@ -247,7 +256,7 @@ fn remove_generation(object: &mut Tree) {
     }
 }
 
-/// The `conditions` of a row whose pod has ended.
+/// Returns the `conditions` of a row whose pod has ended.
 fn finished(pod: &Tree) -> Option<String> {
     let phase = pod.text(pod.root(), &["status", "phase"]);
     let message = match &*phase {

@@ -1,4 +1,4 @@
-//! The number of replicas as an object of its own, the same for every kind that has one.
+//! The `scale` subresource, which has the same form forevery scalable kind.
 
 use super::{
     Call, Selector,
@@ -8,16 +8,16 @@ use super::{
 };
 use crate::{
     hooks,
-    http::Answer,
+    http::ApiResponse,
     kinds::Kind,
     status::{FieldError, Result, Status},
-    tree::{At, New, Tree},
+    tree::{NodeId, Tree, Value},
 };
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::{Method, header};
 
-/// Where a kind keeps what its scale shows.
+/// The paths of the fields that a kind's scale subresource exposes.
 struct Paths {
     spec: Vec<String>,
     status: Vec<String>,
@@ -31,7 +31,7 @@ struct Scaled {
 }
 
 impl Call {
-    pub(super) async fn scale(&self, method: &Method, body: Bytes) -> Result<Answer> {
+    pub(super) async fn scale(&self, method: &Method, body: Bytes) -> Result<ApiResponse> {
         let kind = self.kind_of("scale")?;
         let changed = match *method {
             Method::GET => {
@@ -74,7 +74,7 @@ impl Call {
         }
     }
 
-    /// An object seen as its scale. `strict` refuses objects that have no number to show.
+    /// Returns the Scale of an object. `strict` rejects an object without a replica count.
     fn scale_of(&self, object: &Tree, strict: bool) -> Result<Tree> {
         let paths = self.scale_paths();
         let find = |path: &[String]| {
@@ -198,7 +198,7 @@ impl Scaled {
         Status::invalid(group, kind, call.name(), vec![error])
     }
 
-    /// Server-side apply of a scale is that of the object with nothing but its replicas.
+    /// Applies a Scale as a configuration of the object that has only its replicas.
     fn applied(&self, call: &Call, old: &Tree) -> Result<Tree> {
         let given =
             Tree::parse(self.body.clone()).map_err(|e| Status::bad_request(e.to_string()))?;
@@ -222,11 +222,11 @@ impl Scaled {
     }
 }
 
-fn set_path(tree: &mut Tree, mut at: At, path: &[String], value: i64) {
+fn set_path(tree: &mut Tree, mut at: NodeId, path: &[String], value: i64) {
     if let Some((last, parents)) = path.split_last() {
         for name in parents {
             at = tree.object_at(at, name);
         }
-        tree.set(at, last, New::Int(value));
+        tree.set(at, last, Value::Int(value));
     }
 }

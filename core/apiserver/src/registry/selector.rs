@@ -1,35 +1,42 @@
-//! Label and field selectors, in Kubernetes' syntax and words.
+//! Label and field selectors, with Kubernetes' syntax and error messages.
 
 use crate::{
     cache::Object,
     status::Status,
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::fmt;
 
-/// The most requirements of a label selector. Each is checked against every object.
+/// The maximum number of requirements of a label selector. Each is checked against every object.
 const MAX_LABEL_REQUIREMENTS: usize = 256;
-/// The most requirements of a field selector. Each may parse every object.
+/// The maximum number of requirements of a field selector. Each may parse every object.
 const MAX_FIELD_REQUIREMENTS: usize = 64;
 
-/// Which objects are asked for.
+/// A label selector and a field selector, which must both match.
+///
+/// ```
+/// use luthier_apiserver::registry::Selector;
+///
+/// let selector = Selector::parse("app=web", "spec.nodeName=n1").unwrap();
+/// assert_eq!(selector.only("spec.nodeName"), Some("n1"));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
     labels: Vec<Requirement>,
-    /// Name, whether it must be equal, value
+    /// The field requirements: name, whether it must be equal, and value.
     fields: Vec<(String, bool, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Requirement {
     key: String,
-    is: Is,
-    /// Sorted
+    is: Operator,
+    /// The values, sorted.
     values: Vec<String>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-enum Is {
+enum Operator {
     In,
     NotIn,
     There,
@@ -39,10 +46,10 @@ enum Is {
 }
 
 impl Selector {
-    /// Reads both selectors of a request; empty ones select everything.
+    /// Parses both selectors of a request. Empty ones select everything.
     ///
     /// # Errors
-    /// 400
+    /// 400 if either is malformed.
     pub fn parse(labels: &str, fields: &str) -> Result<Self, Status> {
         let labels = parse_labels(labels).map_err(Status::bad_request)?;
         let fields = parse_fields(fields).map_err(Status::bad_request)?;
@@ -58,15 +65,16 @@ impl Selector {
         Ok(Self { labels, fields })
     }
 
-    /// What a `LabelSelector` of an object says, or a plain map of labels. One without conditions selects everything.
-    pub(crate) fn of_labels(tree: &Tree, at: At) -> Self {
-        let text = |at: Option<At>| {
+    /// Converts a `LabelSelector` or a plain label map in an object. An empty one selects
+    /// everything.
+    pub(crate) fn of_labels(tree: &Tree, at: NodeId) -> Self {
+        let text = |at: Option<NodeId>| {
             let value = at.and_then(|at| tree.str(at));
             value.unwrap_or_default().into_owned()
         };
-        let equal = |(key, at): (&str, At)| Requirement {
+        let equal = |(key, at): (&str, NodeId)| Requirement {
             key: key.to_owned(),
-            is: Is::In,
+            is: Operator::In,
             values: vec![text(Some(at))],
         };
         let mut labels = Vec::new();
@@ -86,10 +94,10 @@ impl Selector {
             labels.push(Requirement {
                 key: text(tree.get(one, "key")),
                 is: match &*text(tree.get(one, "operator")) {
-                    "In" => Is::In,
-                    "NotIn" => Is::NotIn,
-                    "Exists" => Is::There,
-                    _ => Is::NotThere,
+                    "In" => Operator::In,
+                    "NotIn" => Operator::NotIn,
+                    "Exists" => Operator::There,
+                    _ => Operator::NotThere,
                 },
                 values,
             });
@@ -101,19 +109,19 @@ impl Selector {
         }
     }
 
-    /// Whether an object with these labels is selected.
+    /// Returns whether an object with these labels is selected.
     pub(crate) fn matches_labels(&self, label: impl Fn(&str) -> Option<String>) -> bool {
         self.labels
             .iter()
             .all(|r| r.matches(label(&r.key).as_deref()))
     }
 
-    /// Whether it selects everything.
+    /// Returns whether it selects everything.
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.fields.is_empty()
     }
 
-    /// The names of the fields that it looks at.
+    /// Iterates over the names of the fields that the selector tests.
     pub fn fields(&self) -> impl Iterator<Item = &str> {
         self.fields.iter().map(|(name, ..)| name.as_str())
     }
@@ -129,7 +137,7 @@ impl Selector {
         Ok(())
     }
 
-    /// The one value that a field must have, if it says so.
+    /// Returns the value that the selector requires `field` to equal, if any.
     pub fn only(&self, field: &str) -> Option<&str> {
         let found = self
             .fields
@@ -138,7 +146,7 @@ impl Selector {
         found.map(|(.., value)| value.as_str())
     }
 
-    /// Whether an object is selected.
+    /// Returns whether an object is selected.
     pub fn matches(&self, object: &Object) -> bool {
         self.labels.iter().all(|r| r.matches(object.label(&r.key)))
             && self
@@ -149,18 +157,18 @@ impl Selector {
 }
 
 impl fmt::Display for Selector {
-    /// Its labels as they are written in a request.
+    /// Formats the label selector as it is written in a request.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, r) in self.labels.iter().enumerate() {
             let (comma, key, values) = (if i > 0 { "," } else { "" }, &r.key, r.values.join(","));
             match r.is {
-                Is::In if r.values.len() == 1 => write!(f, "{comma}{key}={values}"),
-                Is::In => write!(f, "{comma}{key} in ({values})"),
-                Is::NotIn => write!(f, "{comma}{key} notin ({values})"),
-                Is::There => write!(f, "{comma}{key}"),
-                Is::NotThere => write!(f, "{comma}!{key}"),
-                Is::Greater => write!(f, "{comma}{key}>{values}"),
-                Is::Less => write!(f, "{comma}{key}<{values}"),
+                Operator::In if r.values.len() == 1 => write!(f, "{comma}{key}={values}"),
+                Operator::In => write!(f, "{comma}{key} in ({values})"),
+                Operator::NotIn => write!(f, "{comma}{key} notin ({values})"),
+                Operator::There => write!(f, "{comma}{key}"),
+                Operator::NotThere => write!(f, "{comma}!{key}"),
+                Operator::Greater => write!(f, "{comma}{key}>{values}"),
+                Operator::Less => write!(f, "{comma}{key}<{values}"),
             }?;
         }
         Ok(())
@@ -175,12 +183,12 @@ impl Requirement {
             Some(a.cmp(&b))
         };
         match (self.is, value) {
-            (Is::In, v) => v.is_some_and(listed),
-            (Is::NotIn, v) => !v.is_some_and(listed),
-            (Is::There, v) => v.is_some(),
-            (Is::NotThere, v) => v.is_none(),
-            (Is::Greater, v) => v.and_then(compared).is_some_and(std::cmp::Ordering::is_gt),
-            (Is::Less, v) => v.and_then(compared).is_some_and(std::cmp::Ordering::is_lt),
+            (Operator::In, v) => v.is_some_and(listed),
+            (Operator::NotIn, v) => !v.is_some_and(listed),
+            (Operator::There, v) => v.is_some(),
+            (Operator::NotThere, v) => v.is_none(),
+            (Operator::Greater, v) => v.and_then(compared).is_some_and(std::cmp::Ordering::is_gt),
+            (Operator::Less, v) => v.and_then(compared).is_some_and(std::cmp::Ordering::is_lt),
         }
     }
 }
@@ -259,7 +267,11 @@ impl Parser {
             return Err(why);
         }
         if let (true, _) | (_, Token::End | Token::Symbol(",")) = (negated, self.peek()) {
-            let is = if negated { Is::NotThere } else { Is::There };
+            let is = if negated {
+                Operator::NotThere
+            } else {
+                Operator::There
+            };
             return Ok(Requirement {
                 key,
                 is,
@@ -268,18 +280,18 @@ impl Parser {
         }
         let operator = self.take();
         let (is, values) = match operator.text() {
-            "in" => (Is::In, self.values()?),
-            "notin" => (Is::NotIn, self.values()?),
-            "=" | "==" => (Is::In, self.value()?),
-            "!=" => (Is::NotIn, self.value()?),
-            ">" => (Is::Greater, self.value()?),
-            "<" => (Is::Less, self.value()?),
+            "in" => (Operator::In, self.values()?),
+            "notin" => (Operator::NotIn, self.values()?),
+            "=" | "==" => (Operator::In, self.value()?),
+            "!=" => (Operator::NotIn, self.value()?),
+            ">" => (Operator::Greater, self.value()?),
+            "<" => (Operator::Less, self.value()?),
             other => {
                 let known = "=, !=, ==, <, >, in, notin";
                 return Err(format!("found '{other}', expected: {known}"));
             }
         };
-        if let Is::Greater | Is::Less = is
+        if let Operator::Greater | Operator::Less = is
             && let Some(v) = values.iter().find(|v| v.parse::<i64>().is_err())
         {
             return Err(format!(
@@ -460,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_pick_by_labels_and_fields() {
+    fn selectors_match_labels_and_fields() {
         let o = object(r#"{"a":"1","b":"x"}"#);
         for (labels, fields, want) in [
             ("", "", true),
@@ -481,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_those_of_upstream() {
+    fn selector_errors_have_kubernetes_messages() {
         for (labels, fields, message) in [
             (
                 "a in",

@@ -1,11 +1,12 @@
-//! Addresses and node ports of services. They are claimed by keys of their own, written in one step with the service: two
-//! servers cannot give one address twice, and a crash leaves none behind.
+//! Allocates cluster IPs and node ports. Each allocation is a key of its own, written in one
+//! transaction with the Service, so two servers cannot allocate the same value and a crash leaks
+//! none.
 
 use super::{Call, commit::Claims, create::metadata};
 use crate::{
     server::store_key,
-    status::{FieldError, Result, Shown, Status},
-    tree::{At, New, Tree, quote},
+    status::{BadValue, FieldError, Result, Status},
+    tree::{NodeId, Tree, Value, quote},
 };
 use std::{
     collections::BTreeSet,
@@ -14,15 +15,15 @@ use std::{
 };
 
 const ADDRESSES: &str = "networking.k8s.io/ipaddresses";
-/// Not served: only told apart by key.
+/// The resource of node port allocations. It is not served and exists only as a key prefix.
 const PORTS: &str = "luthier/nodeports";
 
-/// From which services get their addresses and node ports.
+/// The ranges from which Services get cluster IPs and node ports.
 #[derive(Clone, Debug)]
 pub struct ServiceRanges {
-    /// The first address of an IPv4 network, and the length of its prefix
+    /// The network from which cluster IPs are allocated.
     pub addresses: ipnet::IpNet,
-    /// Ports that every node has open for services
+    /// The range from which node ports are allocated.
     pub ports: RangeInclusive<u16>,
 }
 
@@ -36,10 +37,11 @@ impl Default for ServiceRanges {
     }
 }
 
-/// Fills in addresses and ports of a service, and gives what must be claimed and freed for it.
+/// Allocates the cluster IPs and node ports of a Service, and returns the keys to create and
+/// delete.
 ///
-/// In upstream's order: first what the client left out and had before, then addresses, ports, and last what the service no
-/// longer needs. Whatever is wrong beyond what is allocated here is left to validation.
+/// The order is Kubernetes': restore omitted values from the old Service, allocate addresses,
+/// allocate ports, and release what is no longer needed. All other errors are left to validation.
 pub(super) fn claim(call: &Call, new: &mut Tree, old: Option<&Tree>) -> Result<Claims> {
     if call.resource != "/services" || !call.subresource().is_empty() {
         return Ok(Claims::default());
@@ -78,7 +80,7 @@ pub(super) fn claim(call: &Call, new: &mut Tree, old: Option<&Tree>) -> Result<C
     Ok(claims)
 }
 
-/// What a service that goes no longer needs.
+/// Returns the allocations that a deleted Service releases.
 pub(super) fn release(call: &Call, old: &Tree) -> Claims {
     let mut claims = Claims::default();
     if let Some(spec) = old.path(&["spec"]).filter(|_| call.resource == "/services") {
@@ -94,17 +96,17 @@ pub(super) fn release(call: &Call, old: &Tree) -> Claims {
     claims
 }
 
-fn text(tree: &Tree, at: At, name: &str) -> String {
+fn text(tree: &Tree, at: NodeId, name: &str) -> String {
     tree.field_str(at, name).unwrap_or_default().into_owned()
 }
 
-fn port(tree: &Tree, at: At, name: &str) -> Option<u16> {
+fn port(tree: &Tree, at: NodeId, name: &str) -> Option<u16> {
     let n = tree.get(at, name).and_then(|at| tree.i64(at))?;
     u16::try_from(n).ok().filter(|p| *p > 0)
 }
 
-/// Allocated addresses; not the word `None`.
-fn addresses(tree: &Tree, spec: At) -> Vec<String> {
+/// Returns the allocated cluster IPs, without the value `None`.
+fn addresses(tree: &Tree, spec: NodeId) -> Vec<String> {
     let all = tree.get(spec, "clusterIPs");
     let all = all.into_iter().flat_map(|all| tree.items(all));
     all.filter_map(|at| tree.str(at))
@@ -113,8 +115,8 @@ fn addresses(tree: &Tree, spec: At) -> Vec<String> {
         .collect()
 }
 
-/// All node ports, that for health checks too.
-fn ports(tree: &Tree, spec: At) -> BTreeSet<u16> {
+/// Returns all node ports, that for health checks too.
+fn ports(tree: &Tree, spec: NodeId) -> BTreeSet<u16> {
     let all = tree
         .get(spec, "ports")
         .into_iter()
@@ -124,7 +126,7 @@ fn ports(tree: &Tree, spec: At) -> BTreeSet<u16> {
     found
 }
 
-fn has_node_ports(tree: &Tree, spec: At) -> bool {
+fn has_node_ports(tree: &Tree, spec: NodeId) -> bool {
     match &*text(tree, spec, "type") {
         "NodePort" => true,
         "LoadBalancer" => {
@@ -135,13 +137,13 @@ fn has_node_ports(tree: &Tree, spec: At) -> bool {
     }
 }
 
-fn has_health_port(tree: &Tree, spec: At) -> bool {
+fn has_health_port(tree: &Tree, spec: NodeId) -> bool {
     text(tree, spec, "type") == "LoadBalancer"
         && text(tree, spec, "externalTrafficPolicy") == "Local"
 }
 
-/// An update that does not name what was allocated keeps it.
-fn keep_allocated(new: &mut Tree, spec: At, old: &Tree, old_spec: At) {
+/// Restores the allocated values that an update omits.
+fn keep_allocated(new: &mut Tree, spec: NodeId, old: &Tree, old_spec: NodeId) {
     let external = |t: &Tree, s| text(t, s, "type") == "ExternalName";
     if !external(new, spec) && !external(old, old_spec) {
         for name in ["clusterIP", "clusterIPs"] {
@@ -177,8 +179,9 @@ fn keep_allocated(new: &mut Tree, spec: At, old: &Tree, old_spec: At) {
     }
 }
 
-/// The first address is in a field of its own too. Old clients know only that one, so the list follows it.
-fn pair_addresses(new: &mut Tree, spec: At, before: Option<(&Tree, At)>) {
+/// Synchronizes `clusterIP` and `clusterIPs`. Old clients use only the first, so the list follows
+/// it.
+fn pair_addresses(new: &mut Tree, spec: NodeId, before: Option<(&Tree, NodeId)>) {
     let one = text(new, spec, "clusterIP");
     let all = texts(new, spec, "clusterIPs");
     let follows = match before {
@@ -190,14 +193,14 @@ fn pair_addresses(new: &mut Tree, spec: At, before: Option<(&Tree, At)>) {
     if follows {
         new.remove(spec, "clusterIPs");
         if !one.is_empty() {
-            let all = new.set(spec, "clusterIPs", New::Array);
+            let all = new.set(spec, "clusterIPs", Value::Array);
             new.push(all, &one);
         }
     }
 }
 
-/// Takes away what came with the service's old type, if the client did not change it too.
-fn drop_unneeded(new: &mut Tree, spec: At, old: &Tree, old_spec: At) {
+/// Removes the fields that only the Service's old type needed, unless the client changed them too.
+fn drop_unneeded(new: &mut Tree, spec: NodeId, old: &Tree, old_spec: NodeId) {
     let kind = text(new, spec, "type");
     let was = text(old, old_spec, "type");
     let same = |new: &Tree, field: &str| match (new.get(spec, field), old.get(old_spec, field)) {
@@ -242,31 +245,37 @@ fn drop_unneeded(new: &mut Tree, spec: At, old: &Tree, old_spec: At) {
     }
     if kind != "LoadBalancer" {
         let status = new.object_at(new.root(), "status");
-        new.set(status, "loadBalancer", New::Object);
+        new.set(status, "loadBalancer", Value::Object);
     }
 }
 
-fn list(tree: &Tree, at: At, name: &str) -> Vec<At> {
+fn list(tree: &Tree, at: NodeId, name: &str) -> Vec<NodeId> {
     let list = tree.get(at, name).into_iter();
     list.flat_map(|list| tree.items(list)).collect()
 }
 
-fn texts(tree: &Tree, at: At, name: &str) -> Vec<String> {
+fn texts(tree: &Tree, at: NodeId, name: &str) -> Vec<String> {
     let items = list(tree, at, name).into_iter();
     items.map(|item| text_of(tree, item)).collect()
 }
 
-fn node_ports_of(tree: &Tree, spec: At) -> BTreeSet<u16> {
+fn node_ports_of(tree: &Tree, spec: NodeId) -> BTreeSet<u16> {
     let ports = list(tree, spec, "ports").into_iter();
     ports.filter_map(|p| port(tree, p, "nodePort")).collect()
 }
 
-fn text_of(tree: &Tree, at: At) -> String {
+fn text_of(tree: &Tree, at: NodeId) -> String {
     tree.str(at).unwrap_or_default().into_owned()
 }
 
-/// Decides which families a service has. There is one range, so there is one family for those with an address.
-fn families(call: &Call, new: &mut Tree, spec: At, before: Option<(&Tree, At)>) -> Result<()> {
+/// Sets the IP families of a Service. There is one range, so a Service with a cluster IP has one
+/// family.
+fn families(
+    call: &Call,
+    new: &mut Tree,
+    spec: NodeId,
+    before: Option<(&Tree, NodeId)>,
+) -> Result<()> {
     let (own, other) = match call.server.ranges.addresses.addr() {
         IpAddr::V4(_) => ("IPv4", "IPv6"),
         IpAddr::V6(_) => ("IPv6", "IPv4"),
@@ -300,7 +309,7 @@ fn families(call: &Call, new: &mut Tree, spec: At, before: Option<(&Tree, At)>) 
             let (is, was) = (texts(new, spec, field), texts(old, old_spec, field));
             let keep = was.first().filter(|_| is.len() > 1 && is == was);
             if let Some(first) = keep.filter(|_| policy == "SingleStack") {
-                let all = new.set(spec, field, New::Array);
+                let all = new.set(spec, field, Value::Array);
                 new.push(all, first);
             } else if policy != "SingleStack" && !is.is_empty() && is.len() < was.len() {
                 wrong(&format!(
@@ -324,10 +333,12 @@ fn families(call: &Call, new: &mut Tree, spec: At, before: Option<(&Tree, At)>) 
         if family == own {
             families.push(family.into());
         } else {
-            let shown = new.get(spec, "clusterIPs").map(|at| Shown::node(new, at));
+            let shown = new
+                .get(spec, "clusterIPs")
+                .map(|at| BadValue::node(new, at));
             errors.push(FieldError::invalid(
                 format!("spec.clusterIPs[{i}]"),
-                shown.unwrap_or_else(|| Shown::plain("null")),
+                shown.unwrap_or_else(|| BadValue::plain("null")),
                 format!("{family} is not configured on this cluster"),
             ));
         }
@@ -355,15 +366,15 @@ fn families(call: &Call, new: &mut Tree, spec: At, before: Option<(&Tree, At)>) 
             families.push(own.into());
         }
     }
-    let all = new.set(spec, "ipFamilies", New::Array);
+    let all = new.set(spec, "ipFamilies", Value::Array);
     for family in &families {
         new.push(all, family);
     }
     Ok(())
 }
 
-/// Gives a service the address that it names, or a free one.
-fn address(call: &Call, new: &mut Tree, spec: At, claims: &mut Claims) -> Result<()> {
+/// Allocates the cluster IP that a Service requests, or a free one.
+fn address(call: &Call, new: &mut Tree, spec: NodeId, claims: &mut Claims) -> Result<()> {
     let wanted = texts(new, spec, "clusterIPs").into_iter().next();
     let wanted = wanted.unwrap_or_default();
     if wanted == "None" {
@@ -375,7 +386,7 @@ fn address(call: &Call, new: &mut Tree, spec: At, claims: &mut Claims) -> Result
     let at = metadata(new);
     let name = text(new, at, "name");
     let refuse = |why: String| {
-        let shown = Shown::plain(format!("[\"{wanted}\"]"));
+        let shown = BadValue::plain(format!("[\"{wanted}\"]"));
         let error = FieldError::invalid("spec.clusterIPs", shown, why);
         Err(Status::invalid("", "Service", &name, vec![error]))
     };
@@ -391,7 +402,7 @@ fn address(call: &Call, new: &mut Tree, spec: At, claims: &mut Claims) -> Result
             ));
         }
         Ok(ip) => ip,
-        // what is no address is for validation to refuse
+        // A malformed address is left for validation to reject.
         Err(_) if !wanted.is_empty() => return Ok(()),
         Err(_) if call.request.dry_run() => range.network(),
         Err(_) => match free_address(call, |ip| taken.get("", &ip.to_string()).is_some()) {
@@ -401,7 +412,7 @@ fn address(call: &Call, new: &mut Tree, spec: At, claims: &mut Claims) -> Result
     };
     let chosen = chosen.to_string();
     new.set(spec, "clusterIP", &chosen);
-    let all = new.set(spec, "clusterIPs", New::Array);
+    let all = new.set(spec, "clusterIPs", Value::Array);
     new.push(all, &chosen);
     let family = if chosen.contains(':') { "IPv6" } else { "IPv4" };
     let (uid, time) = (call.server.uid(), call.server.time());
@@ -418,11 +429,12 @@ fn address(call: &Call, new: &mut Tree, spec: At, claims: &mut Claims) -> Result
     Ok(())
 }
 
-/// A free address of the upper part of the range: the lower one is left to those who name theirs (KEP-3070).
+/// Returns a free address from the upper part of the range. The lower part is left for explicit
+/// requests (KEP-3070).
 fn free_address(call: &Call, is_taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
     let range = &call.server.ranges.addresses;
     let bits = u32::from(range.max_prefix_len() - range.prefix_len()).min(31);
-    // without the first and the last, which name the network and everybody
+    // Excludes the network and broadcast addresses.
     let size = (1u64 << bits).saturating_sub(2);
     if size == 0 {
         return None;
@@ -440,12 +452,12 @@ fn free_address(call: &Call, is_taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr
     upper.chain(0..low).map(nth).find(|ip| !is_taken(*ip))
 }
 
-/// Gives the ports of a service, and the check of its health, their ports on nodes. A new service has one for both
-/// protocols of a port.
+/// Allocates the node ports of a Service and of its health check. In a new Service, both protocols
+/// of a port share one node port.
 fn node_ports(
     call: &Call,
     new: &mut Tree,
-    spec: At,
+    spec: NodeId,
     had: &BTreeSet<u16>,
     creates: bool,
     claims: &mut Claims,
@@ -507,13 +519,14 @@ fn node_ports(
     Ok(())
 }
 
-/// The number of a port of the service itself.
-fn number(tree: &Tree, item: At) -> i64 {
+/// Returns the number of a port of the service itself.
+fn number(tree: &Tree, item: NodeId) -> i64 {
     let number = tree.get(item, "port").and_then(|at| tree.i64(at));
     number.unwrap_or(0)
 }
 
-/// The wanted port of nodes, or a free one. An error says why the wanted one is not to be had; none that there is none left.
+/// Chooses the requested node port, or a free one. The error has the reason why the requested port
+/// is unavailable, or no reason if the range is exhausted.
 fn choose(
     call: &Call,
     wanted: Option<u16>,
@@ -534,7 +547,7 @@ fn choose(
         Some(p) => Ok(p),
         None => {
             let size = u64::from(range.end() - range.start()) + 1;
-            // the lower ports are left to those who name theirs (KEP-3668)
+            // The lower ports are left for explicit requests (KEP-3668).
             let low = (size / 32).clamp(16, 128).min(size - 1);
             let start = call.server.draw(size - low);
             let upper = (0..size - low).map(|i| low + (start + i) % (size - low));

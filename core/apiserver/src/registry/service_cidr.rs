@@ -1,7 +1,7 @@
 //! The ServiceCIDR `kubernetes`, which shows the range that services get their addresses from.
 
 use super::{begin, definitions::write, update::Given};
-use crate::{initial::Initial, server::Server, status::Result, tree::New};
+use crate::{initial::Initial, server::Server, status::Result, tree::Value};
 use serde_json::json;
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(super) async fn restore(server: &Arc<Server>) -> Result<()> {
     ensure(server).await
 }
 
-/// Creates the object if it is missing, and marks it Ready if nobody has judged it yet.
+/// Creates the object if it is missing, and marks it Ready unless it already has that condition.
 pub(super) async fn ensure(server: &Arc<Server>) -> Result<()> {
     let (group, version, resource) = RESOURCE;
     let range = server.ranges.addresses.trunc().to_string();
@@ -52,7 +52,7 @@ pub(super) async fn ensure(server: &Arc<Server>) -> Result<()> {
     {
         return Ok(());
     }
-    let ready = cidr.push(conditions, New::Object);
+    let ready = cidr.push(conditions, Value::Object);
     for (field, value) in [
         ("type", "Ready"),
         ("status", "True"),
@@ -63,7 +63,7 @@ pub(super) async fn ensure(server: &Arc<Server>) -> Result<()> {
         cidr.set(ready, field, value);
     }
     match write(server, RESOURCE, NAME, "status", &Given::new(cidr, false)).await {
-        // another server was faster
+        // Another server wrote it first.
         Err(error) if matches!(error.code, 404 | 409) => Ok(()),
         done => done.map(drop),
     }

@@ -1,4 +1,4 @@
-//! Paths below an object that do something of their own.
+//! Dispatches and handles requests to subresources.
 
 pub(super) mod table;
 
@@ -10,12 +10,12 @@ use super::{
 };
 use crate::{
     hooks::{self, Operation},
-    http::{Answer, Format},
+    http::{ApiResponse, Format},
     kinds::Kind,
     request::Request,
     server::key_of,
     status::{FieldError, Result, Status},
-    tree::{New, Tree},
+    tree::{Tree, Value},
 };
 use bytes::Bytes;
 use http::Method;
@@ -23,13 +23,13 @@ use std::sync::Arc;
 use table::Handler;
 
 impl Call {
-    /// Answers requests to subresources that are more than a part of the object, and to kinds that are not kept; gives the
-    /// body back for all others.
+    /// Handles subresources that are more than a part of the object, and kinds that are not stored.
+    /// Returns the body for all other requests.
     pub(super) async fn special(
         self: &Arc<Self>,
         method: &Method,
         body: Bytes,
-    ) -> Result<std::result::Result<Answer, Bytes>> {
+    ) -> Result<std::result::Result<ApiResponse, Bytes>> {
         let sub = self.subresource();
         let answer = match table::handler(&self.kind, sub) {
             Some(Handler::Update(..)) => return Ok(Err(body)),
@@ -52,7 +52,7 @@ impl Call {
         Ok(Ok(answer))
     }
 
-    /// The kind that a subresource takes and gives.
+    /// Returns the request and response kind of a subresource.
     pub(super) fn kind_of(&self, sub: &str) -> Result<Kind> {
         let missing = || Status::internal(format!("no type for {sub}"));
         let sub = self.kind.subresource(sub).ok_or_else(missing)?;
@@ -76,7 +76,7 @@ impl Call {
         })
     }
 
-    /// The same client's request about another object.
+    /// Returns a request by the same client for another object.
     pub(super) fn about(
         &self,
         (group, version, plural): (&str, &str, &str),
@@ -105,7 +105,8 @@ impl Call {
         ))
     }
 
-    /// Changes the object that the path names as the server's own doing: without admission, validation or owners.
+    /// Changes the object in the request's path as the server itself, without admission, validation
+    /// or field ownership.
     pub(super) async fn modify(
         &self,
         change: &(dyn Fn(&mut Tree) -> Result<()> + Send + Sync),
@@ -140,8 +141,8 @@ impl Call {
         }
     }
 
-    /// Kinds that are questions: the answer comes in the question's own status.
-    async fn review(&self, body: Bytes) -> Result<Answer> {
+    /// Handles the review kinds, whose result is returned in their own status.
+    async fn review(&self, body: Bytes) -> Result<ApiResponse> {
         options::check_write(&self.request.query, "CreateOptions")?;
         let mut question = hooks::decode(&self.server, &self.request, &self.kind, body)?;
         hooks::set_defaults(&self.server, &self.kind, &mut question);
@@ -149,7 +150,7 @@ impl Call {
         self.answer(201, answer)
     }
 
-    async fn token(&self, body: Bytes) -> Result<Answer> {
+    async fn token(&self, body: Bytes) -> Result<ApiResponse> {
         options::check_write(&self.request.query, "CreateOptions")?;
         let kind = self.kind_of("token")?;
         let mut wanted = hooks::decode(&self.server, &self.request, &kind, body)?;
@@ -161,8 +162,8 @@ impl Call {
         self.answer(201, token)
     }
 
-    /// Gives a pod its node.
-    async fn bind(&self, body: Bytes) -> Result<Answer> {
+    /// Binds a pod to a node.
+    async fn bind(&self, body: Bytes) -> Result<ApiResponse> {
         options::check_write(&self.request.query, "CreateOptions")?;
         let kinds = self.server.kinds();
         let kind = kinds.resource("", "v1", "bindings");
@@ -255,13 +256,13 @@ impl Call {
         self.created()
     }
 
-    fn component_status(&self) -> Result<Answer> {
+    fn component_status(&self) -> Result<ApiResponse> {
         self.request
             .warn("v1 ComponentStatus is deprecated in v1.19+");
         let none = r#"{"kind":"ComponentStatusList","apiVersion":"v1","metadata":{},"items":[]}"#;
         match self.name() {
             "" => self.written(200, none.into()),
-            // named by its kind, as upstream does here alone
+            // Only here does Kubernetes name the kind instead of the resource.
             name => Err(Status::not_found("", "componentstatus", name)),
         }
     }
@@ -274,7 +275,7 @@ pub(super) fn set_condition(tree: &mut Tree, kind: &str, values: &[(&str, &str)]
     let mut same = tree.items(all);
     let found = same.find(|c| tree.field_str(*c, "type").as_deref() == Some(kind));
     drop(same);
-    let condition = found.unwrap_or_else(|| tree.push(all, New::Object));
+    let condition = found.unwrap_or_else(|| tree.push(all, Value::Object));
     for old in ["reason", "message"] {
         tree.remove(condition, old); // they were about the old status
     }

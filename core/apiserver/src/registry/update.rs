@@ -1,4 +1,4 @@
-//! Changes of what is there.
+//! The verbs `update` and `patch`.
 
 use super::{
     Call,
@@ -9,49 +9,50 @@ use super::{
 use crate::{
     cache::{Object, fill_required_times},
     hooks::{self, Operation},
-    http::Answer,
+    http::ApiResponse,
     limits::Attempts,
     server::key_of,
-    status::{FieldError, Result, Shown, Status},
+    status::{BadValue, FieldError, Result, Status},
     tree::Tree,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::header;
 
-/// What to make of an object. It may be asked more than once: whoever else writes in the meantime has it asked again.
+/// A change to an object. It is applied again whenever a concurrent write wins the
+/// compare-and-swap.
 #[async_trait]
 pub(crate) trait Change: Send + Sync {
-    /// The object as it should be. `old` is none if there is none and one may be made.
+    /// Returns the desired object. `old` is `None` if the object is missing and may be created.
     async fn apply(&self, call: &Call, old: Option<&Tree>) -> Result<Tree>;
 
-    /// Whether an object that is missing is made.
+    /// Returns whether a missing object is created.
     fn creates(&self) -> bool {
         false
     }
 
-    /// A uid that the object must have.
+    /// Returns a uid that the object must have.
     fn uid(&self) -> Option<&str> {
         None
     }
 }
 
-/// What an update led to.
+/// The outcome of an update.
 pub(super) struct Updated {
     pub(super) object: Tree,
     pub(super) created: bool,
 }
 
 enum Next {
-    /// The object, and its text to store
+    /// Write the object, with its encoded text and its allocations.
     Write(Tree, Bytes, Claims),
-    /// Nothing differs
+    /// Nothing changed.
     Keep(Tree),
-    /// Its last finalizer went, and it was to be deleted
+    /// Delete the terminating object, whose last finalizer was removed.
     Delete(Tree),
 }
 
-/// A whole object, as PUT gives it.
+/// The change of a PUT: a whole replacement object.
 pub(crate) struct Given {
     new: Tree,
     uid: Option<String>,
@@ -99,7 +100,7 @@ impl Change for Patch {
 }
 
 impl Call {
-    pub(super) async fn put(&self, body: Bytes) -> Result<Answer> {
+    pub(super) async fn put(&self, body: Bytes) -> Result<ApiResponse> {
         options::check_write(&self.request.query, "UpdateOptions")?;
         let mut new = hooks::decode(&self.server, &self.request, &self.kind, body)?;
         hooks::set_defaults(&self.server, &self.kind, &mut new);
@@ -110,7 +111,7 @@ impl Call {
         self.answer(if done.created { 201 } else { 200 }, done.object)
     }
 
-    pub(super) async fn patch(&self, body: Bytes) -> Result<Answer> {
+    pub(super) async fn patch(&self, body: Bytes) -> Result<ApiResponse> {
         let media = self.request.header(header::CONTENT_TYPE).unwrap_or("");
         hooks::check_patch(&self.kind, media)?;
         let applies = media.starts_with("application/apply-patch");
@@ -136,7 +137,7 @@ impl Call {
         Ok(())
     }
 
-    /// Changes the object that the path names, again and again until nobody else was faster.
+    /// Updates the object in the request's path, and retries when a concurrent write wins.
     pub(super) async fn update(&self, change: &dyn Change) -> Result<Updated> {
         let name = self.name().to_owned();
         let key = key_of(self.namespace(), &name);
@@ -155,7 +156,7 @@ impl Call {
             };
             let next = self.next(change, old.as_ref(), tree.as_ref()).await;
             if !current && !matches!(next, Ok(Next::Write(..) | Next::Delete(_))) {
-                // what the cache had may be old; a refusal must not be
+                // The cached object may be stale, and a rejection must not be based on stale data.
                 let newest = self
                     .server
                     .read(&self.stored, self.namespace(), &name)
@@ -241,7 +242,7 @@ impl Call {
             "" | "0" if self.kind.behaviour.unconditional_update => {}
             "" | "0" => {
                 let why = "must be specified for an update";
-                let shown = Shown::plain("0");
+                let shown = BadValue::plain("0");
                 let error = FieldError::invalid("metadata.resourceVersion", shown, why);
                 let (group, plural) = (&self.kind.group, &self.kind.plural);
                 return Err(Status::invalid(group, plural, name, vec![error]));
@@ -261,7 +262,7 @@ impl Call {
         self.refuse(name, hooks::validate(&self.server, &write, &new))?;
         fill_required_times(&self.resource, &mut new);
         prepare::ignore_times(&mut new, old);
-        // before admission, which charges quotas
+        // Before admission, which charges quotas.
         let text = match prepare::is_finished(self, &new, old) {
             true => None,
             false => Some(self.encode_checked(&new, Some(object)).await?),
@@ -276,7 +277,7 @@ impl Call {
         Ok(Next::Write(new, text, claims))
     }
 
-    /// An object made by PUT or apply.
+    /// Prepares an object that PUT or apply creates.
     async fn first(&self, change: &dyn Change) -> Result<Next> {
         let mut info = self.request.info.clone();
         info.verb = "create".into();
@@ -303,7 +304,7 @@ impl Call {
     }
 }
 
-/// Where upstream's store has an object: its messages say so.
+/// Returns the etcd key that Kubernetes uses for an object, which appears in its messages.
 fn upstream_key(resource: &str, key: &str) -> String {
     let plural = resource.rsplit('/').next().unwrap_or(resource);
     let folder = match resource {

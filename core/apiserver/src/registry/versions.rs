@@ -7,7 +7,7 @@
 use super::Call;
 use crate::{
     custom::{self, Definition},
-    http::{Answer, Shape},
+    http::{ApiResponse, Shape},
     kinds::Kind,
     request::Request,
     status::Result,
@@ -32,7 +32,7 @@ impl Call {
 
     /// Performs a patch of metadata in the object's stored version, and rejects any other write
     /// that is not in the storage version. Returns none for a request that goes on as usual.
-    pub(super) async fn write_without_webhook(&self, body: &Bytes) -> Result<Option<Answer>> {
+    pub(super) async fn write_without_webhook(&self, body: &Bytes) -> Result<Option<ApiResponse>> {
         let verb = &*self.request.info.verb;
         let (Some(definition), "create" | "update" | "patch") = (self.webhook_definition(), verb)
         else {
@@ -84,7 +84,7 @@ impl Call {
     }
 
     /// Repeats this patch with `kind` as both the requested version and the storage version.
-    async fn patch_in(&self, kind: Arc<Kind>, body: Bytes) -> Result<Answer> {
+    async fn patch_in(&self, kind: Arc<Kind>, body: Bytes) -> Result<ApiResponse> {
         let request = Request::new(
             self.request.identity.clone(),
             self.request.info.clone(),

@@ -1,11 +1,11 @@
-//! Watches: what is there, if asked for, then every change as it comes.
+//! The verb `watch`: the initial objects, if requested, then every change.
 
 use super::{Call, Selector, definitions::Redefinition, events};
 use crate::{
     cache::{Change, Collection, Lagged, Object, Scope, Watcher},
     hooks,
     http::{
-        Answer, Body, Charge, Media, Shape,
+        ApiResponse, Body, Charge, Media, Shape,
         websocket::{self, Handshake},
     },
     status::{Result, Status},
@@ -13,29 +13,30 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{sync::Arc, time::Duration};
 
-/// What is there is sent in pieces of at least this size.
-const PIECE: usize = 64 << 10;
-/// At most so many changes make one piece.
-const CHANGES: usize = 64;
-/// How often a watch that is quiet says how far it is.
-const BOOKMARK: Duration = Duration::from_secs(60);
-/// Before a watch ends it says so, so that the next one begins there.
-const LAST_WORDS: Duration = Duration::from_secs(2);
-const HALF_AN_HOUR: u64 = 1800;
+/// The minimum size of the chunks in which the initial objects are sent.
+const MIN_CHUNK_BYTES: usize = 64 << 10;
+/// The maximum number of changes in one chunk.
+const MAX_CHUNK_CHANGES: usize = 64;
+/// The interval between bookmarks on an idle watch.
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+/// The time before a watch's end at which it sends a last bookmark, for the next watch to resume
+/// from.
+const FINAL_BOOKMARK_LEAD: Duration = Duration::from_secs(2);
+const MIN_DEFAULT_TIMEOUT_SECONDS: u64 = 1800;
 
-/// A watch that is under way.
+/// The state of a running watch.
 struct Watch {
     call: Arc<Call>,
     selector: Selector,
     phase: Phase,
     bookmarks: bool,
-    bookmark_at: Mono,
-    end_at: Mono,
+    bookmark_at: MonotonicTime,
+    end_at: MonotonicTime,
     columns_sent: bool,
-    /// Changes up to here are not wanted.
+    /// Changes up to this revision are skipped.
     since: u64,
     redefinition: Option<Redefinition>,
     /// Counts the watch among its user's streams.
@@ -43,16 +44,16 @@ struct Watch {
 }
 
 enum Phase {
-    /// Sends what was there, from this key on
+    /// The watch sends the initial objects, from this key on.
     Initial(Collection, String, u64, Watcher),
     Live(Watcher),
-    /// Says a last thing
+    /// The watch sends this error and ends.
     Failed(Status),
     Over,
 }
 
 impl Call {
-    pub(super) async fn watch(self: &Arc<Self>) -> Result<Answer> {
+    pub(super) async fn watch(self: &Arc<Self>) -> Result<ApiResponse> {
         let options = self.list_options(true)?;
         let headers = &self.request.headers;
         let protocol = websocket::protocols(headers).next();
@@ -65,7 +66,7 @@ impl Call {
         let env = &self.server.env;
         let life = options.timeout.unwrap_or_else(|| {
             let mut rng = env.rng(&format!("apiserver/watch/{:?}", env.now()));
-            HALF_AN_HOUR + rng.below(HALF_AN_HOUR)
+            MIN_DEFAULT_TIMEOUT_SECONDS + rng.below(MIN_DEFAULT_TIMEOUT_SECONDS)
         });
         let cache = &self.server.cache;
         let redefinition = Redefinition::of(self);
@@ -95,7 +96,7 @@ impl Call {
             selector: options.selector,
             phase,
             bookmarks: options.bookmarks,
-            bookmark_at: now + BOOKMARK,
+            bookmark_at: now + BOOKMARK_INTERVAL,
             end_at: now + Duration::from_secs(life),
             columns_sent: false,
             since,
@@ -117,10 +118,10 @@ impl Call {
             Media::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
             media => media.name(),
         };
-        Ok(Answer::new(200, media, Body::stream(pieces)))
+        Ok(ApiResponse::new(200, media, Body::stream(pieces)))
     }
 
-    /// The smallest part of the resource that has all that is selected.
+    /// Returns the narrowest scope that contains every object that the selector matches.
     fn scope(&self, selector: &Selector) -> Scope {
         let namespace = self.namespace();
         let name = match self.name() {
@@ -148,7 +149,7 @@ fn too_old(since: u64, lagged: Lagged) -> Status {
 }
 
 impl Watch {
-    /// The next piece to send; none at the end.
+    /// Returns the next piece to send; none at the end.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             let phase = std::mem::replace(&mut self.phase, Phase::Over);
@@ -178,7 +179,7 @@ impl Watch {
         let (mut next, mut chosen) = (None, Vec::new());
         let mut size = 0;
         for object in self.call.pick(&all, &self.selector, &start) {
-            if size >= PIECE {
+            if size >= MIN_CHUNK_BYTES {
                 next = Some(object.key().to_string());
                 break;
             }
@@ -202,7 +203,7 @@ impl Watch {
     }
 
     async fn live(&mut self, mut watcher: Watcher) -> (Vec<u8>, Phase) {
-        let (changes, revision) = match watcher.take(CHANGES) {
+        let (changes, revision) = match watcher.take(MAX_CHUNK_CHANGES) {
             Ok(taken) => taken,
             Err(lagged) => {
                 let status = too_old(self.since, lagged);
@@ -210,7 +211,7 @@ impl Watch {
             }
         };
         let mut piece = Vec::new();
-        // read after the changes, so that none of a later definition is sent
+        // Read after the changes, so that none of a later definition is sent.
         let end = self.redefinition.as_mut().and_then(Redefinition::revision);
         let is_before_end = |revision| end.is_none_or(|end| revision < end);
         for change in changes.iter().filter(|c| is_before_end(c.revision)) {
@@ -224,9 +225,10 @@ impl Watch {
         let env = self.call.server.env.clone();
         let now = env.now();
         if changes.is_empty() && now >= self.bookmark_at {
-            self.bookmark_at = now + BOOKMARK;
+            self.bookmark_at = now + BOOKMARK_INTERVAL;
             if self.bookmarks {
-                // resumed at a server that is behind, it must not lead its client back
+                // A watch that resumed at a lagging server must not move its client's revision
+                // back.
                 piece.extend(self.bookmark(revision.max(self.since), false));
             }
         }
@@ -236,7 +238,7 @@ impl Watch {
         if !piece.is_empty() || !changes.is_empty() {
             return (piece, Phase::Live(watcher));
         }
-        let last = Mono(self.end_at.0.saturating_sub(LAST_WORDS));
+        let last = MonotonicTime(self.end_at.0.saturating_sub(FINAL_BOOKMARK_LEAD));
         if last > now {
             self.bookmark_at = self.bookmark_at.min(last);
         }
@@ -263,7 +265,8 @@ impl Watch {
         (name.is_empty() || object.name() == name) && self.selector.matches(object)
     }
 
-    /// Tells a change as the client sees it: objects come and go as the selector finds them or does not.
+    /// Appends the event for a change. An object that starts or stops matching the selector is sent
+    /// as added or deleted.
     async fn change(&mut self, change: &Change, piece: &mut Vec<u8>) {
         if change.revision <= self.since {
             return;
@@ -297,7 +300,7 @@ impl Watch {
             return;
         }
         let columns = !std::mem::replace(&mut self.columns_sent, true);
-        // a Table depends on the time and on the watcher's parameters
+        // A Table depends on the time and on the watcher's parameters.
         let encoded = match changed.is_some() && self.call.format.shape != Shape::Table {
             true => self.call.shared_encoding(object, revision).await,
             false => self
@@ -316,7 +319,7 @@ impl Watch {
         self.event("ERROR", status.to_json().to_string().into_bytes())
     }
 
-    /// An event with an object that is given in JSON.
+    /// Returns an event with an object that is given in JSON.
     fn event(&self, kind: &str, json: Vec<u8>) -> Vec<u8> {
         let (call, mut out) = (&self.call, Vec::new());
         match hooks::encode(&call.server, call.format.media, &call.kind, json) {
@@ -326,7 +329,7 @@ impl Watch {
         out
     }
 
-    /// Says up to which revision everything was sent.
+    /// Encodes a bookmark: every change up to `revision` has been sent.
     fn bookmark(&self, revision: u64, initial: bool) -> Vec<u8> {
         let kind = &self.call.kind;
         if self.call.format.shape == Shape::Table {
@@ -347,7 +350,7 @@ impl Watch {
             tree.set(annotations, "k8s.io/initial-events-end", "true");
         }
         if self.call.format.shape == Shape::Whole && !self.call.kind.custom {
-            // fields that are always written are written here too
+            // Fields that are always written are written here too.
             let _ = hooks::normalise(&self.call.server, kind, &mut tree);
         }
         self.event("BOOKMARK", tree.bytes())
@@ -355,7 +358,7 @@ impl Watch {
 }
 
 impl Watch {
-    /// A bookmark among tables: an object without a name, in a row of its own.
+    /// Returns a bookmark for a Table watch: a row with an object that has no name.
     fn table_bookmark(&self, revision: u64, initial: bool) -> Vec<u8> {
         let (kind, mut tree) = (&self.call.kind, Tree::object());
         let root = tree.root();

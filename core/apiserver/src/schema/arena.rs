@@ -1,19 +1,19 @@
-//! Building a [`Schema`].
+//! The builder of a [`Schema`].
 
 use std::collections::BTreeMap;
 
 use super::{Field, ListKind, Name, Schema, Shape, Type, TypeId};
 
-/// Collects types, each of which can be referred to before it is defined.
+/// A builder of a [`Schema`], in which a type can be referred to before it is defined.
 #[derive(Debug, Default)]
 pub struct Builder {
     schema: Schema,
-    /// Unnamed types that were made before, by how they print.
+    /// The existing unnamed types, by their debug text.
     known: BTreeMap<String, TypeId>,
 }
 
 impl Builder {
-    /// An address for a type whose shape follows with [`define`](Self::define).
+    /// Declares a type whose shape is set later by [`define`](Self::define).
     pub fn declare(&mut self, name: Name) -> TypeId {
         self.schema.types.push(Type {
             name,
@@ -25,12 +25,12 @@ impl Builder {
         TypeId(self.schema.types.len() as u32 - 1)
     }
 
-    /// The shape of a declared type.
+    /// Sets the shape of a declared type.
     pub fn define(&mut self, id: TypeId, shape: Shape) {
         self.schema.types[id.0 as usize].shape = shape;
     }
 
-    /// An unnamed type; equal ones are made once.
+    /// Adds an unnamed type, or returns an equal one that exists.
     pub fn unnamed(&mut self, shape: Shape) -> TypeId {
         let printed = format!("{shape:?}");
         if let Some(id) = self.known.get(&printed) {
@@ -42,12 +42,12 @@ impl Builder {
         id
     }
 
-    /// The type at `id`, to be changed.
+    /// Returns the type `id` for modification.
     pub fn get(&mut self, id: TypeId) -> &mut Type {
         &mut self.schema.types[id.0 as usize]
     }
 
-    /// The shape of an object with these fields.
+    /// Returns the shape of an object with these fields.
     pub fn structure(&mut self, mut fields: Vec<Field>, atomic: bool, open: bool) -> Shape {
         fields.sort_by(|a, b| (a.hash, &a.name).cmp(&(b.hash, &b.name)));
         let start = self.schema.fields.len() as u32;
@@ -59,7 +59,7 @@ impl Builder {
         }
     }
 
-    /// A copy of a type of another schema, with all that it refers to.
+    /// Copies a type from another schema, with all the types that it refers to.
     pub fn import(&mut self, other: &Schema, id: TypeId) -> TypeId {
         self.import_known(other, id, &mut BTreeMap::new())
     }
@@ -108,7 +108,7 @@ impl Builder {
         copy
     }
 
-    /// The finished schema.
+    /// Returns the finished schema.
     pub fn build(mut self) -> Schema {
         self.mark_filled();
         self.schema.types.shrink_to_fit();
@@ -118,7 +118,7 @@ impl Builder {
 }
 
 impl Builder {
-    /// Marks the types that have defaults, and then, until nothing changes, those that lead to one.
+    /// Marks the types that have defaults, and transitively the types that contain them.
     fn mark_filled(&mut self) {
         let schema = &mut self.schema;
         for of in &mut schema.types {
@@ -151,7 +151,7 @@ impl Builder {
 }
 
 impl From<&str> for ListKind {
-    /// `set`; everything else is atomic, since a list of maps also needs its keys.
+    /// Parses a list type. Anything but `set` is atomic, because a map list also needs its keys.
     fn from(name: &str) -> Self {
         if name == "set" {
             Self::Set

@@ -1,8 +1,9 @@
-//! From an object as it was sent to the object that the server keeps.
+//! Normalizes a received object to its stored form.
 //!
-//! Kubernetes' own server reads a built-in kind into a typed struct and writes it again, and clients have come to depend
-//! on what that does: unknown fields go, `null` and empty optional values go, fields that are always written appear, and
-//! a value of a wrong type is refused in words that name Go types. [`decode`] does the same in one walk over the tree.
+//! kube-apiserver decodes a built-in kind into a Go struct and encodes it again, and clients depend
+//! on the effects: unknown fields, `null` and empty optional values are dropped, fields that are
+//! always serialized appear, and a value of the wrong type is rejected with a message that names Go
+//! types. [`decode`] does the same in one walk over the tree.
 
 use base64::engine::GeneralPurpose;
 use base64::engine::general_purpose::{PAD, STANDARD};
@@ -10,19 +11,19 @@ use base64::{Engine, alphabet};
 
 use super::{Field, Schema, Shape, TypeId, quantity, time};
 use crate::limits::{self, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES};
-use crate::tree::{At, Kind as Form, New, Tree};
+use crate::tree::{Kind as Form, NodeId, Tree, Value};
 
-/// Makes `tree` what a server of typed structs would keep, and gives the problems that strict validation refuses and
-/// lenient validation warns of, such as `unknown field "spec.x"`.
+/// Normalizes `tree` as a round trip through Go structs would. Returns the problems that strict
+/// validation rejects and lenient validation warns of, such as `unknown field "spec.x"`.
 ///
 /// # Errors
-/// The first value of a wrong type, in upstream's words.
+/// Kubernetes' message for the first value of a wrong type.
 pub fn decode(schema: &Schema, root: TypeId, tree: &mut Tree) -> Result<Vec<String>, String> {
     let at = tree.root();
     decode_at(schema, root, tree, at)
 }
 
-/// [`decode`] for a part of an object; what it says names fields as seen from there.
+/// Runs [`decode`] on a part of an object. Field paths in messages are relative to that part.
 ///
 /// # Errors
 /// See [`decode`].
@@ -30,26 +31,26 @@ pub fn decode_at(
     schema: &Schema,
     of: TypeId,
     tree: &mut Tree,
-    at: At,
+    at: NodeId,
 ) -> Result<Vec<String>, String> {
     let duplicates = tree
         .duplicates()
         .iter()
         .map(|path| format!("duplicate field \"{path}\""));
     let offsets = tree.duplicate_offsets().iter().copied();
-    let mut walk = Walk::new(schema, Words::Json, tree);
+    let mut walk = Walk::new(schema, MessageStyle::Json, tree);
     walk.problems.extend(offsets.zip(duplicates));
     walk.value(tree, at, of, None)?;
     if !tree.duplicates().is_empty() {
-        // Go's decoder reports both kinds in the order of the text
+        // Go's decoder reports both kinds in the order of the text.
         walk.problems.sort_by_key(|(offset, _)| *offset);
     }
     Ok(walk.problems.into_iter().map(|(_, text)| text).collect())
 }
 
-/// [`decode`], with the errors of the other of upstream's two decoders.
+/// Runs [`decode`] with the error messages of the chosen Kubernetes decoder.
 pub(crate) fn decode_in(
-    words: Words,
+    words: MessageStyle,
     schema: &Schema,
     root: TypeId,
     tree: &mut Tree,
@@ -60,26 +61,26 @@ pub(crate) fn decode_in(
     Ok(walk.problems.into_iter().map(|(_, text)| text).collect())
 }
 
-/// Returns the decoded object without the fields that have a wrong type; none if there are none.
+/// Returns the decoded object without the fields that have a wrong type; `None` if there are none.
 pub(crate) fn drop_mistyped(schema: &Schema, root: TypeId, tree: &Tree) -> Option<Tree> {
-    let mut walk = Walk::new(schema, Words::Json, tree);
+    let mut walk = Walk::new(schema, MessageStyle::Json, tree);
     walk.dropped = Some(0);
     let (mut decoded, at) = (tree.clone(), tree.root());
     let done = walk.value(&mut decoded, at, root, None);
     (done.is_ok() && walk.dropped > Some(0)).then_some(decoded)
 }
 
-/// In whose words a wrong type is refused.
+/// The Kubernetes decoder whose message reports a wrong type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Words {
-    /// The decoder of JSON, for bodies
+pub(crate) enum MessageStyle {
+    /// The decoder of JSON, for bodies.
     Json,
-    /// The converter of maps, for what strategic merge patches make
+    /// The unstructured converter, for the results of strategic merge patches.
     Unstructured,
 }
 
-/// The value that a field has when nothing was said, written where it is always written.
-pub(crate) fn zero(schema: &Schema, tree: &mut Tree, at: At, of: TypeId) {
+/// Writes the zero value of a type, including the fields that are always serialized.
+pub(crate) fn zero(schema: &Schema, tree: &mut Tree, at: NodeId, of: TypeId) {
     match schema.shape(of) {
         Shape::String => tree.replace(at, ""),
         Shape::Int32 | Shape::Int64 | Shape::Double | Shape::IntOrString => tree.replace(at, 0),
@@ -87,7 +88,7 @@ pub(crate) fn zero(schema: &Schema, tree: &mut Tree, at: At, of: TypeId) {
         Shape::Quantity { .. } => tree.replace(at, "0"),
         Shape::Duration => tree.replace(at, "0s"),
         Shape::Struct { .. } => {
-            tree.replace(at, New::Object);
+            tree.replace(at, Value::Object);
             for field in schema.fields(of).iter().filter(|field| field.always) {
                 zero_field(schema, tree, at, field);
             }
@@ -96,7 +97,7 @@ pub(crate) fn zero(schema: &Schema, tree: &mut Tree, at: At, of: TypeId) {
     }
 }
 
-fn zero_field(schema: &Schema, tree: &mut Tree, parent: At, field: &Field) {
+fn zero_field(schema: &Schema, tree: &mut Tree, parent: NodeId, field: &Field) {
     let at = tree.set(parent, &field.name, ());
     if !field.pointer {
         zero(schema, tree, at, field.of);
@@ -105,12 +106,12 @@ fn zero_field(schema: &Schema, tree: &mut Tree, parent: At, field: &Field) {
 
 struct Walk<'a> {
     schema: &'a Schema,
-    words: Words,
-    /// Each with the offset of its key in the text
+    words: MessageStyle,
+    /// Each with the offset of its key in the text.
     problems: Vec<(u32, String)>,
     path: Vec<Step<'a>>,
-    /// Fields to be removed, kept for its memory.
-    unknown: Vec<At>,
+    /// A reused buffer for the fields to remove.
+    unknown: Vec<NodeId>,
     /// Fields that are always written may grow the tree up to this many nodes.
     max_nodes: usize,
     /// If set, fields of a wrong type are removed and counted instead of being an error.
@@ -121,12 +122,12 @@ struct Walk<'a> {
 enum Step<'a> {
     /// A known field, and the struct it is in.
     Field(&'a Field, TypeId),
-    Key(At),
+    Key(NodeId),
     Item(usize),
 }
 
 impl<'a> Walk<'a> {
-    fn new(schema: &'a Schema, words: Words, tree: &Tree) -> Self {
+    fn new(schema: &'a Schema, words: MessageStyle, tree: &Tree) -> Self {
         Self {
             schema,
             words,
@@ -142,7 +143,7 @@ impl<'a> Walk<'a> {
     fn value(
         &mut self,
         tree: &mut Tree,
-        at: At,
+        at: NodeId,
         of: TypeId,
         field: Option<&'a Field>,
     ) -> Result<(), String> {
@@ -153,12 +154,12 @@ impl<'a> Walk<'a> {
         }
         let form = tree.kind(at);
         if form == Form::Null {
-            // Go keeps a nil member of a map or list, which typed Rust clients cannot decode
+            // Go keeps a nil member of a map or list, which typed Rust clients cannot decode.
             match (field, self.schema.shape(of)) {
                 (Some(field), _) if field.pointer => {}
                 (None, Shape::Bytes) => tree.replace(at, ""),
-                (None, Shape::List { .. }) => tree.replace(at, New::Array),
-                (None, Shape::Any) if self.is_union(of) => tree.replace(at, New::Object),
+                (None, Shape::List { .. }) => tree.replace(at, Value::Array),
+                (None, Shape::Any) if self.is_union(of) => tree.replace(at, Value::Object),
                 _ => zero(self.schema, tree, at, of),
             }
             return Ok(());
@@ -266,9 +267,9 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Bounds the maps that later stages compare key by key. A map at the top, such as the `data` of
-    /// a ConfigMap, is not one of them.
-    fn check_entries(&self, tree: &Tree, map: At, value: TypeId) -> Result<(), String> {
+    /// Bounds the maps that later stages compare key by key. A map at the top, such as the `data`
+    /// of a ConfigMap, is not one of them.
+    fn check_entries(&self, tree: &Tree, map: NodeId, value: TypeId) -> Result<(), String> {
         let limit = match self.schema.shape(value) {
             Shape::Quantity { .. } => limits::MAX_RESOURCES,
             Shape::String if self.path.len() > 1 => limits::MAX_MAP_ENTRIES,
@@ -282,13 +283,13 @@ impl<'a> Walk<'a> {
         Err(format!("{path} has {count} entries, limit is {limit}"))
     }
 
-    /// Whether a type is one of `JSONSchemaPropsOr{Array,Bool,StringArray}`.
+    /// Returns whether a type is one of `JSONSchemaPropsOr{Array,Bool,StringArray}`.
     fn is_union(&self, of: TypeId) -> bool {
         self.schema.get(of).name.contains(".JSONSchemaPropsOr")
     }
 
     /// Checks a schema inside a schema, or the alternative that its field allows.
-    fn union(&mut self, tree: &mut Tree, at: At, of: TypeId) -> Result<(), String> {
+    fn union(&mut self, tree: &mut Tree, at: NodeId, of: TypeId) -> Result<(), String> {
         let enclosing = self.path.iter().rev().find_map(|step| match step {
             Step::Field(_, parent) => Some(*parent),
             _ => None,
@@ -297,7 +298,7 @@ impl<'a> Walk<'a> {
             return Ok(());
         };
         let alternative = self.schema.get(of).name.rsplit("PropsOr").next();
-        let items: Vec<At> = tree.items(at).collect();
+        let items: Vec<NodeId> = tree.items(at).collect();
         let reported = self.problems.len();
         match (tree.kind(at), alternative.unwrap_or_default()) {
             (Form::Object, _) => self.object(tree, at, props)?,
@@ -311,12 +312,12 @@ impl<'a> Walk<'a> {
             (Form::Array, _) if items.iter().all(|item| tree.kind(*item) == Form::String) => {}
             (form, _) => return Err(self.mismatch(word(form), of)),
         }
-        // Go decodes these types on their own, which is never strict
+        // Go decodes these types on their own, which is never strict.
         self.problems.truncate(reported);
         Ok(())
     }
 
-    fn object(&mut self, tree: &mut Tree, at: At, of: TypeId) -> Result<(), String> {
+    fn object(&mut self, tree: &mut Tree, at: NodeId, of: TypeId) -> Result<(), String> {
         let schema = self.schema;
         let kept = self.unknown.len();
         let mut next = tree.first(at);
@@ -362,9 +363,10 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// `json: cannot unmarshal string into Go struct field PodSpec.spec.hostPID of type bool`
+    /// Formats a type error, such as `json: cannot unmarshal string into Go struct field
+    /// PodSpec.spec.hostPID of type bool`.
     fn mismatch(&self, found: &str, of: TypeId) -> String {
-        if self.words == Words::Unstructured {
+        if self.words == MessageStyle::Unstructured {
             let found = match found {
                 "number" => "int64",
                 "object" => "map",
@@ -396,7 +398,7 @@ impl<'a> Walk<'a> {
         let names: Vec<&str> = fields.iter().map(|(field, _)| &*field.name).collect();
         let parent = self.schema.go_name(*parent);
         let parent = parent.rsplit('.').next().unwrap_or_default();
-        // the name of a list's item or a map's value follows from that of the list or map
+        // The name of a list's item or a map's value follows from that of the list or map.
         let outside = self
             .path
             .iter()
@@ -436,8 +438,8 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// What Go's `omitempty` leaves out.
-fn is_empty(tree: &Tree, at: At) -> bool {
+/// Returns whether Go's `omitempty` omits the value.
+fn is_empty(tree: &Tree, at: NodeId) -> bool {
     match tree.kind(at) {
         Form::Null => true,
         Form::Bool => tree.bool(at) == Some(false),
@@ -448,8 +450,8 @@ fn is_empty(tree: &Tree, at: At) -> bool {
     }
 }
 
-/// The normal form of a quantity; none if it is written so already.
-fn normal_quantity(tree: &Tree, at: At, thousandths: bool) -> Result<Option<String>, String> {
+/// Returns the normal form of a quantity; `None` if it is written so already.
+fn normal_quantity(tree: &Tree, at: NodeId, thousandths: bool) -> Result<Option<String>, String> {
     let text = tree
         .str(at)
         .or_else(|| tree.number(at).map(Into::into))
@@ -462,7 +464,7 @@ fn normal_quantity(tree: &Tree, at: At, thousandths: bool) -> Result<Option<Stri
     Ok((!same).then(|| normal.into_owned()))
 }
 
-/// How Go's JSON decoder names what it found.
+/// Returns the word that Go's JSON decoder uses for a JSON type.
 pub(crate) fn word(form: Form) -> &'static str {
     match form {
         Form::Null => "null",
@@ -474,7 +476,7 @@ pub(crate) fn word(form: Form) -> &'static str {
     }
 }
 
-fn number(tree: &Tree, at: At) -> String {
+fn number(tree: &Tree, at: NodeId) -> String {
     match tree.number(at) {
         Some(number) => format!("number {number}"),
         None => word(tree.kind(at)).to_owned(),
@@ -490,7 +492,7 @@ pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     LENIENT.decode(text.replace(['\n', '\r'], "")).ok()
 }
 
-/// The base64 that Go would write for the same bytes; none if the text is that already.
+/// Returns the base64 that Go would write for the same bytes; `None` if the text is that already.
 pub(crate) fn normal_base64(text: &str) -> Result<Option<String>, String> {
     base64(text)?;
     let last = &text.as_bytes()[text.len().saturating_sub(4)..];
@@ -500,7 +502,7 @@ pub(crate) fn normal_base64(text: &str) -> Result<Option<String>, String> {
     Ok(decode_base64(text).map(|bytes| STANDARD.encode(bytes)))
 }
 
-/// Whether the text is base64 as Go reads it, which skips line ends.
+/// Checks that the text is base64 as Go reads it, which skips line breaks.
 fn base64(text: &str) -> Result<(), String> {
     let letters = text
         .bytes()

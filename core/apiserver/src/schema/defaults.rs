@@ -1,21 +1,21 @@
-//! Filling in what an object left out.
+//! Defaulting: sets the fields that an object omits.
 
 use super::{Name, Schema, Shape, TypeId};
 use crate::limits::MAX_OBJECT_BYTES;
-use crate::tree::{At, Kind as Form, Tree};
+use crate::tree::{Kind as Form, NodeId, Tree};
 
-/// One value that is filled in, for built-in and custom kinds alike.
+/// A defaulting rule, for built-in and custom kinds alike.
 #[derive(Debug, Clone)]
 pub(crate) struct Rule {
-    /// All must hold.
+    /// The conditions, which must all hold.
     pub(crate) when: Vec<Condition>,
-    /// Where the value goes, as seen from the object; empty if `value` is a [`Value::Act`].
+    /// The path of the field, relative to the object; empty if `value` is a [`DefaultValue::Act`].
     pub(crate) path: Vec<Name>,
-    /// It also takes the place of zero, of an empty string and of an empty list.
+    /// Whether the default also replaces zero, an empty string and an empty list.
     pub(crate) over_zero: bool,
-    /// It also takes the place of `null`.
+    /// Whether the default also replaces `null`.
     pub(crate) over_null: bool,
-    pub(crate) value: Value,
+    pub(crate) value: DefaultValue,
 }
 
 #[derive(Debug, Clone)]
@@ -28,18 +28,18 @@ pub(crate) enum Condition {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Value {
-    /// In JSON
+pub(crate) enum DefaultValue {
+    /// A constant, in JSON.
     Json(Name),
-    /// Of another field of the object
+    /// A copy of another field of the object.
     Copy(Vec<Name>),
-    /// Follows from the object, in JSON
-    Find(fn(&Tree, At) -> Option<String>),
-    /// Changes the object itself
-    Act(fn(&mut Tree, At)),
+    /// A function that computes the JSON from the object.
+    Find(fn(&Tree, NodeId) -> Option<String>),
+    /// A function that changes the object itself.
+    Act(fn(&mut Tree, NodeId)),
 }
 
-/// Fills in what the object left out, from the outside in.
+/// Applies defaults to absent fields, outer objects first.
 ///
 /// A default is copied into every item of a list. This stops once the defaults alone are larger
 /// than an object may be, so that the object is rejected for its size.
@@ -48,7 +48,7 @@ pub fn fill(schema: &Schema, root: TypeId, tree: &mut Tree) {
     fill_at(schema, root, tree, at, max_added);
 }
 
-fn fill_at(schema: &Schema, of: TypeId, tree: &mut Tree, at: At, max_added: usize) {
+fn fill_at(schema: &Schema, of: TypeId, tree: &mut Tree, at: NodeId, max_added: usize) {
     let kind = schema.get(of);
     if !kind.filled || tree.added_bytes() > max_added {
         return;
@@ -82,22 +82,22 @@ fn fill_at(schema: &Schema, of: TypeId, tree: &mut Tree, at: At, max_added: usiz
 }
 
 impl Rule {
-    /// A field's own default, in JSON.
+    /// Returns the rule for a field's constant default, given in JSON.
     pub(crate) fn field(name: Name, json: Name) -> Self {
         Self {
             when: Vec::new(),
             path: vec![name],
             over_zero: false,
             over_null: false,
-            value: Value::Json(json),
+            value: DefaultValue::Json(json),
         }
     }
 
-    fn apply(&self, tree: &mut Tree, at: At) {
+    fn apply(&self, tree: &mut Tree, at: NodeId) {
         if !self.when.iter().all(|condition| condition.holds(tree, at)) {
             return;
         }
-        if let Value::Act(act) = self.value {
+        if let DefaultValue::Act(act) = self.value {
             return act(tree, at);
         }
         let there = find(tree, at, &self.path);
@@ -114,16 +114,16 @@ impl Rule {
             return;
         }
         let json = match &self.value {
-            Value::Json(json) => json.as_bytes().to_vec(),
-            Value::Copy(from) => match find(tree, at, from) {
+            DefaultValue::Json(json) => json.as_bytes().to_vec(),
+            DefaultValue::Copy(from) => match find(tree, at, from) {
                 Some(from) => tree.bytes_at(from),
                 None => return,
             },
-            Value::Find(find) => match find(tree, at) {
+            DefaultValue::Find(find) => match find(tree, at) {
                 Some(json) => json.into_bytes(),
                 None => return,
             },
-            Value::Act(_) => return,
+            DefaultValue::Act(_) => return,
         };
         let Some((last, parents)) = self.path.split_last() else {
             return;
@@ -135,7 +135,7 @@ impl Rule {
 }
 
 impl Condition {
-    fn holds(&self, tree: &Tree, at: At) -> bool {
+    fn holds(&self, tree: &Tree, at: NodeId) -> bool {
         match self {
             Self::Present(path) => find(tree, at, path).is_some(),
             Self::Absent(path) => find(tree, at, path).is_none(),
@@ -147,6 +147,6 @@ impl Condition {
     }
 }
 
-fn find(tree: &Tree, at: At, path: &[Name]) -> Option<At> {
+fn find(tree: &Tree, at: NodeId, path: &[Name]) -> Option<NodeId> {
     path.iter().try_fold(at, |at, name| tree.get(at, name))
 }

@@ -1,4 +1,4 @@
-//! Amounts such as `100m` and `2Gi` in the one form in which Kubernetes writes them.
+//! Canonicalizes resource quantities such as `100m` and `2Gi` as Kubernetes does.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ const SUFFIX: &str = "unable to parse quantity's suffix";
 /// The largest power of ten in a quantity. Readers with exact arithmetic would compute every digit.
 const MAX_EXPONENT: i64 = 1000;
 
-/// An amount: `value` times ten to the power of `scale`.
+/// A quantity: `value` times ten to the power of `scale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Quantity {
     value: i128,
@@ -45,7 +45,7 @@ const BINARY: [(&str, u32); 6] = [
     ("Ei", 60),
 ];
 
-/// The amount in its normal form.
+/// Returns a quantity in canonical form.
 pub(crate) fn normal(text: &str) -> Result<Cow<'_, str>, String> {
     let (quantity, as_it_is) = read(text)?;
     Ok(if as_it_is {
@@ -55,12 +55,12 @@ pub(crate) fn normal(text: &str) -> Result<Cow<'_, str>, String> {
     })
 }
 
-/// Reads an amount for arithmetic.
+/// Parses a quantity for arithmetic.
 pub(crate) fn parse(text: &str) -> Option<Quantity> {
     read(text).ok().map(|(quantity, _)| quantity)
 }
 
-/// The amount, rounded up to thousandths, in its normal form: how resource lists are kept.
+/// Returns a quantity in canonical form, rounded up to thousandths, as resource lists store it.
 pub(crate) fn rounded(text: &str) -> Option<String> {
     let (mut quantity, _) = read(text).ok()?;
     if quantity.scale >= -3 {
@@ -70,7 +70,7 @@ pub(crate) fn rounded(text: &str) -> Option<String> {
     Some(quantity.to_string())
 }
 
-/// Reads an amount, and says whether the text can stay as it is.
+/// Parses a quantity, and returns whether its text can be kept unchanged.
 fn read(text: &str) -> Result<(Quantity, bool), String> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let end = unsigned
@@ -109,7 +109,7 @@ fn read(text: &str) -> Result<(Quantity, bool), String> {
     }
     let mut quantity = Quantity {
         value,
-        // all that is smaller is rounded up to the same amount
+        // All that is smaller is rounded up to the same amount.
         scale: scale.max(-MAX_EXPONENT) as i32,
         style,
     };
@@ -135,7 +135,7 @@ fn read(text: &str) -> Result<(Quantity, bool), String> {
     ))
 }
 
-/// Power of ten, power of two, and style of a suffix.
+/// Returns the power of ten, the power of two and the style of a suffix.
 fn interpret(suffix: &str) -> Option<(i32, u32, Style)> {
     if let Some((_, scale)) = DECIMAL.iter().find(|(name, _)| *name == suffix) {
         return Some((*scale, 0, Style::Decimal));
@@ -148,7 +148,7 @@ fn interpret(suffix: &str) -> Option<(i32, u32, Style)> {
 }
 
 impl Quantity {
-    /// The amount in billionths, the smallest there are. Amounts beyond 10^29 are cut to that.
+    /// Returns the value in billionths, the smallest unit. Values beyond 10^29 are clamped.
     pub(crate) fn nano(&self) -> i128 {
         let power = 10i128.checked_pow((self.scale + 9).max(0) as u32);
         power
@@ -156,7 +156,7 @@ impl Quantity {
             .unwrap_or(i128::MAX * self.value.signum())
     }
 
-    /// An amount in billionths, to be written as this one is: `512Mi` as `Mi`.
+    /// Returns a quantity of `nano` billionths in the style of this one, such as `Mi` for `512Mi`.
     pub(crate) fn with_nano(&self, nano: i128) -> Self {
         let whole = nano % 1_000_000_000 == 0;
         Self {
@@ -173,7 +173,7 @@ impl Quantity {
         }
     }
 
-    /// The value as an integer if it is one.
+    /// Returns the value as an integer if it is one.
     fn whole(&self) -> Option<i128> {
         if self.scale >= 0 {
             return self
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_written_in_one_form() {
+    fn quantities_are_canonicalized() {
         for (text, written) in [
             ("0.5", "500m"),
             ("1000m", "1"),

@@ -11,7 +11,7 @@ fn decoded(group: &str, plural: &str, json: &str) -> (String, Result<Vec<String>
 }
 
 #[test]
-fn objects_take_the_form_that_typed_structs_have() {
+fn decode_normalizes_like_go_structs() {
     let (kept, problems) = decoded(
         "",
         "services",
@@ -46,7 +46,7 @@ fn absent_is_not_zero_where_types_have_pointers() {
 }
 
 #[test]
-fn wrong_types_are_refused_in_words_that_clients_know() {
+fn wrong_types_are_rejected_with_go_messages() {
     for (group, plural, json, words) in [
         (
             "",
@@ -93,7 +93,7 @@ fn filled(group: &str, plural: &str, json: &str) -> serde_json::Value {
 }
 
 #[test]
-fn pods_are_filled_in() {
+fn pods_get_defaults() {
     let pod = r#"{"spec":{"containers":[{"name":"a","image":"x:1","resources":{"limits":{"cpu":0.5}},
         "livenessProbe":{"httpGet":{"port":80}}}],"volumes":[{"name":"v"}]}}"#;
     let pod = filled("", "pods", pod);
@@ -108,7 +108,7 @@ fn pods_are_filled_in() {
 }
 
 #[test]
-fn templates_are_filled_in_but_are_no_pods() {
+fn templates_get_defaults_except_those_only_for_pods() {
     let deployment = r#"{"spec":{"template":{"spec":{"containers":[{"name":"a","image":"x","resources":{"limits":{"cpu":"1"}}}]}}}}"#;
     let deployment = filled("apps", "deployments", deployment);
     assert_eq!(
@@ -121,7 +121,7 @@ fn templates_are_filled_in_but_are_no_pods() {
 }
 
 #[test]
-fn services_are_filled_in_by_their_type() {
+fn service_defaults_depend_on_the_type() {
     let service = filled(
         "",
         "services",

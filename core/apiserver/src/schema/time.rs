@@ -1,8 +1,8 @@
-//! Times and lengths of time in the one form in which Kubernetes writes them.
+//! Canonicalizes timestamps and durations as Kubernetes does.
 
 use jiff::{SignedDuration, Timestamp};
 
-/// What stands at each place of an RFC 3339 time, as Go names it in errors.
+/// The elements of an RFC 3339 time, as Go names them in errors.
 const LAYOUT: [(&str, usize); 11] = [
     ("2006", 4),
     ("-", 1),
@@ -17,7 +17,7 @@ const LAYOUT: [(&str, usize); 11] = [
     ("05", 2),
 ];
 
-/// The time in UTC with whole seconds or six digits; none if it is written so already.
+/// Returns the time in UTC with whole seconds or six digits; `None` if it is written so already.
 pub(crate) fn normal(text: &str, micro: bool) -> Result<Option<String>, String> {
     let name = if micro {
         "2006-01-02T15:04:05.000000Z07:00"
@@ -46,7 +46,7 @@ pub(crate) fn normal(text: &str, micro: bool) -> Result<Option<String>, String> 
         None => 0,
     };
     if micro && digits != 6 {
-        // the layout asks for exactly six digits
+        // The layout asks for exactly six digits.
         return fail(rest, ".000000");
     }
     let zone = if digits > 0 {
@@ -54,7 +54,7 @@ pub(crate) fn normal(text: &str, micro: bool) -> Result<Option<String>, String> 
     } else {
         rest
     };
-    // Go cannot read a leap second, which is rewritten as second 59 below
+    // Go cannot read a leap second, which is rewritten as second 59 below.
     let is_normal = zone == "Z" && (digits == if micro { 6 } else { 0 }) && &text[17..19] != "60";
     if is_normal && text.parse::<Timestamp>().is_ok() {
         return Ok(None);
@@ -80,19 +80,19 @@ pub(crate) fn normal(text: &str, micro: bool) -> Result<Option<String>, String> 
     }
 }
 
-/// A time as the API writes it: RFC 3339, UTC, whole seconds.
+/// Returns a time as the API writes it: RFC 3339, UTC, whole seconds.
 pub(crate) fn write(time: Timestamp) -> String {
     let seconds =
         Timestamp::from_second(time.as_second() - i64::from(time.subsec_nanosecond() < 0));
     seconds.map(|time| time.to_string()).unwrap_or_default()
 }
 
-/// A length of time in Go's form: `1h0m0s`, `1.5s`, `10ms`.
+/// Returns a duration in Go's form: `1h0m0s`, `1.5s`, `10ms`.
 pub(crate) fn normal_duration(text: &str) -> Result<String, String> {
     duration(text).map(|length| from_nanos(length.as_nanos() as i64))
 }
 
-/// So many nanoseconds in Go's form.
+/// Formats nanoseconds as a Go duration.
 pub(crate) fn from_nanos(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     format!(
@@ -101,7 +101,7 @@ pub(crate) fn from_nanos(nanos: i64) -> String {
     )
 }
 
-/// Reads a length of time as Go writes it.
+/// Parses a Go duration.
 pub(crate) fn duration(text: &str) -> Result<SignedDuration, String> {
     luthier_apimachinery::duration::parse(text).map_err(|error| error.to_string())
 }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_in_one_form() {
+    fn timestamps_are_canonicalized() {
         assert_eq!(normal("2020-01-01T00:00:00Z", false), Ok(None));
         assert_eq!(
             normal("2020-01-01T01:00:00.5+01:00", false),

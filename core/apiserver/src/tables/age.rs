@@ -1,8 +1,8 @@
-//! Lengths of time for people.
+//! Formats durations as `kubectl get` prints them.
 
 use jiff::Timestamp;
 
-/// How long ago `time` was, or `<unknown>`.
+/// Formats the age of `time`, or returns `<unknown>`.
 pub(super) fn since(time: Option<&str>, now: Timestamp) -> String {
     match time.and_then(|time| time.parse::<Timestamp>().ok()) {
         Some(time) => human(now.as_second() - time.as_second()),
@@ -10,7 +10,7 @@ pub(super) fn since(time: Option<&str>, now: Timestamp) -> String {
     }
 }
 
-/// A number of seconds in at most two units, the fewer the longer it is.
+/// Formats seconds in at most two units, with less precision for longer durations.
 pub(super) fn human(seconds: i64) -> String {
     let (minutes, hours) = (seconds / 60, seconds / 3600);
     let (days, years) = (hours / 24, hours / 24 / 365);
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longer_the_coarser() {
+    fn longer_ages_are_printed_with_less_precision() {
         for (seconds, shown) in [
             (-5, "<invalid>"),
             (119, "119s"),

@@ -5,16 +5,16 @@ use jiff::Timestamp;
 use super::age::{human, since};
 use super::jsonpath::text;
 use super::{Cell, Column, pod};
-use crate::tree::{At, Kind, Tree, quote};
+use crate::tree::{Kind, NodeId, Tree, quote};
 
 mod summaries;
 
-/// What a cell holds.
+/// The value of a cell.
 enum Value {
     Text(String),
     Number(i64),
     Bool(bool),
-    /// JSON as it is
+    /// Raw JSON.
     Json(Vec<u8>),
 }
 
@@ -51,8 +51,9 @@ pub(super) fn write(column: &Column, object: &Tree, now: Timestamp, out: &mut Ve
     }
 }
 
-/// The cell of a custom resource's column: what does not fit the column's type is not shown.
-fn custom(kind: &str, found: &[At], row: Row<'_>) -> Value {
+/// Returns the cell of a custom resource's column. A value of another type than the column's is
+/// omitted.
+fn custom(kind: &str, found: &[NodeId], row: Row<'_>) -> Value {
     let null = Value::Json(b"null".to_vec());
     let Some(first) = found.first() else {
         return null;
@@ -78,13 +79,13 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    fn at(self, path: &[&str]) -> Option<At> {
+    fn at(self, path: &[&str]) -> Option<NodeId> {
         self.object
             .path(path)
             .filter(|at| !self.object.is_null(*at))
     }
 
-    /// The scalar at a path, if it is not empty.
+    /// Returns the scalar at a path, if it is not empty.
     fn text(self, path: &[&str]) -> Option<String> {
         self.at(path)
             .map(|at| text(self.object, at))
@@ -101,14 +102,14 @@ impl Row<'_> {
             .unwrap_or(0)
     }
 
-    fn items(self, path: &[&str]) -> Vec<At> {
+    fn items(self, path: &[&str]) -> Vec<NodeId> {
         self.at(path)
             .map(|at| self.object.items(at).collect())
             .unwrap_or_default()
     }
 
-    /// The scalar field of an item.
-    fn of(self, item: At, path: &[&str]) -> Option<String> {
+    /// Returns the scalar field of an item.
+    fn of(self, item: NodeId, path: &[&str]) -> Option<String> {
         let at = self.object.path_from(item, path)?;
         Some(text(self.object, at)).filter(|text| !text.is_empty())
     }
@@ -302,7 +303,7 @@ impl Row<'_> {
         })
     }
 
-    /// A field of the condition of this type.
+    /// Returns a field of the condition of this type.
     fn condition(self, kind: &str, field: &str) -> Option<String> {
         let conditions = self.items(&["status", "conditions"]);
         let found = conditions
@@ -357,15 +358,15 @@ fn or_none(text: String) -> String {
     }
 }
 
-/// The first three, and how many more there are.
+/// Lists the first three items and the number of the rest.
 fn with_more(mut all: Vec<String>, nothing: &str) -> String {
-    const SHOWN: usize = 3;
+    const MAX_LISTED_ITEMS: usize = 3;
     match all.len() {
         0 => nothing.to_owned(),
-        1..=SHOWN => all.join(","),
+        1..=MAX_LISTED_ITEMS => all.join(","),
         count => {
-            all.truncate(SHOWN);
-            format!("{} + {} more...", all.join(","), count - SHOWN)
+            all.truncate(MAX_LISTED_ITEMS);
+            format!("{} + {} more...", all.join(","), count - MAX_LISTED_ITEMS)
         }
     }
 }

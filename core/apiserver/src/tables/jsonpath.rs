@@ -1,6 +1,7 @@
-//! The part of JSONPath that custom resource definitions use: fields, indexes, `[*]`, and filters by equality.
+//! The part of JSONPath that custom resource definitions use: fields, indexes, `[*]`, and filters
+//! by equality.
 
-use crate::tree::{At, Kind, Tree};
+use crate::tree::{Kind, NodeId, Tree};
 
 /// A path such as `.spec.hosts[0]` or `.status.conditions[?(@.type=="Ready")].status`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,18 +12,18 @@ enum Step {
     Field(String),
     Index(i64),
     All,
-    /// Items whose value at this path prints as this text; the negation if not equal
+    /// A filter for the items whose value at this path equals this text, or differs from it.
     Where(Vec<Step>, bool, String),
 }
 
 impl JsonPath {
-    /// Reads a path; none if it has a form that is not known.
+    /// Reads a path; `None` if it has a form that is not known.
     pub(crate) fn parse(path: &str) -> Option<Self> {
         steps(path).map(Self)
     }
 
-    /// Everything that the path leads to.
-    pub(crate) fn find(&self, tree: &Tree, from: At) -> Vec<At> {
+    /// Returns all nodes that the path matches.
+    pub(crate) fn find(&self, tree: &Tree, from: NodeId) -> Vec<NodeId> {
         walk(&self.0, tree, vec![from])
     }
 }
@@ -73,7 +74,7 @@ fn steps(path: &str) -> Option<Vec<Step>> {
     Some(steps)
 }
 
-/// Where the bracket closes, quotes aside.
+/// Returns the offset of the closing bracket, ignoring quoted text.
 fn closing(text: &str) -> Option<usize> {
     let (mut quote, mut depth) = (None, 0);
     for (at, letter) in text.char_indices() {
@@ -103,7 +104,7 @@ fn filter(text: &str) -> Option<Step> {
     ))
 }
 
-fn walk(steps: &[Step], tree: &Tree, mut found: Vec<At>) -> Vec<At> {
+fn walk(steps: &[Step], tree: &Tree, mut found: Vec<NodeId>) -> Vec<NodeId> {
     for step in steps {
         found = found
             .into_iter()
@@ -125,7 +126,7 @@ fn walk(steps: &[Step], tree: &Tree, mut found: Vec<At>) -> Vec<At> {
                     .chain(tree.fields(at).map(|(_, at)| at))
                     .collect(),
                 Step::Where(path, equal, wanted) => {
-                    let holds = |item: &At| {
+                    let holds = |item: &NodeId| {
                         let value = walk(path, tree, vec![*item]);
                         value
                             .first()
@@ -139,8 +140,8 @@ fn walk(steps: &[Step], tree: &Tree, mut found: Vec<At>) -> Vec<At> {
     found
 }
 
-/// A scalar without quotes, everything else as JSON.
-pub(super) fn text(tree: &Tree, at: At) -> String {
+/// Returns a scalar without quotes, everything else as JSON.
+pub(super) fn text(tree: &Tree, at: NodeId) -> String {
     match tree.kind(at) {
         Kind::String => tree.str(at).unwrap_or_default().into_owned(),
         _ => String::from_utf8_lossy(&tree.bytes_at(at)).into_owned(),
@@ -152,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_through_lists() {
+    fn json_paths_descend_into_lists() {
         let tree = Tree::parse(r#"{"a":{"l":[{"k":"x","v":1},{"k":"y","v":2}],"m.n":"z"}}"#.into())
             .unwrap();
         for (path, found) in [

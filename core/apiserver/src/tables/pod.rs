@@ -1,11 +1,11 @@
-//! The state of a pod in one word, as `kubectl get pods` has it.
+//! Summarizes a pod's state as `kubectl get pods` does.
 
 use jiff::Timestamp;
 
 use super::age::since;
-use crate::tree::{At, Tree};
+use crate::tree::{NodeId, Tree};
 
-/// What the columns of a pod show.
+/// The values of a pod's columns.
 pub(super) struct Summary {
     pub(super) ready: String,
     pub(super) status: String,
@@ -16,11 +16,11 @@ pub(super) struct Summary {
 #[derive(Clone, Copy)]
 struct Status<'a> {
     pod: &'a Tree,
-    at: At,
+    at: NodeId,
 }
 
 impl<'a> Status<'a> {
-    fn state(self, state: &str) -> Option<At> {
+    fn state(self, state: &str) -> Option<NodeId> {
         self.pod.path_from(self.at, &["state", state])
     }
 
@@ -45,22 +45,22 @@ impl<'a> Status<'a> {
         self.pod.str(ended).map(|time| time.into_owned())
     }
 
-    fn reason(self, state: At) -> Option<String> {
+    fn reason(self, state: NodeId) -> Option<String> {
         self.pod
             .field_str(state, "reason")
             .filter(|reason| !reason.is_empty())
             .map(|reason| reason.into_owned())
     }
 
-    fn code(self, state: At, name: &str) -> i64 {
+    fn code(self, state: NodeId, name: &str) -> i64 {
         self.pod
             .get(state, name)
             .and_then(|at| self.pod.i64(at))
             .unwrap_or(0)
     }
 
-    /// Why it ended: a reason, a signal or an exit code.
-    fn end(self, state: At) -> String {
+    /// Describes a terminated container by its reason, signal or exit code.
+    fn end(self, state: NodeId) -> String {
         self.reason(state)
             .unwrap_or_else(|| match self.code(state, "signal") {
                 0 => format!("ExitCode:{}", self.code(state, "exitCode")),
@@ -69,14 +69,14 @@ impl<'a> Status<'a> {
     }
 }
 
-/// Sums up restarts: how many, and when the last one was.
+/// The number of restarts, and the time of the last one.
 #[derive(Default)]
 struct Restarts(i64, Option<String>);
 
 impl Restarts {
     fn add(&mut self, status: Status<'_>) {
         self.0 += status.restarts();
-        // times in one form and zone sort as text
+        // Times in one form and zone sort as text.
         self.1 = self.1.take().max(status.last_end());
     }
 }
@@ -103,7 +103,7 @@ pub(super) fn summary(pod: &Tree, now: Timestamp) -> Summary {
     let conditions = list(&["status", "conditions"]);
     let condition = |kind: &str, key: &str, value: &str| {
         let is =
-            |at: &At, key: &str, value: &str| pod.field_str(*at, key).as_deref() == Some(value);
+            |at: &NodeId, key: &str, value: &str| pod.field_str(*at, key).as_deref() == Some(value);
         conditions
             .iter()
             .any(|at| is(at, "type", kind) && is(at, key, value))
@@ -112,9 +112,9 @@ pub(super) fn summary(pod: &Tree, now: Timestamp) -> Summary {
         status = "SchedulingGated".to_owned();
     }
 
-    // init containers that run beside the others count as such
+    // Sidecar init containers count as regular containers.
     let init = list(&["spec", "initContainers"]);
-    let sidecar = |at: &At| pod.field_str(*at, "restartPolicy").as_deref() == Some("Always");
+    let sidecar = |at: &NodeId| pod.field_str(*at, "restartPolicy").as_deref() == Some("Always");
     let sidecars: Vec<_> = init
         .iter()
         .filter(|at| sidecar(at))
@@ -202,7 +202,7 @@ pub(super) fn summary(pod: &Tree, now: Timestamp) -> Summary {
     }
 }
 
-/// How many readiness gates are open.
+/// Formats the number of readiness gates that are satisfied.
 pub(super) fn gates(pod: &Tree) -> String {
     let list = |path: &[&str]| {
         pod.path(path)

@@ -14,7 +14,7 @@ fn every_kind_has_columns_and_a_row_for_an_empty_object() {
     for kind in kinds::Table::builtin().iter() {
         let columns: serde_json::Value = serde_json::from_slice(&columns(kind)).unwrap();
         let cells = row(&kind.group, &kind.plural, "{}");
-        // upstream has no column for the age of these, but a cell
+        // For this kind Kubernetes returns an age cell but no age column.
         let nameless = usize::from(kind.kind == "IPAddress");
         assert_eq!(
             columns.as_array().unwrap().len() + nameless,
@@ -34,7 +34,7 @@ fn every_kind_has_columns_and_a_row_for_an_empty_object() {
 }
 
 #[test]
-fn a_pod_is_what_keeps_it_from_running() {
+fn pod_status_column_shows_why_it_is_not_running() {
     let pod = r#"{"metadata":{"name":"p","creationTimestamp":"2020-01-01T00:00:00Z"},
         "spec":{"nodeName":"n","containers":[{"name":"c"}]},
         "status":{"phase":"Running","containerStatuses":[{"name":"c","restartCount":2,
@@ -55,7 +55,7 @@ fn a_pod_is_what_keeps_it_from_running() {
 }
 
 #[test]
-fn services_show_where_they_are_reached() {
+fn service_columns_show_addresses_and_ports() {
     let service = r#"{"metadata":{"name":"s"},"spec":{"type":"LoadBalancer","clusterIP":"10.0.0.1",
         "externalIPs":["192.0.2.1"],"ports":[{"port":80,"nodePort":30080,"protocol":"TCP"}],"selector":{"c":"d","a":"b"}},
         "status":{"loadBalancer":{"ingress":[{"ip":"192.0.2.7"}]}}}"#;

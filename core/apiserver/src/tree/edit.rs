@@ -1,19 +1,29 @@
-//! Changes relink nodes and append text; what was there before stays in memory until the tree is dropped.
+//! Edits of a tree. They relink nodes and append text; replaced data stays in memory until the tree
+//! is dropped.
 
-use super::{At, Form, NONE, Node, SyntaxError, Tree, hash, parse, text};
+use super::{Form, NONE, Node, NodeId, SyntaxError, Tree, hash, parse, text};
 
-/// A value to put into a [`Tree`]. Made by `into()` from what it names.
+/// A value to insert into a [`Tree`], usually converted from a Rust value by `into()`.
+///
+/// ```
+/// use luthier_apiserver::tree::{Tree, Value};
+///
+/// let mut tree = Tree::object();
+/// let items = tree.set(tree.root(), "items", Value::Array);
+/// tree.push(items, "a");
+/// assert_eq!(tree.to_string(), r#"{"items":["a"]}"#);
+/// ```
 #[derive(Copy, Clone, Debug, PartialEq)]
-pub enum New<'a> {
+pub enum Value<'a> {
     /// `null`
     Null,
-    /// `true` or `false`
+    /// `true` or `false`.
     Bool(bool),
-    /// An integer
+    /// An integer.
     Int(i64),
-    /// A number; what JSON cannot write becomes `null`
+    /// A floating-point number. NaN and the infinities become `null`.
     Float(f64),
-    /// A string
+    /// A string.
     Str(&'a str),
     /// `[]`
     Array,
@@ -23,138 +33,144 @@ pub enum New<'a> {
 
 macro_rules! from {
     ($($t:ty => |$v:ident| $e:expr),*) => { $(
-        impl<'a> From<$t> for New<'a> { fn from($v: $t) -> Self { $e } }
+        impl<'a> From<$t> for Value<'a> { fn from($v: $t) -> Self { $e } }
     )* };
 }
-from!(bool => |v| New::Bool(v), i64 => |v| New::Int(v), i32 => |v| New::Int(v.into()), u32 => |v| New::Int(v.into()),
-    f64 => |v| New::Float(v), &'a str => |v| New::Str(v), &'a String => |v| New::Str(v), () => |_v| New::Null);
+from!(bool => |v| Value::Bool(v), i64 => |v| Value::Int(v), i32 => |v| Value::Int(v.into()), u32 => |v| Value::Int(v.into()),
+    f64 => |v| Value::Float(v), &'a str => |v| Value::Str(v), &'a String => |v| Value::Str(v), () => |_v| Value::Null);
 
 impl Tree {
-    /// Sets a field of an object, in its place if it is there, else as the last one. Gives its node.
+    /// Sets a field of an object and returns its node. An existing field keeps its position; a new
+    /// one is appended.
     ///
     /// # Panics
-    /// If `at` is no object.
-    pub fn set<'v>(&mut self, at: At, name: &str, value: impl Into<New<'v>>) -> At {
+    /// If `at` is not an object.
+    pub fn set<'v>(&mut self, at: NodeId, name: &str, value: impl Into<Value<'v>>) -> NodeId {
         let child = self.field(at, name);
         self.replace(child, value);
         child
     }
 
-    /// The object under `name`, made if it is missing or no object.
+    /// Returns the object under `name`, creating it if the field is missing or has another type.
     ///
     /// # Panics
-    /// If `at` is no object.
-    pub fn object_at(&mut self, at: At, name: &str) -> At {
+    /// If `at` is not an object.
+    pub fn object_at(&mut self, at: NodeId, name: &str) -> NodeId {
         match self.get(at, name) {
             Some(child) if self.node(child).form() == Form::Object => child,
-            _ => self.set(at, name, New::Object),
+            _ => self.set(at, name, Value::Object),
         }
     }
 
-    /// The array under `name`, made if it is missing or no array.
+    /// Returns the array under `name`, creating it if the field is missing or has another type.
     ///
     /// # Panics
-    /// If `at` is no object.
-    pub fn array_at(&mut self, at: At, name: &str) -> At {
+    /// If `at` is not an object.
+    pub fn array_at(&mut self, at: NodeId, name: &str) -> NodeId {
         match self.get(at, name) {
             Some(child) if self.node(child).form() == Form::Array => child,
-            _ => self.set(at, name, New::Array),
+            _ => self.set(at, name, Value::Array),
         }
     }
 
-    /// Sets a field to a copy of a node of another tree. Gives the copy.
+    /// Sets a field to a copy of a node of another tree. Returns the copy.
     ///
     /// # Panics
-    /// If `at` is no object.
-    pub fn graft(&mut self, at: At, name: &str, other: &Self, there: At) -> At {
+    /// If `at` is not an object.
+    pub fn graft(&mut self, at: NodeId, name: &str, other: &Self, there: NodeId) -> NodeId {
         let child = self.field(at, name);
         self.replace_with(child, other, there);
         child
     }
 
-    /// Sets a field to the value that `json` is. Gives its node.
+    /// Sets a field to the parsed `json` and returns its node.
     ///
     /// # Errors
     /// If `json` is not JSON; then the field is `null`.
     ///
     /// # Panics
-    /// If `at` is no object.
-    pub fn set_json(&mut self, at: At, name: &str, json: &[u8]) -> Result<At, SyntaxError> {
+    /// If `at` is not an object.
+    pub fn set_json(&mut self, at: NodeId, name: &str, json: &[u8]) -> Result<NodeId, SyntaxError> {
         let child = self.set(at, name, ());
         self.replace_json(child, json)?;
         Ok(child)
     }
 
-    /// Gives a node a new value; it keeps its place and key.
-    pub fn replace<'v>(&mut self, at: At, value: impl Into<New<'v>>) {
+    /// Replaces a node's value. The node keeps its position and key.
+    pub fn replace<'v>(&mut self, at: NodeId, value: impl Into<Value<'v>>) {
         let (form, a, b) = match value.into() {
-            New::Null => (Form::Null, 0, 0),
-            New::Bool(false) => (Form::False, 0, 0),
-            New::Bool(true) => (Form::True, 0, 0),
-            New::Int(n) => self.append(Form::Number, n.to_string().as_bytes()),
-            New::Float(n) => match serde_json::to_vec(&n) {
+            Value::Null => (Form::Null, 0, 0),
+            Value::Bool(false) => (Form::False, 0, 0),
+            Value::Bool(true) => (Form::True, 0, 0),
+            Value::Int(n) => self.append(Form::Number, n.to_string().as_bytes()),
+            Value::Float(n) => match serde_json::to_vec(&n) {
                 Ok(t) if n.is_finite() => self.append(Form::Number, &t),
                 _ => (Form::Null, 0, 0),
             },
-            New::Str(s) if text::is_plain(s) => self.append(Form::Plain, s.as_bytes()),
-            New::Str(s) => {
+            Value::Str(s) if text::is_plain(s) => self.append(Form::Plain, s.as_bytes()),
+            Value::Str(s) => {
                 let mut t = Vec::with_capacity(s.len() + 8);
                 text::escape(s, &mut t);
                 self.append(Form::Escaped, &t)
             }
-            New::Array => (Form::Array, NONE, NONE),
-            New::Object => (Form::Object, NONE, NONE),
+            Value::Array => (Form::Array, NONE, NONE),
+            Value::Object => (Form::Object, NONE, NONE),
         };
         self.nodes[at.0 as usize].set_form(form, a, b);
     }
 
-    /// Gives a node the value of a node of another tree.
-    pub fn replace_with(&mut self, at: At, other: &Self, there: At) {
+    /// Replaces a node's value with a copy of a node of another tree.
+    pub fn replace_with(&mut self, at: NodeId, other: &Self, there: NodeId) {
         let copy = self.copy(other, there);
         self.take_value(at, copy);
     }
 
-    /// Gives a node the value that `json` is.
+    /// Replaces a node's value with the parsed `json`.
     ///
     /// # Errors
     /// If it is not JSON; then nothing changes.
-    pub fn replace_json(&mut self, at: At, json: &[u8]) -> Result<(), SyntaxError> {
+    pub fn replace_json(&mut self, at: NodeId, json: &[u8]) -> Result<(), SyntaxError> {
         let node = parse::fragment(self, json)?;
         self.take_value(at, node);
         Ok(())
     }
 
     /// Moves the value of `from` to `at`. `from` is to be unlinked or removed after that.
-    pub fn take_value(&mut self, at: At, from: At) {
+    pub fn take_value(&mut self, at: NodeId, from: NodeId) {
         let n = *self.node(from);
         self.nodes[at.0 as usize].set_form(n.form(), n.a, n.b);
     }
 
-    /// Appends an item to an array. Gives its node.
-    pub fn push<'v>(&mut self, at: At, value: impl Into<New<'v>>) -> At {
+    /// Appends an item to an array. Returns its node.
+    pub fn push<'v>(&mut self, at: NodeId, value: impl Into<Value<'v>>) -> NodeId {
         let child = self.add(Node::new(Form::Null, 0, 0));
         self.replace(child, value);
         self.link_last(at, child);
         child
     }
 
-    /// Appends a copy of a node of another tree to an array. Gives the copy.
-    pub fn push_copy(&mut self, at: At, other: &Self, there: At) -> At {
+    /// Appends a copy of a node of another tree to an array. Returns the copy.
+    pub fn push_copy(&mut self, at: NodeId, other: &Self, there: NodeId) -> NodeId {
         let child = self.copy(other, there);
         self.link_last(at, child);
         child
     }
 
-    /// Puts an item before the one at `index`, or last when there are not so many. Gives its node.
-    pub fn insert_at<'v>(&mut self, at: At, index: usize, value: impl Into<New<'v>>) -> At {
+    /// Inserts an item before `index`, or at the end if the array is shorter. Returns its node.
+    pub fn insert_at<'v>(
+        &mut self,
+        at: NodeId,
+        index: usize,
+        value: impl Into<Value<'v>>,
+    ) -> NodeId {
         let child = self.add(Node::new(Form::Null, 0, 0));
         self.replace(child, value);
         self.link_at(at, index, child);
         child
     }
 
-    /// Gives a field another name, in place of the one that has it.
-    pub fn rename(&mut self, at: At, name: &str, to: &str) {
+    /// Renames a field, replacing any field that already has the new name.
+    pub fn rename(&mut self, at: NodeId, name: &str, to: &str) {
         let Some(child) = self.get(at, name) else {
             return;
         };
@@ -166,15 +182,15 @@ impl Tree {
         self.nodes[child.0 as usize] = node;
     }
 
-    /// Removes a field. Gives the unlinked node if it was there.
-    pub fn remove(&mut self, at: At, name: &str) -> Option<At> {
+    /// Removes a field. Returns the unlinked node if it was there.
+    pub fn remove(&mut self, at: NodeId, name: &str) -> Option<NodeId> {
         let child = self.get(at, name)?;
         self.unlink(at, child);
         Some(child)
     }
 
-    /// Takes a field or item out of its parent.
-    pub fn unlink(&mut self, parent: At, child: At) {
+    /// Removes a field or item from its parent.
+    pub fn unlink(&mut self, parent: NodeId, child: NodeId) {
         let mut before = None;
         let mut here = self.first(parent);
         while let Some(c) = here {
@@ -183,10 +199,10 @@ impl Tree {
                 let after = next.map_or(NONE, |n| n.0);
                 match before {
                     None => self.nodes[parent.0 as usize].a = after,
-                    Some(At(b)) => self.nodes[b as usize].next = after,
+                    Some(NodeId(b)) => self.nodes[b as usize].next = after,
                 }
                 if next.is_none() {
-                    self.nodes[parent.0 as usize].b = before.map_or(NONE, |b: At| b.0);
+                    self.nodes[parent.0 as usize].b = before.map_or(NONE, |b: NodeId| b.0);
                 }
                 self.nodes[child.0 as usize].next = NONE;
                 return;
@@ -197,7 +213,7 @@ impl Tree {
     }
 
     /// Removes all fields or items.
-    pub fn clear(&mut self, at: At) {
+    pub fn clear(&mut self, at: NodeId) {
         if self.node(at).is_container() {
             let n = &mut self.nodes[at.0 as usize];
             (n.a, n.b) = (NONE, NONE);
@@ -205,7 +221,7 @@ impl Tree {
     }
 
     /// Keeps the fields or items for which `keep` holds.
-    pub fn retain(&mut self, at: At, mut keep: impl FnMut(&Self, At) -> bool) {
+    pub fn retain(&mut self, at: NodeId, mut keep: impl FnMut(&Self, NodeId) -> bool) {
         let (mut last, mut here) = (NONE, self.first(at));
         while let Some(c) = here {
             here = self.next(c);
@@ -225,8 +241,9 @@ impl Tree {
         }
     }
 
-    /// Gives an array or object its children in this order. They must be its own, or unlinked; those left out are gone.
-    pub fn reorder(&mut self, at: At, order: &[At]) {
+    /// Sets the children of an array or object to `order`. Each must be its child already, or
+    /// unlinked. Children that are omitted are removed.
+    pub fn reorder(&mut self, at: NodeId, order: &[NodeId]) {
         self.clear(at);
         for child in order {
             self.nodes[child.0 as usize].next = NONE;
@@ -235,18 +252,18 @@ impl Tree {
     }
 
     /// Gives a node the value of a number in JSON's syntax.
-    pub(super) fn set_number(&mut self, at: At, text: &str) {
+    pub(super) fn set_number(&mut self, at: NodeId, text: &str) {
         let (form, a, b) = self.append(Form::Number, text.as_bytes());
         self.nodes[at.0 as usize].set_form(form, a, b);
     }
 
-    fn field(&mut self, at: At, name: &str) -> At {
+    fn field(&mut self, at: NodeId, name: &str) -> NodeId {
         let found = self.get(at, name);
         found.unwrap_or_else(|| self.append_field(at, name))
     }
 
     /// Appends a field with the value `null`. The object must not have one of that name.
-    pub(crate) fn append_field(&mut self, at: At, name: &str) -> At {
+    pub(crate) fn append_field(&mut self, at: NodeId, name: &str) -> NodeId {
         assert_eq!(
             self.node(at).form(),
             Form::Object,
@@ -272,13 +289,13 @@ impl Tree {
         (form, start as u32, text.len() as u32)
     }
 
-    fn add(&mut self, node: Node) -> At {
+    fn add(&mut self, node: Node) -> NodeId {
         self.nodes.push(node);
-        At(self.nodes.len() as u32 - 1)
+        NodeId(self.nodes.len() as u32 - 1)
     }
 
-    /// A copy of `there`, key included, linked to nothing.
-    fn copy(&mut self, other: &Self, there: At) -> At {
+    /// Returns an unlinked copy of `there`, including its key.
+    fn copy(&mut self, other: &Self, there: NodeId) -> NodeId {
         let n = *other.node(there);
         let mut copy = Node::new(n.form(), NONE, NONE);
         if n.key_len() > 0 || n.hash != 0 {
@@ -301,7 +318,7 @@ impl Tree {
         copy
     }
 
-    fn link_last(&mut self, at: At, child: At) {
+    fn link_last(&mut self, at: NodeId, child: NodeId) {
         debug_assert!(
             self.node(at).is_container(),
             "only containers have children"
@@ -311,7 +328,7 @@ impl Tree {
         self.nodes[at.0 as usize].b = child.0;
     }
 
-    fn link_at(&mut self, at: At, index: usize, child: At) {
+    fn link_at(&mut self, at: NodeId, index: usize, child: NodeId) {
         let mut before = NONE;
         let mut here = self.first(at);
         for _ in 0..index {
@@ -328,7 +345,7 @@ impl Tree {
         }
     }
 
-    fn link_after(&mut self, at: At, before: u32, child: At) {
+    fn link_after(&mut self, at: NodeId, before: u32, child: NodeId) {
         match before {
             NONE => self.nodes[at.0 as usize].a = child.0,
             before => self.nodes[before as usize].next = child.0,

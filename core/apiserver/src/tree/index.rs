@@ -1,6 +1,6 @@
 //! Repeated look-ups in one object, which would be quadratic with [`Tree::get`].
 
-use super::{At, Tree, hash};
+use super::{NodeId, Tree, hash};
 
 /// Up to this many fields, a scan is faster than sorting.
 const MAX_SCANNED_FIELDS: usize = 32;
@@ -8,15 +8,15 @@ const MAX_SCANNED_FIELDS: usize = 32;
 /// The fields that an object had when the index was made. Fields may be appended or given new
 /// values meanwhile, but not removed.
 pub(crate) enum FieldIndex {
-    /// The first field and the number of fields
-    Scanned(Option<At>, usize),
-    /// Sorted by hash and name, so that colliding hashes cost nothing
-    Sorted(Vec<At>),
+    /// The first field and the number of fields.
+    Scanned(Option<NodeId>, usize),
+    /// Sorted by hash and name, so that colliding hashes cost nothing.
+    Sorted(Vec<NodeId>),
 }
 
 impl FieldIndex {
     /// Indexes the fields of `at`, which are none if it is not an object.
-    pub(crate) fn new(tree: &Tree, at: At) -> Self {
+    pub(crate) fn new(tree: &Tree, at: NodeId) -> Self {
         let first = tree
             .first(at)
             .filter(|_| tree.kind(at) == super::Kind::Object);
@@ -25,12 +25,12 @@ impl FieldIndex {
         if count <= MAX_SCANNED_FIELDS {
             return Self::Scanned(first, count);
         }
-        let mut sorted: Vec<At> = fields().collect();
+        let mut sorted: Vec<NodeId> = fields().collect();
         sorted.sort_unstable_by_key(|at| tree.sort_key(*at));
         Self::Sorted(sorted)
     }
 
-    pub(crate) fn get(&self, tree: &Tree, name: &str) -> Option<At> {
+    pub(crate) fn get(&self, tree: &Tree, name: &str) -> Option<NodeId> {
         let wanted = (hash(name.as_bytes()), name.as_bytes());
         match self {
             Self::Scanned(first, count) => std::iter::successors(*first, |at| tree.next(*at))
@@ -45,20 +45,20 @@ impl FieldIndex {
 
     /// Returns the field `name` of `at`, appended as `null` if it is not in the index. Each name
     /// may be asked for once.
-    pub(crate) fn get_or_append(&self, tree: &mut Tree, at: At, name: &str) -> At {
+    pub(crate) fn get_or_append(&self, tree: &mut Tree, at: NodeId, name: &str) -> NodeId {
         let found = self.get(tree, name);
         found.unwrap_or_else(|| tree.append_field(at, name))
     }
 }
 
 impl Tree {
-    fn sort_key(&self, at: At) -> (u32, &[u8]) {
+    fn sort_key(&self, at: NodeId) -> (u32, &[u8]) {
         let node = self.node(at);
         (node.hash, self.span(node.key, node.key_len()))
     }
 
     /// Removes several fields or items in one pass.
-    pub(crate) fn unlink_all(&mut self, parent: At, mut children: Vec<At>) {
+    pub(crate) fn unlink_all(&mut self, parent: NodeId, mut children: Vec<NodeId>) {
         if !children.is_empty() {
             children.sort_unstable();
             self.retain(parent, |_, child| children.binary_search(&child).is_err());

@@ -1,18 +1,18 @@
-//! Depth, size and number ranges: what decides whether other decoders can read a document.
+//! Measures depth, size and number ranges, which decide whether other decoders can read a document.
 
-use super::{At, Form, Tree, parse::plain_prefix};
+use super::{Form, NodeId, Tree, parse::plain_prefix};
 
-/// serde_json takes an object whose first key starts with this for one of its own types.
+/// serde_json treats an object whose first key has this prefix as one of its internal types.
 const RESERVED_KEY_PREFIX: &[u8] = b"$serde_json::private::";
 
 /// Facts about canonical JSON text, found in one pass without parsing it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Measure<'a> {
-    /// Levels of nested objects and arrays; 0 for a scalar
+    /// Levels of nested objects and arrays; 0 for a scalar.
     pub(crate) depth: usize,
-    /// The first number that no `f64` holds
+    /// The first number that no `f64` holds.
     pub(crate) number_out_of_range: Option<&'a str>,
-    /// The first key that serde_json would not read as a key
+    /// The first key that serde_json would not read as a key.
     pub(crate) reserved_key: Option<&'a str>,
 }
 
@@ -65,7 +65,8 @@ fn string_end(text: &[u8], mut i: usize) -> usize {
     text.len()
 }
 
-/// Whether both Go and serde_json read the number. They round differently next to `f64::MAX`.
+/// Returns whether both Go and serde_json read the number. They round differently next to
+/// `f64::MAX`.
 pub(super) fn is_in_range(number: &[u8]) -> bool {
     let is_small = number.len() < 300 && !number.iter().any(|b| matches!(b, b'e' | b'E'));
     is_small
@@ -74,18 +75,18 @@ pub(super) fn is_in_range(number: &[u8]) -> bool {
 }
 
 impl Tree {
-    /// The number of nodes in memory, unlinked ones included: an upper bound on the values.
+    /// Returns the number of nodes in memory, unlinked ones included: an upper bound on the values.
     pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The bytes of text that edits have added.
+    /// Returns the bytes of text that edits have added.
     pub(crate) fn added_bytes(&self) -> usize {
         self.added.len()
     }
 
     /// Visits `at` and all below it with their levels, 1 for `at`, without recursion.
-    pub(crate) fn descendants(&self, at: At) -> impl Iterator<Item = (At, usize)> {
+    pub(crate) fn descendants(&self, at: NodeId) -> impl Iterator<Item = (NodeId, usize)> {
         let mut pending = vec![(at, 1)];
         std::iter::from_fn(move || {
             let (at, level) = pending.pop()?;
@@ -106,7 +107,7 @@ impl Tree {
     }
 
     /// Returns the levels of nesting in `at`, `fieldsV1` included, and the steps it took to find.
-    pub(crate) fn depth(&self, at: At) -> (usize, usize) {
+    pub(crate) fn depth(&self, at: NodeId) -> (usize, usize) {
         let all = self.descendants(at);
         all.fold((0, 0), |(depth, steps), (at, level)| {
             let (own, cost) = match self.raw(at) {
@@ -123,7 +124,8 @@ impl Tree {
     /// # Errors
     /// The first number that is out of range.
     pub(crate) fn normalise_numbers(&mut self) -> Result<(), String> {
-        let is_float = |at: &At| self.node(*at).form() == Form::Number && self.i64(*at).is_none();
+        let is_float =
+            |at: &NodeId| self.node(*at).form() == Form::Number && self.i64(*at).is_none();
         let all = self.descendants(self.root()).map(|(at, _)| at);
         for at in all.filter(is_float).collect::<Vec<_>>() {
             let text = self.number(at).unwrap_or_default();

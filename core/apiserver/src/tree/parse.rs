@@ -1,22 +1,22 @@
-//! From text to nodes, in one pass and without recursion.
+//! The JSON parser: one pass, without recursion.
 
-use super::{At, Form, NONE, Node, Source, Tree, hash, measure, text};
+use super::{Form, NONE, Node, NodeId, Source, Tree, hash, measure, text};
 use crate::limits::{MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
 use bytes::Bytes;
 use std::{borrow::Cow, collections::BTreeMap, fmt};
 
-/// How deep arrays and objects may nest.
+/// The maximum nesting depth of arrays and objects.
 pub const MAX_DEPTH: usize = 500;
 /// Earlier releases stored up to [`MAX_DEPTH`] levels, and as many again inside `fieldsV1`.
 pub(super) const MAX_STORED_DEPTH: usize = 2 * MAX_DEPTH + 24;
 
-/// Text that is not JSON, said in the words of Go's `encoding/json`, which clients know.
+/// A JSON syntax error, with the message of Go's `encoding/json`, which clients expect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SyntaxError {
-    /// What is wrong.
+    /// The description of the error.
     pub message: String,
-    /// Bytes read before it was seen.
+    /// The number of bytes read before the error was detected.
     pub offset: usize,
 }
 
@@ -50,8 +50,8 @@ pub(super) fn document(text: Bytes, max_depth: usize) -> Result<Tree, SyntaxErro
     Ok(tree)
 }
 
-/// Adds the nodes of `json` to the tree, linked to nothing, and gives the first one.
-pub(super) fn fragment(tree: &mut Tree, json: &[u8]) -> Result<At, SyntaxError> {
+/// Parses `json` into unlinked nodes of the tree, and returns their root.
+pub(super) fn fragment(tree: &mut Tree, json: &[u8]) -> Result<NodeId, SyntaxError> {
     let json = text::to_utf8(json);
     let (nodes, added) = (tree.nodes.len(), tree.added.len());
     let base = tree.text.len() + added;
@@ -63,7 +63,7 @@ pub(super) fn fragment(tree: &mut Tree, json: &[u8]) -> Result<At, SyntaxError> 
         tree.nodes.truncate(nodes);
         tree.added.truncate(added);
     }
-    done.map(|()| At(nodes as u32))
+    done.map(|()| NodeId(nodes as u32))
 }
 
 struct Parser<'a> {
@@ -158,7 +158,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Reads a value, or the beginning of one that is not empty: then true.
+    /// Reads a value. Returns true if it only opened a non-empty array or object.
     fn value(&mut self, key: Key) -> Result<bool, SyntaxError> {
         self.space();
         let id = self.tree.nodes.len() as u32;
@@ -242,7 +242,7 @@ impl<'a> Parser<'a> {
     fn number_value(&mut self) -> Result<(Form, u32, u32), SyntaxError> {
         let mut start = self.i;
         self.number()?;
-        // Go reads `-0` as an integer, serde_json as a float
+        // Go reads `-0` as an integer, serde_json as a float.
         if &self.s[start..self.i] == b"-0" {
             start += 1;
             self.irregularities += 1;
@@ -251,7 +251,7 @@ impl<'a> Parser<'a> {
         Ok((Form::Number, self.address(start), (self.i - start) as u32))
     }
 
-    /// Whether this is the key of `managedFields[*].fieldsV1`.
+    /// Returns whether this is the key of `managedFields[*].fieldsV1`.
     fn is_fields(&self, key: Key) -> bool {
         let n = self.open.len();
         key.hash == FIELDS_V1
@@ -278,7 +278,7 @@ impl<'a> Parser<'a> {
                 true => (Form::Raw, self.address(start), (self.i - start) as u32),
                 false => {
                     let mut canonical = Vec::with_capacity(self.i - start);
-                    self.tree.write_at(At(node), &mut canonical);
+                    self.tree.write_at(NodeId(node), &mut canonical);
                     self.tree.append(Form::Raw, &canonical)
                 }
             };
@@ -290,10 +290,10 @@ impl<'a> Parser<'a> {
     /// Keeps the last of the fields that share a name.
     #[cold]
     fn drop_duplicates(&mut self, open: &Open) {
-        let (object, tree) = (At(open.node), &*self.tree);
+        let (object, tree) = (NodeId(open.node), &*self.tree);
         let room = MAX_PROBLEMS.saturating_sub(tree.duplicates.len());
-        // the last field of each name, and whether it had a predecessor
-        let mut seen: BTreeMap<&str, (At, bool)> = BTreeMap::new();
+        // The last field of each name, and whether it had a predecessor.
+        let mut seen: BTreeMap<&str, (NodeId, bool)> = BTreeMap::new();
         let (mut dropped, mut reported) = (Vec::new(), Vec::new());
         for (name, at) in tree.fields(object) {
             let (last, repeated) = seen.entry(name).or_insert((at, false));
@@ -314,19 +314,19 @@ impl<'a> Parser<'a> {
     }
 
     /// Returns the path of a field of the object that has just ended.
-    fn path_to(&self, object: At, name: &str) -> String {
+    fn path_to(&self, object: NodeId, name: &str) -> String {
         let mut path = String::new();
         let push_name = |path: &mut String, name: &str| {
             path.push_str(if path.is_empty() { "" } else { "." });
             path.push_str(name);
         };
         for (level, parent) in self.open.iter().enumerate() {
-            let child = self.open.get(level + 1).map_or(object, |o| At(o.node));
+            let child = self.open.get(level + 1).map_or(object, |o| NodeId(o.node));
             if parent.object {
                 push_name(&mut path, self.tree.key(child));
             } else {
-                // the open item is the last one
-                path += &format!("[{}]", self.tree.len(At(parent.node)) - 1);
+                // The open item is the last one.
+                path += &format!("[{}]", self.tree.len(NodeId(parent.node)) - 1);
             }
         }
         push_name(&mut path, name);
@@ -488,7 +488,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// The number of bytes before the first quote, backslash or control character.
+/// Returns the number of bytes before the first quote, backslash or control character.
 pub(super) fn plain_prefix(s: &[u8]) -> usize {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const TOPS: u64 = 0x8080_8080_8080_8080;

@@ -1,28 +1,28 @@
 use super::*;
 use proptest::prelude::*;
-use serde_json::{Value, json};
+use serde_json::{Value as Json, json};
 
-fn tree(v: &Value) -> Tree {
+fn tree(v: &Json) -> Tree {
     Tree::parse(v.to_string().into()).unwrap()
 }
 
-fn value(t: &Tree) -> Value {
+fn value(t: &Tree) -> Json {
     serde_json::from_slice(&t.bytes()).unwrap()
 }
 
-fn any_json() -> impl Strategy<Value = Value> {
+fn any_json() -> impl Strategy<Value = Json> {
     let leaf = prop_oneof![
-        Just(Value::Null),
-        any::<bool>().prop_map(Value::from),
-        any::<i64>().prop_map(Value::from),
-        any::<i32>().prop_map(|n| Value::from(f64::from(n) / 8.0)),
-        "[a-c\\\\\"\u{1}\u{e9}\u{1f600}]{0,9}".prop_map(Value::from),
+        Just(Json::Null),
+        any::<bool>().prop_map(Json::from),
+        any::<i64>().prop_map(Json::from),
+        any::<i32>().prop_map(|n| Json::from(f64::from(n) / 8.0)),
+        "[a-c\\\\\"\u{1}\u{e9}\u{1f600}]{0,9}".prop_map(Json::from),
     ];
     leaf.prop_recursive(4, 40, 8, |inner| {
         prop_oneof![
-            proptest::collection::vec(inner.clone(), 0..6).prop_map(Value::from),
+            proptest::collection::vec(inner.clone(), 0..6).prop_map(Json::from),
             proptest::collection::btree_map("[a-c\\\\\"\u{1}\u{e9}\u{1f600}]{0,9}", inner, 0..30)
-                .prop_map(|m| Value::Object(m.into_iter().collect())),
+                .prop_map(|m| Json::Object(m.into_iter().collect())),
         ]
     })
 }
@@ -31,7 +31,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_parsed_and_written_means_the_same(v in any_json(), pretty in any::<bool>()) {
+    fn parse_and_write_preserve_the_value(v in any_json(), pretty in any::<bool>()) {
         let text = if pretty { serde_json::to_string_pretty(&v) } else { serde_json::to_string(&v) };
         let t = Tree::parse(text.unwrap().into()).unwrap();
         prop_assert_eq!(value(&t), v);
@@ -40,16 +40,16 @@ proptest! {
     #[test]
     fn no_text_panics_and_serde_json_agrees_on_what_is_valid(s in r#"[\[\]{}",:0-9eE.+\-truefalsn\\u \t]{0,24}"#) {
         let ours = Tree::parse(s.clone().into_bytes().into());
-        match serde_json::from_str::<Value>(&s) {
+        match serde_json::from_str::<Json>(&s) {
             Ok(v) => prop_assert_eq!(value(&ours.unwrap()), v),
-            // serde_json also refuses numbers out of range and lone surrogates, which Go takes
+            // serde_json also rejects numbers out of range and lone surrogates, which Go takes.
             Err(e) if ours.is_ok() => prop_assert!(e.to_string().contains("range") || s.contains("\\u")),
             Err(_) => {}
         }
     }
 
     #[test]
-    fn equality_is_that_of_values(a in any_json(), b in any_json()) {
+    fn tree_equality_compares_json_values(a in any_json(), b in any_json()) {
         let (x, y) = (tree(&a), tree(&b));
         prop_assert!(x.equal(x.root(), &x, x.root()));
         prop_assert_eq!(x.equal(x.root(), &y, y.root()), a == b);
@@ -90,7 +90,7 @@ fn edits_keep_order_and_links() {
     let root = t.root();
     t.remove(root, "b");
     t.set(root, "a", "x\ny");
-    t.set(root, "d", New::Object);
+    t.set(root, "d", Value::Object);
     let c = t.get(root, "c").unwrap();
     t.insert_at(c, 0, 0);
     t.insert_at(c, 9, 4);
@@ -100,7 +100,7 @@ fn edits_keep_order_and_links() {
     let last = t.items(c).last().unwrap();
     t.unlink(c, last);
     t.push(c, ());
-    let order: Vec<At> = t.items(c).collect();
+    let order: Vec<NodeId> = t.items(c).collect();
     t.reorder(c, &[order[3], order[0]]);
     assert_eq!(t.to_string(), r#"{"a":"x\ny","c":[null,0],"d":{}}"#);
     t.set_json(root, "d", br#"{"e" : [ 1 ]}"#).unwrap();
@@ -109,7 +109,7 @@ fn edits_keep_order_and_links() {
 }
 
 #[test]
-fn of_two_fields_of_one_name_the_last_wins_and_is_reported() {
+fn last_duplicate_field_wins_and_is_reported() {
     let t = Tree::parse(r#"{"a":{"x":1,"y":2,"\u0078":3},"b":[{},{"c":1,"c":2}],"a2":0}"#.into())
         .unwrap();
     assert_eq!(
@@ -137,7 +137,7 @@ fn managed_fields_are_kept_as_text() {
 }
 
 #[test]
-fn errors_speak_as_go_does() {
+fn syntax_errors_have_go_messages() {
     for (text, message) in [
         ("", "unexpected end of JSON input"),
         ("{", "unexpected end of JSON input"),
@@ -185,7 +185,7 @@ fn depth_is_limited_for_text_and_seen_after_edits() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_replaced() {
+fn invalid_utf8_is_replaced() {
     let t = Tree::parse(Bytes::from_static(b"\"a\xffb\"")).unwrap();
     assert_eq!(t.str(t.root()).unwrap(), "a\u{fffd}b");
 }

@@ -1,11 +1,12 @@
-//! Strings between JSON's form and ours.
+//! Escaping, unescaping and hashing of JSON strings.
 
-/// A hash of a field's name, the same in every process: tables of known fields are sorted by it.
+/// Hashes a field name. The result is the same in every process; tables of known fields are sorted
+/// by it.
 pub const fn hash(name: &[u8]) -> u32 {
     let mut h: u64 = 0x9E37_79B9_7F4A_7C15 ^ name.len() as u64;
     let mut i = 0;
     while i < name.len() {
-        // eight bytes at a time, little endian, the rest padded with zeros
+        // Eight bytes at a time, little endian, the rest padded with zeros.
         let (mut word, mut k) = (0u64, 0);
         while k < 8 && i + k < name.len() {
             word |= (name[i + k] as u64) << (8 * k);
@@ -25,7 +26,7 @@ pub fn quote(s: &str, out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-/// Whether `s` can stand between quotes as it is.
+/// Returns whether `s` can stand between quotes as it is.
 pub(super) fn is_plain(s: &str) -> bool {
     !s.bytes().any(|b| b < 0x20 || b == b'"' || b == b'\\')
 }
@@ -54,7 +55,7 @@ pub(super) fn escape(s: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(&bytes[done..]);
 }
 
-/// Whether [`escape`] writes a character as `\u` and these four digits.
+/// Returns whether [`escape`] writes a character as `\u` and these four digits.
 pub(super) fn is_canonical_unit(digits: &[u8]) -> bool {
     match digits {
         b"0009" | b"000a" | b"000d" => false,
@@ -76,7 +77,7 @@ pub(super) fn to_utf8(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
     out.into()
 }
 
-/// The value of checked text between quotes. A lone surrogate becomes U+FFFD, as in Go.
+/// Returns the value of checked text between quotes. A lone surrogate becomes U+FFFD, as in Go.
 pub(crate) fn unescape(text: &[u8]) -> String {
     let mut out = Vec::with_capacity(text.len());
     let mut i = 0;

@@ -1,6 +1,6 @@
-//! From a tree back to text.
+//! Serializes a tree to JSON.
 
-use super::{At, Form, NONE, Tree, text};
+use super::{Form, NONE, NodeId, Tree, text};
 use std::fmt;
 
 impl Tree {
@@ -10,7 +10,7 @@ impl Tree {
     }
 
     /// Appends the node as JSON without white space.
-    pub fn write_at(&self, at: At, out: &mut Vec<u8>) {
+    pub fn write_at(&self, at: NodeId, out: &mut Vec<u8>) {
         let n = self.node(at);
         match n.form() {
             Form::Null => out.extend_from_slice(b"null"),
@@ -26,7 +26,7 @@ impl Tree {
                 out.push(b'[');
                 let mut i = n.a;
                 while i != NONE {
-                    self.write_at(At(i), out);
+                    self.write_at(NodeId(i), out);
                     i = self.nodes[i as usize].next;
                     if i != NONE {
                         out.push(b',');
@@ -38,9 +38,9 @@ impl Tree {
                 out.push(b'{');
                 let mut i = n.a;
                 while i != NONE {
-                    text::quote(self.key(At(i)), out);
+                    text::quote(self.key(NodeId(i)), out);
                     out.push(b':');
-                    self.write_at(At(i), out);
+                    self.write_at(NodeId(i), out);
                     i = self.nodes[i as usize].next;
                     if i != NONE {
                         out.push(b',');
@@ -51,13 +51,13 @@ impl Tree {
         }
     }
 
-    /// The document as JSON without white space.
+    /// Returns the document as JSON without white space.
     pub fn bytes(&self) -> Vec<u8> {
         self.bytes_at(self.root())
     }
 
-    /// The node as JSON without white space.
-    pub fn bytes_at(&self, at: At) -> Vec<u8> {
+    /// Returns the node as JSON without white space.
+    pub fn bytes_at(&self, at: NodeId) -> Vec<u8> {
         let whole = at == self.root();
         let mut out = Vec::with_capacity(if whole {
             self.text.len() + self.added.len()
@@ -68,7 +68,8 @@ impl Tree {
         out
     }
 
-    /// Whether no branch is deeper than the parser would take. Patches can build such trees; they must not be stored.
+    /// Returns whether no branch is deeper than the parser would take. Patches can build such
+    /// trees; they must not be stored.
     pub fn is_shallow(&self) -> bool {
         self.depth(self.root()).0 <= super::MAX_DEPTH
     }

@@ -1,11 +1,12 @@
-//! Addresses and address ranges.
+//! Validates IP addresses and CIDRs.
 
-use super::spot::{Errors, Spot};
+use super::field::{Errors, Field};
 use std::net::IpAddr;
 
 const NO_ADDRESS: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 
-/// IPv4 parts may begin with zeros here, as upstream reads them before it complains of that.
+/// Parses an IP address, accepting leading zeros in IPv4. Kubernetes parses them before it reports
+/// them.
 fn sloppy(text: &str) -> Option<IpAddr> {
     text.parse().ok().or_else(|| {
         let parts: Vec<u8> = text
@@ -16,37 +17,37 @@ fn sloppy(text: &str) -> Option<IpAddr> {
     })
 }
 
-/// The address, if it is one; says what is wrong with it.
-pub(super) fn address(spot: &Spot<'_>, errors: &mut Errors) -> Option<IpAddr> {
-    let text = spot.text();
+/// Parses an IP address, and records an error if it is invalid.
+pub(super) fn address(target: &Field<'_>, errors: &mut Errors) -> Option<IpAddr> {
+    let text = target.text();
     let Some(address) = sloppy(&text) else {
-        errors.invalid(spot, NO_ADDRESS);
+        errors.invalid(target, NO_ADDRESS);
         return None;
     };
     if text.parse::<IpAddr>().is_err() {
-        errors.invalid(spot, "must not have leading 0s");
+        errors.invalid(target, "must not have leading 0s");
     }
     if matches!(address, IpAddr::V6(six) if six.to_ipv4_mapped().is_some()) {
-        errors.invalid(spot, "must not be an IPv4-mapped IPv6 address");
+        errors.invalid(target, "must not be an IPv4-mapped IPv6 address");
     }
     Some(address)
 }
 
-/// An address in its one written form.
-pub(super) fn canonical_address(spot: &Spot<'_>, errors: &mut Errors) {
+/// Requires an address in canonical form.
+pub(super) fn canonical_address(target: &Field<'_>, errors: &mut Errors) {
     let before = errors.0.len();
-    if let Some(address) = address(spot, errors)
+    if let Some(address) = address(target, errors)
         && errors.0.len() == before
-        && address.to_string() != spot.text()
+        && address.to_string() != target.text()
     {
         let address = crate::status::go_quote(&address.to_string());
-        errors.invalid(spot, format!("must be in canonical form ({address})"));
+        errors.invalid(target, format!("must be in canonical form ({address})"));
     }
 }
 
-/// The address and length of a range, if it is one; says what is wrong with it.
-pub(super) fn range(spot: &Spot<'_>, errors: &mut Errors) -> Option<(IpAddr, u8)> {
-    let text = spot.text();
+/// Parses a CIDR into its address and prefix length, and records an error if it is invalid.
+pub(super) fn range(target: &Field<'_>, errors: &mut Errors) -> Option<(IpAddr, u8)> {
+    let text = target.text();
     let parts = text.split_once('/').and_then(|(address, length)| {
         let address = sloppy(address)?;
         let length: u8 = length.parse().ok()?;
@@ -55,32 +56,32 @@ pub(super) fn range(spot: &Spot<'_>, errors: &mut Errors) -> Option<(IpAddr, u8)
     });
     let Some((address, length)) = parts else {
         let detail = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
-        errors.invalid(spot, detail);
+        errors.invalid(target, detail);
         return None;
     };
     let first = ipnet::IpNet::new(address, length).ok()?.network();
     let written = text.split('/').next().unwrap_or_default();
     let length_text = text.split('/').nth(1).unwrap_or_default();
     if written.parse::<IpAddr>().is_err() || length_text != length.to_string() {
-        errors.invalid(spot, "must not have leading 0s in IP or prefix length");
+        errors.invalid(target, "must not have leading 0s in IP or prefix length");
     }
     if matches!(address, IpAddr::V6(six) if six.to_ipv4_mapped().is_some()) {
-        errors.invalid(spot, "must not have an IPv4-mapped IPv6 address");
+        errors.invalid(target, "must not have an IPv4-mapped IPv6 address");
     }
     if first != address {
-        errors.invalid(spot, "must not have bits set beyond the prefix length");
+        errors.invalid(target, "must not have bits set beyond the prefix length");
     }
     Some((address, length))
 }
 
-/// What is said of an endpoint that only its own machine reaches.
+/// The error detail for an endpoint with a loopback address.
 pub(crate) const LOOPBACK: &str = "may not be in the loopback range (127.0.0.0/8, ::1/128)";
 
-/// Complains of an address at which no other machine answers.
-pub(super) fn reachable(spot: &Spot<'_>, errors: &mut Errors) {
-    let text = spot.text();
+/// Rejects an address that other machines cannot reach.
+pub(super) fn reachable(target: &Field<'_>, errors: &mut Errors) {
+    let text = target.text();
     let Ok(address) = text.parse::<IpAddr>() else {
-        return errors.invalid(spot, "must be a valid IP address");
+        return errors.invalid(target, "must be a valid IP address");
     };
     let (local, all) = match address {
         IpAddr::V4(four) => {
@@ -93,17 +94,17 @@ pub(super) fn reachable(spot: &Spot<'_>, errors: &mut Errors) {
         }
     };
     if address.is_unspecified() {
-        errors.invalid(spot, format!("may not be unspecified ({text})"));
+        errors.invalid(target, format!("may not be unspecified ({text})"));
     }
     if address.is_loopback() {
-        errors.invalid(spot, LOOPBACK);
+        errors.invalid(target, LOOPBACK);
     }
     if local {
         let detail = "may not be in the link-local range (169.254.0.0/16, fe80::/10)";
-        errors.invalid(spot, detail);
+        errors.invalid(target, detail);
     }
     if all {
         let detail = "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)";
-        errors.invalid(spot, detail);
+        errors.invalid(target, detail);
     }
 }

@@ -1,8 +1,8 @@
-//! CertificateSigningRequest.
+//! Validates CertificateSigningRequests.
 
 use super::{
+    field::{Errors, Field},
     name,
-    spot::{Errors, Spot},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -33,22 +33,22 @@ const USAGES: [&str; 23] = [
     "signing",
     "timestamping",
 ];
-const SHORTEST: i64 = 600;
-const LONGEST_DOMAIN: usize = 253;
+const MIN_EXPIRATION_SECONDS: i64 = 600;
+const MAX_DOMAIN_BYTES: usize = 253;
 
-/// The name of who signs, such as `example.com/signer-name`.
-fn signer(spot: &Spot<'_>, errors: &mut Errors) {
-    let text = spot.text();
+/// Validates a signer name, such as `example.com/signer-name`.
+fn signer(target: &Field<'_>, errors: &mut Errors) {
+    let text = target.text();
     if text.is_empty() {
-        return errors.required(spot, "");
+        return errors.required(target, "");
     }
     let [domain, path] = text.split('/').collect::<Vec<_>>()[..] else {
         let detail =
             "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-        return errors.invalid(spot, detail);
+        return errors.invalid(target, detail);
     };
-    if domain.len() > LONGEST_DOMAIN {
-        errors.too_long(spot, LONGEST_DOMAIN);
+    if domain.len() > MAX_DOMAIN_BYTES {
+        errors.too_long(target, MAX_DOMAIN_BYTES);
     }
     let check: [(&str, fn(&str) -> name::Faults); 2] =
         [(domain, name::label), (path, name::subdomain)];
@@ -57,19 +57,19 @@ fn signer(spot: &Spot<'_>, errors: &mut Errors) {
         for (label, faults) in labels.filter(|(_, f)| !f.is_empty()).take(1) {
             for fault in faults {
                 let detail = format!("validating label {label:?}: {fault}");
-                errors.invalid_as(spot, part, detail);
+                errors.invalid_as(target, part, detail);
             }
         }
         if part == domain && !domain.contains('.') {
             let detail = "should be a domain with at least two segments separated by dots";
-            errors.invalid_as(spot, domain, detail);
+            errors.invalid_as(target, domain, detail);
         }
     }
 }
 
 pub(super) fn request(
-    new: &Spot<'_>,
-    old: Option<&Spot<'_>>,
+    new: &Field<'_>,
+    old: Option<&Field<'_>>,
     subresource: &str,
     errors: &mut Errors,
 ) {
@@ -104,7 +104,7 @@ pub(super) fn request(
         ),
         _ => signer(&by, errors),
     }
-    if seconds.number().is_some_and(|s| s < SHORTEST) {
+    if seconds.number().is_some_and(|s| s < MIN_EXPIRATION_SECONDS) {
         let detail = "may not specify a duration less than 600 seconds (10 minutes)";
         errors.invalid(&seconds, detail);
     }
@@ -121,7 +121,7 @@ pub(super) fn request(
     }
 }
 
-/// Whether this is nothing, or certificates in PEM and nothing else.
+/// Checks that the data is empty or has only PEM certificates.
 fn check_certificates(data: &str) -> Result<(), String> {
     if data.is_empty() {
         return Ok(());
@@ -152,7 +152,7 @@ fn check_certificates(data: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn conditions(request: &Spot<'_>, errors: &mut Errors) {
+fn conditions(request: &Field<'_>, errors: &mut Errors) {
     let status = request.get("status");
     let list = status.get("conditions");
     let mut seen = BTreeSet::new();
@@ -181,10 +181,10 @@ fn conditions(request: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn changes(new: &Spot<'_>, old: &Spot<'_>, subresource: &str, errors: &mut Errors) {
+fn changes(new: &Field<'_>, old: &Field<'_>, subresource: &str, errors: &mut Errors) {
     let (status, before) = (new.get("status"), old.get("status"));
     let list = status.get("conditions");
-    let has = |status: &Spot<'_>, kind: &str| {
+    let has = |status: &Field<'_>, kind: &str| {
         let list = status.get("conditions");
         list.items().any(|c| c.get("type").text() == kind)
     };

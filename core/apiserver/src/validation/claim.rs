@@ -1,15 +1,15 @@
-//! Persistent volumes and claims to them.
+//! Validates PersistentVolumes and PersistentVolumeClaims.
 
 use super::{
+    field::{Errors, Field},
     internal,
     metadata::{annotations, labels},
     name,
     resources::{amount, amount_of},
     selector::{label_selector, node_selector},
-    spot::{Errors, Spot},
     volume::{csi_driver, fibre_channel, iscsi},
 };
-use crate::status::{FieldError, Shown};
+use crate::status::{BadValue, FieldError};
 
 const MODES: [&str; 4] = [
     "ReadOnlyMany",
@@ -18,7 +18,7 @@ const MODES: [&str; 4] = [
     "ReadWriteOncePod",
 ];
 
-fn access_modes(spec: &Spot<'_>, detail: &str, errors: &mut Errors) {
+fn access_modes(spec: &Field<'_>, detail: &str, errors: &mut Errors) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {
         errors.required(&modes, detail);
@@ -41,21 +41,21 @@ fn access_modes(spec: &Spot<'_>, detail: &str, errors: &mut Errors) {
     }
 }
 
-fn optional_mode(spec: &Spot<'_>, errors: &mut Errors) {
+fn optional_mode(spec: &Field<'_>, errors: &mut Errors) {
     let mode = spec.get("volumeMode");
     if mode.exists() && !["Block", "Filesystem"].contains(&&*mode.text()) {
         errors.not_supported(&mode, &["Block", "Filesystem"]);
     }
 }
 
-fn class(spec: &Spot<'_>, field: &str, errors: &mut Errors) {
+fn class(spec: &Field<'_>, field: &str, errors: &mut Errors) {
     let class = spec.get(field);
     if !class.is_empty() {
         errors.faults(&class, name::subdomain(&class.text()));
     }
 }
 
-pub(super) fn claim_spec(spec: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn claim_spec(spec: &Field<'_>, errors: &mut Errors) {
     access_modes(spec, "at least 1 access mode is required", errors);
     label_selector(&spec.get("selector"), errors);
     let resources = spec.get("resources");
@@ -98,14 +98,14 @@ pub(super) fn claim_spec(spec: &Spot<'_>, errors: &mut Errors) {
             true => None,
         };
         if let Some(detail) = detail {
-            errors.invalid_as(spec, Shown::plain("{}"), detail);
+            errors.invalid_as(spec, BadValue::plain("{}"), detail);
         }
     }
     class(spec, "volumeAttributesClassName", errors);
 }
 
-/// The template of a claim in a pod: only labels and annotations are taken from its metadata.
-pub(super) fn template(template: &Spot<'_>, errors: &mut Errors) {
+/// Validates a pod's claim template, whose metadata may have only labels and annotations.
+pub(super) fn template(template: &Field<'_>, errors: &mut Errors) {
     let metadata = template.get("metadata");
     annotations(&metadata.get("annotations"), errors);
     labels(&metadata.get("labels"), errors);
@@ -117,7 +117,7 @@ pub(super) fn template(template: &Spot<'_>, errors: &mut Errors) {
     claim_spec(&template.get("spec"), errors);
 }
 
-pub(super) fn claim_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn claim_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     claim_spec(&new.get("spec"), errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
     let bound = new.get("status").get("phase").text() == "Bound";
@@ -148,7 +148,7 @@ pub(super) fn claim_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) 
             ),
         );
     }
-    let size = |spec: &Spot<'_>| {
+    let size = |spec: &Field<'_>| {
         let resources = spec.get("resources");
         let requests = resources.get("requests");
         amount(&requests.get("storage")).map_or(0, |a| a.nano())
@@ -169,8 +169,8 @@ pub(super) fn claim_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) 
     );
 }
 
-/// The sources of a persistent volume in the order in which they are looked at, what messages about several call it, and
-/// the fields that must be there.
+/// The sources of a persistent volume in validation order, each with its name in the error for
+/// multiple sources and its required fields.
 const SOURCES: [(&str, &str, &[&str]); 22] = [
     ("hostPath", "", &["path"]),
     ("gcePersistentDisk", "", &["pdName"]),
@@ -196,7 +196,7 @@ const SOURCES: [(&str, &str, &[&str]); 22] = [
     ("csi", "", &["volumeHandle"]),
 ];
 
-pub(super) fn volume(volume: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn volume(volume: &Field<'_>, errors: &mut Errors) {
     let spec = volume.get("spec");
     access_modes(&spec, "", errors);
     let capacity = spec.get("capacity");
@@ -204,14 +204,14 @@ pub(super) fn volume(volume: &Spot<'_>, errors: &mut Errors) {
         errors.required(&capacity, "");
     }
     if !capacity.get("storage").exists() || capacity.len() > 1 {
-        let shown = Shown::plain(capacity.json());
+        let shown = BadValue::plain(capacity.json());
         let known = ["storage"];
         errors.push(FieldError::not_supported(capacity.path(), shown, &known));
     }
     for (_, size) in capacity.entries() {
         if let Some(n) = amount(&size).map(|a| a.nano()) {
             if n < 0 {
-                let whole = Shown::plain((n / 1_000_000_000).to_string());
+                let whole = BadValue::plain((n / 1_000_000_000).to_string());
                 errors.invalid_as(&size, whole, "must be a valid resource quantity");
             }
             if n <= 0 {
@@ -251,8 +251,8 @@ pub(super) fn volume(volume: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Where a volume is kept.
-pub(super) fn source(spec: &Spot<'_>, errors: &mut Errors) {
+/// Validates the source of a persistent volume.
+pub(super) fn source(spec: &Field<'_>, errors: &mut Errors) {
     let mut found = false;
     for (kind, alias, required) in SOURCES {
         let source = spec.get(kind);
@@ -302,7 +302,7 @@ pub(super) fn source(spec: &Spot<'_>, errors: &mut Errors) {
                 "nodePublishSecretRef",
                 "nodeExpandSecretRef",
             ];
-            for secret in secrets.iter().map(|s| source.get(s)).filter(Spot::exists) {
+            for secret in secrets.iter().map(|s| source.get(s)).filter(Field::exists) {
                 for (field, form) in [
                     ("name", name::subdomain as fn(&str) -> name::Faults),
                     ("namespace", name::label),
@@ -321,7 +321,7 @@ pub(super) fn source(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn volume_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn volume_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     volume(new, errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
     if SOURCES

@@ -1,24 +1,25 @@
-//! Small kinds that rule how the cluster works: disruption budgets, leases, classes, API services.
+//! Validates small cluster configuration kinds: disruption budgets, leases, classes and
+//! APIServices.
 
 use super::{
+    field::{Errors, Field},
     internal, name,
     placement::tolerations,
     resources,
     selector::label_selector,
-    spot::{Errors, Spot},
     workload::{at_most_all, share},
 };
-use crate::status::{FieldError, Shown};
+use crate::status::{BadValue, FieldError};
 use std::collections::BTreeSet;
 
-const HIGHEST_PRIORITY: i64 = 1_000_000_000;
-/// The two that are always there, and their values.
+const MAX_USER_PRIORITY: i64 = 1_000_000_000;
+/// The built-in priority classes and their values.
 const SYSTEM_CLASSES: [(&str, i64); 2] = [
     ("system-node-critical", 2_000_001_000),
     ("system-cluster-critical", 2_000_000_000),
 ];
 
-pub(super) fn budget(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn budget(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     let (min, max) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
     if min.exists() && max.exists() {
@@ -26,10 +27,10 @@ pub(super) fn budget(object: &Spot<'_>, errors: &mut Errors) {
         let detail = "minAvailable and maxUnavailable cannot be both set";
         errors.invalid_as(&spec, shown, detail);
     }
-    for spot in [&min, &max] {
-        if spot.exists() {
-            share(spot, errors);
-            at_most_all(spot, errors);
+    for target in [&min, &max] {
+        if target.exists() {
+            share(target, errors);
+            at_most_all(target, errors);
         }
     }
     label_selector(&spec.get("selector"), errors);
@@ -40,7 +41,7 @@ pub(super) fn budget(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn budget_status(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn budget_status(object: &Field<'_>, errors: &mut Errors) {
     let status = object.get("status");
     for count in [
         "disruptionsAllowed",
@@ -52,7 +53,7 @@ pub(super) fn budget_status(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn lease(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn lease(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     let (duration, holder) = (
         spec.get("leaseDurationSeconds"),
@@ -68,7 +69,7 @@ pub(super) fn lease(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn priority_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn priority_class(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (metadata, value) = (new.get("metadata"), new.get("value"));
     let policy = new.get("preemptionPolicy");
     if let Some(old) = old {
@@ -98,9 +99,9 @@ pub(super) fn priority_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mu
             );
             errors.forbidden(&called, detail);
         }
-    } else if worth > HIGHEST_PRIORITY {
+    } else if worth > MAX_USER_PRIORITY {
         let detail =
-            format!("maximum allowed value of a user defined priority is {HIGHEST_PRIORITY}");
+            format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}");
         errors.forbidden(&value, detail);
     }
     if policy.exists() {
@@ -108,7 +109,7 @@ pub(super) fn priority_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mu
     }
 }
 
-pub(super) fn runtime_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn runtime_class(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let handler = new.get("handler");
     if let Some(old) = old {
         return errors.unchanged(&handler, &old.get("handler"));
@@ -138,7 +139,7 @@ pub(super) fn runtime_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut
     }
 }
 
-pub(super) fn api_service(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn api_service(object: &Field<'_>, errors: &mut Errors) {
     let (metadata, spec) = (object.get("metadata"), object.get("spec"));
     let (group, version) = (spec.get("group"), spec.get("version"));
     let (called, right) = (
@@ -158,11 +159,11 @@ pub(super) fn api_service(object: &Spot<'_>, errors: &mut Errors) {
     }
     errors.faults(&version, name::label_1035(&version.text()));
     for (field, most) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
-        let spot = spec.get(field);
-        let value = spot.number().unwrap_or(0);
+        let target = spec.get(field);
+        let value = target.number().unwrap_or(0);
         if !(1..=most).contains(&value) {
             let detail = format!("must be positive and less than {most}");
-            errors.invalid_as(&spot, value, detail);
+            errors.invalid_as(&target, value, detail);
         }
     }
     let (service, bundle) = (spec.get("service"), spec.get("caBundle"));
@@ -194,8 +195,8 @@ pub(super) fn api_service(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// A PriorityLevelConfiguration.
-pub(super) fn priority_level(object: &Spot<'_>, errors: &mut Errors) {
+/// Validates a PriorityLevelConfiguration.
+pub(super) fn priority_level(object: &Field<'_>, errors: &mut Errors) {
     let (metadata, spec) = (object.get("metadata"), object.get("spec"));
     let kind = spec.get("type");
     let (limited, exempt) = (spec.get("limited"), spec.get("exempt"));
@@ -242,10 +243,10 @@ pub(super) fn priority_level(object: &Spot<'_>, errors: &mut Errors) {
         ),
         "Queue" => {
             for field in ["queueLengthLimit", "queues", "handSize"] {
-                let spot = queuing.get(field);
-                let value = spot.number().unwrap_or(0);
+                let target = queuing.get(field);
+                let value = target.number().unwrap_or(0);
                 if value <= 0 {
-                    errors.invalid_as(&spot, value, "must be positive");
+                    errors.invalid_as(&target, value, "must be positive");
                 }
             }
         }
@@ -266,7 +267,7 @@ const VERBS: [&str; 9] = [
     "watch",
 ];
 
-pub(super) fn flow_schema(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn flow_schema(object: &Field<'_>, errors: &mut Errors) {
     let (metadata, spec) = (object.get("metadata"), object.get("spec"));
     let precedence = spec.get("matchingPrecedence");
     match precedence.number().unwrap_or(0) {
@@ -281,7 +282,7 @@ pub(super) fn flow_schema(object: &Spot<'_>, errors: &mut Errors) {
     let method = spec.get("distinguisherMethod");
     let kind = method.get("type");
     if method.exists() && !matches!(&*kind.text(), "ByNamespace" | "ByUser") {
-        let shown = Shown::plain(format!("{{\"Type\":{}}}", kind.json()));
+        let shown = BadValue::plain(format!("{{\"Type\":{}}}", kind.json()));
         let known = ["ByNamespace", "ByUser"];
         errors.push(FieldError::not_supported(kind.path(), shown, &known));
     }
@@ -296,7 +297,7 @@ pub(super) fn flow_schema(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn flow_rule(rule: &Spot<'_>, errors: &mut Errors) {
+fn flow_rule(rule: &Field<'_>, errors: &mut Errors) {
     let subjects = rule.get("subjects");
     if subjects.is_empty() {
         errors.required(&subjects, "subjects must contain at least one value");
@@ -350,8 +351,8 @@ fn flow_rule(rule: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Whether the list has `*`, which makes others pointless.
-fn only_wildcard(list: &Spot<'_>, of: &str, errors: &mut Errors) -> bool {
+/// Returns whether the list has `*`, which makes others pointless.
+fn only_wildcard(list: &Field<'_>, of: &str, errors: &mut Errors) -> bool {
     let found = list.texts().iter().any(|t| t == "*");
     if found && list.len() > 1 {
         let detail = format!("if '*' is present, must not specify other {of}");
@@ -360,7 +361,7 @@ fn only_wildcard(list: &Spot<'_>, of: &str, errors: &mut Errors) -> bool {
     found
 }
 
-fn flow_verbs(verbs: &Spot<'_>, errors: &mut Errors) {
+fn flow_verbs(verbs: &Field<'_>, errors: &mut Errors) {
     if verbs.is_empty() {
         errors.required(verbs, "verbs must contain at least one value");
     } else if !only_wildcard(verbs, "verbs", errors)
@@ -370,7 +371,7 @@ fn flow_verbs(verbs: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn flow_subject(subject: &Spot<'_>, errors: &mut Errors) {
+fn flow_subject(subject: &Field<'_>, errors: &mut Errors) {
     let kinds = [
         ("ServiceAccount", "serviceAccount"),
         ("User", "user"),
@@ -406,7 +407,7 @@ fn flow_subject(subject: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn pod_group(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn pod_group(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     if let Some(old) = old {
         for field in ["podGroupTemplateRef", "schedulingPolicy"] {

@@ -1,18 +1,18 @@
-//! Containers of a pod.
+//! Validates the containers of a pod.
 
 use super::{
+    field::{Errors, Field},
     name, resources, security,
-    spot::{Errors, Spot},
     volume::{Volumes, field_reference, local_path, resource_reference},
 };
 use crate::status::FieldError;
 use std::collections::BTreeSet;
 
-/// What containers need to know of their pod.
+/// The properties of a pod that the validation of its containers needs.
 #[derive(Debug)]
 pub(super) struct Pod {
     pub(super) volumes: Volumes,
-    /// Names of its resource claims, sorted
+    /// Names of its resource claims, sorted.
     pub(super) claims: Vec<String>,
     pub(super) grace_seconds: Option<i64>,
     pub(super) restart: String,
@@ -22,7 +22,7 @@ pub(super) struct Pod {
 
 const RESTART: [&str; 3] = ["Always", "Never", "OnFailure"];
 
-pub(super) fn containers(list: &Spot<'_>, pod: &Pod, errors: &mut Errors) -> BTreeSet<String> {
+pub(super) fn containers(list: &Field<'_>, pod: &Pod, errors: &mut Errors) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     if list.is_empty() {
         errors.required(list, "");
@@ -42,7 +42,7 @@ pub(super) fn containers(list: &Spot<'_>, pod: &Pod, errors: &mut Errors) -> BTr
 }
 
 pub(super) fn init_containers(
-    list: &Spot<'_>,
+    list: &Field<'_>,
     names: &mut BTreeSet<String>,
     pod: &Pod,
     errors: &mut Errors,
@@ -83,7 +83,7 @@ pub(super) fn init_containers(
 }
 
 pub(super) fn ephemeral_containers(
-    list: &Spot<'_>,
+    list: &Field<'_>,
     mut names: BTreeSet<String>,
     pod: &Pod,
     errors: &mut Errors,
@@ -127,14 +127,14 @@ pub(super) fn ephemeral_containers(
     }
 }
 
-pub(super) fn image_is_trimmed(container: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn image_is_trimmed(container: &Field<'_>, errors: &mut Errors) {
     let image = container.get("image");
     if image.text().trim().len() != image.text().len() {
         errors.invalid(&image, "must not have leading or trailing whitespace");
     }
 }
 
-fn common(container: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
+fn common(container: &Field<'_>, pod: &Pod, errors: &mut Errors) {
     let (name, image) = (container.get("name"), container.get("image"));
     match name.is_empty() {
         true => errors.required(&name, ""),
@@ -156,7 +156,7 @@ fn common(container: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
     security::container(&container.get("securityContext"), pod.host_users, errors);
 }
 
-fn ports(ports: &Spot<'_>, errors: &mut Errors) {
+fn ports(ports: &Field<'_>, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for port in ports.items() {
         let (name, number) = (port.get("name"), port.get("containerPort"));
@@ -180,7 +180,7 @@ fn ports(ports: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn host_ports<'a>(containers: impl Iterator<Item = Spot<'a>>, errors: &mut Errors) {
+fn host_ports<'a>(containers: impl Iterator<Item = Field<'a>>, errors: &mut Errors) {
     let mut taken = BTreeSet::new();
     for container in containers {
         for port in container.get("ports").items() {
@@ -209,7 +209,7 @@ const VARIABLE_FIELDS: [&str; 9] = [
     "status.podIPs",
 ];
 
-fn environment(container: &Spot<'_>, errors: &mut Errors) {
+fn environment(container: &Field<'_>, errors: &mut Errors) {
     for variable in container.get("env").items() {
         let (name, from) = (variable.get("name"), variable.get("valueFrom"));
         match name.is_empty() {
@@ -281,7 +281,7 @@ fn environment(container: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn mounts(container: &Spot<'_>, volumes: &Volumes, errors: &mut Errors) {
+fn mounts(container: &Field<'_>, volumes: &Volumes, errors: &mut Errors) {
     let (mounts, devices) = (
         container.get("volumeMounts"),
         container.get("volumeDevices"),
@@ -309,7 +309,7 @@ fn mounts(container: &Spot<'_>, volumes: &Volumes, errors: &mut Errors) {
                 errors.invalid(&path, "must not already exist as a path in volumeDevices");
             }
         }
-        // these errors name the list, not the mount
+        // These errors name the list, not the mount.
         let named = |field: &str| format!("{}.{field}", mounts.path());
         let names = [
             "subPath",
@@ -333,7 +333,7 @@ fn mounts(container: &Spot<'_>, volumes: &Volumes, errors: &mut Errors) {
     }
 }
 
-fn propagation(container: &Spot<'_>, mount: &Spot<'_>, names: &[String; 4], errors: &mut Errors) {
+fn propagation(container: &Field<'_>, mount: &Field<'_>, names: &[String; 4], errors: &mut Errors) {
     let propagation = mount.get("mountPropagation").called(&names[2]);
     if propagation.exists() {
         let known = ["Bidirectional", "HostToContainer", "None"];
@@ -363,7 +363,7 @@ fn propagation(container: &Spot<'_>, mount: &Spot<'_>, names: &[String; 4], erro
     }
 }
 
-fn devices(container: &Spot<'_>, volumes: &Volumes, errors: &mut Errors) {
+fn devices(container: &Field<'_>, volumes: &Volumes, errors: &mut Errors) {
     let (mounts, devices) = (
         container.get("volumeMounts"),
         container.get("volumeDevices"),
@@ -406,7 +406,7 @@ fn devices(container: &Spot<'_>, volumes: &Volumes, errors: &mut Errors) {
     }
 }
 
-fn resize(policies: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
+fn resize(policies: &Field<'_>, pod: &Pod, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
         let (resource, restart) = (policy.get("resourceName"), policy.get("restartPolicy"));
@@ -435,7 +435,7 @@ fn resize(policies: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
     }
 }
 
-fn restart_rules(container: &Spot<'_>, errors: &mut Errors) {
+fn restart_rules(container: &Field<'_>, errors: &mut Errors) {
     let (policy, rules) = (
         container.get("restartPolicy"),
         container.get("restartPolicyRules"),
@@ -472,8 +472,8 @@ fn restart_rules(container: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Hooks and probes of a container that is there while the pod runs.
-fn running(container: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
+/// Validates the hooks and probes of a long-running container.
+fn running(container: &Field<'_>, pod: &Pod, errors: &mut Errors) {
     let lifecycle = container.get("lifecycle");
     for hook in ["postStart", "preStop"] {
         let hook = lifecycle.get(hook);
@@ -521,7 +521,7 @@ fn running(container: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
     }
 }
 
-fn handler(holder: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
+fn handler(holder: &Field<'_>, pod: &Pod, errors: &mut Errors) {
     let mut found = false;
     for kind in ["exec", "httpGet", "tcpSocket", "grpc", "sleep"] {
         let action = holder.get(kind);
@@ -576,8 +576,8 @@ fn handler(holder: &Spot<'_>, pod: &Pod, errors: &mut Errors) {
     }
 }
 
-/// An `IntOrString` that is a port or the name of one.
-pub(super) fn port_or_name(port: &Spot<'_>, errors: &mut Errors) {
+/// Validates an `IntOrString` that is a port number or name.
+pub(super) fn port_or_name(port: &Field<'_>, errors: &mut Errors) {
     match port.number() {
         Some(number) => errors.faults(port, name::port(number)),
         None => errors.faults(port, name::port_name(&port.text())),

@@ -1,8 +1,8 @@
-//! The schedule and time zone of a CronJob.
+//! Validates the schedule and time zone of a CronJob.
 
 use luthier_apimachinery::cron::{Schedule, time_zone};
 
-/// Returns the fault of an invalid schedule.
+/// Checks a cron schedule.
 pub(super) fn check(schedule: &str) -> Result<(), String> {
     match schedule.parse::<Schedule>() {
         Ok(_) => Ok(()),

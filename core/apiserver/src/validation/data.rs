@@ -1,8 +1,8 @@
-//! ConfigMap, Secret, Namespace and Event.
+//! Validates ConfigMaps, Secrets, Namespaces and Events.
 
 use super::{
+    field::{Errors, Field},
     name,
-    spot::{Errors, Spot},
 };
 use crate::{
     status::FieldError,
@@ -10,12 +10,12 @@ use crate::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-const LARGEST: usize = 1 << 20;
+const MAX_DATA_BYTES: usize = 1 << 20;
 const IMMUTABLE: &str = "field is immutable when `immutable` is set";
-const LONGEST_NAME: usize = 128;
-const LONGEST_NOTE: usize = 1024;
+const MAX_EVENT_FIELD_BYTES: usize = 128;
+const MAX_NOTE_BYTES: usize = 1024;
 
-pub(super) fn config_map(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn config_map(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     keeps_data(new, old, &["data", "binaryData"], errors);
     let (text, binary) = (new.get("data"), new.get("binaryData"));
     let mut size = 0;
@@ -32,17 +32,17 @@ pub(super) fn config_map(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
         errors.faults_of(&value, key, name::data_key(key));
         size += decoded_size(&value);
     }
-    if size > LARGEST {
-        errors.too_long(&new.called("[]"), LARGEST);
+    if size > MAX_DATA_BYTES {
+        errors.too_long(&new.called("[]"), MAX_DATA_BYTES);
     }
 }
 
-fn decoded_size(value: &Spot<'_>) -> usize {
+fn decoded_size(value: &Field<'_>) -> usize {
     let text = value.text();
     text.trim_end_matches('=').len() * 3 / 4
 }
 
-fn keeps_data(new: &Spot<'_>, old: Option<&Spot<'_>>, fields: &[&str], errors: &mut Errors) {
+fn keeps_data(new: &Field<'_>, old: Option<&Field<'_>>, fields: &[&str], errors: &mut Errors) {
     let Some(old) = old.filter(|old| old.get("immutable").flag()) else {
         return;
     };
@@ -57,7 +57,7 @@ fn keeps_data(new: &Spot<'_>, old: Option<&Spot<'_>>, fields: &[&str], errors: &
     }
 }
 
-pub(super) fn secret(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn secret(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (data, kind) = (new.get("data"), new.get("type"));
     if let Some(old) = old {
         errors.unchanged(&kind, &old.get("type"));
@@ -68,8 +68,8 @@ pub(super) fn secret(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors
         errors.faults_of(&value, key, name::data_key(key));
         size += decoded_size(&value);
     }
-    if size > LARGEST {
-        errors.too_long(&data, LARGEST);
+    if size > MAX_DATA_BYTES {
+        errors.too_long(&data, MAX_DATA_BYTES);
     }
     let required = |key: &str, errors: &mut Errors| {
         errors.push(FieldError::required(format!("data[{key}]"), ""));
@@ -105,8 +105,8 @@ pub(super) fn secret(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors
     }
 }
 
-/// Credentials for registries are an object in JSON.
-fn docker(data: &Spot<'_>, key: &str, errors: &mut Errors) {
+/// Validates registry credentials, which must be a JSON object.
+fn docker(data: &Field<'_>, key: &str, errors: &mut Errors) {
     let path = format!("data[{key}]");
     let Some((_, value)) = data.entries().find(|(k, _)| *k == key) else {
         return errors.push(FieldError::required(path, ""));
@@ -126,16 +126,16 @@ fn docker(data: &Spot<'_>, key: &str, errors: &mut Errors) {
     ));
 }
 
-/// A finalizer's name has a domain, but for those that Kubernetes itself has.
-fn finalizer(spot: &Spot<'_>, text: &str, errors: &mut Errors) {
-    errors.faults_of(spot, text, name::qualified(text));
+/// Validates a finalizer's name, which needs a domain unless it is one of Kubernetes' own.
+fn finalizer(target: &Field<'_>, text: &str, errors: &mut Errors) {
+    errors.faults_of(target, text, name::qualified(text));
     if !text.contains('/') && !["kubernetes", "orphan", "foregroundDeletion"].contains(&text) {
         let detail = "name is neither a standard finalizer name nor is it fully qualified";
-        errors.invalid_as(spot, text, detail);
+        errors.invalid_as(target, text, detail);
     }
 }
 
-pub(super) fn namespace(new: &Spot<'_>, finalizes: bool, errors: &mut Errors) {
+pub(super) fn namespace(new: &Field<'_>, finalizes: bool, errors: &mut Errors) {
     let spec = new.get("spec");
     let finalizers = spec.get("finalizers");
     for item in finalizers.items() {
@@ -144,7 +144,7 @@ pub(super) fn namespace(new: &Spot<'_>, finalizes: bool, errors: &mut Errors) {
     }
 }
 
-pub(super) fn namespace_status(new: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn namespace_status(new: &Field<'_>, errors: &mut Errors) {
     let (metadata, status) = (new.get("metadata"), new.get("status"));
     let phase = status.get("phase").called("status.Phase");
     let (wanted, is) = match metadata.get("deletionTimestamp").exists() {
@@ -157,8 +157,8 @@ pub(super) fn namespace_status(new: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// An event under either of its names, which differ in what they call fields. `strict` is for the newer one.
-pub(super) fn event(new: &Spot<'_>, old: Option<&Spot<'_>>, strict: bool, errors: &mut Errors) {
+/// Validates an Event of either group; their field names differ. `strict` is for `events.k8s.io`.
+pub(super) fn event(new: &Field<'_>, old: Option<&Field<'_>>, strict: bool, errors: &mut Errors) {
     let metadata = new.get("metadata");
     let (about, reporter, note) = match strict {
         true => ("regarding", "reportingController", "note"),
@@ -183,22 +183,22 @@ pub(super) fn event(new: &Spot<'_>, old: Option<&Spot<'_>>, strict: bool, errors
         }
         errors.faults(&controller, name::qualified(&controller.text()));
         for (field, most) in [
-            ("reportingInstance", LONGEST_NAME),
-            ("action", LONGEST_NAME),
-            ("reason", LONGEST_NAME),
-            (note, LONGEST_NOTE),
+            ("reportingInstance", MAX_EVENT_FIELD_BYTES),
+            ("action", MAX_EVENT_FIELD_BYTES),
+            ("reason", MAX_EVENT_FIELD_BYTES),
+            (note, MAX_NOTE_BYTES),
         ] {
-            let spot = new.get(field);
-            let spot = if field == note {
-                spot.called("message")
+            let target = new.get(field);
+            let target = if field == note {
+                target.called("message")
             } else {
-                spot
+                target
             };
-            if field != note && spot.is_empty() {
-                errors.required(&spot, "");
+            if field != note && target.is_empty() {
+                errors.required(&target, "");
             }
-            if spot.text().len() > most {
-                errors.invalid_as(&spot, "", format!("can have at most {most} characters"));
+            if target.text().len() > most {
+                errors.invalid_as(&target, "", format!("can have at most {most} characters"));
             }
         }
     }
@@ -211,7 +211,7 @@ pub(super) fn event(new: &Spot<'_>, old: Option<&Spot<'_>>, strict: bool, errors
     }
 }
 
-fn strict_event(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+fn strict_event(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let series = new.get("series");
     if series.exists() && old.is_none_or(|old| !old.get("series").same(&series)) {
         if series.get("count").number().unwrap_or(0) < 2 {
@@ -238,10 +238,10 @@ fn strict_event(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
             errors.invalid_as(&kind, "", format!("has invalid value: {}", kind.text()));
         }
         for (field, called) in old_names {
-            let spot = new.get(field);
-            let set = !spot.is_empty() && spot.number() != Some(0);
+            let target = new.get(field);
+            let set = !target.is_empty() && target.number() != Some(0);
             if set {
-                errors.invalid_as(&spot.called(called), "", "needs to be unset");
+                errors.invalid_as(&target.called(called), "", "needs to be unset");
             }
         }
         return;

@@ -1,19 +1,18 @@
-//! Definitions of custom resources: names, versions, conversion.
+//! Validates CustomResourceDefinitions: names, versions and conversion.
 
 mod version;
 
 use super::{
-    name,
-    spot::{Errors, Spot},
-    structural, webhook,
+    field::{Errors, Field},
+    name, structural, webhook,
 };
 use crate::{
     custom::{self, Patterns},
     status::FieldError,
 };
 
-/// A definition on its own, or as the successor of another.
-pub(super) fn definition(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+/// Validates a definition, on its own or as an update of `old`.
+pub(super) fn definition(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     if old.is_none() {
         let names = spec.get("names");
@@ -36,7 +35,7 @@ pub(super) fn definition(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
     }
     if let Some(old) = old {
         let before = old.get("spec");
-        let is_established = |condition: Spot<'_>| {
+        let is_established = |condition: Field<'_>| {
             condition.get("type").text() == "Established"
                 && condition.get("status").text() == "True"
         };
@@ -70,7 +69,7 @@ pub(super) fn definition(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
     }
 }
 
-fn check_spec(spec: &Spot<'_>, errors: &mut Errors) {
+fn check_spec(spec: &Field<'_>, errors: &mut Errors) {
     let group = spec.get("group");
     match &*group.text() {
         "" => errors.required(&group, ""),
@@ -93,7 +92,7 @@ fn check_spec(spec: &Spot<'_>, errors: &mut Errors) {
     conversion(&spec.get("conversion"), errors);
 }
 
-fn versions(versions: &Spot<'_>, errors: &mut Errors) {
+fn versions(versions: &Field<'_>, errors: &mut Errors) {
     let stored = versions
         .items()
         .filter(|version| version.get("storage").flag())
@@ -128,7 +127,7 @@ fn versions(versions: &Spot<'_>, errors: &mut Errors) {
         ("selectableFields", "spec.selectableFields"),
     ];
     let shared = parts.map(|(part, _)| is_shared(part));
-    let has_status = |version: Spot<'_>| version.get("subresources").get("status").exists();
+    let has_status = |version: Field<'_>| version.get("subresources").get("status").exists();
     let any_status = versions.items().any(has_status);
     let mut patterns = Patterns::default();
     for (i, one) in versions.items().enumerate() {
@@ -158,17 +157,17 @@ fn versions(versions: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn names(names: &Spot<'_>, errors: &mut Errors) {
+fn names(names: &Field<'_>, errors: &mut Errors) {
     for field in ["plural", "singular", "kind", "listKind"] {
-        let spot = names.get(field);
-        let text = spot.text();
+        let target = names.get(field);
+        let text = target.text();
         if text.is_empty() {
-            errors.required(&spot, "");
+            errors.required(&target, "");
         } else if field.ends_with("ind") {
-            // a kind has capitals, and else the form of a name
-            errors.faults(&spot, name::label_1035(&text.to_lowercase()));
+            // A kind may have capitals, and must otherwise be a DNS label.
+            errors.faults(&target, name::label_1035(&text.to_lowercase()));
         } else {
-            errors.faults(&spot, name::label_1035(&text));
+            errors.faults(&target, name::label_1035(&text));
         }
     }
     for field in ["shortNames", "categories"] {
@@ -182,7 +181,7 @@ fn names(names: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn conversion(conversion: &Spot<'_>, errors: &mut Errors) {
+fn conversion(conversion: &Field<'_>, errors: &mut Errors) {
     let strategy = conversion.get("strategy");
     let webhook = conversion.get("webhook");
     let client = webhook.get("clientConfig");
@@ -203,10 +202,10 @@ fn conversion(conversion: &Spot<'_>, errors: &mut Errors) {
             }
         }
         "None" => {
-            for spot in [&client, &versions] {
-                if !spot.is_empty() {
+            for target in [&client, &versions] {
+                if !target.is_empty() {
                     let why = "should not be set when strategy is not set to Webhook";
-                    errors.forbidden(spot, why);
+                    errors.forbidden(target, why);
                 }
             }
         }
@@ -215,7 +214,7 @@ fn conversion(conversion: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn stored_versions(new: &Spot<'_>, updates: bool, errors: &mut Errors) {
+fn stored_versions(new: &Field<'_>, updates: bool, errors: &mut Errors) {
     let status = new.get("status");
     let stored = status.get("storedVersions");
     if stored.is_empty() {

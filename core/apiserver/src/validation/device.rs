@@ -1,32 +1,32 @@
-//! Devices of nodes, and claims to them. Expressions are not compiled.
+//! Validates the kinds of dynamic resource allocation. CEL expressions are not compiled.
 
 use super::{
+    field::{Errors, Field},
     name,
     selector::node_selector,
-    spot::{Errors, Spot},
     volume::csi_driver,
 };
-use crate::status::{FieldError, Shown};
+use crate::status::{BadValue, FieldError};
 use std::collections::BTreeSet;
 
-const MOST: usize = 32;
-const MOST_ALTERNATIVES: usize = 8;
-const MOST_DEVICES: usize = 128;
-const MOST_RICH_DEVICES: usize = 64;
-const MOST_TAINTS: usize = 16;
-const MOST_USERS: usize = 256;
-const MOST_CONDITIONS: usize = 4;
-const MOST_COUNTERS: usize = 8;
-const MOST_CONSUMED: usize = 2;
-const LONGEST_EXPRESSION: usize = 10 * 1024;
-const LONGEST_PARAMETERS: usize = 10 * 1024;
-const LONGEST_POOL: usize = 253;
-const LONGEST_ID: usize = 32;
-const LONGEST_VALUE: usize = 64;
+const MAX_ITEMS: usize = 32;
+const MAX_SUBREQUESTS: usize = 8;
+const MAX_DEVICES: usize = 128;
+const MAX_ADVANCED_DEVICES: usize = 64;
+const MAX_TAINTS: usize = 16;
+const MAX_RESERVED_FOR: usize = 256;
+const MAX_CONDITIONS: usize = 4;
+const MAX_COUNTER_SETS: usize = 8;
+const MAX_CONSUMED_COUNTER_SETS: usize = 2;
+const MAX_EXPRESSION_BYTES: usize = 10 * 1024;
+const MAX_PARAMETERS_BYTES: usize = 10 * 1024;
+const MAX_POOL_NAME_BYTES: usize = 253;
+const MAX_ID_BYTES: usize = 32;
+const MAX_VALUE_BYTES: usize = 64;
 const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "None"];
 
-/// The items of a list that is not too long; what is too long is not looked at.
-fn bounded<'a>(list: &'a Spot<'a>, most: usize, errors: &mut Errors) -> Vec<Spot<'a>> {
+/// Returns the items of a list. If there are too many, records an error and skips them.
+fn bounded<'a>(list: &'a Field<'a>, most: usize, errors: &mut Errors) -> Vec<Field<'a>> {
     if list.len() > most {
         errors.too_many(list, most);
         return Vec::new();
@@ -34,8 +34,8 @@ fn bounded<'a>(list: &'a Spot<'a>, most: usize, errors: &mut Errors) -> Vec<Spot
     list.items().collect()
 }
 
-/// Complains of items that are known by the same text.
-fn unique<'a>(items: &[Spot<'a>], key: impl Fn(&Spot<'a>) -> String, errors: &mut Errors) {
+/// Rejects items with duplicate keys.
+fn unique<'a>(items: &[Field<'a>], key: impl Fn(&Field<'a>) -> String, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for item in items {
         let key = key(item);
@@ -46,18 +46,18 @@ fn unique<'a>(items: &[Spot<'a>], key: impl Fn(&Spot<'a>) -> String, errors: &mu
     }
 }
 
-fn own_name(item: &Spot<'_>) -> String {
+fn own_name(item: &Field<'_>) -> String {
     item.get("name").text().into_owned()
 }
 
-fn own_text(item: &Spot<'_>) -> String {
+fn own_text(item: &Field<'_>) -> String {
     item.text().into_owned()
 }
 
-pub(super) fn claim(spec: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn claim(spec: &Field<'_>, errors: &mut Errors) {
     let devices = spec.get("devices");
     let list = devices.get("requests");
-    let requests = bounded(&list, MOST, errors);
+    let requests = bounded(&list, MAX_ITEMS, errors);
     for one in &requests {
         request(one, errors);
     }
@@ -71,7 +71,7 @@ pub(super) fn claim(spec: &Spot<'_>, errors: &mut Errors) {
         names.insert(own);
     }
     let list = devices.get("constraints");
-    for constraint in bounded(&list, MOST, errors) {
+    for constraint in bounded(&list, MAX_ITEMS, errors) {
         references(&constraint.get("requests"), &names, errors);
         let (same, different) = (
             constraint.get("matchAttribute"),
@@ -87,13 +87,13 @@ pub(super) fn claim(spec: &Spot<'_>, errors: &mut Errors) {
         }
     }
     let list = devices.get("config");
-    for config in bounded(&list, MOST, errors) {
+    for config in bounded(&list, MAX_ITEMS, errors) {
         references(&config.get("requests"), &names, errors);
         configuration(&config, errors);
     }
 }
 
-fn request(request: &Spot<'_>, errors: &mut Errors) {
+fn request(request: &Field<'_>, errors: &mut Errors) {
     label(&request.get("name"), errors);
     let (exactly, first) = (request.get("exactly"), request.get("firstAvailable"));
     match (exactly.exists(), first.is_empty()) {
@@ -103,12 +103,12 @@ fn request(request: &Spot<'_>, errors: &mut Errors) {
         ),
         (true, false) => errors.invalid_as(
             request,
-            Shown::plain("null"),
+            BadValue::plain("null"),
             "exactly one of `exactly` or `firstAvailable` is required, but multiple fields are set",
         ),
         (true, true) => wanted(&exactly, errors),
         (false, false) => {
-            let parts = bounded(&first, MOST_ALTERNATIVES, errors);
+            let parts = bounded(&first, MAX_SUBREQUESTS, errors);
             for part in &parts {
                 label(&part.get("name"), errors);
                 wanted(part, errors);
@@ -118,8 +118,8 @@ fn request(request: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// What devices are wanted, and how many.
-fn wanted(request: &Spot<'_>, errors: &mut Errors) {
+/// Validates the devices that a request selects, and their count.
+fn wanted(request: &Field<'_>, errors: &mut Errors) {
     let class = request.get("deviceClassName");
     match class.is_empty() {
         true => errors.required(&class, ""),
@@ -143,19 +143,19 @@ fn wanted(request: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn selectors(list: &Spot<'_>, errors: &mut Errors) {
-    for selector in bounded(list, MOST, errors) {
+fn selectors(list: &Field<'_>, errors: &mut Errors) {
+    for selector in bounded(list, MAX_ITEMS, errors) {
         let cel = selector.get("cel");
         let expression = cel.get("expression");
         if !cel.exists() {
             errors.required(&cel, "");
-        } else if expression.text().len() > LONGEST_EXPRESSION {
-            errors.too_long(&expression, LONGEST_EXPRESSION);
+        } else if expression.text().len() > MAX_EXPRESSION_BYTES {
+            errors.too_long(&expression, MAX_EXPRESSION_BYTES);
         }
     }
 }
 
-fn toleration(toleration: &Spot<'_>, errors: &mut Errors) {
+fn toleration(toleration: &Field<'_>, errors: &mut Errors) {
     let (key, value) = (toleration.get("key"), toleration.get("value"));
     if !key.is_empty() {
         errors.faults(&key, name::qualified(&key.text()));
@@ -174,16 +174,16 @@ fn toleration(toleration: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Names of requests, or of the alternatives of one: `a`, `a/b`.
-fn references(list: &Spot<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
-    let items = bounded(list, MOST, errors);
+/// Validates references to requests or subrequests: `a`, `a/b`.
+fn references(list: &Field<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
+    let items = bounded(list, MAX_ITEMS, errors);
     for item in &items {
         reference(item, names, errors);
     }
     unique(&items, own_text, errors);
 }
 
-fn reference(item: &Spot<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
+fn reference(item: &Field<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
     let detail = "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
     let text = item.text();
     if text.split('/').count() > 2 {
@@ -197,7 +197,7 @@ fn reference(item: &Spot<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
     }
 }
 
-fn configuration(config: &Spot<'_>, errors: &mut Errors) {
+fn configuration(config: &Field<'_>, errors: &mut Errors) {
     let opaque = config.get("opaque");
     if !opaque.exists() {
         return errors.required(&opaque, "");
@@ -206,18 +206,18 @@ fn configuration(config: &Spot<'_>, errors: &mut Errors) {
     let parameters = opaque.get("parameters");
     if !parameters.exists() {
         errors.required(&parameters, "");
-    } else if parameters.json().len() > LONGEST_PARAMETERS {
-        errors.too_long(&parameters, LONGEST_PARAMETERS);
+    } else if parameters.json().len() > MAX_PARAMETERS_BYTES {
+        errors.too_long(&parameters, MAX_PARAMETERS_BYTES);
     } else if parameters.kind() != Some(crate::tree::Kind::Object) {
-        let shown = Shown::plain("\"<value omitted>\"");
+        let shown = BadValue::plain("\"<value omitted>\"");
         errors.invalid_as(&parameters, shown, "must be a valid JSON object");
     }
 }
 
-pub(super) fn class(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn class(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     selectors(&spec.get("selectors"), errors);
-    for config in bounded(&spec.get("config"), MOST, errors) {
+    for config in bounded(&spec.get("config"), MAX_ITEMS, errors) {
         configuration(&config, errors);
     }
     let resource = spec.get("extendedResourceName");
@@ -229,11 +229,11 @@ pub(super) fn class(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// The status of a claim: who uses it.
-pub(super) fn claim_status(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+/// Validates the status of a claim, including its consumers.
+pub(super) fn claim_status(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (status, before) = (new.get("status"), old.get("status"));
     let list = status.get("reservedFor");
-    let users = bounded(&list, MOST_USERS, errors);
+    let users = bounded(&list, MAX_RESERVED_FOR, errors);
     for user in &users {
         for field in ["resource", "name", "uid"] {
             let value = user.get(field);
@@ -254,7 +254,7 @@ pub(super) fn claim_status(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) 
     }
 }
 
-pub(super) fn slice(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn slice(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     csi_driver(&spec.get("driver"), errors);
     let pool = spec.get("pool");
@@ -301,12 +301,12 @@ pub(super) fn slice(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors)
         let detail = "only one of `sharedCounters` or `devices` is allowed";
         errors.invalid_as(&spec, "", detail);
     }
-    let rich = |device: Spot<'_>| {
+    let rich = |device: Field<'_>| {
         !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
     };
     let most = match list.items().any(rich) {
-        true => MOST_RICH_DEVICES,
-        false => MOST_DEVICES,
+        true => MAX_ADVANCED_DEVICES,
+        false => MAX_DEVICES,
     };
     let devices = bounded(&list, most, errors);
     let by_device = spec.get("perDeviceNodeSelection").flag();
@@ -314,18 +314,18 @@ pub(super) fn slice(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors)
         device(one, by_device, errors);
     }
     unique(&devices, own_name, errors);
-    let sets = bounded(&counters, MOST_COUNTERS, errors);
+    let sets = bounded(&counters, MAX_COUNTER_SETS, errors);
     for set in &sets {
         counted(set, "name", errors);
     }
     unique(&sets, own_name, errors);
 }
 
-/// Which of the fields say where devices can be used.
-fn places(spot: &Spot<'_>, fields: &[&str], empty: &str, errors: &mut Errors) -> Vec<String> {
+/// Returns those of `fields` that are set to select the nodes of a device.
+fn places(target: &Field<'_>, fields: &[&str], empty: &str, errors: &mut Errors) -> Vec<String> {
     let mut said = Vec::new();
     for field in fields {
-        let value = spot.get(field);
+        let value = target.get(field);
         if !value.exists() {
             continue;
         }
@@ -353,30 +353,30 @@ fn places(spot: &Spot<'_>, fields: &[&str], empty: &str, errors: &mut Errors) ->
     said
 }
 
-fn pool_name(pool: &Spot<'_>, errors: &mut Errors) {
+fn pool_name(pool: &Field<'_>, errors: &mut Errors) {
     let text = pool.text();
     if text.is_empty() {
         return errors.required(pool, "");
     }
-    if text.len() > LONGEST_POOL {
-        errors.too_long(pool, LONGEST_POOL);
+    if text.len() > MAX_POOL_NAME_BYTES {
+        errors.too_long(pool, MAX_POOL_NAME_BYTES);
     }
     for part in text.split('/') {
         errors.faults_of(pool, part, name::subdomain(part));
     }
 }
 
-fn label(spot: &Spot<'_>, errors: &mut Errors) {
-    errors.faults(spot, name::label(&spot.text()));
+fn label(target: &Field<'_>, errors: &mut Errors) {
+    errors.faults(target, name::label(&target.text()));
 }
 
-fn device(device: &Spot<'_>, by_device: bool, errors: &mut Errors) {
+fn device(device: &Field<'_>, by_device: bool, errors: &mut Errors) {
     label(&device.get("name"), errors);
     let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
     let count = attributes.len() + capacity.len();
-    if count > MOST {
+    if count > MAX_ITEMS {
         let detail =
-            format!("the total number of attributes and capacities must not exceed {MOST}");
+            format!("the total number of attributes and capacities must not exceed {MAX_ITEMS}");
         errors.invalid_as(device, count as i64, detail);
     }
     for (key, value) in attributes.entries() {
@@ -391,14 +391,14 @@ fn device(device: &Spot<'_>, by_device: bool, errors: &mut Errors) {
             errors.forbidden(&policy, "allowMultipleAllocations must be true");
         }
     }
-    for taint in bounded(&device.get("taints"), MOST_TAINTS, errors) {
+    for taint in bounded(&device.get("taints"), MAX_TAINTS, errors) {
         let (key, value) = (taint.get("key"), taint.get("value"));
         errors.faults(&key, name::qualified(&key.text()));
         errors.faults(&value, name::label_value(&value.text()));
         errors.one_of(&taint.get("effect"), &EFFECTS);
     }
     let list = device.get("consumesCounters");
-    let consumed = bounded(&list, MOST_CONSUMED, errors);
+    let consumed = bounded(&list, MAX_CONSUMED_COUNTER_SETS, errors);
     for set in &consumed {
         counted(set, "counterSet", errors);
     }
@@ -418,18 +418,18 @@ fn device(device: &Spot<'_>, by_device: bool, errors: &mut Errors) {
         }
     } else if fields.iter().any(|field| device.get(field).exists()) {
         let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
-        errors.invalid_as(device, Shown::plain("null"), detail);
+        errors.invalid_as(device, BadValue::plain("null"), detail);
     }
     binding_conditions(device, errors);
 }
 
-fn binding_conditions(device: &Spot<'_>, errors: &mut Errors) {
+fn binding_conditions(device: &Field<'_>, errors: &mut Errors) {
     let (good, bad) = (
         device.get("bindingConditions"),
         device.get("bindingFailureConditions"),
     );
     for list in [&good, &bad] {
-        let items = bounded(list, MOST_CONDITIONS, errors);
+        let items = bounded(list, MAX_CONDITIONS, errors);
         for item in &items {
             errors.faults(item, name::qualified(&item.text()));
         }
@@ -453,13 +453,13 @@ fn binding_conditions(device: &Spot<'_>, errors: &mut Errors) {
         ),
     ] {
         if missing.is_empty() && !there.is_empty() {
-            errors.invalid_as(missing, Shown::plain("null"), detail);
+            errors.invalid_as(missing, BadValue::plain("null"), detail);
         }
     }
 }
 
-/// Amounts that devices share: a set with a name, and what it has.
-fn counted(set: &Spot<'_>, field: &str, errors: &mut Errors) {
+/// Validates a named set of counters that devices share.
+fn counted(set: &Field<'_>, field: &str, errors: &mut Errors) {
     let (called, counters) = (set.get(field), set.get("counters"));
     match called.is_empty() {
         true => errors.required(&called, ""),
@@ -467,22 +467,22 @@ fn counted(set: &Spot<'_>, field: &str, errors: &mut Errors) {
     }
     if counters.is_empty() {
         errors.required(&counters, "");
-    } else if counters.len() > MOST {
-        return errors.too_many(&counters, MOST);
+    } else if counters.len() > MAX_ITEMS {
+        return errors.too_many(&counters, MAX_ITEMS);
     }
     for (key, _) in counters.entries() {
         errors.faults_of(&counters, key, name::label(key));
     }
 }
 
-fn attribute(value: &Spot<'_>, errors: &mut Errors) {
+fn attribute(value: &Field<'_>, errors: &mut Errors) {
     let fields = [
         "bool", "int", "string", "version", "bools", "ints", "strings", "versions",
     ];
-    let said: Vec<Spot<'_>> = fields
+    let said: Vec<Field<'_>> = fields
         .iter()
         .map(|f| value.get(f))
-        .filter(Spot::exists)
+        .filter(Field::exists)
         .collect();
     let version = value.get("version");
     if version.exists() && !is_semantic_version(&version.text()) {
@@ -490,8 +490,8 @@ fn attribute(value: &Spot<'_>, errors: &mut Errors) {
         errors.invalid(&version, detail);
     }
     for text in ["string", "version"].iter().map(|f| value.get(f)) {
-        if text.text().len() > LONGEST_VALUE {
-            errors.too_long(&text, LONGEST_VALUE);
+        if text.text().len() > MAX_VALUE_BYTES {
+            errors.too_long(&text, MAX_VALUE_BYTES);
         }
     }
     let detail = "exactly one value must be specified";
@@ -506,7 +506,7 @@ fn attribute(value: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Such as `1.2.3-rc.1+build`.
+/// Returns whether the text is a semantic version, such as `1.2.3-rc.1+build`.
 fn is_semantic_version(text: &str) -> bool {
     let (rest, build) = text.split_once('+').unwrap_or((text, "0"));
     let (numbers, stage) = rest.split_once('-').unwrap_or((rest, "0"));
@@ -526,8 +526,8 @@ fn is_semantic_version(text: &str) -> bool {
         && build.split('.').all(letters)
 }
 
-/// An identifier, with or without a domain before it.
-fn qualified(map: &Spot<'_>, key: &str, errors: &mut Errors) {
+/// Validates an identifier, with or without a domain before it.
+fn qualified(map: &Field<'_>, key: &str, errors: &mut Errors) {
     let own = match key.split('/').collect::<Vec<_>>()[..] {
         [own] => own,
         [domain, own] => {
@@ -542,18 +542,18 @@ fn qualified(map: &Spot<'_>, key: &str, errors: &mut Errors) {
         }
         _ => return,
     };
-    if own.len() > LONGEST_ID {
-        errors.too_long(map, LONGEST_ID);
+    if own.len() > MAX_ID_BYTES {
+        errors.too_long(map, MAX_ID_BYTES);
     }
     errors.faults_of(map, own, name::c_identifier(own));
 }
 
-fn full_name(spot: &Spot<'_>, errors: &mut Errors) {
-    let text = spot.text();
-    qualified(spot, &text, errors);
+fn full_name(target: &Field<'_>, errors: &mut Errors) {
+    let text = target.text();
+    qualified(target, &text, errors);
     if !text.contains('/') {
         let detail = "a fully qualified name must be a domain and a name separated by a slash";
-        errors.invalid(spot, detail);
+        errors.invalid(target, detail);
     }
 }
 
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn constraints_name_requests_that_are_there() {
+    fn constraints_must_refer_to_existing_requests() {
         let claim = |reference: &str| {
             let text = format!(
                 r#"{{"devices":{{"requests":[{{"name":"a","exactly":{{"deviceClassName":"c","allocationMode":"All"}}}}],
@@ -581,7 +581,7 @@ mod tests {
             );
             let tree = Tree::parse(text.into()).unwrap();
             let mut errors = Errors::default();
-            super::claim(&Spot::root(&tree), &mut errors);
+            super::claim(&Field::root(&tree), &mut errors);
             errors
                 .0
                 .iter()

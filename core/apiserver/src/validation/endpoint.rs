@@ -1,21 +1,21 @@
-//! Where the pods of a service are: Endpoints and EndpointSlice.
+//! Validates Endpoints and EndpointSlices.
 
 use super::{
     address::{address, canonical_address, reachable},
+    field::{Errors, Field},
     metadata::labels,
     name,
     service::{PROTOCOLS, port_name, port_number},
-    spot::{Errors, Spot},
 };
 use std::{collections::BTreeSet, net::IpAddr};
 
-const MOST_ENDPOINTS: usize = 1000;
-const MOST_ADDRESSES: usize = 100;
-const MOST_PORTS: usize = 20_000;
-const MOST_LABELS: usize = 16;
-const MOST_HINTS: usize = 8;
+const MAX_ENDPOINTS: usize = 1000;
+const MAX_ADDRESSES: usize = 100;
+const MAX_PORTS: usize = 20_000;
+const MAX_TOPOLOGY_LABELS: usize = 16;
+const MAX_HINTS: usize = 8;
 
-pub(super) fn endpoints(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn endpoints(object: &Field<'_>, errors: &mut Errors) {
     for subset in object.get("subsets").items() {
         let (ready, other) = (subset.get("addresses"), subset.get("notReadyAddresses"));
         if ready.is_empty() && other.is_empty() {
@@ -46,13 +46,13 @@ pub(super) fn endpoints(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn slice(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn slice(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (kind, endpoints) = (new.get("addressType"), new.get("endpoints"));
     errors.one_of(&kind, &["FQDN", "IPv4", "IPv6"]);
     slice_ports(&new.get("ports"), errors);
     if old.is_none_or(|old| !old.get("endpoints").same(&endpoints)) {
-        if endpoints.len() > MOST_ENDPOINTS {
-            errors.too_many(&endpoints, MOST_ENDPOINTS);
+        if endpoints.len() > MAX_ENDPOINTS {
+            errors.too_many(&endpoints, MAX_ENDPOINTS);
         } else {
             for endpoint in endpoints.items() {
                 slice_endpoint(&endpoint, &kind.text(), errors);
@@ -64,9 +64,9 @@ pub(super) fn slice(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors)
     }
 }
 
-fn slice_ports(ports: &Spot<'_>, errors: &mut Errors) {
-    if ports.len() > MOST_PORTS {
-        return errors.too_many(ports, MOST_PORTS);
+fn slice_ports(ports: &Field<'_>, errors: &mut Errors) {
+    if ports.len() > MAX_PORTS {
+        return errors.too_many(ports, MAX_PORTS);
     }
     let mut names = BTreeSet::new();
     for port in ports.items() {
@@ -83,12 +83,12 @@ fn slice_ports(ports: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn slice_endpoint(endpoint: &Spot<'_>, kind: &str, errors: &mut Errors) {
+fn slice_endpoint(endpoint: &Field<'_>, kind: &str, errors: &mut Errors) {
     let addresses = endpoint.get("addresses");
     if addresses.is_empty() {
         errors.required(&addresses, "must contain at least 1 address");
-    } else if addresses.len() > MOST_ADDRESSES {
-        errors.too_many(&addresses, MOST_ADDRESSES);
+    } else if addresses.len() > MAX_ADDRESSES {
+        errors.too_many(&addresses, MAX_ADDRESSES);
     }
     for item in addresses.items() {
         let before = errors.0.len();
@@ -121,8 +121,8 @@ fn slice_endpoint(endpoint: &Spot<'_>, kind: &str, errors: &mut Errors) {
         errors.faults(&node, name::subdomain(&node.text()));
     }
     let topology = endpoint.get("deprecatedTopology");
-    if topology.len() > MOST_LABELS {
-        errors.too_many(&topology, MOST_LABELS);
+    if topology.len() > MAX_TOPOLOGY_LABELS {
+        errors.too_many(&topology, MAX_TOPOLOGY_LABELS);
     }
     labels(&topology, errors);
     let host = endpoint.get("hostname");
@@ -132,8 +132,8 @@ fn slice_endpoint(endpoint: &Spot<'_>, kind: &str, errors: &mut Errors) {
     let hints = endpoint.get("hints");
     for field in ["forZones", "forNodes"] {
         let list = hints.get(field);
-        if list.len() > MOST_HINTS {
-            return errors.too_many(&list, MOST_HINTS);
+        if list.len() > MAX_HINTS {
+            return errors.too_many(&list, MAX_HINTS);
         }
         let mut names = BTreeSet::new();
         for hint in list.items() {

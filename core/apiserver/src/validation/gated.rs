@@ -1,12 +1,12 @@
-//! Updates of a pod that has scheduling gates: its choice of nodes may only get narrower.
+//! Validates updates of a pod with scheduling gates, whose choice of nodes may only get narrower.
 //!
 //! Admission adds node selectors when a pod is created, and an update must not undo that.
 
-use super::spot::{Errors, Spot};
+use super::field::{Errors, Field};
 
-pub(super) fn placement(now: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn placement(now: &Field<'_>, before: &Field<'_>, errors: &mut Errors) {
     let (selector, was) = (now.get("nodeSelector"), before.get("nodeSelector"));
-    let is_kept = |(key, value): (&str, Spot<'_>)| {
+    let is_kept = |(key, value): (&str, Field<'_>)| {
         let is = selector.get(key);
         is.exists() && is.same(&value)
     };
@@ -36,9 +36,9 @@ pub(super) fn placement(now: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) 
     }
 }
 
-fn is_narrowed(term: &Spot<'_>, was: &Spot<'_>) -> bool {
+fn is_narrowed(term: &Field<'_>, was: &Field<'_>) -> bool {
     let lists = ["matchExpressions", "matchFields"];
-    let is_empty = |term: &Spot<'_>| lists.iter().all(|list| term.get(list).is_empty());
+    let is_empty = |term: &Field<'_>| lists.iter().all(|list| term.get(list).is_empty());
     // An empty term selects no node, so any requirement would widen it.
     if is_empty(was) {
         return is_empty(term);

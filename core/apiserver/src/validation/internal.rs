@@ -1,16 +1,17 @@
-//! Values as some of upstream's messages show them: by the fields of Go's internal types, absent ones included. Such a message
-//! is compared by clients, and the difference of two specs in it is what tells people which field they may not change.
+//! Formats values as Go's internal types, absent fields included, for the Kubernetes messages that
+//! print them. Clients compare these messages, and the diff of two specs in one shows users which
+//! field is immutable.
 
-use super::spot::Spot;
-use crate::{status::Shown, tree::Kind};
+use super::field::Field;
+use crate::{status::BadValue, tree::Kind};
 use std::{collections::BTreeMap, sync::LazyLock};
 
 /// Go name, JSON name, shape.
-type Field = (&'static str, &'static str, &'static str);
+type GoField = (&'static str, &'static str, &'static str);
 
-static TYPES: LazyLock<BTreeMap<&str, Vec<Field>>> = LazyLock::new(|| {
+static TYPES: LazyLock<BTreeMap<&str, Vec<GoField>>> = LazyLock::new(|| {
     let mut types = BTreeMap::new();
-    let mut fields: &mut Vec<Field> = &mut Vec::new();
+    let mut fields: &mut Vec<GoField> = &mut Vec::new();
     for line in include_str!("internal.txt").lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["#", ..] => {}
@@ -34,34 +35,34 @@ fn null() -> Value {
     Value::Text("null".into())
 }
 
-/// The place's value as `of` shows it, such as `core.PodSpec`.
-pub(super) fn value(spot: &Spot<'_>, of: &str) -> Value {
-    struct_value(spot, spot, of)
+/// Returns a field's value as the Go type `of`, such as `core.PodSpec`.
+pub(super) fn value(target: &Field<'_>, of: &str) -> Value {
+    struct_value(target, target, of)
 }
 
-/// The place's value in one line.
-pub(super) fn show(spot: &Spot<'_>, of: &str) -> Shown {
-    value(spot, of).shown()
+/// Formats a field's value on one line.
+pub(super) fn show(target: &Field<'_>, of: &str) -> BadValue {
+    value(target, of).shown()
 }
 
-/// A map, which Go writes in the order of its keys; an absent one as `null`.
-pub(super) fn map(spot: &Spot<'_>) -> Shown {
-    field_value(spot, spot, "M").shown()
+/// Returns a map, which Go writes in the order of its keys; an absent one as `null`.
+pub(super) fn map(target: &Field<'_>) -> BadValue {
+    field_value(target, target, "M").shown()
 }
 
-fn struct_value(spot: &Spot<'_>, parent: &Spot<'_>, of: &str) -> Value {
+fn struct_value(target: &Field<'_>, parent: &Field<'_>, of: &str) -> Value {
     let mut out = Vec::new();
     for (go, json, shape) in TYPES.get(of).into_iter().flatten() {
         if *shape == "m" {
-            // metadata is embedded, and shows what it has
-            let metadata = spot.get(json);
+            // Metadata is embedded, and prints only the fields that are set.
+            let metadata = target.get(json);
             let fields = metadata.entries().filter(|(_, v)| !v.is_empty());
             out.extend(
                 fields.map(|(k, v)| (k.to_owned(), plain(&v, k == "labels" || k == "annotations"))),
             );
             continue;
         }
-        // what hosts share is in the spec itself where clients see it
+        // In the public API, the host namespace fields are in the pod's spec itself.
         let of_spec = of == "core.PodSecurityContext"
             && [
                 "hostNetwork",
@@ -74,14 +75,14 @@ fn struct_value(spot: &Spot<'_>, parent: &Spot<'_>, of: &str) -> Value {
         let field = if of_spec {
             parent.get(json)
         } else {
-            spot.get(json)
+            target.get(json)
         };
-        out.push(((*go).to_owned(), field_value(&field, spot, shape)));
+        out.push(((*go).to_owned(), field_value(&field, target, shape)));
     }
     Value::Map(out)
 }
 
-fn field_value(field: &Spot<'_>, parent: &Spot<'_>, shape: &str) -> Value {
+fn field_value(field: &Field<'_>, parent: &Field<'_>, shape: &str) -> Value {
     let text = |text: &str| Value::Text(text.to_owned());
     match (shape.split_at(1), field.exists()) {
         (("p" | "l" | "r" | "M" | "R", _), false) => null(),
@@ -101,12 +102,12 @@ fn field_value(field: &Spot<'_>, parent: &Spot<'_>, shape: &str) -> Value {
     }
 }
 
-/// A value as clients see it. Go sorts maps.
-fn plain(spot: &Spot<'_>, sorted: bool) -> Value {
-    match spot.kind() {
-        Some(Kind::Array) => Value::List(spot.items().map(|i| plain(&i, sorted)).collect()),
+/// Returns a value as clients see it. Go sorts maps.
+fn plain(target: &Field<'_>, sorted: bool) -> Value {
+    match target.kind() {
+        Some(Kind::Array) => Value::List(target.items().map(|i| plain(&i, sorted)).collect()),
         Some(Kind::Object) => {
-            let fields = spot
+            let fields = target
                 .entries()
                 .map(|(k, v)| (k.to_owned(), plain(&v, sorted)));
             let mut fields: Vec<_> = fields.collect();
@@ -115,19 +116,19 @@ fn plain(spot: &Spot<'_>, sorted: bool) -> Value {
             }
             Value::Map(fields)
         }
-        _ => Value::Text(spot.json()),
+        _ => Value::Text(target.json()),
     }
 }
 
 impl Value {
-    /// The value in one line.
-    pub(super) fn shown(&self) -> Shown {
+    /// Returns the value in one line.
+    pub(super) fn shown(&self) -> BadValue {
         let mut out = String::new();
         self.line(&mut out);
-        Shown::plain(out)
+        BadValue::plain(out)
     }
 
-    /// The field of a struct.
+    /// Returns the field of a struct.
     pub(super) fn field(&mut self, name: &str) -> Option<&mut Self> {
         match self {
             Self::Map(fields) => fields.iter_mut().find(|(k, _)| k == name).map(|(_, v)| v),
@@ -142,14 +143,14 @@ impl Value {
         }
     }
 
-    /// Takes the value of a field away.
+    /// Clears the value of a field.
     pub(super) fn clear(&mut self, name: &str) {
         if let Some(field) = self.field(name) {
             *field = null();
         }
     }
 
-    /// The items of a field that is a list.
+    /// Returns the items of a field that is a list.
     pub(super) fn items_of(&mut self, name: &str) -> &mut [Self] {
         match self.field(name) {
             Some(Self::List(items)) => items,
@@ -215,7 +216,7 @@ impl Value {
     }
 }
 
-/// What differs, as a unified diff with three lines around each change.
+/// Returns a unified diff with three lines of context.
 pub(super) fn difference(old: &Value, new: &Value) -> String {
     let text = |value: &Value| {
         let mut out = Vec::new();
@@ -225,7 +226,7 @@ pub(super) fn difference(old: &Value, new: &Value) -> String {
     unified(&text(old), &text(new))
 }
 
-/// Pairs of lines that stay, in order: a longest common subsequence.
+/// Returns the pairs of unchanged lines, in order: a longest common subsequence.
 fn common(old: &[String], new: &[String]) -> Vec<(usize, usize)> {
     let head = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let rest = (old.len() - head).min(new.len() - head);
@@ -234,7 +235,7 @@ fn common(old: &[String], new: &[String]) -> Vec<(usize, usize)> {
         .count();
     let (a, b) = (&old[head..old.len() - tail], &new[head..new.len() - tail]);
     let mut pairs: Vec<(usize, usize)> = (0..head).map(|i| (i, i)).collect();
-    // beyond a million cells everything between head and tail counts as changed
+    // Beyond a million cells everything between head and tail counts as changed.
     if a.len() * b.len() <= 1_000_000 {
         let width = b.len() + 1;
         let mut longest = vec![0u32; (a.len() + 1) * width];
@@ -263,8 +264,8 @@ fn common(old: &[String], new: &[String]) -> Vec<(usize, usize)> {
 }
 
 fn unified(old: &[String], new: &[String]) -> String {
-    const AROUND: usize = 3;
-    // each line with its sign and its place on both sides
+    const CONTEXT_LINES: usize = 3;
+    // Each line with its sign and its place on both sides.
     let mut all: Vec<(char, &str, usize, usize)> = Vec::new();
     let (mut i, mut j) = (0, 0);
     let end = (old.len(), new.len());
@@ -286,11 +287,12 @@ fn unified(old: &[String], new: &[String]) -> String {
     let mut out = String::new();
     let mut rest = &changes[..];
     while let Some(first) = rest.first() {
-        let close = |pair: &[usize]| pair[1] - pair[0] <= 2 * AROUND + 1;
+        let close = |pair: &[usize]| pair[1] - pair[0] <= 2 * CONTEXT_LINES + 1;
         let count = rest.windows(2).take_while(|pair| close(pair)).count() + 1;
         let last = rest[count - 1];
         rest = &rest[count..];
-        let hunk = &all[first.saturating_sub(AROUND)..(last + AROUND + 1).min(all.len())];
+        let hunk =
+            &all[first.saturating_sub(CONTEXT_LINES)..(last + CONTEXT_LINES + 1).min(all.len())];
         let range = |start: usize, without: char| {
             let len = hunk.iter().filter(|l| l.0 != without).count();
             match len {
@@ -314,13 +316,13 @@ mod tests {
     use crate::tree::Tree;
 
     #[test]
-    fn a_change_is_shown_with_its_surroundings() {
+    fn diff_has_context_lines() {
         let claim = |mode: &str| {
             let text = format!(
                 r#"{{"accessModes":["{mode}"],"resources":{{"requests":{{"storage":"1Gi"}}}}}}"#
             );
             let tree = Tree::parse(text.into()).unwrap();
-            value(&Spot::root(&tree), "core.PersistentVolumeClaimSpec")
+            value(&Field::root(&tree), "core.PersistentVolumeClaimSpec")
         };
         assert_eq!(
             difference(&claim("ReadWriteOnce"), &claim("ReadWriteMany")),
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_far_apart_are_told_apart() {
+    fn distant_changes_get_separate_hunks() {
         let lines = |text: &str| text.chars().map(String::from).collect::<Vec<_>>();
         assert_eq!(
             unified(&lines("abcdefghijklm"), &lines("xbcdefghijklmn")),

@@ -1,26 +1,28 @@
-//! Job and CronJob.
+//! Validates Jobs and CronJobs.
 
 use super::{
-    cron, internal,
+    cron,
+    field::{Errors, Field},
+    internal,
     name::{self, is_label},
     pod,
     reference::prefixed_path,
     selector::label_selector,
-    spot::{Errors, Spot},
     workload,
 };
-use crate::status::{FieldError, FieldErrorKind, Shown};
+use crate::status::{BadValue, FieldError, FieldErrorKind};
 use std::collections::BTreeSet;
 
-const HIGH_COMPLETIONS: i64 = 100_000;
-const HIGH_LIMIT: i64 = 10_000;
-const LONGEST_MANAGER: usize = 63;
-const MOST_RULES: usize = 20;
-const MOST_EXIT_CODES: usize = 255;
-const LONGEST_INDEXES: usize = 64 * 1024;
-const LONGEST_CRON_JOB: usize = 52;
+const COMPLETIONS_SOFT_LIMIT: i64 = 100_000;
+const MAX_ABOVE_SOFT_LIMIT: i64 = 10_000;
+const MAX_MANAGED_BY_BYTES: usize = 63;
+const MAX_POLICY_RULES: usize = 20;
+const MAX_EXIT_CODES: usize = 255;
+const MAX_INDEXES_BYTES: usize = 64 * 1024;
+const MAX_CRON_JOB_NAME_BYTES: usize = 52;
 
-/// Labels by which a job's pods are known: key, and whether the value is the job's UID (or else its name).
+/// The labels that identify a Job's pods: the key, and whether the value is the Job's UID (or else
+/// its name).
 pub(crate) const LABELS: [(&str, bool); 4] = [
     ("controller-uid", true),
     ("job-name", false),
@@ -28,7 +30,7 @@ pub(crate) const LABELS: [(&str, bool); 4] = [
     ("batch.kubernetes.io/job-name", false),
 ];
 
-pub(super) fn job(job: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn job(job: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (metadata, spec) = (job.get("metadata"), job.get("spec"));
     generated_selector(job, old, errors);
     checked_spec(&spec, errors);
@@ -41,7 +43,7 @@ pub(super) fn job(job: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
     }
 }
 
-fn generated_selector(job: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+fn generated_selector(job: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (metadata, spec) = (job.get("metadata"), job.get("spec"));
     let selector = spec.get("selector");
     if spec.get("manualSelector").flag() || !selector.exists() {
@@ -54,7 +56,7 @@ fn generated_selector(job: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Error
     let template = spec.get("template");
     let of_template = template.get("metadata");
     let labels = of_template.get("labels");
-    // jobs of old servers have the first two only
+    // Jobs created by old servers have only the first two labels.
     let count = match old.is_some_and(|old| !has_new_labels(old)) {
         true => 2,
         false => LABELS.len(),
@@ -69,7 +71,7 @@ fn generated_selector(job: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Error
             ));
         } else if is.text() != want.text() {
             let path = format!("{}[{key}]", labels.path());
-            let shown = Shown::plain(labels.json());
+            let shown = BadValue::plain(labels.json());
             let detail = format!("must be '{}'", want.text());
             errors.push(FieldError::invalid(path, shown, detail));
         }
@@ -83,7 +85,7 @@ fn generated_selector(job: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Error
     }
 }
 
-fn has_new_labels(job: &Spot<'_>) -> bool {
+fn has_new_labels(job: &Field<'_>) -> bool {
     let spec = job.get("spec");
     let template = spec.get("template");
     let metadata = template.get("metadata");
@@ -91,11 +93,11 @@ fn has_new_labels(job: &Spot<'_>) -> bool {
     LABELS[2..].iter().all(|(key, _)| labels.get(key).exists())
 }
 
-fn is_indexed(spec: &Spot<'_>) -> bool {
+fn is_indexed(spec: &Field<'_>) -> bool {
     spec.get("completionMode").text() == "Indexed"
 }
 
-fn checked_spec(spec: &Spot<'_>, errors: &mut Errors) {
+fn checked_spec(spec: &Field<'_>, errors: &mut Errors) {
     job_spec(spec, errors);
     let selector = spec.get("selector");
     let before = errors.0.len();
@@ -108,10 +110,10 @@ fn checked_spec(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn job_spec(spec: &Spot<'_>, errors: &mut Errors) {
+fn job_spec(spec: &Field<'_>, errors: &mut Errors) {
     let most = |field: &str, most: i64| {
-        let spot = spec.get(field);
-        spot.number().is_some_and(|n| n > most)
+        let target = spec.get(field);
+        target.number().is_some_and(|n| n > most)
     };
     for field in [
         "parallelism",
@@ -135,8 +137,8 @@ fn job_spec(spec: &Spot<'_>, errors: &mut Errors) {
     let manager = spec.get("managedBy");
     if manager.exists() {
         prefixed_path(&manager, errors);
-        if manager.text().len() > LONGEST_MANAGER {
-            errors.too_long(&manager, LONGEST_MANAGER);
+        if manager.text().len() > MAX_MANAGED_BY_BYTES {
+            errors.too_long(&manager, MAX_MANAGED_BY_BYTES);
         }
     }
     let mode = spec.get("completionMode");
@@ -147,9 +149,9 @@ fn job_spec(spec: &Spot<'_>, errors: &mut Errors) {
         if !completions.exists() {
             errors.required(&completions, "when completion mode is Indexed");
         }
-        if most("parallelism", HIGH_COMPLETIONS) {
+        if most("parallelism", COMPLETIONS_SOFT_LIMIT) {
             let detail = format!(
-                "must be less than or equal to {HIGH_COMPLETIONS} when completion mode is Indexed"
+                "must be less than or equal to {COMPLETIONS_SOFT_LIMIT} when completion mode is Indexed"
             );
             errors.invalid(&parallelism, detail);
         }
@@ -159,29 +161,29 @@ fn job_spec(spec: &Spot<'_>, errors: &mut Errors) {
         {
             errors.invalid(&failed, "must be less than or equal to completions");
         }
-        if most("maxFailedIndexes", HIGH_COMPLETIONS) {
-            let detail = format!("must be less than or equal to {HIGH_COMPLETIONS}");
+        if most("maxFailedIndexes", COMPLETIONS_SOFT_LIMIT) {
+            let detail = format!("must be less than or equal to {COMPLETIONS_SOFT_LIMIT}");
             errors.invalid(&failed, detail);
         }
-        if most("completions", HIGH_COMPLETIONS) && per_index.exists() {
+        if most("completions", COMPLETIONS_SOFT_LIMIT) && per_index.exists() {
             if !failed.exists() {
                 let detail =
-                    format!("must be specified when completions is above {HIGH_COMPLETIONS}");
+                    format!("must be specified when completions is above {COMPLETIONS_SOFT_LIMIT}");
                 errors.required(&failed, &detail);
             }
             for field in ["parallelism", "maxFailedIndexes"] {
-                if most(field, HIGH_LIMIT) {
+                if most(field, MAX_ABOVE_SOFT_LIMIT) {
                     let detail = format!(
-                        "must be less than or equal to {HIGH_LIMIT} when completions are above {HIGH_COMPLETIONS} and used with backoff limit per index"
+                        "must be less than or equal to {MAX_ABOVE_SOFT_LIMIT} when completions are above {COMPLETIONS_SOFT_LIMIT} and used with backoff limit per index"
                     );
                     errors.invalid(&spec.get(field), detail);
                 }
             }
         }
     } else if !mode.exists() || mode.text() == "NonIndexed" {
-        for spot in [&per_index, &failed] {
-            if spot.exists() {
-                errors.invalid(spot, "requires indexed completion mode");
+        for target in [&per_index, &failed] {
+            if target.exists() {
+                errors.invalid(target, "requires indexed completion mode");
             }
         }
     }
@@ -220,20 +222,20 @@ fn job_spec(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Complains of a value that is missing, telling the good ones, or that is none of them.
-fn known(spot: &Spot<'_>, values: &[&str], errors: &mut Errors) {
-    if spot.is_empty() {
+/// Rejects a value that is missing or not in `values`. Both errors list the supported values.
+fn known(target: &Field<'_>, values: &[&str], errors: &mut Errors) {
+    if target.is_empty() {
         let all: Vec<String> = values.iter().map(|v| format!("{v:?}")).collect();
-        errors.required(spot, &format!("valid values: [{}]", all.join(" ")));
-    } else if !values.contains(&&*spot.text()) {
-        errors.not_supported(spot, values);
+        errors.required(target, &format!("valid values: [{}]", all.join(" ")));
+    } else if !values.contains(&&*target.text()) {
+        errors.not_supported(target, values);
     }
 }
 
-fn failure_policy(spec: &Spot<'_>, policy: &Spot<'_>, errors: &mut Errors) {
+fn failure_policy(spec: &Field<'_>, policy: &Field<'_>, errors: &mut Errors) {
     let rules = policy.get("rules");
-    if rules.len() > MOST_RULES {
-        errors.too_many(&rules, MOST_RULES);
+    if rules.len() > MAX_POLICY_RULES {
+        errors.too_many(&rules, MAX_POLICY_RULES);
     }
     let template = spec.get("template");
     let pod = template.get("spec");
@@ -258,8 +260,8 @@ fn failure_policy(spec: &Spot<'_>, policy: &Spot<'_>, errors: &mut Errors) {
         if codes.exists() {
             exit_codes(&codes, &names, errors);
         }
-        if conditions.len() > MOST_RULES {
-            errors.too_many(&conditions, MOST_RULES);
+        if conditions.len() > MAX_POLICY_RULES {
+            errors.too_many(&conditions, MAX_POLICY_RULES);
         }
         for pattern in conditions.items() {
             let kind = pattern.get("type");
@@ -279,13 +281,13 @@ fn failure_policy(spec: &Spot<'_>, policy: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// An error that shows no value.
-fn wrong(spot: &Spot<'_>, detail: &str, errors: &mut Errors) {
+/// Records an error without a value.
+fn wrong(target: &Field<'_>, detail: &str, errors: &mut Errors) {
     let kind = FieldErrorKind::Invalid;
-    errors.push(FieldError::new(kind, spot.path(), None, detail));
+    errors.push(FieldError::new(kind, target.path(), None, detail));
 }
 
-fn exit_codes(codes: &Spot<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
+fn exit_codes(codes: &Field<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
     let operator = codes.get("operator");
     known(&operator, &["In", "NotIn"], errors);
     let container = codes.get("containerName");
@@ -297,10 +299,10 @@ fn exit_codes(codes: &Spot<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
     }
     let values = codes.get("values");
     if values.is_empty() {
-        let shown = Shown::plain(values.json());
+        let shown = BadValue::plain(values.json());
         errors.invalid_as(&values, shown, "at least one value is required");
-    } else if values.len() > MOST_EXIT_CODES {
-        errors.too_many(&values, MOST_EXIT_CODES);
+    } else if values.len() > MAX_EXIT_CODES {
+        errors.too_many(&values, MAX_EXIT_CODES);
     }
     let mut seen = BTreeSet::new();
     for value in values.items() {
@@ -316,14 +318,14 @@ fn exit_codes(codes: &Spot<'_>, names: &BTreeSet<String>, errors: &mut Errors) {
     }
 }
 
-fn success_policy(policy: &Spot<'_>, completions: i64, errors: &mut Errors) {
+fn success_policy(policy: &Field<'_>, completions: i64, errors: &mut Errors) {
     let rules = policy.get("rules");
     if rules.is_empty() {
         let detail = "at least one rules must be specified when the successPolicy is specified";
         errors.required(&rules, detail);
     }
-    if rules.len() > MOST_RULES {
-        errors.too_many(&rules, MOST_RULES);
+    if rules.len() > MAX_POLICY_RULES {
+        errors.too_many(&rules, MAX_POLICY_RULES);
     }
     for rule in rules.items() {
         let (count, indexes) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
@@ -333,8 +335,8 @@ fn success_policy(policy: &Spot<'_>, completions: i64, errors: &mut Errors) {
         }
         let mut total = 0;
         if indexes.exists() {
-            if indexes.text().len() > LONGEST_INDEXES {
-                errors.too_long(&indexes, LONGEST_INDEXES);
+            if indexes.text().len() > MAX_INDEXES_BYTES {
+                errors.too_long(&indexes, MAX_INDEXES_BYTES);
             }
             match indexes_of(&indexes.text(), completions) {
                 Ok(all) => total = all.iter().map(|(from, to)| to - from + 1).sum(),
@@ -358,7 +360,7 @@ fn success_policy(policy: &Spot<'_>, completions: i64, errors: &mut Errors) {
     }
 }
 
-/// Ranges such as `1,3-5`.
+/// Parses index ranges such as `1,3-5`.
 fn indexes_of(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
     let mut all: Vec<(i64, i64)> = Vec::new();
     let number = |part: &str| {
@@ -391,10 +393,10 @@ fn indexes_of(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
     Ok(all)
 }
 
-pub(super) fn job_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn job_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     job(new, Some(old), errors);
     let (spec, before) = (new.get("spec"), old.get("spec"));
-    // upstream checks the spec twice here, and answers so
+    // Kubernetes validates the spec twice here, and reports its errors twice.
     checked_spec(&spec, errors);
     let completions = spec.get("completions");
     let was = before.get("completions");
@@ -422,7 +424,7 @@ pub(super) fn job_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
         let (new, old) = (spec.get(name), before.get(name));
         if !new.same(&old) {
             let shown = match (new.exists(), of) {
-                (false, _) => Shown::plain("null"),
+                (false, _) => BadValue::plain("null"),
                 (true, "") => new.shown(),
                 (true, of) => internal::show(&new, of),
             };
@@ -431,8 +433,9 @@ pub(super) fn job_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// The template stays, but for where the pods of a job that is suspended may go, and what they need.
-fn template_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+/// Validates an update of the template. It is immutable, except for the scheduling constraints and
+/// resources of a suspended Job.
+fn template_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (spec, before) = (new.get("spec"), old.get("spec"));
     let (template, was) = (spec.get("template"), before.get("template"));
     let status = old.get("status");
@@ -455,8 +458,8 @@ fn template_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// What of a pod's spec must stay, but for its affinity.
-fn kept(pod: &Spot<'_>) -> internal::Value {
+/// Returns the immutable part of a pod's spec, without its affinity.
+fn kept(pod: &Field<'_>) -> internal::Value {
     let mut value = internal::value(pod, "core.PodSpec");
     for name in ["NodeSelector", "Tolerations", "SchedulingGates", "Affinity"] {
         value.clear(name);
@@ -469,16 +472,16 @@ fn kept(pod: &Spot<'_>) -> internal::Value {
     value
 }
 
-fn is_true(status: &Spot<'_>, condition: &str) -> bool {
+fn is_true(status: &Field<'_>, condition: &str) -> bool {
     let conditions = status.get("conditions");
     conditions
         .items()
         .any(|c| c.get("type").text() == condition && c.get("status").text() == "True")
 }
 
-pub(super) fn job_status(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn job_status(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (spec, status, before) = (new.get("spec"), new.get("status"), old.get("status"));
-    let count = |status: &Spot<'_>, name| status.get(name).number().unwrap_or(0);
+    let count = |status: &Field<'_>, name| status.get(name).number().unwrap_or(0);
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
         errors.not_negative(&status.get(name));
     }
@@ -569,7 +572,7 @@ pub(super) fn job_status(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn cron_job(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn cron_job(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (metadata, spec) = (new.get("metadata"), new.get("spec"));
     let before = old.map(|old| old.get("spec"));
     let (schedule, zone) = (spec.get("schedule"), spec.get("timeZone"));
@@ -608,12 +611,12 @@ pub(super) fn cron_job(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Erro
     errors.not_negative(&spec.get("successfulJobsHistoryLimit"));
     errors.not_negative(&spec.get("failedJobsHistoryLimit"));
     let name = metadata.get("name");
-    if old.is_none() && name.text().len() > LONGEST_CRON_JOB {
+    if old.is_none() && name.text().len() > MAX_CRON_JOB_NAME_BYTES {
         errors.invalid(&name, "must be no more than 52 characters");
     }
 }
 
-fn time_zone(zone: &Spot<'_>, errors: &mut Errors) {
+fn time_zone(zone: &Field<'_>, errors: &mut Errors) {
     let name = zone.text();
     if name.is_empty() {
         return errors.invalid(zone, "timeZone must be nil or non-empty string");

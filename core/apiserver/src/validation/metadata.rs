@@ -1,15 +1,15 @@
-//! What all kinds have in common.
+//! Validates the object metadata that all kinds share.
 
 use super::{
+    field::{Errors, Field},
     name::{self, Faults},
-    spot::{Errors, Spot},
 };
 use crate::{kinds::Kind, status::go_quote};
 
-/// All annotations of an object together, keys included.
-const ANNOTATIONS: usize = 256 * 1024;
+/// The maximum total size of an object's annotations, keys included.
+const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 
-/// The form of a kind's names.
+/// Returns the name validation of a kind.
 fn form(kind: &Kind) -> fn(&str) -> Faults {
     match (&*kind.group, &*kind.plural) {
         _ if kind.custom => name::subdomain,
@@ -24,12 +24,12 @@ fn form(kind: &Kind) -> fn(&str) -> Faults {
     }
 }
 
-pub(super) fn create(kind: &Kind, object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn create(kind: &Kind, object: &Field<'_>, errors: &mut Errors) {
     let metadata = object.get("metadata");
     let form = form(kind);
     let generate = metadata.get("generateName");
     if !generate.is_empty() {
-        // what follows the dash makes it good
+        // A trailing dash is valid, because a suffix follows it.
         let text = generate.text();
         let mut whole = text.into_owned();
         if whole.len() > 1 && whole.ends_with('-') {
@@ -62,8 +62,9 @@ pub(super) fn create(kind: &Kind, object: &Spot<'_>, errors: &mut Errors) {
     common(&metadata, errors);
 }
 
-/// What upstream checks for all kinds alike, and then for the kind itself: so most errors come more than once.
-pub(super) fn update(kind: &Kind, new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+/// Validates the metadata of an update. Kubernetes checks it once generically and again for the
+/// kind, so most errors are reported more than once.
+pub(super) fn update(kind: &Kind, new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (new, old) = (new.get("metadata"), old.get("metadata"));
     common(&new, errors);
     change(&new, &old, errors);
@@ -73,7 +74,7 @@ pub(super) fn update(kind: &Kind, new: &Spot<'_>, old: &Spot<'_>, errors: &mut E
     }
 }
 
-fn change(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+fn change(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     if old.get("deletionTimestamp").exists() {
         let before = old.get("finalizers");
         let before = std::collections::BTreeSet::from_iter(before.texts());
@@ -109,14 +110,14 @@ fn change(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     common(new, errors);
 }
 
-fn common(metadata: &Spot<'_>, errors: &mut Errors) {
+fn common(metadata: &Field<'_>, errors: &mut Errors) {
     labels(&metadata.get("labels"), errors);
     annotations(&metadata.get("annotations"), errors);
     owners(metadata, errors);
 }
 
-/// Labels, or whatever has their form.
-pub(super) fn labels(labels: &Spot<'_>, errors: &mut Errors) {
+/// Validates labels, or another map of the same format.
+pub(super) fn labels(labels: &Field<'_>, errors: &mut Errors) {
     for (key, value) in labels.entries() {
         errors.faults_of(labels, key, name::qualified(key));
         let value = value.text();
@@ -124,22 +125,22 @@ pub(super) fn labels(labels: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn annotations(annotations: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn annotations(annotations: &Field<'_>, errors: &mut Errors) {
     let mut size = 0;
     for (key, value) in annotations.entries() {
         errors.faults_of(annotations, key, name::qualified(&key.to_lowercase()));
         size += key.len() + value.text().len();
     }
-    if size > ANNOTATIONS {
-        errors.too_long(annotations, ANNOTATIONS);
+    if size > MAX_ANNOTATIONS_BYTES {
+        errors.too_long(annotations, MAX_ANNOTATIONS_BYTES);
     }
 }
 
-fn owners(metadata: &Spot<'_>, errors: &mut Errors) {
+fn owners(metadata: &Field<'_>, errors: &mut Errors) {
     let owners = metadata.get("ownerReferences");
     let mut controller: Option<String> = None;
     for owner in owners.items() {
-        // these errors name the list, not the item
+        // These errors name the list, not the item.
         let list = "metadata.ownerReferences";
         let text = |field| owner.get(field).text().into_owned();
         let version = text("apiVersion");
@@ -173,7 +174,7 @@ fn owners(metadata: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn finalizers(metadata: &Spot<'_>, errors: &mut Errors) {
+fn finalizers(metadata: &Field<'_>, errors: &mut Errors) {
     let finalizers = metadata.get("finalizers");
     let names = finalizers.texts();
     for finalizer in &names {
@@ -186,7 +187,7 @@ fn finalizers(metadata: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn finalizers_are_qualified(metadata: &Spot<'_>, errors: &mut Errors) {
+fn finalizers_are_qualified(metadata: &Field<'_>, errors: &mut Errors) {
     for finalizer in metadata.get("finalizers").items() {
         let name = finalizer.text();
         let standard = ["kubernetes", "orphan", "foregroundDeletion"].contains(&&*name);

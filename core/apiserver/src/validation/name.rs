@@ -1,6 +1,6 @@
-//! Forms of names and other short texts, and what is said of those that do not have them.
+//! Validates the formats of names and other short strings.
 
-/// What is wrong; nothing for a good one.
+/// The error details for a string; empty if it is valid.
 pub(super) type Faults = Vec<String>;
 
 fn alphanumeric(b: u8) -> bool {
@@ -11,7 +11,8 @@ fn lower(b: u8) -> bool {
     b.is_ascii_lowercase() || b.is_ascii_digit()
 }
 
-/// Whether all are of `inner`, and the first and last of `outer`; not empty.
+/// Returns whether the text is not empty, all its bytes match `inner`, and its first and last match
+/// `outer`.
 fn framed(text: &str, outer: fn(u8) -> bool, inner: impl Fn(u8) -> bool) -> bool {
     let bytes = text.as_bytes();
     match (bytes.first(), bytes.last()) {
@@ -27,12 +28,12 @@ fn labels_are_good(text: &str) -> bool {
         .all(|part| framed(part, lower, |b| lower(b) || b == b'-'))
 }
 
-/// Whether it is a DNS label (RFC 1123) in lower case.
+/// Returns whether it is a DNS label (RFC 1123) in lower case.
 pub(crate) fn is_label(text: &str) -> bool {
     text.len() <= 63 && !text.contains('.') && labels_are_good(text)
 }
 
-/// Whether it is a DNS subdomain (RFC 1123) in lower case.
+/// Returns whether it is a DNS subdomain (RFC 1123) in lower case.
 pub(crate) fn is_subdomain(text: &str) -> bool {
     text.len() <= 253 && labels_are_good(text)
 }
@@ -41,7 +42,7 @@ fn too_long(most: usize) -> String {
     format!("must be no more than {most} characters")
 }
 
-/// What is about labels counts bytes, and says so.
+/// Returns the length error for labels, which counts bytes.
 fn too_big(most: usize) -> String {
     format!("must be no more than {most} bytes")
 }
@@ -95,7 +96,7 @@ pub(super) fn subdomain(text: &str) -> Faults {
     faults
 }
 
-/// A subdomain whose parts may begin with and contain `_`, as some DNS search paths do.
+/// Validates a subdomain whose parts may begin with and contain `_`, as some DNS search paths do.
 pub(super) fn subdomain_with_underscore(text: &str) -> Faults {
     let part = |p: &str| {
         let rest = p.strip_prefix('_').unwrap_or(p);
@@ -133,7 +134,7 @@ pub(super) fn wildcard_subdomain(text: &str) -> Faults {
     faults
 }
 
-/// A DNS label of RFC 1035, which begins with a letter.
+/// Validates a DNS label of RFC 1035, which begins with a letter.
 pub(super) fn label_1035(text: &str) -> Faults {
     let mut faults = Faults::new();
     if text.len() > 63 {
@@ -159,7 +160,7 @@ fn qualified_part(text: &str) -> bool {
 
 const QUALIFIED: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
 
-/// The key of a label: a name, perhaps after a subdomain and `/`.
+/// Validates a label key: a name, optionally after a subdomain and `/`.
 pub(super) fn qualified(text: &str) -> Faults {
     let rule = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character";
     let expected = || form(rule, QUALIFIED, &["MyName", "my.name", "123-abc"]);
@@ -218,7 +219,7 @@ fn climbs(text: &str) -> Option<String> {
     }
 }
 
-/// A key of a ConfigMap or Secret, which may become the name of a file.
+/// Validates a key of a ConfigMap or Secret, which may become a file name.
 pub(super) fn data_key(text: &str) -> Faults {
     let mut faults = Faults::new();
     if text.len() > 253 {
@@ -237,7 +238,7 @@ pub(super) fn data_key(text: &str) -> Faults {
     faults
 }
 
-/// The name of an environment variable: printable ASCII without `=`.
+/// Validates the name of an environment variable: printable ASCII without `=`.
 pub(super) fn variable(text: &str) -> Faults {
     let mut faults = Faults::new();
     if text.is_empty() {
@@ -316,7 +317,7 @@ pub(super) fn c_identifier(text: &str) -> Faults {
     )]
 }
 
-/// A name that becomes a part of a path, as those of roles are.
+/// Validates a name that becomes a path segment, as role names do.
 pub(super) fn path_segment(text: &str) -> Faults {
     if text == "." || text == ".." {
         return vec![format!("may not be '{text}'")];
@@ -332,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_their_forms() {
+    fn name_formats_accept_and_reject_examples() {
         type Form = fn(&str) -> Faults;
         let rows: [(Form, &[&str], &[&str]); 12] = [
             (label, &["a", "1-b"], &["", "-a", "a-", "A", "a.b", "a_b"]),

@@ -1,24 +1,24 @@
-//! The kinds of `networking.k8s.io`.
+//! Validates the kinds of `networking.k8s.io`.
 
 use super::{
     address::{self, address, canonical_address},
+    field::{Errors, Field},
     name,
     reference::{self, prefixed_path, segment},
     selector::label_selector,
-    spot::{Errors, Spot},
 };
 use crate::{
-    status::{FieldError, Shown},
+    status::{BadValue, FieldError},
     tree::Kind,
 };
 use ipnet::IpNet;
 use std::net::IpAddr;
 
 const CLASS: &str = "kubernetes.io/ingress.class";
-const LONGEST_CONTROLLER: usize = 250;
+const MAX_CONTROLLER_BYTES: usize = 250;
 const NO_HOST: &str = "must be a DNS name, not an IP address";
 
-pub(super) fn policy(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn policy(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     label_selector(&spec.get("podSelector"), errors);
     for (direction, whom) in [("ingress", "from"), ("egress", "to")] {
@@ -42,7 +42,7 @@ pub(super) fn policy(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn policy_port(port: &Spot<'_>, errors: &mut Errors) {
+fn policy_port(port: &Field<'_>, errors: &mut Errors) {
     let (protocol, from, to) = (port.get("protocol"), port.get("port"), port.get("endPort"));
     let protocols = ["TCP", "UDP", "SCTP"];
     if protocol.exists() && !protocols.contains(&&*protocol.text()) {
@@ -71,7 +71,7 @@ fn policy_port(port: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn policy_peer(peer: &Spot<'_>, errors: &mut Errors) {
+fn policy_peer(peer: &Field<'_>, errors: &mut Errors) {
     let (pods, namespaces) = (peer.get("podSelector"), peer.get("namespaceSelector"));
     let block = peer.get("ipBlock");
     label_selector(&pods, errors);
@@ -87,7 +87,7 @@ fn policy_peer(peer: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn address_block(block: &Spot<'_>, errors: &mut Errors) {
+fn address_block(block: &Field<'_>, errors: &mut Errors) {
     let all = block.get("cidr");
     if all.is_empty() {
         return errors.required(&all, "");
@@ -108,20 +108,20 @@ fn address_block(block: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn host(spot: &Spot<'_>, errors: &mut Errors) {
-    let text = spot.text();
+fn host(target: &Field<'_>, errors: &mut Errors) {
+    let text = target.text();
     match text.contains('*') {
-        true => errors.faults(spot, name::wildcard_subdomain(&text)),
-        false => errors.faults(spot, name::subdomain(&text)),
+        true => errors.faults(target, name::wildcard_subdomain(&text)),
+        false => errors.faults(target, name::subdomain(&text)),
     }
 }
 
-pub(super) fn ingress(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn ingress(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (metadata, spec) = (new.get("metadata"), new.get("spec"));
     let (default, rules) = (spec.get("defaultBackend"), spec.get("rules"));
     if rules.is_empty() && !default.exists() {
         let detail = "either `defaultBackend` or `rules` must be specified";
-        errors.invalid_as(&spec, Shown::plain(rules.json()), detail);
+        errors.invalid_as(&spec, BadValue::plain(rules.json()), detail);
     }
     if default.exists() {
         backend(&default, errors);
@@ -168,7 +168,7 @@ pub(super) fn ingress(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Error
     }
 }
 
-fn ingress_path(entry: &Spot<'_>, errors: &mut Errors) {
+fn ingress_path(entry: &Field<'_>, errors: &mut Errors) {
     let (kind, path) = (entry.get("pathType"), entry.get("path"));
     if !kind.exists() {
         return errors.required(&kind, "pathType must be specified");
@@ -200,7 +200,7 @@ fn ingress_path(entry: &Spot<'_>, errors: &mut Errors) {
     backend(&entry.get("backend"), errors);
 }
 
-fn backend(backend: &Spot<'_>, errors: &mut Errors) {
+fn backend(backend: &Field<'_>, errors: &mut Errors) {
     let (resource, service) = (backend.get("resource"), backend.get("service"));
     match (resource.exists(), service.exists()) {
         (true, true) => {
@@ -228,7 +228,7 @@ fn backend(backend: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn ingress_status(new: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn ingress_status(new: &Field<'_>, errors: &mut Errors) {
     let status = new.get("status");
     let balancer = status.get("loadBalancer");
     for entry in balancer.get("ingress").items() {
@@ -245,15 +245,15 @@ pub(super) fn ingress_status(new: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn ingress_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn ingress_class(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     let controller = spec.get("controller");
     if let Some(old) = old {
         let before = old.get("spec");
         errors.unchanged(&controller, &before.get("controller"));
     }
-    if controller.text().len() > LONGEST_CONTROLLER {
-        errors.too_long(&controller, LONGEST_CONTROLLER);
+    if controller.text().len() > MAX_CONTROLLER_BYTES {
+        errors.too_long(&controller, MAX_CONTROLLER_BYTES);
     }
     prefixed_path(&controller, errors);
     let parameters = spec.get("parameters");
@@ -276,7 +276,7 @@ pub(super) fn ingress_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut
     }
 }
 
-pub(super) fn ip_address(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn ip_address(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (metadata, spec) = (new.get("metadata"), new.get("spec"));
     let parent = spec.get("parentRef");
     if let Some(old) = old {
@@ -302,7 +302,7 @@ pub(super) fn ip_address(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
     }
 }
 
-pub(super) fn service_range(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn service_range(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     let ranges = spec.get("cidrs");
     if let Some(old) = old {
@@ -324,7 +324,11 @@ pub(super) fn service_range(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut
     }
     if ranges.len() > 2 {
         let shown = format!("{{\"CIDRs\":{}}}", ranges.json());
-        return errors.invalid_as(&ranges, Shown::plain(shown), "may only hold up to 2 values");
+        return errors.invalid_as(
+            &ranges,
+            BadValue::plain(shown),
+            "may only hold up to 2 values",
+        );
     }
     let found: Vec<_> = ranges
         .items()

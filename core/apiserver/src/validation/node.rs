@@ -1,17 +1,17 @@
-//! Node.
+//! Validates Nodes.
 
 use super::{
     address,
+    field::{Errors, Field},
     placement::taints,
     resources::amount_of,
-    spot::{Errors, Spot},
 };
 use crate::status::FieldError;
 use std::collections::BTreeSet;
 
-const MOST_RANGES: usize = 2;
+const MAX_POD_CIDRS: usize = 2;
 
-fn common(node: &Spot<'_>, errors: &mut Errors) {
+fn common(node: &Field<'_>, errors: &mut Errors) {
     let (spec, status) = (node.get("spec"), node.get("status"));
     taints(&spec.get("taints").called("metadata.taints"), errors);
     for list in ["capacity", "allocatable"] {
@@ -22,12 +22,12 @@ fn common(node: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn create(node: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn create(node: &Field<'_>, errors: &mut Errors) {
     common(node, errors);
     pod_ranges(&node.get("spec"), errors);
 }
 
-fn pod_ranges(spec: &Spot<'_>, errors: &mut Errors) {
+fn pod_ranges(spec: &Field<'_>, errors: &mut Errors) {
     let ranges = spec.get("podCIDRs");
     let mut families = BTreeSet::new();
     for range in ranges.items() {
@@ -35,13 +35,13 @@ fn pod_ranges(spec: &Spot<'_>, errors: &mut Errors) {
             families.insert(first.is_ipv4());
         }
     }
-    if ranges.len() > 1 && (families.len() < 2 || ranges.len() > MOST_RANGES) {
+    if ranges.len() > 1 && (families.len() < 2 || ranges.len() > MAX_POD_CIDRS) {
         let detail = "may specify no more than one CIDR for each IP family";
         errors.invalid(&ranges, detail);
     }
 }
 
-pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     common(new, errors);
     let (spec, before, status) = (new.get("spec"), old.get("spec"), new.get("status"));
     let mut addresses = BTreeSet::new();
@@ -49,7 +49,7 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
         let (kind, text) = (address.get("type"), address.get("address"));
         if !addresses.insert((kind.text().into_owned(), text.text().into_owned())) {
             let shown = format!(r#"{{"Type":{},"Address":{}}}"#, kind.json(), text.json());
-            let shown = crate::status::Shown::plain(shown);
+            let shown = crate::status::BadValue::plain(shown);
             errors.push(FieldError::duplicate(address.path(), shown));
         }
     }

@@ -1,24 +1,24 @@
-//! Where a pod may run: affinity, tolerations, spreading.
+//! Validates a pod's affinity, tolerations and topology spread constraints.
 
 use super::{
+    field::{Errors, Field},
     name,
     selector::{label_selector, node_selector, node_selector_term},
-    spot::{Errors, Spot},
 };
-use crate::status::Shown;
+use crate::status::BadValue;
 use std::collections::BTreeSet;
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-fn weight(term: &Spot<'_>, errors: &mut Errors) {
+fn weight(term: &Field<'_>, errors: &mut Errors) {
     let weight = term.get("weight");
     if !(1..=100).contains(&weight.number().unwrap_or(0)) {
         errors.invalid(&weight, "must be in the range 1-100");
     }
 }
 
-pub(super) fn affinity(affinity: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn affinity(affinity: &Field<'_>, errors: &mut Errors) {
     let node = affinity.get("nodeAffinity");
     let required = node.get(REQUIRED);
     if required.exists() {
@@ -40,7 +40,7 @@ pub(super) fn affinity(affinity: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn pod_affinity_term(term: &Spot<'_>, errors: &mut Errors) {
+fn pod_affinity_term(term: &Field<'_>, errors: &mut Errors) {
     let selector = term.get("labelSelector");
     label_selector(&selector, errors);
     label_selector(&term.get("namespaceSelector"), errors);
@@ -56,8 +56,8 @@ fn pod_affinity_term(term: &Spot<'_>, errors: &mut Errors) {
     errors.faults(&key, name::qualified(&key.text()));
 }
 
-/// `matchLabelKeys` and `mismatchLabelKeys`, which add to a label selector.
-fn label_keys(holder: &Spot<'_>, selector: &Spot<'_>, errors: &mut Errors) {
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`, which extend a label selector.
+fn label_keys(holder: &Field<'_>, selector: &Field<'_>, errors: &mut Errors) {
     let (same, other) = (
         holder.get("matchLabelKeys"),
         holder.get("mismatchLabelKeys"),
@@ -93,7 +93,7 @@ fn label_keys(holder: &Spot<'_>, selector: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn tolerations(tolerations: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn tolerations(tolerations: &Field<'_>, errors: &mut Errors) {
     for toleration in tolerations.items() {
         let (key, operator) = (toleration.get("key"), toleration.get("operator"));
         let (value, effect) = (toleration.get("value"), toleration.get("effect"));
@@ -130,9 +130,9 @@ pub(super) fn tolerations(tolerations: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn spreading(constraints: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn spreading(constraints: &Field<'_>, errors: &mut Errors) {
     let all: Vec<_> = constraints.items().collect();
-    let pair_of = |one: &Spot<'_>| {
+    let pair_of = |one: &Field<'_>| {
         ["topologyKey", "whenUnsatisfiable"].map(|field| one.get(field).text().into_owned())
     };
     let mut last = std::collections::BTreeMap::new();
@@ -178,8 +178,8 @@ pub(super) fn spreading(constraints: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Taints of a node.
-pub(super) fn taints(taints: &Spot<'_>, errors: &mut Errors) {
+/// Validates the taints of a node.
+pub(super) fn taints(taints: &Field<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for taint in taints.items() {
         let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
@@ -190,7 +190,7 @@ pub(super) fn taints(taints: &Spot<'_>, errors: &mut Errors) {
         }
         errors.one_of(&effect, &["NoSchedule", "PreferNoSchedule", "NoExecute"]);
         if !seen.insert((effect.text().into_owned(), key.text().into_owned())) {
-            let text = |spot: &Spot<'_>| crate::status::go_quote(&spot.text());
+            let text = |target: &Field<'_>| crate::status::go_quote(&target.text());
             let shown = format!(
                 "{{\"Key\":{},\"Value\":{},\"Effect\":{},\"TimeAdded\":null}}",
                 text(&key),
@@ -200,7 +200,7 @@ pub(super) fn taints(taints: &Spot<'_>, errors: &mut Errors) {
             let error = crate::status::FieldError::new(
                 crate::status::FieldErrorKind::Duplicate,
                 taint.path(),
-                Some(Shown::plain(shown)),
+                Some(BadValue::plain(shown)),
                 "taints must be unique by key and effect pair",
             );
             errors.push(error);

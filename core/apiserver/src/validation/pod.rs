@@ -1,21 +1,21 @@
-//! Pods, and the templates they are made from.
+//! Validates pods and pod templates.
 
 use super::{
     address::address,
     container::{Pod, containers, ephemeral_containers, image_is_trimmed, init_containers},
+    field::{Errors, Field},
     internal::{self, Value},
     metadata::{annotations, labels},
     name,
     placement::{affinity, spreading, tolerations},
     resources, security,
-    spot::{Errors, Spot},
     volume::volumes,
 };
 use crate::status::FieldError;
 use std::collections::BTreeSet;
 
-/// A pod of its own, new or changed.
-pub(super) fn pod(pod: &Spot<'_>, errors: &mut Errors) {
+/// Validates a new or changed Pod.
+pub(super) fn pod(pod: &Field<'_>, errors: &mut Errors) {
     let (metadata, spec) = (pod.get("metadata"), pod.get("spec"));
     pod_annotations(&metadata.get("annotations"), &spec, errors);
     pod_spec(&spec, &metadata.get("name").text(), &[], errors);
@@ -38,7 +38,7 @@ pub(super) fn pod(pod: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn create(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn create(object: &Field<'_>, errors: &mut Errors) {
     pod(object, errors);
     let spec = object.get("spec");
     let (debug, node) = (spec.get("ephemeralContainers"), spec.get("nodeName"));
@@ -55,7 +55,7 @@ pub(super) fn create(object: &Spot<'_>, errors: &mut Errors) {
 
 const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-fn pod_annotations(annotations: &Spot<'_>, spec: &Spot<'_>, errors: &mut Errors) {
+fn pod_annotations(annotations: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
     for (key, value) in annotations.entries() {
         let text = value.text();
         if key == "kubernetes.io/config.mirror" && spec.get("nodeName").is_empty() {
@@ -94,13 +94,13 @@ fn pod_annotations(annotations: &Spot<'_>, spec: &Spot<'_>, errors: &mut Errors)
     }
 }
 
-/// The template of a workload: `PodTemplateSpec`.
-pub(super) fn template(spot: &Spot<'_>, errors: &mut Errors) {
-    template_with(spot, &[], errors);
+/// Validates a workload's `PodTemplateSpec`.
+pub(super) fn template(target: &Field<'_>, errors: &mut Errors) {
+    template_with(target, &[], errors);
 }
 
-/// Such a template, whose pods get volumes of claims with these names too.
-pub(super) fn template_with(template: &Spot<'_>, claims: &[String], errors: &mut Errors) {
+/// Validates a template whose pods also get volumes for these claims.
+pub(super) fn template_with(template: &Field<'_>, claims: &[String], errors: &mut Errors) {
     let (metadata, spec) = (template.get("metadata"), template.get("spec"));
     template_metadata(template, errors);
     let path = format!("{}.annotations", template.path());
@@ -113,8 +113,8 @@ pub(super) fn template_with(template: &Spot<'_>, claims: &[String], errors: &mut
     }
 }
 
-/// Labels and annotations, in messages without the `metadata` that they are in.
-pub(super) fn template_metadata(template: &Spot<'_>, errors: &mut Errors) {
+/// Validates a template's labels and annotations. Their paths in messages omit `metadata`.
+pub(super) fn template_metadata(template: &Field<'_>, errors: &mut Errors) {
     let (metadata, path) = (template.get("metadata"), template.path());
     let here = format!("{path}.labels");
     labels(&metadata.get("labels").called(&here), errors);
@@ -122,8 +122,9 @@ pub(super) fn template_metadata(template: &Spot<'_>, errors: &mut Errors) {
     annotations(&metadata.get("annotations").called(&here), errors);
 }
 
-/// `name` is the pod's, and empty in templates, which may leave out what only a pod must have.
-fn pod_spec(spec: &Spot<'_>, name: &str, more: &[String], errors: &mut Errors) {
+/// Validates a pod spec. `name` is the pod's, and is empty for a template, which may omit fields
+/// that only a pod needs.
+fn pod_spec(spec: &Field<'_>, name: &str, more: &[String], errors: &mut Errors) {
     let grace = spec.get("terminationGracePeriodSeconds");
     if !grace.exists() {
         errors.required(&grace, "");
@@ -204,7 +205,7 @@ fn pod_spec(spec: &Spot<'_>, name: &str, more: &[String], errors: &mut Errors) {
     }
 }
 
-fn resource_claims(claims: &Spot<'_>, errors: &mut Errors) -> Vec<String> {
+fn resource_claims(claims: &Field<'_>, errors: &mut Errors) -> Vec<String> {
     let mut names = BTreeSet::new();
     for claim in claims.items() {
         let name = claim.get("name");
@@ -238,8 +239,8 @@ fn resource_claims(claims: &Spot<'_>, errors: &mut Errors) -> Vec<String> {
     names.into_iter().collect()
 }
 
-/// What goes with using the host's network, processes and users.
-fn host(spec: &Spot<'_>, pod: &Pod, own: bool, errors: &mut Errors) {
+/// Validates the use of the host's network, PID and user namespaces.
+fn host(spec: &Field<'_>, pod: &Pod, own: bool, errors: &mut Errors) {
     let network = spec.get("hostNetwork");
     if network.flag() {
         for container in spec.get("containers").items() {
@@ -283,7 +284,7 @@ fn host(spec: &Spot<'_>, pod: &Pod, own: bool, errors: &mut Errors) {
     }
 }
 
-fn dns_config(spec: &Spot<'_>, errors: &mut Errors) {
+fn dns_config(spec: &Field<'_>, errors: &mut Errors) {
     let config = spec.get("dnsConfig");
     let servers = config.get("nameservers");
     if spec.get("dnsPolicy").text() == "None" {
@@ -325,7 +326,7 @@ fn dns_config(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn gates(spec: &Spot<'_>, errors: &mut Errors) {
+fn gates(spec: &Field<'_>, errors: &mut Errors) {
     for gate in spec.get("readinessGates").items() {
         let condition = gate.get("conditionType");
         errors.faults(&condition, name::qualified(&condition.text()));
@@ -342,7 +343,7 @@ fn gates(spec: &Spot<'_>, errors: &mut Errors) {
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     pod(new, errors);
     annotation_updates(new, old, errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
@@ -370,7 +371,7 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
         }
         (None, Some(_)) => {
             let detail = "must not update from a positive integer to nil value";
-            let null = crate::status::Shown::plain("null");
+            let null = crate::status::BadValue::plain("null");
             errors.invalid_as(&deadlines.0, null, detail);
         }
         _ => {}
@@ -399,7 +400,7 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
         let (n, b) = (now.get(field), before.get(field));
         match field {
             "activeDeadlineSeconds" | "schedulingGates" | "tolerations" => true,
-            // the scheduler has not seen a gated pod yet
+            // The scheduler has not seen a gated pod yet.
             "nodeSelector" if gated => true,
             "affinity" if gated => {
                 let others = ["podAffinity", "podAntiAffinity"];
@@ -426,8 +427,8 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// What differs beside the fields that may.
-fn difference(before: &Spot<'_>, now: &Spot<'_>) -> String {
+/// Returns the diff of two specs, ignoring the mutable fields.
+fn difference(before: &Field<'_>, now: &Field<'_>) -> String {
     let model = |spec| internal::value(spec, "core.PodSpec");
     let (mut was, mut is) = (model(before), model(now));
     for field in ["ActiveDeadlineSeconds", "SchedulingGates", "Tolerations"] {
@@ -443,7 +444,7 @@ fn difference(before: &Spot<'_>, now: &Spot<'_>) -> String {
     internal::difference(&was, &is)
 }
 
-pub(super) fn annotation_updates(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn annotation_updates(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (new, old) = (new.get("metadata"), old.get("metadata"));
     let (new, old) = (new.get("annotations"), old.get("annotations"));
     let rows = [
@@ -465,10 +466,10 @@ pub(super) fn annotation_updates(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Er
     }
 }
 
-fn added_tolerations(now: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
+fn added_tolerations(now: &Field<'_>, before: &Field<'_>, errors: &mut Errors) {
     let now = now.get("tolerations");
     let fields = ["key", "operator", "value", "effect"];
-    let identity = |item: Spot<'_>| fields.map(|field| item.get(field).text().into_owned());
+    let identity = |item: Field<'_>| fields.map(|field| item.get(field).text().into_owned());
     let kept: BTreeSet<_> = now.items().map(identity).collect();
     for old in before.get("tolerations").items() {
         if !kept.contains(&identity(old)) {
@@ -478,14 +479,14 @@ fn added_tolerations(now: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn is_mirror(pod: &Spot<'_>) -> bool {
+pub(super) fn is_mirror(pod: &Field<'_>) -> bool {
     pod.get("metadata")
         .get("annotations")
         .get("kubernetes.io/config.mirror")
         .exists()
 }
 
-pub(super) fn update_ephemeral(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn update_ephemeral(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     if is_mirror(old) {
         let detail = "static pods do not support ephemeral containers";
         return errors.push(FieldError::forbidden("[]", detail));

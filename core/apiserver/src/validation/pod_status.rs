@@ -1,14 +1,14 @@
-//! Updates of `pods/status`.
+//! Validates updates of `pods/status`.
 
 use super::{
     address::address,
+    field::{Errors, Field},
     name,
     pod::annotation_updates,
-    spot::{Errors, Spot},
 };
 use std::collections::BTreeSet;
 
-pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     annotation_updates(new, old, errors);
     let (now, before) = (new.get("status"), old.get("status"));
     for condition in now.get("conditions").items() {
@@ -63,8 +63,8 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Whether a container that ended may run again.
-fn restarts(spec: &Spot<'_>, status: &Spot<'_>, ended: &Spot<'_>) -> bool {
+/// Returns whether a container that ended may run again.
+fn restarts(spec: &Field<'_>, status: &Field<'_>, ended: &Field<'_>) -> bool {
     let failed = ended.get("exitCode").number().unwrap_or(0) != 0;
     let policy = spec.get("restartPolicy");
     for list in ["containers", "initContainers"] {
@@ -80,10 +80,10 @@ fn restarts(spec: &Spot<'_>, status: &Spot<'_>, ended: &Spot<'_>) -> bool {
     policy.text() == "OnFailure" && failed
 }
 
-/// The node of a pod may read the claims that its status names.
-fn claims(now: &Spot<'_>, before: &Spot<'_>, spec: &Spot<'_>, errors: &mut Errors) {
+/// Validates the claims in a pod's status, which its node is then allowed to read.
+fn claims(now: &Field<'_>, before: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
     let (statuses, declared) = (now.get("resourceClaimStatuses"), spec.get("resourceClaims"));
-    // What an earlier release stored must not block other updates.
+    // A value that an earlier release stored must not block other updates.
     if statuses.same(&before.get("resourceClaimStatuses")) {
         return;
     }
@@ -105,7 +105,7 @@ fn claims(now: &Spot<'_>, before: &Spot<'_>, spec: &Spot<'_>, errors: &mut Error
     }
 }
 
-fn addresses(now: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
+fn addresses(now: &Field<'_>, before: &Field<'_>, errors: &mut Errors) {
     let changed = |field: &str| !now.get(field).same(&before.get(field));
     let primary = now.get("podIP");
     let listed = now

@@ -1,9 +1,9 @@
-//! ResourceQuota and LimitRange.
+//! Validates ResourceQuotas and LimitRanges.
 
 use super::{
+    field::{Errors, Field},
     name,
     resources::{self, amount, amount_of, resource_name},
-    spot::{Errors, Spot},
 };
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ fn is_scope(scope: &str) -> bool {
     POD_SCOPES.contains(&scope) || scope == "VolumeAttributesClass"
 }
 
-/// Whether a scope can hold for what is counted under this name.
+/// Returns whether a scope can apply to a resource.
 fn fits(scope: &str, resource: &str) -> bool {
     let pods = matches!(resource, "pods" | "count/pods");
     let compute = matches!(
@@ -42,7 +42,7 @@ fn fits(scope: &str, resource: &str) -> bool {
     }
 }
 
-fn amounts(list: &Spot<'_>, errors: &mut Errors) {
+fn amounts(list: &Field<'_>, errors: &mut Errors) {
     for (resource, value) in list.entries() {
         resource_name(&value, resource, errors);
         if !resource.contains('/') && !resources::is_standard_for_quota(resource) {
@@ -52,7 +52,7 @@ fn amounts(list: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn quota(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn quota(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     let hard = spec.get("hard");
     amounts(&hard, errors);
@@ -73,7 +73,7 @@ pub(super) fn quota(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors)
     for term in terms.items() {
         scope_term(&spec, &terms, &term, &counted, errors);
     }
-    let named = |t: Spot<'_>| t.get("scopeName").text().into_owned().into();
+    let named = |t: Field<'_>| t.get("scopeName").text().into_owned().into();
     conflicts(
         &scopes,
         &terms.items().map(named).collect::<Vec<_>>(),
@@ -82,7 +82,7 @@ pub(super) fn quota(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors)
     if let Some(old) = old {
         let before = old.get("spec");
         let before = before.get("scopes");
-        let set = |s: &Spot<'_>| {
+        let set = |s: &Field<'_>| {
             s.texts()
                 .iter()
                 .map(|s| s.to_string())
@@ -94,7 +94,7 @@ pub(super) fn quota(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors)
     }
 }
 
-fn conflicts(scopes: &Spot<'_>, named: &[std::borrow::Cow<'_, str>], errors: &mut Errors) {
+fn conflicts(scopes: &Field<'_>, named: &[std::borrow::Cow<'_, str>], errors: &mut Errors) {
     for pair in CONFLICTS {
         if pair.iter().all(|scope| named.iter().any(|n| n == scope)) {
             errors.invalid_as(scopes, scopes.shown_or_null(), "conflicting scopes");
@@ -102,11 +102,11 @@ fn conflicts(scopes: &Spot<'_>, named: &[std::borrow::Cow<'_, str>], errors: &mu
     }
 }
 
-/// Messages name the list, not the term in it.
+/// Validates a term of a scope selector. Messages name the list, not the term.
 fn scope_term(
-    spec: &Spot<'_>,
-    terms: &Spot<'_>,
-    term: &Spot<'_>,
+    spec: &Field<'_>,
+    terms: &Field<'_>,
+    term: &Field<'_>,
     counted: &[&str],
     errors: &mut Errors,
 ) {
@@ -147,13 +147,13 @@ fn scope_term(
     }
 }
 
-pub(super) fn quota_status(new: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn quota_status(new: &Field<'_>, errors: &mut Errors) {
     let status = new.get("status");
     amounts(&status.get("hard"), errors);
     amounts(&status.get("used"), errors);
 }
 
-pub(super) fn limit_range(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn limit_range(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     let mut kinds = BTreeSet::new();
     for limit in spec.get("limits").items() {
@@ -171,7 +171,7 @@ pub(super) fn limit_range(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn one_limit(limit: &Spot<'_>, kind: &str, errors: &mut Errors) {
+fn one_limit(limit: &Field<'_>, kind: &str, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for list in [
         "max",
@@ -180,14 +180,14 @@ fn one_limit(limit: &Spot<'_>, kind: &str, errors: &mut Errors) {
         "defaultRequest",
         "maxLimitRequestRatio",
     ] {
-        let spot = limit.get(list);
+        let target = limit.get(list);
         if kind == "Pod" && list.starts_with("default") {
-            if !spot.is_empty() {
-                errors.forbidden(&spot, "may not be specified when `type` is 'Pod'");
+            if !target.is_empty() {
+                errors.forbidden(&target, "may not be specified when `type` is 'Pod'");
             }
             continue;
         }
-        for (resource, value) in spot.entries() {
+        for (resource, value) in target.entries() {
             match kind {
                 "Pod" | "Container" => {
                     resources::container_resource_name(&value, resource, errors);
@@ -212,7 +212,7 @@ fn one_limit(limit: &Spot<'_>, kind: &str, errors: &mut Errors) {
     }
 }
 
-fn compare(limit: &Spot<'_>, kind: &str, name: &str, errors: &mut Errors) {
+fn compare(limit: &Field<'_>, kind: &str, name: &str, errors: &mut Errors) {
     let lists = ["min", "max", "default", "defaultRequest"].map(|list| limit.get(list));
     let [min, max, default, request] = lists.each_ref().map(|list| {
         let found = list.entries().find(|(k, _)| *k == name);
@@ -222,8 +222,9 @@ fn compare(limit: &Spot<'_>, kind: &str, name: &str, errors: &mut Errors) {
         "Pod" => (None, None),
         _ => (default, request),
     };
-    // what is greater, what it must not be greater than, what is shown, where, and how they are called
-    let mut check = |a: &Option<Spot<'_>>, b: &Option<Spot<'_>>, shown_first, at_first, names| {
+    // Checks that `a` does not exceed `b`. The other arguments select the value, path and names in
+    // the error.
+    let mut check = |a: &Option<Field<'_>>, b: &Option<Field<'_>>, shown_first, at_first, names| {
         let (Some(a), Some(b)) = (a, b) else { return };
         let (Some(first), Some(second)) = (amount(a), amount(b)) else {
             return;

@@ -1,17 +1,17 @@
-//! Updates of `pods/resize`, after `ValidatePodResize` in Kubernetes.
+//! Validates updates of `pods/resize`, like `ValidatePodResize` in Kubernetes.
 //!
 //! The field mask has restored everything but resources and resize policies, except in a list of
 //! containers whose names changed.
 
 use super::{
+    field::{Errors, Field},
     pod, resources,
-    spot::{Errors, Spot},
 };
 use crate::{preparation::quality, status::FieldError};
 
 const LISTS: [&str; 2] = ["containers", "initContainers"];
 
-pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (spec, before, status) = (new.get("spec"), old.get("spec"), old.get("status"));
     if pod::is_mirror(old) {
         return errors.push(FieldError::forbidden("[]", "static pods cannot be resized"));
@@ -61,7 +61,7 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn keeps_containers(spec: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) -> bool {
+fn keeps_containers(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) -> bool {
     let known = errors.0.len();
     for list in LISTS {
         let (is, was) = (spec.get(list), before.get(list));
@@ -82,7 +82,7 @@ fn keeps_containers(spec: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) -> 
     errors.0.len() == known
 }
 
-fn containers(spec: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
+fn containers(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) {
     for list in LISTS {
         let (now, before) = (spec.get(list), before.get(list));
         for (container, old) in now.items().zip(before.items()) {
@@ -101,7 +101,7 @@ fn containers(spec: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
             }
             let runs_once = is_init && container.get("restartPolicy").text() != "Always";
             let restarts =
-                |policy: Spot<'_>| policy.get("restartPolicy").text() == "RestartContainer";
+                |policy: Field<'_>| policy.get("restartPolicy").text() == "RestartContainer";
             if runs_once && !is.same(&was) && policies.items().any(restarts) {
                 let detail = "non-sidecar init containers with a resize policy of RestartContainer \
                               cannot be resized";
@@ -111,7 +111,7 @@ fn containers(spec: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn removals(is: &Spot<'_>, was: &Spot<'_>, what: &str, errors: &mut Errors) {
+fn removals(is: &Field<'_>, was: &Field<'_>, what: &str, errors: &mut Errors) {
     for list in ["requests", "limits"] {
         let (is, was) = (is.get(list), was.get(list));
         if was.entries().any(|(name, _)| !is.get(name).exists()) {
@@ -121,8 +121,9 @@ fn removals(is: &Spot<'_>, was: &Spot<'_>, what: &str, errors: &mut Errors) {
 }
 
 /// Returns whether anything but the amounts of CPU and memory differs.
-fn changes_others(is: &Spot<'_>, was: &Spot<'_>) -> bool {
-    let amount = |list: &Spot<'_>, name: &str| resources::amount(&list.get(name)).map(|a| a.nano());
+fn changes_others(is: &Field<'_>, was: &Field<'_>) -> bool {
+    let amount =
+        |list: &Field<'_>, name: &str| resources::amount(&list.get(name)).map(|a| a.nano());
     !is.get("claims").same(&was.get("claims"))
         || ["requests", "limits"].iter().any(|list| {
             let (is, was) = (is.get(list), was.get(list));

@@ -1,8 +1,8 @@
-//! Amounts of cpu, memory and the like.
+//! Validates resource names and quantities, such as cpu and memory.
 
 use super::{
+    field::{Errors, Field},
     name,
-    spot::{Errors, Spot},
 };
 use crate::{
     schema::quantity::{self, Quantity},
@@ -38,7 +38,7 @@ pub(super) fn is_huge_pages(name: &str) -> bool {
     name.starts_with("hugepages-")
 }
 
-/// Whether it is a resource of Kubernetes' own, not of a device or other extension.
+/// Returns whether it is a resource of Kubernetes' own, not of a device or other extension.
 pub(super) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
@@ -59,19 +59,19 @@ pub(super) fn is_standard_for_quota(name: &str) -> bool {
     name != "storage" && is_standard(name)
 }
 
-/// The amount at a place. Decoding has refused what is none.
-pub(super) fn amount(spot: &Spot<'_>) -> Option<Quantity> {
-    quantity::parse(&spot.text())
+/// Returns the quantity in a field. Decoding has already rejected malformed ones.
+pub(super) fn amount(target: &Field<'_>) -> Option<Quantity> {
+    quantity::parse(&target.text())
 }
 
-/// The name of a resource; the place is its entry in a map.
-pub(super) fn resource_name(spot: &Spot<'_>, name: &str, errors: &mut Errors) -> bool {
+/// Validates the name of a resource, whose map entry is the given field.
+pub(super) fn resource_name(target: &Field<'_>, name: &str, errors: &mut Errors) -> bool {
     let faults = name::qualified(name);
     let mut good = faults.is_empty();
-    errors.faults_of(spot, name, faults);
+    errors.faults_of(target, name, faults);
     if good && !name.contains('/') && !is_standard(name) {
         errors.invalid_as(
-            spot,
+            target,
             name,
             "must be a standard resource type or fully qualified",
         );
@@ -80,30 +80,34 @@ pub(super) fn resource_name(spot: &Spot<'_>, name: &str, errors: &mut Errors) ->
     good
 }
 
-pub(super) fn container_resource_name(spot: &Spot<'_>, name: &str, errors: &mut Errors) {
-    resource_name(spot, name, errors);
+pub(super) fn container_resource_name(target: &Field<'_>, name: &str, errors: &mut Errors) {
+    resource_name(target, name, errors);
     let standard = ["cpu", "memory", "ephemeral-storage"].contains(&name) || is_huge_pages(name);
     if !name.contains('/') && !standard {
-        errors.invalid_as(spot, name, "must be a standard resource for containers");
+        errors.invalid_as(target, name, "must be a standard resource for containers");
     } else if name.contains('/') && !is_native(name) && !is_extended(name) {
-        errors.invalid_as(spot, name, "doesn't follow extended resource name standard");
+        errors.invalid_as(
+            target,
+            name,
+            "doesn't follow extended resource name standard",
+        );
     }
 }
 
-/// Not negative, and whole where only whole ones make sense.
-pub(super) fn amount_of(spot: &Spot<'_>, name: &str, errors: &mut Errors) {
-    let Some(amount) = amount(spot) else { return };
+/// Requires a quantity that is not negative, and an integer for indivisible resources.
+pub(super) fn amount_of(target: &Field<'_>, name: &str, errors: &mut Errors) {
+    let Some(amount) = amount(target) else { return };
     if amount.nano() < 0 {
-        errors.invalid(spot, "must be greater than or equal to 0");
+        errors.invalid(target, "must be greater than or equal to 0");
     }
     let whole = OBJECTS.contains(&name) || is_extended(name);
     if whole && amount.nano() % 1_000_000_000 != 0 {
-        errors.invalid(spot, "must be an integer");
+        errors.invalid(target, "must be an integer");
     }
 }
 
-/// Requests and limits of a container, and the claims it uses of those of its pod.
-pub(super) fn requirements(resources: &Spot<'_>, claims: &[String], errors: &mut Errors) {
+/// Validates a container's requests and limits, and its references to the pod's claims.
+pub(super) fn requirements(resources: &Field<'_>, claims: &[String], errors: &mut Errors) {
     let (limits, requests) = (resources.get("limits"), resources.get("requests"));
     let (mut huge, mut compute) = (false, false);
     for (list, is_request) in [(&limits, false), (&requests, true)] {
@@ -159,8 +163,8 @@ pub(super) fn requirements(resources: &Spot<'_>, claims: &[String], errors: &mut
     used_claims(&resources.get("claims"), claims, errors);
 }
 
-/// Resources of a pod as a whole, which must not be less than what its containers ask for.
-pub(super) fn of_pod(spec: &Spot<'_>, errors: &mut Errors) {
+/// Validates pod-level resources, which must cover the requests of the containers.
+pub(super) fn of_pod(spec: &Field<'_>, errors: &mut Errors) {
     let resources = spec.get("resources");
     if !resources.exists() {
         return;
@@ -209,7 +213,7 @@ pub(super) fn of_pod(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn used_claims(used: &Spot<'_>, claims: &[String], errors: &mut Errors) {
+fn used_claims(used: &Field<'_>, claims: &[String], errors: &mut Errors) {
     let mut seen: Vec<String> = Vec::new();
     for claim in used.items() {
         let (name, request) = (claim.get("name"), claim.get("request"));

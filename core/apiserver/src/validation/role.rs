@@ -1,17 +1,17 @@
-//! Roles and their bindings.
+//! Validates RBAC roles and bindings.
 
 use super::{
+    field::{Errors, Field},
     internal, name,
     reference::segment,
     selector::label_selector,
-    spot::{Errors, Spot},
 };
-use crate::status::Shown;
+use crate::status::BadValue;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// A Role, or a ClusterRole.
-pub(super) fn role(object: &Spot<'_>, in_namespace: bool, errors: &mut Errors) {
+/// Validates a Role, or a ClusterRole.
+pub(super) fn role(object: &Field<'_>, in_namespace: bool, errors: &mut Errors) {
     for rule in object.get("rules").items() {
         let verbs = rule.get("verbs");
         if verbs.is_empty() {
@@ -55,15 +55,19 @@ pub(super) fn role(object: &Spot<'_>, in_namespace: bool, errors: &mut Errors) {
         let before = errors.0.len();
         label_selector(&selector, errors);
         if errors.0.len() > before {
-            errors.invalid_as(&selector, Shown::plain("null"), "invalid label selector.");
+            errors.invalid_as(
+                &selector,
+                BadValue::plain("null"),
+                "invalid label selector.",
+            );
         }
     }
 }
 
-/// A RoleBinding, or a ClusterRoleBinding.
+/// Validates a RoleBinding, or a ClusterRoleBinding.
 pub(super) fn binding(
-    new: &Spot<'_>,
-    old: Option<&Spot<'_>>,
+    new: &Field<'_>,
+    old: Option<&Field<'_>>,
     in_namespace: bool,
     errors: &mut Errors,
 ) {

@@ -1,15 +1,15 @@
-//! HorizontalPodAutoscaler.
+//! Validates HorizontalPodAutoscalers.
 
 use super::{
+    field::{Errors, Field},
     name,
     reference::segment,
     resources::{amount, container_resource_name},
-    spot::{Errors, Spot},
 };
 
-const LONGEST_WINDOW: i64 = 3600;
-const LONGEST_PERIOD: i64 = 1800;
-/// Sources of metrics: the type, and the field that tells of it.
+const MAX_WINDOW_SECONDS: i64 = 3600;
+const MAX_PERIOD_SECONDS: i64 = 1800;
+/// The metric source types, each with the field that configures it.
 const SOURCES: [(&str, &str); 5] = [
     ("Object", "object"),
     ("External", "external"),
@@ -25,7 +25,7 @@ const TYPES: [&str; 5] = [
     "Resource",
 ];
 
-pub(super) fn scaler(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn scaler(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     let most = max.number().unwrap_or(0);
@@ -53,26 +53,26 @@ pub(super) fn scaler(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn target_object(spot: &Spot<'_>, errors: &mut Errors) {
-    segment(&spot.get("kind"), errors);
-    segment(&spot.get("name"), errors);
-    let version = spot.get("apiVersion");
+fn target_object(subject: &Field<'_>, errors: &mut Errors) {
+    segment(&subject.get("kind"), errors);
+    segment(&subject.get("name"), errors);
+    let version = subject.get("apiVersion");
     if version.text().matches('/').count() > 1 {
         let detail = format!("unexpected GroupVersion string: {}", version.text());
         errors.invalid(&version, detail);
     }
 }
 
-fn scaling_rules(rules: &Spot<'_>, errors: &mut Errors) {
+fn scaling_rules(rules: &Field<'_>, errors: &mut Errors) {
     let (window, choice) = (
         rules.get("stabilizationWindowSeconds"),
         rules.get("selectPolicy"),
     );
     match window.number().unwrap_or(0) {
         ..0 => errors.invalid(&window, "must be greater than or equal to zero"),
-        0..=LONGEST_WINDOW => {}
+        0..=MAX_WINDOW_SECONDS => {}
         _ => {
-            let detail = format!("must be less than or equal to {LONGEST_WINDOW}");
+            let detail = format!("must be less than or equal to {MAX_WINDOW_SECONDS}");
             errors.invalid(&window, detail);
         }
     }
@@ -89,14 +89,14 @@ fn scaling_rules(rules: &Spot<'_>, errors: &mut Errors) {
         if !matches!(&*kind.text(), "Pods" | "Percent") {
             errors.not_supported(&kind, &["Percent", "Pods"]);
         }
-        for spot in [&policy.get("value"), &period] {
-            let value = spot.number().unwrap_or(0);
+        for subject in [&policy.get("value"), &period] {
+            let value = subject.number().unwrap_or(0);
             if value <= 0 {
-                errors.invalid_as(spot, value, "must be greater than zero");
+                errors.invalid_as(subject, value, "must be greater than zero");
             }
         }
-        if period.number().is_some_and(|p| p > LONGEST_PERIOD) {
-            let detail = format!("must be less than or equal to {LONGEST_PERIOD}");
+        if period.number().is_some_and(|p| p > MAX_PERIOD_SECONDS) {
+            let detail = format!("must be less than or equal to {MAX_PERIOD_SECONDS}");
             errors.invalid(&period, detail);
         }
     }
@@ -106,7 +106,7 @@ fn scaling_rules(rules: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn source(metric: &Spot<'_>, errors: &mut Errors) {
+fn source(metric: &Field<'_>, errors: &mut Errors) {
     let kind = metric.get("type");
     if kind.is_empty() {
         errors.required(&kind, "must specify a metric source type");
@@ -137,7 +137,7 @@ fn source(metric: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn one_source(kind: &str, source: &Spot<'_>, errors: &mut Errors) {
+fn one_source(kind: &str, source: &Field<'_>, errors: &mut Errors) {
     let target = source.get("target");
     let called = source.get("name");
     match kind {
@@ -176,9 +176,9 @@ fn one_source(kind: &str, source: &Spot<'_>, errors: &mut Errors) {
     }
     let (value, average) = (target.get("value"), target.get("averageValue"));
     let share = target.get("averageUtilization");
-    for spot in [&value, &average] {
-        if amount(spot).is_some_and(|a| a.nano() <= 0) {
-            errors.invalid(spot, "must be positive");
+    for subject in [&value, &average] {
+        if amount(subject).is_some_and(|a| a.nano() <= 0) {
+            errors.invalid(subject, "must be positive");
         }
     }
     if share.number().is_some_and(|s| s < 1) {
@@ -215,7 +215,7 @@ fn one_source(kind: &str, source: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn status(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn status(object: &Field<'_>, errors: &mut Errors) {
     let status = object.get("status");
     errors.not_negative(&status.get("currentReplicas"));
     errors.not_negative(&status.get("desiredReplicas"));

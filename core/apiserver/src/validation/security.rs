@@ -1,31 +1,31 @@
-//! Security contexts of pods and containers.
+//! Validates the security contexts of pods and containers.
 
 use super::{
+    field::{Errors, Field},
     internal, name,
-    spot::{Errors, Spot},
     volume::local_path,
 };
 use std::collections::BTreeSet;
 
-const LARGEST_ID: i64 = i32::MAX as i64;
+const MAX_ID: i64 = i32::MAX as i64;
 
-fn ids(context: &Spot<'_>, fields: &[&str], errors: &mut Errors) {
+fn ids(context: &Field<'_>, fields: &[&str], errors: &mut Errors) {
     for field in fields {
         let id = context.get(field);
         if let Some(number) = id.number() {
-            errors.faults(&id, name::between(number, 0, LARGEST_ID));
+            errors.faults(&id, name::between(number, 0, MAX_ID));
         }
     }
 }
 
-fn optional(context: &Spot<'_>, field: &str, supported: &[&str], errors: &mut Errors) {
+fn optional(context: &Field<'_>, field: &str, supported: &[&str], errors: &mut Errors) {
     let value = context.get(field);
     if value.exists() && !supported.contains(&&*value.text()) {
         errors.not_supported(&value, supported);
     }
 }
 
-pub(super) fn container(context: &Spot<'_>, host_users: bool, errors: &mut Errors) {
+pub(super) fn container(context: &Field<'_>, host_users: bool, errors: &mut Errors) {
     if !context.exists() {
         return;
     }
@@ -54,8 +54,8 @@ pub(super) fn container(context: &Spot<'_>, host_users: bool, errors: &mut Error
     app_armor(&context.get("appArmorProfile"), errors);
 }
 
-/// The context of a pod. `spec` is where `hostPID` and its kin are.
-pub(super) fn pod(context: &Spot<'_>, spec: &Spot<'_>, errors: &mut Errors) {
+/// Validates a pod's security context. `spec` has `hostPID` and the related fields.
+pub(super) fn pod(context: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
     let share = spec.get("shareProcessNamespace");
     if share.flag() && spec.get("hostPID").flag() {
         let path = format!("{}.shareProcessNamespace", context.path());
@@ -68,7 +68,7 @@ pub(super) fn pod(context: &Spot<'_>, spec: &Spot<'_>, errors: &mut Errors) {
     ids(context, &["fsGroup", "runAsUser", "runAsGroup"], errors);
     for group in context.get("supplementalGroups").items() {
         let number = group.number().unwrap_or(0);
-        errors.faults(&group, name::between(number, 0, LARGEST_ID));
+        errors.faults(&group, name::between(number, 0, MAX_ID));
     }
     let mut seen = BTreeSet::new();
     for sysctl in context.get("sysctls").items() {
@@ -132,7 +132,7 @@ fn is_sysctl(text: &str) -> bool {
 
 const PROFILES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
 
-fn seccomp(profile: &Spot<'_>, errors: &mut Errors) {
+fn seccomp(profile: &Field<'_>, errors: &mut Errors) {
     if !profile.exists() {
         return;
     }
@@ -159,7 +159,7 @@ fn seccomp(profile: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn app_armor(profile: &Spot<'_>, errors: &mut Errors) {
+fn app_armor(profile: &Field<'_>, errors: &mut Errors) {
     if !profile.exists() {
         return;
     }
@@ -186,7 +186,7 @@ fn app_armor(profile: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn windows(options: &Spot<'_>, errors: &mut Errors) {
+fn windows(options: &Field<'_>, errors: &mut Errors) {
     let spec_name = options.get("gmsaCredentialSpecName");
     if spec_name.exists() {
         errors.faults(&spec_name, name::subdomain(&spec_name.text()));

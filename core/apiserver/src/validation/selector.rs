@@ -1,21 +1,21 @@
-//! Label selectors, and what else picks objects or nodes.
+//! Validates label selectors and other selectors of objects or nodes.
 
 use super::{
+    field::{Errors, Field},
     metadata::labels,
     name,
-    spot::{Errors, Spot},
 };
 
-/// A `LabelSelector`; an absent one is good.
-pub(super) fn label_selector(selector: &Spot<'_>, errors: &mut Errors) {
+/// Validates a `LabelSelector`. An absent one is valid.
+pub(super) fn label_selector(selector: &Field<'_>, errors: &mut Errors) {
     labels(&selector.get("matchLabels"), errors);
     for term in selector.get("matchExpressions").items() {
         expression(&term, false, true, errors);
     }
 }
 
-/// One of a selector's `matchExpressions`; those for nodes compare numbers too.
-fn expression(term: &Spot<'_>, numbers: bool, check_values: bool, errors: &mut Errors) {
+/// Validates one of a selector's `matchExpressions`. Node selectors can also compare numbers.
+fn expression(term: &Field<'_>, numbers: bool, check_values: bool, errors: &mut Errors) {
     let (operator, values, key) = (term.get("operator"), term.get("values"), term.get("key"));
     match &*operator.text() {
         "In" | "NotIn" if values.is_empty() => errors.required(
@@ -41,8 +41,8 @@ fn expression(term: &Spot<'_>, numbers: bool, check_values: bool, errors: &mut E
     }
 }
 
-/// Whether a label selector takes in these labels (a map).
-pub(super) fn selects(selector: &Spot<'_>, labels: &Spot<'_>) -> bool {
+/// Returns whether a label selector matches a map of labels.
+pub(super) fn selects(selector: &Field<'_>, labels: &Field<'_>) -> bool {
     let label = |key: &str| {
         let found = labels.entries().find(|(k, _)| *k == key);
         found.map(|(_, v)| v.text().into_owned())
@@ -71,8 +71,8 @@ pub(super) fn selects(selector: &Spot<'_>, labels: &Spot<'_>) -> bool {
     })
 }
 
-/// A `NodeSelector`.
-pub(super) fn node_selector(selector: &Spot<'_>, errors: &mut Errors) {
+/// Validates a `NodeSelector`.
+pub(super) fn node_selector(selector: &Field<'_>, errors: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
         return errors.required(&terms, "must have at least one node selector term");
@@ -82,7 +82,7 @@ pub(super) fn node_selector(selector: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn node_selector_term(term: &Spot<'_>, check_values: bool, errors: &mut Errors) {
+pub(super) fn node_selector_term(term: &Field<'_>, check_values: bool, errors: &mut Errors) {
     for one in term.get("matchExpressions").items() {
         expression(&one, true, check_values, errors);
     }

@@ -1,31 +1,31 @@
-//! Service.
+//! Validates Services.
 
 use super::{
     address::{self, address, reachable},
     container::port_or_name,
+    field::{Errors, Field},
     metadata::labels,
     name,
-    spot::{Errors, Spot},
 };
-use crate::status::{FieldError, Shown};
+use crate::status::{BadValue, FieldError};
 use std::{collections::BTreeSet, net::IpAddr};
 
 pub(super) const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const ONLY_BALANCED: &str = "may only be used when `type` is 'LoadBalancer'";
-const LONGEST_AFFINITY: i64 = 86_400;
+const MAX_AFFINITY_SECONDS: i64 = 86_400;
 
-fn is_headless(spec: &Spot<'_>) -> bool {
+fn is_headless(spec: &Field<'_>) -> bool {
     let addresses = spec.get("clusterIPs");
     addresses.texts() == ["None"]
 }
 
-fn health_checked(spec: &Spot<'_>) -> bool {
+fn health_checked(spec: &Field<'_>) -> bool {
     let local = spec.get("externalTrafficPolicy").text() == "Local";
     local && spec.get("type").text() == "LoadBalancer"
 }
 
-pub(super) fn service(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn service(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     let kind = spec.get("type").text();
     let (headless, balanced) = (is_headless(&spec), kind == "LoadBalancer");
@@ -80,7 +80,7 @@ pub(super) fn service(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Error
     traffic(&spec, &kind, errors);
 }
 
-fn external_name(spec: &Spot<'_>, errors: &mut Errors) {
+fn external_name(spec: &Field<'_>, errors: &mut Errors) {
     for (field, set) in [
         ("clusterIPs", !spec.get("clusterIPs").is_empty()),
         ("ipFamilies", !spec.get("ipFamilies").is_empty()),
@@ -99,7 +99,7 @@ fn external_name(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn service_ports(ports: &Spot<'_>, errors: &mut Errors) {
+fn service_ports(ports: &Field<'_>, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for port in ports.items() {
         port_name(&port, ports.len() > 1, errors);
@@ -116,7 +116,7 @@ fn service_ports(ports: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn port_name(port: &Spot<'_>, required: bool, errors: &mut Errors) {
+pub(super) fn port_name(port: &Field<'_>, required: bool, errors: &mut Errors) {
     let called = port.get("name");
     if !called.is_empty() {
         errors.faults(&called, name::label(&called.text()));
@@ -125,7 +125,7 @@ pub(super) fn port_name(port: &Spot<'_>, required: bool, errors: &mut Errors) {
     }
 }
 
-pub(super) fn port_number(port: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn port_number(port: &Field<'_>, errors: &mut Errors) {
     let number = port.get("port");
     let value = number.number().unwrap_or(0);
     for fault in name::port(value) {
@@ -134,8 +134,8 @@ pub(super) fn port_number(port: &Spot<'_>, errors: &mut Errors) {
     errors.one_of(&port.get("protocol"), &PROTOCOLS);
 }
 
-/// Ports of nodes and of the service, which may each be there once for a protocol.
-fn port_numbers(ports: &Spot<'_>, kind: &str, errors: &mut Errors) {
+/// Rejects node ports and service ports that occur twice with the same protocol.
+fn port_numbers(ports: &Field<'_>, kind: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let node_port = port.get("nodePort");
@@ -158,12 +158,12 @@ fn port_numbers(ports: &Spot<'_>, kind: &str, errors: &mut Errors) {
                 r#"{{"Name":"","Protocol":{},"AppProtocol":null,"Port":{number},"TargetPort":0,"NodePort":0}}"#,
                 protocol.json()
             );
-            errors.push(FieldError::duplicate(port.path(), Shown::plain(shown)));
+            errors.push(FieldError::duplicate(port.path(), BadValue::plain(shown)));
         }
     }
 }
 
-fn affinity(spec: &Spot<'_>, errors: &mut Errors) {
+fn affinity(spec: &Field<'_>, errors: &mut Errors) {
     let (kind, config) = (
         spec.get("sessionAffinity"),
         spec.get("sessionAffinityConfig"),
@@ -181,8 +181,8 @@ fn affinity(spec: &Spot<'_>, errors: &mut Errors) {
                     return errors.required(part, "when session affinity type is ClientIP");
                 }
             }
-            if !(1..=LONGEST_AFFINITY).contains(&seconds.number().unwrap_or(0)) {
-                let detail = format!("must be greater than 0 and less than {LONGEST_AFFINITY}");
+            if !(1..=MAX_AFFINITY_SECONDS).contains(&seconds.number().unwrap_or(0)) {
+                let detail = format!("must be greater than 0 and less than {MAX_AFFINITY_SECONDS}");
                 errors.invalid(&seconds, detail);
             }
         }
@@ -190,7 +190,7 @@ fn affinity(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn cluster_addresses(spec: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn cluster_addresses(spec: &Field<'_>, errors: &mut Errors) {
     let (one, all) = (spec.get("clusterIP"), spec.get("clusterIPs"));
     let first = all.items().next().map(|first| first.text());
     match (one.is_empty(), first) {
@@ -254,7 +254,7 @@ pub(super) fn cluster_addresses(spec: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn source_ranges(service: &Spot<'_>, balanced: bool, errors: &mut Errors) {
+fn source_ranges(service: &Field<'_>, balanced: bool, errors: &mut Errors) {
     let (metadata, spec) = (service.get("metadata"), service.get("spec"));
     let ranges = spec.get("loadBalancerSourceRanges");
     let annotations = metadata.get("annotations");
@@ -274,7 +274,7 @@ fn source_ranges(service: &Spot<'_>, balanced: bool, errors: &mut Errors) {
     }
 }
 
-fn traffic(spec: &Spot<'_>, kind: &str, errors: &mut Errors) {
+fn traffic(spec: &Field<'_>, kind: &str, errors: &mut Errors) {
     let external = spec.get("externalTrafficPolicy");
     let outside = matches!(kind, "LoadBalancer" | "NodePort")
         || kind == "ClusterIP" && !spec.get("externalIPs").is_empty();
@@ -311,7 +311,7 @@ fn traffic(spec: &Spot<'_>, kind: &str, errors: &mut Errors) {
     }
 }
 
-pub(super) fn service_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn service_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (spec, before) = (new.get("spec"), old.get("spec"));
     let kinds = [spec.get("type").text(), before.get("type").text()];
     if !kinds.iter().any(|k| k == "ExternalName") {
@@ -339,8 +339,8 @@ pub(super) fn service_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors
     service(new, Some(old), errors);
 }
 
-/// The first of these values stays; a second may come and go.
-fn keeps(new: &Spot<'_>, old: &Spot<'_>, field: &str, one: &str, errors: &mut Errors) {
+/// Requires that the first value of a list is unchanged. A second may be added or removed.
+fn keeps(new: &Field<'_>, old: &Field<'_>, field: &str, one: &str, errors: &mut Errors) {
     let (new_list, old_list) = (new.get(field), old.get(field));
     let (is, was) = (new_list.texts(), old_list.texts());
     let shown = || new_list.shown_or_null();
@@ -366,7 +366,7 @@ fn keeps(new: &Spot<'_>, old: &Spot<'_>, field: &str, one: &str, errors: &mut Er
     }
 }
 
-pub(super) fn service_status(new: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn service_status(new: &Field<'_>, errors: &mut Errors) {
     let (spec, status) = (new.get("spec"), new.get("status"));
     let balancer = status.get("loadBalancer");
     let ingress = balancer.get("ingress");

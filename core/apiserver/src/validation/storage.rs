@@ -1,31 +1,32 @@
-//! The kinds of `storage.k8s.io`.
+//! Validates the kinds of `storage.k8s.io`.
 
 use super::{
-    claim, internal, name,
+    claim,
+    field::{Errors, Field},
+    internal, name,
     selector::label_selector,
-    spot::{Errors, Spot},
     volume::csi_driver,
 };
 use std::collections::BTreeSet;
 
-const MOST_PARAMETERS: usize = 512;
-const LARGEST_PARAMETERS: usize = 256 << 10;
-const LONGEST_NODE: usize = 256;
-const SHORTEST_TOKEN: i64 = 600;
+const MAX_PARAMETERS: usize = 512;
+const MAX_PARAMETERS_BYTES: usize = 256 << 10;
+const MAX_NODE_ID_BYTES: usize = 256;
+const MIN_TOKEN_SECONDS: i64 = 600;
 
-fn provisioner(spot: &Spot<'_>, errors: &mut Errors) {
-    match spot.is_empty() {
-        true => errors.required(spot, ""),
+fn provisioner(target: &Field<'_>, errors: &mut Errors) {
+    match target.is_empty() {
+        true => errors.required(target, ""),
         false => {
-            let text = spot.text().to_lowercase();
-            errors.faults_of(spot, &text, name::qualified(&text));
+            let text = target.text().to_lowercase();
+            errors.faults_of(target, &text, name::qualified(&text));
         }
     }
 }
 
-fn parameters(map: &Spot<'_>, errors: &mut Errors) {
-    if map.len() > MOST_PARAMETERS {
-        return errors.too_long(map, MOST_PARAMETERS);
+fn parameters(map: &Field<'_>, errors: &mut Errors) {
+    if map.len() > MAX_PARAMETERS {
+        return errors.too_long(map, MAX_PARAMETERS);
     }
     let mut size = 0;
     for (key, value) in map.entries() {
@@ -34,12 +35,12 @@ fn parameters(map: &Spot<'_>, errors: &mut Errors) {
         }
         size += key.len() + value.text().len();
     }
-    if size > LARGEST_PARAMETERS {
-        errors.too_long(map, LARGEST_PARAMETERS);
+    if size > MAX_PARAMETERS_BYTES {
+        errors.too_long(map, MAX_PARAMETERS_BYTES);
     }
 }
 
-pub(super) fn class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn class(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let reclaim = new.get("reclaimPolicy");
     let mode = new.get("volumeBindingMode");
     if let Some(old) = old {
@@ -80,7 +81,7 @@ pub(super) fn class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors)
     }
 }
 
-pub(super) fn attributes_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn attributes_class(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     for field in ["driverName", "parameters"] {
         if old.is_some_and(|old| !old.get(field).same(&new.get(field))) {
             let detail = format!("updates to {field} are forbidden.");
@@ -95,7 +96,7 @@ pub(super) fn attributes_class(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &
     }
 }
 
-pub(super) fn attachment(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn attachment(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     let (source, node) = (spec.get("source"), spec.get("nodeName"));
     csi_driver(&spec.get("attacher"), errors);
@@ -122,18 +123,18 @@ pub(super) fn attachment(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
     }
 }
 
-/// What is known of a driver on a node stays, but for how much the node takes.
-pub(super) fn node_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+/// Validates a CSINode update: a driver's entry is immutable except for its allocatable count.
+pub(super) fn node_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     node(new, errors);
     let (spec, before) = (new.get("spec"), old.get("spec"));
     let (drivers, was) = (spec.get("drivers"), before.get("drivers"));
-    let model = |driver: &Spot<'_>| {
+    let model = |driver: &Field<'_>| {
         let mut value = internal::value(driver, "storage.CSINodeDriver");
         value.clear("Allocatable");
         value
     };
     for old in was.items() {
-        let same = |new: &Spot<'_>| new.get("name").text() == old.get("name").text();
+        let same = |new: &Field<'_>| new.get("name").text() == old.get("name").text();
         for new in drivers.items().filter(same) {
             let value = model(&new);
             if value != model(&old) {
@@ -143,7 +144,7 @@ pub(super) fn node_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn node(new: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn node(new: &Field<'_>, errors: &mut Errors) {
     let spec = new.get("spec");
     let mut names = BTreeSet::new();
     for driver in spec.get("drivers").items() {
@@ -152,8 +153,11 @@ pub(super) fn node(new: &Spot<'_>, errors: &mut Errors) {
         if id.is_empty() {
             errors.required(&id, "");
         }
-        if id.text().len() > LONGEST_NODE {
-            errors.invalid(&id, format!("must be {LONGEST_NODE} characters or less"));
+        if id.text().len() > MAX_NODE_ID_BYTES {
+            errors.invalid(
+                &id,
+                format!("must be {MAX_NODE_ID_BYTES} characters or less"),
+            );
         }
         errors.not_negative(&driver.get("allocatable").get("count"));
         if !names.insert(called.text().into_owned()) {
@@ -173,7 +177,7 @@ pub(super) fn node(new: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn driver(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn driver(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let spec = new.get("spec");
     let attached = "spec.attachedRequired";
     for (field, called) in [
@@ -196,7 +200,7 @@ pub(super) fn driver(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors
         let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
         if !audiences.insert(audience.text().into_owned()) {
             errors.duplicate(&audience);
-        } else if seconds.number().is_some_and(|s| s < SHORTEST_TOKEN) {
+        } else if seconds.number().is_some_and(|s| s < MIN_TOKEN_SECONDS) {
             let detail = "may not specify a duration less than 10 minutes";
             errors.invalid(&seconds, detail);
         } else if seconds.number().is_some_and(|s| s > 1 << 32) {
@@ -219,7 +223,7 @@ pub(super) fn driver(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors
     }
 }
 
-pub(super) fn capacity(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn capacity(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let (topology, class) = (new.get("nodeTopology"), new.get("storageClassName"));
     if let Some(old) = old {
         errors.unchanged(&topology, &old.get("nodeTopology"));

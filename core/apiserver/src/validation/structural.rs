@@ -1,9 +1,10 @@
-//! Schemas of custom resources: every value has a type of its own, so that fields can be pruned, filled in and merged.
+//! Validates that a custom resource's schema is structural: every value has a type, so that fields
+//! can be pruned, defaulted and merged.
 
 mod junctors;
 mod keywords;
 
-use super::spot::{Errors, Spot};
+use super::field::{Errors, Field};
 use crate::custom::{self, Patterns};
 use crate::limits::MAX_CAUSES;
 use crate::tree::Kind as Form;
@@ -31,14 +32,14 @@ const NOT_WITH_STATUS: [&str; 15] = [
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
     Root,
-    /// `apiVersion`, `kind` or `metadata` of the root, or a field below them
+    /// `apiVersion`, `kind` or `metadata` of the root, or a field below them.
     Meta(&'static str),
     Field,
     Item,
 }
 
-/// What is wrong with the schema of a version. `status` is whether that has a status subresource.
-pub(super) fn schema(root: &Spot<'_>, status: bool, patterns: &mut Patterns, errors: &mut Errors) {
+/// Validates the schema of a version. `status` is whether the version has a status subresource.
+pub(super) fn schema(root: &Field<'_>, status: bool, patterns: &mut Patterns, errors: &mut Errors) {
     let misplaced = NOT_WITH_STATUS.into_iter().filter(|_| status);
     for keyword in misplaced.filter(|keyword| is_set(&root.get(keyword))) {
         let why = "is not allowed at the root of the schema if the status subresource is enabled";
@@ -57,20 +58,20 @@ pub(super) fn schema(root: &Spot<'_>, status: bool, patterns: &mut Patterns, err
 }
 
 /// Returns whether a keyword has a value other than the one that stands for its absence.
-fn is_set(value: &Spot<'_>) -> bool {
+fn is_set(value: &Field<'_>) -> bool {
     match value.kind() {
         Some(Form::Bool) => value.flag(),
         _ => !value.is_empty(),
     }
 }
 
-/// The server defines the metadata of a resource; a schema can only restrict the name.
-fn root_metadata(root: &Spot<'_>, errors: &mut Errors) {
+/// Validates the schema of the root's `metadata`, which may restrict only the name.
+fn root_metadata(root: &Field<'_>, errors: &mut Errors) {
     let properties = root.get("properties");
     let Some((_, metadata)) = properties.entries().find(|(name, _)| *name == "metadata") else {
         return;
     };
-    let is_allowed = |(keyword, value): (&str, Spot<'_>)| match keyword {
+    let is_allowed = |(keyword, value): (&str, Field<'_>)| match keyword {
         "type" | "default" | "example" | "externalDocs" => true,
         "properties" => value
             .entries()
@@ -85,7 +86,7 @@ fn root_metadata(root: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn check(schema: &Spot<'_>, level: Level, patterns: &mut Patterns, errors: &mut Errors) {
+fn check(schema: &Field<'_>, level: Level, patterns: &mut Patterns, errors: &mut Errors) {
     if errors.0.len() >= MAX_CAUSES {
         return;
     }
@@ -178,8 +179,8 @@ fn check(schema: &Spot<'_>, level: Level, patterns: &mut Patterns, errors: &mut 
 }
 
 fn check_default(
-    schema: &Spot<'_>,
-    default: &Spot<'_>,
+    schema: &Field<'_>,
+    default: &Field<'_>,
     level: Level,
     patterns: &mut Patterns,
     errors: &mut Errors,
@@ -214,8 +215,8 @@ fn check_default(
     }
 }
 
-/// Whether a value has fields that its schema would take away.
-fn has_unknown(schema: &Spot<'_>, value: &Spot<'_>) -> bool {
+/// Returns whether a value has fields that its schema would prune.
+fn has_unknown(schema: &Field<'_>, value: &Field<'_>) -> bool {
     let (properties, additional) = (schema.get("properties"), schema.get("additionalProperties"));
     let open = schema.get("x-kubernetes-preserve-unknown-fields").flag();
     let embedded = schema.get("x-kubernetes-embedded-resource").flag();
@@ -235,7 +236,7 @@ fn has_unknown(schema: &Spot<'_>, value: &Spot<'_>) -> bool {
     }
 }
 
-fn map_type(schema: &Spot<'_>, errors: &mut Errors) {
+fn map_type(schema: &Field<'_>, errors: &mut Errors) {
     let map = schema.get("x-kubernetes-map-type");
     match &*map.text() {
         "" | "atomic" | "granular" => {}
@@ -247,7 +248,7 @@ fn map_type(schema: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn list_type(schema: &Spot<'_>, errors: &mut Errors) {
+fn list_type(schema: &Field<'_>, errors: &mut Errors) {
     let (list, keys) = (
         schema.get("x-kubernetes-list-type"),
         schema.get("x-kubernetes-list-map-keys"),

@@ -1,10 +1,9 @@
-//! Updates through subresources. One without a rule here is rejected.
+//! Validates updates through subresources. One without a rule here is rejected.
 
 use super::{
-    certificate, cluster, data, device, job, name, network, node, pod, pod_status, quota, resize,
-    resources, scaler, service,
-    spot::{Errors, Spot},
-    workload,
+    certificate, cluster, data, device,
+    field::{Errors, Field},
+    job, name, network, node, pod, pod_status, quota, resize, resources, scaler, service, workload,
 };
 use crate::{kinds::Kind, status::FieldError};
 use std::collections::BTreeSet;
@@ -12,10 +11,16 @@ use std::collections::BTreeSet;
 const MAX_ATTACHMENT_METADATA_BYTES: usize = 256 << 10;
 const MAX_VOLUME_ERROR_BYTES: usize = 1024;
 
-pub(super) fn update(kind: &Kind, part: &str, new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn update(
+    kind: &Kind,
+    part: &str,
+    new: &Field<'_>,
+    old: &Field<'_>,
+    errors: &mut Errors,
+) {
     let status = new.get("status");
     match (&*kind.group, &*kind.plural, part) {
-        // `custom::validate` checks these against the schema
+        // `custom::validate` checks these against the schema.
         (_, _, "status" | "scale") if kind.custom => {}
         (_, _, "scale") => errors.not_negative(&new.get("spec").get("replicas")),
         ("", "pods", "status") => pod_status::update(new, old, errors),
@@ -49,7 +54,7 @@ pub(super) fn update(kind: &Kind, part: &str, new: &Spot<'_>, old: &Spot<'_>, er
         ("apiextensions.k8s.io", "customresourcedefinitions", "status") => {
             accepted_names(&status.get("acceptedNames"), errors);
         }
-        // Kubernetes checks only the metadata of these
+        // Kubernetes checks only the metadata of these.
         ("", "persistentvolumes", "status")
         | ("batch", "cronjobs", "status")
         | ("networking.k8s.io", "servicecidrs", "status") => {}
@@ -57,7 +62,7 @@ pub(super) fn update(kind: &Kind, part: &str, new: &Spot<'_>, old: &Spot<'_>, er
     }
 }
 
-fn volume_claim(status: &Spot<'_>, errors: &mut Errors) {
+fn volume_claim(status: &Field<'_>, errors: &mut Errors) {
     const STATES: [&str; 5] = [
         "ControllerResizeInProgress",
         "ControllerResizeInfeasible",
@@ -86,7 +91,7 @@ fn volume_claim(status: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn attachment(status: &Spot<'_>, errors: &mut Errors) {
+fn attachment(status: &Field<'_>, errors: &mut Errors) {
     let metadata = status.get("attachmentMetadata");
     let size: usize = metadata
         .entries()
@@ -105,7 +110,7 @@ fn attachment(status: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn condition_types(status: &Spot<'_>, errors: &mut Errors) {
+fn condition_types(status: &Field<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in status.get("conditions").items() {
         let kind = condition.get("type");
@@ -118,14 +123,14 @@ fn condition_types(status: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn condition_states(status: &Spot<'_>, errors: &mut Errors) {
+fn condition_states(status: &Field<'_>, errors: &mut Errors) {
     for condition in status.get("conditions").items() {
         errors.one_of(&condition.get("status"), &["True", "False", "Unknown"]);
     }
 }
 
-/// These names become paths and discovery entries.
-fn accepted_names(names: &Spot<'_>, errors: &mut Errors) {
+/// Validates a definition's accepted names, which become paths and discovery entries.
+fn accepted_names(names: &Field<'_>, errors: &mut Errors) {
     for field in ["plural", "singular", "kind", "listKind"] {
         let value = names.get(field);
         if !value.is_empty() {

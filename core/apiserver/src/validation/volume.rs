@@ -1,17 +1,18 @@
-//! Volumes of a pod.
+//! Validates the volumes of a pod.
 
 use super::{
-    claim, name,
+    claim,
+    field::{Errors, Field},
+    name,
     resources::amount,
-    spot::{Errors, Spot},
 };
 use crate::status::FieldError;
 use std::collections::{BTreeMap, BTreeSet};
 
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-/// The sources in the order in which they are looked at. Second, if it differs, what messages about several sources call
-/// it; third, the fields that must be there.
+/// The volume sources in validation order, each with its name in the error for multiple sources (if
+/// that differs) and its required fields.
 const SOURCES: [(&str, &str, &[&str]); 30] = [
     ("emptyDir", "", &[]),
     ("hostPath", "", &["path"]),
@@ -45,11 +46,11 @@ const SOURCES: [(&str, &str, &[&str]); 30] = [
     ("image", "", &[]),
 ];
 
-/// Names of the good volumes, and the source of each.
+/// The names of the valid volumes, with the source type of each.
 pub(super) type Volumes = BTreeMap<String, &'static str>;
 
-/// `pod` is the pod's name; empty in templates.
-pub(super) fn volumes(volumes: &Spot<'_>, pod: &str, errors: &mut Errors) -> Volumes {
+/// Validates a pod's volumes. `pod` is the pod's name, and is empty for a template.
+pub(super) fn volumes(volumes: &Field<'_>, pod: &str, errors: &mut Errors) -> Volumes {
     let mut good = Volumes::new();
     let made: std::collections::BTreeSet<String> = volumes
         .items()
@@ -80,7 +81,7 @@ pub(super) fn volumes(volumes: &Spot<'_>, pod: &str, errors: &mut Errors) -> Vol
     good
 }
 
-fn source(volume: &Spot<'_>, pod: &str, errors: &mut Errors) -> &'static str {
+fn source(volume: &Field<'_>, pod: &str, errors: &mut Errors) -> &'static str {
     let mut found = "";
     for (field, alias, required) in SOURCES {
         let source = volume.get(field);
@@ -111,7 +112,7 @@ fn source(volume: &Spot<'_>, pod: &str, errors: &mut Errors) -> &'static str {
     found
 }
 
-fn details(kind: &str, source: &Spot<'_>, volume: &Spot<'_>, pod: &str, errors: &mut Errors) {
+fn details(kind: &str, source: &Field<'_>, volume: &Field<'_>, pod: &str, errors: &mut Errors) {
     match kind {
         "emptyDir" => {
             let size = source.get("sizeLimit");
@@ -246,13 +247,13 @@ fn details(kind: &str, source: &Spot<'_>, volume: &Spot<'_>, pod: &str, errors: 
     }
 }
 
-fn mode(mode: &Spot<'_>, errors: &mut Errors) {
+fn mode(mode: &Field<'_>, errors: &mut Errors) {
     if mode.number().is_some_and(|m| !(0..=0o777).contains(&m)) {
         errors.invalid(mode, MODE);
     }
 }
 
-fn no_backsteps(path: &Spot<'_>, errors: &mut Errors) -> bool {
+fn no_backsteps(path: &Field<'_>, errors: &mut Errors) -> bool {
     let climbs = path.text().split('/').any(|part| part == "..");
     if climbs {
         errors.invalid(path, "must not contain '..'");
@@ -260,16 +261,16 @@ fn no_backsteps(path: &Spot<'_>, errors: &mut Errors) -> bool {
     climbs
 }
 
-/// A path that stays below where it begins.
-pub(super) fn local_path(path: &Spot<'_>, errors: &mut Errors) {
+/// Requires a relative path that does not leave its directory.
+pub(super) fn local_path(path: &Field<'_>, errors: &mut Errors) {
     if path.text().starts_with('/') {
         errors.invalid(path, "must be a relative path");
     }
     no_backsteps(path, errors);
 }
 
-/// As [`local_path`], and no name of those that updates of the volume use.
-fn file_path(path: &Spot<'_>, errors: &mut Errors) {
+/// Validates like [`local_path`], and rejects the names reserved for updates of the volume.
+fn file_path(path: &Field<'_>, errors: &mut Errors) {
     local_path(path, errors);
     let text = path.text();
     if text.starts_with("..") && !text.starts_with("../") && text != ".." {
@@ -277,7 +278,7 @@ fn file_path(path: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn key_to_path(item: &Spot<'_>, errors: &mut Errors) {
+fn key_to_path(item: &Field<'_>, errors: &mut Errors) {
     let (key, path) = (item.get("key"), item.get("path"));
     for value in [&key, &path] {
         if value.is_empty() {
@@ -288,8 +289,8 @@ fn key_to_path(item: &Spot<'_>, errors: &mut Errors) {
     mode(&item.get("mode"), errors);
 }
 
-/// A file of the downward API; errors name the volume's source, not the file.
-fn downward_file(file: &Spot<'_>, source: &Spot<'_>, errors: &mut Errors) {
+/// Validates a downward API file. Errors name the volume's source, not the file.
+fn downward_file(file: &Field<'_>, source: &Field<'_>, errors: &mut Errors) {
     let at = source.path();
     let named = |field: &str| format!("{at}.{field}");
     let names = ["path", "fieldRef", "resourceFieldRef", "mode"].map(named);
@@ -323,8 +324,8 @@ const FILE_FIELDS: [&str; 5] = [
     "metadata.uid",
 ];
 
-/// A field of the pod, one of `supported` or an entry of its labels or annotations.
-pub(super) fn field_reference(reference: &Spot<'_>, supported: &[&str], errors: &mut Errors) {
+/// Validates a reference to a pod field: one of `supported`, a label or an annotation.
+pub(super) fn field_reference(reference: &Field<'_>, supported: &[&str], errors: &mut Errors) {
     let (version, path) = (reference.get("apiVersion"), reference.get("fieldPath"));
     if version.is_empty() {
         return errors.required(&version, "");
@@ -372,8 +373,8 @@ pub(super) fn field_reference(reference: &Spot<'_>, supported: &[&str], errors: 
     }
 }
 
-/// A request or limit of a container.
-pub(super) fn resource_reference(reference: &Spot<'_>, in_volume: bool, errors: &mut Errors) {
+/// Validates a reference to a container's request or limit.
+pub(super) fn resource_reference(reference: &Field<'_>, in_volume: bool, errors: &mut Errors) {
     let known = [
         "limits.cpu",
         "limits.ephemeral-storage",
@@ -420,7 +421,7 @@ pub(super) fn resource_reference(reference: &Spot<'_>, in_volume: bool, errors: 
     }
 }
 
-fn projected(source: &Spot<'_>, errors: &mut Errors) {
+fn projected(source: &Field<'_>, errors: &mut Errors) {
     let mut paths = BTreeSet::new();
     let place = source.path();
     let mut once = |path: String, shown: &str, errors: &mut Errors| {
@@ -497,8 +498,8 @@ fn projected(source: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// `unknown` is what is said of names of another form.
-pub(super) fn iscsi(source: &Spot<'_>, unknown: &str, errors: &mut Errors) {
+/// Validates an iSCSI source. `unknown` is the error detail for a name in an unknown format.
+pub(super) fn iscsi(source: &Field<'_>, unknown: &str, errors: &mut Errors) {
     let known = |text: &str| ["iqn", "eui", "naa"].iter().any(|p| text.starts_with(p));
     for (field, called) in [("iqn", "iqn"), ("initiatorName", "initiatorname")] {
         let path = format!("{}.{called}", source.path());
@@ -529,7 +530,7 @@ pub(super) fn iscsi(source: &Spot<'_>, unknown: &str, errors: &mut Errors) {
     }
 }
 
-pub(super) fn fibre_channel(source: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn fibre_channel(source: &Field<'_>, errors: &mut Errors) {
     let (targets, ids) = (source.get("targetWWNs"), source.get("wwids"));
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => {
@@ -553,8 +554,8 @@ pub(super) fn fibre_channel(source: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// The name of a CSI driver.
-pub(super) fn csi_driver(driver: &Spot<'_>, errors: &mut Errors) {
+/// Validates the name of a CSI driver.
+pub(super) fn csi_driver(driver: &Field<'_>, errors: &mut Errors) {
     let text = driver.text();
     if text.is_empty() {
         return errors.required(driver, "");

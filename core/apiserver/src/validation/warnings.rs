@@ -1,9 +1,10 @@
-//! What is allowed, but hardly meant or soon gone: told in `Warning` headers, in upstream's words.
+//! Warnings for valid but suspicious or deprecated values, sent in `Warning` headers with
+//! Kubernetes' messages.
 
 use super::{
+    field::Field,
     name::{self, is_label},
     resources::amount,
-    spot::Spot,
 };
 use crate::{
     preparation::{APP_ARMOR, app_armor_profile},
@@ -80,10 +81,10 @@ const INGRESS_CLASS: &str = "kubernetes.io/ingress.class";
 const MOUNTABLE: &str = "kubernetes.io/enforce-mountable-secrets";
 const NO_SELECTOR: &str = "a null labelSelector results in matching no pod";
 
-/// What to warn of in a good object; of what did not change in `old` nobody hears again.
+/// Returns the warnings for a valid object. Values unchanged from `old` are not reported again.
 pub(crate) fn warnings(group: &str, plural: &str, new: &Tree, old: Option<&Tree>) -> Vec<String> {
-    let new = Spot::root(new);
-    let old = old.map(Spot::root);
+    let new = Field::root(new);
+    let old = old.map(Field::root);
     let mut all = Vec::new();
     let (metadata, spec) = (new.get("metadata"), new.get("spec"));
     let annotations = metadata.get("annotations");
@@ -153,7 +154,7 @@ pub(crate) fn warnings(group: &str, plural: &str, new: &Tree, old: Option<&Tree>
     all
 }
 
-/// What to warn of in a good custom resource.
+/// Returns the warnings for a valid custom resource.
 pub(crate) fn custom_warnings(new: &Tree, old: Option<&Tree>) -> Vec<String> {
     let finalizers = |tree: &Tree| -> BTreeSet<String> {
         let list = tree.path(&["metadata", "finalizers"]).into_iter();
@@ -176,7 +177,7 @@ pub(crate) fn custom_warnings(new: &Tree, old: Option<&Tree>) -> Vec<String> {
         .collect()
 }
 
-fn volume(spec: &Spot<'_>, all: &mut Vec<String>) {
+fn volume(spec: &Field<'_>, all: &mut Vec<String>) {
     let policy = spec.get("persistentVolumeReclaimPolicy");
     if policy.text() == "Recycle" {
         all.push("spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.".into());
@@ -187,7 +188,7 @@ fn volume(spec: &Spot<'_>, all: &mut Vec<String>) {
     all.extend(old.map(|(kind, why)| format!("spec.{kind}: {why}")));
 }
 
-fn service(new: &Spot<'_>, all: &mut Vec<String>) {
+fn service(new: &Field<'_>, all: &mut Vec<String>) {
     let (metadata, spec) = (new.get("metadata"), new.get("spec"));
     let annotations = metadata.get("annotations");
     let hints = "service.kubernetes.io/topology-aware-hints";
@@ -233,8 +234,8 @@ fn service(new: &Spot<'_>, all: &mut Vec<String>) {
     }
 }
 
-/// A pod or a template; `path` is where it is, with a dot at its end.
-fn pod(pod: &Spot<'_>, path: &str, all: &mut Vec<String>) {
+/// Adds the warnings for a pod or template. `path` is its field path, with a trailing dot.
+fn pod(pod: &Field<'_>, path: &str, all: &mut Vec<String>) {
     let (metadata, spec) = (pod.get("metadata"), pod.get("spec"));
     let annotations = metadata.get("annotations");
     for (label, _) in spec.get("nodeSelector").entries() {
@@ -307,7 +308,7 @@ fn pod(pod: &Spot<'_>, path: &str, all: &mut Vec<String>) {
     }
 }
 
-fn volumes(volumes: &Spot<'_>, path: &str, all: &mut Vec<String>) {
+fn volumes(volumes: &Field<'_>, path: &str, all: &mut Vec<String>) {
     for (i, volume) in volumes.items().enumerate() {
         for (kind, why) in OLD_VOLUMES {
             if volume.get(kind).exists() {
@@ -328,7 +329,7 @@ fn volumes(volumes: &Spot<'_>, path: &str, all: &mut Vec<String>) {
     }
 }
 
-fn containers(spec: &Spot<'_>, annotations: &Spot<'_>, path: &str, all: &mut Vec<String>) {
+fn containers(spec: &Field<'_>, annotations: &Field<'_>, path: &str, all: &mut Vec<String>) {
     let mut ports: BTreeMap<String, Vec<(String, String, i64)>> = BTreeMap::new();
     let mut names: BTreeMap<String, String> = BTreeMap::new();
     for list in ["initContainers", "containers", "ephemeralContainers"] {
@@ -337,7 +338,7 @@ fn containers(spec: &Spot<'_>, annotations: &Spot<'_>, path: &str, all: &mut Vec
             let key = format!("{APP_ARMOR}{}", container.get("name").text());
             let context = container.get("securityContext");
             let note = annotations.get(&key);
-            // pods themselves had theirs made a field, with this warning
+            // For a Pod, the annotation was already converted to a field, with this warning.
             let told = path.is_empty() || context.get("appArmorProfile").exists();
             if note.exists() && !told && !is_profile_of(spec, &note.text()) {
                 all.push(format!(
@@ -392,8 +393,8 @@ fn containers(spec: &Spot<'_>, annotations: &Spot<'_>, path: &str, all: &mut Vec
     }
 }
 
-/// Whether an annotation says no more than the pod's own profile.
-fn is_profile_of(pod: &Spot<'_>, note: &str) -> bool {
+/// Returns whether an annotation only repeats the pod's own profile.
+fn is_profile_of(pod: &Field<'_>, note: &str) -> bool {
     let context = pod.get("securityContext");
     let (tree, own) = context.get("appArmorProfile").place();
     let told = app_armor_profile(note);
@@ -401,14 +402,14 @@ fn is_profile_of(pod: &Spot<'_>, note: &str) -> bool {
         .is_some_and(|(told, own)| tree.equal(own, &told, told.root()))
 }
 
-fn variables(list: &Spot<'_>, at: &str, all: &mut Vec<String>) {
+fn variables(list: &Field<'_>, at: &str, all: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for (i, item) in list.items().enumerate() {
         let name = item.get("name").text().into_owned();
         if seen.insert(name.clone()) {
             continue;
         }
-        // one that builds on the earlier one is meant
+        // A value that refers to the earlier one is intentional.
         let (own, value) = (format!("$({name})"), item.get("value").text());
         if item.get("valueFrom").exists() || value == own || !value.contains(&own) {
             let name = go_quote(&name);

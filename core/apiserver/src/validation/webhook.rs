@@ -1,11 +1,12 @@
-//! Configurations of admission: webhooks, policies and their bindings. Expressions are not compiled.
+//! Validates admission webhook configurations, policies and policy bindings. CEL expressions are
+//! not compiled.
 
 use super::{
+    field::{Errors, Field},
     name,
     selector::label_selector,
-    spot::{Errors, Spot},
 };
-use crate::status::{FieldError, Shown};
+use crate::status::{BadValue, FieldError};
 use std::collections::BTreeSet;
 
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
@@ -14,18 +15,18 @@ const FAILURES: [&str; 2] = ["Fail", "Ignore"];
 const MATCHES: [&str; 2] = ["Equivalent", "Exact"];
 const AGAIN: [&str; 2] = ["IfNeeded", "Never"];
 const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
-const MOST_CONDITIONS: usize = 64;
-const MOST_NOTES: usize = 20;
-const LONGEST_TIMEOUT: i64 = 30;
+const MAX_MATCH_CONDITIONS: usize = 64;
+const MAX_AUDIT_ANNOTATIONS: usize = 20;
+const MAX_TIMEOUT_SECONDS: i64 = 30;
 
-/// Complains of a value that is there and none of these.
-fn known(spot: &Spot<'_>, values: &[&str], errors: &mut Errors) {
-    if spot.exists() && !values.contains(&&*spot.text()) {
-        errors.not_supported(spot, values);
+/// Rejects a value that is present and not in `values`.
+fn known(target: &Field<'_>, values: &[&str], errors: &mut Errors) {
+    if target.exists() && !values.contains(&&*target.text()) {
+        errors.not_supported(target, values);
     }
 }
 
-pub(super) fn webhooks(configuration: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn webhooks(configuration: &Field<'_>, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for hook in configuration.get("webhooks").items() {
         webhook(&hook, errors);
@@ -37,7 +38,7 @@ pub(super) fn webhooks(configuration: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn webhook(hook: &Spot<'_>, errors: &mut Errors) {
+fn webhook(hook: &Field<'_>, errors: &mut Errors) {
     let called = hook.get("name");
     let text = called.text();
     let faults = name::subdomain(&text);
@@ -62,7 +63,7 @@ fn webhook(hook: &Spot<'_>, errors: &mut Errors) {
     let timeout = hook.get("timeoutSeconds");
     if timeout
         .number()
-        .is_some_and(|t| !(1..=LONGEST_TIMEOUT).contains(&t))
+        .is_some_and(|t| !(1..=MAX_TIMEOUT_SECONDS).contains(&t))
     {
         let detail = "the timeout value must be between 1 and 30 seconds";
         errors.invalid(&timeout, detail);
@@ -74,7 +75,7 @@ fn webhook(hook: &Spot<'_>, errors: &mut Errors) {
     conditions(&hook.get("matchConditions"), errors);
 }
 
-fn review_versions(versions: &Spot<'_>, errors: &mut Errors) {
+fn review_versions(versions: &Field<'_>, errors: &mut Errors) {
     let all = VERSIONS.join(", ");
     if versions.is_empty() {
         return errors.required(versions, &format!("must specify one of {all}"));
@@ -92,8 +93,8 @@ fn review_versions(versions: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// Where a webhook is.
-pub(super) fn client(client: &Spot<'_>, errors: &mut Errors) {
+/// Validates a webhook's `clientConfig`.
+pub(super) fn client(client: &Field<'_>, errors: &mut Errors) {
     let (url, service) = (client.get("url"), client.get("service"));
     if url.exists() == service.exists() {
         errors.required(client, "exactly one of url or service is required");
@@ -104,7 +105,7 @@ pub(super) fn client(client: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn address(url: &Spot<'_>, errors: &mut Errors) {
+fn address(url: &Field<'_>, errors: &mut Errors) {
     const FORM: &str = "desired format: https://host[/path]";
     let text = url.text();
     let (rest, fragment) = text.split_once('#').unwrap_or((&text, ""));
@@ -133,8 +134,8 @@ fn address(url: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn service(service: &Spot<'_>, errors: &mut Errors) {
-    // upstream takes the one for the other
+fn service(service: &Field<'_>, errors: &mut Errors) {
+    // Kubernetes swaps these two fields in its messages.
     for (field, of) in [("name", "namespace"), ("namespace", "name")] {
         if service.get(of).is_empty() {
             errors.required(&service.get(field), "");
@@ -166,8 +167,8 @@ fn service(service: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// What is done to which resources.
-fn operations(rule: &Spot<'_>, errors: &mut Errors) {
+/// Validates the operations and resources of a rule.
+fn operations(rule: &Field<'_>, errors: &mut Errors) {
     let operations = rule.get("operations");
     alone(&operations, "operations", errors);
     for operation in operations.items() {
@@ -176,15 +177,15 @@ fn operations(rule: &Spot<'_>, errors: &mut Errors) {
     alone(&rule.get("apiGroups"), "API groups", errors);
     let versions = rule.get("apiVersions");
     alone(&versions, "API versions", errors);
-    for version in versions.items().filter(Spot::is_empty) {
+    for version in versions.items().filter(Field::is_empty) {
         errors.required(&version, "");
     }
     resources(&rule.get("resources"), errors);
     known(&rule.get("scope"), &["*", "Cluster", "Namespaced"], errors);
 }
 
-/// Complains of an empty list, and of `*` beside others.
-fn alone(list: &Spot<'_>, what: &str, errors: &mut Errors) {
+/// Rejects an empty list, and `*` together with other values.
+fn alone(list: &Field<'_>, what: &str, errors: &mut Errors) {
     if list.is_empty() {
         errors.required(list, "");
     } else if list.len() > 1 && list.texts().iter().any(|text| text == "*") {
@@ -193,7 +194,7 @@ fn alone(list: &Spot<'_>, what: &str, errors: &mut Errors) {
     }
 }
 
-fn resources(resources: &Spot<'_>, errors: &mut Errors) {
+fn resources(resources: &Field<'_>, errors: &mut Errors) {
     if resources.is_empty() {
         errors.required(resources, "");
     }
@@ -236,9 +237,9 @@ fn resources(resources: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn conditions(conditions: &Spot<'_>, errors: &mut Errors) {
-    if conditions.len() > MOST_CONDITIONS {
-        errors.too_many(conditions, MOST_CONDITIONS);
+fn conditions(conditions: &Field<'_>, errors: &mut Errors) {
+    if conditions.len() > MAX_MATCH_CONDITIONS {
+        errors.too_many(conditions, MAX_MATCH_CONDITIONS);
     }
     let mut names = BTreeSet::new();
     for condition in conditions.items() {
@@ -254,14 +255,14 @@ fn conditions(conditions: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn expression(expression: &Spot<'_>, missing: &str, errors: &mut Errors) {
+fn expression(expression: &Field<'_>, missing: &str, errors: &mut Errors) {
     if expression.text().trim().is_empty() {
         errors.required(expression, missing);
     }
 }
 
-/// What both kinds of policies begin with.
-fn policy(spec: &Spot<'_>, changes: bool, errors: &mut Errors) {
+/// Validates the fields that validating and mutating policies share.
+fn policy(spec: &Field<'_>, changes: bool, errors: &mut Errors) {
     errors.one_of(&spec.get("failurePolicy"), &FAILURES);
     let of = spec.get("paramKind");
     if of.exists() {
@@ -293,7 +294,7 @@ fn policy(spec: &Spot<'_>, changes: bool, errors: &mut Errors) {
     }
 }
 
-pub(super) fn validating_policy(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn validating_policy(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     policy(&spec, false, errors);
     let (validations, notes) = (spec.get("validations"), spec.get("auditAnnotations"));
@@ -306,19 +307,19 @@ pub(super) fn validating_policy(object: &Spot<'_>, errors: &mut Errors) {
         let missing = "expression is not specified";
         expression(&validation.get("expression"), missing, errors);
         for field in ["messageExpression", "message"] {
-            let spot = validation.get(field);
-            let text = spot.text();
+            let target = validation.get(field);
+            let text = target.text();
             if !text.is_empty() && text.trim().is_empty() {
-                errors.invalid(&spot, "must be non-empty if specified");
+                errors.invalid(&target, "must be non-empty if specified");
             } else if field == "message" && text.trim().contains(['\n', '\r']) {
-                errors.invalid(&spot, "must not contain line breaks");
+                errors.invalid(&target, "must not contain line breaks");
             }
         }
         let reasons = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
         known(&validation.get("reason"), &reasons, errors);
     }
-    if notes.len() > MOST_NOTES {
-        let detail = format!("must not have more than {MOST_NOTES} auditAnnotations");
+    if notes.len() > MAX_AUDIT_ANNOTATIONS {
+        let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
         errors.invalid(&notes, detail);
     }
     let metadata = object.get("metadata");
@@ -336,7 +337,7 @@ pub(super) fn validating_policy(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn mutating_policy(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn mutating_policy(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     policy(&spec, true, errors);
     let mutations = spec.get("mutations");
@@ -354,27 +355,27 @@ pub(super) fn mutating_policy(object: &Spot<'_>, errors: &mut Errors) {
         if !FORMS.iter().any(|(known, _)| *known == form) {
             continue;
         }
-        // its own field first
+        // The variant's own field is checked first.
         let mut fields = FORMS;
         fields.sort_by_key(|(known, _)| *known != form);
         for (known, field) in fields {
-            let spot = mutation.get(field);
-            if known != form && spot.exists() {
+            let target = mutation.get(field);
+            if known != form && target.exists() {
                 let detail = format!("must not be specified when patchType is {form}");
-                errors.invalid_as(&spot, &*format!("{{{field}}}"), detail);
-            } else if known == form && spot.exists() {
-                expression(&spot.get("expression"), "", errors);
+                errors.invalid_as(&target, &*format!("{{{field}}}"), detail);
+            } else if known == form && target.exists() {
+                expression(&target.get("expression"), "", errors);
             } else if known == form {
                 let detail = format!("must be specified when patchType is {form}");
-                errors.required(&spot, &detail);
+                errors.required(&target, &detail);
             }
         }
     }
     errors.one_of(&spec.get("reinvocationPolicy"), &AGAIN);
 }
 
-/// What binds a policy to resources.
-pub(super) fn binding(object: &Spot<'_>, changes: bool, errors: &mut Errors) {
+/// Validates a policy binding.
+pub(super) fn binding(object: &Field<'_>, changes: bool, errors: &mut Errors) {
     let spec = object.get("spec");
     let of = spec.get("policyName");
     match of.is_empty() {
@@ -409,7 +410,7 @@ pub(super) fn binding(object: &Spot<'_>, changes: bool, errors: &mut Errors) {
     }
 }
 
-fn param_reference(reference: &Spot<'_>, errors: &mut Errors) {
+fn param_reference(reference: &Field<'_>, errors: &mut Errors) {
     let (called, selector) = (reference.get("name"), reference.get("selector"));
     let both = "name and selector are mutually exclusive";
     if !called.is_empty() {
@@ -430,7 +431,7 @@ fn param_reference(reference: &Spot<'_>, errors: &mut Errors) {
     errors.one_of(&missing, &["Deny", "Allow"]);
 }
 
-fn param_kind(of: &Spot<'_>, errors: &mut Errors) {
+fn param_kind(of: &Field<'_>, errors: &mut Errors) {
     let (version, kind) = (of.get("apiVersion"), of.get("kind"));
     let text = version.text();
     match text.split('/').collect::<Vec<_>>()[..] {
@@ -459,14 +460,14 @@ fn param_kind(of: &Spot<'_>, errors: &mut Errors) {
     joined(&kind, &text, faults, start, errors);
 }
 
-/// One error for all faults.
-fn joined(spot: &Spot<'_>, text: &str, faults: name::Faults, start: &str, errors: &mut Errors) {
+/// Records all `faults` as one error.
+fn joined(target: &Field<'_>, text: &str, faults: name::Faults, start: &str, errors: &mut Errors) {
     if !faults.is_empty() {
-        errors.invalid_as(spot, text, format!("{start}{}", faults.join(",")));
+        errors.invalid_as(target, text, format!("{start}{}", faults.join(",")));
     }
 }
 
-fn match_resources(resources: &Spot<'_>, errors: &mut Errors) {
+fn match_resources(resources: &Field<'_>, errors: &mut Errors) {
     errors.one_of(&resources.get("matchPolicy"), &MATCHES);
     for field in ["namespaceSelector", "objectSelector"] {
         let selector = resources.get(field);
@@ -489,14 +490,14 @@ fn match_resources(resources: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-/// What is deleted cannot be changed.
-fn only_changes(resources: &Spot<'_>, errors: &mut Errors) {
+/// Rejects the operation DELETE, which cannot be mutated.
+fn only_changes(resources: &Field<'_>, errors: &mut Errors) {
     let rules = resources.get("resourceRules");
     for rule in rules.items() {
         for operation in rule.get("operations").texts() {
             if !CHANGES.contains(&&*operation) {
                 let path = format!("{}.operations", rules.path());
-                let shown = Shown::from(operation);
+                let shown = BadValue::from(operation);
                 errors.push(FieldError::not_supported(path, shown, &CHANGES));
             }
         }
@@ -508,15 +509,15 @@ mod tests {
     use super::*;
     use crate::tree::Tree;
 
-    fn errors_of(json: &str, check: fn(&Spot<'_>, &mut Errors)) -> Vec<String> {
+    fn errors_of(json: &str, check: fn(&Field<'_>, &mut Errors)) -> Vec<String> {
         let tree = Tree::parse(json.to_owned().into()).unwrap();
         let mut errors = Errors::default();
-        check(&Spot::root(&tree), &mut errors);
+        check(&Field::root(&tree), &mut errors);
         errors.0.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_webhook_has_one_place_that_others_can_reach() {
+    fn webhook_needs_exactly_one_valid_url_or_service() {
         let at = |config: &str| {
             let text = format!(r#"{{"clientConfig":{config}}}"#);
             errors_of(&text, |hook, errors| {
@@ -538,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_says_nothing_twice() {
+    fn webhook_rule_rejects_redundant_entries() {
         let of = |list: &str| {
             let text = format!(r#"{{"resources":{list}}}"#);
             errors_of(&text, |rule, errors| {

@@ -1,16 +1,18 @@
-//! What runs copies of a pod: Deployment, ReplicaSet, ReplicationController, StatefulSet, DaemonSet; and their revisions.
+//! Validates Deployments, ReplicaSets, ReplicationControllers, StatefulSets, DaemonSets and
+//! ControllerRevisions.
 
 use super::{
-    claim, internal, name, pod,
+    claim,
+    field::{Errors, Field},
+    internal, name, pod,
     selector::{label_selector, selects},
-    spot::{Errors, Spot},
 };
 use crate::{status::FieldError, tree::Kind};
 
 const MISMATCH: &str = "`selector` does not match template `labels`";
 
-/// Checks that the template's labels are those that the selector takes in.
-pub(super) fn matches(selector: &Spot<'_>, template: &Spot<'_>, errors: &mut Errors) {
+/// Checks that the selector matches the template's labels.
+pub(super) fn matches(selector: &Field<'_>, template: &Field<'_>, errors: &mut Errors) {
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
     let all = selector.exists()
@@ -21,13 +23,13 @@ pub(super) fn matches(selector: &Spot<'_>, template: &Spot<'_>, errors: &mut Err
     }
 }
 
-fn mismatch(labels: &Spot<'_>, errors: &mut Errors) {
+fn mismatch(labels: &Field<'_>, errors: &mut Errors) {
     errors.invalid_as(labels, internal::map(labels), MISMATCH);
 }
 
-/// The selector of a workload that must have one, and the template under it. `of` is what messages call the workload, `bad`
-/// what they say of a selector that cannot be read.
-fn selected(spec: &Spot<'_>, of: &str, bad: &str, errors: &mut Errors) -> bool {
+/// Validates a workload's required selector and the template that it must match. `of` names the
+/// workload in messages; `bad` is the detail for a malformed selector.
+fn selected(spec: &Field<'_>, of: &str, bad: &str, errors: &mut Errors) -> bool {
     let selector = spec.get("selector");
     if !selector.exists() {
         errors.required(&selector, "");
@@ -47,8 +49,8 @@ fn selected(spec: &Spot<'_>, of: &str, bad: &str, errors: &mut Errors) -> bool {
     good
 }
 
-/// Pods of such a workload run until they are taken away.
-fn runs_always(template: &Spot<'_>, of: &str, errors: &mut Errors) {
+/// Requires a template whose pods run until they are deleted.
+fn runs_always(template: &Field<'_>, of: &str, errors: &mut Errors) {
     let spec = template.get("spec");
     let restart = spec.get("restartPolicy");
     if restart.text() != "Always" {
@@ -61,13 +63,13 @@ fn runs_always(template: &Spot<'_>, of: &str, errors: &mut Errors) {
     }
 }
 
-fn not_negative(parent: &Spot<'_>, fields: &[&str], errors: &mut Errors) {
+fn not_negative(parent: &Field<'_>, fields: &[&str], errors: &mut Errors) {
     for field in fields {
         errors.not_negative(&parent.get(field));
     }
 }
 
-pub(super) fn deployment(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn deployment(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     errors.not_negative(&spec.get("replicas"));
     let template = spec.get("template");
@@ -110,7 +112,7 @@ pub(super) fn deployment(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn replica_set(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn replica_set(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     not_negative(&spec, &["replicas", "minReadySeconds"], errors);
     if selected(&spec, "deployment", "invalid label selector", errors) {
@@ -120,7 +122,7 @@ pub(super) fn replica_set(object: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn replication_controller(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn replication_controller(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     errors.not_negative(&spec.get("minReadySeconds"));
     let selector = spec.get("selector");
@@ -149,7 +151,7 @@ pub(super) fn replication_controller(object: &Spot<'_>, errors: &mut Errors) {
     runs_always(&template, "ReplicationController", errors);
 }
 
-pub(super) fn daemon_set(object: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn daemon_set(object: &Field<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     let (selector, template) = (spec.get("selector"), spec.get("template"));
     let before = errors.0.len();
@@ -193,7 +195,7 @@ pub(super) fn daemon_set(object: &Spot<'_>, errors: &mut Errors) {
     errors.not_negative(&spec.get("revisionHistoryLimit"));
 }
 
-pub(super) fn stateful_set(object: &Spot<'_>, is_new: bool, errors: &mut Errors) {
+pub(super) fn stateful_set(object: &Field<'_>, is_new: bool, errors: &mut Errors) {
     let spec = object.get("spec");
     let order = spec.get("podManagementPolicy");
     match &*order.text() {
@@ -253,44 +255,44 @@ pub(super) fn stateful_set(object: &Spot<'_>, is_new: bool, errors: &mut Errors)
             .map(|c| c.get("metadata").get("name").text().into_owned())
             .collect();
         pod::template_with(&template, &claims, errors);
-        // upstream checks these twice
+        // Kubernetes checks these twice.
         pod::template_metadata(&template, errors);
     }
     runs_always(&template, "StatefulSet", errors);
 }
 
-/// A number, or a percentage of all.
-pub(super) fn share(spot: &Spot<'_>, errors: &mut Errors) {
-    match spot.kind() {
-        Some(Kind::String) => errors.faults(spot, name::percent(&spot.text())),
-        _ => errors.not_negative(spot),
+/// Validates an integer or a percentage.
+pub(super) fn share(target: &Field<'_>, errors: &mut Errors) {
+    match target.kind() {
+        Some(Kind::String) => errors.faults(target, name::percent(&target.text())),
+        _ => errors.not_negative(target),
     }
 }
 
-fn percent_of(spot: &Spot<'_>) -> Option<i64> {
-    let text = spot.text();
+fn percent_of(target: &Field<'_>) -> Option<i64> {
+    let text = target.text();
     let digits = text.strip_suffix('%')?;
     digits.parse().ok()
 }
 
-fn share_of(spot: &Spot<'_>) -> i64 {
-    let number = || spot.number().or_else(|| spot.text().parse().ok());
-    percent_of(spot).or_else(number).unwrap_or(0)
+fn share_of(target: &Field<'_>) -> i64 {
+    let number = || target.number().or_else(|| target.text().parse().ok());
+    percent_of(target).or_else(number).unwrap_or(0)
 }
 
-pub(super) fn at_most_all(spot: &Spot<'_>, errors: &mut Errors) {
-    if percent_of(spot).is_some_and(|p| p > 100) {
-        errors.invalid(spot, "must not be greater than 100%");
+pub(super) fn at_most_all(target: &Field<'_>, errors: &mut Errors) {
+    if percent_of(target).is_some_and(|p| p > 100) {
+        errors.invalid(target, "must not be greater than 100%");
     }
 }
 
-/// What may not change in a Deployment, ReplicaSet or DaemonSet.
-pub(super) fn keeps_selector(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+/// Rejects a change to the selector of a Deployment, ReplicaSet or DaemonSet.
+pub(super) fn keeps_selector(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (new, old) = (new.get("spec"), old.get("spec"));
     errors.unchanged(&new.get("selector"), &old.get("selector"));
 }
 
-pub(super) fn stateful_set_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn stateful_set_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     stateful_set(new, false, errors);
     const FREE: [&str; 7] = [
         "replicas",
@@ -312,8 +314,8 @@ pub(super) fn stateful_set_update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut E
     }
 }
 
-/// The counts in a workload's status. `ready` is how messages call the ready ones.
-pub(super) fn status(kind: &str, new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+/// Validates the counts in a workload's status.
+pub(super) fn status(kind: &str, new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (status, before) = (new.get("status"), old.get("status"));
     let counts: &[&str] = match kind {
         "deployments" => &[
@@ -383,7 +385,7 @@ pub(super) fn status(kind: &str, new: &Spot<'_>, old: &Spot<'_>, errors: &mut Er
             errors.invalid(&status.get("availableReplicas"), detail);
         }
     }
-    let collisions = |status: &Spot<'_>| status.get("collisionCount").number();
+    let collisions = |status: &Field<'_>| status.get("collisionCount").number();
     if collisions(&before).is_some_and(|b| collisions(&status).is_none_or(|n| n < b)) {
         let shown = collisions(&status).unwrap_or(0);
         errors.invalid_as(
@@ -394,7 +396,7 @@ pub(super) fn status(kind: &str, new: &Spot<'_>, old: &Spot<'_>, errors: &mut Er
     }
 }
 
-pub(super) fn revision(object: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+pub(super) fn revision(object: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     errors.not_negative(&object.get("revision"));
     let data = object.get("data");
     match old {

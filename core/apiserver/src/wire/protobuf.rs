@@ -17,7 +17,7 @@ use std::sync::{Arc, LazyLock};
 use crate::kinds::{self, BUILTIN, Kind};
 use crate::schema::{Field, Schema, TypeId};
 use crate::status::Status;
-use crate::tree::{At, Tree};
+use crate::tree::{NodeId, Tree};
 use field::bytes;
 
 const MAGIC: &[u8] = b"k8s\0";
@@ -25,7 +25,7 @@ const MAGIC: &[u8] = b"k8s\0";
 /// The built-in types, indexed for the encoder.
 struct Types {
     schema: Arc<Schema>,
-    /// By `GROUP/VERSION/KIND`
+    /// By `GROUP/VERSION/KIND`.
     kinds: BTreeMap<&'static str, TypeId>,
     object_meta: TypeId,
     list_meta: TypeId,
@@ -52,11 +52,11 @@ const EXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.
 /// field for each.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Union {
-    /// `items`: a schema (1) or an array of schemas (2)
+    /// `items`: a schema (1) or an array of schemas (2).
     Array,
-    /// `additionalProperties`: a boolean (1) or a schema (2)
+    /// `additionalProperties`: a boolean (1) or a schema (2).
     Bool,
-    /// `dependencies`: a schema (1) or an array of strings (2)
+    /// `dependencies`: a schema (1) or an array of strings (2).
     Strings,
 }
 
@@ -71,25 +71,25 @@ impl Union {
     }
 }
 
-/// Whether a type is the message without fields, `{}` in JSON. The table of kinds does not tell it
-/// from embedded JSON.
+/// Returns whether a type is the message without fields, `{}` in JSON. The table of kinds does not
+/// distinguish it from embedded JSON.
 fn is_empty_message(schema: &Schema, id: TypeId) -> bool {
     schema.get(id).name.strip_prefix(EXTENSIONS) == Some("CustomResourceSubresourceStatus")
 }
 
-/// Whether a list is a message of its own, with the items in field 1.
+/// Returns whether a list is a message of its own, with the items in field 1.
 fn is_wrapped(field: &Field) -> bool {
     field.go.as_deref() == Some("v1.Verbs")
 }
 
-/// The number of the message directly below nesting level `depth` that holds the field; 0 if the
-/// field is at that level itself.
+/// Returns the number of the message directly below nesting level `depth` that holds the field; 0
+/// if the field is at that level itself.
 fn nested_in(field: &Field, depth: usize) -> u32 {
     let path = field.within.to_le_bytes();
     path.get(depth).copied().map_or(0, u32::from)
 }
 
-/// Whether a body is in this form, whatever its Content-Type.
+/// Returns whether a body starts with the protobuf envelope, regardless of its Content-Type.
 pub fn is_protobuf(body: &[u8]) -> bool {
     body.starts_with(MAGIC)
 }
@@ -133,7 +133,7 @@ pub fn any(kind: &Kind, tree: &Tree) -> Result<Vec<u8>, Status> {
 }
 
 /// Encodes an object, with its envelope.
-pub fn encode(schema: &Schema, of: TypeId, tree: &Tree, at: At) -> Vec<u8> {
+pub fn encode(schema: &Schema, of: TypeId, tree: &Tree, at: NodeId) -> Vec<u8> {
     let mut raw = Vec::new();
     write::message(schema, of, tree, at, &mut raw);
     envelope(
@@ -176,7 +176,7 @@ pub(crate) struct List {
 
 impl List {
     /// Starts a list with the ListMeta at `metadata`.
-    pub(crate) fn new(tree: &Tree, metadata: Option<At>) -> Self {
+    pub(crate) fn new(tree: &Tree, metadata: Option<NodeId>) -> Self {
         let mut raw = Vec::new();
         if let Some(at) = metadata {
             write::value(&TYPES.schema, TYPES.list_meta, 1, tree, at, &mut raw);
@@ -199,7 +199,7 @@ impl List {
     }
 
     /// Appends the PartialObjectMetadata of the object at `at`.
-    pub(crate) fn push_metadata(&mut self, tree: &Tree, at: At) {
+    pub(crate) fn push_metadata(&mut self, tree: &Tree, at: NodeId) {
         bytes(2, &partial(tree, at), &mut self.raw);
     }
 
@@ -209,7 +209,7 @@ impl List {
     }
 }
 
-fn partial(tree: &Tree, object: At) -> Vec<u8> {
+fn partial(tree: &Tree, object: NodeId) -> Vec<u8> {
     let mut raw = Vec::new();
     if let Some(at) = tree.get(object, "metadata") {
         write::value(&TYPES.schema, TYPES.object_meta, 1, tree, at, &mut raw);

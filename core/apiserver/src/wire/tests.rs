@@ -31,7 +31,7 @@ fn yaml_is_written_in_block_style() {
 }
 
 #[test]
-fn protobuf_gives_back_what_was_written() {
+fn protobuf_round_trips() {
     let table = Table::builtin();
     for (group, plural, json) in [
         ("", "pods", r#"{"metadata":{"name":"p"}}"#),
@@ -158,7 +158,7 @@ fn schema_nested_without_end_is_rejected() {
         .types()
         .find(|(_, of)| of.name.ends_with("v1.JSONSchemaProps"))
         .unwrap();
-    // through `not`, `items` and `properties`
+    // Through `not`, `items` and `properties`.
     for path in [&[28][..], &[1, 24], &[2, 29]] {
         let raw = path
             .iter()

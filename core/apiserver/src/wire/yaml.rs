@@ -1,18 +1,20 @@
-//! YAML as Kubernetes has it: version 1.1, so that `on` and `y` are booleans, and only the first document counts.
+//! YAML as Kubernetes reads it: version 1.1, in which `on` and `y` are booleans, and only the first
+//! document.
 
 use granit_parser::{Event, Parser, ScalarStyle};
 
 use crate::limits::{MAX_BODY_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
-use crate::tree::{At, Kind, MAX_DEPTH, Tree, quote};
+use crate::tree::{Kind, MAX_DEPTH, NodeId, Tree, quote};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
 
-/// The first document as JSON, and the problems that strict validation refuses: keys that are there twice.
+/// Converts the first document to JSON. Also returns the duplicate keys, which strict validation
+/// rejects.
 ///
 /// # Errors
-/// Text that is no YAML, in words that begin with `yaml: line N: `.
+/// A message that starts with `yaml: line N: ` if the text is not valid YAML.
 pub fn read(text: &str) -> Result<(Vec<u8>, Vec<String>), String> {
     let mut reader = Reader::default();
     for event in Parser::new_from_str(text) {
@@ -34,8 +36,8 @@ pub fn read(text: &str) -> Result<(Vec<u8>, Vec<String>), String> {
     Ok((reader.out, reader.twice))
 }
 
-/// [`read`] for UTF-8, or for UTF-16 with a byte order mark. Unlike JSON, YAML with invalid bytes
-/// is rejected.
+/// Runs [`read`] on UTF-8, or on UTF-16 with a byte order mark. Unlike JSON, YAML with invalid
+/// bytes is rejected.
 pub(crate) fn read_bytes(bytes: &[u8]) -> Result<(Vec<u8>, Vec<String>), String> {
     let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
         [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
@@ -53,7 +55,7 @@ pub(crate) fn read_bytes(bytes: &[u8]) -> Result<(Vec<u8>, Vec<String>), String>
     }
 }
 
-/// Errors that people meet often, in the words that they know.
+/// Replaces common parser errors with the messages that Kubernetes users are used to.
 fn known<'a>(info: &'a str, text: &str) -> &'a str {
     if info.starts_with("unclosed bracket") {
         return match text.trim_end().ends_with(['[', ',', '{', ':']) {
@@ -88,11 +90,11 @@ struct Open {
     /// `Reader::nodes` before it.
     nodes_before: usize,
     count: usize,
-    /// Keys so far; none for a sequence.
+    /// Keys so far; `None` for a sequence.
     keys: Option<BTreeSet<String>>,
 }
 
-/// The most JSON that all aliases of a document may stand for.
+/// The maximum size of the JSON that all aliases of a document may stand for.
 const MAX_ALIASED_BYTES: usize = MAX_BODY_BYTES;
 /// The largest share of a document's nodes that may come from aliases, as in Go.
 const MAX_ALIASED_PERCENT: usize = 99;
@@ -100,13 +102,13 @@ const MAX_ALIASED_PERCENT: usize = 99;
 const SMALL_DOCUMENT_NODES: usize = 1000;
 
 impl Reader {
-    /// Takes one event; true at the end of the document.
+    /// Processes one event. Returns true at the end of the document.
     fn take(&mut self, event: Event<'_>) -> Result<bool, String> {
         match event {
             Event::Scalar(text, style, anchor, _) => {
                 let start = self.begin();
                 if self.is_key() {
-                    // in YAML 1.1 `on` is a boolean, also as a key
+                    // In YAML 1.1 `on` is a boolean, also as a key.
                     let mut plain = Vec::new();
                     if style == ScalarStyle::Plain {
                         resolve(&text, &mut plain);
@@ -161,7 +163,7 @@ impl Reader {
             .is_some_and(|open| open.keys.is_some() && open.count % 2 == 1)
     }
 
-    /// Writes what parts a key or value from the one before; gives where it begins.
+    /// Writes the separator before a key or value, and returns the offset at which that begins.
     fn begin(&mut self) -> usize {
         self.nodes += 1;
         if let Some(open) = self.open.last_mut() {
@@ -228,7 +230,7 @@ impl Reader {
     }
 }
 
-/// What a plain scalar means in YAML 1.1.
+/// Resolves a plain scalar by the rules of YAML 1.1 and appends it as JSON.
 fn resolve(text: &str, out: &mut Vec<u8>) {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => out.extend_from_slice(b"null"),
@@ -276,8 +278,8 @@ fn number(text: &str) -> Option<String> {
     Some(format!("{sign}{written}"))
 }
 
-/// An object as YAML: sorted keys, block style, lines folded after 80 columns.
-pub fn write(tree: &Tree, at: At) -> String {
+/// Serializes a node as YAML: sorted keys, block style, lines folded after 80 columns.
+pub fn write(tree: &Tree, at: NodeId) -> String {
     let mut out = String::new();
     value(tree, at, 0, &mut out);
     if !out.ends_with('\n') {
@@ -286,7 +288,7 @@ pub fn write(tree: &Tree, at: At) -> String {
     out
 }
 
-fn value(tree: &Tree, at: At, indent: usize, out: &mut String) {
+fn value(tree: &Tree, at: NodeId, indent: usize, out: &mut String) {
     let pad = " ".repeat(indent);
     match tree.kind(at) {
         Kind::Object if !tree.is_empty(at) => {
@@ -341,11 +343,11 @@ fn value(tree: &Tree, at: At, indent: usize, out: &mut String) {
     }
 }
 
-fn has_fields(tree: &Tree, at: At) -> bool {
+fn has_fields(tree: &Tree, at: NodeId) -> bool {
     tree.raw(at).map_or(!tree.is_empty(at), |raw| raw != b"{}")
 }
 
-/// Whether YAML 1.1 could take the text for a date or a time.
+/// Returns whether YAML 1.1 could take the text for a date or a time.
 fn is_timestamp(text: &str) -> bool {
     let date = text.get(..10).map(str::parse::<jiff::civil::Date>);
     matches!(date, Some(Ok(_))) && (text.len() == 10 || text.parse::<jiff::Timestamp>().is_ok())
@@ -373,7 +375,7 @@ fn scalar(text: &str, indent: usize, out: &mut String) {
     }
 }
 
-/// `-x`, `?x` and `:x` need no quotes.
+/// Returns whether the text has the form `-x`, `?x` or `:x`, which needs no quotes.
 fn is_plain_dash(text: &str) -> bool {
     let mut letters = text.chars();
     matches!(letters.next(), Some('-' | '?' | ':'))
@@ -383,13 +385,13 @@ fn is_plain_dash(text: &str) -> bool {
 
 /// Breaks a line at a space after its 80th column.
 fn fold(text: &str, indent: usize, out: &mut String) {
-    const WIDTH: usize = 80;
+    const FOLD_COLUMNS: usize = 80;
     let mut column = out.chars().rev().take_while(|c| *c != '\n').count();
     let letters: Vec<char> = text.chars().collect();
     for (i, letter) in letters.iter().enumerate() {
         let alone =
             i > 0 && letters[i - 1] != ' ' && letters.get(i + 1).is_some_and(|next| *next != ' ');
-        if *letter == ' ' && column > WIDTH && alone {
+        if *letter == ' ' && column > FOLD_COLUMNS && alone {
             out.push('\n');
             out.push_str(&" ".repeat(indent));
             column = indent;

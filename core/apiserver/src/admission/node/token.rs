@@ -7,7 +7,7 @@ use crate::{
     request::Info,
     server::Server,
     status::{Result, Status, go_quote},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 
 /// Requires a token that is bound to a pod of `node`, for an audience that the pod uses.
@@ -37,7 +37,7 @@ pub(super) async fn check(
     if pod.text(pod.root(), &["spec", "nodeName"]) != node {
         return refuse("node requested token bound to a pod scheduled on a different node");
     }
-    let audiences: Vec<At> = items(request, request.root(), &["spec", "audiences"]).collect();
+    let audiences: Vec<NodeId> = items(request, request.root(), &["spec", "audiences"]).collect();
     let audience = match audiences[..] {
         [] => Default::default(),
         [one] => request.str(one).unwrap_or_default(),
@@ -80,7 +80,7 @@ fn uses_audience(view: &View, pod: &Tree, audience: &str) -> bool {
     })
 }
 
-fn csi_driver(view: &View, pod: &Tree, volume: At) -> Option<Tree> {
+fn csi_driver(view: &View, pod: &Tree, volume: NodeId) -> Option<Tree> {
     let field = |tree: &Tree, path: &[&str]| tree.text(tree.root(), path).into_owned();
     let mut driver = pod.text(volume, &["csi", "driver"]).into_owned();
     if driver.is_empty() {
@@ -112,7 +112,7 @@ fn csi_driver(view: &View, pod: &Tree, volume: At) -> Option<Tree> {
     )
 }
 
-fn items<'a>(tree: &'a Tree, at: At, path: &[&str]) -> impl Iterator<Item = At> + use<'a> {
+fn items<'a>(tree: &'a Tree, at: NodeId, path: &[&str]) -> impl Iterator<Item = NodeId> + use<'a> {
     let list = tree.path_from(at, path);
     list.into_iter().flat_map(|list| tree.items(list))
 }

@@ -130,7 +130,7 @@ async fn request_that_one_quota_rejects_is_charged_to_none() {
     let api = server().await;
     quota(&api, "a", json!({"hard": {"pods": "5"}})).await;
     quota(&api, "b", json!({"hard": {"requests.cpu": "1"}})).await;
-    // empty pod-level resources are no request
+    // Empty pod-level resources do not count as a request.
     expect(
         &api,
         ADMIN,

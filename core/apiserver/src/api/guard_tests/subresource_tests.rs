@@ -1,9 +1,9 @@
 //! Runs the table in `subresources.yaml` against every subresource that discovery lists.
 
 use super::*;
-use crate::api::fixture::{DEFINITIONS, anything, definition, settle};
+use crate::api::test_fixture::{DEFINITIONS, anything, definition, settle};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use luthier_pki::{Credentials, Template};
+use luthier_pki::{CertificateTemplate, Credentials};
 use std::collections::BTreeSet;
 
 const METHODS: [(&str, &str); 5] = [
@@ -28,12 +28,12 @@ struct Listed {
 }
 
 fn table() -> Value {
-    let (request, _) = Credentials::request(&Template::client("ann")).unwrap();
+    let (request, _) = Credentials::request(&CertificateTemplate::client("ann")).unwrap();
     let text = include_str!("subresources.yaml").replace("REQUEST", &STANDARD.encode(request));
     serde_json::from_slice(&crate::wire::from_yaml(&text).unwrap().0).unwrap()
 }
 
-/// A server with a custom resource, whose namespace `default` has every kind of guard.
+/// Returns a server with a custom resource, whose namespace `default` has every kind of guard.
 async fn guarded() -> ApiServer {
     let api = simulated().await;
     let mut foos = definition(anything());
@@ -110,7 +110,7 @@ async fn check_authorization(api: &ApiServer, sub: &Listed, path: &str) {
         if !sub.verbs.as_array().unwrap().contains(&verb.into()) {
             continue;
         }
-        // a body that no handler accepts, so that nothing is written or dialed
+        // A body that no handler accepts, so that nothing is written or dialed.
         let (line, body) = (format!("{method} {path}"), json!("x"));
         for missing in &needed {
             let user = format!("without {missing} for {line}");

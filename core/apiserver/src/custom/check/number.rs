@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::tree::{At, Tree};
+use crate::tree::{NodeId, Tree};
 
 /// Above this a float64 does not hold every integer.
 const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_991.0;
@@ -17,7 +17,7 @@ pub(super) enum Number {
 }
 
 impl Number {
-    pub(super) fn read(tree: &Tree, at: At) -> Option<Self> {
+    pub(super) fn read(tree: &Tree, at: NodeId) -> Option<Self> {
         let integer = tree.i64(at).map(Self::Integer);
         integer.or_else(|| tree.f64(at).map(Self::Float))
     }

@@ -7,11 +7,11 @@ use super::number::Number;
 use super::{Check, Count};
 use crate::custom::{embedded, shown};
 use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
-use crate::status::{FieldError, FieldErrorKind, Shown};
-use crate::tree::{At, Kind as Form, Tree};
+use crate::status::{BadValue, FieldError, FieldErrorKind};
+use crate::tree::{Kind as Form, NodeId, Tree};
 
 /// The counterpart of a value in the object that is being replaced.
-type Old<'a> = Option<(&'a Tree, At)>;
+type Old<'a> = Option<(&'a Tree, NodeId)>;
 
 pub(super) struct Walk<'a> {
     tree: &'a Tree,
@@ -28,7 +28,7 @@ impl<'a> Walk<'a> {
         base: &'a str,
         check: &Check,
         old: Old<'_>,
-        at: At,
+        at: NodeId,
     ) -> Vec<FieldError> {
         let mut walk = Self {
             tree,
@@ -52,19 +52,19 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn fail(&mut self, kind: FieldErrorKind, at: At, name: &str, why: &str) {
+    fn fail(&mut self, kind: FieldErrorKind, at: NodeId, name: &str, why: &str) {
         let detail = format!("{name} in body {why}");
         let value = match self.tree.kind(at) {
             Form::Array | Form::Object => {
-                Shown::plain(abridged(&shown(self.tree, at), MAX_PATH_BYTES))
+                BadValue::plain(abridged(&shown(self.tree, at), MAX_PATH_BYTES))
             }
-            _ => Shown::node(self.tree, at),
+            _ => BadValue::node(self.tree, at),
         };
         let error = FieldError::new(kind, self.path(name), Some(value), detail);
         self.errors.push(error);
     }
 
-    fn invalid(&mut self, at: At, name: &str, why: &str) {
+    fn invalid(&mut self, at: NodeId, name: &str, why: &str) {
         self.fail(FieldErrorKind::Invalid, at, name, why);
     }
 
@@ -73,7 +73,7 @@ impl<'a> Walk<'a> {
         self.errors.push(FieldError::invalid("<nil>", "", why));
     }
 
-    fn value(&mut self, check: &Check, old: Old<'_>, at: At, name: &str) {
+    fn value(&mut self, check: &Check, old: Old<'_>, at: NodeId, name: &str) {
         let tree = self.tree;
         if self.is_full() || old.is_some_and(|(old, there)| tree.equal(at, old, there)) {
             return;
@@ -94,7 +94,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn has_type(&mut self, check: &Check, at: At, name: &str) -> bool {
+    fn has_type(&mut self, check: &Check, at: NodeId, name: &str) -> bool {
         let found = type_of(self.tree, at);
         let fits = |wanted: &String| wanted == found || wanted == "number" && found == "integer";
         if found == "null" && check.nullable
@@ -127,7 +127,7 @@ impl<'a> Walk<'a> {
         ));
     }
 
-    fn enumeration(&mut self, check: &Check, at: At, name: &str) {
+    fn enumeration(&mut self, check: &Check, at: NodeId, name: &str) {
         let tree = self.tree;
         let is_equal = |value: &Tree| tree.equal(at, value, value.root());
         if check.values.is_empty() || check.values.iter().any(is_equal) {
@@ -139,19 +139,24 @@ impl<'a> Walk<'a> {
         };
         let values: Vec<String> = check.values.iter().map(text).collect();
         let values: Vec<&str> = values.iter().map(String::as_str).collect();
-        let error = FieldError::not_supported(self.path(name), Shown::node(tree, at), &values);
+        let error = FieldError::not_supported(self.path(name), BadValue::node(tree, at), &values);
         self.errors.push(error);
     }
 
     /// Returns the errors of a value under another schema, without recording them.
-    fn errors_under(&mut self, check: &Check, at: At, name: &str) -> Vec<FieldError> {
+    fn errors_under(&mut self, check: &Check, at: NodeId, name: &str) -> Vec<FieldError> {
         let outer = std::mem::take(&mut self.errors);
         self.value(check, None, at, name);
         std::mem::replace(&mut self.errors, outer)
     }
 
     /// Returns how many alternatives hold, and the errors of the one with the fewest.
-    fn alternatives(&mut self, checks: &[Check], at: At, name: &str) -> (usize, Vec<FieldError>) {
+    fn alternatives(
+        &mut self,
+        checks: &[Check],
+        at: NodeId,
+        name: &str,
+    ) -> (usize, Vec<FieldError>) {
         let (mut holding, mut best) = (0, None::<Vec<FieldError>>);
         for check in checks {
             let errors = self.errors_under(check, at, name);
@@ -163,7 +168,7 @@ impl<'a> Walk<'a> {
         (holding, best.unwrap_or_default())
     }
 
-    fn junctors(&mut self, check: &Check, at: At, name: &str) {
+    fn junctors(&mut self, check: &Check, at: NodeId, name: &str) {
         let (holding, errors) = self.alternatives(&check.any, at, name);
         if !check.any.is_empty() && holding == 0 {
             self.unplaced(format!(
@@ -196,7 +201,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn string(&mut self, check: &Check, at: At, name: &str) {
+    fn string(&mut self, check: &Check, at: NodeId, name: &str) {
         let text = self.tree.str(at).unwrap_or_default();
         let length = text.chars().count() as i64;
         if let Some(max) = check.length.max.filter(|max| length > *max) {
@@ -226,7 +231,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn number(&mut self, check: &Check, at: At, name: &str) {
+    fn number(&mut self, check: &Check, at: NodeId, name: &str) {
         let Some(number) = Number::read(self.tree, at) else {
             return;
         };
@@ -259,7 +264,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Checks the number of a list's items or an object's properties.
-    fn count(&mut self, limits: Count, at: At, name: &str, of: &str) {
+    fn count(&mut self, limits: Count, at: NodeId, name: &str, of: &str) {
         let count = self.tree.len(at);
         if let Some(max) = limits.max.filter(|max| count as i64 > *max) {
             let error = FieldError::too_many(self.path(name), count, max.max(0) as usize);
@@ -270,7 +275,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn array(&mut self, check: &Check, old: Old<'_>, at: At, name: &str) {
+    fn array(&mut self, check: &Check, old: Old<'_>, at: NodeId, name: &str) {
         let tree = self.tree;
         self.count(check.item_count, at, name, "items");
         let mut seen = BTreeSet::new();
@@ -296,7 +301,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn object(&mut self, check: &Check, old: Old<'_>, at: At, name: &str) {
+    fn object(&mut self, check: &Check, old: Old<'_>, at: NodeId, name: &str) {
         let tree = self.tree;
         self.count(check.field_count, at, name, "properties");
         if check.embedded {
@@ -337,7 +342,7 @@ fn below(path: &str, field: &str) -> String {
     abridged(&format!("{path}{dot}{field}"), MAX_PATH_BYTES).into_owned()
 }
 
-fn type_of(tree: &Tree, at: At) -> &'static str {
+fn type_of(tree: &Tree, at: NodeId) -> &'static str {
     match tree.kind(at) {
         Form::Null => "null",
         Form::Bool => "boolean",

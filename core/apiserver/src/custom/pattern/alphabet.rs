@@ -1,4 +1,4 @@
-//! A smaller alphabet that one pattern cannot tell from Unicode.
+//! Maps Unicode to a smaller alphabet that is equivalent for one pattern.
 //!
 //! The `regex` crate compiles a class to an automaton over UTF-8, and copies it for each
 //! repetition: `\pL{1,255}` takes more than 10 MB. A pattern only distinguishes characters by the

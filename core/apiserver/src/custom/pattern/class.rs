@@ -9,7 +9,7 @@ pub(super) const MAX_CODE_POINT: u32 = 0x10_FFFF;
 const CASED: (u32, u32) = (0x41, 0x1_E943);
 /// The characters of the Unicode version in Go 1.26, which Kubernetes 1.36 is built with.
 const UNICODE_VERSION: &str = "age=15.0";
-/// What looking up a Unicode table counts for in the budget.
+/// The budget charge for looking up a Unicode table.
 const TABLE_STEPS: usize = 10_000;
 
 /// The scripts that Go 1.26 accepts. It finds none whose name has a second capital letter.
@@ -148,11 +148,11 @@ impl Class {
         Self::new(ranges.collect())
     }
 
-    /// Evaluates a class in the syntax of regex-syntax; none if it names an unknown property.
+    /// Evaluates a class in the syntax of regex-syntax; `None` if it names an unknown property.
     fn table(expression: &str) -> Option<Self> {
         match regex_syntax::parse(expression).ok()?.kind() {
             HirKind::Class(hir::Class::Unicode(class)) => Some(class.into()),
-            // a class of one character, such as Zl
+            // A class of one character, such as Zl.
             HirKind::Literal(literal) => {
                 let only = str::from_utf8(&literal.0).ok()?.chars().next()?.into();
                 Some(Self(vec![(only, only)]))

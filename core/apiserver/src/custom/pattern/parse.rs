@@ -19,11 +19,11 @@ const BAD_REPEAT: &str = "invalid repeat count";
 /// A part of the translated pattern.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Piece {
-    /// Syntax of the `regex` crate
+    /// Syntax of the `regex` crate.
     Text(&'static str),
-    /// One character of a class, by its index in [`Parsed::classes`]
+    /// One character of a class, by its index in [`Parsed::classes`].
     Class(usize),
-    /// The least and the most repetitions of the preceding expression
+    /// The least and the most repetitions of the preceding expression.
     Repeat(u64, Option<u64>),
 }
 
@@ -31,7 +31,7 @@ pub(super) enum Piece {
 #[derive(Debug)]
 pub(super) struct Parsed {
     pub(super) pieces: Vec<Piece>,
-    /// Distinct classes; a literal is a class of one character
+    /// Distinct classes; a literal is a class of one character.
     pub(super) classes: Vec<Class>,
     pub(super) instructions: u64,
 }
@@ -82,7 +82,7 @@ struct Flags {
 struct Size {
     instructions: u64,
     height: u64,
-    /// The largest product of nested repetition counts
+    /// The largest product of nested repetition counts.
     repeats: u64,
 }
 
@@ -106,16 +106,16 @@ impl Size {
 /// The whole pattern, or a parenthesis that is still open.
 #[derive(Default)]
 struct Group {
-    /// The index of its opening piece
+    /// The index of its opening piece.
     start: usize,
     captures: bool,
-    /// The flags to restore when it closes
+    /// The flags to restore when it closes.
     outer_flags: Flags,
-    /// All that precedes `last`
+    /// All that precedes `last`.
     before: Size,
-    /// The expression that a repetition operator would apply to
+    /// The expression that a repetition operator would apply to.
     last: Option<Size>,
-    /// Expressions and `|` operators in it
+    /// Expressions and `|` operators in it.
     parts: usize,
 }
 

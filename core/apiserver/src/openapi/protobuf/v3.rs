@@ -147,7 +147,7 @@ fn additional(number: u32, value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-/// gnostic has no form for a default that is an object or an array, and leaves the message empty.
+/// Appends a default. gnostic has no form for an object or an array, and leaves the message empty.
 fn default(number: u32, value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Number(_) => inside(&[number, 1], Double, value, out),

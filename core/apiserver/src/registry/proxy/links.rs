@@ -36,14 +36,14 @@ const RAW_TEXT: [&str; 4] = ["script", "style", "textarea", "title"];
 
 /// The URL space of one proxy.
 pub(super) struct Links<'a> {
-    /// The proxy's path, without a final slash
+    /// The proxy's path, without a final slash.
     pub(super) prefix: &'a str,
-    /// The names by which the application knows itself, as `HOST[:PORT]`
+    /// The application's own names, as `HOST[:PORT]`.
     pub(super) hosts: [&'a str; 2],
 }
 
 impl Links<'_> {
-    /// Returns the proxy's URL for one of the application; none if the URL can stay as it is.
+    /// Returns the proxy's URL for one of the application; `None` if the URL can stay as it is.
     pub(super) fn url(&self, url: &str) -> Option<String> {
         let authority = ["//", "http://", "https://"]
             .iter()

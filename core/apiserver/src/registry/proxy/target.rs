@@ -4,15 +4,15 @@ use super::Call;
 use crate::{
     nodes::NodeAddress,
     status::{Result, Status, go_quote},
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 use std::net::{IpAddr, SocketAddr};
 
 /// The other end of a proxy.
 pub(super) enum Target {
-    /// The agent of a node, through the server's dialer
+    /// A kubelet, reached through the server's dialer.
     Agent(NodeAddress),
-    /// An application
+    /// An application.
     Socket { address: SocketAddr, tls: bool },
 }
 
@@ -78,8 +78,8 @@ impl Call {
         Ok(Target::Socket { address, tls })
     }
 
-    /// Whether the server connects to this address of a pod. A loopback address is allowed only in
-    /// a cluster on loopback, for a pod that has the address of its node.
+    /// Returns whether the server connects to this address of a pod. A loopback address is allowed
+    /// only in a cluster on loopback, for a pod that has the address of its node.
     fn may_dial(&self, pod: &Tree, ip: IpAddr) -> bool {
         let is_of_node = || {
             let node = self.node_address(&pod.text(pod.root(), &["spec", "nodeName"]));
@@ -88,7 +88,7 @@ impl Call {
         is_global(ip) || self.server.loopback && ip.is_loopback() && is_of_node()
     }
 
-    /// Draws one of the ready pods of a service. `port` is the name or number of a service port.
+    /// Picks a random ready pod of a Service. `port` is the name or number of a service port.
     fn service_address(&self, name: &str, port: &str) -> Result<SocketAddr> {
         let unavailable = |why| Status::new(503, "ServiceUnavailable", why);
         let (view, namespace) = (self.server.view(), self.namespace());
@@ -128,7 +128,8 @@ impl Call {
                 }
             }
         }
-        // Whoever edits a namespace can write endpoints, so only the addresses of its pods count.
+        // Any editor of a namespace can write endpoints, so only the addresses of its pods are
+        // trusted.
         let is_pod = |(name, address): &(String, SocketAddr)| {
             view.get("", "pods", namespace, name).is_some_and(|pod| {
                 let pod = pod.tree();
@@ -160,7 +161,7 @@ fn not_allowed() -> Status {
     Status::bad_request("address not allowed")
 }
 
-/// Whether an address is global unicast as Go defines it, which includes private ranges.
+/// Returns whether an address is global unicast as Go defines it, which includes private ranges.
 fn is_global(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let is_local = match ip {
@@ -170,12 +171,12 @@ fn is_global(ip: IpAddr) -> bool {
     !(is_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
-fn items<'a>(tree: &'a Tree, at: At, path: &[&str]) -> impl Iterator<Item = At> + use<'a> {
+fn items<'a>(tree: &'a Tree, at: NodeId, path: &[&str]) -> impl Iterator<Item = NodeId> + use<'a> {
     let list = tree.path_from(at, path);
     list.into_iter().flat_map(|list| tree.items(list))
 }
 
-fn port_number(tree: &Tree, at: At, field: &str) -> Option<u16> {
+fn port_number(tree: &Tree, at: NodeId, field: &str) -> Option<u16> {
     u16::try_from(tree.i64(tree.get(at, field)?)?).ok()
 }
 

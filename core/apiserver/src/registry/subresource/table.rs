@@ -17,7 +17,7 @@ pub(in crate::registry) enum Handler {
     Binding,
     Eviction,
     Token,
-    /// Passes the request to the pod's node
+    /// Passes the request to the pod's node.
     Forward,
     Proxy,
 }
@@ -26,9 +26,9 @@ pub(in crate::registry) enum Handler {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::registry) enum Writable {
     Status,
-    /// One field of `spec` or `status`
+    /// One field of `spec` or `status`.
     Field(&'static str, &'static str),
-    /// The resources of a pod and of its containers
+    /// The resources of a pod and of its containers.
     Resources,
 }
 

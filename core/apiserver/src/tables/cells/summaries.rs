@@ -5,7 +5,7 @@ use super::*;
 impl Row<'_> {
     pub(super) fn controller(self) -> String {
         let owners = self.items(&["metadata", "ownerReferences"]);
-        let controls = |at: &At| self.of(*at, &["controller"]).as_deref() == Some("true");
+        let controls = |at: &NodeId| self.of(*at, &["controller"]).as_deref() == Some("true");
         let Some(owner) = owners.into_iter().find(controls) else {
             return "<none>".into();
         };
@@ -240,7 +240,8 @@ impl Row<'_> {
         )
     }
 
-    /// Events of both groups: what one calls `involvedObject`, the other calls `regarding`.
+    /// Computes a cell for an Event of either group: `involvedObject` in one is `regarding` in the
+    /// other.
     pub(super) fn event(self, function: &str) -> Value {
         let either = |old: &[&str], new: &[&str]| self.text(old).or_else(|| self.text(new));
         let first = || {
@@ -344,9 +345,9 @@ impl Row<'_> {
     }
 
     pub(super) fn metrics(self) -> String {
-        const SHOWN: usize = 2;
+        const MAX_LISTED_ITEMS: usize = 2;
         let now = self.items(&["status", "currentMetrics"]);
-        let metric = |(i, spec): (usize, At)| {
+        let metric = |(i, spec): (usize, NodeId)| {
             let kind = self.of(spec, &["type"]).unwrap_or_default();
             let key = kind[..1.min(kind.len())].to_lowercase() + kind.get(1..).unwrap_or_default();
             let wanted = |field| self.of(spec, &[&key, "target", field]);
@@ -397,10 +398,10 @@ impl Row<'_> {
             .collect();
         match all.len() {
             0 => "<none>".into(),
-            count @ 1..=SHOWN => all[..count].join(", "),
+            count @ 1..=MAX_LISTED_ITEMS => all[..count].join(", "),
             count => {
-                all.truncate(SHOWN);
-                format!("{} + {} more...", all.join(", "), count - SHOWN)
+                all.truncate(MAX_LISTED_ITEMS);
+                format!("{} + {} more...", all.join(", "), count - MAX_LISTED_ITEMS)
             }
         }
     }

@@ -1,6 +1,6 @@
-//! The parts of a definition's version beside its schema.
+//! Validates the parts of a definition's version other than its schema.
 
-use super::super::spot::{Errors, Spot};
+use super::super::field::{Errors, Field};
 use crate::status::FieldError;
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ const COLUMN_TYPES: &str = "boolean,date,integer,number,string";
 const COLUMN_FORMATS: &str = "byte,date,date-time,double,float,int32,int64,password";
 const NO_DOT: &str = "must be a simple json path starting with .";
 
-pub(super) fn deprecation(version: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn deprecation(version: &Field<'_>, errors: &mut Errors) {
     let warning = version.get("deprecationWarning");
     let text = warning.text();
     let fault = if !warning.exists() {
@@ -29,7 +29,7 @@ pub(super) fn deprecation(version: &Spot<'_>, errors: &mut Errors) {
     errors.invalid(&warning, fault);
 }
 
-pub(super) fn subresources(subresources: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn subresources(subresources: &Field<'_>, errors: &mut Errors) {
     let scale = subresources.get("scale");
     if !scale.exists() {
         return;
@@ -57,7 +57,7 @@ pub(super) fn subresources(subresources: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn columns(columns: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn columns(columns: &Field<'_>, errors: &mut Errors) {
     for column in columns.items() {
         if column.get("name").is_empty() {
             errors.required(&column.get("name"), "");
@@ -81,7 +81,7 @@ pub(super) fn columns(columns: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn selectable_fields(fields: &Spot<'_>, schema: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn selectable_fields(fields: &Field<'_>, schema: &Field<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for field in fields.items() {
         let path = field.get("jsonPath");
@@ -114,7 +114,7 @@ pub(super) fn selectable_fields(fields: &Spot<'_>, schema: &Spot<'_>, errors: &m
 }
 
 /// Returns the type that a schema gives the field at a dotted path.
-fn type_at(schema: &Spot<'_>, path: &str) -> Option<String> {
+fn type_at(schema: &Field<'_>, path: &str) -> Option<String> {
     let (tree, root) = schema.place();
     let field = path.split('.').try_fold(root?, |at, name| {
         let declared = tree.path_from(at, &["properties", name]);

@@ -1,7 +1,7 @@
-//! Schemas under `allOf`, `anyOf`, `oneOf` and `not`. They may restrict values, but not say
-//! anything that pruning, defaulting or merging would have to know.
+//! Validates schemas under `allOf`, `anyOf`, `oneOf` and `not`. They may restrict values, but may
+//! not specify anything that pruning, defaulting or merging depends on.
 
-use super::super::spot::{Errors, Spot};
+use super::super::field::{Errors, Field};
 use super::{is_set, keywords};
 use crate::custom::Patterns;
 use crate::status::FieldError;
@@ -24,7 +24,7 @@ const FORBIDDEN: [(&str, &str); 13] = [
 ];
 
 /// Checks the schemas under the junctors of a structural schema.
-pub(super) fn check(schema: &Spot<'_>, patterns: &mut Patterns, errors: &mut Errors) {
+pub(super) fn check(schema: &Field<'_>, patterns: &mut Patterns, errors: &mut Errors) {
     // The long form of int-or-string is the one place for types: in anyOf, or in allOf[0].anyOf.
     let first = schema.get("allOf").items().next().map(|all| all.place().1);
     each(schema, is_int_or_string(schema), &mut |inner| {
@@ -34,14 +34,14 @@ pub(super) fn check(schema: &Spot<'_>, patterns: &mut Patterns, errors: &mut Err
 }
 
 /// Checks that what the junctors of the root restrict is also declared outside them.
-pub(super) fn check_declared(restriction: &Spot<'_>, schema: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn check_declared(restriction: &Field<'_>, schema: &Field<'_>, errors: &mut Errors) {
     each(restriction, false, &mut |inner| {
         declared(inner, schema, errors);
     });
 }
 
-fn declared(restriction: &Spot<'_>, schema: &Spot<'_>, errors: &mut Errors) {
-    let missing = |path: String, restriction: &Spot<'_>| {
+fn declared(restriction: &Field<'_>, schema: &Field<'_>, errors: &mut Errors) {
+    let missing = |path: String, restriction: &Field<'_>| {
         let why = format!("because it is defined in {}", restriction.path());
         FieldError::required(path, why)
     };
@@ -61,7 +61,7 @@ fn declared(restriction: &Spot<'_>, schema: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-fn nested(schema: &Spot<'_>, skips_any: bool, patterns: &mut Patterns, errors: &mut Errors) {
+fn nested(schema: &Field<'_>, skips_any: bool, patterns: &mut Patterns, errors: &mut Errors) {
     keywords::check(schema, patterns, errors);
     for (keyword, instead) in FORBIDDEN {
         let value = schema.get(keyword);
@@ -87,7 +87,7 @@ fn nested(schema: &Spot<'_>, skips_any: bool, patterns: &mut Patterns, errors: &
 }
 
 /// Visits the schemas directly under the junctors of a schema.
-fn each(schema: &Spot<'_>, skips_any: bool, visit: &mut dyn FnMut(&Spot<'_>)) {
+fn each(schema: &Field<'_>, skips_any: bool, visit: &mut dyn FnMut(&Field<'_>)) {
     for junctor in ["allOf", "anyOf", "oneOf"] {
         if !(skips_any && junctor == "anyOf") {
             schema.get(junctor).items().for_each(|inner| visit(&inner));
@@ -99,9 +99,9 @@ fn each(schema: &Spot<'_>, skips_any: bool, visit: &mut dyn FnMut(&Spot<'_>)) {
     }
 }
 
-fn is_int_or_string(schema: &Spot<'_>) -> bool {
+fn is_int_or_string(schema: &Field<'_>) -> bool {
     let any = schema.get("anyOf");
-    let is_only = |(inner, of): (Spot<'_>, &str)| {
+    let is_only = |(inner, of): (Field<'_>, &str)| {
         let mut keywords = inner.entries();
         inner.get("type").text() == of
             && keywords.all(|(keyword, value)| keyword == "type" || !is_set(&value))

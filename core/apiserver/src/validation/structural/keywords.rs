@@ -1,6 +1,6 @@
-//! The keywords of a schema, each on its own: their values, and those that are not supported.
+//! Validates each keyword of a schema on its own, and rejects unsupported ones.
 
-use super::super::spot::{Errors, Spot};
+use super::super::field::{Errors, Field};
 use crate::custom::Patterns;
 use crate::tree::Kind as Form;
 
@@ -22,7 +22,7 @@ const RULE_REASONS: [&str; 4] = [
 ];
 
 /// Checks the keywords of one schema, but not the schemas within it.
-pub(super) fn check(schema: &Spot<'_>, patterns: &mut Patterns, errors: &mut Errors) {
+pub(super) fn check(schema: &Field<'_>, patterns: &mut Patterns, errors: &mut Errors) {
     let of = schema.get("type");
     if !of.is_empty() && !TYPES.contains(&&*of.text()) {
         errors.not_supported(&of, &TYPES);
@@ -60,7 +60,7 @@ pub(super) fn check(schema: &Spot<'_>, patterns: &mut Patterns, errors: &mut Err
 }
 
 /// Checks the form of a CEL rule. Its expression is not compiled.
-fn validation_rule(rule: &Spot<'_>, errors: &mut Errors) {
+fn validation_rule(rule: &Field<'_>, errors: &mut Errors) {
     let (expression, message) = (rule.get("rule"), rule.get("message"));
     if expression.text().trim().is_empty() {
         errors.required(&expression, "rule is not specified");

@@ -10,13 +10,13 @@ pub(crate) type Fields = [(&'static str, u32, Encoding)];
 /// The protobuf form of a JSON member. An array is a repeated field, except for `With`.
 #[derive(Clone, Copy)]
 pub(crate) enum Encoding {
-    /// A string, a boolean or an integer
+    /// A string, a boolean or an integer.
     Scalar,
-    /// A floating point number
+    /// A floating point number.
     Double,
-    /// A message with these fields
+    /// A message with these fields.
     Message(&'static Fields),
-    /// Whatever the function appends for the field number and the value
+    /// Whatever the function appends for the field number and the value.
     With(fn(u32, &Value, &mut Vec<u8>)),
 }
 

@@ -37,7 +37,7 @@ pub(crate) enum Part<'a> {
 pub(crate) struct Parts<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Parts<'a> {
-    /// Reads one varint; none if the input ends inside it.
+    /// Reads one varint; `None` if the input ends inside it.
     pub(super) fn varint(&mut self) -> Option<u64> {
         let (mut number, mut shift) = (0u64, 0);
         loop {

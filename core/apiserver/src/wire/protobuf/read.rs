@@ -9,7 +9,7 @@ use super::field::{Part, Parts};
 use super::{MAGIC, TYPES, Union, is_empty_message, is_wrapped, nested_in};
 use crate::limits::MAX_VALUES;
 use crate::schema::{self, Field, Schema, Shape, TypeId};
-use crate::tree::{At, MAX_DEPTH, New, Tree};
+use crate::tree::{MAX_DEPTH, NodeId, Tree, Value};
 
 /// The parts of a `runtime.Unknown`.
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub(super) fn envelope(message: &[u8]) -> Result<Envelope<'_>, String> {
 /// Decodes an object in its envelope.
 ///
 /// # Errors
-/// The fault in the message, in upstream's words where it has some.
+/// The fault in the message, in Kubernetes' wording where it has some.
 pub fn decode(schema: &Schema, of: TypeId, message: &[u8]) -> Result<Tree, String> {
     let found = envelope(message)?;
     let mut tree = Tree::object();
@@ -68,10 +68,10 @@ pub fn decode(schema: &Schema, of: TypeId, message: &[u8]) -> Result<Tree, Strin
 struct Reader<'a> {
     schema: &'a Schema,
     tree: Tree,
-    /// Objects and arrays that are open, as JSON would count them
+    /// Objects and arrays that are open, as JSON would count them.
     depth: usize,
-    /// The entries of all maps, by map and key
-    entries: BTreeMap<(At, String), At>,
+    /// The entries of all maps, by map and key.
+    entries: BTreeMap<(NodeId, String), NodeId>,
 }
 
 impl Reader<'_> {
@@ -88,7 +88,13 @@ impl Reader<'_> {
 
     /// Reads the fields of a message into the object at `at`. `path` has the numbers of the
     /// enclosing messages that JSON shows inline.
-    fn message(&mut self, of: TypeId, message: &[u8], at: At, path: &[u32]) -> Result<(), String> {
+    fn message(
+        &mut self,
+        of: TypeId,
+        message: &[u8],
+        at: NodeId,
+        path: &[u32],
+    ) -> Result<(), String> {
         let schema = self.schema;
         let here = |field: &&Field| {
             let mut levels = path.iter().enumerate();
@@ -115,7 +121,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn member(&mut self, field: &Field, part: Part<'_>, at: At) -> Result<(), String> {
+    fn member(&mut self, field: &Field, part: Part<'_>, at: NodeId) -> Result<(), String> {
         // Go writes every field that is not a pointer, also those that its JSON omits.
         let zero = matches!(
             (self.schema.shape(field.of), &part),
@@ -130,12 +136,12 @@ impl Reader<'_> {
     }
 
     /// Reads a list that is a message of its own.
-    fn wrapped(&mut self, of: TypeId, list: &[u8], at: At, name: &str) -> Result<(), String> {
+    fn wrapped(&mut self, of: TypeId, list: &[u8], at: NodeId, name: &str) -> Result<(), String> {
         self.tree.array_at(at, name);
         Parts(list).try_for_each(|part| self.field(of, part?.1, at, name))
     }
 
-    fn field(&mut self, of: TypeId, part: Part<'_>, at: At, name: &str) -> Result<(), String> {
+    fn field(&mut self, of: TypeId, part: Part<'_>, at: NodeId, name: &str) -> Result<(), String> {
         let schema = self.schema;
         match (schema.shape(of), part) {
             (Shape::List { item, .. }, part) => {
@@ -154,7 +160,7 @@ impl Reader<'_> {
     }
 
     /// Appends one item to a list, or several if they are packed.
-    fn items(&mut self, of: TypeId, part: Part<'_>, list: At) -> Result<(), String> {
+    fn items(&mut self, of: TypeId, part: Part<'_>, list: NodeId) -> Result<(), String> {
         let packs = matches!(
             self.schema.shape(of),
             Shape::Int32 | Shape::Int64 | Shape::Bool
@@ -172,7 +178,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn entry(&mut self, of: TypeId, entry: &[u8], map: At) -> Result<(), String> {
+    fn entry(&mut self, of: TypeId, entry: &[u8], map: NodeId) -> Result<(), String> {
         let (mut key, mut value) = (Cow::Borrowed(""), None);
         for part in Parts(entry) {
             match part? {
@@ -185,7 +191,7 @@ impl Reader<'_> {
         let child = *known.or_insert_with(|| self.tree.append_field(map, &key));
         if let (Shape::List { item, .. }, Some(Part::Bytes(list))) = (self.schema.shape(of), &value)
         {
-            self.tree.replace(child, New::Array);
+            self.tree.replace(child, Value::Array);
             return Parts(list).try_for_each(|part| self.items(*item, part?.1, child));
         }
         let Some(part) = value else {
@@ -195,7 +201,7 @@ impl Reader<'_> {
         self.value(of, part, child)
     }
 
-    fn value(&mut self, of: TypeId, part: Part<'_>, at: At) -> Result<(), String> {
+    fn value(&mut self, of: TypeId, part: Part<'_>, at: NodeId) -> Result<(), String> {
         if self.tree.node_count() > MAX_VALUES {
             return Err(format!("too many values, limit is {MAX_VALUES}"));
         }
@@ -212,19 +218,19 @@ impl Reader<'_> {
             (Shape::String, Part::Bytes(text)) => tree.replace(at, &*String::from_utf8_lossy(text)),
             (Shape::Bytes, Part::Bytes(bytes)) => tree.replace(at, &BASE64.encode(bytes)),
             (Shape::Struct { .. }, Part::Bytes(inner)) => {
-                tree.replace(at, New::Object);
+                tree.replace(at, Value::Object);
                 self.nested(|reader| reader.message(of, inner, at, &[]))?;
             }
             (shape, Part::Bytes(inner)) => match Union::of(self.schema, of) {
                 Some(union) => self.either(union, inner, at)?,
-                None if is_empty_message(self.schema, of) => tree.replace(at, New::Object),
+                None if is_empty_message(self.schema, of) => tree.replace(at, Value::Object),
                 None => scalar(shape, inner, tree, at)?,
             },
         }
         Ok(())
     }
 
-    fn either(&mut self, union: Union, message: &[u8], at: At) -> Result<(), String> {
+    fn either(&mut self, union: Union, message: &[u8], at: NodeId) -> Result<(), String> {
         let (mut schema, mut allows, mut items) = (None, false, Vec::new());
         for part in Parts(message) {
             match (union, part?) {
@@ -242,7 +248,7 @@ impl Reader<'_> {
             }
             return Ok(());
         }
-        self.tree.replace(at, New::Array);
+        self.tree.replace(at, Value::Array);
         for item in items {
             if union == Union::Strings {
                 self.tree.push(at, &*String::from_utf8_lossy(item));
@@ -256,16 +262,16 @@ impl Reader<'_> {
 
 const WIRE_TYPE: &str = "proto: wrong wireType for a field";
 
-/// Go writes a whole float without a fraction.
-fn double(value: f64) -> New<'static> {
+/// Converts a float. Go writes a whole one without a fraction.
+fn double(value: f64) -> Value<'static> {
     match value.fract() == 0.0 && value.abs() < 2f64.powi(63) {
-        true => New::Int(value as i64),
-        false => New::Float(value),
+        true => Value::Int(value as i64),
+        false => Value::Float(value),
     }
 }
 
 /// Reads a message that JSON has as one value: a time, a quantity, embedded JSON.
-fn scalar(shape: &Shape, message: &[u8], tree: &mut Tree, at: At) -> Result<(), String> {
+fn scalar(shape: &Shape, message: &[u8], tree: &mut Tree, at: NodeId) -> Result<(), String> {
     let (mut numbers, mut text) = ([0i64; 4], &[][..]);
     for part in Parts(message) {
         match part? {

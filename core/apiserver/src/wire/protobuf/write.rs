@@ -6,11 +6,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use super::field::{bytes, double, integer};
 use super::{TYPES, Union, is_empty_message, is_wrapped, nested_in};
 use crate::schema::{self, Field, Schema, Shape, TypeId};
-use crate::tree::{At, Kind as Form, Tree};
+use crate::tree::{Kind as Form, NodeId, Tree};
 
 /// Appends the fields of the object at `at`.
-pub(super) fn message(schema: &Schema, of: TypeId, tree: &Tree, at: At, out: &mut Vec<u8>) {
-    let mut fields: Vec<(&Field, At)> = tree
+pub(super) fn message(schema: &Schema, of: TypeId, tree: &Tree, at: NodeId, out: &mut Vec<u8>) {
+    let mut fields: Vec<(&Field, NodeId)> = tree
         .fields(at)
         .filter_map(|(name, child)| {
             Some((schema.field_hashed(of, tree.key_hash(child), name)?, child))
@@ -28,7 +28,13 @@ pub(super) fn message(schema: &Schema, of: TypeId, tree: &Tree, at: At, out: &mu
 }
 
 /// Appends sorted fields. Those that JSON shows inline go into their own messages.
-fn level(schema: &Schema, fields: &[(&Field, At)], depth: usize, tree: &Tree, out: &mut Vec<u8>) {
+fn level(
+    schema: &Schema,
+    fields: &[(&Field, NodeId)],
+    depth: usize,
+    tree: &Tree,
+    out: &mut Vec<u8>,
+) {
     for run in fields.chunk_by(|a, b| nested_in(a.0, depth) == nested_in(b.0, depth)) {
         let nested = nested_in(run[0].0, depth);
         if nested != 0 {
@@ -48,7 +54,7 @@ fn level(schema: &Schema, fields: &[(&Field, At)], depth: usize, tree: &Tree, ou
 }
 
 /// Appends a list as a message of its own.
-fn wrapped(schema: &Schema, of: TypeId, number: u32, tree: &Tree, at: At, out: &mut Vec<u8>) {
+fn wrapped(schema: &Schema, of: TypeId, number: u32, tree: &Tree, at: NodeId, out: &mut Vec<u8>) {
     let mut list = Vec::new();
     value(schema, of, 1, tree, at, &mut list);
     bytes(number, &list, out);
@@ -60,7 +66,7 @@ pub(super) fn value(
     of: TypeId,
     number: u32,
     tree: &Tree,
-    at: At,
+    at: NodeId,
     out: &mut Vec<u8>,
 ) {
     let text = || tree.str(at).unwrap_or_default();
@@ -68,7 +74,7 @@ pub(super) fn value(
     match schema.shape(of) {
         Shape::String => return bytes(number, text().as_bytes(), out),
         Shape::Bytes => {
-            // a tree that was not normalised can have line breaks in its base64
+            // A tree that was not normalised can have line breaks in its base64.
             let decoded = BASE64.decode(text().as_bytes()).ok();
             let decoded = decoded.or_else(|| schema::decode_base64(&text()));
             return bytes(number, &decoded.unwrap_or_default(), out);
@@ -121,7 +127,8 @@ pub(super) fn value(
     bytes(number, &inner, out);
 }
 
-/// Seconds since 1970 and the nanoseconds after them, which are never negative.
+/// Returns the seconds since the Unix epoch and the nanoseconds after them, which are never
+/// negative.
 fn unix_time(text: &str) -> Option<(i64, i64)> {
     let nanos = text.parse::<jiff::Timestamp>().ok()?.as_nanosecond();
     let split = (
@@ -131,7 +138,7 @@ fn unix_time(text: &str) -> Option<(i64, i64)> {
     Some((split.0 as i64, split.1 as i64))
 }
 
-fn either(union: Union, tree: &Tree, at: At, out: &mut Vec<u8>) {
+fn either(union: Union, tree: &Tree, at: NodeId, out: &mut Vec<u8>) {
     let schema = |number, at, out: &mut Vec<u8>| {
         value(&TYPES.schema, TYPES.json_schema, number, tree, at, out);
     };

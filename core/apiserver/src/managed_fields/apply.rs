@@ -8,7 +8,7 @@ use super::compare::Changes;
 use super::entries::{Entry, Manager, parse, read, write};
 use super::merge::{merge, owned, prune};
 use super::update::{own, put, strip, zero};
-use super::{Value, ignored, nulls};
+use super::{TypedValue, ignored, nulls};
 use crate::body::{Validation, complete};
 use crate::kinds::Kind;
 use crate::status::{Cause, Result, Status};
@@ -18,10 +18,10 @@ use crate::{limits, schema, wire};
 /// The annotation in which `kubectl apply` without server-side apply keeps what it applied.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// [`apply`] for the body of a request to the object `called` so.
+/// Parses a request body for the object named `called`, and passes it to [`apply`].
 ///
 /// # Errors
-/// 400 if the body is no configuration of this kind; see [`apply`] for the others.
+/// 400 if the body is not a configuration of this kind; see [`apply`] for the others.
 pub fn apply_request(
     kind: &Kind,
     old: Option<&Tree>,
@@ -34,7 +34,7 @@ pub fn apply_request(
     apply_config(kind, old, &config, (manager, called), force, now)
 }
 
-/// [`apply_request`] for a body that [`read_config`] has read.
+/// Runs [`apply_request`] for a body that [`read_config`] has parsed.
 pub(crate) fn apply_config(
     kind: &Kind,
     old: Option<&Tree>,
@@ -64,7 +64,7 @@ pub(crate) fn apply_config(
     if given("managedFields").is_some() {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
-    // an object that exists keeps its name through the merge
+    // An object that exists keeps its name through the merge.
     if old.is_none()
         && given("name")
             .and_then(|name| config.str(name))
@@ -76,7 +76,7 @@ pub(crate) fn apply_config(
         )));
     }
     limits::check_counts(kind, config, None)?;
-    // before the merge, so that `3.0` is the same list key as the stored `3`
+    // Before the merge, so that `3.0` is the same list key as the stored `3`.
     let mut config = config.clone();
     let numbers = config.normalise_numbers();
     numbers.map_err(|number| Status::bad_request(limits::out_of_range(&number)))?;
@@ -86,7 +86,7 @@ pub(crate) fn apply_config(
         nulls::check(kind, &manager.subresource, called, &new)?;
     }
     complete(kind, &mut new, Validation::Ignore, &mut |_| {}).map_err(|why| {
-        // upstream answers 500 for a value of a wrong type, and has no limits here
+        // Kubernetes returns 500 for a value of a wrong type, and has no limits here.
         match why.contains(", limit") {
             true => Status::bad_request(why),
             false => Status::new(500, "", why),
@@ -95,8 +95,8 @@ pub(crate) fn apply_config(
     Ok(new)
 }
 
-/// Reads a configuration: mostly it is JSON, whatever its Content-Type says. Also returns a line
-/// for each duplicate key, in the words of Go's YAML decoder.
+/// Parses a configuration, which is usually JSON regardless of its Content-Type. Also returns the
+/// message of Go's YAML decoder for each duplicate key.
 pub(crate) fn read_config(body: &Bytes) -> Result<(Tree, Vec<String>)> {
     let fail = |why: &str| Status::bad_request(format!("error decoding YAML: {why}"));
     let (mut config, duplicates) = match Tree::parse(body.clone()) {
@@ -110,7 +110,7 @@ pub(crate) fn read_config(body: &Bytes) -> Result<(Tree, Vec<String>)> {
     };
     match config.kind(config.root()) {
         Form::Object => {
-            // a bare `metadata:` names no field, and must not remove the object's identity
+            // A bare `metadata:` names no field, and must not remove the object's identity.
             if config
                 .path(&["metadata"])
                 .is_some_and(|at| config.is_null(at))
@@ -130,10 +130,12 @@ pub(crate) fn read_config(body: &Bytes) -> Result<(Tree, Vec<String>)> {
     }
 }
 
-/// The object that applying `config` makes of `old`, with its `managedFields`. Nothing is filled in yet.
+/// Applies `config` to `old` and returns the result with its `managedFields`. Defaults are not
+/// applied.
 ///
 /// # Errors
-/// 409 where it would change what others own and is not forced to; 500 if the configuration does not fit the schema.
+/// 409 if it would change another manager's fields and is not forced; 500 if the configuration does
+/// not match the schema.
 pub fn apply(
     kind: &Kind,
     old: Option<&Tree>,
@@ -143,10 +145,10 @@ pub fn apply(
     now: &str,
 ) -> Result<Tree> {
     match merged(kind, old, config, manager, force, now) {
-        Err(Refusal::Conflicts(conflicts))
+        Err(ApplyError::Conflicts(conflicts))
             if manager.name == "kubectl" && manager.subresource.is_empty() =>
         {
-            // what kubectl applied on its own before may be taken over by its server-side apply
+            // kubectl's server-side apply may take over the fields of its client-side apply.
             let allowed = old.map(|old| allowed(kind, old)).unwrap_or_default();
             let left: Vec<_> = conflicts
                 .into_iter()
@@ -162,16 +164,18 @@ pub fn apply(
                 .filter(|(_, paths): &(_, Vec<String>)| !paths.is_empty())
                 .collect();
             match left.is_empty() {
-                true => merged(kind, old, config, manager, true, now).map_err(Refusal::into_status),
-                false => Err(Refusal::Conflicts(left).into_status()),
+                true => {
+                    merged(kind, old, config, manager, true, now).map_err(ApplyError::into_status)
+                }
+                false => Err(ApplyError::Conflicts(left).into_status()),
             }
         }
-        done => done.map_err(Refusal::into_status),
+        done => done.map_err(ApplyError::into_status),
     }
 }
 
-enum Refusal {
-    /// Managers with the paths that they own
+enum ApplyError {
+    /// Managers with the paths that they own.
     Conflicts(Vec<(Manager, Vec<String>)>),
     Other(Status),
 }
@@ -183,9 +187,9 @@ fn merged(
     manager: &Manager,
     force: bool,
     now: &str,
-) -> std::result::Result<Tree, Refusal> {
+) -> std::result::Result<Tree, ApplyError> {
     let schema = &*kind.schema;
-    let mut applied = owned(schema, kind.root, Value::root(config)).map_err(|why| {
+    let mut applied = owned(schema, kind.root, TypedValue::root(config)).map_err(|why| {
         let metadata = config.get(config.root(), "metadata");
         let text = |name| {
             metadata
@@ -195,7 +199,7 @@ fn merged(
         let (namespace, name, kind_name) = (text("namespace"), text("name"), &kind.kind);
         let version = format!("{}/{}", kind.group, kind.version);
         let object = format!("({namespace}/{name}; {version}, Kind={kind_name})");
-        Refusal::Other(Status::new(
+        ApplyError::Other(Status::new(
             500,
             "",
             format!("failed to create typed patch object {object}: {why}"),
@@ -211,12 +215,12 @@ fn merged(
     let mut entries = read(before, &sets);
     let mut first;
     if entries.is_empty() && old.is_some() {
-        // somebody made the object before anything was tracked
+        // The object was created before its fields were tracked.
         first = Changes::between(
             schema,
             kind.root,
-            Value::root(&nothing),
-            Value::root(before),
+            TypedValue::root(&nothing),
+            TypedValue::root(before),
         )
         .added;
         strip(&mut first);
@@ -250,9 +254,14 @@ fn merged(
         prune(schema, kind.root, &mut new, &last.set, &all);
     }
 
-    let mut changes = Changes::between(schema, kind.root, Value::root(before), Value::root(&new));
+    let mut changes = Changes::between(
+        schema,
+        kind.root,
+        TypedValue::root(before),
+        TypedValue::root(&new),
+    );
     for set in changes.each() {
-        // what this path cannot change is neither taken nor in conflict
+        // Fields that this subresource cannot change are neither owned nor in conflict.
         ignored(kind, &manager.subresource)
             .into_iter()
             .for_each(|path| set.remove_below(path));
@@ -270,9 +279,9 @@ fn merged(
         entry.set.subtract(&changes.removed);
     }
     if !force && !conflicts.is_empty() {
-        return Err(Refusal::Conflicts(conflicts));
+        return Err(ApplyError::Conflicts(conflicts));
     }
-    // names and the like are said by every configuration, but nobody owns them
+    // Every configuration has identifying fields such as the name, but they have no owner.
     strip(&mut applied);
     let changed = old.is_none() || !changes.is_empty();
     let time = match changed {
@@ -293,7 +302,7 @@ fn merged(
     Ok(new)
 }
 
-/// The paths that an object still has as the annotation of `kubectl apply` says.
+/// Returns the paths whose values still match kubectl's last-applied annotation.
 fn allowed(kind: &Kind, old: &Tree) -> BTreeSet<String> {
     let annotation = old
         .path(&["metadata", "annotations"])
@@ -301,14 +310,14 @@ fn allowed(kind: &Kind, old: &Tree) -> BTreeSet<String> {
     let Some(Ok(config)) = annotation.map(|text| Tree::parse(text.into_owned().into())) else {
         return BTreeSet::new();
     };
-    let Ok(mut set) = owned(&kind.schema, kind.root, Value::root(&config)) else {
+    let Ok(mut set) = owned(&kind.schema, kind.root, TypedValue::root(&config)) else {
         return BTreeSet::new();
     };
     let mut changes = Changes::between(
         &kind.schema,
         kind.root,
-        Value::root(&config),
-        Value::root(old),
+        TypedValue::root(&config),
+        TypedValue::root(old),
     );
     changes
         .each()
@@ -317,7 +326,7 @@ fn allowed(kind: &Kind, old: &Tree) -> BTreeSet<String> {
     set.paths().into_iter().collect()
 }
 
-/// Keeps the annotation of `kubectl apply` in step, so that the client can go back to applying on its own.
+/// Updates kubectl's last-applied annotation, so that the user can return to client-side apply.
 fn renew_last_applied(new: &mut Tree, config: &Tree) {
     let Some(annotations) = new.path(&["metadata", "annotations"]) else {
         return;
@@ -330,8 +339,8 @@ fn renew_last_applied(new: &mut Tree, config: &Tree) {
     new.set(annotations, LAST_APPLIED, &text);
 }
 
-/// JSON with sorted fields.
-fn sorted(tree: &Tree, at: crate::tree::At) -> String {
+/// Serializes a node with sorted fields.
+fn sorted(tree: &Tree, at: crate::tree::NodeId) -> String {
     match tree.kind(at) {
         Form::Object => {
             let mut fields: Vec<_> = tree.fields(at).collect();
@@ -351,7 +360,7 @@ fn sorted(tree: &Tree, at: crate::tree::At) -> String {
     }
 }
 
-impl Refusal {
+impl ApplyError {
     fn into_status(self) -> Status {
         let conflicts = match self {
             Self::Conflicts(conflicts) => conflicts,

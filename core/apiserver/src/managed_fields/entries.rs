@@ -5,21 +5,22 @@ use crate::kinds::Kind;
 use crate::request::Request;
 use crate::tree::{Tree, quote};
 
-/// Who writes, in the terms in which fields are owned.
+/// A field manager: the identity under which a writer owns fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manager {
-    /// The name that the client gave, or its user agent up to the `/`
+    /// The client's `fieldManager`, or its user agent up to the `/`.
     pub name: String,
-    /// Whether it applies
+    /// Whether the operation is `Apply` rather than `Update`.
     pub applies: bool,
-    /// The version in which it writes
+    /// The API version of the write.
     pub api_version: String,
-    /// Such as `status`; empty for the object itself
+    /// The subresource, such as `status`; empty for the object itself.
     pub subresource: String,
 }
 
 impl Manager {
-    /// Who makes a request, as it says itself: by the parameter `fieldManager`, or by its user agent.
+    /// Returns the manager of a request, named by the parameter `fieldManager` or by the user
+    /// agent.
     pub fn of(request: &Request, kind: &Kind, applies: bool) -> Self {
         let agent = || request.header(http::header::USER_AGENT).unwrap_or_default();
         let name = request.query.some("fieldManager");
@@ -33,7 +34,7 @@ impl Manager {
         }
     }
 
-    /// Whether both are one manager: an applier is the same in every version.
+    /// Returns whether both are the same manager. An applier is the same in every version.
     pub(super) fn same(&self, other: &Self) -> bool {
         self.name == other.name
             && self.applies == other.applies
@@ -41,7 +42,7 @@ impl Manager {
             && (self.applies || self.api_version == other.api_version)
     }
 
-    /// `"m" with subresource "scale" using v1`
+    /// Formats the manager for a message: `"m" with subresource "scale" using v1`.
     pub(super) fn shown(&self) -> String {
         let mut shown = crate::status::go_quote(&self.name);
         if !self.subresource.is_empty() {
@@ -57,16 +58,16 @@ impl Manager {
     }
 }
 
-/// One manager and what it owns.
+/// An entry of `managedFields`: a manager and the fields that it owns.
 #[derive(Debug, Clone)]
 pub(super) struct Entry<'a> {
     pub(super) manager: Manager,
-    /// When it last took or changed something; an applier that never did has none
+    /// The time of its last change; `None` for an applier that never changed anything.
     pub(super) time: Option<String>,
     pub(super) set: Set<'a>,
 }
 
-/// The sets of all entries, taken apart; entries borrow from them.
+/// Parses the `fieldsV1` of all entries. Entries borrow from the returned trees.
 pub(super) fn parse(object: &Tree) -> Vec<Tree> {
     let Some(entries) = object.path(&["metadata", "managedFields"]) else {
         return Vec::new();
@@ -83,7 +84,7 @@ pub(super) fn parse(object: &Tree) -> Vec<Tree> {
     sets.collect()
 }
 
-/// The entries of an object whose sets are parsed.
+/// Returns the entries of an object whose sets are parsed.
 pub(super) fn read<'a>(object: &Tree, sets: &'a [Tree]) -> Vec<Entry<'a>> {
     let Some(entries) = object.path(&["metadata", "managedFields"]) else {
         return Vec::new();
@@ -104,10 +105,10 @@ pub(super) fn read<'a>(object: &Tree, sets: &'a [Tree]) -> Vec<Entry<'a>> {
     entries.collect()
 }
 
-/// How many entries of plain writers are kept.
+/// The maximum number of `Update` entries that are kept.
 const MAX_UPDATERS: usize = 10;
 
-/// The entries as JSON, in their order; none if there is nothing to say.
+/// Serializes the entries in their canonical order. Returns `None` if there are none to write.
 pub(super) fn write(mut entries: Vec<Entry<'_>>) -> Option<Vec<u8>> {
     entries.retain(|entry| !entry.set.is_empty());
     let order = |entry: &Entry<'_>| {
@@ -143,7 +144,7 @@ pub(super) fn write(mut entries: Vec<Entry<'_>>) -> Option<Vec<u8>> {
             ("manager", Some(&*entry.manager.name)),
             ("operation", Some(operation)),
             ("apiVersion", Some(&*entry.manager.api_version)),
-            // upstream loses the time of scaling
+            // Kubernetes drops the time of a write to the scale subresource.
             (
                 "time",
                 (entry.manager.subresource != "scale")
@@ -169,7 +170,7 @@ pub(super) fn write(mut entries: Vec<Entry<'_>>) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Puts the oldest plain writers of each version into one entry.
+/// Merges the oldest `Update` entries of each version into one.
 fn forget_oldest(entries: &mut Vec<Entry<'_>>, mut too_many: usize) {
     const ANCIENT: &str = "ancient-changes";
     let first = entries

@@ -1,18 +1,18 @@
-//! OpenAPI documents, for `kubectl explain`, validation on the client's side, and clients that are generated.
+//! OpenAPI documents, for `kubectl explain`, client-side validation and generated clients.
 //!
 //! They are rendered on request, and only the built-in part of the v2 document is kept. The
 //! hashes in the v3 index and the ETag of v2 are computed from the inputs, without rendering.
 
-mod answer;
 mod custom;
 mod operations;
 mod protobuf;
 mod rendered;
+mod response;
 mod schemas;
 mod v2;
 
-pub(crate) use answer::answer;
 pub(crate) use rendered::RenderedV2;
+pub(crate) use response::answer;
 pub use v2::v2;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,12 +24,12 @@ use crate::tree::Tree;
 
 use schemas::Schemas;
 
-/// What documents are made from.
+/// The inputs from which documents are rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
-    /// The kinds that are served
+    /// The kinds that are served.
     pub kinds: &'a Table,
-    /// Custom resource definitions, for the schemas of their kinds
+    /// Custom resource definitions, for the schemas of their kinds.
     pub definitions: &'a [Tree],
 }
 
@@ -42,7 +42,7 @@ const OTHERS: [&str; 5] = [
     "version",
 ];
 
-/// The index of all OpenAPI v3 documents, `/openapi/v3`.
+/// Returns the index of all OpenAPI v3 documents, `/openapi/v3`.
 pub fn index(source: Source<'_>) -> Value {
     let mut paths: BTreeSet<String> = OTHERS.into_iter().map(str::to_owned).collect();
     let mut hashes: BTreeMap<String, String> = BTreeMap::new();
@@ -52,7 +52,7 @@ pub fn index(source: Source<'_>) -> Value {
             paths.insert(format!("apis/{}", kind.group));
         }
         if kind.custom {
-            // custom schemas change while the server runs
+            // Custom schemas change while the server runs.
             let definition = source
                 .definition(kind)
                 .map(|definition| definition.to_string());
@@ -73,7 +73,7 @@ pub fn index(source: Source<'_>) -> Value {
     json!({"paths": paths.into_iter().map(entry).collect::<serde_json::Map<_, _>>()})
 }
 
-/// The OpenAPI v3 document at a path of the index; none if there is none.
+/// Returns the OpenAPI v3 document at a path of the index; `None` if there is none.
 pub fn v3(source: Source<'_>, path: &str) -> Option<Value> {
     let mut schemas = Schemas::new(source);
     let paths = match path.split('/').collect::<Vec<_>>()[..] {
@@ -148,7 +148,7 @@ fn group_version(
 }
 
 impl<'a> Source<'a> {
-    /// The definition that a custom kind is from.
+    /// Returns the definition that a custom kind is from.
     fn definition(self, kind: &Kind) -> Option<&'a Tree> {
         let name = format!("{}.{}", kind.plural, kind.group);
         let named = |tree: &&Tree| {
@@ -160,7 +160,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// `api/v1`, `apis/apps/v1`
+/// Returns the path of a group version, such as `api/v1` or `apis/apps/v1`.
 fn path_of(group: &str, version: &str) -> String {
     if group.is_empty() {
         format!("api/{version}")

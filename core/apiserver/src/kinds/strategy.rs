@@ -1,19 +1,21 @@
-//! How kinds differ when they are written and deleted: rows of our own, since no document says it.
+//! The per-kind strategies for writes and deletions. Kubernetes does not publish them, so they are
+//! listed here.
 
-/// How objects of a kind behave when written or deleted.
+/// The behaviour of a kind on writes and deletions, like a REST strategy in Kubernetes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Behaviour {
-    /// PUT makes an object that is not there
+pub struct Strategy {
+    /// Whether PUT creates a missing object.
     pub create_on_update: bool,
-    /// PUT without a resourceVersion is taken
+    /// Whether PUT without a `resourceVersion` is accepted.
     pub unconditional_update: bool,
-    /// `metadata.generation` counts changes of the spec
+    /// Whether `metadata.generation` counts changes of the spec.
     pub generation: bool,
-    /// DELETE answers with the object, not with a Status
+    /// Whether DELETE returns the object instead of a Status.
     pub returns_deleted: bool,
 }
 
-/// `c` create on update, `u` unconditional update, `g` generation, `d` returns what it deleted.
+/// Group, resource and flags: `c` create on update, `u` unconditional update, `g` generation, `d`
+/// returns the deleted object.
 const ROWS: [(&str, &str, &str); 60] = [
     ("", "configmaps", "u"),
     ("", "endpoints", "cu"),
@@ -105,7 +107,7 @@ const ROWS: [(&str, &str, &str); 60] = [
     ("storage.k8s.io", "volumeattributesclasses", "ud"),
 ];
 
-/// What clients are told when they use what is to go.
+/// The warnings for deprecated resources.
 const DEPRECATED: [(&str, &str, &str, &str); 2] = [
     (
         "",
@@ -122,7 +124,7 @@ const DEPRECATED: [(&str, &str, &str, &str); 2] = [
 ];
 
 impl super::Kind {
-    /// What clients that use this version are warned of.
+    /// Returns the deprecation warning for this version, if any.
     pub fn deprecation(&self) -> Option<&str> {
         if let Some(definition) = &self.definition {
             return definition.warning.as_deref();
@@ -134,11 +136,11 @@ impl super::Kind {
     }
 }
 
-/// The row of a built-in resource.
-pub(super) fn of(group: &str, plural: &str) -> Behaviour {
+/// Returns the strategy of a built-in resource.
+pub(super) fn of(group: &str, plural: &str) -> Strategy {
     let row = ROWS.iter().find(|row| row.0 == group && row.1 == plural);
     let has = |flag: char| row.is_some_and(|row| row.2.contains(flag));
-    Behaviour {
+    Strategy {
         create_on_update: has('c'),
         unconditional_update: has('u'),
         generation: has('g'),

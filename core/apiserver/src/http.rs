@@ -1,18 +1,22 @@
-//! The wire: what is asked for, who answers, and how it is written.
+//! The HTTP layer: connections, flow control, content negotiation and dispatch.
 
 mod accept;
-mod answer;
 mod body;
 mod connection;
 mod execute;
 mod flow;
 mod handle;
 mod receive;
+mod response;
 mod serve;
 pub(crate) mod websocket;
 
 pub use accept::{Format, Media, Shape};
-pub use answer::Answer;
+pub use response::ApiResponse;
+
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use crate::compat::Answer;
 pub use body::Body;
 
 pub(crate) use accept::{Offer, choices, header_items};

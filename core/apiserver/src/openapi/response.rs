@@ -1,9 +1,9 @@
-//! Answers to requests for documents.
+//! Serves requests for OpenAPI documents.
 
 use http::{HeaderValue, header};
 
 use super::{RenderedV2, Source, index, protobuf, v3};
-use crate::http::{Answer, Body, choices, header_items};
+use crate::http::{ApiResponse, Body, choices, header_items};
 use crate::request::Request;
 use crate::server::Server;
 use crate::tree::Tree;
@@ -20,8 +20,8 @@ const V3_PROTOBUF: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v3@v1.0+protobuf",
 ];
 
-/// Answers a request below `/openapi/`.
-pub(crate) fn answer(server: &Server, request: &Request) -> Answer {
+/// Handles a request below `/openapi/`.
+pub(crate) fn answer(server: &Server, request: &Request) -> ApiResponse {
     let kinds = server.kinds();
     let view = server.view();
     let definitions = view.resource("apiextensions.k8s.io", "customresourcedefinitions");
@@ -34,15 +34,15 @@ pub(crate) fn answer(server: &Server, request: &Request) -> Answer {
     let path = request.info.path.trim_end_matches('/');
     match path.strip_prefix("/openapi/") {
         Some("v2") => document_v2(&server.openapi_v2, source, request),
-        Some("v3") => Answer::text(200, index(source).to_string()),
+        Some("v3") => ApiResponse::text(200, index(source).to_string()),
         Some(path) if path.starts_with("v3/") => document_v3(source, request, &path[3..]),
-        _ => Answer::text(404, "404 page not found\n"),
+        _ => ApiResponse::text(404, "404 page not found\n"),
     }
 }
 
-fn document_v2(rendered: &RenderedV2, source: Source<'_>, request: &Request) -> Answer {
+fn document_v2(rendered: &RenderedV2, source: Source<'_>, request: &Request) -> ApiResponse {
     let Some(media) = negotiate(request, V2_PROTOBUF) else {
-        return Answer::new(406, "", Body::full(""));
+        return ApiResponse::new(406, "", Body::full(""));
     };
     // The tag is a hash of the inputs, so a client that has the document costs no rendering.
     let mut inputs = format!("{media} {}", env!("CARGO_PKG_VERSION"));
@@ -61,18 +61,19 @@ fn document_v2(rendered: &RenderedV2, source: Source<'_>, request: &Request) -> 
     })
 }
 
-fn document_v3(source: Source<'_>, request: &Request, path: &str) -> Answer {
+fn document_v3(source: Source<'_>, request: &Request, path: &str) -> ApiResponse {
     let Some(media) = negotiate(request, V3_PROTOBUF) else {
-        return Answer::new(406, "", Body::full(""));
+        return ApiResponse::new(406, "", Body::full(""));
     };
     if let Some(hash) = request.query.some("hash") {
-        // who asks by a hash may keep the answer for ever, so an old hash leads to the new one
+        // A response requested by hash may be cached forever, so a stale hash redirects to the
+        // current one.
         let index = index(source);
         let url = index["paths"][path]["serverRelativeURL"]
             .as_str()
             .unwrap_or_default();
         if !url.is_empty() && !url.ends_with(&format!("hash={hash}")) {
-            let mut answer = Answer::new(301, "", Body::full(""));
+            let mut answer = ApiResponse::new(301, "", Body::full(""));
             answer.headers.extend(
                 HeaderValue::from_str(url)
                     .ok()
@@ -82,7 +83,7 @@ fn document_v3(source: Source<'_>, request: &Request, path: &str) -> Answer {
         }
     }
     let Some(document) = v3(source, path) else {
-        return Answer::new(404, "", Body::full(""));
+        return ApiResponse::new(404, "", Body::full(""));
     };
     let json = document.to_string();
     tagged(request, media, &format!("{media} {json}"), || match media {
@@ -91,7 +92,7 @@ fn document_v3(source: Source<'_>, request: &Request, path: &str) -> Answer {
     })
 }
 
-/// The media type that the client prefers: JSON, or the first of the names in `protobuf`.
+/// Returns the media type that the client prefers: JSON, or the first of the names in `protobuf`.
 fn negotiate(request: &Request, protobuf: [&'static str; 2]) -> Option<&'static str> {
     let accept = request.header(header::ACCEPT).filter(|a| !a.is_empty());
     let choices = choices(accept.unwrap_or("*/*"));
@@ -107,12 +108,12 @@ fn tagged(
     media: &'static str,
     inputs: &str,
     render: impl FnOnce() -> Vec<u8>,
-) -> Answer {
+) -> ApiResponse {
     let tag = format!("\"{}\"", super::hash(inputs));
     let is_known = header_items(&request.headers, header::IF_NONE_MATCH).any(|known| known == tag);
     let mut answer = match is_known {
-        true => Answer::new(304, "", Body::full("")),
-        false => Answer::new(200, media, Body::full(render())),
+        true => ApiResponse::new(304, "", Body::full("")),
+        false => ApiResponse::new(200, media, Body::full(render())),
     };
     answer
         .headers

@@ -3,7 +3,7 @@
 //! Other writes drop a `null` that the schema does not allow. An apply would make its manager the
 //! owner of a field that is not there, so Kubernetes rejects it.
 
-use super::{Value, ignored};
+use super::{TypedValue, ignored};
 use crate::kinds::Kind;
 use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
 use crate::schema::{Schema, Shape, TypeId};
@@ -18,7 +18,7 @@ pub(super) fn check(kind: &Kind, subresource: &str, name: &str, object: &Tree) -
         path: String::new(),
         errors: Vec::new(),
     };
-    for (name, value) in Value::root(object).fields() {
+    for (name, value) in TypedValue::root(object).fields() {
         if name != "metadata" && !skipped.contains(&&[name][..]) {
             walk.field(kind.root, name, value);
         }
@@ -31,20 +31,20 @@ pub(super) fn check(kind: &Kind, subresource: &str, name: &str, object: &Tree) -
 
 struct Walk<'a> {
     schema: &'a Schema,
-    /// With a leading dot
+    /// The current path, with a leading dot.
     path: String,
     errors: Vec<FieldError>,
 }
 
 impl Walk<'_> {
-    fn field(&mut self, parent: TypeId, name: &str, value: Value<'_>) {
+    fn field(&mut self, parent: TypeId, name: &str, value: TypedValue<'_>) {
         let field = self.schema.field(parent, name);
         let of = match (field, self.schema.shape(parent)) {
             (Some(field), _) => Some(field.of),
             (None, Shape::Map { value, .. }) => Some(*value),
             (None, _) => self.schema.additional(parent),
         };
-        // ObjectMeta is decoded as in built-in kinds
+        // ObjectMeta is decoded as in built-in kinds.
         let Some(of) = of.filter(|of| !self.schema.get(*of).name.ends_with(".ObjectMeta")) else {
             return;
         };
@@ -61,7 +61,7 @@ impl Walk<'_> {
         self.path.truncate(len);
     }
 
-    fn value(&mut self, of: TypeId, value: Value<'_>) {
+    fn value(&mut self, of: TypeId, value: TypedValue<'_>) {
         for (name, child) in value.fields() {
             self.field(of, name, child);
         }

@@ -1,8 +1,9 @@
-//! JSON objects as flat trees over their own text: what the request path reads, edits and writes.
+//! The JSON representation that requests parse, edit and serialize: a flat tree over the source
+//! text.
 //!
-//! A [`Tree`] is one vector of 24-byte nodes over the bytes that were parsed. A scalar is a span of that text; what an
-//! edit adds is appended to a buffer of the tree's own; nothing is allocated for a node. Nodes are named by [`At`], which
-//! is `Copy` and stays valid until the tree is dropped, also for nodes that were unlinked.
+//! A [`Tree`] is one vector of 24-byte nodes over the parsed bytes. A scalar is a span of that
+//! text, and edits append their text to the tree's own buffer, so nodes need no allocations. A
+//! [`NodeId`] is `Copy` and stays valid until the tree is dropped, even if its node is unlinked.
 //!
 //! ```
 //! use luthier_apiserver::tree::Tree;
@@ -11,14 +12,17 @@
 //! let meta = t.get(t.root(), "metadata").unwrap();
 //! assert_eq!(t.field_str(meta, "name").as_deref(), Some("a"));
 //! t.set(meta, "namespace", "default");
-//! assert_eq!(t.to_string(), r#"{"kind":"ConfigMap","metadata":{"name":"a","namespace":"default"}}"#);
+//! let expected = r#"{"kind":"ConfigMap","metadata":{"name":"a","namespace":"default"}}"#;
+//! assert_eq!(t.to_string(), expected);
 //! ```
 //!
 //! # Invariants
-//! - Keys are kept unescaped, and strings with only the escapes that JSON requires, so equal strings
-//!   have equal bytes. Lone surrogates and invalid UTF-8 become U+FFFD, as in Go.
-//! - No object has two fields of one name: the last one wins, the first 100 paths are reported by [`Tree::duplicates`].
-//! - `metadata.managedFields[*].fieldsV1` is one node of [`Kind::Raw`]: its text is checked and kept, not taken apart.
+//! - Keys are kept unescaped, and strings with only the escapes that JSON requires, so equal
+//!   strings have equal bytes. Lone surrogates and invalid UTF-8 become U+FFFD, as in Go.
+//! - No object has two fields of one name: the last one wins, the first 100 paths are reported by
+//!   [`Tree::duplicates`].
+//! - `metadata.managedFields[*].fieldsV1` is one node of [`Kind::Raw`]: its text is checked and
+//!   kept, not taken apart.
 
 mod edit;
 mod index;
@@ -27,7 +31,10 @@ mod parse;
 mod text;
 mod write;
 
-pub use edit::New;
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use crate::compat::{At, New};
+pub use edit::Value;
 pub use parse::{MAX_DEPTH, SyntaxError};
 pub use text::{hash, quote};
 
@@ -38,11 +45,11 @@ pub(crate) use text::unescape;
 use bytes::Bytes;
 use std::borrow::Cow;
 
-/// A JSON document. See the [module's page](self).
+/// A JSON document. See the [module documentation](self).
 #[derive(Clone)]
 pub struct Tree {
     text: Bytes,
-    /// Text added by edits; its addresses follow those of `text`.
+    /// Text added by edits. Its offsets follow those of `text`.
     added: Vec<u8>,
     nodes: Vec<Node>,
     duplicates: Vec<String>,
@@ -50,38 +57,38 @@ pub struct Tree {
     source: Source,
 }
 
-/// What the parser noticed about the text of a document.
+/// The properties of the source text that the parser recorded.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Source {
-    /// Writing the tree gives other bytes: the text has white space, needless escapes, invalid
-    /// UTF-8 or duplicate keys
+    /// Whether serializing the tree gives other bytes, because the text has white space, needless
+    /// escapes, invalid UTF-8 or duplicate keys.
     pub(crate) irregular: bool,
-    /// Levels of nesting, `fieldsV1` included
+    /// Levels of nesting, `fieldsV1` included.
     pub(crate) depth: usize,
-    /// A number does not fit an `f64`
+    /// Whether a number does not fit an `f64`.
     pub(crate) number_out_of_range: bool,
 }
 
-/// The address of a node in its [`Tree`].
+/// The index of a node in its [`Tree`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct At(u32);
+pub struct NodeId(u32);
 
-/// What a node is.
+/// The JSON type of a node.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `null`
     Null,
-    /// `true` or `false`
+    /// `true` or `false`.
     Bool,
-    /// Any number
+    /// Any number.
     Number,
-    /// A string
+    /// A string.
     String,
-    /// An array
+    /// An array.
     Array,
-    /// An object
+    /// An object.
     Object,
-    /// An object that is kept as text (`fieldsV1`): see [`Tree::raw`]
+    /// An object that is kept as text (`fieldsV1`): see [`Tree::raw`].
     Raw,
 }
 
@@ -164,7 +171,7 @@ impl Tree {
     /// Parses one JSON value.
     ///
     /// # Errors
-    /// [`SyntaxError`], in the words of Go's `encoding/json`.
+    /// [`SyntaxError`], with the message of Go's `encoding/json`.
     pub fn parse(text: Bytes) -> Result<Self, SyntaxError> {
         parse::document(text, MAX_DEPTH)
     }
@@ -175,12 +182,12 @@ impl Tree {
         parse::document(text, parse::MAX_STORED_DEPTH)
     }
 
-    /// What the parser noticed; edits do not change it.
+    /// Returns the properties of the source text. Edits do not change them.
     pub(crate) fn source(&self) -> Source {
         self.source
     }
 
-    /// A new document: `{}`.
+    /// Creates the empty object `{}`.
     pub fn object() -> Self {
         Self {
             text: Bytes::new(),
@@ -192,39 +199,40 @@ impl Tree {
         }
     }
 
-    /// The document of a value that serde can write as JSON.
+    /// Serializes a value into a new document.
     ///
     /// # Errors
-    /// What the value's `Serialize` says.
+    /// The error of the value's `Serialize` implementation.
     pub fn from_serialize(value: &impl serde::Serialize) -> Result<Self, serde_json::Error> {
         Self::parse(serde_json::to_vec(value)?.into()).map_err(serde::ser::Error::custom)
     }
 
-    /// Reads a node into a type of serde's.
+    /// Deserializes a node into `T`.
     ///
     /// # Errors
-    /// What the type's `Deserialize` says.
-    pub fn to<T: serde::de::DeserializeOwned>(&self, at: At) -> Result<T, serde_json::Error> {
+    /// The error of `T`'s `Deserialize` implementation.
+    pub fn to<T: serde::de::DeserializeOwned>(&self, at: NodeId) -> Result<T, serde_json::Error> {
         serde_json::from_slice(&self.bytes_at(at))
     }
 
-    /// Paths that were there twice, such as `metadata.labels.a` or `spec.ports[0].port`.
+    /// Returns the paths of duplicate fields, such as `metadata.labels.a` or `spec.ports[0].port`.
     pub fn duplicates(&self) -> &[String] {
         &self.duplicates
     }
 
-    /// The offset in the text of the second key of each of [`duplicates`](Self::duplicates).
+    /// Returns the offset in the text of the second key of each of
+    /// [`duplicates`](Self::duplicates).
     pub(crate) fn duplicate_offsets(&self) -> &[u32] {
         &self.duplicate_offsets
     }
 
-    /// The whole document.
-    pub fn root(&self) -> At {
-        At(0)
+    /// Returns the root node.
+    pub fn root(&self) -> NodeId {
+        NodeId(0)
     }
 
-    /// What `at` is.
-    pub fn kind(&self, at: At) -> Kind {
+    /// Returns the JSON type of `at`.
+    pub fn kind(&self, at: NodeId) -> Kind {
         match self.node(at).form() {
             Form::Null => Kind::Null,
             Form::False | Form::True => Kind::Bool,
@@ -236,40 +244,40 @@ impl Tree {
         }
     }
 
-    /// The field called `name`; none if `at` is no object.
-    pub fn get(&self, at: At, name: &str) -> Option<At> {
+    /// Returns the field `name`, or `None` if it is missing or `at` is not an object.
+    pub fn get(&self, at: NodeId, name: &str) -> Option<NodeId> {
         self.find(at, hash(name.as_bytes()), name.as_bytes())
     }
 
-    /// The field `name` whose [`hash`] is known.
-    pub fn get_hashed(&self, at: At, hash: u32, name: &str) -> Option<At> {
+    /// Returns the field `name` whose [`hash`] is known.
+    pub fn get_hashed(&self, at: NodeId, hash: u32, name: &str) -> Option<NodeId> {
         self.find(at, hash, name.as_bytes())
     }
 
-    /// The node that is reached from the root by these fields.
-    pub fn path(&self, names: &[&str]) -> Option<At> {
+    /// Returns the node that is reached from the root by these fields.
+    pub fn path(&self, names: &[&str]) -> Option<NodeId> {
         self.path_from(self.root(), names)
     }
 
-    /// The node that is reached from `at` by these fields.
-    pub fn path_from(&self, at: At, names: &[&str]) -> Option<At> {
+    /// Returns the node that is reached from `at` by these fields.
+    pub fn path_from(&self, at: NodeId, names: &[&str]) -> Option<NodeId> {
         names.iter().try_fold(at, |at, name| self.get(at, name))
     }
 
-    /// The first field or item.
-    pub fn first(&self, at: At) -> Option<At> {
+    /// Returns the first field or item.
+    pub fn first(&self, at: NodeId) -> Option<NodeId> {
         let n = self.node(at);
-        (n.is_container() && n.a != NONE).then_some(At(n.a))
+        (n.is_container() && n.a != NONE).then_some(NodeId(n.a))
     }
 
-    /// The field or item after this one. Ask before unlinking `at`.
-    pub fn next(&self, at: At) -> Option<At> {
+    /// Returns the next sibling of `at`. Call this before unlinking `at`.
+    pub fn next(&self, at: NodeId) -> Option<NodeId> {
         let next = self.node(at).next;
-        (next != NONE).then_some(At(next))
+        (next != NONE).then_some(NodeId(next))
     }
 
-    /// The fields of an object with their names, in order; nothing for other nodes.
-    pub fn fields(&self, at: At) -> impl Iterator<Item = (&str, At)> {
+    /// Returns the fields of an object with their names, in order; nothing for other nodes.
+    pub fn fields(&self, at: NodeId) -> impl Iterator<Item = (&str, NodeId)> {
         let first = match self.node(at).form() {
             Form::Object => self.first(at),
             _ => None,
@@ -277,8 +285,8 @@ impl Tree {
         std::iter::successors(first, |at| self.next(*at)).map(|at| (self.key(at), at))
     }
 
-    /// The items of an array, in order; nothing for other nodes.
-    pub fn items(&self, at: At) -> impl Iterator<Item = At> {
+    /// Returns the items of an array, in order; nothing for other nodes.
+    pub fn items(&self, at: NodeId) -> impl Iterator<Item = NodeId> {
         let first = match self.node(at).form() {
             Form::Array => self.first(at),
             _ => None,
@@ -286,29 +294,29 @@ impl Tree {
         std::iter::successors(first, |at| self.next(*at))
     }
 
-    /// The number of fields or items. It counts them.
-    pub fn len(&self, at: At) -> usize {
+    /// Counts the fields or items, in linear time.
+    pub fn len(&self, at: NodeId) -> usize {
         std::iter::successors(self.first(at), |at| self.next(*at)).count()
     }
 
-    /// Whether `at` has neither field nor item.
-    pub fn is_empty(&self, at: At) -> bool {
+    /// Returns whether `at` has neither field nor item.
+    pub fn is_empty(&self, at: NodeId) -> bool {
         self.first(at).is_none()
     }
 
-    /// The name under which `at` is a field; empty for items and the root.
-    pub fn key(&self, at: At) -> &str {
+    /// Returns the name under which `at` is a field; empty for items and the root.
+    pub fn key(&self, at: NodeId) -> &str {
         let n = self.node(at);
         as_str(self.span(n.key, n.key_len()))
     }
 
-    /// The [`hash`] of [`key`](Self::key).
-    pub fn key_hash(&self, at: At) -> u32 {
+    /// Returns the [`hash`] of [`key`](Self::key).
+    pub fn key_hash(&self, at: NodeId) -> u32 {
         self.node(at).hash
     }
 
-    /// The value of a string.
-    pub fn str(&self, at: At) -> Option<Cow<'_, str>> {
+    /// Returns the value of a string.
+    pub fn str(&self, at: NodeId) -> Option<Cow<'_, str>> {
         let n = self.node(at);
         match n.form() {
             Form::Plain => Some(Cow::Borrowed(as_str(self.span(n.a, n.b)))),
@@ -317,35 +325,35 @@ impl Tree {
         }
     }
 
-    /// The value of the string field `name` of `at`.
-    pub fn field_str(&self, at: At, name: &str) -> Option<Cow<'_, str>> {
+    /// Returns the value of the string field `name` of `at`.
+    pub fn field_str(&self, at: NodeId, name: &str) -> Option<Cow<'_, str>> {
         self.str(self.get(at, name)?)
     }
 
-    /// The string that is reached from `at` by these fields; empty if there is none.
-    pub fn text(&self, at: At, names: &[&str]) -> Cow<'_, str> {
+    /// Returns the string that is reached from `at` by these fields; empty if there is none.
+    pub fn text(&self, at: NodeId, names: &[&str]) -> Cow<'_, str> {
         let found = self.path_from(at, names).and_then(|at| self.str(at));
         found.unwrap_or_default()
     }
 
-    /// The value of a number that is written as an integer.
-    pub fn i64(&self, at: At) -> Option<i64> {
+    /// Returns the value of a number that is written as an integer.
+    pub fn i64(&self, at: NodeId) -> Option<i64> {
         self.number(at)?.parse().ok()
     }
 
-    /// The value of a number.
-    pub fn f64(&self, at: At) -> Option<f64> {
+    /// Returns the value of a number.
+    pub fn f64(&self, at: NodeId) -> Option<f64> {
         self.number(at)?.parse().ok()
     }
 
-    /// A number as it was written.
-    pub fn number(&self, at: At) -> Option<&str> {
+    /// Returns a number as it was written.
+    pub fn number(&self, at: NodeId) -> Option<&str> {
         let n = self.node(at);
         (n.form() == Form::Number).then(|| as_str(self.span(n.a, n.b)))
     }
 
-    /// The value of `true` or `false`.
-    pub fn bool(&self, at: At) -> Option<bool> {
+    /// Returns the value of `true` or `false`.
+    pub fn bool(&self, at: NodeId) -> Option<bool> {
         match self.node(at).form() {
             Form::True => Some(true),
             Form::False => Some(false),
@@ -353,19 +361,20 @@ impl Tree {
         }
     }
 
-    /// Whether `at` is `null`.
-    pub fn is_null(&self, at: At) -> bool {
+    /// Returns whether `at` is `null`.
+    pub fn is_null(&self, at: NodeId) -> bool {
         self.node(at).form() == Form::Null
     }
 
-    /// The text of a node of [`Kind::Raw`]: JSON without white space.
-    pub fn raw(&self, at: At) -> Option<&[u8]> {
+    /// Returns the text of a node of [`Kind::Raw`]: JSON without white space.
+    pub fn raw(&self, at: NodeId) -> Option<&[u8]> {
         let n = self.node(at);
         (n.form() == Form::Raw).then(|| self.span(n.a, n.b))
     }
 
-    /// Whether two nodes mean the same: fields in any order, numbers by value, keys of the nodes themselves aside.
-    pub fn equal(&self, at: At, other: &Self, there: At) -> bool {
+    /// Returns whether two nodes are equal as JSON values. Field order and the two nodes' own keys
+    /// are ignored, and numbers are compared by value.
+    pub fn equal(&self, at: NodeId, other: &Self, there: NodeId) -> bool {
         let (n, m) = (self.node(at), other.node(there));
         match (n.form(), m.form()) {
             (Form::Object, Form::Object) => self.equal_objects(at, other, there),
@@ -400,8 +409,9 @@ impl Tree {
         }
     }
 
-    /// Where a scalar of the parsed text stands in it, without quotes: start and length; (0, 0) if it does not.
-    pub(crate) fn place(&self, at: At) -> (u32, u32) {
+    /// Returns the offset and length of a scalar in the parsed text, without quotes, or (0, 0) if
+    /// it is not from that text.
+    pub(crate) fn place(&self, at: NodeId) -> (u32, u32) {
         let n = self.node(at);
         match n.is_container() || n.a as usize >= self.text.len() {
             true => (0, 0),
@@ -409,8 +419,9 @@ impl Tree {
         }
     }
 
-    /// Where the key of a node stands in the parsed text: start and length; (0, 0) if it was written with escapes.
-    pub(crate) fn key_place(&self, at: At) -> (u32, u32) {
+    /// Returns the offset and length of a node's key in the parsed text, or (0, 0) if the key has
+    /// escapes.
+    pub(crate) fn key_place(&self, at: NodeId) -> (u32, u32) {
         let n = self.node(at);
         match n.key as usize >= self.text.len() {
             true => (0, 0),
@@ -418,11 +429,11 @@ impl Tree {
         }
     }
 
-    fn equal_objects(&self, at: At, other: &Self, there: At) -> bool {
+    fn equal_objects(&self, at: NodeId, other: &Self, there: NodeId) -> bool {
         let (mut a, mut b, mut ours) = (self.first(at), other.first(there), 0);
         let mut index = None;
         while let Some(x) = a {
-            // mostly both sides have one order, and the field is the next one
+            // Mostly both sides have one order, and the field is the next one.
             let y = match b.filter(|y| self.same_key(x, other, *y)) {
                 Some(y) => Some(y),
                 None => index
@@ -439,11 +450,11 @@ impl Tree {
         other.len(there) == ours
     }
 
-    fn same_key(&self, at: At, other: &Self, there: At) -> bool {
+    fn same_key(&self, at: NodeId, other: &Self, there: NodeId) -> bool {
         self.key_hash(at) == other.key_hash(there) && self.key(at) == other.key(there)
     }
 
-    fn find(&self, at: At, hash: u32, name: &[u8]) -> Option<At> {
+    fn find(&self, at: NodeId, hash: u32, name: &[u8]) -> Option<NodeId> {
         let n = self.node(at);
         if n.form() != Form::Object {
             return None;
@@ -452,14 +463,14 @@ impl Tree {
         while i != NONE {
             let n = &self.nodes[i as usize];
             if n.hash == hash && self.span(n.key, n.key_len()) == name {
-                return Some(At(i));
+                return Some(NodeId(i));
             }
             i = n.next;
         }
         None
     }
 
-    fn node(&self, at: At) -> &Node {
+    fn node(&self, at: NodeId) -> &Node {
         &self.nodes[at.0 as usize]
     }
 
@@ -472,7 +483,8 @@ impl Tree {
     }
 }
 
-/// Text of a tree is UTF-8 from the parser on; this is checked again because unsafe code is not worth the nanoseconds.
+/// Converts text of a tree, which the parser has checked to be UTF-8. It is checked again to avoid
+/// unsafe code.
 fn as_str(text: &[u8]) -> &str {
     std::str::from_utf8(text).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
-//! What differs between two objects, as sets of paths.
+//! Computes the difference between two objects as sets of paths.
 
 use super::set::{Element, Set};
-use super::{Relation, Value, element, field_type, relation};
+use super::{Relation, TypedValue, element, field_type, relation};
 use crate::schema::{Schema, TypeId};
 use crate::tree::{FieldIndex, Kind as Form};
 
@@ -14,8 +14,13 @@ pub(super) struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    /// From one object to another.
-    pub(super) fn between(schema: &Schema, of: TypeId, old: Value<'a>, new: Value<'a>) -> Self {
+    /// Computes the changes from one object to another.
+    pub(super) fn between(
+        schema: &Schema,
+        of: TypeId,
+        old: TypedValue<'a>,
+        new: TypedValue<'a>,
+    ) -> Self {
         compare(schema, of, false, Some(old), Some(new))
     }
 
@@ -52,22 +57,26 @@ fn compare<'a>(
     schema: &Schema,
     of: TypeId,
     granular: bool,
-    old: Option<Value<'a>>,
-    new: Option<Value<'a>>,
+    old: Option<TypedValue<'a>>,
+    new: Option<TypedValue<'a>>,
 ) -> Changes<'a> {
     let mut changes = Changes::default();
-    let form = |value: Option<Value<'_>>| value.map(Value::form).filter(|form| *form != Form::Null);
+    let form = |value: Option<TypedValue<'_>>| {
+        value
+            .map(TypedValue::form)
+            .filter(|form| *form != Form::Null)
+    };
     let both = match (form(old), form(new)) {
-        // a value that became one of another form is another value
+        // A value whose JSON type changed counts as a different value.
         (Some(old), Some(new)) if old != new => None,
         (old, new) => new.or(old),
     };
     let relation = both.map_or(Relation::Leaf, |form| relation(schema, of, granular, form));
-    let empty = |value: Option<Value<'_>>| value.is_none_or(Value::is_empty);
+    let empty = |value: Option<TypedValue<'_>>| value.is_none_or(TypedValue::is_empty);
     match relation {
         Relation::Fields(others) if !(empty(old) && empty(new)) => {
             let (in_old, in_new) = (lookup(old), lookup(new));
-            for (name, was) in old.into_iter().flat_map(Value::fields) {
+            for (name, was) in old.into_iter().flat_map(TypedValue::fields) {
                 if let Some((of, granular)) = field_type(schema, of, others, name) {
                     let is = in_new(name);
                     changes.push(
@@ -76,7 +85,7 @@ fn compare<'a>(
                     );
                 }
             }
-            for (name, is) in new.into_iter().flat_map(Value::fields) {
+            for (name, is) in new.into_iter().flat_map(TypedValue::fields) {
                 if let (Some((of, granular)), None) =
                     (field_type(schema, of, others, name), in_old(name))
                 {
@@ -89,11 +98,11 @@ fn compare<'a>(
             changes.each().into_iter().for_each(Set::sort);
         }
         Relation::Items(item, list) if !(empty(old) && empty(new)) => {
-            let keyed = |value: Option<Value<'a>>| {
-                let items = value.into_iter().flat_map(Value::items);
+            let keyed = |value: Option<TypedValue<'a>>| {
+                let items = value.into_iter().flat_map(TypedValue::items);
                 let keyed =
                     items.filter_map(|value| Some((element(schema, item, list, value)?, value)));
-                let mut keyed: Vec<(Element<'a>, Value<'a>)> = keyed.collect();
+                let mut keyed: Vec<(Element<'a>, TypedValue<'a>)> = keyed.collect();
                 keyed.sort_by(|a, b| a.0.cmp(&b.0));
                 keyed
             };
@@ -131,18 +140,18 @@ fn compare<'a>(
 }
 
 /// Returns a function that finds the fields of a value.
-fn lookup<'a>(value: Option<Value<'a>>) -> impl Fn(&str) -> Option<Value<'a>> {
+fn lookup<'a>(value: Option<TypedValue<'a>>) -> impl Fn(&str) -> Option<TypedValue<'a>> {
     let indexed = value.map(|value| (value.tree, FieldIndex::new(value.tree, value.at)));
     move |name| {
         let (tree, index) = indexed.as_ref()?;
-        index.get(tree, name).map(|at| Value { tree, at })
+        index.get(tree, name).map(|at| TypedValue { tree, at })
     }
 }
 
-/// Items that are there more than once are owned together.
+/// Handles list items with duplicate keys, which are owned together.
 fn duplicates<'a>(
-    was: &[(Element<'a>, Value<'a>)],
-    is: &[(Element<'a>, Value<'a>)],
+    was: &[(Element<'a>, TypedValue<'a>)],
+    is: &[(Element<'a>, TypedValue<'a>)],
 ) -> Changes<'a> {
     let mut changes = Changes::default();
     let same = was.len() == is.len() && was.iter().zip(is).all(|(was, is)| was.1.equal(is.1));

@@ -1,8 +1,8 @@
-//! What a kind's objects are made of: one compact form for built-in kinds and for custom ones.
+//! Object schemas, in one compact form for built-in and custom kinds.
 //!
-//! A [`Schema`] is an arena of types; fields stand sorted by the [`hash`] of their name, so that a walk
-//! over a [`Tree`](crate::tree::Tree) finds each by one binary search on integers. Everything that must know a kind
-//! (strict decoding, defaulting, pruning, strategic merge, server-side apply, OpenAPI) walks this.
+//! A [`Schema`] is an arena of types. Fields are sorted by the [`hash`] of their name, so that a
+//! walk over a [`Tree`](crate::tree::Tree) finds each by one binary search on integers. Strict
+//! decoding, defaulting, pruning, strategic merge, server-side apply and OpenAPI all use it.
 //!
 //! ```
 //! use luthier_apiserver::kinds::Table;
@@ -23,21 +23,21 @@ pub(crate) mod time;
 
 pub use arena::Builder;
 pub(crate) use decode::{
-    Words, decode_base64, decode_in, drop_mistyped, normal_base64, word, zero,
+    MessageStyle, decode_base64, decode_in, drop_mistyped, normal_base64, word, zero,
 };
 pub use decode::{decode, decode_at};
 pub use defaults::fill;
-pub(crate) use defaults::{Condition, Rule, Value};
+pub(crate) use defaults::{Condition, DefaultValue, Rule};
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::tree::hash;
 
-/// A name: most are part of the program.
+/// A name in a schema. Those of built-in kinds are static strings.
 pub type Name = Cow<'static, str>;
 
-/// The address of a type in its [`Schema`].
+/// The index of a type in its [`Schema`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TypeId(u32);
 
@@ -48,162 +48,164 @@ pub struct Schema {
     fields: Vec<Field>,
 }
 
-/// One type.
+/// A type in a [`Schema`].
 #[derive(Debug, Clone)]
 pub struct Type {
-    /// Its name in OpenAPI, such as `io.k8s.api.core.v1.PodSpec`; empty for what has none.
+    /// The OpenAPI name, such as `io.k8s.api.core.v1.PodSpec`; empty for an unnamed type.
     pub name: Name,
-    /// What its values are.
+    /// The structure of its values.
     pub shape: Shape,
-    /// What a custom resource definition says about it beyond its shape.
+    /// The attributes from a CustomResourceDefinition that the shape does not cover.
     pub rules: Option<Box<Rules>>,
-    /// What is filled in where an object of this type says nothing.
+    /// The defaults for absent fields of this type.
     pub(crate) defaults: Box<[Rule]>,
-    /// Whether anything is filled in here or further in.
+    /// Whether this type or one that it contains has defaults.
     pub(crate) filled: bool,
 }
 
-/// What the values of a type are.
+/// The structure of a type's values.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Shape {
-    /// A string
+    /// A string.
     String,
-    /// Bytes, written in base64
+    /// Bytes, written in base64.
     Bytes,
-    /// An integer of 32 bits
+    /// An integer of 32 bits.
     Int32,
-    /// An integer of 64 bits
+    /// An integer of 64 bits.
     Int64,
-    /// A floating point number
+    /// A floating point number.
     Double,
-    /// `true` or `false`
+    /// `true` or `false`.
     Bool,
-    /// An amount such as `100m` or `2Gi`, also written as a number
+    /// A quantity such as `100m` or `2Gi`, which may also be written as a number.
     Quantity {
-        /// It is rounded up to thousandths, as in lists of resources
+        /// Whether it is rounded up to thousandths, as in resource lists.
         thousandths: bool,
     },
-    /// A port's number or name, a count or a percentage
+    /// A port's number or name, a count or a percentage.
     IntOrString,
-    /// A time in seconds, RFC 3339
+    /// A time in seconds, RFC 3339.
     Time,
-    /// A time in microseconds, RFC 3339
+    /// A time in microseconds, RFC 3339.
     MicroTime,
-    /// A length of time, such as `1m30s`
+    /// A duration, such as `1m30s`.
     Duration,
-    /// An object that only its owner understands; kept as it is
+    /// An opaque object, which is kept unchanged.
     Raw,
-    /// Any value at all; kept as it is
+    /// Any JSON value, which is kept unchanged.
     Any,
-    /// An object of this type, an array of such objects, or a value of another type
+    /// An object of this type, an array of such objects, or a value of another type.
     Either {
-        /// The type of objects
+        /// The type of objects.
         object: TypeId,
     },
-    /// An object with known fields
+    /// An object with known fields.
     Struct {
-        /// Its fields: see [`Schema::fields`]
+        /// Its fields: see [`Schema::fields`].
         fields: Range<u32>,
-        /// Owned as a whole by who applies it
+        /// Whether server-side apply owns it as a whole.
         atomic: bool,
-        /// Unknown fields are kept, as custom resources may ask for
+        /// Whether unknown fields are preserved, as a custom resource may request.
         open: bool,
     },
-    /// An object whose keys are data
+    /// A map with arbitrary keys.
     Map {
-        /// The type of its values
+        /// The type of its values.
         value: TypeId,
-        /// Owned as a whole by who applies it
+        /// Whether server-side apply owns it as a whole.
         atomic: bool,
     },
-    /// An array
+    /// An array.
     List {
-        /// The type of its items
+        /// The type of its items.
         item: TypeId,
-        /// Who can own what of it
+        /// The list type for server-side apply.
         list: ListKind,
     },
 }
 
-/// How a list is merged and owned in server-side apply.
+/// The merge and ownership semantics of a list in server-side apply (`x-kubernetes-list-type`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListKind {
-    /// As a whole, since nothing is said
+    /// No list type is declared, so the list is treated as atomic.
     Plain,
-    /// As a whole
+    /// The list is owned and replaced as a whole.
     Atomic,
-    /// Each value on its own
+    /// Each value is owned separately.
     Set,
-    /// Each item on its own, known by these fields
+    /// Each item is owned separately, and identified by these fields.
     Map(Box<[Name]>),
 }
 
 /// A known field of an object.
 #[derive(Debug, Clone)]
 pub struct Field {
-    /// [`hash`] of the name
+    /// The [`hash`] of the name.
     pub hash: u32,
-    /// The name in JSON
+    /// The name in JSON.
     pub name: Name,
-    /// The type of its value
+    /// The type of its value.
     pub of: TypeId,
-    /// Written even when it holds nothing
+    /// Whether it is serialized even when empty (no `omitempty`).
     pub always: bool,
-    /// Absent is something else than zero or empty
+    /// Whether an absent value differs from a zero or empty one (a pointer in Go).
     pub pointer: bool,
-    /// OpenAPI calls it required
+    /// Whether OpenAPI lists it as required.
     pub required: bool,
-    /// Its fields have owners of their own, though the type says otherwise
+    /// Whether its fields are owned separately even though its type is atomic.
     pub granular: bool,
-    /// How a strategic merge patch treats it
+    /// Its strategy in a strategic merge patch.
     pub patch: Patch,
-    /// Its default as published, in JSON
+    /// Its default as published, in JSON.
     pub default: Option<Name>,
-    /// The type's name in decode errors where it does not follow from the type
+    /// The Go name for decode errors, if it does not follow from the type.
     pub go: Option<Name>,
-    /// The values it can have; empty if any
+    /// The allowed values; empty if any value is allowed.
     pub values: Box<[Name]>,
-    /// Protobuf number; 0 for custom resources
+    /// Protobuf number; 0 for custom resources.
     pub number: u16,
-    /// Protobuf number of the message that the field is in, where JSON shows it flat; 0 if there is none.
-    /// If that takes two messages, the low byte is the outer one and the high byte the inner one.
+    /// The protobuf number of the enclosing message, for a field that is inlined in JSON; otherwise
+    /// 0. If there are two such messages, the low byte is the outer one and the high byte the inner
+    /// one.
     pub within: u16,
 }
 
-/// How a strategic merge patch treats a field.
+/// The strategy of a field in a strategic merge patch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Patch {
-    /// The list's items are merged, not replaced
+    /// Whether the list's items are merged instead of replaced.
     pub merge: bool,
-    /// The patch names the fields that stay
+    /// Whether the patch lists the fields to keep (`retainKeys`).
     pub retain_keys: bool,
-    /// The object is replaced, not merged
+    /// Whether the object is replaced instead of merged.
     pub replace: bool,
-    /// The field by which items are known; none for lists of scalars
+    /// The merge key of the items; `None` for lists of scalars.
     pub key: Option<Name>,
 }
 
-/// What a custom resource definition demands of a value beyond its shape.
+/// The attributes that a CustomResourceDefinition gives a type beyond its shape.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Rules {
-    /// The type of values under other keys than the known fields
+    /// The type of the values under unknown keys (`additionalProperties`).
     pub additional: Option<TypeId>,
-    /// It is a resource within a resource
+    /// Whether the value is an embedded resource (`x-kubernetes-embedded-resource`).
     pub embedded: bool,
 }
 
 impl Schema {
-    /// The type at `id`.
+    /// Returns the type at `id`.
     pub fn get(&self, id: TypeId) -> &Type {
         &self.types[id.0 as usize]
     }
 
-    /// What the values of the type at `id` are.
+    /// Returns the shape of the type `id`.
     pub fn shape(&self, id: TypeId) -> &Shape {
         &self.get(id).shape
     }
 
-    /// All known fields of an object type, sorted by the hash of their names; none for other types.
+    /// Returns all known fields of an object type, sorted by the hash of their names; none for
+    /// other types.
     pub fn fields(&self, id: TypeId) -> &[Field] {
         match self.shape(id) {
             Shape::Struct { fields, .. } => {
@@ -213,12 +215,12 @@ impl Schema {
         }
     }
 
-    /// The field of an object type with this name.
+    /// Returns the field of an object type with this name.
     pub fn field(&self, id: TypeId, name: &str) -> Option<&Field> {
         self.field_hashed(id, hash(name.as_bytes()), name)
     }
 
-    /// The field of an object type with this name, whose [`hash`] is known.
+    /// Returns the field of an object type with this name, whose [`hash`] is known.
     pub fn field_hashed(&self, id: TypeId, hash: u32, name: &str) -> Option<&Field> {
         let fields = self.fields(id);
         let start = fields.partition_point(|field| field.hash < hash);
@@ -228,12 +230,13 @@ impl Schema {
             .find(|field| field.name == name)
     }
 
-    /// The type of values under keys that are no known fields, where a custom resource has both.
+    /// Returns the type of the values under unknown keys, for a custom type that also has known
+    /// fields.
     pub fn additional(&self, id: TypeId) -> Option<TypeId> {
         self.get(id).rules.as_ref()?.additional
     }
 
-    /// The type that these fields lead to, through lists and maps.
+    /// Returns the type at a path of field names, descending through lists and maps.
     pub fn path(&self, from: TypeId, names: &[&str]) -> Option<TypeId> {
         names.iter().try_fold(from, |at, name| {
             let at = self.inner(at);
@@ -241,7 +244,7 @@ impl Schema {
         })
     }
 
-    /// The type of what a list or map holds, however deep; the type itself if it is neither.
+    /// Returns the innermost item type of nested lists and maps, or `id` itself for other types.
     pub fn inner(&self, id: TypeId) -> TypeId {
         match self.shape(id) {
             Shape::List { item, .. } => self.inner(*item),
@@ -250,7 +253,7 @@ impl Schema {
         }
     }
 
-    /// All types, in the order of their addresses.
+    /// Iterates over all types in index order.
     pub fn types(&self) -> impl Iterator<Item = (TypeId, &Type)> {
         self.types
             .iter()
@@ -258,14 +261,14 @@ impl Schema {
             .map(|(i, of)| (TypeId(i as u32), of))
     }
 
-    /// The type of this name, such as `io.k8s.api.core.v1.Pod`.
+    /// Returns the type of this name, such as `io.k8s.api.core.v1.Pod`.
     pub fn named(&self, name: &str) -> Option<TypeId> {
         self.types()
             .find(|(_, of)| of.name == name)
             .map(|(id, _)| id)
     }
 
-    /// How decode errors name a type.
+    /// Returns the Go name of a type, as decode errors print it.
     pub fn go_name(&self, id: TypeId) -> String {
         let of = self.get(id);
         match &of.shape {

@@ -1,24 +1,24 @@
-//! What is changed in objects and refused before they are stored, whatever the schema allows: the plugins that upstream has on
-//! by default.
+//! Admission control: the plugins that kube-apiserver enables by default.
 //!
-//! First all that change an object run, then the object is validated, then those that only refuse: so nothing is judged that
-//! still changes. Each rule is a function from the request and what the server knows to a changed object or a refusal.
+//! Mutating plugins run first, then the object is validated, then validating plugins run, so that
+//! no check sees an object that will still change. Each plugin is a function from the request and
+//! the server's state to a changed object or a rejection.
 //!
-//! | rule | module |
+//! | Rule | Module |
 //! |---|---|
-//! | nothing is made in a namespace that is missing or ends | `namespace` |
+//! | nothing is created in a missing or terminating namespace | `namespace` |
 //! | pods get their service account and its token | `account` |
-//! | pods get priority, tolerations, what their runtime class asks for, topology labels | `pod` |
+//! | pods get priority, tolerations, RuntimeClass settings and topology labels | `pod` |
 //! | a resize fits the pod's node | `resize` |
-//! | limits of a namespace: defaults and bounds | `limits` |
-//! | a namespace has no more than its quotas allow | `quota` |
-//! | claims get the default class and are protected while in use; ingresses get theirs | `storage` |
-//! | admin access to devices is for namespaces that are labelled for it | `device` |
-//! | allocations and device status of a ResourceClaim need permissions of their own | `claim_status` |
-//! | a node's agent changes what is its node's alone | `node` |
-//! | certificates are approved and signed by those who may | `certificate` |
-//! | pods keep to the security standard of their namespace | `security`, `standards` |
-//! | nobody gives away rights that he lacks | [`authorization`](crate::authorization) |
+//! | LimitRange defaults and bounds | `limits` |
+//! | a namespace stays within its ResourceQuotas | `quota` |
+//! | claims and ingresses get the default class; claims in use are protected | `storage` |
+//! | admin access to devices needs a namespace label | `device` |
+//! | allocations and device status of a ResourceClaim need their own permissions | `claim_status` |
+//! | a kubelet changes only its own node's objects | `node` |
+//! | approving and signing certificates need permission for the signer | `certificate` |
+//! | pods meet the Pod Security Standard of their namespace | `security`, `standards` |
+//! | users cannot grant permissions that they lack | [`authorization`](crate::authorization) |
 
 mod account;
 mod certificate;
@@ -44,10 +44,10 @@ use crate::{
 };
 use std::fmt::Display;
 
-/// Changes an object as the cluster's rules have it.
+/// Runs the mutating admission plugins on `new`.
 ///
 /// # Errors
-/// A refusal.
+/// The status of the first plugin that rejects the request.
 pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Result<()> {
     namespace::check(server, write).await?;
     limits::fill(server, write, new)?;
@@ -58,10 +58,10 @@ pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Resul
     server.authorizer.check_grant(write.request, new, write.old)
 }
 
-/// Refuses what the cluster's rules forbid. `new` is none for deletions.
+/// Runs the validating admission plugins. `new` is `None` for a deletion.
 ///
 /// # Errors
-/// A refusal.
+/// The status of the first plugin that rejects the request.
 pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Result<()> {
     let Some(new) = new else {
         namespace::check(server, write).await?;
@@ -76,11 +76,11 @@ pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Re
     certificate::check(server, write, new)?;
     device::check(server, write, new).await?;
     claim_status::check(server, write, new)?;
-    // the last, so that nothing is charged for what is refused
+    // Quota runs last, so that a rejected request is not charged.
     quota::charge(server, write, new).await
 }
 
-/// Whether it is about this resource of the core group itself, not about a subresource.
+/// Returns whether the write is to this resource of the core group, and not to a subresource.
 fn is_core(write: &Write<'_>, plural: &str) -> bool {
     write.subresource.is_empty() && write.kind.group.is_empty() && write.kind.plural == plural
 }
@@ -90,7 +90,7 @@ fn is_pod_part(write: &Write<'_>, subresource: &str) -> bool {
     write.subresource == subresource && write.kind.group.is_empty() && write.kind.plural == "pods"
 }
 
-/// A refusal of the object.
+/// Returns the 403 that rejects the object.
 fn forbidden(write: &Write<'_>, new: Option<&Tree>, why: impl Display) -> Status {
     let kind = write.kind;
     let own = |field| match new {
@@ -103,7 +103,7 @@ fn forbidden(write: &Write<'_>, new: Option<&Tree>, why: impl Display) -> Status
     Status::forbidden(&kind.group, &kind.plural, &name, why)
 }
 
-/// One object, from the cache, or from the store if another server may just have made it.
+/// Looks up an object in the cache, or in the store if another server may have just created it.
 async fn find(
     server: &Server,
     group: &str,

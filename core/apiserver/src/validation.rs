@@ -1,7 +1,7 @@
-//! What is wrong with an object of a built-in kind, in upstream's field paths and words.
+//! Validation of built-in kinds, with Kubernetes' field paths and messages.
 //!
-//! Rules are plain functions over a place in the object (a `Spot`), grouped by what they are about. They see
-//! objects that were decoded and defaulted, so types are right and defaults are there.
+//! Rules are plain functions over a `Field` of the object, grouped by subject. They run on decoded
+//! and defaulted objects, so types are correct and defaults are present.
 //!
 //! ```
 //! use luthier_apiserver::{kinds::Table, tree::Tree, validation::validate};
@@ -10,7 +10,8 @@
 //! let kind = table.resource("", "v1", "namespaces").unwrap();
 //! let object = Tree::parse(r#"{"metadata":{"name":"a.b"}}"#.into()).unwrap();
 //! let errors = validate(kind, "", &object, None);
-//! assert_eq!(errors[0].to_string(), r#"metadata.name: Invalid value: "a.b": must not contain dots"#);
+//! let expected = r#"metadata.name: Invalid value: "a.b": must not contain dots"#;
+//! assert_eq!(errors[0].to_string(), expected);
 //! ```
 
 mod address;
@@ -23,6 +24,7 @@ mod data;
 mod definition;
 mod device;
 mod endpoint;
+mod field;
 mod gated;
 mod internal;
 pub(crate) mod job;
@@ -42,7 +44,6 @@ mod scaler;
 mod security;
 mod selector;
 mod service;
-mod spot;
 mod storage;
 mod structural;
 mod subresource;
@@ -54,34 +55,35 @@ mod workload;
 use crate::{
     kinds::Kind,
     status::FieldError,
-    tree::{At, Tree},
+    tree::{NodeId, Tree},
 };
 pub(crate) use address::LOOPBACK;
-use spot::{Errors, Spot};
+use field::{Errors, Field};
 pub(crate) use warnings::{custom_warnings, warnings};
 
-/// What is wrong with the `metadata` of a resource that is part of another.
-pub(crate) fn embedded_metadata(tree: &Tree, at: At, path: &str) -> Vec<FieldError> {
+/// Validates the `metadata` of an embedded resource.
+pub(crate) fn embedded_metadata(tree: &Tree, at: NodeId, path: &str) -> Vec<FieldError> {
     let mut errors = Errors::default();
-    let metadata = Spot::at(tree, at, path);
+    let metadata = Field::at(tree, at, path);
     metadata::labels(&metadata.get("labels"), &mut errors);
     metadata::annotations(&metadata.get("annotations"), &mut errors);
     errors.0
 }
 
-/// What is wrong with the addresses and families that a service asks for.
+/// Validates the addresses and IP families that a Service requests.
 pub(crate) fn service_addresses(service: &Tree) -> Vec<FieldError> {
     let mut errors = Errors::default();
-    let service = Spot::root(service);
+    let service = Field::root(service);
     service::cluster_addresses(&service.get("spec"), &mut errors);
     errors.0
 }
 
-/// What is wrong with `new`, on its own or as the successor of `old`. `subresource` is empty for the object itself.
+/// Validates `new`, on its own or as an update of `old`. `subresource` is empty for the object
+/// itself.
 pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) -> Vec<FieldError> {
     let mut errors = Errors::default();
-    let new = Spot::root(new);
-    let old = old.map(Spot::root);
+    let new = Field::root(new);
+    let old = old.map(Field::root);
     match &old {
         None => metadata::create(kind, &new, &mut errors),
         Some(old) => metadata::update(kind, &new, old, &mut errors),
@@ -106,7 +108,7 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         ("", "services", "", None) => service::service(&new, None, &mut errors),
         ("", "services", "", Some(old)) => service::service_update(&new, old, &mut errors),
         ("", "endpoints", "", old) => {
-            let subsets = |spot: &Spot<'_>| spot.get("subsets").same(&new.get("subsets"));
+            let subsets = |target: &Field<'_>| target.get("subsets").same(&new.get("subsets"));
             if !old.as_ref().is_some_and(subsets) {
                 endpoint::endpoints(&new, &mut errors);
             }

@@ -1,7 +1,7 @@
-//! What can be done with objects of any kind: the verbs of the API over store and cache.
+//! The verbs of the API, implemented for all kinds over the store and the cache.
 //!
-//! Nothing here knows a kind by name; kinds differ by their rows in the [table](crate::kinds), by the stages in
-//! [`hooks`], and by the few preparations in `prepare`.
+//! This code is generic. Kinds differ by their entries in the [table](crate::kinds), by the stages
+//! in [`hooks`], and by a few special cases in `prepare`.
 
 mod begin;
 mod commit;
@@ -30,8 +30,8 @@ mod versions;
 mod watch;
 
 pub(crate) use begin::begin;
-pub(crate) use conditions::tend as tend_conditions;
-pub(crate) use definitions::tend as tend_definitions;
+pub(crate) use conditions::reconcile as reconcile_conditions;
+pub(crate) use definitions::reconcile as reconcile_definitions;
 pub(crate) use endpoints::{Advertiser, is_own_endpoints};
 pub(crate) use events::Encodings;
 pub use selector::Selector;
@@ -40,7 +40,7 @@ pub use service::ServiceRanges;
 use crate::{
     cache::Object,
     hooks::{self, Operation, Write},
-    http::{Answer, Format},
+    http::{ApiResponse, Format},
     kinds::Kind,
     request::Request,
     server::{Server, resource_of, stored_kind},
@@ -53,23 +53,23 @@ use hyper::upgrade::OnUpgrade;
 use luthier_env::Cancel;
 use std::sync::Arc;
 
-/// One request about a resource.
+/// A request for a resource, with its resolved kinds and response format.
 #[derive(Debug)]
 pub(crate) struct Call {
     pub(crate) server: Arc<Server>,
     pub(crate) request: Request,
-    /// The kind that was asked for
+    /// The requested kind and version.
     pub(crate) kind: Arc<Kind>,
-    /// The version of it that the store has
+    /// The kind's storage version.
     pub(crate) stored: Arc<Kind>,
-    /// `GROUP/PLURAL` in the cache
+    /// `GROUP/PLURAL` in the cache.
     pub(crate) resource: String,
     pub(crate) format: Format,
-    /// Revision at which a custom kind's definition last changed; 0 for others
+    /// Revision at which a custom kind's definition last changed; 0 for others.
     pub(crate) defined: u64,
-    /// Ends watches
+    /// Cancelled to end watches.
     pub(crate) closing: Cancel,
-    /// The client's connection, once it is no longer HTTP
+    /// The client's connection after a protocol upgrade.
     pub(crate) upgrade: Option<OnUpgrade>,
 }
 
@@ -106,7 +106,7 @@ impl Call {
         }
     }
 
-    /// The namespace of the objects; empty where there is none.
+    /// Returns the request's namespace, which is empty for a cluster-scoped kind.
     pub(crate) fn namespace(&self) -> &str {
         match self.kind.namespaced {
             true => &self.request.info.namespace,
@@ -114,7 +114,7 @@ impl Call {
         }
     }
 
-    /// The name in the path.
+    /// Returns the name in the path.
     pub(crate) fn name(&self) -> &str {
         &self.request.info.name
     }
@@ -149,7 +149,7 @@ impl Call {
         Status::conflict(&self.kind.group, &self.kind.plural, name, why)
     }
 
-    /// A stored object in the version that was asked for.
+    /// Converts a stored object to the requested version.
     pub(crate) async fn tree(&self, object: &Object) -> Result<Tree> {
         let mut tree = object.tree();
         if self.skips_conversion() {
@@ -164,21 +164,23 @@ impl Call {
         Ok(tree)
     }
 
-    /// Whether an object was stored before its kind's definition last changed: then defaults may be missing.
+    /// Returns whether an object was stored before its kind's definition last changed: then
+    /// defaults may be missing.
     pub(crate) fn is_older(&self, object: &Object) -> bool {
         object.revision() < self.defined
     }
 
     /// Brings an object of an older definition up to date.
     pub(crate) fn renew(&self, tree: &mut Tree) {
-        // what is stored was accepted: a definition that no longer fits it changes nothing about that
+        // A stored object was once accepted, and stays readable if it no longer matches its
+        // definition.
         let _ = hooks::normalise(&self.server, &self.kind, tree);
         hooks::set_defaults(&self.server, &self.kind, tree);
         tree.set(tree.root(), "apiVersion", &self.kind.api_version());
     }
 
-    /// What a request to an object or a collection is answered with.
-    pub(crate) async fn run(self: &Arc<Self>, method: &Method, body: Bytes) -> Result<Answer> {
+    /// Handles a request to an object or a collection.
+    pub(crate) async fn run(self: &Arc<Self>, method: &Method, body: Bytes) -> Result<ApiResponse> {
         if let Some(answer) = self.write_without_webhook(&body).await? {
             return Ok(answer);
         }

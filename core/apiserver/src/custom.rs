@@ -1,9 +1,10 @@
-//! Custom resources: kinds that are made at run time by a CustomResourceDefinition.
+//! Custom resources: kinds that a CustomResourceDefinition adds at run time.
 //!
-//! [`kinds`] makes entries of the [table of kinds](crate::kinds) of a definition, one for each served version. Their schemas have
-//! the same form as those of built-in kinds, so that everything that walks a schema works for both. What is different is
-//! said here: unknown fields are taken away as the schema says ([`decode`]), and values are checked against the rules of
-//! the schema ([`validate`]), not against types.
+//! [`kinds`] turns a definition into entries of the [table of kinds](crate::kinds), one for each
+//! served version. Their schemas have the same form as those of built-in kinds, so all code that
+//! walks a schema works for both. This module has the differences: unknown fields are pruned
+//! according to the schema ([`decode`]), and values are checked against the schema's rules
+//! ([`validate`]) instead of Go types.
 
 mod approval;
 mod catalog;
@@ -31,32 +32,34 @@ use std::sync::Arc;
 
 use base64::Engine;
 
-use crate::kinds::{BUILTIN, Behaviour, Kind, Subresource, Table, Verbs};
+use crate::kinds::{BUILTIN, Kind, Strategy, Subresource, Table, Verbs};
 use crate::schema::{Name, TypeId};
 use crate::status::{FieldError, Result, Status};
 use crate::tables::{Cell, Column, Description, JsonPath};
-use crate::tree::{At, Kind as Form, Tree};
+use crate::tree::{Kind as Form, NodeId, Tree};
 
 use check::Check;
 
-/// What only custom resources have.
+/// The part of a [`Kind`] that only custom resources have.
 #[derive(Debug, Clone)]
 pub struct Definition {
-    /// What values must be like
+    /// The compiled value validations.
     check: Check,
-    /// Type of `metadata`, also in resources within resources
+    /// The type of `metadata`, also in embedded resources.
     metadata: TypeId,
-    /// Where the scale subresource finds its numbers: `.spec.replicas`, `.status.replicas`, and the path of a label selector
+    /// The fields behind the scale subresource, if it is enabled.
     pub scale: Option<ScalePaths>,
-    /// Fields that selectors can name beside `metadata.name` and `metadata.namespace`, such as `.spec.color`
+    /// The fields that selectors can use besides `metadata.name` and `metadata.namespace`, such as
+    /// `.spec.color`.
     pub selectable: Vec<String>,
-    /// Whether the definition has changed since it was made: what is stored may not be as its schema says
+    /// Whether the definition has changed since its creation. If so, stored objects may not match
+    /// the schema.
     pub changed: bool,
-    /// What clients are told when the version is deprecated
+    /// The warning for clients, if this version is deprecated.
     pub warning: Option<String>,
     storage_version: String,
     webhook: bool,
-    /// Versions that are not served, but that objects may be stored in
+    /// Versions that are not served, but that objects may be stored in.
     unserved: Vec<Arc<Kind>>,
 }
 
@@ -84,18 +87,18 @@ struct Compiled {
     unserved: Vec<Arc<Kind>>,
 }
 
-/// Where a custom resource keeps what its scale subresource shows.
+/// The paths of the fields that a custom resource's scale subresource exposes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScalePaths {
-    /// Wanted replicas
+    /// The path of the desired replica count.
     pub spec: Vec<String>,
-    /// Current replicas
+    /// The path of the current replica count.
     pub status: Vec<String>,
-    /// Selector of the replicas, as text; empty if there is none
+    /// The path of the serialized label selector; empty if there is none.
     pub selector: Vec<String>,
 }
 
-/// All versions that a definition serves.
+/// Returns one [`Kind`] for each version that a definition serves.
 pub fn kinds(definition: &Tree) -> Vec<Kind> {
     let served = Compiled::new(definition).served.into_iter();
     served.map(Arc::unwrap_or_clone).collect()
@@ -190,9 +193,9 @@ impl Compiled {
                 storage_hash: hash(&group, &stored, &kind).into(),
                 schema: Arc::new(structure.schema),
                 root: structure.root,
-                behaviour: Behaviour {
+                behaviour: Strategy {
                     generation: true,
-                    ..Behaviour::default()
+                    ..Strategy::default()
                 },
                 custom: true,
                 columns: columns(version),
@@ -247,9 +250,9 @@ pub(crate) fn needs_webhook(to: &Kind, api_version: &str) -> Status {
 }
 
 /// Returns every schema of a definition, of all versions and at all depths.
-pub(crate) fn schemas(definition: &Tree) -> impl Iterator<Item = At> {
+pub(crate) fn schemas(definition: &Tree) -> impl Iterator<Item = NodeId> {
     let versions = definition.path(&["spec", "versions"]).into_iter();
-    let mut pending: Vec<At> = versions
+    let mut pending: Vec<NodeId> = versions
         .flat_map(|at| definition.items(at))
         .filter_map(|at| definition.path_from(at, &["schema", "openAPIV3Schema"]))
         .collect();
@@ -267,10 +270,10 @@ pub(crate) fn schemas(definition: &Tree) -> impl Iterator<Item = At> {
     })
 }
 
-/// Refuses an object of another kind or version than that of the path.
+/// Rejects an object of another kind or version than that of the path.
 ///
 /// # Errors
-/// 422, in the name of the object's own kind.
+/// 422, reported for the object's own kind.
 pub(crate) fn check_type(kind: &Kind, object: &Tree) -> Result<()> {
     let text = |path: &[&str]| object.text(object.root(), path);
     let mut errors = Vec::new();
@@ -291,7 +294,8 @@ pub(crate) fn check_type(kind: &Kind, object: &Tree) -> Result<()> {
     Err(Status::invalid(&kind.group, &own, &name, errors))
 }
 
-/// What is wrong with a custom resource by the rules of its schema. What an update does not change is not checked again.
+/// Validates a custom resource against its schema. Values that an update leaves unchanged are not
+/// checked again (ratcheting).
 pub fn validate(kind: &Kind, subresource: &str, old: Option<&Tree>, new: &Tree) -> Vec<FieldError> {
     let Some(definition) = &kind.definition else {
         return Vec::new();
@@ -315,7 +319,7 @@ pub fn validate(kind: &Kind, subresource: &str, old: Option<&Tree>, new: &Tree) 
 #[derive(Clone, Copy)]
 struct Version<'a> {
     definition: &'a Tree,
-    at: At,
+    at: NodeId,
 }
 
 impl Version<'_> {
@@ -332,7 +336,7 @@ impl Version<'_> {
             .unwrap_or(false)
     }
 
-    fn get(&self, path: &[&str]) -> Option<At> {
+    fn get(&self, path: &[&str]) -> Option<NodeId> {
         self.definition
             .path_from(self.at, path)
             .filter(|at| !self.definition.is_null(*at))
@@ -349,7 +353,7 @@ impl Version<'_> {
     }
 }
 
-fn scale_paths(definition: &Tree, at: At) -> ScalePaths {
+fn scale_paths(definition: &Tree, at: NodeId) -> ScalePaths {
     let path = |name| {
         let text = definition.field_str(at, name).unwrap_or_default();
         text.split('.')
@@ -437,7 +441,8 @@ fn columns(version: &Version<'_>) -> Vec<Column> {
     std::iter::once(name).chain(own).collect()
 }
 
-/// Stable versions come before beta, beta before alpha, others last; each by its numbers.
+/// Returns a version's sort key: stable before beta, beta before alpha, others last, and then by
+/// the version's numbers.
 pub fn priority(version: &str) -> (u8, u32, u32) {
     let number = |text: &str| text.parse::<u32>().ok().filter(|_| !text.starts_with('0'));
     let parsed = version.strip_prefix('v').and_then(|rest| {
@@ -474,8 +479,8 @@ pub fn with_definitions<'a>(
     table
 }
 
-/// Scalars and arrays in JSON; objects with sorted fields, as messages show them.
-fn shown(tree: &Tree, at: At) -> String {
+/// Formats a value for a message: JSON, with the fields of objects sorted.
+fn shown(tree: &Tree, at: NodeId) -> String {
     match tree.kind(at) {
         Form::Object => {
             let fields: BTreeMap<&str, String> = tree

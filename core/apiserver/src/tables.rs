@@ -1,7 +1,7 @@
-//! What `kubectl get` shows: the columns of each kind, and the cells of each object.
+//! Table responses for `kubectl get`: the columns of each kind and the cells of each object.
 //!
-//! Columns are rows of data; a cell that is more than a field of the object is made by a function of a name. Custom
-//! resources bring their own columns, as JSON paths.
+//! Columns are defined in `columns.txt`. A cell that is more than one field is computed by a named
+//! function. Custom resources define their own columns as JSON paths.
 
 mod age;
 mod cells;
@@ -19,15 +19,15 @@ use crate::descriptions::Descriptions;
 use crate::kinds::Kind;
 use crate::tree::{Tree, quote};
 
-/// One column.
+/// A column of a Table.
 #[derive(Debug, Clone)]
 pub(crate) struct Column {
     pub(crate) name: String,
-    /// `string`, `integer`, `boolean`, `number` or `date`
+    /// `string`, `integer`, `boolean`, `number` or `date`.
     pub(crate) kind: String,
     pub(crate) format: String,
     pub(crate) description: Description,
-    /// 0 is always shown, others in wide output
+    /// The priority: 0 is always shown, others only in wide output.
     pub(crate) priority: i64,
     pub(crate) cell: Cell,
 }
@@ -35,29 +35,29 @@ pub(crate) struct Column {
 #[derive(Debug, Clone)]
 pub(crate) enum Description {
     Text(String),
-    /// That of a field: the short name of a type, and the field's
+    /// The description of a field, by the type's short name and the field's name.
     Field(&'static str, &'static str),
 }
 
-/// How a cell is made.
+/// The way a cell is computed.
 #[derive(Debug, Clone)]
 pub(crate) enum Cell {
-    /// A field, or this text if there is none
+    /// The value of a field, or this text if it is absent.
     Path(Vec<&'static str>, &'static str),
-    /// How long ago a time is
+    /// The age of the timestamp at this path.
     Age(Vec<&'static str>),
-    /// How many items or fields there are
+    /// The number of items or fields at this path.
     Count(Vec<&'static str>),
-    /// By the function of this name, which may be told a path or a word
+    /// The result of the named function, with an optional path or word as its argument.
     Made(&'static str, &'static str),
-    /// The first match of a path of a custom resource's
+    /// The first match of a custom resource's JSON path.
     Custom(JsonPath),
 }
 
 static COLUMNS: LazyLock<BTreeMap<(&str, &str), Vec<Column>>> = LazyLock::new(|| {
     let mut all = BTreeMap::new();
     let mut open: Option<&mut Vec<Column>> = None;
-    for line in include_str!("columns.txt")
+    for line in include_str!("tables/columns.txt")
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
@@ -77,7 +77,7 @@ static COLUMNS: LazyLock<BTreeMap<(&str, &str), Vec<Column>>> = LazyLock::new(||
     all
 });
 
-/// What kinds without columns of their own show.
+/// The default columns, for kinds that define none.
 static PLAIN: LazyLock<Vec<Column>> = LazyLock::new(|| {
     let created = "Created At; date; metadata.creationTimestamp; @meta.creationTimestamp";
     ["Name; name; metadata.name; @meta.name", created]
@@ -140,9 +140,10 @@ fn columns_of(kind: &Kind) -> &[Column] {
     COLUMNS.get(&(group, plural)).unwrap_or(&PLAIN)
 }
 
-/// The `columnDefinitions` of a kind's Table, as JSON.
+/// Returns the `columnDefinitions` of a kind's Table, as JSON.
 pub fn columns(kind: &Kind) -> Arc<[u8]> {
-    /// Those of built-in kinds, which never change; made when first asked for, since their texts cost a millisecond.
+    /// The columns of built-in kinds never change. They are cached on first use, because their
+    /// descriptions take a millisecond to load.
     static MADE: Mutex<BTreeMap<(String, String), Arc<[u8]>>> = Mutex::new(BTreeMap::new());
     if kind.custom {
         return definitions(kind);
@@ -204,7 +205,7 @@ fn definitions(kind: &Kind) -> Arc<[u8]> {
     out.into()
 }
 
-/// The API group and version of a type's short name, `core.v1.Pod`.
+/// Returns the API group and version of a type's short name, `core.v1.Pod`.
 fn group_version(of: &'static str) -> Option<(&'static str, &'static str)> {
     let mut parts = of.split('.');
     let (group, version) = (parts.next()?, parts.next()?);
@@ -214,7 +215,7 @@ fn group_version(of: &'static str) -> Option<(&'static str, &'static str)> {
     Some((kinds.copied().unwrap_or_default(), version))
 }
 
-/// The groups that types of columns are from; what is not here is the core group.
+/// The groups that the types in `columns.txt` belong to. Unlisted ones are in the core group.
 const BUILTIN_GROUPS: [&str; 15] = [
     "apps",
     "autoscaling",
@@ -233,7 +234,7 @@ const BUILTIN_GROUPS: [&str; 15] = [
     "admissionregistration.k8s.io",
 ];
 
-/// The cells of an object's row, as a JSON array. `object` is in the version of `kind`.
+/// Returns the cells of an object's row, as a JSON array. `object` is in the version of `kind`.
 pub fn cells(kind: &Kind, object: &Tree, now: Timestamp) -> Vec<u8> {
     let mut out = b"[".to_vec();
     for column in columns_of(kind) {

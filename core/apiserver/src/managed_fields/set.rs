@@ -1,26 +1,27 @@
-//! Sets of paths.
+//! Sets of field paths.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use crate::limits::{MAX_PATH_BYTES, abridged};
-use crate::tree::{At, Tree, quote};
+use crate::tree::{NodeId, Tree, quote};
 
 /// One step of a path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Element<'a> {
-    /// A field, by its name
+    /// A field, by its name.
     Field(Cow<'a, str>),
-    /// An item, as `fieldsV1` writes it: `k:{"name":"a"}`, `v:"a"` or `i:0`
+    /// An item, as `fieldsV1` writes it: `k:{"name":"a"}`, `v:"a"` or `i:0`.
     Item(Cow<'a, str>),
 }
 
-/// A set of paths into an object, as `fieldsV1` has it. A path can be in the set with or without those that lead to it.
+/// A set of paths into an object, as `fieldsV1` has it. A path can be in the set with or without
+/// those that lead to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Set<'a> {
-    /// Whether this path itself is in the set
+    /// Whether this path itself is in the set.
     pub(super) member: bool,
-    /// What is in the set below it, sorted
+    /// The subsets below each child element, sorted.
     pub(super) children: Vec<(Element<'a>, Set<'a>)>,
 }
 
@@ -40,7 +41,7 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// As messages show it: `.name`, `[name="a"]`, `[="a"]`, `[0]`.
+    /// Appends the element as messages print it: `.name`, `[name="a"]`, `[="a"]`, `[0]`.
     fn show(&self, out: &mut String) {
         match self {
             Self::Field(name) => {
@@ -73,7 +74,7 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// The key alone: `name="a"`.
+    /// Returns the key alone: `name="a"`.
     pub(super) fn shown_key(&self) -> String {
         match self {
             Self::Field(name) => name.to_string(),
@@ -83,7 +84,7 @@ impl<'a> Element<'a> {
 }
 
 impl<'a> Set<'a> {
-    /// The set that holds only the path it stands for.
+    /// Returns the set that contains only its own path.
     pub(super) fn leaf() -> Self {
         Self {
             member: true,
@@ -92,7 +93,7 @@ impl<'a> Set<'a> {
     }
 
     /// Reads `fieldsV1`.
-    pub(super) fn read(tree: &'a Tree, at: At) -> Self {
+    pub(super) fn read(tree: &'a Tree, at: NodeId) -> Self {
         let mut set = Self::default();
         let mut sorted = true;
         for (name, child) in tree.fields(at) {
@@ -137,12 +138,13 @@ impl<'a> Set<'a> {
         out.push(b'}');
     }
 
-    /// Whether nothing is in the set.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         !self.member && self.children.is_empty()
     }
 
-    /// Adds what is below one step, if there is any. Steps can be added in any order if [`sort`](Self::sort) follows.
+    /// Adds the subset below `element` unless it is empty. Elements can be added in any order if
+    /// [`sort`](Self::sort) follows.
     pub(super) fn push(&mut self, element: Element<'a>, inner: Self) {
         if !inner.is_empty() {
             self.children.push((element, inner));
@@ -155,7 +157,7 @@ impl<'a> Set<'a> {
         }
     }
 
-    /// What is below one step.
+    /// Returns the subset below `element`.
     pub(super) fn get(&self, element: &Element<'_>) -> Option<&Self> {
         let found = self
             .children
@@ -179,7 +181,7 @@ impl<'a> Set<'a> {
         }
     }
 
-    /// Takes out the paths that are in another set.
+    /// Removes the paths that are in another set.
     pub(super) fn subtract(&mut self, other: &Self) {
         self.member &= !other.member;
         if other.children.is_empty() {
@@ -193,7 +195,7 @@ impl<'a> Set<'a> {
         });
     }
 
-    /// The paths that are in both sets.
+    /// Returns the paths that are in both sets.
     pub(super) fn intersection(&self, other: &Self) -> Self {
         let mut both = Self {
             member: self.member && other.member,
@@ -207,7 +209,7 @@ impl<'a> Set<'a> {
         both
     }
 
-    /// Takes out a field and all that is below it.
+    /// Removes a field and all paths below it.
     pub(super) fn remove_below(&mut self, path: &[&str]) {
         let Some((first, rest)) = path.split_first() else {
             *self = Self::default();
@@ -221,8 +223,8 @@ impl<'a> Set<'a> {
         });
     }
 
-    /// All paths as messages show them, `.spec.ports[port=80].name`: at each step first what is in the set, then what is
-    /// below.
+    /// Returns all paths as messages print them, such as `.spec.ports[port=80].name`. At each
+    /// level, members come before the paths below them.
     pub(super) fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect(&mut String::new(), &mut paths);
@@ -248,7 +250,7 @@ impl<'a> Set<'a> {
     }
 }
 
-/// The order of two steps that live for different times.
+/// Compares two elements with different lifetimes.
 fn compare(a: &Element<'_>, b: &Element<'_>) -> Ordering {
     match (a, b) {
         (Element::Field(a), Element::Field(b)) | (Element::Item(a), Element::Item(b)) => a.cmp(b),

@@ -1,32 +1,32 @@
-//! A place in the object that is being checked, and the list of what is wrong there.
+//! A cursor into the object under validation, and the list of errors found.
 
 use super::name::Faults;
 use crate::{
     limits::MAX_CAUSES,
-    status::{FieldError, Shown},
-    tree::{At, Kind, Tree},
+    status::{BadValue, FieldError},
+    tree::{Kind, NodeId, Tree},
 };
 use std::borrow::Cow;
 
-/// A field or item, there or not, that knows its path. The path is written only when there is something to say.
+/// A field or item, present or absent, with its path. The path is formatted only for an error.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct Spot<'a> {
+pub(super) struct Field<'a> {
     tree: &'a Tree,
-    at: Option<At>,
+    at: Option<NodeId>,
     step: Step<'a>,
 }
 
 #[derive(Copy, Clone, Debug)]
 enum Step<'a> {
     Root,
-    Field(&'a Spot<'a>, &'a str),
-    Index(&'a Spot<'a>, usize),
-    Key(&'a Spot<'a>, &'a str),
-    /// Another place in the same object, under a path of its own.
+    Field(&'a Field<'a>, &'a str),
+    Index(&'a Field<'a>, usize),
+    Key(&'a Field<'a>, &'a str),
+    /// Another node in the same object, with a path of its own.
     Named(&'a str),
 }
 
-impl<'a> Spot<'a> {
+impl<'a> Field<'a> {
     pub(super) fn root(tree: &'a Tree) -> Self {
         Self {
             tree,
@@ -35,8 +35,8 @@ impl<'a> Spot<'a> {
         }
     }
 
-    /// A place that has `path` in messages.
-    pub(super) fn at(tree: &'a Tree, at: At, path: &'a str) -> Self {
+    /// Returns the field at `at`, which has `path` in messages.
+    pub(super) fn at(tree: &'a Tree, at: NodeId, path: &'a str) -> Self {
         Self {
             tree,
             at: Some(at),
@@ -44,12 +44,12 @@ impl<'a> Spot<'a> {
         }
     }
 
-    /// The object that it is in, and where, if it is there.
-    pub(super) fn place(&self) -> (&'a Tree, Option<At>) {
+    /// Returns the tree, and the field's node if it is present.
+    pub(super) fn place(&self) -> (&'a Tree, Option<NodeId>) {
         (self.tree, self.at)
     }
 
-    /// The same place, with another path in messages.
+    /// Returns the same field with another path in messages.
     pub(super) fn called(self, path: &'a str) -> Self {
         Self {
             step: Step::Named(path),
@@ -66,7 +66,7 @@ impl<'a> Spot<'a> {
         }
     }
 
-    /// The items of a list.
+    /// Returns the items of a list.
     pub(super) fn items(&'a self) -> impl Iterator<Item = Self> {
         let items = self.at.into_iter().flat_map(|at| self.tree.items(at));
         items.enumerate().map(|(i, at)| Self {
@@ -76,30 +76,30 @@ impl<'a> Spot<'a> {
         })
     }
 
-    /// The entries of a map: key and value, whose path is `path[key]`.
+    /// Returns the entries of a map: key and value, whose path is `path[key]`.
     pub(super) fn entries(&'a self) -> impl Iterator<Item = (&'a str, Self)> {
         let fields = self.at.into_iter().flat_map(|at| self.tree.fields(at));
         fields.map(|(key, at)| {
-            let spot = Self {
+            let field = Self {
                 tree: self.tree,
                 at: Some(at),
                 step: Step::Key(self, key),
             };
-            (key, spot)
+            (key, field)
         })
     }
 
-    /// Whether it is there and not null.
+    /// Returns whether the field is present and not null.
     pub(super) fn exists(&self) -> bool {
         self.at.is_some()
     }
 
-    /// How many items or fields it has.
+    /// Returns the number of items or fields.
     pub(super) fn len(&self) -> usize {
         self.at.map_or(0, |at| self.tree.len(at))
     }
 
-    /// Whether it is absent, an empty string, or has no items or fields.
+    /// Returns whether it is absent, an empty string, or has no items or fields.
     pub(super) fn is_empty(&self) -> bool {
         match self.at {
             None => true,
@@ -111,7 +111,7 @@ impl<'a> Spot<'a> {
         }
     }
 
-    /// The string; empty if there is none.
+    /// Returns the string; empty if there is none.
     pub(super) fn text(&self) -> Cow<'a, str> {
         let text = self.at.and_then(|at| self.tree.str(at));
         text.unwrap_or_default()
@@ -125,26 +125,26 @@ impl<'a> Spot<'a> {
         self.at.and_then(|at| self.tree.bool(at)).unwrap_or(false)
     }
 
-    /// The strings of a list.
+    /// Returns the strings of a list.
     pub(super) fn texts(&'a self) -> Vec<Cow<'a, str>> {
         let items = self.at.into_iter().flat_map(|at| self.tree.items(at));
         items.filter_map(|at| self.tree.str(at)).collect()
     }
 
-    /// Whether both mean the same; absent equals empty, as in upstream's comparisons.
-    pub(super) fn same(&self, other: &Spot<'_>) -> bool {
+    /// Returns whether both are semantically equal. As in Kubernetes, absent equals empty.
+    pub(super) fn same(&self, other: &Field<'_>) -> bool {
         match (self.at, other.at) {
             (Some(a), Some(b)) => self.tree.equal(a, other.tree, b),
             _ => self.is_empty() && other.is_empty(),
         }
     }
 
-    /// What it is, if it is there.
+    /// Returns the JSON type, or `None` if the field is absent.
     pub(super) fn kind(&self) -> Option<Kind> {
         self.at.map(|at| self.tree.kind(at))
     }
 
-    /// Its JSON; `null` if it is absent.
+    /// Returns the field's JSON, or `null` if it is absent.
     pub(super) fn json(&self) -> String {
         let bytes = self.at.map(|at| self.tree.bytes_at(at));
         bytes.map_or_else(
@@ -153,7 +153,7 @@ impl<'a> Spot<'a> {
         )
     }
 
-    /// Such as `spec.containers[0].name`.
+    /// Returns the field's path, such as `spec.containers[0].name`.
     pub(super) fn path(&self) -> String {
         match self.step {
             Step::Root => String::new(),
@@ -167,21 +167,21 @@ impl<'a> Spot<'a> {
         }
     }
 
-    /// The value as messages show it: an absent one as the empty string.
-    pub(super) fn shown(&self) -> Shown {
+    /// Returns the value as messages show it: an absent one as the empty string.
+    pub(super) fn shown(&self) -> BadValue {
         match self.at {
-            Some(at) => Shown::node(self.tree, at),
+            Some(at) => BadValue::node(self.tree, at),
             None => "".into(),
         }
     }
 }
 
-impl Spot<'_> {
-    /// The value as messages show it: an absent one as `null`.
-    pub(super) fn shown_or_null(&self) -> Shown {
+impl Field<'_> {
+    /// Returns the value as messages show it: an absent one as `null`.
+    pub(super) fn shown_or_null(&self) -> BadValue {
         match self.exists() {
             true => self.shown(),
-            false => Shown::plain("null"),
+            false => BadValue::plain("null"),
         }
     }
 }
@@ -189,7 +189,7 @@ impl Spot<'_> {
 /// Once the errors have this many bytes of text, no more are collected.
 const MAX_ERROR_BYTES: usize = 1 << 20;
 
-/// What is wrong so far, up to [`MAX_CAUSES`] errors.
+/// The errors found so far, up to [`MAX_CAUSES`].
 #[derive(Debug, Default)]
 pub(super) struct Errors(pub(super) Vec<FieldError>, Tally);
 
@@ -220,109 +220,110 @@ impl Errors {
         self.0.len() - self.1.loopback >= MAX_CAUSES || self.1.bytes >= MAX_ERROR_BYTES
     }
 
-    pub(super) fn required(&mut self, spot: &Spot<'_>, detail: &str) {
-        self.push(FieldError::required(spot.path(), detail));
+    pub(super) fn required(&mut self, field: &Field<'_>, detail: &str) {
+        self.push(FieldError::required(field.path(), detail));
     }
 
-    pub(super) fn forbidden(&mut self, spot: &Spot<'_>, detail: impl Into<String>) {
-        self.push(FieldError::forbidden(spot.path(), detail));
+    pub(super) fn forbidden(&mut self, field: &Field<'_>, detail: impl Into<String>) {
+        self.push(FieldError::forbidden(field.path(), detail));
     }
 
-    /// The value of the place is shown.
-    pub(super) fn invalid(&mut self, spot: &Spot<'_>, detail: impl Into<String>) {
+    /// Records an invalid value.
+    pub(super) fn invalid(&mut self, field: &Field<'_>, detail: impl Into<String>) {
         if !self.is_full() {
-            self.push(FieldError::invalid(spot.path(), spot.shown(), detail));
+            self.push(FieldError::invalid(field.path(), field.shown(), detail));
         }
     }
 
-    /// Another value is shown.
+    /// Records an invalid field, with `shown` as the value in the message.
     pub(super) fn invalid_as(
         &mut self,
-        spot: &Spot<'_>,
-        shown: impl Into<Shown>,
+        field: &Field<'_>,
+        shown: impl Into<BadValue>,
         detail: impl Into<String>,
     ) {
-        self.push(FieldError::invalid(spot.path(), shown, detail));
+        self.push(FieldError::invalid(field.path(), shown, detail));
     }
 
-    /// One error for each fault of the place's value.
-    pub(super) fn faults(&mut self, spot: &Spot<'_>, faults: Faults) {
+    /// Records one error for each of the `faults` of the field's value.
+    pub(super) fn faults(&mut self, field: &Field<'_>, faults: Faults) {
         for fault in faults {
-            self.invalid(spot, fault);
+            self.invalid(field, fault);
         }
     }
 
-    /// One error for each fault of another value.
-    pub(super) fn faults_of(&mut self, spot: &Spot<'_>, value: &str, faults: Faults) {
+    /// Records one error for each of the `faults` of `value`.
+    pub(super) fn faults_of(&mut self, field: &Field<'_>, value: &str, faults: Faults) {
         for fault in faults {
-            self.invalid_as(spot, value, fault);
+            self.invalid_as(field, value, fault);
         }
     }
 
-    pub(super) fn duplicate(&mut self, spot: &Spot<'_>) {
+    pub(super) fn duplicate(&mut self, field: &Field<'_>) {
         if !self.is_full() {
-            self.push(FieldError::duplicate(spot.path(), spot.shown()));
+            self.push(FieldError::duplicate(field.path(), field.shown()));
         }
     }
 
-    pub(super) fn not_found(&mut self, spot: &Spot<'_>) {
-        self.push(FieldError::not_found(spot.path(), spot.shown()));
+    pub(super) fn not_found(&mut self, field: &Field<'_>) {
+        self.push(FieldError::not_found(field.path(), field.shown()));
     }
 
-    pub(super) fn not_supported(&mut self, spot: &Spot<'_>, supported: &[&str]) {
+    pub(super) fn not_supported(&mut self, field: &Field<'_>, supported: &[&str]) {
         self.push(FieldError::not_supported(
-            spot.path(),
-            spot.shown(),
+            field.path(),
+            field.shown(),
             supported,
         ));
     }
 
-    pub(super) fn too_long(&mut self, spot: &Spot<'_>, most: usize) {
-        self.push(FieldError::too_long(spot.path(), most));
+    pub(super) fn too_long(&mut self, field: &Field<'_>, most: usize) {
+        self.push(FieldError::too_long(field.path(), most));
     }
 
-    pub(super) fn too_many(&mut self, spot: &Spot<'_>, most: usize) {
-        self.push(FieldError::too_many(spot.path(), spot.len(), most));
+    pub(super) fn too_many(&mut self, field: &Field<'_>, most: usize) {
+        self.push(FieldError::too_many(field.path(), field.len(), most));
     }
 
-    /// Complains of a negative number.
-    pub(super) fn not_negative(&mut self, spot: &Spot<'_>) {
-        if spot.number().is_some_and(|n| n < 0) {
-            self.invalid(spot, "must be greater than or equal to 0");
+    /// Rejects a negative number.
+    pub(super) fn not_negative(&mut self, field: &Field<'_>) {
+        if field.number().is_some_and(|n| n < 0) {
+            self.invalid(field, "must be greater than or equal to 0");
         }
     }
 
-    /// Complains of zero or less; nothing is good.
-    pub(super) fn positive(&mut self, spot: &Spot<'_>) {
-        if spot.number().is_some_and(|n| n <= 0) {
-            self.invalid(spot, "must be greater than zero");
+    /// Rejects zero or a negative number. An absent value passes.
+    pub(super) fn positive(&mut self, field: &Field<'_>) {
+        if field.number().is_some_and(|n| n <= 0) {
+            self.invalid(field, "must be greater than zero");
         }
     }
 
-    /// Complains of a value that is missing or none of these.
-    pub(super) fn one_of(&mut self, spot: &Spot<'_>, supported: &[&str]) {
-        if spot.is_empty() {
-            self.required(spot, "");
-        } else if !supported.contains(&&*spot.text()) {
-            self.not_supported(spot, supported);
+    /// Rejects a value that is missing or not in `supported`.
+    pub(super) fn one_of(&mut self, field: &Field<'_>, supported: &[&str]) {
+        if field.is_empty() {
+            self.required(field, "");
+        } else if !supported.contains(&&*field.text()) {
+            self.not_supported(field, supported);
         }
     }
 
-    /// Complains of a change, and shows the value as a type of upstream's: see [`internal`](super::internal). Without a type
-    /// it is shown as it is. What is absent is `null`.
-    pub(super) fn unchanged_as(&mut self, new: &Spot<'_>, old: &Spot<'_>, of: &str) {
+    /// Rejects a change, and prints the value as the Go type `of`: see
+    /// [`internal`](super::internal). Without a type it is printed as it is, and as `null` if it is
+    /// absent.
+    pub(super) fn unchanged_as(&mut self, new: &Field<'_>, old: &Field<'_>, of: &str) {
         if !new.same(old) {
             let shown = match of {
                 "" => new.shown_or_null(),
-                _ if !new.exists() => Shown::plain("null"),
+                _ if !new.exists() => BadValue::plain("null"),
                 of => super::internal::show(new, of),
             };
             self.invalid_as(new, shown, "field is immutable");
         }
     }
 
-    /// Complains of a change.
-    pub(super) fn unchanged(&mut self, new: &Spot<'_>, old: &Spot<'_>) {
+    /// Rejects a change.
+    pub(super) fn unchanged(&mut self, new: &Field<'_>, old: &Field<'_>) {
         if !new.same(old) {
             self.invalid(new, "field is immutable");
         }

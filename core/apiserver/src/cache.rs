@@ -1,8 +1,9 @@
-//! What the store holds, kept at hand: all objects of the newest revision, and the latest changes for those who watch.
+//! The watch cache: all objects at the latest revision, and a log of recent changes for watchers.
 //!
-//! One task follows the store and publishes a [`View`] for every batch of commits. Lists and watches read views and logs;
-//! none of them reads what it does not return. A watcher is a place in the log of its resource, not a queue: a slow one
-//! lags behind until its place is gone, and slows nobody.
+//! One task watches the store and publishes a [`View`] forevery batch of commits. Lists and watches
+//! read views and logs, and read only what they return. A watcher is a position in the log of its
+//! resource, not a queue: a slow one falls behind until its position is dropped, and does not delay
+//! the others.
 
 mod follow;
 mod legacy;
@@ -25,7 +26,7 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Views and logs, shared by everybody.
+/// The latest view and the change logs, shared by all requests.
 #[derive(Debug, Default)]
 pub struct Cache {
     state: Mutex<State>,
@@ -45,12 +46,12 @@ struct State {
 }
 
 impl Cache {
-    /// All objects as of now. Cheap.
+    /// Returns a snapshot of all objects. This is cheap.
     pub fn view(&self) -> View {
         self.lock().view.clone()
     }
 
-    /// Waits until everything up to `revision` is seen.
+    /// Waits until the cache has applied every change up to `revision`.
     pub async fn reached(&self, revision: u64) -> View {
         loop {
             let moved = self.moved.notified();

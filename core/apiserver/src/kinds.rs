@@ -1,8 +1,8 @@
-//! The table of kinds: what the server serves, one entry a kind, built-in or custom.
+//! The table of served kinds, built-in and custom.
 //!
-//! No handler is written for a kind. What differs between kinds is said here as data: names, scope, verbs, subresources
-//! and schema come from a file that `cargo xtask kinds` makes from Kubernetes' published API; how each kind behaves when
-//! it is written or deleted are rows of our own.
+//! No kind has a handler of its own; the differences between kinds are data. Names, scope, verbs,
+//! subresources and schemas come from a file that `cargo xtask kinds` generates from Kubernetes'
+//! published API. Each kind's [`Strategy`] comes from a table in this crate.
 //!
 //! ```
 //! use luthier_apiserver::kinds::Table;
@@ -14,18 +14,22 @@
 //! assert!(deployments.subresource("scale").is_some());
 //! ```
 
-mod behaviour;
 mod derived;
 mod read;
+mod strategy;
 
-pub use behaviour::Behaviour;
+pub use strategy::Strategy;
+
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use crate::compat::Behaviour;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use crate::schema::{Name, Schema, TypeId};
 
-/// The kinds of a server. Cloning is cheap enough to publish a new table for each change.
+/// The table of the kinds that a server serves. It is cheap enough to clone for each change.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     /// By group, plural and version.
@@ -35,60 +39,67 @@ pub struct Table {
 /// One version of a kind.
 #[derive(Debug, Clone)]
 pub struct Kind {
-    /// API group; empty for the core group
+    /// API group; empty for the core group.
     pub group: Name,
-    /// API version
+    /// The API version.
     pub version: Name,
-    /// Such as `Pod`
+    /// The kind's name, such as `Pod`.
     pub kind: Name,
-    /// Such as `PodList`
+    /// The name of its list kind, such as `PodList`.
     pub list_kind: Name,
-    /// The resource's name in paths: `pods`
+    /// The resource's name in paths, such as `pods`.
     pub plural: Name,
-    /// `pod`
+    /// The singular resource name, such as `pod`.
     pub singular: Name,
-    /// `po`
+    /// Short names, such as `po`.
     pub short_names: Vec<Name>,
-    /// Such as `all`
+    /// Categories, such as `all`.
     pub categories: Vec<Name>,
-    /// Whether its objects live in namespaces
+    /// Whether its objects are namespaced.
     pub namespaced: bool,
-    /// What can be done with the resource itself
+    /// The verbs of the resource itself.
     pub verbs: Verbs,
-    /// Paths below an object
+    /// The subresources of its objects.
     pub subresources: Vec<Subresource>,
-    /// Discovery's hash of the version it is stored in; empty for what is not stored
+    /// The `storageVersionHash` in discovery; empty for a kind that is not stored.
     pub storage_hash: Name,
-    /// Where the types of the kind are described
+    /// The schema that contains the kind's types.
     pub schema: Arc<Schema>,
-    /// The object's own type in [`schema`](Self::schema)
+    /// The object's own type in [`schema`](Self::schema).
     pub root: TypeId,
-    /// How it behaves when written or deleted
-    pub behaviour: Behaviour,
-    /// Whether a custom resource definition made it
+    /// The kind's strategy for writes and deletions.
+    #[doc(alias = "strategy")]
+    pub behaviour: Strategy,
+    /// Whether a CustomResourceDefinition defines it.
     pub custom: bool,
-    /// Columns of its own in Tables; empty for built-in kinds, whose columns are rows of data
+    /// The Table columns of a custom kind; empty for built-in kinds, whose columns are in
+    /// `columns.txt`.
     pub(crate) columns: Vec<crate::tables::Column>,
-    /// What only custom resources have
+    /// The data specific to a custom resource; `None` for a built-in kind.
     pub definition: Option<Arc<crate::custom::Definition>>,
 }
 
-/// A path below an object, such as `status`.
+/// A subresource of an object, such as `status`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subresource {
-    /// Its name in the path
+    /// The name in the path.
     pub name: Name,
-    /// Group of the kind that it takes and gives
+    /// The group of its request and response kind.
     pub group: Name,
-    /// Version of the kind that it takes and gives
+    /// The version of its request and response kind.
     pub version: Name,
-    /// The kind that it takes and gives
+    /// The kind of its requests and responses.
     pub kind: Name,
-    /// What can be done with it
+    /// The verbs that it supports.
     pub verbs: Verbs,
 }
 
-/// A set of verbs.
+/// A set of API verbs.
+///
+/// ```
+/// let verbs = luthier_apiserver::kinds::Verbs::new(["get", "list"]);
+/// assert!(verbs.contains("get") && !verbs.contains("delete"));
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Verbs(u8);
 
@@ -105,7 +116,7 @@ const VERBS: [&str; 8] = [
 ];
 
 impl Verbs {
-    /// These verbs; words that are none are left out.
+    /// Creates a set from verb names. Unknown names are ignored.
     pub fn new<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         Self(
             names
@@ -115,12 +126,12 @@ impl Verbs {
         )
     }
 
-    /// Whether `verb` is one of them.
+    /// Returns whether the set contains `verb`.
     pub fn contains(self, verb: &str) -> bool {
         Self::bit(verb).is_some_and(|bit| self.0 & bit != 0)
     }
 
-    /// Their names, sorted.
+    /// Iterates over the verb names in sorted order.
     pub fn iter(self) -> impl Iterator<Item = &'static str> {
         VERBS
             .into_iter()
@@ -129,7 +140,7 @@ impl Verbs {
             .map(|(_, verb)| verb)
     }
 
-    /// Whether there is none.
+    /// Returns whether the set is empty.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
@@ -146,7 +157,7 @@ impl std::fmt::Debug for Verbs {
 }
 
 impl Kind {
-    /// `v1`, `apps/v1`
+    /// Returns the `apiVersion`, such as `v1` or `apps/v1`.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() {
             self.version.to_string()
@@ -155,12 +166,12 @@ impl Kind {
         }
     }
 
-    /// The subresource of this name.
+    /// Returns the subresource of this name.
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|sub| sub.name == name)
     }
 
-    /// `pods`, `deployments.apps`: how messages name the resource.
+    /// Returns the resource's name in messages, such as `pods` or `deployments.apps`.
     pub fn qualified(&self) -> String {
         if self.group.is_empty() {
             self.plural.to_string()
@@ -170,31 +181,35 @@ impl Kind {
     }
 }
 
-static KINDS: &str = concat!(include_str!("kinds.txt"), include_str!("alpha.txt"));
+static KINDS: &str = concat!(
+    include_str!("kinds/kinds.txt"),
+    include_str!("kinds/alpha.txt")
+);
 
 /// All kinds that are built in, alpha ones too. They are read once, when first asked for.
 pub(crate) static BUILTIN: LazyLock<Table> =
-    LazyLock::new(|| read::table(KINDS, include_str!("defaults.txt")));
+    LazyLock::new(|| read::table(KINDS, include_str!("kinds/defaults.txt")));
 
-/// What is published about a type, by its name in OpenAPI: `gvk=` (`apps/v1/DeploymentList`) or `unions=` (JSON).
+/// Returns a published attribute of a type, given its OpenAPI name: `gvk=`
+/// (`apps/v1/DeploymentList`) or `unions=` (JSON).
 pub(crate) fn published(name: &str, key: &str) -> Option<&'static str> {
     read::published(KINDS, name, key)
 }
 
-/// Every `GROUP/VERSION/KIND` that is published, with the OpenAPI name of its type.
+/// Iterates over every published `GROUP/VERSION/KIND`, with the OpenAPI name of its type.
 pub(crate) fn published_kinds() -> impl Iterator<Item = (&'static str, String)> {
     read::published_kinds(KINDS)
 }
 
 impl Table {
-    /// A table of all stable kinds of Kubernetes 1.36.
+    /// Returns a table of all stable kinds of Kubernetes 1.36.
     pub fn builtin() -> Self {
         let mut stable = BUILTIN.clone();
         stable.retain(|kind| !kind.version.contains("alpha"));
         stable
     }
 
-    /// The table with PodGroup of `scheduling.k8s.io/v1alpha2`.
+    /// Adds PodGroup of `scheduling.k8s.io/v1alpha2`.
     #[must_use]
     pub fn with_pod_groups(mut self) -> Self {
         let versions = BUILTIN.versions("scheduling.k8s.io", "podgroups");
@@ -202,20 +217,20 @@ impl Table {
         self
     }
 
-    /// The table without the groups for which `keep` is false.
+    /// Removes the groups for which `keep` is false.
     #[must_use]
     pub fn with_groups(mut self, keep: impl Fn(&str) -> bool) -> Self {
         self.kinds.retain(|(group, ..), _| keep(group));
         self
     }
 
-    /// The kind served at a resource's path.
+    /// Returns the kind served at a resource's path.
     pub fn resource(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Kind>> {
         self.versions(group, plural)
             .find(|kind| kind.version == version)
     }
 
-    /// All versions of a resource, in no particular order.
+    /// Returns all versions of a resource, in no particular order.
     pub fn versions(&self, group: &str, plural: &str) -> impl Iterator<Item = &Arc<Kind>> {
         let of = |name: &str| Name::Owned(name.to_owned());
         let start = (of(group), of(plural), Name::Borrowed(""));
@@ -227,18 +242,18 @@ impl Table {
             .map(|(_, kind)| kind)
     }
 
-    /// The entry of a kind by its own name.
+    /// Looks up an entry by group, version and kind.
     pub fn kind(&self, group: &str, version: &str, kind: &str) -> Option<&Arc<Kind>> {
         self.iter()
             .find(|entry| entry.kind == kind && entry.version == version && entry.group == group)
     }
 
-    /// All entries, by group, plural and version.
+    /// Returns all entries, by group, plural and version.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Kind>> {
         self.kinds.values()
     }
 
-    /// Adds an entry, in place of the one of its group, plural and version.
+    /// Adds an entry, replacing any with the same group, plural and version.
     pub fn insert(&mut self, kind: Arc<Kind>) {
         self.kinds.insert(
             (

@@ -41,7 +41,7 @@ pub(super) async fn open(
     handle(server, request, admin, None, closing).await
 }
 
-/// [`open`], and reads the whole body.
+/// Sends a request like [`open`], and reads the whole body.
 pub(super) async fn send(
     api: &ApiServer,
     line: &str,
@@ -71,7 +71,7 @@ pub(super) async fn write(api: &ApiServer, line: &str, body: Value) -> Value {
     json_of(&response)
 }
 
-/// The definition of the kind Foo.
+/// Returns the definition of the kind Foo.
 pub(super) fn definition(schema: Value) -> Value {
     let version = json!({
         "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},

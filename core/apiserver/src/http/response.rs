@@ -1,25 +1,25 @@
-//! What a request is answered with, before it is put on a wire.
+//! A response before it is converted to HTTP.
 
 use super::Body;
 use crate::status::Status;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, header};
 
-/// An answer.
+/// A response to an API request.
 #[derive(Debug)]
-pub struct Answer {
-    /// HTTP status code
+pub struct ApiResponse {
+    /// The HTTP status code.
     pub code: u16,
-    /// Its Content-Type
+    /// The Content-Type.
     pub media: &'static str,
-    /// What is sent
+    /// The response body.
     pub body: Body,
-    /// Further headers
+    /// Additional headers.
     pub headers: Vec<(HeaderName, HeaderValue)>,
 }
 
-impl Answer {
-    /// An answer of this media type.
+impl ApiResponse {
+    /// Creates a response with the given media type.
     pub fn new(code: u16, media: &'static str, body: Body) -> Self {
         Self {
             code,
@@ -29,17 +29,17 @@ impl Answer {
         }
     }
 
-    /// JSON that is complete.
+    /// Creates a response from complete JSON.
     pub fn json(code: u16, json: impl Into<Bytes>) -> Self {
         Self::new(code, "application/json", Body::full(json))
     }
 
-    /// Text that is complete.
+    /// Creates a plain-text response.
     pub fn text(code: u16, text: impl Into<Bytes>) -> Self {
         Self::new(code, "text/plain; charset=utf-8", Body::full(text))
     }
 
-    /// An answer without an object: a refusal, or that something was deleted.
+    /// Creates a response from a Status: an error, or the confirmation of a deletion.
     pub fn status(status: Status) -> Self {
         let retry = status.details.as_ref().map_or(0, |d| d.retry_after_seconds);
         let mut answer = Self::json(status.code, status.to_json().to_string());
@@ -50,8 +50,8 @@ impl Answer {
     }
 }
 
-impl From<Answer> for Response<Body> {
-    fn from(answer: Answer) -> Self {
+impl From<ApiResponse> for Response<Body> {
+    fn from(answer: ApiResponse) -> Self {
         let mut response = Response::new(answer.body);
         *response.status_mut() = http::StatusCode::from_u16(answer.code)
             .unwrap_or(http::StatusCode::INTERNAL_SERVER_ERROR);

@@ -1,17 +1,19 @@
-//! Who may do what: Kubernetes' RBAC over the live objects, and what agents of nodes may do.
+//! Authorization: Kubernetes RBAC over the live objects, and the Node authorizer.
 //!
 //! ```
 //! use luthier_apiserver::{Identity, authorization::Authorizer, request::Info, tree::Tree};
 //!
 //! let rbac = Authorizer::default();
 //! let role = r#"{"rules":[{"apiGroups":[""],"resources":["pods"],"verbs":["get"]}]}"#;
-//! let binding = r#"{"roleRef":{"kind":"Role","name":"r"},"subjects":[{"kind":"User","name":"ann"}]}"#;
+//! let binding = r#"{"roleRef":{"kind":"Role","name":"r"},
+//!     "subjects":[{"kind":"User","name":"ann"}]}"#;
 //! let group = "rbac.authorization.k8s.io";
 //! rbac.observe(group, "roles", "a", "r", Some(&Tree::parse(role.into()).unwrap()));
 //! rbac.observe(group, "rolebindings", "a", "b", Some(&Tree::parse(binding.into()).unwrap()));
 //!
 //! let mut what = Info::default();
-//! (what.is_resource, what.verb, what.resource, what.namespace) = (true, "get".into(), "pods".into(), "a".into());
+//! (what.is_resource, what.verb) = (true, "get".into());
+//! (what.resource, what.namespace) = ("pods".into(), "a".into());
 //! assert!(rbac.check(&Identity::new("ann"), &what).is_ok());
 //! assert_eq!(
 //!     rbac.check(&Identity::new("bob"), &what).unwrap_err().message,
@@ -20,13 +22,14 @@
 //! ```
 //!
 //! # Expected flow
-//! The server calls [`Authorizer::observe`] for every object of the resources that [`Authorizer::observes`] names: for
-//! those there are before it serves, then for each change in the order of the store. Decisions read an index of these and
-//! never the store: what one costs depends on the bindings of the user, not on all bindings.
+//! The server calls [`Authorizer::observe`] forevery object of the resources that
+//! [`Authorizer::observes`] selects: for existing objects before it serves, then for each change in
+//! store order. Decisions read an index of these objects and never the store, so their cost depends
+//! on the user's bindings and not on all bindings.
 //!
 //! # Guarantees
-//! - Members of `system:masters` may do everything, whatever the objects say.
-//! - Nobody grants what he does not have, unless a rule lets him `escalate` or `bind`.
+//! - Members of `system:masters` may do everything, whatever the roles and bindings are.
+//! - A user cannot grant a permission that they lack, unless a rule allows `escalate` or `bind`.
 
 mod bootstrap;
 mod grant;
@@ -49,7 +52,8 @@ use std::sync::{LazyLock, PoisonError, RwLock, RwLockReadGuard};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 
-/// Decides over an index of the live roles, bindings and pods. See the [module's page](self).
+/// An authorizer over an index of the live roles, bindings and pods. See the [module
+/// documentation](self).
 #[derive(Debug, Default)]
 pub struct Authorizer {
     state: RwLock<State>,
@@ -61,21 +65,21 @@ struct State {
     nodes: node::NodeGraph,
 }
 
-/// A decision, and why.
+/// An authorization decision and its reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Decision {
-    /// Whether it is allowed
+    /// Whether the request is allowed.
     pub allowed: bool,
-    /// Which binding allows it, or what stood in the way; often empty
+    /// The binding that allows the request, or the cause of the denial. Often empty.
     pub reason: String,
 }
 
-/// What every agent may do, beside what depends on its pods.
+/// The permissions of every kubelet, besides those that depend on its pods.
 static NODE_RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| bootstrap::rules_of("system:node"));
 
 impl Authorizer {
-    /// Whether decisions depend on objects of this resource.
+    /// Returns whether decisions depend on objects of this resource.
     pub fn observes(group: &str, resource: &str) -> bool {
         matches!(
             (group, resource),
@@ -88,7 +92,8 @@ impl Authorizer {
         )
     }
 
-    /// Takes in the new state of an object; none when it is gone. Others than those of [`observes`](Self::observes) change nothing.
+    /// Updates the index with the new state of an object, or `None` if it was deleted. Resources
+    /// that [`observes`](Self::observes) does not select are ignored.
     pub fn observe(
         &self,
         group: &str,
@@ -108,7 +113,7 @@ impl Authorizer {
         }
     }
 
-    /// Decides, and says why.
+    /// Decides whether the user may make the request, and returns the reason too.
     pub fn decide(&self, who: &Identity, what: &Info) -> Decision {
         if who.is_in("system:masters") {
             return Decision {
@@ -149,10 +154,10 @@ impl Authorizer {
         }
     }
 
-    /// Refuses what is not allowed.
+    /// Checks that the user may make the request.
     ///
     /// # Errors
-    /// 403, in upstream's words.
+    /// 403, with Kubernetes' message.
     pub fn check(&self, who: &Identity, what: &Info) -> Result<()> {
         let decision = self.decide(who, what);
         match decision.allowed {
@@ -182,7 +187,7 @@ fn forbidden(who: &Identity, what: &Info, reason: &str) -> Status {
     } else {
         format!("User {user} cannot {verb} path {}", go_quote(&what.path))
     };
-    // a browser must not take any of it for HTML
+    // Escaped, so that a browser cannot interpret the message as HTML.
     let mut text = action
         .replace('&', "&amp;")
         .replace('<', "&lt;")

@@ -1,14 +1,14 @@
-//! Ownership after a plain write.
+//! Field ownership after a write other than server-side apply.
 
 use super::compare::Changes;
 use super::entries::{Entry, Manager, parse, read, write};
 use super::set::{Element, Set};
-use super::{Value, ignored};
+use super::{TypedValue, ignored};
 use crate::kinds::Kind;
 use crate::schema;
-use crate::tree::{Kind as Form, New, Tree};
+use crate::tree::{Kind as Form, Tree, Value};
 
-/// Fields of `metadata` that nobody owns.
+/// The fields of `metadata` that have no owner.
 const SYSTEM: [&str; 8] = [
     "name",
     "namespace",
@@ -20,8 +20,8 @@ const SYSTEM: [&str; 8] = [
     "selfLink",
 ];
 
-/// Brings `metadata.managedFields` of `new` up to date after a plain write: `manager` takes every field that it changed.
-/// `old` is none for an object that is new; `now` is the time in seconds, RFC 3339.
+/// Updates `metadata.managedFields` of `new` after an ordinary write: `manager` takes every field
+/// that it changed. `old` is `None` for a new object; `now` is an RFC 3339 time in whole seconds.
 pub fn update(kind: &Kind, old: Option<&Tree>, new: &mut Tree, manager: &Manager, now: &str) {
     let sent = new.path(&["metadata", "managedFields"]);
     let entries = sent
@@ -30,17 +30,17 @@ pub fn update(kind: &Kind, old: Option<&Tree>, new: &mut Tree, manager: &Manager
     if let [only] = entries[..]
         && new.is_empty(only)
     {
-        // the way to forget all owners
+        // This is how a client resets all ownership.
         return put(new, None);
     }
     let has = |tree: &Tree| {
         tree.path(&["metadata", "managedFields"])
             .is_some_and(|fields| !tree.is_empty(fields))
     };
-    // what the client left out stays as it was
+    // If the client omitted `managedFields`, the stored entries stay.
     let from = if has(new) { Some(&*new) } else { old };
     if old.is_some() && from.is_none_or(|from| !has(from)) {
-        // nothing is tracked until somebody applies
+        // Nothing is tracked until the first apply.
         return put(new, None);
     }
     let nothing;
@@ -54,8 +54,8 @@ pub fn update(kind: &Kind, old: Option<&Tree>, new: &mut Tree, manager: &Manager
     let mut changes = Changes::between(
         &kind.schema,
         kind.root,
-        Value::root(before),
-        Value::root(new),
+        TypedValue::root(before),
+        TypedValue::root(new),
     );
     for set in changes.each() {
         for path in ignored(kind, &manager.subresource) {
@@ -84,7 +84,7 @@ pub fn update(kind: &Kind, old: Option<&Tree>, new: &mut Tree, manager: &Manager
     put(new, text);
 }
 
-/// Gives a plain writer the fields that it took.
+/// Adds the fields that an update changed to its manager's entry.
 pub(super) fn own<'a>(entries: &mut Vec<Entry<'a>>, manager: &Manager, taken: Set<'a>, now: &str) {
     if taken.is_empty() {
         return;
@@ -102,7 +102,7 @@ pub(super) fn own<'a>(entries: &mut Vec<Entry<'a>>, manager: &Manager, taken: Se
     }
 }
 
-/// An object of which nothing was said: built-in kinds have fields that are always there.
+/// Returns the zero value of a kind. Built-in kinds have fields that are always present.
 pub(super) fn zero(kind: &Kind) -> Tree {
     let mut tree = Tree::object();
     if !kind.custom {
@@ -112,7 +112,7 @@ pub(super) fn zero(kind: &Kind) -> Tree {
     tree
 }
 
-/// Takes out what nobody owns.
+/// Removes the fields that have no owner.
 pub(super) fn strip(set: &mut Set<'_>) {
     set.member = false;
     set.children.retain_mut(|(element, inner)| {
@@ -150,7 +150,7 @@ pub(super) fn put(object: &mut Tree, text: Option<Vec<u8>>) {
             {
                 object.remove(metadata, "managedFields");
             } else {
-                object.set(root, "metadata", New::Object);
+                object.set(root, "metadata", Value::Object);
             }
         }
     }

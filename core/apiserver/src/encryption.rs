@@ -1,26 +1,27 @@
-//! Secrets as the store keeps them: encrypted, so that a copied backup or disk tells nothing without the key.
+//! Encryption of Secrets at rest, so that a copied disk or backup does not reveal them.
 //!
 //! ```
-//! use luthier_apiserver::sealing::Sealer;
+//! use luthier_apiserver::encryption::Encryptor;
 //! use luthier_env::Env;
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
-//! let sealer = Sealer::new(Env::simulated(1), &[7; 32]);
-//! let sealed = sealer.seal(b"/secrets/a/b", br#"{"data":{}}"#);
+//! let encryptor = Encryptor::new(Env::simulated(1), &[7; 32]);
+//! let sealed = encryptor.seal(b"/secrets/a/b", br#"{"data":{}}"#);
 //! assert!(!sealed.windows(4).any(|w| w == b"data"));
-//! assert_eq!(sealer.unseal(b"/secrets/a/b", &sealed).unwrap(), br#"{"data":{}}"#.as_slice());
-//! assert!(sealer.unseal(b"/secrets/a/other", &sealed).is_err());
+//! assert_eq!(encryptor.unseal(b"/secrets/a/b", &sealed).unwrap(), br#"{"data":{}}"#.as_slice());
+//! assert!(encryptor.unseal(b"/secrets/a/other", &sealed).is_err());
 //! # });
 //! ```
 //!
 //! # Guarantees
-//! - AES-256-GCM, with the object's key in the store bound in: a value moved to another object cannot be read.
-//! - A value begins with `luthier:aesgcm:KEYID:`, so another key or algorithm can take over while old values stay readable.
-//!   What is not sealed (it begins with `{`) is read as it is.
+//! - Values are encrypted with AES-256-GCM. The object's store key is the associated data, so a
+//!   value that is moved to another object cannot be decrypted.
+//! - A value begins with `luthier:aesgcm:KEYID:`, so the key or algorithm can be rotated while old
+//!   values stay readable. An unencrypted value, which begins with `{`, is read as it is.
 //!
 //! # Caveats
-//! It helps against a copied store, not against who can read the key's file, such as root on a master. Objects are in clear
-//! in the server's memory.
+//! Encryption protects a copied store. It does not protect against a user who can read the key
+//! file, such as root on a server. Objects are in plaintext in the server's memory.
 
 use bytes::Bytes;
 use luthier_env::Env;
@@ -32,18 +33,18 @@ use std::{
 
 const PREFIX: &[u8] = b"luthier:aesgcm:";
 
-/// Seals and opens values. See the [module's page](self).
-pub struct Sealer {
+/// A set of keys that encrypts and decrypts stored values. See the [module documentation](self).
+pub struct Encryptor {
     env: Env,
-    /// The first seals; all open.
+    /// The keys with their IDs. The first encrypts; all decrypt.
     keys: Vec<(String, LessSafeKey)>,
     sealed: AtomicU64,
 }
 
-impl fmt::Debug for Sealer {
+impl fmt::Debug for Encryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ids: Vec<&str> = self.keys.iter().map(|(id, _)| id.as_str()).collect();
-        f.debug_struct("Sealer")
+        f.debug_struct("Encryptor")
             .field("keys", &ids)
             .finish_non_exhaustive()
     }
@@ -56,8 +57,8 @@ fn key(secret: &[u8; 32]) -> (String, LessSafeKey) {
     (id.collect(), LessSafeKey::new(key))
 }
 
-impl Sealer {
-    /// Seals with this key.
+impl Encryptor {
+    /// Creates an encryptor that encrypts with the AES-256 key `secret`.
     pub fn new(env: Env, secret: &[u8; 32]) -> Self {
         Self {
             env,
@@ -66,23 +67,36 @@ impl Sealer {
         }
     }
 
-    /// Opens also what an earlier key sealed.
+    /// Adds a key that is used only to decrypt, for key rotation.
+    ///
+    /// ```
+    /// use luthier_apiserver::encryption::Encryptor;
+    /// use luthier_env::Env;
+    ///
+    /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    /// # runtime.unwrap().block_on(async {
+    /// let env = Env::real();
+    /// let stored = Encryptor::new(env.clone(), &[1; 32]).seal(b"key", b"text");
+    /// let rotated = Encryptor::new(env, &[2; 32]).with_earlier_key(&[1; 32]);
+    /// assert_eq!(rotated.unseal(b"key", &stored)?, "text");
+    /// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+    /// ```
     #[must_use]
     pub fn with_earlier_key(mut self, secret: &[u8; 32]) -> Self {
         self.keys.push(key(secret));
         self
     }
 
-    /// Returns the id of the key that seals, which every sealed value shows.
+    /// Returns the ID of the encrypting key, which is part of each value's prefix.
     pub fn key_id(&self) -> &str {
         &self.keys[0].0
     }
 
-    /// What the store is given for `text` under `name`, the object's key there.
+    /// Encrypts `text` for storage under the store key `name`.
     pub fn seal(&self, name: &[u8], text: &[u8]) -> Bytes {
         let (id, key) = &self.keys[0];
         let mut nonce = [0; NONCE_LEN];
-        // random in production; in a simulation each draw needs a name of its own
+        // The nonce is random in production. In a simulation each draw needs a unique name.
         let count = self.sealed.fetch_add(1, Relaxed);
         self.env.secret(&format!("nonce {count}"), &mut nonce);
         let mut body = text.to_vec();
@@ -98,10 +112,10 @@ impl Sealer {
             .into()
     }
 
-    /// The text of a value of the store.
+    /// Decrypts the value stored under `name`. An unencrypted value is returned unchanged.
     ///
     /// # Errors
-    /// If the key is not known, or the value was changed or moved.
+    /// If the key is unknown, or the value was modified or moved to another object.
     pub fn unseal(&self, name: &[u8], value: &Bytes) -> Result<Bytes, String> {
         let Some(rest) = value.strip_prefix(PREFIX) else {
             return Ok(value.clone());
@@ -125,12 +139,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn values_of_an_earlier_key_and_unsealed_ones_stay_readable() {
+    async fn values_of_earlier_key_and_plaintext_values_stay_readable() {
         let env = Env::simulated(1);
-        let old = Sealer::new(env.clone(), &[1; 32]);
+        let old = Encryptor::new(env.clone(), &[1; 32]);
         let value = old.seal(b"k", b"text");
         assert_ne!(value, old.seal(b"k", b"text"), "no nonce comes twice");
-        let new = Sealer::new(env, &[2; 32]);
+        let new = Encryptor::new(env, &[2; 32]);
         assert!(
             new.unseal(b"k", &value)
                 .unwrap_err()
@@ -142,14 +156,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_damaged_value_is_refused_at_any_length() {
-        let sealer = Sealer::new(Env::simulated(1), &[1; 32]);
-        let value = sealer.seal(b"k", b"text");
+    async fn truncated_or_modified_value_is_rejected() {
+        let encryptor = Encryptor::new(Env::simulated(1), &[1; 32]);
+        let value = encryptor.seal(b"k", b"text");
         for end in PREFIX.len()..value.len() {
-            assert!(sealer.unseal(b"k", &value.slice(..end)).is_err(), "{end}");
+            assert!(
+                encryptor.unseal(b"k", &value.slice(..end)).is_err(),
+                "{end}"
+            );
         }
         let mut changed = value.to_vec();
         *changed.last_mut().unwrap() ^= 1;
-        assert!(sealer.unseal(b"k", &changed.into()).is_err());
+        assert!(encryptor.unseal(b"k", &changed.into()).is_err());
     }
 }

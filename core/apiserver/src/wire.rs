@@ -1,4 +1,4 @@
-//! Other forms of objects than JSON: YAML, and the protobuf of built-in kinds.
+//! Wire formats other than JSON: YAML, and protobuf for built-in kinds.
 
 pub(crate) mod protobuf;
 mod yaml;

@@ -1,19 +1,23 @@
-//! Merging an applied configuration into an object, and what it says it owns.
+//! Merges an applied configuration into an object, and computes the fields that it owns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::set::{Element, Set};
-use super::{Relation, Value, element, field_type, relation};
+use super::{Relation, TypedValue, element, field_type, relation};
 use crate::limits::MAX_PROBLEMS;
 use crate::patch::go_text;
 use crate::schema::{Field, ListKind, Schema, Shape, TypeId};
-use crate::tree::{At, FieldIndex, Kind as Form, Tree};
+use crate::tree::{FieldIndex, Kind as Form, NodeId, Tree};
 
-/// What a configuration owns: its values, and the items of its lists and maps.
+/// Returns the paths that a configuration owns: its values, and the items of its lists and maps.
 ///
 /// # Errors
-/// Where it does not fit the schema, in words that follow `failed to create typed patch object (..): `.
-pub(super) fn owned<'a>(schema: &Schema, of: TypeId, config: Value<'a>) -> Result<Set<'a>, String> {
+/// The schema mismatch, as the text that follows `failed to create typed patch object (..): `.
+pub(super) fn owned<'a>(
+    schema: &Schema,
+    of: TypeId,
+    config: TypedValue<'a>,
+) -> Result<Set<'a>, String> {
     let mut walk = Owned {
         schema,
         path: Vec::new(),
@@ -33,7 +37,7 @@ struct Owned<'s, 'a> {
 }
 
 impl<'a> Owned<'_, 'a> {
-    fn value(&mut self, of: TypeId, granular: bool, value: Value<'a>) -> Set<'a> {
+    fn value(&mut self, of: TypeId, granular: bool, value: TypedValue<'a>) -> Set<'a> {
         let mut set = Set::default();
         if value.form() == Form::Null {
             return set;
@@ -112,8 +116,8 @@ impl<'a> Owned<'_, 'a> {
     }
 }
 
-/// What was expected instead of the value, if it has the wrong form.
-fn mismatch(shape: &Shape, value: Value<'_>) -> Option<String> {
+/// Describes the expected form if the value has another.
+fn mismatch(shape: &Shape, value: TypedValue<'_>) -> Option<String> {
     let form = value.form();
     let printed = || {
         let text = go_text(value.tree, value.at);
@@ -147,10 +151,10 @@ fn mismatch(shape: &Shape, value: Value<'_>) -> Option<String> {
     }
 }
 
-/// Merges a configuration into an object: what it says replaces, what it does not say stays.
+/// Merges a configuration into an object. Its fields replace the object's; other fields stay.
 pub(super) fn merge(schema: &Schema, of: TypeId, object: &mut Tree, config: &Tree) {
     let at = object.root();
-    merge_at(schema, of, false, object, at, Value::root(config));
+    merge_at(schema, of, false, object, at, TypedValue::root(config));
 }
 
 fn merge_at(
@@ -158,10 +162,10 @@ fn merge_at(
     of: TypeId,
     granular: bool,
     object: &mut Tree,
-    at: At,
-    config: Value<'_>,
+    at: NodeId,
+    config: TypedValue<'_>,
 ) {
-    // `null` lists no fields or items, so it leaves those that are there, as `{}` and `[]` do
+    // `null` lists no fields or items, so it leaves those that are there, as `{}` and `[]` do.
     let has_parts = !matches!(
         relation(schema, of, granular, object.kind(at)),
         Relation::Leaf
@@ -188,21 +192,22 @@ fn merge_at(
     }
 }
 
-/// Merges items by their keys. Items of the object alone keep their place; the order of items that both have is the
-/// configuration's.
+/// Merges list items by their keys. Items only in the object keep their position; items in both
+/// follow the configuration's order.
 fn merge_items(
     schema: &Schema,
     item: TypeId,
     list: &ListKind,
     object: &mut Tree,
-    at: At,
-    config: Value<'_>,
+    at: NodeId,
+    config: TypedValue<'_>,
 ) {
-    let ours: Vec<(Option<Element<'static>>, At)> = object
+    let ours: Vec<(Option<Element<'static>>, NodeId)> = object
         .items(at)
         .map(|at| {
             (
-                element(schema, item, list, Value { tree: object, at }).map(Element::into_owned),
+                element(schema, item, list, TypedValue { tree: object, at })
+                    .map(Element::into_owned),
                 at,
             )
         })
@@ -211,7 +216,7 @@ fn merge_items(
         .items()
         .map(|value| (element(schema, item, list, value), value))
         .collect();
-    // reversed, so that the first item of a key wins
+    // Reversed, so that the first item of a key wins.
     let first_of_key = ours
         .iter()
         .rev()
@@ -224,7 +229,7 @@ fn merge_items(
         |key: &Option<Element<'_>>| item_key(key).is_some_and(|key| their_keys.contains(key));
     let mut merged = BTreeSet::new();
     let mut order = Vec::with_capacity(ours.len() + theirs.len());
-    // items that both have come in the configuration's order; `next` is the one that is due
+    // Items that both have come in the configuration's order; `next` is the one that is due.
     let mut shared = theirs.iter().filter(|(key, _)| in_ours(key).is_some());
     let mut next = shared.next();
     let (mut left, mut right) = (ours.iter().peekable(), theirs.iter().peekable());
@@ -271,7 +276,8 @@ fn same(a: &Option<Element<'_>>, b: &Option<Element<'_>>) -> bool {
     item_key(a).is_some() && item_key(a) == item_key(b)
 }
 
-/// Removes from an object what a manager applied before, unless it is in `owned`, which all managers own now.
+/// Removes from an object what a manager applied before, unless it is in `owned`, which all
+/// managers own now.
 pub(super) fn prune(
     schema: &Schema,
     of: TypeId,
@@ -288,7 +294,7 @@ fn prune_at(
     of: TypeId,
     granular: bool,
     object: &mut Tree,
-    at: At,
+    at: NodeId,
     last: &Set<'_>,
     owned: Option<&Set<'_>>,
 ) {
@@ -297,7 +303,7 @@ fn prune_at(
     let relation = relation(schema, of, granular, object.kind(at));
     while let Some(child) = next {
         next = object.next(child);
-        let value = Value {
+        let value = TypedValue {
             tree: object,
             at: child,
         };
@@ -325,9 +331,9 @@ fn prune_at(
             continue;
         };
         let owned = owned.and_then(|owned| owned.get(&element));
-        // a known field counts as applied, and as owned, when something in it is
+        // A known field counts as applied, and as owned, when something in it is.
         let within = |set: &Set<'_>| set.member || field.is_some() && !set.children.is_empty();
-        // no configuration can own an empty list of items, so none gives it up either
+        // No configuration can own an empty list of items, so none can release it either.
         let is_ownable = field.is_none()
             || object.kind(child) != Form::Array
             || !object.is_empty(child)

@@ -1,11 +1,12 @@
-//! Who owns which field: `metadata.managedFields` and server-side apply.
+//! Field ownership: `metadata.managedFields` and server-side apply.
 //!
-//! Every writer is a manager; what it wrote is a [`Set`] of paths. [`update`] follows a plain write, which takes every field
-//! that it changes. [`apply`](fn@apply) merges a configuration into the object, removes what the same manager applied before and now
-//! leaves out, and refuses to change what others own, unless it is forced to.
+//! Every writer is a manager and owns a [`Set`] of paths. [`update`] records an ordinary write,
+//! which takes ownership of every field that it changes. [`apply`](fn@apply) merges a configuration
+//! into the object, removes the fields that the same manager applied before and now omits, and
+//! rejects changes to other managers' fields unless it is forced.
 //!
-//! Sets are read from the text of `fieldsV1` when they are needed and written back as text; the rest of the time they are
-//! part of the object's bytes. An update that changes nothing reads none of them.
+//! Sets are parsed from `fieldsV1` on demand and written back as text; otherwise they stay part of
+//! the object's bytes. An update that changes nothing parses none of them.
 
 mod apply;
 mod compare;
@@ -23,18 +24,18 @@ pub use update::update;
 
 use crate::kinds::Kind;
 use crate::schema::{Field, ListKind, Schema, Shape, TypeId};
-use crate::tree::{At, Kind as Form, Tree};
+use crate::tree::{Kind as Form, NodeId, Tree};
 
 use set::Element;
 
 /// A node with the tree that it is in.
 #[derive(Clone, Copy)]
-pub(crate) struct Value<'a> {
+pub(crate) struct TypedValue<'a> {
     tree: &'a Tree,
-    at: At,
+    at: NodeId,
 }
 
-impl<'a> Value<'a> {
+impl<'a> TypedValue<'a> {
     fn root(tree: &'a Tree) -> Self {
         Self {
             tree,
@@ -72,18 +73,18 @@ impl<'a> Value<'a> {
     }
 }
 
-/// How a value is owned.
+/// The granularity at which a value is owned.
 #[derive(Clone, Copy)]
 enum Relation<'a> {
-    /// As a whole
+    /// The value is owned as a whole.
     Leaf,
-    /// Field by field; the type of fields that the schema does not name
+    /// Each field is owned separately. Holds the type of fields that the schema does not name.
     Fields(Option<TypeId>),
-    /// Item by item
+    /// Each item is owned separately.
     Items(TypeId, &'a ListKind),
 }
 
-/// How a value of this type is owned; untyped values are what they look like.
+/// Returns the ownership granularity of a type. For an untyped value it follows from the JSON form.
 fn relation(schema: &Schema, of: TypeId, granular: bool, form: Form) -> Relation<'_> {
     match schema.shape(of) {
         Shape::Struct { atomic, .. } if !atomic || granular => {
@@ -102,7 +103,7 @@ fn relation(schema: &Schema, of: TypeId, granular: bool, form: Form) -> Relation
     }
 }
 
-/// The type of a field, and whether it is owned field by field though its type says otherwise.
+/// Returns the type of a field, and whether the field overrides that type with granular ownership.
 fn field_type(
     schema: &Schema,
     of: TypeId,
@@ -115,12 +116,12 @@ fn field_type(
     }
 }
 
-/// How an item of a list is known: by its key fields, or by its value.
+/// Returns the path element that identifies a list item: its key fields, or its value.
 fn element<'a>(
     schema: &Schema,
     item: TypeId,
     list: &ListKind,
-    value: Value<'a>,
+    value: TypedValue<'a>,
 ) -> Option<Element<'a>> {
     let ListKind::Map(keys) = list else {
         let mut text = b"v:".to_vec();
@@ -157,7 +158,7 @@ fn element<'a>(
         .flatten()
 }
 
-/// Fields that a write through this path cannot change, and so does not own.
+/// Returns the fields that a write through this subresource cannot change, and so does not own.
 fn ignored(kind: &Kind, subresource: &str) -> Vec<&'static [&'static str]> {
     let mut fields: Vec<&'static [&'static str]> = match subresource {
         "" if kind.subresource("status").is_some() => vec![&["status"]],

@@ -22,7 +22,7 @@ fn kind(plural: &str) -> std::sync::Arc<Kind> {
     table.resource("", "v1", plural).unwrap().clone()
 }
 
-/// `manager: fields` for each entry.
+/// Returns `manager: fields` for each entry.
 fn owners(object: &Tree) -> Vec<String> {
     let Some(entries) = object.path(&["metadata", "managedFields"]) else {
         return Vec::new();
@@ -36,7 +36,7 @@ fn owners(object: &Tree) -> Vec<String> {
 }
 
 #[test]
-fn who_creates_owns_what_is_there_defaults_too() {
+fn creator_owns_all_fields_including_defaults() {
     let kind = kind("pods");
     let mut pod = tree(
         r#"{"metadata":{"name":"p","labels":{"a":"b"}},"spec":{"containers":[{"name":"c","image":"i:1"}]}}"#,
@@ -49,7 +49,7 @@ fn who_creates_owns_what_is_there_defaults_too() {
 }
 
 #[test]
-fn a_plain_write_takes_what_it_changes() {
+fn update_takes_ownership_of_changed_fields() {
     let kind = kind("configmaps");
     let mut old = tree(r#"{"data":{"a":"1","b":"2"},"metadata":{"name":"c"}}"#);
     update(&kind, None, &mut old, &manager("m", false), NOW);

@@ -1,23 +1,38 @@
-//! Who asks: client certificates, service account tokens, bootstrap tokens, tokens of one's own; nobody, when there is none.
+//! Authentication by client certificate, service account token, bootstrap token or static token.
 //!
 //! ```
-//! use luthier_apiserver::{Identity, authentication::Authenticator};
+//! use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator};
+//! use luthier_env::Env;
 //! use luthier_pki::TokenKey;
+//! use luthier_store::MemoryStore;
+//! use std::sync::Arc;
 //!
-//! let key = std::sync::Arc::new(TokenKey::generate().unwrap());
-//! let who = Authenticator::new(key).with_token("a long secret", Identity::admin());
-//! # let _ = who;
+//! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+//! let authenticator = Authenticator::new(Arc::new(TokenKey::generate()?))
+//!     .with_token("a long secret", Identity::admin());
+//!
+//! let env = Env::real();
+//! let store = Arc::new(MemoryStore::new(&env));
+//! let api = ApiServer::builder(env, store).with_authenticator(authenticator).build().await?;
+//!
+//! // The cluster publishes the key that verifies its service account tokens.
+//! let request = http::Request::get("/openid/v1/jwks").body(Vec::new())?;
+//! let keys: serde_json::Value = api.client(Identity::admin()).request(request).await?;
+//! assert_eq!(keys["keys"][0]["alg"], "ES256");
+//! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 //!
 //! # Guarantees
-//! - A bearer token that nobody knows is refused (401), never taken for nobody. A request without credentials is
-//!   `system:anonymous` and meets authorisation like any other.
+//! - An unknown bearer token is rejected with 401; it never falls back to anonymous access. A
+//!   request without credentials runs as `system:anonymous` and is authorized like any other.
 //! - A client certificate is checked for expiry at each request, also on an open connection.
-//! - A service account token ends with its account, and with the pod, secret or node it is bound to.
-//! - Impersonation needs a right to it, for every part of the identity asked for.
+//! - A service account token becomes invalid when its account is deleted, or the pod, Secret or
+//!   node that it is bound to.
+//! - Impersonation needs a permission forevery part of the requested identity.
 //!
 //! # Caveats
-//! Tokens are checked at every request (some 0.1 ms); nothing is remembered, so nothing outlives its object.
+//! Tokens are verified on every request (about 0.1 ms). Results are not cached, so a token does not
+//! outlive its object.
 
 mod account;
 mod bootstrap_token;
@@ -35,20 +50,21 @@ use crate::{
     status::{Result, Status},
 };
 use http::{HeaderMap, header};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_pki::{Subject, TokenKey, Validity};
 use ring::digest::{SHA256, digest};
 use std::{borrow::Cow, fmt, sync::Arc};
 
-/// In `extra`: which credential it was.
-const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
+/// The key in [`Identity::extra`] that identifies the credential used.
+const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 
-/// Finds out who asks. See the [module's page](self).
+/// The authenticator of an API server. See the [module documentation](self).
 pub struct Authenticator {
     key: Arc<TokenKey>,
     issuer: String,
     audiences: Vec<String>,
-    /// Hash of a token, so that comparing takes the same time whatever it is; and whose it is.
+    /// Static tokens and their identities. Tokens are hashed so that the time of a comparison
+    /// reveals nothing about them.
     tokens: Vec<([u8; 32], Identity)>,
 }
 
@@ -60,22 +76,22 @@ impl fmt::Debug for Authenticator {
     }
 }
 
-/// Who a token is, and for which audiences it is good here.
+/// The identity behind a valid token, and the requested audiences that the token is valid for.
 #[derive(Debug)]
-struct Known {
+struct Authenticated {
     identity: Identity,
     audiences: Vec<String>,
 }
 
-fn hashed(token: &str) -> [u8; 32] {
+fn sha256(token: &str) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(digest(&SHA256, token.as_bytes()).as_ref());
     out
 }
 
 impl Authenticator {
-    /// Signs and checks service account tokens with `key`. The issuer, and the only audience, is
-    /// `https://kubernetes.default.svc.cluster.local`.
+    /// Creates an authenticator that signs and verifies service account tokens with `key`. The
+    /// issuer, and the only audience, is `https://kubernetes.default.svc.cluster.local`.
     pub fn new(key: Arc<TokenKey>) -> Self {
         Self {
             key,
@@ -86,7 +102,7 @@ impl Authenticator {
         .with_issuer("https://kubernetes.default.svc.cluster.local")
     }
 
-    /// With another issuer, which becomes the only audience too.
+    /// Sets the issuer of service account tokens, which also becomes the only audience.
     #[must_use]
     pub fn with_issuer(mut self, url: impl Into<String>) -> Self {
         self.issuer = url.into();
@@ -94,18 +110,18 @@ impl Authenticator {
         self
     }
 
-    /// With a bearer token that stands for `identity` for as long as the server runs.
+    /// Adds a static bearer token that authenticates as `identity` for as long as the server runs.
     #[must_use]
     pub fn with_token(mut self, token: &str, identity: Identity) -> Self {
-        self.tokens.push((hashed(token), identity));
+        self.tokens.push((sha256(token), identity));
         self
     }
 
-    /// Who asks. `certificate` (DER) was verified during the handshake.
+    /// Authenticates a request. `certificate` (DER) was verified during the TLS handshake.
     pub(crate) fn identify(
         &self,
         view: &View,
-        now: Wall,
+        now: WallTime,
         headers: &HeaderMap,
         certificate: Option<&[u8]>,
     ) -> Result<Identity> {
@@ -133,15 +149,15 @@ impl Authenticator {
         }
     }
 
-    /// Who a bearer token is, if it is good for one of `audiences`; else why not.
+    /// Authenticates a bearer token for one of `audiences`, or returns the reason for rejecting it.
     fn by_token(
         &self,
         view: &View,
-        now: Wall,
+        now: WallTime,
         token: &str,
         audiences: &[String],
-    ) -> std::result::Result<Known, String> {
-        let hash = hashed(token);
+    ) -> std::result::Result<Authenticated, String> {
+        let hash = sha256(token);
         let own = || {
             let shared = self.audiences.iter().filter(|a| audiences.contains(a));
             shared.cloned().collect::<Vec<_>>()
@@ -156,7 +172,7 @@ impl Authenticator {
         };
         match own() {
             none if none.is_empty() => Err("the token is for other audiences".into()),
-            audiences => Ok(Known {
+            audiences => Ok(Authenticated {
                 identity,
                 audiences,
             }),
@@ -164,7 +180,8 @@ impl Authenticator {
     }
 }
 
-/// The bearer token of a request. Other schemes and empty tokens count as none, as upstream has it.
+/// Returns the bearer token of a request. As in Kubernetes, other schemes and empty tokens are
+/// ignored.
 fn bearer(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim();
     let (scheme, token) = value.split_once(' ')?;
@@ -185,7 +202,7 @@ fn by_certificate(der: &[u8]) -> Option<(Identity, Validity)> {
         .map(|b| format!("{b:02x}"))
         .collect();
     let id = format!("X509SHA256={hex}");
-    who.extra.insert(CREDENTIAL.into(), vec![id]);
+    who.extra.insert(CREDENTIAL_ID_KEY.into(), vec![id]);
     Some((who, validity))
 }
 

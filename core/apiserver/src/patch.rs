@@ -1,8 +1,8 @@
-//! The three patches of Kubernetes, each on the tree of the object it changes: [`json`] (RFC 6902), [`merge`] (RFC 7386)
-//! and [`strategic`], which knows from the schema which lists are merged and by what key.
+//! The three patch types of Kubernetes, applied to a tree: [`json`] (RFC 6902), [`merge`] (RFC
+//! 7386) and [`strategic`], which takes list merge keys from the schema.
 //!
-//! They behave as clients have seen them behave, quirks included: those are listed where they are made. What comes out is
-//! not checked against the schema yet; [`decode`](crate::schema::decode) does that next.
+//! They reproduce Kubernetes' behaviour including its quirks, which each function lists. The result
+//! is not checked against the schema; [`decode`](crate::schema::decode) does that next.
 
 mod budget;
 mod json;
@@ -16,10 +16,10 @@ pub use merge::merge;
 pub use request::{Patch, patched};
 pub use strategic::strategic;
 
-use crate::tree::{At, Kind, Tree};
+use crate::tree::{Kind, NodeId, Tree};
 
-/// A value as Go prints it, which some messages show: `map[a:1 b:[x y]]`.
-pub(crate) fn go_text(tree: &Tree, at: At) -> String {
+/// Returns a value as Go prints it, which some messages show: `map[a:1 b:[x y]]`.
+pub(crate) fn go_text(tree: &Tree, at: NodeId) -> String {
     match tree.kind(at) {
         Kind::Null => "<nil>".to_owned(),
         Kind::Bool => tree.bool(at).unwrap_or_default().to_string(),
