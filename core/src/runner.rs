@@ -130,7 +130,7 @@ pub struct ShutdownReport {
 /// # tokio::runtime::Builder::new_current_thread().enable_time()
 /// #     .start_paused(true).build().unwrap().block_on(async {
 /// let (mut runner, stop) = (Runner::new(Env::simulated(1)), Cancel::new());
-/// runner.service("graceful", |_, cancel| cancel.cancelled());
+/// runner.service("graceful", |_, cancel| async move { cancel.cancelled().await });
 /// runner.service("stuck", |_, _| std::future::pending::<()>());
 /// stop.cancel();
 /// assert_eq!(runner.run(stop).await.stragglers, ["stuck"]);

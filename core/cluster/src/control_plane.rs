@@ -117,7 +117,7 @@ impl ControlPlane {
             match task.await {
                 Ok(report) => combined.stragglers.extend(report.stragglers),
                 Err(error) => {
-                    tracing::error!("a control plane component stopped unexpectedly: {error}")
+                    tracing::error!("a control plane component stopped unexpectedly: {error}");
                 }
             }
         }

@@ -3,7 +3,7 @@
 /// ```
 /// use luthier_kube::ApiError;
 ///
-/// let status = r#"{"code": 409, "reason": "AlreadyExists"}"#;
+/// let status = r#"{"code": 409, "reason": "AlreadyExists", "message": "exists"}"#;
 /// let error = kube::Error::Api(serde_json::from_str(status).unwrap());
 /// assert!(error.is_already_exists() && !error.is_conflict());
 /// ```
