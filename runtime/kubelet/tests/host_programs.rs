@@ -13,7 +13,9 @@ use kube::{
 use luthier_apiserver::{ApiServer, Identity, nodes::TlsDialer};
 use luthier_env::Env;
 use luthier_kubelet::{API_SERVER_USER, Kubelet};
-use luthier_pki::{Authority, ServerIdentity, Template, client_config, server_config};
+use luthier_pki::{
+    CertificateAuthority, CertificateTemplate, ServerIdentity, client_config, server_config,
+};
 use luthier_runtime::{ContainerRuntime, ProcessOptions, ProcessRuntime};
 use luthier_store::MemoryStore;
 use serde_json::{Value, json};
@@ -85,7 +87,7 @@ fn main() {
 struct Node {
     env: Env,
     api: ApiServer,
-    authority: Authority,
+    authority: CertificateAuthority,
     client: Client,
     kubelet: Option<Kubelet>,
     runtime: ProcessRuntime,
@@ -99,7 +101,7 @@ impl Node {
     async fn start(dir: &Path) -> Self {
         let env = Env::real();
         let store = Arc::new(MemoryStore::new(&env));
-        let authority = Authority::create(&env, "test").unwrap();
+        let authority = CertificateAuthority::create(&env, "test").unwrap();
         let client = client_tls(&env, &authority, API_SERVER_USER);
         let api = ApiServer::builder(env.clone(), store)
             .with_dialer(TlsDialer::new(client))
@@ -138,7 +140,7 @@ impl Node {
                 .await
                 .unwrap();
         }
-        let template = Template::kubelet_server("n1", ["127.0.0.1"]);
+        let template = CertificateTemplate::kubelet_server("n1", ["127.0.0.1"]);
         let certificate = self.authority.issue(&self.env, &template).unwrap();
         let certificate = ServerIdentity::new(&certificate).unwrap();
         let authority = self.authority.certificate_pem();
@@ -207,8 +209,10 @@ impl Node {
 }
 
 /// Returns the TLS configuration with which `user` connects to the kubelet.
-fn client_tls(env: &Env, authority: &Authority, user: &str) -> rustls::ClientConfig {
-    let own = authority.issue(env, &Template::client(user)).unwrap();
+fn client_tls(env: &Env, authority: &CertificateAuthority, user: &str) -> rustls::ClientConfig {
+    let own = authority
+        .issue(env, &CertificateTemplate::client(user))
+        .unwrap();
     client_config(env, authority.certificate_pem(), Some(&own)).unwrap()
 }
 

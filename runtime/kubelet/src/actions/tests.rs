@@ -181,7 +181,7 @@ fn failed_start_reports_error_then_back_off_and_is_retried() {
     let mut sync_state = PodSyncState::default();
     let failure = StartFailure {
         first: StatusReason::new("ErrImagePull", "no such image"),
-        expected: StatusReason::new("ImagePullBackOff", ""),
+        then: StatusReason::new("ImagePullBackOff", ""),
         at: seconds(NOW),
         wait: Duration::from_secs(10),
     };
