@@ -270,8 +270,8 @@ impl Builder {
     }
 
     /// Makes the dialer trust the serving certificates that `cluster` and
-    /// [`CertificateAuthority::for_nodes`](luthier_pki::CertificateAuthority::for_nodes) issue. Call it after
-    /// [`with_dialer`](Self::with_dialer).
+    /// [`CertificateAuthority::for_nodes`](luthier_pki::CertificateAuthority::for_nodes) issue.
+    /// Call it after [`with_dialer`](Self::with_dialer).
     ///
     /// # Errors
     /// If the CA for nodes cannot be derived.
