@@ -43,13 +43,13 @@ fn main() -> ExitCode {
 
 fn run(args: &[&str]) -> BenchResult {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    if matches!(args, ["--serve", what, ..] if *what != "constants") {
+    if matches!(args, ["--serve", role, ..] if *role != "constants") {
         runtime.worker_threads(EtcdServer::worker_threads()); // As in `luthier etcd`.
     }
     runtime.enable_all().build()?.block_on(async {
         let env = Env::real();
         match args {
-            ["--serve", what @ ..] => servers::serve(&env, what).await,
+            ["--serve", rest @ ..] => servers::serve(&env, rest).await,
             ["--download", url] => tails::download(&env, url).await,
             args => measure(&env, args).await,
         }

@@ -67,9 +67,9 @@ pub(crate) fn temp_dir() -> std::io::Result<tempfile::TempDir> {
 impl Server {
     pub(crate) async fn start(env: &Env, kind: Kind<'_>) -> BenchResult<Self> {
         let dir = temp_dir()?;
-        let own = async |what: &str, dirs: &[&Path]| -> BenchResult<_> {
+        let own = async |role: &str, dirs: &[&Path]| -> BenchResult<_> {
             let mut command = Command::new(std::env::current_exe()?);
-            let mut process = Process::spawn(command.args(["--serve", what]).args(dirs))?;
+            let mut process = Process::spawn(command.args(["--serve", role]).args(dirs))?;
             let url = process.line(env).await?;
             Ok((process, url))
         };
@@ -165,8 +165,8 @@ fn etcd(dir: &Path) -> BenchResult<(Process, String)> {
 }
 
 /// Runs a server child process, which prints its URL when it is ready.
-pub(crate) async fn serve(env: &Env, what: &[&str]) -> BenchResult {
-    let store = match what {
+pub(crate) async fn serve(env: &Env, args: &[&str]) -> BenchResult {
+    let store = match args {
         ["constants"] => None,
         ["alone", dir] => Some(Arc::new(
             RaftStore::open(env, dir, Options::default()).await?,

@@ -255,7 +255,7 @@ fn mutual_tls_config(authority: &Authority, server: &Credentials) -> Arc<ServerC
 }
 
 #[tokio::test]
-async fn mutual_tls_rejects_clients_without_a_trusted_certificate() {
+async fn with_tls_only_owners_of_certificates_get_in() {
     let env = Env::real();
     let authority = Authority::create(&env, "etcd").expect("the CA is created");
     let issue = |template: &Template| {
@@ -274,8 +274,8 @@ async fn mutual_tls_rejects_clients_without_a_trusted_certificate() {
             options.with_tls(Arc::new(tls.expect("the TLS configuration is valid"))),
         )
     };
-    let ours = issue(&Template::client("luthier"));
-    let store = connect(Some(&ours))
+    let trusted = issue(&Template::client("luthier"));
+    let store = connect(Some(&trusted))
         .await
         .expect("the client is authenticated");
     store.put("k", "v").await.expect("the write succeeds");

@@ -168,10 +168,10 @@ async fn txn_events_are_delivered_exactly_once() -> Fallible {
     live.watch(b'k', 1).await?;
     let mut expected = vec![client.put("k0", "").await?.0];
     for n in 0..40 {
-        let gone = Delete::new(KeyRange::one(format!("k{n}")));
+        let delete = Delete::new(KeyRange::one(format!("k{n}")));
         let txn = Txn::new()
             .then(Put::new(format!("k{}", n + 1), ""))
-            .then(gone);
+            .then(delete);
         expected.extend([client.txn(txn).await?.revision.0; 2]);
         if n == 20 {
             late.watch(b'k', 1).await?;

@@ -110,8 +110,8 @@ async fn watches_on_one_stream_are_separated_by_id() {
         watch_id: 7,
     }))
     .await;
-    let gone = t.next().await;
-    assert!(gone.canceled && gone.watch_id == 7 && gone.compact_revision == 0);
+    let canceled = t.next().await;
+    assert!(canceled.canceled && canceled.watch_id == 7 && canceled.compact_revision == 0);
     s.put("b", "3").await;
     s.put("a", "1").await;
     let r = t.next().await;
