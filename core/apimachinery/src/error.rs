@@ -28,6 +28,8 @@ pub enum ErrorKind {
     Duration,
     /// The input is not a valid cron schedule.
     Schedule,
+    /// The input is not a valid resource quantity.
+    Quantity,
     /// The input is not the name of a known time zone.
     TimeZone,
 }

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`duration`] | `1h30m`, `-1.5s` | Go's `time.ParseDuration` |
 //! | [`cron`] | `*/5 8-18 * * mon-fri`, `@daily` | `robfig/cron` v3, as CronJobs use it |
+//! | [`quantity`] | `100m`, `1.5Gi`, `2e3` | Kubernetes' `resource.Quantity` |
 //!
 //! ```
 //! use luthier_apimachinery::{cron, duration};
@@ -30,5 +31,6 @@
 pub mod cron;
 pub mod duration;
 mod error;
+pub mod quantity;
 
 pub use error::{Error, ErrorKind};

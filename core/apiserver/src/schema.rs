@@ -18,9 +18,9 @@
 mod arena;
 mod decode;
 mod defaults;
-pub(crate) mod quantity;
 pub(crate) mod time;
 
+pub(crate) use luthier_apimachinery::quantity;
 pub use arena::Builder;
 pub(crate) use decode::{
     MessageStyle, decode_base64, decode_in, drop_mistyped, normal_base64, word, zero,

@@ -78,34 +78,8 @@ fn div_ceil_clamped(amount: i128, by: i128) -> i64 {
     rounded.clamp(limits.0, limits.1) as i64
 }
 
-#[rustfmt::skip]
-const SUFFIXES: &[(&str, i128, i32)] = &[
-    ("n", 10, -9), ("u", 10, -6), ("m", 10, -3), ("", 10, 0),
-    ("k", 10, 3), ("M", 10, 6), ("G", 10, 9), ("T", 10, 12), ("P", 10, 15), ("E", 10, 18),
-    ("Ki", 2, 10), ("Mi", 2, 20), ("Gi", 2, 30), ("Ti", 2, 40), ("Pi", 2, 50), ("Ei", 2, 60),
-];
-
 fn parse(text: &str) -> Option<i128> {
-    let (sign, text) = match text.strip_prefix('-') {
-        Some(rest) => (-1, rest),
-        None => (1, text.strip_prefix('+').unwrap_or(text)),
-    };
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
-    let (number, suffix) = text.split_at(end.unwrap_or(text.len()));
-    let (int, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if int.len() + fraction.len() == 0 || int.len() + fraction.len() > 30 {
-        return None;
-    }
-    let digits: i128 = format!("{int}{fraction}").parse().ok()?;
-    let (base, power): (i128, i32) = match SUFFIXES.iter().find(|s| s.0 == suffix) {
-        Some((_, base, power)) => (*base, *power),
-        None => (10, suffix.strip_prefix(['e', 'E'])?.parse().ok()?),
-    };
-    let factor = base.checked_pow(power.unsigned_abs())?;
-    let (numerator, denominator) = if power < 0 { (1, factor) } else { (factor, 1) };
-    let denominator = denominator.checked_mul(10_i128.checked_pow(fraction.len() as u32)?)?;
-    let amount = digits.checked_mul(NANOS_PER_UNIT)?.checked_mul(numerator)?;
-    Some(sign * (amount / denominator + i128::from(amount % denominator != 0)))
+    luthier_apimachinery::quantity::parse(text)?.checked_nano()
 }
 
 #[cfg(test)]

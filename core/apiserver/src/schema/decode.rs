@@ -456,7 +456,7 @@ fn normal_quantity(tree: &Tree, at: NodeId, thousandths: bool) -> Result<Option<
         .str(at)
         .or_else(|| tree.number(at).map(Into::into))
         .unwrap_or_default();
-    let normal = quantity::normal(text.trim())?;
+    let normal = quantity::canonicalize(text.trim()).map_err(|e| e.to_string())?;
     if thousandths && let Some(rounded) = quantity::rounded(text.trim()) {
         return Ok(Some(rounded));
     }

@@ -1,8 +1,18 @@
-//! Canonicalizes resource quantities such as `100m` and `2Gi` as Kubernetes does.
+//! Resource quantities such as `100m` and `2Gi`, parsed and canonicalized as Kubernetes does.
+//!
+//! ```
+//! use luthier_apimachinery::quantity;
+//!
+//! assert_eq!(quantity::canonicalize("1024Mi")?, "1Gi");
+//! assert_eq!(quantity::parse("250m").map(|q| q.nano()), Some(250_000_000));
+//! # Ok::<(), luthier_apimachinery::Error>(())
+//! ```
 
+use crate::{Error, ErrorKind};
 use std::borrow::Cow;
 
-pub(crate) const FORMAT: &str =
+/// The message for text that does not have the form of a quantity.
+pub const FORMAT: &str =
     "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'";
 const NUMERIC: &str = "unable to parse numeric part of quantity";
 const SUFFIX: &str = "unable to parse quantity's suffix";
@@ -11,7 +21,7 @@ const MAX_EXPONENT: i64 = 1000;
 
 /// A quantity: `value` times ten to the power of `scale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Quantity {
+pub struct Quantity {
     value: i128,
     scale: i32,
     style: Style,
@@ -46,22 +56,29 @@ const BINARY: [(&str, u32); 6] = [
 ];
 
 /// Returns a quantity in canonical form.
-pub(crate) fn normal(text: &str) -> Result<Cow<'_, str>, String> {
-    let (quantity, as_it_is) = read(text)?;
-    Ok(if as_it_is {
+///
+/// # Errors
+///
+/// If the text is not a quantity, or its exponent exceeds 1000.
+pub fn canonicalize(text: &str) -> Result<Cow<'_, str>, Error> {
+    let parsed = read(text).map_err(|message| Error::new(ErrorKind::Quantity, text, message));
+    let (quantity, is_canonical) = parsed?;
+    Ok(if is_canonical {
         Cow::Borrowed(text)
     } else {
         Cow::Owned(quantity.to_string())
     })
 }
 
-/// Parses a quantity for arithmetic.
-pub(crate) fn parse(text: &str) -> Option<Quantity> {
+/// Parses a quantity for arithmetic. Returns `None` where [`canonicalize`] returns an error.
+pub fn parse(text: &str) -> Option<Quantity> {
     read(text).ok().map(|(quantity, _)| quantity)
 }
 
 /// Returns a quantity in canonical form, rounded up to thousandths, as resource lists store it.
-pub(crate) fn rounded(text: &str) -> Option<String> {
+///
+/// Returns `None` if the text needs no rounding or is not a quantity.
+pub fn rounded(text: &str) -> Option<String> {
     let (mut quantity, _) = read(text).ok()?;
     if quantity.scale >= -3 {
         return None;
@@ -149,15 +166,18 @@ fn interpret(suffix: &str) -> Option<(i32, u32, Style)> {
 
 impl Quantity {
     /// Returns the value in billionths, the smallest unit. Values beyond 10^29 are clamped.
-    pub(crate) fn nano(&self) -> i128 {
-        let power = 10i128.checked_pow((self.scale + 9).max(0) as u32);
-        power
-            .and_then(|p| self.value.checked_mul(p))
-            .unwrap_or(i128::MAX * self.value.signum())
+    pub fn nano(&self) -> i128 {
+        self.checked_nano().unwrap_or(i128::MAX * self.value.signum())
+    }
+
+    /// Returns the value in billionths, or `None` if that overflows.
+    pub fn checked_nano(&self) -> Option<i128> {
+        let power = 10i128.checked_pow((self.scale + 9).max(0) as u32)?;
+        self.value.checked_mul(power)
     }
 
     /// Returns a quantity of `nano` billionths in the style of this one, such as `Mi` for `512Mi`.
-    pub(crate) fn with_nano(&self, nano: i128) -> Self {
+    pub fn with_nano(&self, nano: i128) -> Self {
         let whole = nano % 1_000_000_000 == 0;
         Self {
             value: if whole { nano / 1_000_000_000 } else { nano },
@@ -165,6 +185,7 @@ impl Quantity {
             style: self.style,
         }
     }
+
     fn round_up(&mut self, scale: i32) {
         while self.scale < scale {
             let rest = self.value % 10;
@@ -246,11 +267,11 @@ mod tests {
             ("-5", "-5"),
             ("0.1Ki", "102400m"),
         ] {
-            assert_eq!(normal(text).as_deref(), Ok(written), "{text}");
+            assert_eq!(canonicalize(text).as_deref(), Ok(written), "{text}");
         }
-        assert_eq!(normal("x").unwrap_err(), FORMAT);
-        assert_eq!(normal("1Zi").unwrap_err(), FORMAT);
-        assert_eq!(normal("1KK").unwrap_err(), SUFFIX);
+        assert_eq!(canonicalize("x").unwrap_err().to_string(), FORMAT);
+        assert_eq!(canonicalize("1Zi").unwrap_err().to_string(), FORMAT);
+        assert_eq!(canonicalize("1KK").unwrap_err().to_string(), SUFFIX);
     }
 
     #[test]
