@@ -24,7 +24,7 @@ pub(crate) struct DataDir {
 /// Name of the file that records the cluster ID of the store.
 pub(crate) const CLUSTER_ID_FILE: &str = "cluster";
 
-/// Reads the cluster ID from a [`CLUSTER_ID_FILE`] file.
+/// Reads the cluster ID from a [`CLUSTER_ID_FILE`].
 pub(crate) fn recorded_cluster(file: &Path) -> Option<u64> {
     u64::from_str_radix(std::fs::read_to_string(file).ok()?.trim(), 16).ok()
 }

@@ -31,7 +31,7 @@ pub(crate) fn fingerprints(env: &Env, pki: &PkiDir) -> [(&'static str, String); 
     ]
 }
 
-/// Returns the shared keys that `dir` lacks.
+/// Returns the shared key files that are missing from `dir`.
 pub(crate) fn missing(dir: &Path) -> Vec<&'static str> {
     let mut files = vec![AUTHORITY, TOKEN_KEY, SEALING_KEY];
     files.retain(|file| !dir.join(file).exists());
