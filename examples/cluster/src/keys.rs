@@ -101,8 +101,8 @@ pub(crate) async fn check_secrets(store: &dyn Store, encryptor: &Encryptor, dir:
     Err(refusal(dir, &[SEALING_KEY]))
 }
 
-/// Moves the Secrets that `encryptor` cannot decrypt out of the API's key range, so that their names
-/// can be reused, and restores quarantined ones that it can. Runs after a key change.
+/// Moves the Secrets that `encryptor` cannot decrypt out of the API's key range, so that their
+/// names can be reused, and restores quarantined ones that it can. Runs after a key change.
 pub(crate) async fn quarantine_secrets(
     store: &dyn Store,
     encryptor: &Encryptor,
