@@ -1,11 +1,13 @@
-//! `cargo xtask bench`: a release build, and what it can do. The measuring is in `bench/`, so that tests never wait for that build.
-//! Those named in `ALONE` build only their own crates, which takes less.
+//! `cargo xtask bench`: builds a release and runs benchmarks.
+//!
+//! Most benchmarks are in the crate `xtask/bench`, so that running tests never builds them. Those
+//! in `STANDALONE` build only their own crate, which is quicker.
 
 use crate::{Outcome, test::root};
 use std::process::Command;
 
-/// What is measured without the rest, and the crate and its example that do it.
-const ALONE: &[(&str, &str, &str)] = &[
+/// Benchmarks that are examples of another crate: name, package and example.
+const STANDALONE: &[(&str, &str, &str)] = &[
     ("sched", "luthier-sched", "speed"),
     ("store", "luthier-store-etcd", "beside-etcd"),
 ];
@@ -16,15 +18,16 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         command.args(args).current_dir(root());
         command
     };
-    let alone = args.split_first().and_then(|(first, rest)| {
-        let (_, package, example) = ALONE.iter().find(|(name, ..)| name == first)?;
+    let standalone = args.split_first().and_then(|(first, rest)| {
+        let (_, package, example) = STANDALONE.iter().find(|(name, ..)| name == first)?;
         let mut run = cargo(&["run", "--release", "--package", package]);
         run.args(["--example", example, "--"]).args(rest);
         Some(vec![run])
     });
-    let steps = alone.unwrap_or_else(|| {
+    let steps = standalone.unwrap_or_else(|| {
         let both = ["--package", "luthier-cli", "--package", "luthier-bench"];
-        // Not `cargo run`: for one package alone cargo would choose other features, and build everything again
+        // Not `cargo run`: for a single package, cargo would select other features and rebuild
+        // everything.
         let mut run = Command::new(root().join("target/release/luthier-bench"));
         run.args(args);
         vec![

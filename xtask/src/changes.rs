@@ -9,7 +9,7 @@ use std::{
 };
 
 /// Files that affect the build of every crate.
-const GLOBAL: &[&str] = &[
+const WORKSPACE_FILES: &[&str] = &[
     "Cargo.toml",
     "Cargo.lock",
     "clippy.toml",
@@ -56,11 +56,15 @@ pub(crate) fn members(root: &Path) -> Result<Vec<Member>, String> {
     members.ok_or_else(|| "cargo metadata lists a package outside the workspace".to_owned())
 }
 
-/// Crates are nested, so a file belongs to the deepest directory that holds it.
+/// Returns the members that contain `files`. Crates are nested, so a file belongs to the deepest
+/// directory that contains it.
 fn owners<'a>(members: &[Member], files: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let mut owners = BTreeSet::new();
     for file in files.into_iter().map(Path::new) {
-        if GLOBAL.iter().any(|global| file.starts_with(global)) {
+        if WORKSPACE_FILES
+            .iter()
+            .any(|global| file.starts_with(global))
+        {
             owners.extend(members);
         }
         let holders = members.iter().filter(|(_, dir)| file.starts_with(dir));

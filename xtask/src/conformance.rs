@@ -25,8 +25,8 @@ const USAGE: &str = "usage: cargo xtask conformance --suite FILE --images DIR [O
   --luthier FILE   the binary to test [a release build]
   --output DIR     logs and reports [target/conformance]";
 
-/// Set in the process that runs inside the namespaces, to the binary under test.
-const INSIDE: &str = "LUTHIER_CONFORMANCE_BINARY";
+/// Environment variable with the binary under test. It is set only inside the namespaces.
+const BINARY_ENV_VAR: &str = "LUTHIER_CONFORMANCE_BINARY";
 const NODES: usize = 2;
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ struct Args {
 
 pub(crate) fn run(words: &[String]) -> Outcome {
     let args = Args::parse(words)?;
-    match env::var_os(INSIDE) {
+    match env::var_os(BINARY_ENV_VAR) {
         Some(luthier) => run_suite(&args, luthier.as_ref()),
         None => enter_namespaces(&args, words),
     }
@@ -120,7 +120,9 @@ fn enter_namespaces(args: &Args, words: &[String]) -> luthier_lab::Outcome {
         .arg(env::current_exe()?)
         .arg("conformance")
         .args(words);
-    inside.env(INSIDE, luthier).env("LUTHIER_TOOLS", tools.dir);
+    inside
+        .env(BINARY_ENV_VAR, luthier)
+        .env("LUTHIER_TOOLS", tools.dir);
     for name in ["http_proxy", "https_proxy", "all_proxy"] {
         inside.env_remove(name).env_remove(name.to_uppercase());
     }

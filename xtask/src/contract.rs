@@ -1,7 +1,9 @@
-//! `cargo xtask contract`: which implementation keeps which clause of its trait's contract, as their own tests find it.
+//! `cargo xtask contract`: runs the contract tests of every trait implementation and prints the
+//! results as tables.
 //!
-//! A test that holds an implementation to a clause says so on a line `CLAUSE trait | implementation | verdict | clause`.
-//! `liar` is the implementation that breaks just this clause, to show that it is noticed.
+//! A test reports a result on stderr as `CLAUSE trait | implementation | result | test case`. The
+//! implementation `liar` is deliberately faulty: it violates exactly that test case, which shows
+//! that the case can fail.
 
 use crate::{Outcome, test::root};
 use std::{
@@ -9,7 +11,7 @@ use std::{
     process::Stdio,
 };
 
-/// The crates whose tests hold something to a contract; the tests have `contract` in their names.
+/// Crates that run contract tests. These tests have `contract` in their names.
 const PACKAGES: &[&str] = &[
     "luthier-core",
     "luthier-store",
@@ -24,10 +26,11 @@ const PACKAGES: &[&str] = &[
     "luthier-example-redb-journal",
     "luthier-example-custom-orchestrator",
 ];
-const LIAR: &str = "liar";
-const WIDTH: usize = 80;
-/// For the names of clauses, even if the table is wider then.
-const LEAST_ROOM: usize = 40;
+/// The implementation name under which tests report a deliberately faulty implementation.
+const FAULTY: &str = "liar";
+const TABLE_COLUMNS: usize = 80;
+/// Minimum width of the column of test case names, even if the table then exceeds its width.
+const MIN_NAME_COLUMNS: usize = 40;
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     if !matches!(args, [] | [_]) || args.iter().any(|a| a != "--table") {
@@ -46,11 +49,11 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|e| e.to_string())?;
-    let lines = BufReader::new(child.stderr.take().expect("it is piped")).lines();
+    let lines = BufReader::new(child.stderr.take().expect("stderr should be piped")).lines();
     let (mut contracts, mut skipped) = (vec![], vec![]);
     for line in lines.map_while(Result::ok) {
-        if let Some(clause) = line.strip_prefix("CLAUSE ") {
-            note(&mut contracts, clause).ok_or_else(|| format!("what is this? {line}"))?;
+        if let Some(case) = line.strip_prefix("CLAUSE ") {
+            record(&mut contracts, case).ok_or_else(|| format!("malformed CLAUSE line: {line}"))?;
         } else if let Some(what) = line.strip_prefix("SKIPPED ") {
             skipped.push(what.to_owned());
         } else {
@@ -64,97 +67,100 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let mut unproven = vec![];
     for contract in &contracts {
         println!("{}", contract.table());
-        let mine = contract.clauses.iter().filter(|c| c.of(LIAR).is_none());
-        unproven.extend(mine.map(|c| format!("{}: {}", contract.name, c.name)));
+        let without_fault = contract
+            .cases
+            .iter()
+            .filter(|c| c.result_of(FAULTY).is_none());
+        unproven.extend(without_fault.map(|c| format!("{}: {}", contract.name, c.name)));
     }
-    println!("yes: it holds   -: not offered   NO: broken");
-    println!("liar: an implementation made to break this one clause, and caught at it");
+    println!("yes: passed   -: not supported   NO: failed");
+    println!("liar: a deliberately faulty implementation, which this test case must catch");
     for what in skipped {
         println!("skipped: {what}");
     }
-    let clauses: usize = contracts.iter().map(|c| c.clauses.len()).sum();
-    println!("{} contracts, {clauses} clauses", contracts.len());
+    let cases: usize = contracts.iter().map(|c| c.cases.len()).sum();
+    println!("{} contracts, {cases} test cases", contracts.len());
     if !unproven.is_empty() {
         let list = unproven.join("\n  ");
-        return Err(format!("no liar was caught at\n  {list}"));
+        return Err(format!("no faulty implementation was caught by\n  {list}"));
     }
-    if !status.success() || clauses == 0 {
-        return Err("a contract is broken, see above".to_owned());
+    if !status.success() || cases == 0 {
+        return Err("contract tests failed or did not run; see the output above".to_owned());
     }
     Ok(())
 }
 
-/// A trait's contract, and who was held to it.
+/// The test cases of one trait, and the implementations that ran them.
 #[derive(Debug)]
 struct Contract {
     name: String,
     implementations: Vec<String>,
-    clauses: Vec<Clause>,
+    cases: Vec<TestCase>,
 }
 
 #[derive(Debug)]
-struct Clause {
+struct TestCase {
     name: String,
-    /// By implementation.
-    verdicts: Vec<(String, String)>,
+    /// Pairs of implementation and result.
+    results: Vec<(String, String)>,
 }
 
-impl Clause {
-    fn of(&self, implementation: &str) -> Option<&str> {
-        let mut all = self.verdicts.iter();
-        let (_, verdict) = all.find(|(i, _)| i == implementation)?;
-        Some(verdict)
+impl TestCase {
+    fn result_of(&self, implementation: &str) -> Option<&str> {
+        let mut all = self.results.iter();
+        let (_, result) = all.find(|(i, _)| i == implementation)?;
+        Some(result)
     }
 }
 
-/// Adds what a line says. `None`: it says nothing.
-fn note(contracts: &mut Vec<Contract>, line: &str) -> Option<()> {
+/// Records the result in a `CLAUSE` line. Returns `None` if the line is malformed.
+fn record(contracts: &mut Vec<Contract>, line: &str) -> Option<()> {
     let mut parts = line.splitn(4, " | ");
     let (name, implementation) = (parts.next()?, parts.next()?.to_owned());
-    let (verdict, clause) = (parts.next()?.to_owned(), parts.next()?.replace('_', " "));
+    let (result, case) = (parts.next()?.to_owned(), parts.next()?.replace('_', " "));
     let at = contracts.iter().position(|c| c.name == name);
     let at = at.unwrap_or_else(|| {
         contracts.push(Contract {
             name: name.to_owned(),
             implementations: vec![],
-            clauses: vec![],
+            cases: vec![],
         });
         contracts.len() - 1
     });
     let contract = &mut contracts[at];
     if !contract.implementations.contains(&implementation) {
         contract.implementations.push(implementation.clone());
-        contract.implementations.sort_by_key(|i| i == LIAR); // last
+        contract.implementations.sort_by_key(|i| i == FAULTY); // The faulty one goes last.
     }
-    let at = contract.clauses.iter().position(|c| c.name == clause);
+    let at = contract.cases.iter().position(|c| c.name == case);
     let at = at.unwrap_or_else(|| {
-        contract.clauses.push(Clause {
-            name: clause,
-            verdicts: vec![],
+        contract.cases.push(TestCase {
+            name: case,
+            results: vec![],
         });
-        contract.clauses.len() - 1
+        contract.cases.len() - 1
     });
-    let verdicts = &mut contract.clauses[at].verdicts;
-    match verdicts.iter_mut().find(|(i, _)| *i == implementation) {
-        None => verdicts.push((implementation, verdict)),
-        // Tried in two settings, as on two disks: it has to hold in both
-        Some((_, before)) if before == "yes" => *before = verdict,
+    let results = &mut contract.cases[at].results;
+    match results.iter_mut().find(|(i, _)| *i == implementation) {
+        None => results.push((implementation, result)),
+        // A case that runs in two settings, such as on two disks, must pass in both.
+        Some((_, before)) if before == "yes" => *before = result,
         Some(_) => {}
     }
     Some(())
 }
 
 impl Contract {
-    /// A row for each clause, a column for each implementation.
+    /// Formats a table with a row for each test case and a column for each implementation.
     fn table(&self) -> String {
         let columns: Vec<usize> = self
             .implementations
             .iter()
             .map(|i| i.len().max(6))
             .collect();
-        let room = WIDTH
+        let room = TABLE_COLUMNS
             .saturating_sub(columns.iter().map(|c| c + 2).sum())
-            .max(LEAST_ROOM);
+            .max(MIN_NAME_COLUMNS);
         let row = |first: &str, cells: &mut dyn Iterator<Item = &str>| {
             let cells = cells.zip(&columns).map(|(cell, w)| format!("  {cell:w$}"));
             let row = format!("{first:room$}{}", cells.collect::<String>());
@@ -162,10 +168,10 @@ impl Contract {
         };
         let heads = &mut self.implementations.iter().map(String::as_str);
         let mut text = row(&self.name, heads);
-        for clause in &self.clauses {
-            let mut lines = wrap(&clause.name, room - 2);
+        for case in &self.cases {
+            let mut lines = wrap(&case.name, room - 2);
             let cells = self.implementations.iter();
-            let mut cells = cells.map(|i| clause.of(i).unwrap_or(""));
+            let mut cells = cells.map(|i| case.result_of(i).unwrap_or(""));
             text += &row(&format!("  {}", lines.remove(0)), &mut cells);
             lines.iter().for_each(|l| text += &format!("    {l}\n"));
         }
@@ -173,12 +179,13 @@ impl Contract {
     }
 }
 
-/// Breaks `text` into lines of at most `width`; those after the first are to be set in by two more.
+/// Breaks `text` into lines of at most `width` bytes. Lines after the first leave room for an
+/// indent of two.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
         let room = if lines.len() == 1 { width } else { width - 2 };
-        let line = lines.last_mut().expect("there is one");
+        let line = lines.last_mut().expect("`lines` starts with one line");
         if line.is_empty() {
             *line += word;
         } else if line.len() + 1 + word.len() <= room {
@@ -195,10 +202,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_with_many_implementations_grows_wider() {
+    fn table_with_many_implementations_keeps_every_column() {
         let mut contracts = vec![];
         for n in 0..20 {
-            note(
+            record(
                 &mut contracts,
                 &format!("Store | store {n} | yes | keys_end"),
             )
@@ -208,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_fits_a_terminal_and_has_the_liar_last() {
+    fn table_wraps_long_names_and_puts_the_faulty_implementation_last() {
         let mut contracts = vec![];
         for line in [
             "Store | liar | caught | a_key_that_is_written_twice_in_one_transaction_is_refused_at_once",
@@ -216,7 +223,7 @@ mod tests {
             "Store | raft, somewhere | yes | keys_end",
             "Store | raft, somewhere | - | keys_end",
         ] {
-            note(&mut contracts, line).expect("it is well formed");
+            record(&mut contracts, line).expect("the line should parse");
         }
         let want = "\
 Store                                            memory  raft, somewhere  liar

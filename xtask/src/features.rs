@@ -1,5 +1,5 @@
-//! Checks that `cargo test -p CRATE` builds each dependency with the features of the whole workspace,
-//! and so reuses its artifacts.
+//! Checks that `cargo test -p CRATE` builds each dependency with the features of the whole
+//! workspace, and so reuses its artifacts.
 
 use crate::{Outcome, changes};
 use luthier_lab::output;

@@ -4,8 +4,8 @@ use crate::{Outcome, test::root};
 use std::{fs, path::Path, process::Command};
 
 const USAGE: &str = "usage: cargo xtask fuzz json|yaml|protobuf|patch|selector|spdy [SECONDS]";
-/// Bounds inputs, and fails one that takes 10 s or 1 GB.
-const LIMITS: [&str; 3] = ["-max_len=4096", "-timeout=10", "-rss_limit_mb=1024"];
+/// libFuzzer flags that limit an input to 4 KiB, and fail one that takes 10 s or 1 GiB.
+const LIBFUZZER_LIMITS: [&str; 3] = ["-max_len=4096", "-timeout=10", "-rss_limit_mb=1024"];
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let (target, seconds) = match args {
@@ -35,7 +35,11 @@ pub(crate) fn run(args: &[String]) -> Outcome {
             "--sanitizer=none",
             "--dev",
         ]);
-        command.arg(target).arg(&corpus).arg("--").args(LIMITS);
+        command
+            .arg(target)
+            .arg(&corpus)
+            .arg("--")
+            .args(LIBFUZZER_LIMITS);
         command.current_dir(&root);
         command
     };

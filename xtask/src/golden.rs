@@ -1,16 +1,16 @@
-//! Replays recorded exchanges with Kubernetes against a server, and counts what is the same.
+//! `cargo xtask golden`: replays recorded Kubernetes API exchanges against a server, and counts the
+//! scenarios whose responses match.
 
 mod compare;
 mod digest;
 mod http;
-mod own;
-mod places;
+mod placeholders;
 mod scenario;
+mod standalone;
 
 use compare::short;
 use flate2::read::GzDecoder;
 use http::{Client, Server};
-use own::Own;
 use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -19,6 +19,7 @@ use rustls::{
 };
 use scenario::Scenario;
 use serde_json::json;
+use standalone::StandaloneServer;
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -32,7 +33,7 @@ const USAGE: &str = "cargo xtask golden apiserver [--server URL] [--token T | --
     [--program FILE: the server alone, built before] [--at-least N: fewer that pass are a failure]
 cargo xtask golden scheduler [--dir DIR] [--feature NAME,..] [--json FILE] [--at-least N]";
 
-/// What was asked for.
+/// The command-line options of `golden apiserver`.
 #[derive(Debug, Default)]
 struct Options {
     dir: Option<PathBuf>,
@@ -79,7 +80,7 @@ impl Options {
                 "--at-least" => {
                     o.at_least = value
                         .parse()
-                        .map_err(|_| format!("--at-least: `{value}` is no number"))?;
+                        .map_err(|_| format!("--at-least: `{value}` is not a number"))?;
                 }
                 _ => return Err(format!("unknown option {flag}\n{USAGE}")),
             }
@@ -87,87 +88,92 @@ impl Options {
         Ok(o)
     }
 
-    fn wants(&self, s: &Scenario) -> bool {
+    fn selects(&self, s: &Scenario) -> bool {
         (self.areas.is_empty() || self.areas.contains(&s.area))
-            && (self.names.is_empty() || self.names.iter().any(|n| fits(n, &s.name)))
+            && (self.names.is_empty() || self.names.iter().any(|n| matches_pattern(n, &s.name)))
     }
 }
 
-/// Whether `name` is what `pattern` says, in which `*` is any text.
-fn fits(pattern: &str, name: &str) -> bool {
+/// Returns whether `name` matches `pattern`, in which `*` matches any text.
+fn matches_pattern(pattern: &str, name: &str) -> bool {
     match pattern.split_once('*') {
         None => pattern == name,
         Some((start, rest)) => name.strip_prefix(start).is_some_and(|name| {
-            (0..=name.len()).any(|at| name.is_char_boundary(at) && fits(rest, &name[at..]))
+            (0..=name.len())
+                .any(|at| name.is_char_boundary(at) && matches_pattern(rest, &name[at..]))
         }),
     }
 }
 
-/// `cargo xtask golden`
+/// Runs `cargo xtask golden`.
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     match args.split_first() {
         Some((what, args)) if what == "apiserver" => apiserver(args),
         Some((what, args)) if what == "scheduler" => scheduler(args),
-        _ => Err(format!("what is to be replayed?\n{USAGE}")),
+        _ => Err(format!("expected `apiserver` or `scheduler`\n{USAGE}")),
     }
 }
 
-/// Where records lie unless `--dir` says otherwise.
-fn records(of: &str) -> PathBuf {
+/// Returns the directory of a component's recordings, used when `--dir` is not given.
+fn recordings_dir(of: &str) -> PathBuf {
     let golden = std::env::var_os("LUTHIER_GOLDEN").map(PathBuf::from);
     let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/golden");
     golden.unwrap_or_else(beside).join(of)
 }
 
-/// `cargo xtask golden scheduler`: a program of the scheduler's own crate, so that this one stays light.
+/// Runs `cargo xtask golden scheduler`. The replay is an example of the scheduler's crate, so that
+/// xtask does not depend on that crate.
 fn scheduler(args: &[String]) -> Result<(), String> {
     let mut command = crate::cargo();
     command.args(["run", "--quiet", "--package", "luthier-sched-kube"]);
     command.args(["--features", "golden", "--example", "golden", "--"]);
     if !args.iter().any(|a| a == "--dir") {
-        command.arg("--dir").arg(records("scheduler"));
+        command.arg("--dir").arg(recordings_dir("scheduler"));
     }
     let status = command.args(args).status().map_err(|e| e.to_string())?;
     if status.success() {
         Ok(())
     } else {
-        Err("the replay did not come to its end".into())
+        Err(format!("the scheduler replay failed: {status}"))
     }
 }
 
-/// `cargo xtask golden apiserver`
+/// Runs `cargo xtask golden apiserver`.
 pub(crate) fn apiserver(args: &[String]) -> Result<(), String> {
     let mut options = Options::parse(args)?;
-    let dir = options.dir.clone().unwrap_or_else(|| records("apiserver"));
+    let dir = options
+        .dir
+        .clone()
+        .unwrap_or_else(|| recordings_dir("apiserver"));
     let mut scenarios = load(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
-    scenarios.retain(|s| options.wants(s));
+    scenarios.retain(|s| options.selects(s));
     scenarios.sort_by(|a, b| (&a.area, &a.name).cmp(&(&b.area, &b.name)));
     if scenarios.is_empty() {
         return Err(format!("no such scenario in {}", dir.display()));
     }
-    let own = match options.server {
+    let standalone = match options.server {
         Some(_) => None,
-        None => Some(Own::start(options.program.as_deref())?),
+        None => Some(StandaloneServer::start(options.program.as_deref())?),
     };
-    if let Some(own) = &own {
-        options.server = Some(own.url.clone());
-        options.token = Some(own.token.clone());
+    if let Some(standalone) = &standalone {
+        options.server = Some(standalone.url.clone());
+        options.token = Some(standalone.token.clone());
     }
     let url = options.server.as_deref().unwrap_or_default();
     let mut client = Client::new(server(url, &options)?);
     let mut seed = [0; 8];
     getrandom::fill(&mut seed).map_err(|e| e.to_string())?;
-    let mut chance = luthier_env::Rng::new(u64::from_le_bytes(seed));
+    let mut rng = luthier_env::Rng::new(u64::from_le_bytes(seed));
     let mut results = Vec::new();
     for s in &scenarios {
-        let namespace = format!("g{}", chance.text("abcdefghijkmnpqrstuvwxyz23456789", 7));
+        let namespace = format!("g{}", rng.text("abcdefghijkmnpqrstuvwxyz23456789", 7));
         results.push((s, scenario::run(&mut client, s, namespace, options.lenient)));
     }
     let mut areas = BTreeMap::<&str, [usize; 2]>::new();
     for (s, diff) in &results {
         areas.entry(&s.area).or_default()[usize::from(diff.is_some())] += 1;
         if let Some(d) = diff {
-            println!("FAIL {}/{}\n     {}", s.area, s.name, d.place);
+            println!("FAIL {}/{}\n     {}", s.area, s.name, d.location);
             println!(
                 "     want: {}\n     got:  {}",
                 short(&d.want),
@@ -185,7 +191,7 @@ pub(crate) fn apiserver(args: &[String]) -> Result<(), String> {
         let all = results.iter().map(|(s, diff)| {
             let first = diff
                 .as_ref()
-                .map(|d| json!({"where": d.place, "want": d.want, "got": d.got}));
+                .map(|d| json!({"where": d.location, "want": d.want, "got": d.got}));
             json!({"area": s.area, "scenario": s.name, "pass": diff.is_none(), "first": first})
         });
         let report = json!({"passed": passed, "failed": failed, "areas": areas, "results": all.collect::<Vec<_>>()});
@@ -194,14 +200,15 @@ pub(crate) fn apiserver(args: &[String]) -> Result<(), String> {
     println!("golden: {passed} passed, {failed} failed");
     if passed < options.at_least {
         return Err(format!(
-            "{passed} scenarios passed, {} did before",
+            "{passed} scenarios passed; expected at least {}",
             options.at_least
         ));
     }
     Ok(())
 }
 
-/// All scenarios of `*.jsonl.gz` and `*.jsonl` in a folder, or of one such file.
+/// Loads the scenarios from a `*.jsonl` or `*.jsonl.gz` file, or from all such files in a
+/// directory.
 fn load(path: &Path) -> std::io::Result<Vec<Scenario>> {
     if path.is_dir() {
         let mut found = Vec::new();
@@ -230,11 +237,13 @@ fn load(path: &Path) -> std::io::Result<Vec<Scenario>> {
 }
 
 fn server(url: &str, options: &Options) -> Result<Server, String> {
-    let (scheme, rest) = url.split_once("://").ok_or("--server wants a URL")?;
+    let (scheme, rest) = url
+        .split_once("://")
+        .ok_or("invalid --server: expected a URL")?;
     let rest = rest.trim_end_matches('/');
     let (host, port) = match rest.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => {
-            (host, port.parse().map_err(|_| "--server has no such port")?)
+            (host, port.parse().map_err(|_| "invalid port in --server")?)
         }
         _ => (rest, if scheme == "https" { 443 } else { 80 }),
     };
@@ -250,11 +259,11 @@ fn server(url: &str, options: &Options) -> Result<Server, String> {
     })
 }
 
-/// TLS with the client's certificate, if it has one, and without.
+/// Returns two TLS configurations: with the client certificate, if any, and without.
 fn tls(options: &Options) -> Result<[Arc<ClientConfig>; 2], String> {
     #[expect(
         deprecated,
-        reason = "ring builds with nothing but a C compiler; what the note misses is post-quantum key exchange"
+        reason = "ring needs only a C compiler; it lacks post-quantum key exchange"
     )]
     let provider = Arc::new(ring::default_provider());
     let begin = || {
@@ -274,7 +283,7 @@ fn tls(options: &Options) -> Result<[Arc<ClientConfig>; 2], String> {
         Ok::<_, String>(builder.with_root_certificates(roots))
     };
     let anonymous = begin()?.with_no_client_auth();
-    let own = match (&options.cert, &options.key) {
+    let authenticated = match (&options.cert, &options.key) {
         (Some(cert), key) => {
             let key = key.as_ref().unwrap_or(cert);
             let der =
@@ -285,7 +294,7 @@ fn tls(options: &Options) -> Result<[Arc<ClientConfig>; 2], String> {
         }
         _ => anonymous.clone(),
     };
-    Ok([Arc::new(own), Arc::new(anonymous)])
+    Ok([Arc::new(authenticated), Arc::new(anonymous)])
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -293,7 +302,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     all.map_err(|e| format!("{}: {e}", file.display()))
 }
 
-/// Believes any server: without `--ca` the one under test is whoever answers.
+/// A verifier that accepts any server certificate. It is used when `--ca` is not given.
 #[derive(Debug)]
 struct AnyServer(Arc<CryptoProvider>);
 

@@ -1,9 +1,9 @@
-//! Makes the API server's table of kinds from what Kubernetes publishes about its API.
+//! Generates the API server's table of kinds from Kubernetes' published API definitions.
 //!
 //! `cargo xtask kinds --openapi FILE... --discovery FILE... --types FILE... --out FILE` reads the
-//! OpenAPI v3 documents, the discovery documents and the declarations of the API types, and
-//! writes the facts that a server needs (names, scopes, verbs, field types, list keys, patch
-//! strategies, which fields are always present), one line a field, and no prose.
+//! OpenAPI v3 documents, the discovery documents and the Go declarations of the API types. It
+//! writes one line per field with what a server needs: names, scopes, verbs, field types, list
+//! keys, patch strategies, and which fields are always present. Descriptions are left out.
 
 mod declarations;
 
@@ -62,8 +62,8 @@ fn make(args: &[String]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// `K group version Kind plural singular scope key=value..`, and for each subresource
-/// `S name group/version/Kind verbs`.
+/// Writes `K group version Kind plural singular scope key=value..` for each resource, and
+/// `S name group/version/Kind verbs` for each subresource.
 fn write_resources(
     text: &mut String,
     document: &Value,
@@ -136,8 +136,8 @@ fn write_resources(
     Ok(())
 }
 
-/// `T name`, then a line for each field:
-/// `json-name type [!] [a] [p] [key=value..]`: required, always present, a pointer.
+/// Writes `T name`, then `json-name type [!] [a] [p] [key=value..]` for each field. `!` means
+/// required, `a` always present, and `p` a pointer.
 fn write_type(
     text: &mut String,
     name: &str,
@@ -201,7 +201,7 @@ fn write_type(
                 write!(text, " go={}", fact.go)?;
             }
             if !fact.values.is_empty() {
-                // words are parted by spaces, so those within one are written as `~`
+                // Spaces separate the columns, so a space within a value is written as `~`.
                 write!(text, " enum={}", fact.values.join("|").replace(' ', "~"))?;
             }
         }
@@ -227,7 +227,7 @@ fn write_type(
     Ok(())
 }
 
-/// The type of a property: a scalar, `[]T`, `{}T`, or the short name of a schema.
+/// Returns the type of a property: a scalar, `[]T`, `{}T`, or the short name of a schema.
 fn type_of(property: &Value) -> String {
     let reference = property["$ref"]
         .as_str()
@@ -251,7 +251,7 @@ fn type_of(property: &Value) -> String {
     }
 }
 
-/// How the declarations would name a type by default; only other names are written down.
+/// Returns the default Go name of a type. The table records only names that differ from it.
 fn go_name(kind: &str) -> String {
     if let Some(item) = kind.strip_prefix("[]") {
         return format!("[]{}", go_name(item));
@@ -269,7 +269,7 @@ fn go_name(kind: &str) -> String {
     }
 }
 
-/// Schema names without what all of them share.
+/// Strips the common prefix from a schema name.
 fn short(name: &str) -> &str {
     name.strip_prefix("io.k8s.api.")
         .or_else(|| name.strip_prefix("io.k8s."))

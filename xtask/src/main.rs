@@ -1,4 +1,4 @@
-//! What developers run: `cargo xtask test`, and the tools behind it.
+//! Developer commands: `cargo xtask test`, benchmarks, simulations and code generation.
 
 mod bench;
 mod changes;
@@ -17,54 +17,54 @@ mod tools;
 
 use std::process::ExitCode;
 
-/// A command by its name, with what it does in a line.
+/// A subcommand: its name, one-line description and entry point.
 struct Command(&'static str, &'static str, fn(&[String]) -> Outcome);
 type Outcome = Result<(), String>;
 
 const COMMANDS: &[Command] = &[
     Command(
         "test",
-        "format, lints, tests, docs and replays; test --quick [COMMIT]: only the crates that changed",
+        "check format, lints, tests, docs and replays; test --quick [COMMIT]: only the crates that changed",
         test::run,
     ),
     Command(
         "golden",
-        "recorded exchanges with Kubernetes, replayed: golden apiserver, golden scheduler",
+        "replay recorded Kubernetes exchanges: golden apiserver, golden scheduler",
         golden::run,
     ),
     Command(
         "bench",
-        "figures of this machine, in a release build: bench [NAME..] [--json FILE]",
+        "run benchmarks in a release build: bench [NAME..] [--json FILE]",
         bench::run,
     ),
     Command(
         "sweep",
-        "the store's simulator over many seeds: sweep FIRST..END [--threads N] [--log FILE], sweep SEED",
+        "run the store's simulator over many seeds: sweep FIRST..END [--threads N] [--log FILE], sweep SEED",
         sweep::run,
     ),
     Command(
         "simulate",
-        "histories of a whole cluster under faults: simulate FIRST..END [--threads N], simulate SEED",
+        "simulate a whole cluster under faults: simulate FIRST..END [--threads N], simulate SEED",
         simulate::run,
     ),
     Command(
         "fuzz",
-        "a cargo-fuzz target of the request decoders: fuzz TARGET [SECONDS]",
+        "fuzz a request decoder with cargo-fuzz: fuzz TARGET [SECONDS]",
         fuzz::run,
     ),
     Command(
         "contract",
-        "which implementation keeps which clause of its trait's contract: contract --table",
+        "run each trait's contract tests on every implementation: contract --table",
         contract::run,
     ),
     Command(
         "conformance",
-        "Kubernetes' conformance suite on two nodes: conformance --suite FILE --images DIR",
+        "run Kubernetes' conformance suite on two nodes: conformance --suite FILE --images DIR",
         conformance::run,
     ),
     Command(
         "kinds",
-        "the API server's table of kinds, from Kubernetes' published API",
+        "generate the API server's table of kinds from Kubernetes' published API",
         kinds::run,
     ),
 ];
@@ -90,8 +90,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Cargo, without the variables that it set for this program. Build scripts watch them, so with them a build here and one from the shell
-/// would each undo the other.
+/// Returns a cargo command without the variables that cargo set for this program. Build scripts
+/// track them, so builds from here and from the shell would otherwise invalidate each other.
 fn cargo() -> std::process::Command {
     let mut command = std::process::Command::new(env!("CARGO"));
     for (name, _) in std::env::vars_os() {

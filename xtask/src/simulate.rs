@@ -1,4 +1,4 @@
-//! `cargo xtask simulate`: histories of a whole cluster over many seeds, in a release build.
+//! `cargo xtask simulate`: simulates a whole cluster over many seeds, in a release build.
 
 use crate::Outcome;
 

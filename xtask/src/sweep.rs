@@ -1,4 +1,4 @@
-//! `cargo xtask sweep`: the store's simulator over many seeds, in a fully optimised build.
+//! `cargo xtask sweep`: runs the store's simulator over many seeds, in a fully optimized build.
 
 use crate::Outcome;
 

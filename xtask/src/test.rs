@@ -1,4 +1,4 @@
-//! `cargo xtask test`: everything that must hold before a change lands, in one build.
+//! `cargo xtask test`: runs every check that must pass before a change is merged.
 
 use crate::{Outcome, changes, features, tools};
 use std::{
@@ -9,8 +9,9 @@ use std::{
     time::Instant,
 };
 
-/// The crates that a stranger may take alone, and an example of it: light, and without any Kubernetes type.
-const LIGHT: &[&str] = &[
+/// Crates that must be usable alone, with few dependencies and no Kubernetes types: the trait
+/// crates, luthier-env, and one example that uses them.
+const LIGHTWEIGHT_CRATES: &[&str] = &[
     "luthier-env",
     "luthier-core",
     "luthier-store",
@@ -19,11 +20,12 @@ const LIGHT: &[&str] = &[
     "luthier-net",
     "luthier-example-own-store",
 ];
-const MOST_PACKAGES: usize = 40;
-/// The areas of records that are replayed here, and how many of their scenarios must pass. `cargo xtask golden apiserver` has them all.
-const REPLAYED: (&str, &str) = ("authz,crud,discovery,patch,ssa,validation", "297");
-/// How many recorded decisions of kube-scheduler must be ours too: all.
-const DECISIONS: &str = "1179";
+const PACKAGE_COUNT_LIMIT: usize = 40;
+/// The areas of API recordings that are replayed, and the number of scenarios that must pass.
+/// `cargo xtask golden apiserver` replays all areas.
+const API_REPLAY: (&str, &str) = ("authz,crud,discovery,patch,ssa,validation", "297");
+/// The number of recorded kube-scheduler decisions that must match, which is all of them.
+const MIN_MATCHING_DECISIONS: &str = "1179";
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let root = root();
@@ -55,16 +57,16 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         .map_or_else(|| root.join("../shared/golden"), PathBuf::from);
     #[expect(
         clippy::disallowed_methods,
-        reason = "a developer's tool tells real time"
+        reason = "measures the real duration of each step"
     )]
     let mut step = |name: &str, work: &mut dyn FnMut(&mut Vec<String>) -> Outcome| {
         println!("\n== {name}");
-        let begun = Instant::now();
+        let started = Instant::now();
         let result = work(&mut skipped);
         println!(
             "== {name}: {} after {} s",
             if result.is_ok() { "ok" } else { "FAILED" },
-            begun.elapsed().as_secs()
+            started.elapsed().as_secs()
         );
         failed.extend(result.err().map(|why| format!("{name}: {why}")));
     };
@@ -77,23 +79,23 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         c
     };
     step("format", &mut |s| {
-        watch(&mut cargo(&["fmt", "--all", "--check"]), s)
+        run_command(&mut cargo(&["fmt", "--all", "--check"]), s)
     });
     step("lints", &mut |s| {
         let mut clippy = cargo(&["clippy", "--all-targets"]);
-        watch(clippy.args(&scope).args(["--", "-D", "warnings"]), s)
+        run_command(clippy.args(&scope).args(["--", "-D", "warnings"]), s)
     });
     let nextest = tools::on_path("cargo-nextest");
     step("tests", &mut |s| {
         if !nextest {
             println!("cargo-nextest is not installed, so test binaries run one after another");
             let mut test = cargo(&["test", "--no-fail-fast"]);
-            return watch(test.args(&scope), s);
+            return run_command(test.args(&scope), s);
         }
         let report = root.join("target/nextest/default/junit.xml");
         let _ = fs::remove_file(&report);
         let mut nextest = cargo(&["nextest", "run", "--no-tests=warn"]);
-        let result = watch(nextest.args(&scope), s);
+        let result = run_command(nextest.args(&scope), s);
         s.extend(skips(&fs::read_to_string(report).unwrap_or_default()));
         result
     });
@@ -103,28 +105,30 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     if nextest {
         step("examples in the docs", &mut |s| {
             let mut test = cargo(&["test", "--doc", "--workspace", "--no-fail-fast"]);
-            watch(&mut test, s)
+            run_command(&mut test, s)
         });
     }
-    step("light crates stay light", &mut |_| light(&root));
+    step("dependencies of the trait crates", &mut |_| {
+        check_lightweight(&root)
+    });
     step("one set of features", &mut |_| features::check(&root));
     step("docs", &mut |s| {
-        watch(
+        run_command(
             cargo(&["doc", "--workspace", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings"),
             s,
         )
     });
-    step("recorded answers of Kubernetes", &mut |s| {
+    step("recorded responses of Kubernetes", &mut |s| {
         if !golden.join("apiserver").is_dir() {
             s.push(format!(
-                "the API server's replay: no records in {}",
+                "the API server's replay: no recordings in {}",
                 golden.display()
             ));
             return Ok(());
         }
-        let (areas, passed) = REPLAYED;
+        let (areas, passed) = API_REPLAY;
         let dir = golden.join("apiserver").display().to_string();
-        // built with the tests
+        // The test build has already built this example.
         let program = root
             .join("target/debug/examples/alone")
             .display()
@@ -145,12 +149,12 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         let dir = golden.join("scheduler");
         if !dir.is_dir() {
             let dir = dir.display();
-            s.push(format!("the scheduler's replay: no records in {dir}"));
+            s.push(format!("the scheduler's replay: no recordings in {dir}"));
             return Ok(());
         }
         let mut replay = Command::new(root.join("target/debug/examples/golden"));
         replay.arg("--dir").arg(dir);
-        watch(replay.args(["--at-least", DECISIONS]), s)
+        run_command(replay.args(["--at-least", MIN_MATCHING_DECISIONS]), s)
     });
     summarize(skipped, &failed)
 }
@@ -180,30 +184,31 @@ fn skips(report: &str) -> Vec<String> {
     reasons.map(|r| r.replace("&apos;", "'")).collect()
 }
 
-/// The folder of the workspace.
+/// Returns the root directory of the workspace.
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("xtask lies in the workspace")
+        .expect("xtask should be inside the workspace")
         .to_owned()
 }
 
-/// Runs a command, shows what it prints, and keeps the lines in which tests say that they did not run.
-fn watch(command: &mut Command, skipped: &mut Vec<String>) -> Outcome {
+/// Runs a command, passes its output through, and appends the reason of each `SKIPPED` line to
+/// `skipped`.
+fn run_command(command: &mut Command, skipped: &mut Vec<String>) -> Outcome {
     let mut child = command
         .stdin(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|e| e.to_string())?;
-    let mut lines = BufReader::new(child.stderr.take().expect("it is piped"));
+    let mut lines = BufReader::new(child.stderr.take().expect("stderr should be piped"));
     let (mut line, mut out) = (vec![], std::io::stderr());
     while lines.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
         let _ = out.write_all(&line);
-        if let Some(said) = String::from_utf8_lossy(&line)
+        if let Some(reason) = String::from_utf8_lossy(&line)
             .trim_end()
             .strip_prefix("SKIPPED ")
         {
-            skipped.push(said.to_owned());
+            skipped.push(reason.to_owned());
         }
         line.clear();
     }
@@ -215,10 +220,10 @@ fn watch(command: &mut Command, skipped: &mut Vec<String>) -> Outcome {
     }
 }
 
-/// Few packages and no Kubernetes in what a stranger must compile.
-fn light(root: &Path) -> Outcome {
-    let mut wrong = vec![];
-    for name in LIGHT {
+/// Checks that the `LIGHTWEIGHT_CRATES` have few dependencies, none of them a Kubernetes crate.
+fn check_lightweight(root: &Path) -> Outcome {
+    let mut violations = vec![];
+    for name in LIGHTWEIGHT_CRATES {
         let args = [
             "tree",
             "--edges",
@@ -238,23 +243,23 @@ fn light(root: &Path) -> Outcome {
         packages.sort_unstable();
         packages.dedup();
         println!("{name}: {} packages", packages.len());
-        if !out.status.success() || packages.len() >= MOST_PACKAGES {
-            wrong.push(format!(
-                "{name} has {} packages, {MOST_PACKAGES} are too many",
+        if !out.status.success() || packages.len() >= PACKAGE_COUNT_LIMIT {
+            violations.push(format!(
+                "{name} has {} packages; it must have fewer than {PACKAGE_COUNT_LIMIT}",
                 packages.len()
             ));
         }
-        wrong.extend(
+        violations.extend(
             packages
                 .iter()
                 .filter(|p| p.starts_with("k8s-") || p.starts_with("kube"))
                 .map(|p| format!("{name} pulls in {p}")),
         );
     }
-    if wrong.is_empty() {
+    if violations.is_empty() {
         Ok(())
     } else {
-        Err(wrong.join("; "))
+        Err(violations.join("; "))
     }
 }
 

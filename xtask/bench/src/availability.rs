@@ -1,88 +1,93 @@
-//! Masters in network namespaces, under load and under faults. Every bar here is a claim: a run that misses one fails.
+//! Availability benchmarks: servers in network namespaces, under load and injected faults. A run
+//! fails if a measurement misses its threshold.
 
+mod checker;
 mod client;
 mod failover;
 mod growth;
-mod ledger;
 mod load;
-mod masters;
 mod network;
+mod servers;
 
-use crate::{Outcome, figures::Figures};
+use crate::{Outcome, measurements::Measurements};
 use clap::{Args, value_parser};
 use futures::future::{FutureExt, LocalBoxFuture};
 use luthier::env::Env;
 use luthier_lab::Network;
-use masters::Masters;
+use servers::Servers;
 use std::time::Duration;
 
-/// A scenario by its name, with what it shows.
+/// A scenario: its name, description and entry point.
 pub(crate) struct Scenario(
     pub(crate) &'static str,
     pub(crate) &'static str,
-    pub(crate) for<'a> fn(&'a mut Masters, &'a mut Figures, &'a Size) -> LocalBoxFuture<'a, Outcome>,
+    pub(crate) ScenarioFn,
 );
+
+type ScenarioFn =
+    for<'a> fn(&'a mut Servers, &'a mut Measurements, &'a Size) -> LocalBoxFuture<'a, Outcome>;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario(
         "failover",
-        "three masters under load: killed, wiped, cut off, frozen (needs root)",
+        "three servers under load: killed, wiped, cut off, frozen (needs root)",
         |m, f, size| failover::run(m, f, size).boxed_local(),
     ),
     Scenario(
         "growth",
-        "the data of `luthier up` on one master, three, and one (needs root)",
+        "the data of `luthier up` on one server, three, and one (needs root)",
         |m, f, size| growth::run(m, f, size).boxed_local(),
     ),
 ];
 
 #[derive(Args, Debug)]
 pub(crate) struct Size {
-    /// Updates a second in `failover`; `growth` makes a tenth of them
+    /// Updates per second in `failover`; `growth` uses a tenth of this rate
     #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(100..))]
     rate: u32,
-    /// How often `failover` kills the leader
+    /// Number of times that `failover` kills the leader
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
-    /// ConfigMaps in `growth`
+    /// Number of ConfigMaps in `growth`
     #[arg(long, default_value_t = 200_000)]
     keys: usize,
 }
 
-/// What anything here may take; far more than it should.
-const LIMIT: Duration = Duration::from_secs(60);
+/// The timeout of any single step, far above its expected duration.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Scenario {
-    /// Runs on the calling thread alone, which leaves the machine's network for good.
-    pub(crate) fn run(&self, figures: &mut Figures, size: &Size) -> Outcome {
+    /// Runs the scenario on the calling thread, which permanently leaves the machine's network
+    /// namespace.
+    pub(crate) fn run(&self, measurements: &mut Measurements, size: &Size) -> Outcome {
         let network = Network::enter(network::HOSTS.len())?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         runtime.block_on(async {
-            let (mut masters, mut claims) = (Masters::new(network)?, Figures::default());
-            let ran = self.2(&mut masters, &mut claims, size).await;
-            ran.and(figures.require(claims))
-                .inspect_err(|_| masters.print_logs())
+            let (mut servers, mut required) = (Servers::new(network)?, Measurements::default());
+            let ran = self.2(&mut servers, &mut required, size).await;
+            ran.and(measurements.require(required))
+                .inspect_err(|_| servers.print_logs())
         })
     }
 }
 
-/// Asks until there is an answer. A timeout names the last error.
-async fn eventually<T>(env: &Env, mut ask: impl AsyncFnMut() -> Outcome<T>) -> Outcome<T> {
-    let mut last = "no answer".into();
-    let answer = env.timeout(LIMIT, async {
+/// Retries `attempt` until it succeeds. On timeout, the error includes the last failure.
+async fn eventually<T>(env: &Env, mut attempt: impl AsyncFnMut() -> Outcome<T>) -> Outcome<T> {
+    let mut last = "no attempt completed".into();
+    let result = env.timeout(STEP_TIMEOUT, async {
         loop {
-            match ask().await {
-                Ok(answer) => return answer,
+            match attempt().await {
+                Ok(result) => return result,
                 Err(why) => last = why,
             }
             env.sleep(Duration::from_millis(50)).await;
         }
     });
-    answer
+    result
         .await
-        .map_err(|_| format!("after {LIMIT:?}: {last}").into())
+        .map_err(|_| format!("after {STEP_TIMEOUT:?}: {last}").into())
 }
 
 fn ensure(holds: bool, otherwise: impl Into<String>) -> Outcome {

@@ -1,6 +1,8 @@
+//! The `inprocess` benchmark: an embedded cluster, without sockets.
+
 use crate::{
     Outcome,
-    figures::{Figures, median},
+    measurements::{Measurements, median},
     objects::{Pods, deployment},
 };
 use k8s_openapi::api::apps::v1::Deployment;
@@ -12,33 +14,33 @@ use std::time::Duration;
 const NODES: usize = 3;
 const RUNS: usize = 9;
 
-/// How long the API alone takes to answer, and a Deployment of 50 to have 50 Ready pods.
-pub(crate) async fn run(figures: &mut Figures) -> Outcome {
+/// Measures the time until an embedded API is ready, and until a Deployment has 50 Ready pods.
+pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
     let env = Env::real();
     let mut times = vec![];
     for _ in 0..RUNS {
-        let begun = env.now();
+        let started = env.now();
         let builder = ControlPlane::builder(env.clone());
         let api = builder.without_controllers().without_scheduler();
         let api = api.start().await?;
         api.admin().apiserver_version().await?;
-        times.push(env.now() - begun);
+        times.push(env.now() - started);
         api.stop().await;
     }
-    figures.time(
+    measurements.time(
         "in process: API ready, the first time",
         times[0],
         Some(50.0),
     );
-    figures.time("in process: API ready", median(times), Some(50.0));
+    measurements.time("in process: API ready", median(times), Some(50.0));
 
     let mut times = vec![];
     for _ in 0..RUNS {
         times.push(deploy(&env, 50).await?);
     }
     let what = "in process: Deployment of 50 to 50 Ready pods";
-    figures.time(format!("{what}, the first time"), times[0], None);
-    figures.time(what, median(times), Some(200.0));
+    measurements.time(format!("{what}, the first time"), times[0], None);
+    measurements.time(what, median(times), Some(200.0));
     Ok(())
 }
 
@@ -55,11 +57,11 @@ async fn deploy(env: &Env, replicas: usize) -> Outcome<Duration> {
     let client = cluster.admin();
     let mut pods = Pods::watch(env, &client, "web").await?;
     let web = deployment("web", replicas, &json!({ "name": "web", "image": "web" }));
-    let begun = env.now();
+    let started = env.now();
     let deployments = Api::<Deployment>::default_namespaced(client);
     deployments.create(&PostParams::default(), &web).await?;
     pods.ready(replicas).await?;
-    let took = env.now() - begun;
+    let took = env.now() - started;
     for kubelet in kubelets {
         kubelet.stop().await;
     }

@@ -1,8 +1,9 @@
-//! `cargo xtask bench`: figures of this machine, in a release build, beside the bars that some of them have to clear.
+//! `cargo xtask bench`: runs benchmarks in a release build, and prints each measurement with its
+//! threshold, if it has one.
 
 mod availability;
-mod figures;
 mod inprocess;
+mod measurements;
 mod net;
 mod nodes;
 mod objects;
@@ -13,25 +14,27 @@ mod up;
 
 use availability::{SCENARIOS, Scenario, Size};
 use clap::{Parser, builder::PossibleValue};
-use figures::Figures;
 use futures::future::{BoxFuture, FutureExt};
-use scheduling::Through;
+use measurements::Measurements;
+use scheduling::Transport;
 use std::process::ExitCode;
 
-/// What can go wrong here ends the run.
+/// The result of a step whose failure ends the benchmark.
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// A benchmark by its name, with what it measures.
+/// A benchmark: its name, description and entry point.
 struct Bench(
     &'static str,
     &'static str,
-    for<'a> fn(&'a mut Figures, Option<&'a str>) -> BoxFuture<'a, Outcome>,
+    for<'a> fn(&'a mut Measurements, Option<&'a str>) -> BoxFuture<'a, Outcome>,
 );
 
 const BENCHES: &[Bench] = &[
-    Bench("inprocess", "a cluster as a library: no socket", |f, _| {
-        inprocess::run(f).boxed()
-    }),
+    Bench(
+        "inprocess",
+        "an embedded cluster, without sockets",
+        |f, _| inprocess::run(f).boxed(),
+    ),
     Bench(
         "nodes",
         "a thousand simulated nodes in one process",
@@ -39,12 +42,12 @@ const BENCHES: &[Bench] = &[
     ),
     Bench(
         "up",
-        "`luthier up`: its start, and what it takes idle",
+        "`luthier up`: start time, idle memory and CPU",
         |f, _| up::idle(f).boxed(),
     ),
     Bench(
         "pods",
-        "from apply to Ready, with programs of the host",
+        "from apply to Ready, with `host:` programs",
         |f, _| up::pods(f).boxed(),
     ),
     Bench(
@@ -55,12 +58,12 @@ const BENCHES: &[Bench] = &[
     Bench(
         "binding",
         "the scheduler through the API, 5,000 nodes",
-        |f, only| scheduling::run(f, only, Through::Process).boxed(),
+        |f, only| scheduling::run(f, only, Transport::Process).boxed(),
     ),
     Bench(
         "binding-https",
         "the same against `luthier up`",
-        |f, only| scheduling::run(f, only, Through::Https).boxed(),
+        |f, only| scheduling::run(f, only, Transport::Https).boxed(),
     ),
 ];
 
@@ -69,17 +72,17 @@ const NET: (&str, &str) = (
     "pod start, Services beside kube-proxy, DNS beside CoreDNS (needs root)",
 );
 
-/// Figures of this machine. LUTHIER names another build of `luthier` to measure.
+/// Run benchmarks on this machine. Set LUTHIER to measure another `luthier` binary
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench")]
 struct Args {
-    /// What to run; without a name, all that need no root
+    /// Benchmarks to run; by default, all that do not need root
     #[arg(value_parser = names())]
     names: Vec<String>,
-    /// Only this workload of the scheduler, or this part of `net`
+    /// Run only this scheduler workload, or this part of `net`
     #[arg(long, value_name = "NAME")]
     workload: Option<String>,
-    /// Write the figures there too
+    /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<String>,
     #[command(flatten)]
@@ -105,8 +108,8 @@ fn main() -> ExitCode {
         eprintln!("{why}");
         return ExitCode::FAILURE;
     }
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let mut figures = Figures::default();
+    let runtime = tokio::runtime::Runtime::new().expect("the tokio runtime should start");
+    let mut measurements = Measurements::default();
     let mut code = ExitCode::SUCCESS;
     let mut ended = |name: &str, outcome: Outcome| {
         if let Err(why) = outcome {
@@ -119,25 +122,25 @@ fn main() -> ExitCode {
             eprintln!("{name}: {about} ...");
             ended(
                 name,
-                runtime.block_on(run(&mut figures, args.workload.as_deref())),
+                runtime.block_on(run(&mut measurements, args.workload.as_deref())),
             );
         }
     }
     if named(NET.0) {
         eprintln!("{}: {} ...", NET.0, NET.1);
-        ended(NET.0, net::run(&mut figures, args.workload.as_deref()));
+        ended(NET.0, net::run(&mut measurements, args.workload.as_deref()));
     }
     for scenario @ Scenario(name, about, _) in SCENARIOS {
         if named(name) {
             eprintln!("{name}: {about} ...");
-            ended(name, scenario.run(&mut figures, &args.size));
+            ended(name, scenario.run(&mut measurements, &args.size));
         }
     }
-    println!("{figures}");
+    println!("{measurements}");
     if let Some(file) = &args.json {
         ended(
             file,
-            std::fs::write(file, figures.json()).map_err(Into::into),
+            std::fs::write(file, measurements.json()).map_err(Into::into),
         );
     }
     code

@@ -4,10 +4,10 @@ mod dns;
 mod pods;
 mod services;
 
-use crate::{Outcome, figures::Figures};
+use crate::{Outcome, measurements::Measurements};
 use futures::future::{FutureExt, LocalBoxFuture};
 
-type Part = for<'a> fn(&'a mut Figures) -> LocalBoxFuture<'a, Outcome>;
+type Part = for<'a> fn(&'a mut Measurements) -> LocalBoxFuture<'a, Outcome>;
 
 const PARTS: &[(&str, Part)] = &[
     ("attach", |f| pods::attach(f).boxed_local()),
@@ -17,7 +17,7 @@ const PARTS: &[(&str, Part)] = &[
 ];
 
 /// Runs every part, or the one named. A part that fails does not stop the others.
-pub(crate) fn run(figures: &mut Figures, only: Option<&str>) -> Outcome {
+pub(crate) fn run(measurements: &mut Measurements, only: Option<&str>) -> Outcome {
     let chosen = |name: &str| only.is_none_or(|only| only == name);
     if !PARTS.iter().any(|(name, _)| chosen(name)) {
         return Err("--workload takes attach, start, dns or services".into());
@@ -26,7 +26,7 @@ pub(crate) fn run(figures: &mut Figures, only: Option<&str>) -> Outcome {
     for (name, part) in PARTS.iter().filter(|(name, _)| chosen(name)) {
         // The runtime's threads inherit the namespace, so each part needs a new runtime.
         luthier_lab::isolate()?;
-        if let Err(why) = tokio::runtime::Runtime::new()?.block_on(part(figures)) {
+        if let Err(why) = tokio::runtime::Runtime::new()?.block_on(part(measurements)) {
             failures.push(format!("{name}: {why}"));
         }
     }

@@ -1,4 +1,6 @@
-use crate::{Outcome, figures::Figures, objects::deployment};
+//! The `nodes` benchmark: 1,000 simulated nodes in one process.
+
+use crate::{Outcome, measurements::Measurements, objects::deployment};
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, api::PostParams, runtime::wait::await_condition};
 use luthier::{ControlPlane, env::Env, kubelet::Kubelet, runtime::Simulated};
@@ -9,15 +11,15 @@ const NODES: usize = 1000;
 const DEPLOYMENTS: usize = 100;
 const REPLICAS: usize = 100;
 
-/// How long ten thousand pods on a thousand nodes take to be Ready.
-pub(crate) async fn run(figures: &mut Figures) -> Outcome {
+/// Measures the time until 10,000 pods on 1,000 simulated nodes are Ready.
+pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
     let env = Env::real();
-    let begun = env.now();
+    let started = env.now();
     let (cluster, kubelets) = become_ready(&env).await?;
-    let took = (env.now() - begun).as_secs_f64();
+    let took = (env.now() - started).as_secs_f64();
     futures::future::join_all(kubelets.into_iter().map(Kubelet::stop)).await;
     cluster.stop().await;
-    figures.add(
+    measurements.add(
         "in process: 10,000 pods on 1,000 nodes",
         took,
         "s",

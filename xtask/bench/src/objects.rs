@@ -1,4 +1,4 @@
-//! What the benchmarks write and wait for.
+//! Objects that the benchmarks create, and a watch that waits for their pods.
 
 use crate::Outcome;
 use futures::{StreamExt, TryStreamExt, stream::BoxStream};
@@ -8,8 +8,8 @@ use luthier::env::Env;
 use serde_json::json;
 use std::{collections::BTreeMap, time::Duration};
 
-/// What anything here may take; far more than it should.
-pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+/// The timeout of any single step, far above its expected duration.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn deployment(name: &str, replicas: usize, container: &serde_json::Value) -> Deployment {
     let labels = json!({ "app": name });
@@ -17,7 +17,7 @@ pub(crate) fn deployment(name: &str, replicas: usize, container: &serde_json::Va
     let spec = json!({ "replicas": replicas, "selector": { "matchLabels": labels },
         "template": { "metadata": { "labels": labels }, "spec": pod } });
     serde_json::from_value(json!({ "metadata": { "name": name }, "spec": spec }))
-        .expect("a Deployment")
+        .expect("the Deployment should decode")
 }
 
 fn is_ready(pod: &Pod) -> bool {
@@ -26,46 +26,53 @@ fn is_ready(pod: &Pod) -> bool {
     conditions.any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// The pods with one value of the label `app`, as a watch tells of them.
+/// A watch of the pods with one value of the label `app`.
 pub(crate) struct Pods {
     env: Env,
     events: BoxStream<'static, watcher::Result<watcher::Event<Pod>>>,
-    /// By name, and whether they are Ready.
-    there: BTreeMap<String, bool>,
+    /// The readiness of each pod, by name.
+    readiness: BTreeMap<String, bool>,
 }
 
 impl Pods {
-    /// Returns when the watch has begun.
+    /// Starts the watch, and returns once it is established.
     pub(crate) async fn watch(env: &Env, client: &Client, app: &str) -> Outcome<Self> {
         let pods = Api::<Pod>::default_namespaced(client.clone());
         let config = watcher::Config::default().labels(&format!("app={app}"));
         let events = watcher(pods, config).boxed();
-        let there = BTreeMap::new();
+        let readiness = BTreeMap::new();
         let env = env.clone();
-        let mut new = Self { env, events, there };
+        let mut new = Self {
+            env,
+            events,
+            readiness,
+        };
         while !matches!(new.next().await?, watcher::Event::InitDone) {}
         Ok(new)
     }
 
     async fn next(&mut self) -> Outcome<watcher::Event<Pod>> {
-        let event = self.env.timeout(LIMIT, self.events.try_next()).await??;
+        let event = self
+            .env
+            .timeout(STEP_TIMEOUT, self.events.try_next())
+            .await??;
         let event = event.ok_or("the watch ended")?;
         match &event {
             watcher::Event::InitApply(pod) | watcher::Event::Apply(pod) => {
-                self.there.insert(pod.name_any(), is_ready(pod));
+                self.readiness.insert(pod.name_any(), is_ready(pod));
             }
             watcher::Event::Delete(pod) => {
-                self.there.remove(&pod.name_any());
+                self.readiness.remove(&pod.name_any());
             }
-            watcher::Event::Init => self.there.clear(),
+            watcher::Event::Init => self.readiness.clear(),
             watcher::Event::InitDone => {}
         }
         Ok(event)
     }
 
-    /// Waits until there are so many, all of them Ready.
+    /// Waits until exactly `count` pods exist and all are Ready.
     pub(crate) async fn ready(&mut self, count: usize) -> Outcome {
-        while self.there.len() != count || self.there.values().any(|ready| !ready) {
+        while self.readiness.len() != count || self.readiness.values().any(|ready| !ready) {
             self.next().await?;
         }
         Ok(())

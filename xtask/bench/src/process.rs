@@ -1,6 +1,8 @@
-use crate::{Outcome, objects::LIMIT};
+//! The `luthier up` process under measurement.
+
+use crate::{Outcome, objects::STEP_TIMEOUT};
 use kube::{Client, config::Kubeconfig};
-use luthier::env::{Env, Mono};
+use luthier::env::{Env, MonotonicTime};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, SysconfVar, sysconf},
@@ -13,7 +15,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// What is measured: the program that `LUTHIER` names, or the one beside this.
+/// Returns the binary to measure: `$LUTHIER`, or else the `luthier` beside this program.
 pub(crate) fn program() -> Outcome<PathBuf> {
     Ok(match std::env::var_os("LUTHIER") {
         Some(named) => named.into(),
@@ -21,11 +23,11 @@ pub(crate) fn program() -> Outcome<PathBuf> {
     })
 }
 
-/// `luthier up` on the loopback network with a data directory of its own.
+/// A `luthier up` process on loopback, with its own data directory.
 pub(crate) struct Up {
     child: Option<Child>,
     dir: TempDir,
-    pub(crate) begun: Mono,
+    pub(crate) started: MonotonicTime,
 }
 
 impl Up {
@@ -33,7 +35,7 @@ impl Up {
         let luthier = program()?;
         let dir = tempfile::tempdir()?;
         let loopback = ["--bind-address", "127.0.0.1", "--node-ip", "127.0.0.1"];
-        let begun = env.now();
+        let started = env.now();
         let child = Command::new(&luthier)
             .args(["up", "--https-listen-port", "0", "--data-dir"])
             .arg(dir.path().join("data"))
@@ -47,28 +49,28 @@ impl Up {
         Ok(Self {
             child: Some(child),
             dir,
-            begun,
+            started,
         })
     }
 
-    /// A client for it, once it answers.
+    /// Waits until the API responds, and returns a client for it.
     pub(crate) async fn client(&mut self, env: &Env) -> Outcome<Client> {
-        let answers = async {
+        let connected = async {
             loop {
                 if let Ok(client) = self.try_client()
                     && client.apiserver_version().await.is_ok()
                 {
                     return Ok(client);
                 }
-                let child = self.child.as_mut().expect("it was started");
+                let child = self.child.as_mut().expect("the process should be running");
                 if let Some(status) = child.try_wait()? {
-                    let said = fs::read_to_string(self.dir.path().join("errors"))?;
-                    return Err(format!("`luthier up` ended: {status}\n{said}").into());
+                    let output = fs::read_to_string(self.dir.path().join("errors"))?;
+                    return Err(format!("`luthier up` ended: {status}\n{output}").into());
                 }
                 env.sleep(Duration::from_millis(1)).await;
             }
         };
-        env.timeout(LIMIT, answers).await?
+        env.timeout(STEP_TIMEOUT, connected).await?
     }
 
     pub(crate) fn kubeconfig(&self) -> PathBuf {
@@ -94,7 +96,7 @@ impl Up {
         PathBuf::from(format!("/proc/{id}/{file}"))
     }
 
-    /// A `field` of its status, such as `VmRSS`, in megabytes of 10^6 bytes.
+    /// Returns a `field` of `/proc/PID/status`, such as `VmRSS`, in megabytes (10^6 bytes).
     pub(crate) fn memory(&self, field: &str) -> Outcome<f64> {
         let status = fs::read_to_string(self.proc("status"))?;
         let line = status
@@ -104,17 +106,20 @@ impl Up {
         Ok(kib.ok_or_else(|| format!("no {field}"))? * 1024.0 / 1e6)
     }
 
-    /// Processor time so far.
+    /// Returns the CPU time that the process has used.
     pub(crate) fn cpu(&self) -> Outcome<Duration> {
         let stat = fs::read_to_string(self.proc("stat"))?;
-        let rest = stat.rsplit_once(") ").ok_or("no stat")?.1;
+        let rest = stat
+            .rsplit_once(") ")
+            .ok_or("cannot parse /proc/PID/stat")?
+            .1;
         let ticks = rest.split(' ').skip(11).take(2).map(str::parse::<f64>);
         let ticks: f64 = ticks.sum::<Result<_, _>>()?;
         let second = sysconf(SysconfVar::CLK_TCK)?.ok_or("no CLK_TCK")?;
         Ok(Duration::from_secs_f64(ticks / second as f64))
     }
 
-    /// Ends it as Ctrl-C does: its pods go too.
+    /// Stops the process as Ctrl-C does, which also removes its pods.
     pub(crate) fn end(mut self) -> Outcome {
         self.finish()
     }
@@ -131,7 +136,7 @@ impl Up {
 impl Drop for Up {
     fn drop(&mut self) {
         if let Err(why) = self.finish() {
-            eprintln!("`luthier up` goes on: {why}");
+            eprintln!("`luthier up` did not stop: {why}");
         }
     }
 }

@@ -1,7 +1,9 @@
+//! The `requests` benchmark: writes, a long list, and many watchers.
+
 use crate::{
     Outcome,
-    figures::{Figures, median},
-    objects::LIMIT,
+    measurements::{Measurements, median},
+    objects::STEP_TIMEOUT,
     process::Up,
     up::node,
 };
@@ -16,37 +18,38 @@ use luthier::{ControlPlane, env::Env};
 use serde_json::json;
 use std::time::Duration;
 
-/// Requests under way at the same time.
-const AT_ONCE: usize = 32;
+/// The number of concurrent requests.
+const CONCURRENT_REQUESTS: usize = 32;
 const WRITES: usize = 5_000;
-const LISTED: usize = 20_000;
+const LISTED_PODS: usize = 20_000;
 const WATCHERS: usize = 500;
 
-/// Writes a second in process and through HTTPS, and what long lists and many watchers cost.
-pub(crate) async fn run(figures: &mut Figures) -> Outcome {
+/// Measures write throughput in process and over HTTPS, and the latency of a long list and of an
+/// event with many watchers.
+pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
     let env = Env::real();
     let cluster = ControlPlane::builder(env.clone()).start().await?;
-    writes(figures, &env, "in process", &cluster.admin()).await?;
+    writes(measurements, &env, "in process", &cluster.admin()).await?;
     cluster.stop().await;
 
     let mut up = Up::start(&env, &[])?;
     let client = up.client(&env).await?;
     node(&env, &client).await?;
-    writes(figures, &env, "HTTPS", &client).await?;
-    create(&client, WRITES..LISTED).await?;
+    writes(measurements, &env, "HTTPS", &client).await?;
+    create(&client, WRITES..LISTED_PODS).await?;
     let mut times = vec![];
     for _ in 0..5 {
         let request = http_get("/api/v1/namespaces/default/pods")?;
-        let begun = env.now();
+        let started = env.now();
         let text = client.request_text(request).await?;
-        times.push(env.now() - begun);
-        let last = format!("\"pod-{}\"", LISTED - 1);
+        times.push(env.now() - started);
+        let last = format!("\"pod-{}\"", LISTED_PODS - 1);
         if !text.contains(&last) {
-            return Err("the list is not whole".into());
+            return Err("the list is incomplete".into());
         }
     }
-    figures.time("HTTPS: list of 20,000 pods", median(times), None);
-    watchers(figures, &env, &client).await?;
+    measurements.time("HTTPS: list of 20,000 pods", median(times), None);
+    watchers(measurements, &env, &client).await?;
     up.end()
 }
 
@@ -54,13 +57,13 @@ fn http_get(path: &str) -> Outcome<http::Request<Vec<u8>>> {
     Ok(http::Request::get(path).body(vec![])?)
 }
 
-/// Pods that no scheduler looks at.
+/// Creates pods that no scheduler handles.
 async fn create(client: &Client, numbers: std::ops::Range<usize>) -> Outcome {
     let pods = Api::<Pod>::default_namespaced(client.clone());
     let container = json!({ "name": "main", "image": "host:/bin/true", "env": [{ "name": "A", "value": "b" }] });
     let spec = json!({ "schedulerName": "nobody", "containers": [container] });
     let each = stream::iter(numbers.map(Ok));
-    each.try_for_each_concurrent(AT_ONCE, |n| {
+    each.try_for_each_concurrent(CONCURRENT_REQUESTS, |n| {
         let metadata = json!({ "name": format!("pod-{n}"), "labels": { "app": "bench" } });
         let pod = serde_json::from_value(json!({ "metadata": metadata, "spec": spec }));
         let pods = &pods;
@@ -72,21 +75,25 @@ async fn create(client: &Client, numbers: std::ops::Range<usize>) -> Outcome {
     .await
 }
 
-async fn writes(figures: &mut Figures, env: &Env, how: &str, client: &Client) -> Outcome {
+async fn writes(measurements: &mut Measurements, env: &Env, how: &str, client: &Client) -> Outcome {
     let accounts = Api::<ServiceAccount>::default_namespaced(client.clone());
-    let there = await_condition(accounts, "default", |a: Option<&ServiceAccount>| {
+    let account_exists = await_condition(accounts, "default", |a: Option<&ServiceAccount>| {
         a.is_some()
     });
-    env.timeout(LIMIT, there).await??; // pods need it
+    env.timeout(STEP_TIMEOUT, account_exists).await??; // Pods need it.
     let rate = |time: Duration| WRITES as f64 / time.as_secs_f64();
-    let begun = env.now();
+    let started = env.now();
     create(client, 0..WRITES).await?;
     let created = env.now();
-    figures.rate(format!("{how}: pods created"), rate(created - begun), None);
+    measurements.rate(
+        format!("{how}: pods created"),
+        rate(created - started),
+        None,
+    );
     let pods = Api::<Pod>::default_namespaced(client.clone());
     let patch = Patch::Merge(json!({ "metadata": { "annotations": { "seen": "yes" } } }));
     let each = stream::iter((0..WRITES).map(Ok));
-    each.try_for_each_concurrent(AT_ONCE, |n| {
+    each.try_for_each_concurrent(CONCURRENT_REQUESTS, |n| {
         let (pods, patch) = (&pods, &patch);
         async move {
             let name = format!("pod-{n}");
@@ -95,7 +102,7 @@ async fn writes(figures: &mut Figures, env: &Env, how: &str, client: &Client) ->
         }
     })
     .await?;
-    figures.rate(
+    measurements.rate(
         format!("{how}: pods updated"),
         rate(env.now() - created),
         None,
@@ -103,8 +110,8 @@ async fn writes(figures: &mut Figures, env: &Env, how: &str, client: &Client) ->
     Ok(())
 }
 
-/// How long one event takes until the last of many watchers has it.
-async fn watchers(figures: &mut Figures, env: &Env, client: &Client) -> Outcome {
+/// Measures the time until one event has reached the last of many watchers.
+async fn watchers(measurements: &mut Measurements, env: &Env, client: &Client) -> Outcome {
     let maps = Api::<ConfigMap>::default_namespaced(client.clone());
     let wanted = WatchParams::default().labels("for=watchers").timeout(290);
     let watches = (0..WATCHERS).map(|_| maps.watch(&wanted, "0"));
@@ -114,8 +121,8 @@ async fn watchers(figures: &mut Figures, env: &Env, client: &Client) -> Outcome 
     for n in 0..10 {
         let metadata = json!({ "name": format!("event-{n}"), "labels": { "for": "watchers" } });
         let map = serde_json::from_value(json!({ "metadata": metadata }))?;
-        let begun = env.now();
-        let told = try_join_all(watches.iter_mut().map(|watch| async {
+        let started = env.now();
+        let delivered = try_join_all(watches.iter_mut().map(|watch| async {
             loop {
                 match watch.try_next().await? {
                     Some(WatchEvent::Added(_)) => return Outcome::Ok(()),
@@ -128,10 +135,10 @@ async fn watchers(figures: &mut Figures, env: &Env, client: &Client) -> Outcome 
             maps.create(&PostParams::default(), &map).await?;
             Outcome::Ok(())
         };
-        env.timeout(LIMIT, futures::future::try_join(told, write))
+        env.timeout(STEP_TIMEOUT, futures::future::try_join(delivered, write))
             .await??;
-        times.push(env.now() - begun);
+        times.push(env.now() - started);
     }
-    figures.time("HTTPS: one event to 500 watchers", median(times), None);
+    measurements.time("HTTPS: one event to 500 watchers", median(times), None);
     Ok(())
 }

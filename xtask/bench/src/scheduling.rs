@@ -1,6 +1,7 @@
-//! The scheduler through the API. As in kube-scheduler's own benchmark the nodes are objects without agents, and no control loop runs.
+//! Scheduler throughput through the API. As in kube-scheduler's own benchmark, the nodes are
+//! objects without agents, and no controllers run.
 
-use crate::{Outcome, figures::Figures, objects::LIMIT, process::Up};
+use crate::{Outcome, measurements::Measurements, objects::STEP_TIMEOUT, process::Up};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{Method, Request, header::CONTENT_TYPE};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -20,23 +21,31 @@ mod workloads;
 
 const NODES: usize = 5_000;
 const PODS: &str = "/api/v1/namespaces/default/pods";
-/// Requests under way at the same time.
-const AT_ONCE: usize = 64;
+/// The number of concurrent requests.
+const CONCURRENT_REQUESTS: usize = 64;
 
-/// The way to the API.
+/// The transport between the scheduler and the API server.
 #[derive(Copy, Clone, PartialEq)]
-pub(crate) enum Through {
-    /// Over the memory store.
+pub(crate) enum Transport {
+    /// In process, with the memory store.
     Process,
-    /// To `luthier up` with its store on disk.
+    /// HTTPS to `luthier up`, with its store on disk.
     Https,
 }
 
-/// Runs the workload of a name, or all.
-pub(crate) async fn run(figures: &mut Figures, only: Option<&str>, through: Through) -> Outcome {
+/// Runs the workload named `only`, or all workloads.
+pub(crate) async fn run(
+    measurements: &mut Measurements,
+    only: Option<&str>,
+    through: Transport,
+) -> Outcome {
     let names: Vec<_> = WORKLOADS.iter().map(|w| w.name).collect();
     if let Some(name) = only.filter(|name| !names.contains(name)) {
-        return Err(format!("there is no workload {name}, but {}", names.join(", ")).into());
+        return Err(format!(
+            "unknown workload {name}; expected one of {}",
+            names.join(", ")
+        )
+        .into());
     }
     for workload in WORKLOADS
         .iter()
@@ -45,14 +54,14 @@ pub(crate) async fn run(figures: &mut Figures, only: Option<&str>, through: Thro
         eprintln!("  {}", workload.name);
         let env = Env::real();
         let (how, (created, bound)) = match through {
-            Through::Process => {
+            Transport::Process => {
                 let api = ControlPlane::builder(env.clone())
                     .without_controllers()
                     .without_scheduler();
                 let api = api.with_api(|api| api.with_pod_groups()).start().await?;
                 ("in process", measure(&env, &api.admin(), workload).await?)
             }
-            Through::Https => {
+            Transport::Https => {
                 let api_alone = [
                     "--disable-agent",
                     "--disable-scheduler",
@@ -75,14 +84,14 @@ pub(crate) async fn run(figures: &mut Figures, only: Option<&str>, through: Thro
         } = workload;
         let rate = |time: Duration| *pods as f64 / time.as_secs_f64();
         let bar = upstream
-            .filter(|_| through == Through::Process)
+            .filter(|_| through == Transport::Process)
             .map(|rate| rate * 10.0);
-        figures.rate(
+        measurements.rate(
             format!("{how}: {name}, {pods} pods bound"),
             rate(bound),
             bar,
         );
-        figures.rate(
+        measurements.rate(
             format!("{how}: {name}, created and bound"),
             rate(created + bound),
             None,
@@ -91,7 +100,8 @@ pub(crate) async fn run(figures: &mut Figures, only: Option<&str>, through: Thro
     Ok(())
 }
 
-/// How long the pods take to be created, and from the start of a scheduler until a watch has shown each on a node.
+/// Returns the time to create the pods, and the time from the scheduler's start until a watch has
+/// reported every pod as bound.
 async fn measure(env: &Env, client: &Client, workload: &Workload) -> Outcome<(Duration, Duration)> {
     prepare(client, workload).await?;
     let informers = Informers::new(env.clone(), client.clone());
@@ -99,7 +109,7 @@ async fn measure(env: &Env, client: &Client, workload: &Workload) -> Outcome<(Du
     informers.all::<Node>().ready().await;
     pods.ready().await;
 
-    let begun = env.now();
+    let started = env.now();
     create(client, PODS, "measured", workload.pods, workload.pod).await?;
     let created = env.now();
     let role = Role::Scheduler(Profiles::default().with_pod_groups(true));
@@ -119,13 +129,13 @@ async fn measure(env: &Env, client: &Client, workload: &Workload) -> Outcome<(Du
         std::future::ready(new)
     });
     luthier::env::select! {
-        all = env.timeout(LIMIT, bindings.take(workload.pods).count()) => drop(all?),
+        all = env.timeout(STEP_TIMEOUT, bindings.take(workload.pods).count()) => drop(all?),
         failed = churn(env, client), if workload.churn => failed?,
     }
     let bound = env.now();
     stop.cancel();
     scheduler.await?;
-    Ok((created - begun, bound - created))
+    Ok((created - started, bound - created))
 }
 
 async fn prepare(client: &Client, workload: &Workload) -> Outcome {
@@ -146,10 +156,10 @@ async fn prepare(client: &Client, workload: &Workload) -> Outcome {
     )
     .await?;
     create(client, "/api/v1/nodes", "node", NODES, workloads::node).await?;
-    // Nodes begin with the taint not-ready
-    let ready = stream::iter(0..NODES)
-        .map(Ok)
-        .try_for_each_concurrent(AT_ONCE, |n| async move {
+    // New nodes have the `not-ready` taint.
+    let ready = stream::iter(0..NODES).map(Ok).try_for_each_concurrent(
+        CONCURRENT_REQUESTS,
+        |n| async move {
             let taints =
                 (n < workload.tainted).then(|| json!([{ "key": "foo", "effect": "NoSchedule" }]));
             let path = format!("/api/v1/nodes/node-{n}");
@@ -160,7 +170,8 @@ async fn prepare(client: &Client, workload: &Workload) -> Outcome {
                 json!({ "spec": { "taints": taints } }),
             )
             .await
-        });
+        },
+    );
     ready.await?;
     for (path, prefix, count, make) in workload.before {
         create(client, path, prefix, *count, *make).await?;
@@ -168,7 +179,8 @@ async fn prepare(client: &Client, workload: &Workload) -> Outcome {
     Ok(())
 }
 
-/// A node, a Service and an urgent pod that fits nowhere come and go, ten times a second.
+/// Creates and deletes a node, a Service and an unschedulable high-priority pod, ten times a
+/// second.
 async fn churn(env: &Env, client: &Client) -> Outcome {
     let service: fn(usize) -> Value =
         |_| json!({ "spec": { "selector": { "app": "x" }, "ports": [{ "port": 80 }] } });
@@ -194,7 +206,7 @@ async fn churn(env: &Env, client: &Client) -> Outcome {
     }
 }
 
-/// Objects called `prefix-0`, `prefix-1` and so on.
+/// Creates objects named `prefix-0`, `prefix-1` and so on.
 async fn create(
     client: &Client,
     path: &str,
@@ -204,7 +216,7 @@ async fn create(
 ) -> Outcome {
     let all = stream::iter(0..count)
         .map(Ok)
-        .try_for_each_concurrent(AT_ONCE, |n| {
+        .try_for_each_concurrent(CONCURRENT_REQUESTS, |n| {
             let mut object = make(n);
             object["metadata"]["name"] = format!("{prefix}-{n}").into();
             send(client, Method::POST, path, object)

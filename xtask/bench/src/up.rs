@@ -1,7 +1,9 @@
+//! The `up` and `pods` benchmarks: start time, idle cost and pod start latency of `luthier up`.
+
 use crate::{
     Outcome,
-    figures::{Figures, median},
-    objects::{LIMIT, Pods, deployment},
+    measurements::{Measurements, median},
+    objects::{Pods, STEP_TIMEOUT, deployment},
     process::Up,
 };
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::Node};
@@ -14,47 +16,47 @@ use luthier::env::Env;
 use serde_json::json;
 use std::time::Duration;
 
-/// A cluster is idle when nobody asked it for anything for so long.
-const SETTLE: Duration = Duration::from_secs(20);
-const WATCHED: Duration = Duration::from_secs(30);
+/// The time without requests after which a cluster counts as idle.
+const IDLE_DELAY: Duration = Duration::from_secs(20);
+const IDLE_SAMPLE_DURATION: Duration = Duration::from_secs(30);
 
-/// From the start of the process to the API and to a Ready node, and what it takes when nothing happens.
-pub(crate) async fn idle(figures: &mut Figures) -> Outcome {
+/// Measures the time from process start to a ready API and a Ready node, then idle memory and CPU.
+pub(crate) async fn idle(measurements: &mut Measurements) -> Outcome {
     let env = Env::real();
     let (mut api, mut ready, mut last) = (vec![], vec![], None);
     for _ in 0..5 {
         drop(last.take());
         let mut up = Up::start(&env, &[])?;
         let client = up.client(&env).await?;
-        api.push(env.now() - up.begun);
+        api.push(env.now() - up.started);
         node(&env, &client).await?;
-        ready.push(env.now() - up.begun);
+        ready.push(env.now() - up.started);
         last = Some(up);
     }
-    figures.time("luthier up: start to API", median(api), Some(500.0));
-    figures.time(
+    measurements.time("luthier up: start to API", median(api), Some(500.0));
+    measurements.time(
         "luthier up: start to node Ready",
         median(ready),
         Some(3000.0),
     );
-    let up = last.ok_or("it was started")?;
-    env.sleep(SETTLE).await;
-    let (cpu, begun) = (up.cpu()?, env.now());
-    env.sleep(WATCHED).await;
-    let used = (up.cpu()? - cpu).as_secs_f64() / (env.now() - begun).as_secs_f64();
-    for (part, field, bar) in [
+    let up = last.ok_or("no cluster was started")?;
+    env.sleep(IDLE_DELAY).await;
+    let (cpu, started) = (up.cpu()?, env.now());
+    env.sleep(IDLE_SAMPLE_DURATION).await;
+    let used = (up.cpu()? - cpu).as_secs_f64() / (env.now() - started).as_secs_f64();
+    for (part, field, ceiling) in [
         ("", "VmRSS", Some(100.0)),
         (", anonymous", "RssAnon", None),
         (", file-backed", "RssFile", None),
     ] {
-        figures.add(
+        measurements.add(
             format!("luthier up: idle memory{part}"),
             up.memory(field)?,
             "MB",
-            bar,
+            ceiling,
         );
     }
-    figures.add("luthier up: idle CPU", used * 100.0, "% a core", Some(2.0));
+    measurements.add("luthier up: idle CPU", used * 100.0, "% a core", Some(2.0));
     up.end()
 }
 
@@ -72,13 +74,13 @@ pub(crate) async fn node(env: &Env, client: &Client) -> Outcome {
         let mut conditions = conditions.into_iter().flatten();
         conditions.any(|c| c.type_ == "Ready" && c.status == "True")
     };
-    env.timeout(LIMIT, await_condition(nodes, &name, ready))
+    env.timeout(STEP_TIMEOUT, await_condition(nodes, &name, ready))
         .await??;
     Ok(())
 }
 
-/// From the creation of a Deployment until its pods, programs of the host, are Ready.
-pub(crate) async fn pods(figures: &mut Figures) -> Outcome {
+/// Measures the time from creating a Deployment until its `host:` pods are Ready.
+pub(crate) async fn pods(measurements: &mut Measurements) -> Outcome {
     let env = Env::real();
     let mut up = Up::start(&env, &[])?;
     let client = up.client(&env).await?;
@@ -90,16 +92,16 @@ pub(crate) async fn pods(figures: &mut Figures) -> Outcome {
         for run in 0..runs {
             let name = format!("sleep-{count}-{run}");
             let mut pods = Pods::watch(&env, &client, &name).await?;
-            let begun = env.now();
+            let started = env.now();
             let new = deployment(&name, count, &sleep);
             deployments.create(&PostParams::default(), &new).await?;
             pods.ready(count).await?;
-            times.push(env.now() - begun);
+            times.push(env.now() - started);
             deployments.delete(&name, &DeleteParams::default()).await?;
             pods.ready(0).await?;
         }
         let what = format!("luthier up: apply to Ready, pods: {count}");
-        figures.time(what, median(times), None);
+        measurements.time(what, median(times), None);
     }
     up.end()
 }

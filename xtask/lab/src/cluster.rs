@@ -1,4 +1,4 @@
-//! A cluster of `luthier` processes, each on a host of its own, that pulls from one registry.
+//! A cluster of `luthier` processes, each on its own host, that pulls from one registry.
 
 use crate::{Daemon, Network, Outcome, Registry, find_program, output};
 use std::{
@@ -7,8 +7,8 @@ use std::{
     process::Command,
 };
 
-/// Host 0 runs the server and the others run agents; host `n` is the node `node-n`. Dropping the
-/// cluster runs `luthier down` on each host.
+/// A test cluster. Host 0 runs the server and the others run agents; host `n` is the node `node-n`.
+/// Dropping the cluster runs `luthier down` on each host.
 #[derive(Debug)]
 pub struct Cluster {
     /// The hosts. The thread that created the cluster is on their switch.
@@ -41,10 +41,10 @@ impl Cluster {
         })
     }
 
-    /// Starts every node, the server with more flags, and waits until all are Ready.
+    /// Starts every node, passing `server_flags` to the server, and waits until all are Ready.
     ///
     /// # Errors
-    /// When one exits or is not Ready within two minutes.
+    /// Fails if a node exits or is not Ready within two minutes.
     pub fn start_all(&mut self, server_flags: &[&str]) -> Outcome {
         self.start(0, server_flags)?;
         (1..self.nodes.len()).try_for_each(|host| self.start(host, &[]))?;
@@ -61,10 +61,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the server or agent of a host, or starts it again.
+    /// Starts or restarts the server or agent of a host.
     ///
     /// # Errors
-    /// When it exits while starting.
+    /// Fails if the process exits while starting.
     pub fn start(&mut self, host: usize, flags: &[&str]) -> Outcome {
         let (mut command, ready) = if host == 0 {
             // The kubeconfig then names this address and not loopback.
@@ -92,7 +92,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends the server or agent of a host with SIGKILL. Its pods go on.
+    /// Kills the server or agent of a host with SIGKILL. Its pods keep running.
     pub fn kill(&mut self, host: usize) {
         self.nodes[host] = None;
     }
@@ -100,13 +100,13 @@ impl Cluster {
     /// Runs `luthier down` on a host.
     ///
     /// # Errors
-    /// When that fails.
+    /// Fails if the command does.
     pub fn down(&mut self, host: usize) -> Outcome {
         self.kill(host);
         output(&mut self.luthier(host, &["down"])).map(drop)
     }
 
-    /// Returns the process id of a host's server or agent, while that runs.
+    /// Returns the process id of a host's server or agent, if it is running.
     pub fn pid(&self, host: usize) -> Option<u32> {
         self.nodes[host].as_ref().map(Daemon::id)
     }

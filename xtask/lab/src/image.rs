@@ -1,4 +1,4 @@
-//! Container images of one layer, made from this machine's programs.
+//! Single-layer container images, built from this machine's programs.
 
 use crate::{Outcome, find_program, output};
 use ring::digest::{SHA256, digest};
@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, ffi::CStr, fs, path::Path, process::Command};
 use tar::{Builder, EntryType, Header};
 
-/// An image that is being put together.
+/// A builder of a container image.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// By path, without the leading slash.
+    /// The layer's entries by path, without the leading slash.
     entries: BTreeMap<String, Entry>,
     command: Vec<String>,
 }
@@ -22,10 +22,10 @@ enum Entry {
 }
 
 impl Image {
-    /// Starts with busybox, its applets, and the users root and nobody.
+    /// Creates an image with busybox, its applets, and the users `root` and `nobody`.
     ///
     /// # Errors
-    /// When busybox is not installed.
+    /// Fails if busybox is not installed.
     pub fn busybox() -> Outcome<Self> {
         let mut image = Self {
             entries: BTreeMap::new(),
@@ -46,7 +46,7 @@ impl Image {
     /// Adds an installed program as `/bin/NAME`, with its shared libraries.
     ///
     /// # Errors
-    /// When it is not installed.
+    /// Fails if the program is not installed.
     pub fn with_program(mut self, name: &str) -> Outcome<Self> {
         let program = find_program(name).ok_or_else(|| format!("{name} is not installed"))?;
         let content = fs::read(&program)?;
@@ -75,10 +75,10 @@ impl Image {
         self
     }
 
-    /// Returns the image as an archive in the OCI layout, under a full name with tag.
+    /// Returns the image as an archive in the OCI layout. `name` is its full name, with the tag.
     ///
     /// # Errors
-    /// When a path does not fit into a tar header.
+    /// Fails if a path does not fit into a tar header.
     pub fn archive(&self, name: &str) -> Outcome<Vec<u8>> {
         let mut files = BTreeMap::new();
         let mut blob = |kind: &str, content: Vec<u8>| -> Value {

@@ -1,14 +1,14 @@
-//! Network namespaces without names: each ends with its last process and file descriptor.
+//! Anonymous network namespaces. Each is destroyed with its last process and file descriptor.
 
 use crate::{Outcome, find_program, output};
 use nix::sched::{CloneFlags, unshare};
 use std::{fs::File, net::Ipv4Addr, os::fd::AsRawFd, path::PathBuf, process::Command};
 
-/// Moves the calling thread into a new network namespace with loopback alone. Threads and
+/// Moves the calling thread into a new network namespace that has only loopback. Threads and
 /// processes that it starts afterwards are in that namespace too.
 ///
 /// # Errors
-/// Without root or iproute2.
+/// Fails without root or iproute2.
 pub fn isolate() -> Outcome {
     unshare(CloneFlags::CLONE_NEWNET).map_err(|e| format!("network namespaces need root: {e}"))?;
     output(Command::new(ip()?).args(["link", "set", "lo", "up"])).map(drop)
@@ -26,7 +26,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates the hosts, and moves the calling thread to the switch for good.
+    /// Creates the hosts, and permanently moves the calling thread to the switch's namespace.
     ///
     /// # Errors
     /// As [`isolate`].

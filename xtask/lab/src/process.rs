@@ -25,7 +25,7 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 /// Runs a command and returns its standard output.
 ///
 /// # Errors
-/// When it does not exit with 0; the error has its standard error.
+/// Fails if the exit status is not 0. The error contains the command's standard error.
 pub fn output(command: &mut Command) -> Outcome<String> {
     let output = command.output().map_err(|e| format!("{command:?}: {e}"))?;
     if !output.status.success() {
@@ -46,7 +46,7 @@ impl Daemon {
     /// Starts `command`, and returns once it has printed a line that contains `ready`.
     ///
     /// # Errors
-    /// When it exits before that; the error has its output.
+    /// Fails if the process exits before that. The error contains its output.
     pub fn start(mut command: Command, log: &Path, ready: &str) -> Outcome<Self> {
         let mut file = File::create(log)?;
         let (reader, writer) = io::pipe()?;
@@ -56,14 +56,19 @@ impl Daemon {
             child: child.map_err(|e| format!("{command:?}: {e}"))?,
             log: log.to_owned(),
         };
-        // It holds the pipe's write end, which would hide the child's exit.
+        // `command` holds the pipe's write end, which would hide the child's exit.
         drop(command);
         let mut lines = BufReader::new(reader);
         let mut line = String::new();
         while !line.contains(ready) {
             line.clear();
             if lines.read_line(&mut line)? == 0 {
-                return Err(format!("{}: it exited:\n{}", log.display(), daemon.log()).into());
+                return Err(format!(
+                    "{}: the process exited before it was ready:\n{}",
+                    log.display(),
+                    daemon.log()
+                )
+                .into());
             }
             file.write_all(line.as_bytes())?;
         }
@@ -79,10 +84,12 @@ impl Daemon {
     /// Sends a signal, named without `SIG`.
     ///
     /// # Panics
-    /// When there is no such signal or process.
+    /// Panics if there is no such signal or process.
     pub fn signal(&self, name: &str) {
-        let signal: Signal = format!("SIG{name}").parse().expect("a signal's name");
-        kill(Pid::from_raw(self.id().cast_signed()), signal).expect("the process exists");
+        let signal: Signal = format!("SIG{name}")
+            .parse()
+            .expect("the signal name should be valid");
+        kill(Pid::from_raw(self.id().cast_signed()), signal).expect("the process should exist");
     }
 
     /// Waits for the process to exit, and returns whether it exited with 0.

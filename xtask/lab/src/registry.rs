@@ -22,7 +22,7 @@ impl Registry {
     /// Starts a registry in the calling thread's network namespace, with its files in `directory`.
     ///
     /// # Errors
-    /// When docker-registry is not installed or does not start.
+    /// Fails if docker-registry is not installed or does not start.
     pub fn start(directory: &Path, address: SocketAddr) -> Outcome<Self> {
         let program = find_program("docker-registry").ok_or("docker-registry is not installed")?;
         fs::create_dir_all(directory)?;
@@ -52,7 +52,7 @@ impl Registry {
     /// Pushes the images of an archive in the OCI layout, each under its name without the host.
     ///
     /// # Errors
-    /// When the archive has another form, or the registry rejects a request.
+    /// Fails if the archive has another format, or the registry rejects a request.
     pub fn push(&self, archive: &[u8]) -> Outcome {
         let mut files = BTreeMap::new();
         for entry in tar::Archive::new(archive).entries()? {

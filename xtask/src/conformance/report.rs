@@ -1,4 +1,4 @@
-//! The counts by group and the failures in Ginkgo's JSON reports.
+//! Summarizes Ginkgo's JSON reports: counts by group, and failures.
 
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt};

@@ -1,14 +1,15 @@
-//! What of an answer is compared, and how: the rules of the corpus' README.
+//! Normalizes responses and compares them with the recorded ones, by the rules in the README of the
+//! recordings.
 
 use super::{
     digest,
-    http::Answer,
-    places::{Binding, Diff},
+    http::Response,
+    placeholders::{Binding, Diff},
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// The recorded answer.
+/// A recorded response.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Expected {
     pub(crate) status: u16,
@@ -18,7 +19,7 @@ pub(crate) struct Expected {
     pub(crate) body: Value,
 }
 
-/// What a step says about its comparison.
+/// The comparison rules of one step.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Rules {
@@ -28,12 +29,12 @@ pub(crate) struct Rules {
     pub(crate) ignore_body: bool,
 }
 
-/// What holds for all steps of a scenario.
+/// The comparison rules for all steps of a scenario.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Mode {
-    /// managedFields are compared.
+    /// Whether `managedFields` are compared.
     pub(crate) managed: bool,
-    /// The texts of errors and warnings are not.
+    /// Whether the texts of errors and warnings are ignored.
     pub(crate) lenient: bool,
 }
 
@@ -48,16 +49,16 @@ const HEADERS: [&str; 6] = [
 
 pub(crate) fn response(
     want: &Expected,
-    got: &Answer,
+    got: &Response,
     binding: &mut Binding,
-    place: &str,
+    location: &str,
     rules: &Rules,
     mode: Mode,
 ) -> Result<(), Diff> {
     let mut body = body(got);
     if got.status != want.status {
         let got = format!("{} {}", got.status, short(&body));
-        return Err(Diff::new(format!("{place}.status"), want.status, got));
+        return Err(Diff::new(format!("{location}.status"), want.status, got));
     }
     for name in HEADERS {
         let absent = json!("(absent)");
@@ -68,14 +69,14 @@ pub(crate) fn response(
                     want.cloned().unwrap_or(absent.clone()),
                     got.unwrap_or(absent),
                 );
-                return Err(Diff::new(format!("{place}.headers.warning"), want, got));
+                return Err(Diff::new(format!("{location}.headers.warning"), want, got));
             }
         } else if want.is_some() || got.is_some() {
-            let place = format!("{place}.headers.{name}");
+            let location = format!("{location}.headers.{name}");
             binding.compare(
                 want.unwrap_or(&absent),
                 &got.unwrap_or(absent.clone()),
-                &place,
+                &location,
             )?;
         }
     }
@@ -93,16 +94,16 @@ pub(crate) fn response(
         for path in &rules.unordered {
             sort_path(&mut v, &path.split('.').collect::<Vec<_>>());
         }
-        if mode.lenient { soften(v) } else { v }
+        if mode.lenient { strip_messages(v) } else { v }
     });
-    let place = format!("{place}.body");
+    let location = format!("{location}.body");
     let mut bound = binding.clone();
-    if let Err(diff) = bound.compare(&want, &body, &place) {
+    if let Err(diff) = bound.compare(&want, &body, &location) {
         let (Some(want), Some(body)) = (unordered(&want), unordered(&body)) else {
             return Err(diff);
         };
         bound = binding.clone();
-        bound.compare(&want, &body, &place).map_err(|_| diff)?;
+        bound.compare(&want, &body, &location).map_err(|_| diff)?;
     }
     *binding = bound;
     Ok(())
@@ -116,7 +117,7 @@ pub(crate) fn short(v: &Value) -> String {
     }
 }
 
-fn header(got: &Answer, name: &str) -> Option<Value> {
+fn header(got: &Response, name: &str) -> Option<Value> {
     let mut values: Vec<_> = got.headers(name).collect();
     // Kubernetes enforces these restrictions, so its records have no such warning.
     values.retain(|value| name != "warning" || !value.contains("is stored but not enforced"));
@@ -137,7 +138,7 @@ fn header(got: &Answer, name: &str) -> Option<Value> {
     })
 }
 
-fn body(got: &Answer) -> Value {
+fn body(got: &Response) -> Value {
     if got.body.is_empty() {
         return Value::Null;
     }
@@ -161,7 +162,7 @@ fn body(got: &Answer) -> Value {
     }
 }
 
-/// A field of bytes in a protobuf message; the last one of that number counts.
+/// Returns a length-delimited field of a protobuf message. If it is repeated, the last one counts.
 fn field(mut b: &[u8], number: u64) -> Option<&[u8]> {
     fn varint(b: &mut &[u8]) -> Option<u64> {
         let (mut n, mut shift) = (0, 0);
@@ -193,8 +194,8 @@ fn field(mut b: &[u8], number: u64) -> Option<&[u8]> {
     found
 }
 
-/// Drops or orders managedFields, drops the groups of other scenarios from lists of all groups, and what the recorded build
-/// adds to upstream's answers.
+/// Normalizes a body for comparison. Drops or sorts `managedFields`, drops other scenarios' API
+/// groups from lists of all groups, and drops what the recorded build adds to upstream's responses.
 pub(crate) fn canonical(v: &Value, managed: bool) -> Value {
     let foreign = |g: &Value, at: &str| {
         g.pointer(at)
@@ -204,7 +205,7 @@ pub(crate) fn canonical(v: &Value, managed: bool) -> Value {
     match v {
         Value::Object(o) => {
             let kind = o.get("kind").and_then(Value::as_str);
-            // who asked for a certificate is the client's own identity
+            // The requester of a certificate is the client's identity, which differs between runs.
             let request = o.contains_key("signerName") && o.contains_key("request");
             let mut out = Map::new();
             for (k, x) in o {
@@ -269,7 +270,8 @@ fn drop_path(v: &mut Value, path: &[&str]) {
     }
 }
 
-/// Orders the list at a path, in which `*` is every element of a list, by its text.
+/// Sorts the list at `path` by the JSON text of its items. `*` in a path selects every item of a
+/// list.
 fn sort_path(v: &mut Value, path: &[&str]) {
     match (v, path.split_first()) {
         (Value::Array(a), None) => a.sort_by_key(text),
@@ -287,8 +289,8 @@ fn causes(status: &mut Map<String, Value>) -> Option<&mut Vec<Value>> {
     status.get_mut("details")?.get_mut("causes")?.as_array_mut()
 }
 
-/// Of a Status its code, reason, and field and reason of each cause.
-pub(crate) fn soften(v: Value) -> Value {
+/// Reduces a Status to its code, its reason, and the field and reason of each cause.
+pub(crate) fn strip_messages(v: Value) -> Value {
     let Value::Object(mut o) = v else { return v };
     if o.get("kind") == Some(&json!("Status")) && o.get("apiVersion") == Some(&json!("v1")) {
         o.remove("message");
@@ -302,7 +304,7 @@ pub(crate) fn soften(v: Value) -> Value {
     Value::Object(o)
 }
 
-/// A Status with several errors, in which the order of causes and of the parts of the message is free.
+/// Normalizes a Status with several errors, whose causes and message parts may be in any order.
 fn unordered(v: &Value) -> Option<Value> {
     let mut o = v.as_object()?.clone();
     if o.get("kind")? != "Status" {
@@ -322,13 +324,14 @@ fn unordered(v: &Value) -> Option<Value> {
     Some(Value::Object(o))
 }
 
-/// JSON with a space after each `,` and `:` and ASCII alone, by which the recorded lists were ordered.
+/// Encodes ASCII-only JSON with a space after each `,` and `:`. The recorded lists were sorted by
+/// this form.
 pub(crate) fn text(v: &Value) -> String {
     write(v, ", ", ": ")
 }
 
-/// JSON without spaces, as requests carry it.
-pub(crate) fn dense(v: &Value) -> String {
+/// Encodes JSON without spaces, for request bodies.
+pub(crate) fn compact_json(v: &Value) -> String {
     write(v, ",", ":")
 }
 
@@ -372,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_may_come_in_any_order() {
+    fn status_causes_match_in_any_order() {
         let status = |message: &str, causes: [&str; 2]| {
             let causes = causes.map(|c| json!({"message": c}));
             json!({"kind": "Status", "message": message, "details": {"causes": causes}})
@@ -390,7 +393,7 @@ mod tests {
     #[test]
     fn requests_are_ascii_without_spaces() {
         assert_eq!(
-            dense(&json!({"b": [1, "ü😀\n"], "a": null})),
+            compact_json(&json!({"b": [1, "ü😀\n"], "a": null})),
             r#"{"a":null,"b":[1,"\u00fc\ud83d\ude00\n"]}"#
         );
     }
@@ -398,13 +401,13 @@ mod tests {
     #[test]
     fn the_envelope_of_a_protobuf_object_is_read() {
         let envelope = [&b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod"[..], b"\x12\x00"].concat();
-        let answer = Answer::new(
+        let received = Response::new(
             200,
             vec![("Content-Type", "application/vnd.kubernetes.protobuf")],
             envelope,
         );
         assert_eq!(
-            body(&answer),
+            body(&received),
             json!({"$protobuf": {"apiVersion": "v1", "kind": "Pod"}})
         );
     }

@@ -1,10 +1,11 @@
-//! Digests of OpenAPI documents, which are too large to be kept whole: see the corpus' README.
+//! Digests of OpenAPI documents, which are too large to record in full. The README of the
+//! recordings defines the format.
 
 use super::compare::text;
 use serde_json::{Map, Value, json};
 
 pub(crate) fn of(name: &str, document: Value) -> Value {
-    // some are served as text/plain
+    // Some documents are served as text/plain.
     let document = match &document {
         Value::String(s) => serde_json::from_str(s).unwrap_or(document),
         _ => document,
@@ -84,7 +85,7 @@ fn properties(v: &Value) -> Option<Value> {
     ))
 }
 
-/// A type as a text or, where there is more to say, as an object.
+/// Describes a property's type as a string, or as an object if it has further attributes.
 fn type_of(p: &Value) -> Value {
     let Some(o) = p.as_object() else {
         return p.clone();

@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 client that sends exactly what a recording says, senseless requests too.
+//! A small HTTP/1.1 client that sends recorded requests exactly, including malformed ones.
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned, pki_types::ServerName};
 use std::{
@@ -8,25 +8,25 @@ use std::{
     time::Duration,
 };
 
-/// Where the server is, and who asks.
+/// The address of a server, and the credentials to use with it.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// With the client's certificate, and without. `None`: plain HTTP.
+    /// TLS configurations with and without the client certificate, or `None` for plain HTTP.
     pub(crate) tls: Option<[Arc<ClientConfig>; 2]>,
     pub(crate) token: Option<String>,
 }
 
-/// A client; it keeps one connection for requests of its own, and one for anonymous ones.
+/// An HTTP client that keeps one connection for authenticated requests and one for anonymous ones.
 #[derive(Debug)]
 pub(crate) struct Client {
     server: Server,
-    kept: [Option<Connection>; 2],
+    connections: [Option<Connection>; 2],
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
@@ -35,8 +35,8 @@ pub(crate) struct Answer {
 #[derive(Debug)]
 struct Connection {
     stream: Stream,
-    /// Read and not used yet.
-    ahead: Vec<u8>,
+    /// Bytes that were received and not yet consumed.
+    buffer: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -45,9 +45,9 @@ enum Stream {
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-/// How the end of a body is known.
+/// The framing of a response body.
 #[derive(Copy, Clone, Debug)]
-enum Length {
+enum Framing {
     Bytes(usize),
     Chunks,
     Close,
@@ -55,7 +55,7 @@ enum Length {
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Answer {
+impl Response {
     #[cfg(test)]
     pub(crate) fn new(status: u16, headers: Vec<(&str, &str)>, body: Vec<u8>) -> Self {
         let headers = headers
@@ -74,12 +74,12 @@ impl Answer {
             .filter(move |(k, _)| k == name)
             .map(|(_, v)| &v[..])
     }
-    fn says(&self, name: &str, value: &str) -> bool {
+    fn has_header_value(&self, name: &str, value: &str) -> bool {
         self.headers(name).any(|v| v.eq_ignore_ascii_case(value))
     }
 }
 
-fn broken(what: &str) -> io::Error {
+fn invalid_data(what: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, what)
 }
 
@@ -87,11 +87,12 @@ impl Client {
     pub(crate) fn new(server: Server) -> Self {
         Self {
             server,
-            kept: [None, None],
+            connections: [None, None],
         }
     }
 
-    /// The request's head, and whether it is anonymous: without credentials, or with those in its own headers.
+    /// Returns the request head, and whether the request is anonymous: it has no credentials, or
+    /// only those in its own headers.
     fn head(
         &self,
         method: &str,
@@ -123,7 +124,7 @@ impl Client {
         (head, anonymous)
     }
 
-    /// Sends a request and reads the whole answer.
+    /// Sends a request and reads the whole response.
     pub(crate) fn request(
         &mut self,
         method: &str,
@@ -131,56 +132,56 @@ impl Client {
         headers: &[(String, String)],
         body: Option<&[u8]>,
         anonymous: bool,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<Response> {
         let (mut head, anonymous) = self.head(method, target, headers, anonymous);
         if body.is_some() || matches!(method, "POST" | "PUT" | "PATCH") {
             head.push_str(&format!(
-                "Content-Length: {}\r\n",
+                "Content-Framing: {}\r\n",
                 body.map_or(0, <[u8]>::len)
             ));
         }
         let message = [head.as_bytes(), b"\r\n", body.unwrap_or_default()].concat();
         loop {
-            let kept = self.kept[usize::from(anonymous)].take();
-            let again = kept.is_some();
-            let mut connection = match kept {
+            let connections = self.connections[usize::from(anonymous)].take();
+            let again = connections.is_some();
+            let mut connection = match connections {
                 Some(c) => c,
                 None => Connection::open(&self.server, anonymous)?,
             };
             match connection.exchange(&message, method) {
-                Ok((answer, keep)) => {
-                    self.kept[usize::from(anonymous)] = keep.then_some(connection);
-                    return Ok(answer);
+                Ok((response, keep)) => {
+                    self.connections[usize::from(anonymous)] = keep.then_some(connection);
+                    return Ok(response);
                 }
-                Err(_) if again => {} // the server had closed it meanwhile
+                Err(_) if again => {} // The server closed the idle connection.
                 Err(e) => return Err(e),
             }
         }
     }
 
-    /// Sends a GET and leaves the answer's body to be read as it comes, unless it is not 200.
+    /// Sends a GET. If the status is 200, the body is left to be read as a stream.
     pub(crate) fn stream(
         &self,
         target: &str,
         headers: &[(String, String)],
-    ) -> io::Result<(Answer, Lines)> {
+    ) -> io::Result<(Response, Lines)> {
         let (head, anonymous) = self.head("GET", target, headers, false);
         let mut connection = Connection::open(&self.server, anonymous)?;
         connection
             .stream
             .write_all(&[head.as_bytes(), b"\r\n"].concat())?;
         connection.stream.flush()?;
-        let (mut answer, length) = connection.answer("GET")?;
-        if answer.status != 200 {
-            answer.body = connection.body(length)?;
+        let (mut response, length) = connection.read_response_head("GET")?;
+        if response.status != 200 {
+            response.body = connection.body(length)?;
         }
         let lines = Lines {
             connection,
             length,
             text: vec![],
-            ended: answer.status != 200,
+            ended: response.status != 200,
         };
-        Ok((answer, lines))
+        Ok((response, lines))
     }
 }
 
@@ -201,39 +202,40 @@ impl Connection {
         };
         Ok(Self {
             stream,
-            ahead: vec![],
+            buffer: vec![],
         })
     }
 
-    fn exchange(&mut self, message: &[u8], method: &str) -> io::Result<(Answer, bool)> {
-        // a server may answer and close before it has read a body that is too large
+    fn exchange(&mut self, message: &[u8], method: &str) -> io::Result<(Response, bool)> {
+        // A server may respond and close the connection before it has read an oversized body.
         let written = self
             .stream
             .write_all(message)
             .and_then(|()| self.stream.flush());
-        let (mut answer, length) = self
-            .answer(method)
+        let (mut response, length) = self
+            .read_response_head(method)
             .map_err(|e| written.err().unwrap_or(e))?;
-        answer.body = self.body(length)?;
-        let keep = !answer.says("connection", "close") && !matches!(length, Length::Close);
-        Ok((answer, keep))
+        response.body = self.body(length)?;
+        let keep =
+            !response.has_header_value("connection", "close") && !matches!(length, Framing::Close);
+        Ok((response, keep))
     }
 
-    /// Reads more; false at the end.
+    /// Reads more bytes into the buffer. Returns false at the end of the stream.
     fn more(&mut self) -> io::Result<bool> {
         let mut buffer = [0; 16 << 10];
         let count = match self.stream.read(&mut buffer) {
-            Err(e) if e.kind() == ErrorKind::UnexpectedEof => 0, // TLS without its goodbye
+            Err(e) if e.kind() == ErrorKind::UnexpectedEof => 0, // No TLS close_notify.
             count => count?,
         };
-        self.ahead.extend_from_slice(&buffer[..count]);
+        self.buffer.extend_from_slice(&buffer[..count]);
         Ok(count > 0)
     }
 
     fn line(&mut self) -> io::Result<String> {
         loop {
-            if let Some(end) = self.ahead.iter().position(|b| *b == b'\n') {
-                let line: Vec<u8> = self.ahead.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Ok(String::from_utf8_lossy(&line).trim_end().to_owned());
             }
             if !self.more()? {
@@ -242,11 +244,11 @@ impl Connection {
         }
     }
 
-    fn answer(&mut self, method: &str) -> io::Result<(Answer, Length)> {
+    fn read_response_head(&mut self, method: &str) -> io::Result<(Response, Framing)> {
         loop {
             let first = self.line()?;
             let status = first.split(' ').nth(1).and_then(|s| s.parse().ok());
-            let status = status.ok_or_else(|| broken("no status line"))?;
+            let status = status.ok_or_else(|| invalid_data("no status line"))?;
             let mut headers = vec![];
             loop {
                 let line = self.line()?;
@@ -255,50 +257,51 @@ impl Connection {
                 };
                 headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
             }
-            let answer = Answer {
+            let response = Response {
                 status,
                 headers,
                 body: vec![],
             };
-            let length = answer
+            let length = response
                 .headers("content-length")
                 .next()
                 .and_then(|n| n.parse().ok());
             let length = match length {
-                _ if method == "HEAD" || matches!(status, 204 | 304) => Length::Bytes(0),
-                _ if answer.says("transfer-encoding", "chunked") => Length::Chunks,
-                Some(n) => Length::Bytes(n),
-                None => Length::Close,
+                _ if method == "HEAD" || matches!(status, 204 | 304) => Framing::Bytes(0),
+                _ if response.has_header_value("transfer-encoding", "chunked") => Framing::Chunks,
+                Some(n) => Framing::Bytes(n),
+                None => Framing::Close,
             };
             if status >= 200 {
-                return Ok((answer, length));
+                return Ok((response, length));
             }
         }
     }
 
     fn take(&mut self, count: usize) -> io::Result<Vec<u8>> {
-        while self.ahead.len() < count {
+        while self.buffer.len() < count {
             if !self.more()? {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        Ok(self.ahead.drain(..count).collect())
+        Ok(self.buffer.drain(..count).collect())
     }
 
-    /// The next chunk; empty: the last.
+    /// Reads the next chunk. The last chunk is empty.
     fn chunk(&mut self) -> io::Result<Vec<u8>> {
         let size = self.line()?;
         let size = usize::from_str_radix(size.split(';').next().unwrap_or("").trim(), 16);
-        let size = size.map_err(|_| broken("no chunk size"))?;
+        let size = size.map_err(|_| invalid_data("no chunk size"))?;
         let chunk = self.take(size)?;
-        self.line()?; // after the last chunk this ends the trailers, which nobody here sends
+        // After the last chunk, this reads the end of the trailers, which are assumed empty.
+        self.line()?;
         Ok(chunk)
     }
 
-    fn body(&mut self, length: Length) -> io::Result<Vec<u8>> {
+    fn body(&mut self, length: Framing) -> io::Result<Vec<u8>> {
         match length {
-            Length::Bytes(count) => self.take(count),
-            Length::Chunks => {
+            Framing::Bytes(count) => self.take(count),
+            Framing::Chunks => {
                 let mut body = vec![];
                 loop {
                     let chunk = self.chunk()?;
@@ -308,34 +311,34 @@ impl Connection {
                     body.extend(chunk);
                 }
             }
-            Length::Close => {
+            Framing::Close => {
                 while self.more()? {}
-                Ok(std::mem::take(&mut self.ahead))
+                Ok(std::mem::take(&mut self.buffer))
             }
         }
     }
 }
 
-/// The lines of an answer that goes on.
+/// The lines of a streaming response.
 #[derive(Debug)]
 pub(crate) struct Lines {
     connection: Connection,
-    length: Length,
+    length: Framing,
     text: Vec<u8>,
     pub(crate) ended: bool,
 }
 
 impl Lines {
-    /// The lines that are there, or else those that come next within `limit`.
+    /// Returns the buffered lines. If buffered are none, waits up to `limit` for more data.
     pub(crate) fn next(&mut self, limit: Duration) -> Vec<String> {
-        let there = self.lines();
+        let buffered = self.lines();
         let socket = match &self.connection.stream {
             Stream::Plain(s) => s,
             Stream::Tls(s) => &s.sock,
         };
         let limit = limit.max(Duration::from_millis(1));
-        if !there.is_empty() || self.ended || socket.set_read_timeout(Some(limit)).is_err() {
-            return there;
+        if !buffered.is_empty() || self.ended || socket.set_read_timeout(Some(limit)).is_err() {
+            return buffered;
         }
         match self.connection.more() {
             Ok(true) => {}
@@ -346,7 +349,7 @@ impl Lines {
     }
 
     fn lines(&mut self) -> Vec<String> {
-        self.unwrap_chunks();
+        self.decode_chunks();
         let mut lines = vec![];
         while let Some(end) = self.text.iter().position(|b| *b == b'\n') {
             let line: Vec<u8> = self.text.drain(..=end).collect();
@@ -355,29 +358,29 @@ impl Lines {
         lines
     }
 
-    /// Moves whole chunks to the text, and leaves the rest for when it is whole.
-    fn unwrap_chunks(&mut self) {
-        let ahead = &mut self.connection.ahead;
-        if !matches!(self.length, Length::Chunks) {
-            self.text.append(ahead);
+    /// Decodes the complete chunks in the buffer, and leaves an incomplete one for later.
+    fn decode_chunks(&mut self) {
+        let buffer = &mut self.connection.buffer;
+        if !matches!(self.length, Framing::Chunks) {
+            self.text.append(buffer);
             return;
         }
-        while let Some(end) = ahead.windows(2).position(|w| w == b"\r\n") {
-            let size = std::str::from_utf8(&ahead[..end])
+        while let Some(end) = buffer.windows(2).position(|w| w == b"\r\n") {
+            let size = std::str::from_utf8(&buffer[..end])
                 .ok()
                 .and_then(|s| usize::from_str_radix(s, 16).ok());
             let Some(size) = size.filter(|size| *size > 0) else {
                 self.ended = true;
                 return;
             };
-            let Some(chunk) = ahead.get(end + 2..end + 2 + size) else {
+            let Some(chunk) = buffer.get(end + 2..end + 2 + size) else {
                 return;
             };
-            if ahead.len() < end + size + 4 {
+            if buffer.len() < end + size + 4 {
                 return;
             }
             self.text.extend_from_slice(chunk);
-            ahead.drain(..end + size + 4);
+            buffer.drain(..end + size + 4);
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Runs one recorded scenario against a server.
 
 use super::{
-    compare::{self, Expected, Mode, Rules, canonical, dense, short, soften},
-    http::{Answer, Client, Lines},
-    places::{Binding, Diff},
+    compare::{self, Expected, Mode, Rules, canonical, compact_json, short, strip_messages},
+    http::{Client, Lines, Response},
+    placeholders::{Binding, Diff},
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A short list of requests with the exact answers.
+/// A short sequence of requests with their recorded responses.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Scenario {
     pub(crate) area: String,
@@ -47,7 +47,7 @@ struct Request {
 #[serde(rename_all = "camelCase")]
 struct Step {
     #[serde(flatten)]
-    what: What,
+    action: Action,
     response: Expected,
     #[serde(default)]
     poll: bool,
@@ -62,7 +62,7 @@ struct Step {
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum What {
+enum Action {
     Request(Request),
     Watch(Watch),
 }
@@ -76,28 +76,25 @@ struct Watch {
     headers: Map<String, Value>,
 }
 
-/// A watch that was opened, and what it has delivered.
-struct Open<'a> {
+/// An open watch, with the events received so far.
+struct OpenWatch<'a> {
     lines: Lines,
     events: Vec<Value>,
     expected: &'a [Value],
-    place: String,
+    location: String,
 }
 
-#[expect(clippy::disallowed_methods, reason = "it waits for a real server")]
+#[expect(clippy::disallowed_methods, reason = "waits for a real server")]
 fn now() -> Instant {
     Instant::now()
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the server says when an effect has arrived only if asked again"
-)]
+#[expect(clippy::disallowed_methods, reason = "polls a real server")]
 fn pause() {
     std::thread::sleep(Duration::from_millis(100));
 }
 
-/// The current time as the placeholders `TIME` and `MICROTIME` want it.
+/// Returns the current time in the format of the placeholder `TIME` or `MICROTIME`.
 #[expect(
     clippy::disallowed_methods,
     reason = "requests to a real server carry the real time"
@@ -111,7 +108,8 @@ fn time(name: &str) -> String {
     jiff::Timestamp::now().strftime(format).to_string()
 }
 
-/// The first difference to what was recorded, if there is one. `namespace` must be new to the server.
+/// Replays a scenario and returns the first difference from the recording, if any. `namespace` must
+/// not have been used on the server.
 pub(crate) fn run(
     client: &mut Client,
     scenario: &Scenario,
@@ -135,19 +133,19 @@ fn play(
     mode: Mode,
 ) -> Result<(), Diff> {
     for (i, request) in scenario.setup.iter().enumerate() {
-        let place = format!("setup[{i}] {} {}", request.method, request.path);
-        set_up(client, request, binding, &place)?;
+        let location = format!("setup[{i}] {} {}", request.method, request.path);
+        set_up(client, request, binding, &location)?;
     }
     let mut watches = Vec::new();
     for (i, step) in scenario.steps.iter().enumerate() {
-        match &step.what {
-            What::Request(request) => {
-                let place = format!("steps[{i}] {} {}", request.method, request.path);
-                exchange(client, request, step, binding, &place, mode)?;
+        match &step.action {
+            Action::Request(request) => {
+                let location = format!("steps[{i}] {} {}", request.method, request.path);
+                exchange(client, request, step, binding, &location, mode)?;
             }
-            What::Watch(watch) => {
-                let place = format!("steps[{i}] watch {}", watch.path);
-                watches.extend(open(client, watch, step, binding, place, mode)?);
+            Action::Watch(watch) => {
+                let location = format!("steps[{i}] watch {}", watch.path);
+                watches.extend(open(client, watch, step, binding, location, mode)?);
             }
         }
     }
@@ -160,21 +158,21 @@ fn set_up(
     client: &mut Client,
     request: &Request,
     binding: &Binding,
-    place: &str,
+    location: &str,
 ) -> Result<(), Diff> {
     let end = now() + Duration::from_secs(20);
     loop {
-        let answer = send(client, request, binding)?;
+        let response = send(client, request, binding)?;
         let failed = |want: String| {
-            let body = String::from_utf8_lossy(&answer.body);
-            let got = format!("{} {}", answer.status, short(&json!(body)));
-            Err(Diff::new(place, want, got))
+            let body = String::from_utf8_lossy(&response.body);
+            let got = format!("{} {}", response.status, short(&json!(body)));
+            Err(Diff::new(location, want, got))
         };
         if request
             .poll_status
-            .is_none_or(|wanted| wanted == answer.status)
+            .is_none_or(|wanted| wanted == response.status)
         {
-            return match answer.status {
+            return match response.status {
                 200..=202 | 409 => Ok(()),
                 _ => failed("2xx or 409".to_owned()),
             };
@@ -191,18 +189,18 @@ fn exchange(
     request: &Request,
     step: &Step,
     binding: &mut Binding,
-    place: &str,
+    location: &str,
     mode: Mode,
 ) -> Result<(), Diff> {
     let end = now() + Duration::from_secs_f64(step.poll_seconds.unwrap_or(15.0));
     loop {
         let mut bound = binding.clone();
-        let answer = send(client, request, &bound)?;
+        let response = send(client, request, &bound)?;
         match compare::response(
             &step.response,
-            &answer,
+            &response,
             &mut bound,
-            place,
+            location,
             &step.rules,
             mode,
         ) {
@@ -221,23 +219,30 @@ fn open<'a>(
     watch: &Watch,
     step: &'a Step,
     binding: &mut Binding,
-    place: String,
+    location: String,
     mode: Mode,
-) -> Result<Option<Open<'a>>, Diff> {
+) -> Result<Option<OpenWatch<'a>>, Diff> {
     let mut query = watch.query.clone();
     query.entry("watch").or_insert(json!("true"));
     let target = target(&binding.fill_text(&watch.path)?, &query, binding)?;
     let headers = headers(&watch.headers, binding)?;
-    let (answer, lines) = client.stream(&target, &headers).map_err(transport)?;
-    if answer.status != 200 || step.response.status != 200 {
-        compare::response(&step.response, &answer, binding, &place, &step.rules, mode)?;
+    let (response, lines) = client.stream(&target, &headers).map_err(transport)?;
+    if response.status != 200 || step.response.status != 200 {
+        compare::response(
+            &step.response,
+            &response,
+            binding,
+            &location,
+            &step.rules,
+            mode,
+        )?;
         return Ok(None);
     }
-    let mut open = Open {
+    let mut open = OpenWatch {
         lines,
         events: vec![],
         expected: &step.events,
-        place,
+        location,
     };
     if step.settle > 0 {
         open.settle(step.settle);
@@ -245,8 +250,8 @@ fn open<'a>(
     Ok(Some(open))
 }
 
-impl Open<'_> {
-    /// Waits for so many events, then a little for unexpected ones.
+impl OpenWatch<'_> {
+    /// Waits for `count` events, then briefly for unexpected ones.
     fn settle(&mut self, count: usize) {
         let limit = now() + Duration::from_secs(8);
         while self.events.len() < count && !self.lines.ended && now() < limit {
@@ -274,22 +279,22 @@ impl Open<'_> {
         let normal = |event: &Value| {
             let mut event = canonical(event, mode.managed);
             if let (true, Some(object)) = (mode.lenient, event.get_mut("object")) {
-                *object = soften(object.take());
+                *object = strip_messages(object.take());
             }
             event
         };
         for (i, want) in self.expected.iter().enumerate() {
-            let place = format!("{}.events[{i}]", self.place);
+            let location = format!("{}.events[{i}]", self.location);
             let Some(got) = self.events.get(i) else {
-                return Err(Diff::new(place, want.clone(), "(none)"));
+                return Err(Diff::new(location, want.clone(), "(none)"));
             };
-            binding.compare(&normal(want), &normal(got), &place)?;
+            binding.compare(&normal(want), &normal(got), &location)?;
         }
         match self.events.get(self.expected.len()) {
             None => Ok(()),
             Some(more) => {
-                let place = format!("{}.events[{}]", self.place, self.expected.len());
-                Err(Diff::new(place, "(none)", more.clone()))
+                let location = format!("{}.events[{}]", self.location, self.expected.len());
+                Err(Diff::new(location, "(none)", more.clone()))
             }
         }
     }
@@ -299,7 +304,7 @@ fn transport(e: io::Error) -> Diff {
     Diff::new("transport", "an HTTP response", e.to_string())
 }
 
-fn send(client: &mut Client, request: &Request, binding: &Binding) -> Result<Answer, Diff> {
+fn send(client: &mut Client, request: &Request, binding: &Binding) -> Result<Response, Diff> {
     let path = if request.unquoted {
         unquote(&request.path)
     } else {
@@ -338,7 +343,7 @@ fn encode(body: &Value) -> String {
     }
     match body.get("$raw") {
         Some(_) => text(body, "$raw"),
-        None => dense(body),
+        None => compact_json(body),
     }
 }
 
@@ -363,7 +368,7 @@ fn target(path: &str, query: &Map<String, Value>, binding: &Binding) -> Result<S
     Ok(format!("{path}{mark}{}", pairs.join("&")))
 }
 
-/// As forms encode: a space is `+`.
+/// Percent-encodes `s` as in a form, with `+` for a space.
 fn quote(s: &str) -> String {
     let mut out = String::new();
     for b in s.bytes() {
@@ -404,11 +409,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_what_was_recorded() {
+    fn request_target_is_encoded_as_in_the_recording() {
         let binding = Binding::new("gaaaaaaa".to_owned(), |_| String::new());
         let query = json!({"fieldSelector": "metadata.name=$NS", "x": ["a b", "ü"]});
-        let query = query.as_object().expect("an object");
-        let target = target("/api/v1", query, &binding).expect("bound");
+        let query = query.as_object().expect("the query should be an object");
+        let target = target("/api/v1", query, &binding).expect("the placeholders should be bound");
         assert_eq!(
             target,
             "/api/v1?fieldSelector=metadata.name%3Dgaaaaaaa&x=a+b&x=%C3%BC"

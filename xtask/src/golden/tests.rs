@@ -5,13 +5,15 @@ use std::{
 };
 
 #[test]
-fn names_can_have_stars() {
-    assert!(fits("a*c*", "abcd") && fits("*", "") && fits("ab", "ab"));
-    assert!(!fits("a*c", "abcd") && !fits("", "a"));
+fn star_in_a_name_pattern_matches_any_text() {
+    assert!(
+        matches_pattern("a*c*", "abcd") && matches_pattern("*", "") && matches_pattern("ab", "ab")
+    );
+    assert!(!matches_pattern("a*c", "abcd") && !matches_pattern("", "a"));
 }
 
-/// Reads one request and answers it; whether the client is still there.
-fn answer(client: &mut TcpStream) -> bool {
+/// Reads one request and responds to it. Returns whether the client is still connected.
+fn respond(client: &mut TcpStream) -> bool {
     let mut request = Vec::new();
     let mut byte = [0];
     while !request.ends_with(b"\r\n\r\n") {
@@ -20,7 +22,7 @@ fn answer(client: &mut TcpStream) -> bool {
         }
         request.push(byte[0]);
     }
-    let request = String::from_utf8(request).expect("text");
+    let request = String::from_utf8(request).expect("the request should be UTF-8");
     if request.contains("watch=true") {
         let event = r#"{"type":"ADDED","object":{"uid":"01234567-89ab-cdef-0123-456789abcdef"}}"#;
         let line = format!("{event}\n");
@@ -36,7 +38,7 @@ fn answer(client: &mut TcpStream) -> bool {
     let token = request.contains("Authorization: Bearer secret\r\n");
     let body = format!(r#"{{"uid":"01234567-89ab-cdef-0123-456789abcdef","token":{token}}}"#);
     let head = format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Framing: {}\r\n\r\n",
         body.len()
     );
     client.write_all((head + &body).as_bytes()).is_ok()
@@ -44,20 +46,24 @@ fn answer(client: &mut TcpStream) -> bool {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a server for a blocking client")]
-fn a_scenario_is_replayed_over_real_connections() {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = listener.local_addr().expect("bound").port();
+fn scenario_replays_over_tcp_and_reports_differences() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a loopback port should be free");
+    let port = listener
+        .local_addr()
+        .expect("the listener should be bound")
+        .port();
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            std::thread::spawn(move || while answer(&mut client) {});
+            std::thread::spawn(move || while respond(&mut client) {});
         }
     });
     let options = Options {
         token: Some("secret".to_owned()),
         ..Options::default()
     };
-    let mut client =
-        Client::new(server(&format!("http://127.0.0.1:{port}"), &options).expect("a URL"));
+    let mut client = Client::new(
+        server(&format!("http://127.0.0.1:{port}"), &options).expect("the URL should parse"),
+    );
     let get = |anonymous: bool| json!({"method": "GET", "path": "/x", "anonymous": anonymous});
     let step = |anonymous: bool, token: bool| {
         let headers = json!({"content-type": "application/json"});
@@ -70,8 +76,8 @@ fn a_scenario_is_replayed_over_real_connections() {
     };
     let mut play = |steps: serde_json::Value| {
         let scenario = json!({"area": "a", "name": "n", "setup": [get(false)], "steps": steps});
-        let scenario = serde_json::from_value(scenario).expect("a scenario");
-        scenario::run(&mut client, &scenario, "gaaaaaaa".to_owned(), false).map(|d| d.place)
+        let scenario = serde_json::from_value(scenario).expect("the scenario should decode");
+        scenario::run(&mut client, &scenario, "gaaaaaaa".to_owned(), false).map(|d| d.location)
     };
     assert_eq!(
         play(json!([

@@ -1,15 +1,15 @@
-//! Reads the declarations of the API's types: the facts that OpenAPI leaves out.
+//! Parses the Go declarations of the API types for the facts that OpenAPI omits.
 //!
-//! Which fields are written even when empty, which can be absent as opposed to zero, their
-//! protobuf numbers, the names that decode errors give to types, and the values of enumerations.
+//! These are: which fields are serialized even when empty, which distinguish absent from zero,
+//! their protobuf numbers, the type names in decode errors, and the values of enumerations.
 
 use std::collections::BTreeMap;
 
-/// All declarations read, by package and name.
+/// The parsed declarations, by package and name.
 #[derive(Debug, Default)]
 pub(crate) struct Declarations {
     structs: BTreeMap<String, Vec<Field>>,
-    /// Named types that are no structs, by what they stand for.
+    /// The underlying type of each named type that is not a struct.
     named: BTreeMap<String, String>,
     /// Values of constants, by their type.
     values: BTreeMap<String, Vec<String>>,
@@ -26,16 +26,16 @@ struct Field {
     number: u32,
 }
 
-/// What the declaration of one field says.
+/// The facts that the Go declaration gives for one field.
 #[derive(Debug, Clone)]
-pub(crate) struct Fact {
-    /// Written even when it holds nothing.
+pub(crate) struct FieldInfo {
+    /// Whether the field is serialized even when empty.
     pub(crate) always: bool,
-    /// Absent is something else than zero.
+    /// Whether the field is a pointer, so that absent differs from zero.
     pub(crate) pointer: bool,
-    /// Protobuf number.
+    /// The protobuf field number.
     pub(crate) number: u32,
-    /// Protobuf numbers of the messages that it is in, where JSON shows it flat; outermost first.
+    /// The field numbers of the enclosing protobuf messages that JSON inlines, outermost first.
     pub(crate) within: Vec<u32>,
     /// The type's name in decode errors.
     pub(crate) go: String,
@@ -44,7 +44,7 @@ pub(crate) struct Fact {
 }
 
 impl Declarations {
-    /// Reads one file; its two innermost folders name the package, as in `core/v1/types.go`.
+    /// Parses one file. Its two innermost directories name the package, as in `core/v1/types.go`.
     pub(crate) fn read(&mut self, path: &str, text: &str) {
         let folders: Vec<&str> = path.rsplit('/').skip(1).take(2).collect();
         let package = format!("{}.{}", folders[1], folders[0]);
@@ -81,8 +81,8 @@ impl Declarations {
         }
     }
 
-    /// The fields of the type that a schema describes, those of inlined structs among them.
-    pub(crate) fn fields(&self, schema: &str) -> BTreeMap<&str, Fact> {
+    /// Returns the fields of the type that `schema` names, including those of inlined structs.
+    pub(crate) fn fields(&self, schema: &str) -> BTreeMap<&str, FieldInfo> {
         let mut parts = schema.rsplit('.');
         let (name, version, group) = (parts.next(), parts.next(), parts.next());
         let package = format!(
@@ -99,7 +99,7 @@ impl Declarations {
         found
     }
 
-    fn collect<'a>(&'a self, name: &str, within: &[u32], found: &mut BTreeMap<&'a str, Fact>) {
+    fn collect<'a>(&'a self, name: &str, within: &[u32], found: &mut BTreeMap<&'a str, FieldInfo>) {
         for field in self.structs.get(name).into_iter().flatten() {
             let (pointer, kind) = match field.kind.strip_prefix('*') {
                 Some(kind) => (true, kind),
@@ -115,10 +115,10 @@ impl Declarations {
                 && !kind.starts_with('[')
                 && !kind.starts_with("map[")
                 && self.is_struct(kind);
-            let fact = Fact {
+            let fact = FieldInfo {
                 always: (is_struct || !field.omit) && !field.omit_zero,
                 pointer,
-                // `apiVersion` and `kind` are in the envelope, not in the message
+                // `apiVersion` and `kind` are in the protobuf envelope, not in the message.
                 number: if name.ends_with(".TypeMeta") {
                     0
                 } else {
@@ -159,7 +159,7 @@ impl Declarations {
     }
 }
 
-/// The type and value of a constant: `Name Type = "value"` or `Name = Type("value")`.
+/// Parses the type and value of a constant: `Name Type = "value"` or `Name = Type("value")`.
 fn constant(line: &str) -> Option<(&str, &str)> {
     let (left, right) = line.trim_start_matches("const ").split_once(" = ")?;
     let (of, value) = right.split_once('"')?;
@@ -171,7 +171,7 @@ fn constant(line: &str) -> Option<(&str, &str)> {
     Some((of, value.split('"').next()?))
 }
 
-/// A field's line: its name (none if embedded), its type and its tag.
+/// Parses a field declaration: its name (none if embedded), type and tag.
 fn field(line: &str, package: &str) -> Option<Field> {
     let (before, tag) = line.split_once('`')?;
     let words: Vec<&str> = before.split_whitespace().collect();
@@ -199,7 +199,7 @@ fn field(line: &str, package: &str) -> Option<Field> {
     })
 }
 
-/// A type with the package of each name written before it.
+/// Qualifies each name in a type with its package.
 fn qualified(kind: &str, package: &str) -> String {
     for prefix in ["*", "[]"] {
         if let Some(rest) = kind.strip_prefix(prefix) {
@@ -225,7 +225,7 @@ fn qualified(kind: &str, package: &str) -> String {
     }
 }
 
-/// As decode errors write a type: the last part of its package, then its name.
+/// Formats a type as Go's decode errors do: the last segment of its package, then its name.
 fn go_name(kind: &str) -> String {
     for prefix in ["[]", "*"] {
         if let Some(rest) = kind.strip_prefix(prefix) {

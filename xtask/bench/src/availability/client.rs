@@ -1,4 +1,4 @@
-//! A client that shares the cores with three masters, and so parses no JSON.
+//! A minimal API client. It shares the cores with three servers, so it avoids parsing JSON.
 
 use crate::Outcome;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// Connects to masters as an administrator.
+/// A connector that authenticates to servers as an administrator.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) env: Env,
@@ -26,10 +26,10 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// With a certificate from the authority in a data directory.
+    /// Creates a client with a certificate issued by the CA in the data directory `data`.
     pub(super) fn new(env: &Env, data: &Path) -> Outcome<Self> {
         let pki = Directory::open(env.clone(), data.join("pki"))?;
-        let admin = Template::client("bench").with_group("system:masters");
+        let admin = Template::client("bench").with_group("system:servers");
         let admin = pki.authority().issue(env, &admin)?;
         let tls = pki::client_config(env, pki.authority().certificate_pem(), Some(&admin))?;
         Ok(Self {
@@ -49,7 +49,7 @@ impl Client {
     }
 }
 
-/// One connection of HTTP/1.1. An answer that is no success is an error.
+/// An HTTP/1.1 connection. An unsuccessful response is returned as an error.
 pub(super) struct Connection(http1::SendRequest<Full<Bytes>>);
 
 impl Connection {
@@ -100,7 +100,7 @@ async fn text(body: Incoming) -> Outcome<String> {
     Ok(String::from_utf8(body.collect().await?.to_bytes().into())?)
 }
 
-/// The first string called `name` in compact JSON. It must have no escapes.
+/// Returns the first string field called `name` in compact JSON. Its value must have no escapes.
 pub(super) fn field<'a>(json: &'a str, name: &str) -> Outcome<&'a str> {
     let rest = json.split_once(&format!(r#""{name}":""#));
     let value = rest.and_then(|(_, rest)| rest.split('"').next());

@@ -1,9 +1,9 @@
-//! The masters' hosts, and partitions between them.
+//! The servers' hosts, and network partitions between them.
 
 use crate::Outcome;
 use luthier_lab::{Network, output};
 
-/// The machines, by number.
+/// The numbers of the hosts.
 pub(super) const HOSTS: [usize; 3] = [0, 1, 2];
 
 /// Drops packets to the peer port at the `input` or `output` hook of a host. Members write only on

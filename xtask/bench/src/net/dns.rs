@@ -1,6 +1,6 @@
-//! Queries a second under dnsperf: our DNS server and CoreDNS, both fed by one API server.
+//! DNS throughput under dnsperf: Luthier's server and CoreDNS, both fed by one API server.
 
-use crate::{Outcome, figures::Figures, objects::LIMIT, process::Up};
+use crate::{Outcome, measurements::Measurements, objects::STEP_TIMEOUT, process::Up};
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::{Api, Client, api::PostParams};
@@ -29,7 +29,7 @@ const ROUND_SECONDS: &str = "5";
 const MIN_RATIO: f64 = 2.0;
 
 /// Measures each server in turn, and compares ours with the faster configuration of CoreDNS.
-pub(super) async fn run(figures: &mut Figures) -> Outcome {
+pub(super) async fn run(measurements: &mut Measurements) -> Outcome {
     let coredns = find_program("coredns").ok_or("coredns is not on the path")?;
     let (env, directory) = (Env::real(), tempfile::tempdir()?);
     let load = Load::write(directory.path())?;
@@ -37,7 +37,7 @@ pub(super) async fn run(figures: &mut Figures) -> Outcome {
     let client = up.client(&env).await?;
     create_services(&client).await?;
 
-    // A node of its own, so that one call ends the server, its feeder and the watches.
+    // A separate `Env` node, so that one call stops the server, its control loop and the watches.
     let node = env.node("dns", None);
     let zone = Zone::new("cluster.local")?;
     let mut runner = Runner::new(node.clone());
@@ -58,18 +58,18 @@ pub(super) async fn run(figures: &mut Figures) -> Outcome {
     node.kill();
     let rates = rates?;
     for ((name, _), rate) in servers.iter().zip(rates) {
-        figures.rate(format!("DNS queries: {name}"), rate, None);
+        measurements.rate(format!("DNS queries: {name}"), rate, None);
     }
     let peer = rates[1].max(rates[2]);
-    let mut claims = Figures::default();
+    let mut required = Measurements::default();
     let what = format!("DNS queries: Luthier, against {MIN_RATIO} times the faster CoreDNS");
-    claims.rate(what, rates[0], Some((MIN_RATIO * peer).round()));
+    required.rate(what, rates[0], Some((MIN_RATIO * peer).round()));
     drop((plain, cached));
     up.end()?;
-    figures.require(claims)
+    measurements.require(required)
 }
 
-/// Returns each server's median rate. Rounds alternate, so that a disturbance hits all alike.
+/// Returns each server's median rate. Rounds alternate, so that noise affects all servers equally.
 async fn measure<const N: usize>(
     env: &Env,
     load: &Load,
@@ -119,7 +119,7 @@ async fn create_services(client: &Client) -> Outcome {
     all.buffer_unordered(32).try_collect().await
 }
 
-/// Returns the process and its port.
+/// Starts CoreDNS, and returns the process and its port.
 fn start_coredns(
     program: &Path,
     directory: &Path,
@@ -158,8 +158,8 @@ struct Load {
 }
 
 impl Load {
-    /// Writes what resolvers in pods ask: A and AAAA together, and with `ndots:5` a miss for each
-    /// search domain that comes before the right one.
+    /// Writes the queries that resolvers in pods send: A and AAAA together, and with `ndots:5` a
+    /// miss for each search domain before the right one.
     fn write(directory: &Path) -> Outcome<Self> {
         let (mut text, mut found, mut missing) = (String::new(), 0, 0);
         // A stride coprime to the count visits every Service, out of order.
@@ -198,7 +198,7 @@ impl Load {
 
     /// Waits until a server has read every Service, so that no rate counts errors.
     async fn await_correct_codes(&self, env: &Env, port: u16) -> Outcome {
-        let deadline = env.now() + LIMIT;
+        let deadline = env.now() + STEP_TIMEOUT;
         loop {
             let report = self.send(env, port, ["-n", "1"]).await?;
             let count = |code| number_after(&report, code).unwrap_or_default() as usize;

@@ -2,7 +2,7 @@
 
 use crate::{
     Outcome,
-    figures::{Figures, median},
+    measurements::{Measurements, median},
     objects::{Pods, deployment},
     process::Up,
     up,
@@ -14,7 +14,7 @@ use kube::{
 };
 use luthier::{
     env::Env,
-    net::{AttachKey, AttachRequest, NetworkPlugin, NodeRanges, Place},
+    net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin, NodeRanges},
 };
 use luthier_lab::Image;
 use luthier_net_linux::{Nft, NodeId, Ptp, PtpOptions};
@@ -26,7 +26,7 @@ const ATTACHMENTS: usize = 100;
 const DEPLOYMENTS: usize = 21;
 
 /// Attaches empty network namespaces one after another, with the lease synced to disk.
-pub(super) async fn attach(figures: &mut Figures) -> Outcome {
+pub(super) async fn attach(measurements: &mut Measurements) -> Outcome {
     let (env, directory) = (Env::real(), tempfile::tempdir()?);
     let nft = Nft::find(&env)?;
     let options = PtpOptions::new(NodeId::new(1), directory.path()).with_nft(nft);
@@ -37,13 +37,13 @@ pub(super) async fn attach(figures: &mut Figures) -> Outcome {
     let namespaces = namespaces.collect::<Outcome<Vec<_>>>()?;
     let mut times = vec![];
     for (n, namespace) in namespaces.iter().enumerate() {
-        let place = Place::Netns(format!("/proc/self/fd/{}", namespace.as_raw_fd()).into());
+        let place = AttachTarget::Netns(format!("/proc/self/fd/{}", namespace.as_raw_fd()).into());
         let request = AttachRequest::new(AttachKey::new("pods", n.to_string(), "eth0"), place);
-        let begun = env.now();
+        let started = env.now();
         ptp.attach(&request).await?;
-        times.push(env.now() - begun);
+        times.push(env.now() - started);
     }
-    figures.time("net: attach", median(times), Some(5.0));
+    measurements.time("net: attach", median(times), Some(5.0));
     Ok(ptp.teardown().await?)
 }
 
@@ -56,7 +56,7 @@ fn new_namespace() -> Outcome<File> {
 }
 
 /// Creates Deployments of one pod from a cached image, and then lets the node idle.
-pub(super) async fn start(figures: &mut Figures) -> Outcome {
+pub(super) async fn start(measurements: &mut Measurements) -> Outcome {
     let env = Env::real();
     let mut node = Up::start(&env, &["--network", "ptp"])?;
     let client = node.client(&env).await?;
@@ -71,15 +71,15 @@ pub(super) async fn start(figures: &mut Figures) -> Outcome {
     for run in 0..DEPLOYMENTS {
         let name = format!("busybox-{run}");
         let mut pods = Pods::watch(&env, &client, &name).await?;
-        let (new, begun) = (deployment(&name, 1, &container), env.now());
+        let (new, started) = (deployment(&name, 1, &container), env.now());
         deployments.create(&PostParams::default(), &new).await?;
         pods.ready(1).await?;
-        times.push(env.now() - begun);
+        times.push(env.now() - started);
         deployments.delete(&name, &DeleteParams::default()).await?;
         pods.ready(0).await?;
     }
-    figures.time("net: apply to Ready", median(times), Some(100.0));
+    measurements.time("net: apply to Ready", median(times), Some(100.0));
     env.sleep(Duration::from_secs(20)).await;
-    figures.add("net: idle node", node.memory("VmRSS")?, "MB", Some(100.0));
+    measurements.add("net: idle node", node.memory("VmRSS")?, "MB", Some(100.0));
     node.end()
 }

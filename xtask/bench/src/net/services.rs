@@ -1,9 +1,9 @@
-//! Loading all Services and changing one: our feeder with `NftServices`, and kube-proxy in nftables
-//! mode, one after the other against one API server.
+//! The time to load all Services and to change one. Luthier's control loop with `NftServices`, and
+//! kube-proxy in nftables mode, run in turn against one API server.
 
 use crate::{
     Outcome,
-    figures::{Figures, median},
+    measurements::{Measurements, median},
     process::Up,
 };
 use futures::{StreamExt, TryStreamExt, stream};
@@ -14,7 +14,7 @@ use k8s_openapi::api::{
 use kube::{Api, Client, api::PostParams, config::Kubeconfig};
 use luthier::{
     core::{Options, Runner},
-    env::{Cancel, Env, Mono},
+    env::{Cancel, Env, MonotonicTime},
     kube::Informers,
     net_kube::Services,
 };
@@ -33,7 +33,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// `LUTHIER_BENCH_SERVICES` sets another number.
+/// The default number of Services. `LUTHIER_BENCH_SERVICES` overrides it.
 const SERVICES: usize = 10_000;
 const CHANGES: usize = 15;
 const MIN_RATIO: f64 = 10.0;
@@ -50,8 +50,8 @@ const NETWORK: [[&str; 2]; 3] = [
     ["route", "local 10.100.0.0/14 dev lo"],
 ];
 
-/// Measures both proxies in this network namespace, which must be one of its own.
-pub(super) async fn run(figures: &mut Figures) -> Outcome {
+/// Measures both proxies in the current network namespace, which must be a private one.
+pub(super) async fn run(measurements: &mut Measurements) -> Outcome {
     let kube_proxy = find_program("kube-proxy").ok_or("kube-proxy is not on the path")?;
     let count = match std::env::var("LUTHIER_BENCH_SERVICES") {
         Ok(count) => count.parse::<usize>()?.max(1),
@@ -84,21 +84,21 @@ pub(super) async fn run(figures: &mut Figures) -> Outcome {
     up.end()?;
 
     let (ours, theirs) = both?;
-    let mut claims = Figures::default();
+    let mut required = Measurements::default();
     for (what, ours, theirs) in [
         (format!("load {count} Services"), ours.load, theirs.load),
         ("change one Service".to_owned(), ours.change, theirs.change),
     ] {
-        figures.time(format!("net: {what}: kube-proxy"), theirs, None);
+        measurements.time(format!("net: {what}: kube-proxy"), theirs, None);
         let bar = (theirs.as_secs_f64() * 1e4 / MIN_RATIO).round() / 10.0;
-        claims.time(format!("net: {what}: Luthier"), ours, Some(bar));
+        required.time(format!("net: {what}: Luthier"), ours, Some(bar));
     }
-    figures.time(
+    measurements.time(
         "net: change one Service: the API write alone",
         ours.write,
         None,
     );
-    figures.require(claims)
+    measurements.require(required)
 }
 
 /// Times until a connection reaches an endpoint.
@@ -162,8 +162,8 @@ impl Bench {
 
     async fn luthier(&mut self, nft: &Nft, kubeconfig: &Path) -> Outcome<Times> {
         let (id, addresses) = (NodeId::new(2), [IpAddr::from(NODE)]);
-        let begun = self.env.now();
-        // A node of its own, so that one call ends the feeder and its watches.
+        let started = self.env.now();
+        // A separate `Env` node, so that one call stops the control loop and its watches.
         let node = self.env.node("proxy", None);
         let client = Client::try_from(Kubeconfig::read_from(kubeconfig)?)?;
         let dataplane = Arc::new(NftServices::open(&node, nft.clone(), id, addresses)?);
@@ -171,7 +171,7 @@ impl Bench {
         let mut runner = Runner::new(node.clone());
         runner.add(feeder.on_node("bench", addresses), Options::default());
         node.spawn("feeder", runner.run(Cancel::new())).detach();
-        let times = self.measure(begun).await;
+        let times = self.measure(started).await;
         node.kill();
         NftServices::purge(nft, id).await?;
         times
@@ -189,10 +189,10 @@ impl Bench {
             "--conntrack-tcp-timeout-close-wait=0",
         ]);
         let log = kubeconfig.with_file_name("kube-proxy.log");
-        let begun = self.env.now();
+        let started = self.env.now();
         let start = move || Daemon::start(command, &log, "Using nftables Proxier");
         let daemon = self.env.blocking(start).await??;
-        let times = self.measure(begun).await;
+        let times = self.measure(started).await;
         let times = times.map_err(|why| format!("kube-proxy: {why}\n{}", daemon.log()));
         drop(daemon);
         for family in ["ip", "ip6"] {
@@ -201,16 +201,16 @@ impl Bench {
         Ok(times?)
     }
 
-    async fn measure(&mut self, begun: Mono) -> Outcome<Times> {
+    async fn measure(&mut self, started: MonotonicTime) -> Outcome<Times> {
         let env = &self.env;
-        let mut loaded = begun;
+        let mut loaded = started;
         for (cluster_ip, _) in self
             .services
             .first()
             .into_iter()
             .chain(self.services.last())
         {
-            loaded = reach(env, *cluster_ip, begun, |_| true).await?;
+            loaded = reach(env, *cluster_ip, started, |_| true).await?;
         }
         // Both load in one transaction, so nothing may be missing now.
         for (cluster_ip, _) in &self.services {
@@ -245,7 +245,7 @@ impl Bench {
             writes.push(answered - sent);
         }
         Ok(Times {
-            load: loaded - begun,
+            load: loaded - started,
             change: median(changes),
             write: median(writes),
         })
@@ -256,9 +256,9 @@ impl Bench {
 async fn reach(
     env: &Env,
     cluster_ip: Ipv4Addr,
-    since: Mono,
+    since: MonotonicTime,
     wanted: impl Fn(Ipv4Addr) -> bool,
-) -> Outcome<Mono> {
+) -> Outcome<MonotonicTime> {
     loop {
         let probed = env.timeout(PROBE_TIMEOUT, probe(cluster_ip)).await;
         let now = env.now();
@@ -282,13 +282,13 @@ async fn probe(cluster_ip: Ipv4Addr) -> std::io::Result<Ipv4Addr> {
     stream.read_u32().await.map(Ipv4Addr::from_bits)
 }
 
-/// Answers each connection with the address that it arrived at.
+/// Starts a server that sends each client the address to which it connected.
 async fn serve_endpoints(env: &Env) -> Outcome {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, ENDPOINT_PORT)).await?;
     let serve = async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             if let Ok(IpAddr::V4(address)) = stream.local_addr().map(|local| local.ip()) {
-                // A probe that has timed out is gone.
+                // The write fails if the probe has already timed out.
                 let _ = stream.write_u32(address.to_bits()).await;
             }
         }

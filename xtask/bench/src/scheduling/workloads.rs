@@ -1,4 +1,4 @@
-//! The shapes of kube-scheduler's scheduler_perf as objects of the API.
+//! The workloads of kube-scheduler's scheduler_perf, as API objects.
 
 use super::{NODES, PODS};
 use serde_json::{Value, json};
@@ -8,14 +8,14 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 
 pub(super) struct Workload {
     pub(super) name: &'static str,
-    /// Pods a second that kube-scheduler 1.36 must reach in its own test of this shape.
+    /// The threshold, in pods per second, of kube-scheduler 1.36's own test of this workload.
     pub(super) upstream: Option<f64>,
-    /// Path, prefix of the names, number and maker of what is there before.
+    /// The initial objects: API path, name prefix, count and constructor.
     pub(super) before: &'static [(&'static str, &'static str, usize, fn(usize) -> Value)],
-    /// How many nodes take no pod.
+    /// The number of tainted nodes, which accept no pod.
     pub(super) tainted: usize,
     pub(super) churn: bool,
-    /// Fewer than 10,000 where a node takes only one.
+    /// The number of measured pods. It is below 10,000 if each node fits only one.
     pub(super) pods: usize,
     pub(super) pod: fn(usize) -> Value,
 }
@@ -123,7 +123,7 @@ pub(super) fn node(n: usize) -> Value {
 fn sized(cpu: &str, mut spec: Value) -> Value {
     let resources = json!({ "requests": { "cpu": cpu, "memory": "500Mi" } });
     spec["containers"] = json!([{ "name": "main", "image": "pause", "resources": resources }]);
-    // No agent would report its end
+    // No agent exists to complete a graceful deletion.
     spec["terminationGracePeriodSeconds"] = 0.into();
     json!({ "metadata": { "labels": { "color": "green" } }, "spec": spec })
 }

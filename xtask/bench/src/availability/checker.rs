@@ -1,11 +1,12 @@
-//! Judges what clients were told.
+//! Checks the clients' responses for lost writes, and their watches for gaps and repeats.
 //!
-//! Each writer counts up in a ConfigMap of its own, by compare and swap. So every version has the count of the one before plus one,
-//! whatever became of requests without an answer, and a lost write fails the next swap and shows in the read after it.
+//! Each writer increments a counter in its own ConfigMap by compare-and-swap. Each version
+//! therefore has the previous count plus one, even if the outcome of some requests is unknown. A
+//! lost write fails the next swap and is detected by the read that follows.
 
 use super::client::field;
 use crate::Outcome;
-use luthier::env::Mono;
+use luthier::env::MonotonicTime;
 use std::time::Duration;
 
 pub(super) const WRITERS: usize = 32;
@@ -28,43 +29,43 @@ impl Version {
         })
     }
 
-    /// Whether a read that began after `known` was acknowledged may return this.
+    /// Returns whether a read that began after `known` was acknowledged may return this version.
     pub(super) fn includes(self, known: Self) -> bool {
         self == known || (self.count > known.count && self.revision > known.revision)
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
-    /// The last that each writer was told.
+pub(super) struct Checker {
+    /// The last version returned to each writer.
     pub(super) known: [Version; WRITERS],
     pub(super) watchers: [Position; WATCHERS],
     pub(super) writes: usize,
-    /// Requests that failed or took too long.
+    /// The number of requests that failed or timed out.
     pub(super) failed: usize,
     pub(super) lost: usize,
     pub(super) gaps: usize,
     pub(super) repeats: usize,
-    last_write: Option<Mono>,
+    last_write: Option<MonotonicTime>,
     longest_pause: Duration,
 }
 
-/// How far a watcher has come.
+/// The progress of one watcher.
 #[derive(Debug, Default)]
 pub(super) struct Position {
     pub(super) revision: u64,
     counts: [u64; WRITERS],
 }
 
-impl Ledger {
-    pub(super) fn acknowledged(&mut self, version: Version, now: Mono) {
+impl Checker {
+    pub(super) fn acknowledged(&mut self, version: Version, now: MonotonicTime) {
         self.known[version.writer] = version;
         self.writes += 1;
         let pause = now - self.last_write.replace(now).unwrap_or(now);
         self.longest_pause = self.longest_pause.max(pause);
     }
 
-    /// A writer has read its own ConfigMap.
+    /// Records a writer's read of its own ConfigMap.
     pub(super) fn read(&mut self, version: Version) {
         let known = std::mem::replace(&mut self.known[version.writer], version);
         self.lost += usize::from(!version.includes(known));
@@ -78,7 +79,7 @@ impl Ledger {
         at.revision = version.revision;
     }
 
-    /// A watcher was refused its revision, and goes on from the newest.
+    /// Records a gap for a watcher whose revision has expired, and resumes it at the newest.
     pub(super) fn expired(&mut self, watcher: usize) {
         self.gaps += 1;
         self.watchers[watcher].revision = self.revision();
@@ -88,13 +89,13 @@ impl Ledger {
         self.known.iter().map(|v| v.revision).max().unwrap_or(0)
     }
 
-    /// Whether every watcher has seen all of these.
+    /// Returns whether every watcher has seen all of `versions`.
     pub(super) fn all_saw(&self, versions: &[Version]) -> bool {
         let saw = |at: &Position| versions.iter().all(|v| at.counts[v.writer] >= v.count);
         self.watchers.iter().all(saw)
     }
 
-    /// The longest time between two acknowledged writes since this was last asked.
+    /// Returns the longest interval between two acknowledged writes since the previous call.
     pub(super) fn take_pause(&mut self) -> Duration {
         std::mem::take(&mut self.longest_pause)
     }
@@ -113,27 +114,27 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_is_gone_or_replaced_is_lost() {
+    fn missing_or_replaced_write_counts_as_lost() {
         for (count, revision, lost) in [(2, 20, 0), (3, 21, 0), (1, 10, 1), (2, 21, 1)] {
-            let mut ledger = Ledger::default();
-            ledger.acknowledged(version(2, 20), Mono(Duration::ZERO));
-            ledger.read(version(count, revision));
-            assert_eq!(ledger.lost, lost, "{count} at {revision}");
+            let mut checker = Checker::default();
+            checker.acknowledged(version(2, 20), MonotonicTime(Duration::ZERO));
+            checker.read(version(count, revision));
+            assert_eq!(checker.lost, lost, "{count} at {revision}");
         }
     }
 
     #[test]
-    fn gaps_and_repeats_are_told_apart() {
+    fn watch_gaps_and_repeats_are_counted_separately() {
         for (counts, found) in [
             ([1, 2, 3], (0, 0)),
             ([1, 3, 4], (1, 0)),
             ([1, 1, 2], (0, 1)),
         ] {
-            let mut ledger = Ledger::default();
+            let mut checker = Checker::default();
             for count in counts {
-                ledger.watched(0, version(count, count * 10));
+                checker.watched(0, version(count, count * 10));
             }
-            assert_eq!((ledger.gaps, ledger.repeats), found, "{counts:?}");
+            assert_eq!((checker.gaps, checker.repeats), found, "{counts:?}");
         }
     }
 }

@@ -1,39 +1,40 @@
-//! Placeholders of recorded exchanges: values that differ from run to run, and must be the same within one.
+//! Placeholders in recorded exchanges. They stand for values that differ between runs but must be
+//! consistent within one.
 
 use serde_json::{Number, Value};
 use std::collections::BTreeMap;
 
-/// Where an answer differs from the recorded one.
+/// A difference between a response and the recorded one.
 #[derive(Clone, Debug)]
 pub(crate) struct Diff {
-    pub(crate) place: String,
+    pub(crate) location: String,
     pub(crate) want: Value,
     pub(crate) got: Value,
 }
 
 impl Diff {
     pub(crate) fn new(
-        place: impl Into<String>,
+        location: impl Into<String>,
         want: impl Into<Value>,
         got: impl Into<Value>,
     ) -> Self {
         Self {
-            place: place.into(),
+            location: location.into(),
             want: want.into(),
             got: got.into(),
         }
     }
 }
 
-/// The values that placeholders have in one scenario.
+/// The values bound to placeholders in one scenario.
 #[derive(Clone, Debug)]
 pub(crate) struct Binding {
     values: BTreeMap<String, String>,
     now: fn(&str) -> String,
 }
 
-/// Placeholders whose name ends with a number keep their value.
-const BOUND: &[&str] = &[
+/// Kinds of placeholder that take a numeric suffix and keep their value within a scenario.
+const NUMBERED_KINDS: &[&str] = &[
     "UID",
     "LRV",
     "RV",
@@ -43,7 +44,7 @@ const BOUND: &[&str] = &[
     "NODEPORT",
     "TOKEN",
 ];
-const FREE: &[&str] = &[
+const UNNUMBERED_KINDS: &[&str] = &[
     "NS",
     "TIME",
     "MICROTIME",
@@ -55,16 +56,16 @@ const FREE: &[&str] = &[
     "USER",
 ];
 
-/// A piece of a text with placeholders.
+/// A segment of a string: literal text or a placeholder.
 #[derive(Debug, PartialEq)]
 enum Part<'a> {
     Text(&'a str),
     Place(&'a str),
 }
 
-/// The length of the placeholder's name at the start of `s`, which follows a `$`.
+/// Returns the length of the placeholder name at the start of `s`, the text after a `$`.
 fn name_at(s: &str) -> Option<usize> {
-    let bound = BOUND.iter().filter_map(|kind| {
+    let bound = NUMBERED_KINDS.iter().filter_map(|kind| {
         let digits = s
             .strip_prefix(kind)?
             .bytes()
@@ -72,7 +73,7 @@ fn name_at(s: &str) -> Option<usize> {
             .count();
         (digits > 0).then_some(kind.len() + digits)
     });
-    let free = FREE
+    let free = UNNUMBERED_KINDS
         .iter()
         .filter(|kind| s.starts_with(**kind))
         .map(|kind| kind.len());
@@ -104,7 +105,8 @@ fn kind_of(name: &str) -> &str {
     name.trim_end_matches(|c: char| c.is_ascii_digit())
 }
 
-/// Whether `s` begins as `shape` says, in which `0` is any digit and `a` any small hexadecimal one.
+/// Returns whether `s` starts with `shape`, in which `0` matches a decimal digit and `a` a
+/// lowercase hexadecimal one.
 fn shaped(s: &str, shape: &str) -> bool {
     s.len() >= shape.len()
         && s.bytes().zip(shape.bytes()).all(|(c, want)| match want {
@@ -114,7 +116,7 @@ fn shaped(s: &str, shape: &str) -> bool {
         })
 }
 
-/// Where a placeholder of `kind` can end in `s`, the longest first.
+/// Returns the offsets in `s` at which a placeholder of `kind` can end, longest match first.
 fn ends(kind: &str, s: &str) -> Vec<usize> {
     let run = |allowed: &dyn Fn(u8) -> bool| {
         (1..=s.bytes().take_while(|c| allowed(*c)).count())
@@ -181,7 +183,8 @@ fn ends(kind: &str, s: &str) -> Vec<usize> {
 }
 
 impl Binding {
-    /// For a scenario in namespace `ns`. `now` gives the current time for `TIME` and `MICROTIME` in requests.
+    /// Creates the bindings of a scenario in namespace `ns`. `now` returns the current time for
+    /// `TIME` and `MICROTIME` in requests.
     pub(crate) fn new(ns: String, now: fn(&str) -> String) -> Self {
         Self {
             values: BTreeMap::from([("NS".to_owned(), ns)]),
@@ -189,7 +192,7 @@ impl Binding {
         }
     }
 
-    /// Fills placeholders for a request.
+    /// Substitutes the placeholders in a string of a request.
     pub(crate) fn fill_text(&self, s: &str) -> Result<String, Diff> {
         let mut out = String::new();
         for part in parts(s) {
@@ -212,7 +215,7 @@ impl Binding {
         Ok(out)
     }
 
-    /// Fills placeholders in a body.
+    /// Substitutes the placeholders in a request body.
     pub(crate) fn fill(&self, v: &Value) -> Result<Value, Diff> {
         Ok(match v {
             Value::String(s) => {
@@ -235,15 +238,15 @@ impl Binding {
         })
     }
 
-    fn bind(&mut self, name: &str, value: &str, place: &str) -> Result<(), Diff> {
+    fn bind(&mut self, name: &str, value: &str, location: &str) -> Result<(), Diff> {
         let kind = kind_of(name);
-        if !BOUND.contains(&kind) {
+        if !NUMBERED_KINDS.contains(&kind) {
             return Ok(());
         }
         if let Some(earlier) = self.values.get(name) {
             if earlier != value {
                 return Err(Diff::new(
-                    place,
+                    location,
                     format!("${name} (= {earlier} earlier)"),
                     value,
                 ));
@@ -258,13 +261,17 @@ impl Binding {
                     if after != (number(theirs) < number(value)) || theirs == value {
                         let order = if after { ">" } else { "<" };
                         let got = format!("{value} against {theirs}");
-                        return Err(Diff::new(place, format!("${name} {order} ${other}"), got));
+                        return Err(Diff::new(
+                            location,
+                            format!("${name} {order} ${other}"),
+                            got,
+                        ));
                     }
                 }
                 "LRV" | "CLUSTERIP" | "CONTINUE" => {}
                 _ if theirs == value => {
                     return Err(Diff::new(
-                        place,
+                        location,
                         format!("${name} different from ${other}"),
                         value,
                     ));
@@ -276,7 +283,7 @@ impl Binding {
         Ok(())
     }
 
-    /// Lays the parts over `s`; the values of placeholders go to `found`.
+    /// Matches `parts` against `s`, and appends the values of placeholders to `found`.
     fn fit<'a>(&self, parts: &[Part<'a>], s: &str, found: &mut Vec<(&'a str, String)>) -> bool {
         let Some((first, rest)) = parts.split_first() else {
             return s.is_empty();
@@ -284,7 +291,7 @@ impl Binding {
         let known = match first {
             Part::Text(t) => Some((*t).to_owned()),
             Part::Place("NS") => self.values.get("NS").cloned(),
-            Part::Place(name) if BOUND.contains(&kind_of(name)) => found
+            Part::Place(name) if NUMBERED_KINDS.contains(&kind_of(name)) => found
                 .iter()
                 .find(|(n, _)| n == name)
                 .map(|(_, value)| value.clone()),
@@ -306,9 +313,14 @@ impl Binding {
         })
     }
 
-    /// Compares an answer with the recorded one, and binds placeholders on the way.
-    pub(crate) fn compare(&mut self, want: &Value, got: &Value, place: &str) -> Result<(), Diff> {
-        let differs = || Err(Diff::new(place, want.clone(), got.clone()));
+    /// Compares a response with the recorded one, and binds the placeholders that it matches.
+    pub(crate) fn compare(
+        &mut self,
+        want: &Value,
+        got: &Value,
+        location: &str,
+    ) -> Result<(), Diff> {
+        let differs = || Err(Diff::new(location, want.clone(), got.clone()));
         match (want, got) {
             (Value::String(w), _) => {
                 let parts = parts(w);
@@ -330,28 +342,36 @@ impl Binding {
                 }
                 found
                     .iter()
-                    .try_for_each(|(name, value)| self.bind(name, value, place))
+                    .try_for_each(|(name, value)| self.bind(name, value, location))
             }
             (Value::Object(w), Value::Object(g)) => {
                 let filled = |k: &String| self.fill_text(k).unwrap_or_else(|_| k.clone());
                 let keys: BTreeMap<_, _> = w.iter().map(|(k, v)| (filled(k), v)).collect();
                 if let Some((k, v)) = keys.iter().find(|(k, _)| !g.contains_key(*k)) {
-                    return Err(Diff::new(format!("{place}.{k}"), (*v).clone(), "(absent)"));
+                    return Err(Diff::new(
+                        format!("{location}.{k}"),
+                        (*v).clone(),
+                        "(absent)",
+                    ));
                 }
                 let mut more: Vec<_> = g.iter().filter(|(k, _)| !keys.contains_key(*k)).collect();
                 more.sort_by_key(|(k, _)| *k);
                 if let Some((k, v)) = more.first() {
-                    return Err(Diff::new(format!("{place}.{k}"), "(absent)", (*v).clone()));
+                    return Err(Diff::new(
+                        format!("{location}.{k}"),
+                        "(absent)",
+                        (*v).clone(),
+                    ));
                 }
                 keys.iter()
-                    .try_for_each(|(k, v)| self.compare(v, &g[k], &format!("{place}.{k}")))
+                    .try_for_each(|(k, v)| self.compare(v, &g[k], &format!("{location}.{k}")))
             }
             (Value::Array(w), Value::Array(g)) => {
                 for (i, (w, g)) in w.iter().zip(g).enumerate() {
-                    self.compare(w, g, &format!("{place}[{i}]"))?;
+                    self.compare(w, g, &format!("{location}[{i}]"))?;
                 }
                 if w.len() != g.len() {
-                    return Err(Diff::new(format!("{place}.length"), w.len(), g.len()));
+                    return Err(Diff::new(format!("{location}.length"), w.len(), g.len()));
                 }
                 Ok(())
             }
@@ -376,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_placeholder_has_one_value_and_versions_are_ordered() {
+    fn placeholder_keeps_its_value_and_resource_versions_must_increase() {
         let mut b = binding();
         let one = "01234567-89ab-cdef-0123-456789abcdef";
         b.compare(
@@ -384,25 +404,26 @@ mod tests {
             &json!({"uid": one, "v": "7"}),
             "x",
         )
-        .expect("binds");
+        .expect("new placeholders should bind");
         b.compare(&json!("$NS/$UID1"), &json!(format!("gabcdefg/{one}")), "x")
-            .expect("the same");
+            .expect("a bound value should match again");
         b.compare(&json!("$UID2"), &json!(one), "x")
-            .expect_err("another has it");
+            .expect_err("two placeholders must not share a UID");
         b.compare(&json!("$RV2"), &json!("7"), "x")
-            .expect_err("must be greater");
+            .expect_err("a later version must be greater");
         b.compare(&json!("$RV2"), &json!("10"), "x")
-            .expect("is greater");
+            .expect("a greater version should match");
         assert_eq!(
             b.fill(&json!({"$NS": ["$RV2", "$UIDx", "$"]}))
-                .expect("bound"),
+                .expect("the placeholders should be bound"),
             json!({"gabcdefg": ["10", "$UIDx", "$"]})
         );
-        b.fill(&json!("$RV3")).expect_err("never bound");
+        b.fill(&json!("$RV3"))
+            .expect_err("an unbound placeholder must not be substituted");
     }
 
     #[test]
-    fn placeholders_are_found_inside_texts() {
+    fn placeholders_match_inside_strings() {
         for (want, got, fits) in [
             ("a $NUM of $NUM", "a 12 of 3", true),
             ("x-$SUFFIX1-$SUFFIX1", "x-abcde-abcde", true),
@@ -421,19 +442,19 @@ mod tests {
         }
         binding()
             .compare(&json!("$NODEPORT1"), &json!(30001), "x")
-            .expect("a number on the wire");
+            .expect("a node port should match a JSON number");
         binding()
             .compare(&json!("$UID1"), &json!(30001), "x")
-            .expect_err("not a number");
+            .expect_err("a UID must not match a number");
     }
 
     #[test]
-    fn the_first_difference_is_named() {
+    fn diff_has_the_path_of_the_first_difference() {
         let diff = |want, got| {
             binding()
                 .compare(&want, &got, "b")
-                .expect_err("they differ")
-                .place
+                .expect_err("the values should differ")
+                .location
         };
         assert_eq!(
             diff(json!({"a": [1, {"c": 2}]}), json!({"a": [1.0, {"c": 3}]})),

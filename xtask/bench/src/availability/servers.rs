@@ -1,4 +1,4 @@
-//! The processes of the masters, operated as a person would.
+//! The server processes, operated through the `luthier` command line.
 
 use super::{
     client::{Client, Connection},
@@ -21,15 +21,16 @@ use std::{
 use tempfile::TempDir;
 use tokio::net::UnixStream;
 
-pub(crate) struct Masters {
+/// The servers of one scenario. Dropping this kills them.
+pub(crate) struct Servers {
     pub(super) env: Env,
     pub(super) network: Network,
-    /// By host.
+    /// The running processes, by host.
     running: BTreeMap<usize, Child>,
     dir: TempDir,
 }
 
-impl Masters {
+impl Servers {
     pub(super) fn new(network: Network) -> Outcome<Self> {
         Ok(Self {
             env: Env::real(),
@@ -59,7 +60,7 @@ impl Masters {
         eventually(&self.env, async || {
             ensure(
                 data.join("kubeconfig").exists(),
-                format!("master {host} has not started"),
+                format!("server {host} has not started"),
             )?;
             let client = Client::new(&self.env, &data)?;
             client.connect(host).await?.get("/readyz").await?;
@@ -73,23 +74,24 @@ impl Masters {
             .await
     }
 
-    /// Runs on `host` what `luthier member add` prints on `member`, and returns when it votes.
+    /// Joins `host` to the cluster with the command that `luthier member add` prints on `member`.
+    /// Returns once the new server is a voter.
     pub(super) async fn join(&mut self, host: usize, member: usize) -> Outcome {
         let printed = self.run(member, "member add").await?;
         let (_, flags) = printed
             .split_once("luthier server")
-            .ok_or("no command was printed")?;
+            .ok_or("`luthier member add` printed no command")?;
         self.serve(host, flags).await?;
         eventually(&self.env, async || {
             ensure(
                 self.has_metric(host, "etcd_server_is_learner 0").await?,
-                "it does not vote",
+                "the new server is not a voter",
             )
         })
         .await
     }
 
-    /// Has `member` remove the master on `host`, which then ends by itself.
+    /// Removes the server on `host` by a command on `member`. The removed server then exits.
     pub(super) async fn remove(&mut self, host: usize, member: usize) -> Outcome {
         let listed = self.run(member, "member list").await?;
         let line = listed
@@ -97,12 +99,12 @@ impl Masters {
             .find(|l| l.contains(&format!("{}:", Network::address(host))));
         let (id, _) = line
             .and_then(|l| l.split_once(' '))
-            .ok_or("it is not listed")?;
+            .ok_or("the server is not in the member list")?;
         self.run(member, &format!("member remove {id}")).await?;
         self.ended(host).await
     }
 
-    /// Waits until `luthier member list` shows so many members, all of them voters.
+    /// Waits until `luthier member list` shows exactly `voters` members, all of them voters.
     pub(super) async fn listed(&self, host: usize, voters: usize) -> Outcome {
         eventually(&self.env, async || {
             let listed = self.run(host, "member list").await?;
@@ -112,7 +114,7 @@ impl Masters {
         .await
     }
 
-    /// The host whose master leads the store.
+    /// Returns the host of the store's Raft leader.
     pub(super) async fn leader(&self) -> Outcome<usize> {
         eventually(&self.env, async || {
             for &host in self.running.keys() {
@@ -120,7 +122,7 @@ impl Masters {
                     return Ok(host);
                 }
             }
-            Err("nobody leads".into())
+            Err("the store has no leader".into())
         })
         .await
     }
@@ -146,15 +148,18 @@ impl Masters {
         for host in HOSTS {
             let log = fs::read_to_string(self.log(host)).unwrap_or_default();
             for line in log.lines().skip(log.lines().count().saturating_sub(20)) {
-                eprintln!("master {host}: {line}");
+                eprintln!("server {host}: {line}");
             }
         }
     }
 
     async fn ended(&mut self, host: usize) -> Outcome {
-        let child = self.running.get_mut(&host).ok_or("it was not started")?;
+        let child = self
+            .running
+            .get_mut(&host)
+            .ok_or("the server was not started")?;
         eventually(&self.env, async || {
-            ensure(child.try_wait()?.is_some(), "it runs on")
+            ensure(child.try_wait()?.is_some(), "the server is still running")
         })
         .await?;
         self.running.remove(&host);
@@ -192,7 +197,7 @@ impl Masters {
     }
 }
 
-impl Drop for Masters {
+impl Drop for Servers {
     fn drop(&mut self) {
         for child in self.running.values_mut() {
             let _ = child.kill().and_then(|()| child.wait());
