@@ -20,7 +20,7 @@ use kube::{
     api::{DeleteParams, DynamicObject, ListParams},
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::{ApiError, KubeSources, ObjectKey, Objects};
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -42,7 +42,7 @@ pub(crate) struct NamespaceController {
     pub(crate) writer: Writer,
     /// The UID of each terminating namespace, and the time at which it was first observed
     /// terminating.
-    pub(crate) seen: Mutex<BTreeMap<ObjectKey, (Option<String>, Mono)>>,
+    pub(crate) seen: Mutex<BTreeMap<ObjectKey, (Option<String>, MonotonicTime)>>,
 }
 
 #[async_trait]
@@ -122,7 +122,12 @@ impl ControlLoop for NamespaceController {
 
 impl NamespaceController {
     /// Returns how much of [`PROPAGATION_TIME`] is left.
-    fn propagation_wait(&self, key: &ObjectKey, namespace: &Namespace, now: Mono) -> Duration {
+    fn propagation_wait(
+        &self,
+        key: &ObjectKey,
+        namespace: &Namespace,
+        now: MonotonicTime,
+    ) -> Duration {
         let mut all = lock(&self.seen);
         let seen = all.entry(key.clone()).or_insert((namespace.uid(), now));
         if seen.0 != namespace.metadata.uid {

@@ -44,7 +44,7 @@ use kube::{Client, discovery::ApiResource};
 use luthier_core::{ControlLoop, Runner};
 use luthier_env::Env;
 use luthier_kube::{Informers, Recorder};
-use luthier_pki::Authority;
+use luthier_pki::CertificateAuthority;
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
@@ -102,7 +102,7 @@ pub struct ControllerContext {
     /// The configuration of the controllers.
     pub options: Options,
     /// The CA that signs approved CertificateSigningRequests. Without one, the signer does not run.
-    pub authority: Option<Arc<Authority>>,
+    pub authority: Option<Arc<CertificateAuthority>>,
 }
 
 impl std::fmt::Debug for ControllerContext {
@@ -126,7 +126,7 @@ impl ControllerContext {
     }
 
     /// Sets the CA that signs approved CertificateSigningRequests.
-    pub fn with_authority(mut self, authority: Arc<Authority>) -> Self {
+    pub fn with_authority(mut self, authority: Arc<CertificateAuthority>) -> Self {
         self.authority = Some(authority);
         self
     }

@@ -60,21 +60,21 @@ pub(super) fn check(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luthier_pki::{Credentials, Template};
+    use luthier_pki::{CertificateTemplate, Credentials};
 
-    fn csr(template: &Template) -> SigningRequest {
+    fn csr(template: &CertificateTemplate) -> SigningRequest {
         SigningRequest::parse(&Credentials::request(template).unwrap().0).unwrap()
     }
 
     #[test]
     fn signers_reject_wrong_subjects_and_usages() {
         let usages = ["digital signature", "client auth"].map(ToOwned::to_owned);
-        let is_node = csr(&Template::client("system:node:a").with_group("system:nodes"));
-        assert_eq!(check(NODE_CLIENT, &is_node, &usages), Ok(()));
-        assert!(check(NODE_SERVING, &is_node, &usages).is_err());
-        let admin = csr(&Template::client("admin").with_group("system:masters"));
+        let node = csr(&CertificateTemplate::client("system:node:a").with_group("system:nodes"));
+        assert_eq!(check(NODE_CLIENT, &node, &usages), Ok(()));
+        assert!(check(NODE_SERVING, &node, &usages).is_err());
+        let admin = csr(&CertificateTemplate::client("admin").with_group("system:masters"));
         assert!(check(NODE_CLIENT, &admin, &usages).is_err());
         assert!(check(CLIENT, &admin, &["server auth".to_owned()]).is_err());
-        assert!(check("example.com/other", &is_node, &usages).is_err());
+        assert!(check("example.com/other", &node, &usages).is_err());
     }
 }

@@ -16,7 +16,7 @@ use k8s_openapi::{
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
-use luthier_pki::Authority;
+use luthier_pki::CertificateAuthority;
 use std::{sync::Arc, time::Duration};
 
 /// The minimum lifetime that a request can ask for.
@@ -26,7 +26,7 @@ const MIN_LIFETIME: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(crate) struct CsrSigner {
     pub(crate) requests: Objects<CertificateSigningRequest>,
-    pub(crate) authority: Arc<Authority>,
+    pub(crate) authority: Arc<CertificateAuthority>,
     /// The maximum lifetime of a certificate.
     pub(crate) max_lifetime: Duration,
     pub(crate) writer: Writer,
@@ -99,7 +99,8 @@ impl CsrSigner {
                 .min(self.max_lifetime)
         });
         let usages: Vec<&str> = usages.iter().map(String::as_str).collect();
-        let sign = |authority: &Authority| authority.sign(&cx.env, &csr, &usages, lifetime);
+        let sign =
+            |authority: &CertificateAuthority| authority.sign(&cx.env, &csr, &usages, lifetime);
         let signed = match spec.signer_name.as_str() {
             NODE_SERVING => self.authority.for_nodes().and_then(|nodes| sign(&nodes)),
             _ => sign(&self.authority),

@@ -17,7 +17,7 @@ use crate::{
 };
 use kube::core::PartialObjectMeta;
 use luthier_core::{Ctx, Next};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
@@ -46,7 +46,7 @@ pub(super) struct FinalizationState {
 
 #[derive(Debug)]
 struct ListFailure {
-    since: Mono,
+    since: MonotonicTime,
     rounds: u32,
     given_up: bool,
 }
@@ -228,7 +228,7 @@ impl GarbageCollector {
 impl FinalizationState {
     /// Records a round's failures, given with their causes. Returns whether all have lasted too
     /// long to wait for.
-    fn gives_up_on(&self, failed: &BTreeMap<String, String>, now: Mono) -> bool {
+    fn gives_up_on(&self, failed: &BTreeMap<String, String>, now: MonotonicTime) -> bool {
         let mut failures = lock(&self.failures);
         failures.retain(|name, _| failed.contains_key(name));
         for (name, cause) in failed {

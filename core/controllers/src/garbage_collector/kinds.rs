@@ -10,7 +10,7 @@ use futures::FutureExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::core::PartialObjectMeta;
 use luthier_core::Delta;
-use luthier_env::{Cancel, Mono};
+use luthier_env::{Cancel, MonotonicTime};
 use luthier_kube::{Informers, ObjectKey, Objects, key_of};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ pub(super) struct Kind {
     pub(super) served: Arc<ServedKind>,
     /// The metadata cache, or `None` for a kind that can own objects but is not collected itself.
     pub(super) objects: Option<Objects<PartialObjectMeta>>,
-    pub(super) watched_since: Mono,
+    pub(super) watched_since: MonotonicTime,
     /// Stops the kind's event stream when cancelled.
     pub(super) stop: Cancel,
 }
@@ -125,7 +125,7 @@ impl Kinds {
         &self,
         discovery: DiscoveryResult,
         informers: &Informers,
-        now: Mono,
+        now: MonotonicTime,
     ) -> Vec<Arc<Kind>> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let mut new: BTreeMap<_, _> = discovery.kinds.iter().map(|s| (s.name(), s)).collect();

@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, Taint, Toleration};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::{HashMap, Mono};
+use luthier_env::{HashMap, MonotonicTime};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of};
 use std::{sync::Mutex, time::Duration};
 
@@ -29,7 +29,7 @@ pub(crate) struct TaintEvictionController {
     pub(crate) recorder: Recorder,
     /// Each pod's UID, and the time at which this controller first saw it under a taint. A taint's
     /// `timeAdded` is not used: time without a control plane must not count against a toleration.
-    pub(crate) since: Mutex<HashMap<ObjectKey, (Option<String>, Mono)>>,
+    pub(crate) since: Mutex<HashMap<ObjectKey, (Option<String>, MonotonicTime)>>,
 }
 
 fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
@@ -118,7 +118,7 @@ impl ControlLoop for TaintEvictionController {
 }
 
 impl TaintEvictionController {
-    fn tainted_for(&self, key: &ObjectKey, pod: &Pod, now: Mono) -> Duration {
+    fn tainted_for(&self, key: &ObjectKey, pod: &Pod, now: MonotonicTime) -> Duration {
         let mut all = lock(&self.since);
         let since = all.entry(key.clone()).or_insert_with(|| (pod.uid(), now));
         if since.0 != pod.metadata.uid {

@@ -7,7 +7,7 @@ use crate::conditions;
 use jiff::Timestamp;
 use k8s_openapi::api::{coordination::v1::Lease, core::v1::Node};
 use kube::ResourceExt;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::version_of;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,9 +15,9 @@ use std::{collections::BTreeMap, time::Duration};
 pub(super) struct Heartbeats {
     nodes: BTreeMap<String, Record>,
     /// The last time at which the controller was known to run.
-    last_tick: Mono,
+    last_tick: MonotonicTime,
     /// The end of the controller's last pause. Silence before it does not count.
-    resumed: Mono,
+    resumed: MonotonicTime,
 }
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ struct Record {
     heartbeat: Option<Timestamp>,
     renewed: Option<Timestamp>,
     lease_version: u64,
-    last_seen: Mono,
+    last_seen: MonotonicTime,
 }
 
 /// Returns the time at which a node last posted its status.
@@ -43,7 +43,7 @@ pub(super) fn heartbeat(node: &Node) -> Option<Timestamp> {
 impl Heartbeats {
     /// Records that the controller runs. After a gap of more than `max_gap` it was paused, perhaps
     /// with the API server, and every node gets a new grace period.
-    pub(super) fn record_tick(&mut self, now: Mono, max_gap: Duration) {
+    pub(super) fn record_tick(&mut self, now: MonotonicTime, max_gap: Duration) {
         if now - self.last_tick > max_gap {
             self.resumed = now;
         }
@@ -55,7 +55,12 @@ impl Heartbeats {
     }
 
     /// Records a node's state and returns how long it has been silent.
-    pub(super) fn observe(&mut self, node: &Node, lease: Option<&Lease>, now: Mono) -> Duration {
+    pub(super) fn observe(
+        &mut self,
+        node: &Node,
+        lease: Option<&Lease>,
+        now: MonotonicTime,
+    ) -> Duration {
         let record = self.nodes.entry(node.name_any()).or_insert(Record {
             uid: None,
             heartbeat: None,
@@ -80,7 +85,7 @@ impl Heartbeats {
     }
 
     /// Restarts a node's grace period.
-    pub(super) fn restart_grace_period(&mut self, name: &str, now: Mono) {
+    pub(super) fn restart_grace_period(&mut self, name: &str, now: MonotonicTime) {
         if let Some(record) = self.nodes.get_mut(name) {
             record.last_seen = now;
         }
@@ -97,8 +102,8 @@ mod tests {
     use crate::time::at;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 
-    fn second(n: u64) -> Mono {
-        Mono(Duration::from_secs(n))
+    fn second(n: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_secs(n))
     }
 
     fn lease(version: u64, renewed: i64) -> Lease {

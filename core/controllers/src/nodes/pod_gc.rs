@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::{ObjectKey, Objects, key_of};
 use std::{
     collections::BTreeMap,
@@ -53,7 +53,7 @@ pub(crate) struct PodGcController {
     pub(crate) terminated_threshold: usize,
     pub(crate) writer: Writer,
     /// The time at which each node that a pod refers to was first found missing.
-    pub(crate) missing: Arc<Mutex<BTreeMap<String, Mono>>>,
+    pub(crate) missing: Arc<Mutex<BTreeMap<String, MonotonicTime>>>,
 }
 
 #[async_trait]

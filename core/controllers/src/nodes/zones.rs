@@ -6,7 +6,7 @@
 
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{collections::BTreeMap, time::Duration};
 
 const TAINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -66,9 +66,9 @@ impl ZoneCounts {
 #[derive(Debug, Default)]
 pub(super) struct ZoneRateLimiter {
     /// The last time at which a node was tainted.
-    pub(super) tainted: Option<Mono>,
+    pub(super) tainted: Option<MonotonicTime>,
     /// The last time at which no node could be tainted.
-    pub(super) halted: Option<Mono>,
+    pub(super) halted: Option<MonotonicTime>,
     /// Whether the current halt has been logged.
     pub(super) warned: bool,
 }

@@ -4,7 +4,7 @@
 //! would undo that, and let further objects in over the limit.
 
 use k8s_openapi::api::core::v1::ResourceQuota;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::{ObjectKey, key_of, version_of};
 use std::{
     collections::BTreeMap,
@@ -17,11 +17,11 @@ const RESERVATION_TIME: Duration = Duration::from_secs(2);
 
 /// The latest version of each quota, and the time at which it was first seen.
 #[derive(Debug, Default)]
-pub(crate) struct Reservations(Mutex<BTreeMap<ObjectKey, (u64, Mono)>>);
+pub(crate) struct Reservations(Mutex<BTreeMap<ObjectKey, (u64, MonotonicTime)>>);
 
 impl Reservations {
     /// Returns how much longer the usage of this version of a quota must not be lowered.
-    pub(super) fn remaining(&self, quota: &ResourceQuota, now: Mono) -> Duration {
+    pub(super) fn remaining(&self, quota: &ResourceQuota, now: MonotonicTime) -> Duration {
         let version = version_of(quota);
         let mut versions = self.lock();
         let seen = versions.entry(key_of(quota)).or_insert((version, now));
@@ -35,7 +35,7 @@ impl Reservations {
         self.lock().remove(key);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, (u64, Mono)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, (u64, MonotonicTime)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

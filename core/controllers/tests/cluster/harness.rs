@@ -16,7 +16,7 @@ use kube::{
 };
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_controllers::{ControllerContext, register};
-use luthier_core::{Delta, Outcome, Runner};
+use luthier_core::{Delta, ReconcileOutcome, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{Informers, Objects};
 use luthier_store::MemoryStore;
@@ -106,7 +106,7 @@ impl TestCluster {
         let reconciles = world.reconciles.clone();
         runner.observe(Arc::new(move |turn| {
             *reconciles.lock().unwrap().entry(turn.name).or_default() += 1;
-            if *turn.outcome != Outcome::Done {
+            if *turn.outcome != ReconcileOutcome::Done {
                 // Shown only if the test fails.
                 println!("{} {:?}: {:?}", turn.name, turn.key, turn.outcome);
             }

@@ -12,7 +12,7 @@ use k8s_openapi::api::{
 use kube::{Api, api::PostParams};
 use luthier_controllers::{Options, names};
 use luthier_env::Env;
-use luthier_pki::{Authority, Credentials, Template};
+use luthier_pki::{CertificateAuthority, CertificateTemplate, Credentials};
 use serde_json::json;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -50,7 +50,7 @@ async fn pods_of_a_failed_node_are_replaced_when_their_toleration_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn joining_node_gets_a_certificate_and_pod_cidrs() {
-    let authority = Arc::new(Authority::create(&Env::simulated(2), "test").unwrap());
+    let authority = Arc::new(CertificateAuthority::create(&Env::simulated(2), "test").unwrap());
     let options = Options::default().with_cluster_cidrs([
         "10.42.0.0/16".parse().unwrap(),
         "fd00:42::/48".parse().unwrap(),
@@ -59,7 +59,7 @@ async fn joining_node_gets_a_certificate_and_pod_cidrs() {
         context.with_authority(authority).with_options(options)
     })
     .await;
-    let node = Template::client("system:node:new").with_group("system:nodes");
+    let node = CertificateTemplate::client("system:node:new").with_group("system:nodes");
     let (request, _) = Credentials::request(&node).unwrap();
     let request = k8s_openapi::ByteString(request.into_bytes());
     let request: CertificateSigningRequest = from(json!({

@@ -190,7 +190,7 @@ async fn generated_token_unused_for_a_year_is_invalidated_and_after_another_dele
     }
     let mut left = vec![];
     for years in [1, 2] {
-        let clock = luthier_env::Skewed::new(cluster.inner.env.clock().clone(), years * YEAR);
+        let clock = luthier_env::SkewedClock::new(cluster.inner.env.clock().clone(), years * YEAR);
         let env = cluster
             .inner
             .env
