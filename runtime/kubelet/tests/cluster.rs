@@ -145,6 +145,21 @@ async fn node_registers_runs_a_pod_and_completes_its_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn readiness_that_is_overwritten_twice_in_one_second_is_restored() {
+    let c = Cluster::new().await;
+    let _kubelet = c.node("n1").start().await.unwrap();
+    c.run("a", "n1").await;
+    c.after(2).await;
+    let unready = json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}});
+    let (params, patch) = (PatchParams::default(), Patch::Strategic(unready));
+    for _ in 0..3 {
+        c.pods().patch_status("a", &params, &patch).await.unwrap();
+        c.env.sleep(Duration::from_millis(200)).await;
+        assert!(is_ready(&c.pods().get("a").await.unwrap()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_resets_unknown_ready_condition_and_follows_a_shortened_lease() {
     let c = Cluster::new().await;
     let _kubelet = c.node("n1").start().await.unwrap();

@@ -56,8 +56,10 @@ pub(super) fn status(
     }
     {
         let mut state = lock(&pod_sync.state);
-        if state.sent.as_ref() == Some(&status) {
-            return StatusSync::Synced; // the API stores a normalized form
+        // The API stores a normalized form. At another version, another client may have overwritten
+        // the status, as the node lifecycle controller does.
+        if matches!(&state.sent, Some((sent, at)) if *sent == status && *at == version_of(&**pod)) {
+            return StatusSync::Synced;
         }
         let now = pod_sync.agent.env.now();
         let until = *state.stale.get_or_insert(now) + BATCH_PERIOD;
@@ -81,7 +83,7 @@ pub(super) fn status(
         let written = agent.call(api.patch_status(name, &params, &patch)).await;
         match written {
             Ok(new) => {
-                lock(&state).sent = Some(status);
+                lock(&state).sent = Some((status, version_of(&new)));
                 lock(&state).record(&agent, "pod-status", None);
                 let _ = agent
                     .env

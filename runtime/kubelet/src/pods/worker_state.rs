@@ -52,8 +52,8 @@ pub(super) struct PodWorkerState {
     pub(super) messages: BTreeMap<ContainerId, String>,
     /// The containers whose back-off was recorded as an event.
     pub(super) back_off_reported: BTreeSet<ContainerId>,
-    /// The status that was last written.
-    pub(super) sent: Option<PodStatus>,
+    /// The status that was last written, and the pod's resource version after that write.
+    pub(super) sent: Option<(PodStatus, u64)>,
     /// The time since which the status in the API has been out of date.
     pub(super) stale: Option<MonotonicTime>,
     /// The objects from which containers last got their environment.
