@@ -2,7 +2,7 @@
 
 use luthier::{
     env::{Cancel, Env},
-    pki::{Directory, ServerIdentity, Template, kubeconfig, server_config},
+    pki::{CertificateTemplate, PkiDir, ServerIdentity, kubeconfig, server_config},
 };
 use std::{error::Error, fs};
 use tokio::net::TcpListener;
@@ -13,10 +13,13 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let reminders = luthier_example_own_api::start(&env, stop.clone()).await?;
 
     // Clients authenticate with a certificate from the CA in this directory.
-    let pki = Directory::open(env.clone(), "own-api-data")?;
+    let pki = PkiDir::open(env.clone(), "own-api-data")?;
     let authority = pki.authority().certificate_pem();
-    let server = pki.credentials("server", &Template::server("own-api", ["127.0.0.1"]))?;
-    let user = Template::client("me").with_group("system:masters");
+    let server = pki.credentials(
+        "server",
+        &CertificateTemplate::server("own-api", ["127.0.0.1"]),
+    )?;
+    let user = CertificateTemplate::client("me").with_group("system:masters");
     let user = pki.credentials("me", &user)?;
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;

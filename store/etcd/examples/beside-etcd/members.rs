@@ -2,7 +2,7 @@
 
 use crate::BenchResult;
 use luthier_env::{Env, RealDisk};
-use luthier_pki::{Directory, ServerIdentity, Template};
+use luthier_pki::{CertificateTemplate, PkiDir, ServerIdentity};
 use luthier_store_raft::{Network, Options, RaftStore, TcpTransport, Tls};
 use std::{fs, path::Path, sync::Arc};
 
@@ -15,10 +15,11 @@ pub(crate) async fn open(
     learns: bool,
     options: Options,
 ) -> BenchResult<Arc<RaftStore>> {
-    let pki = Directory::open(env.clone(), first.join("pki"))?;
+    let pki = PkiDir::open(env.clone(), first.join("pki"))?;
     let authority = pki.authority();
-    let server_cert = authority.issue(env, &Template::server("member", ["127.0.0.1"]))?;
-    let client_cert = authority.issue(env, &Template::client("member"))?;
+    let server_cert =
+        authority.issue(env, &CertificateTemplate::server("member", ["127.0.0.1"]))?;
+    let client_cert = authority.issue(env, &CertificateTemplate::client("member"))?;
     let trusted = authority.certificate_pem();
     let server = luthier_pki::server_config(env, &ServerIdentity::new(&server_cert)?, trusted)?;
     let client = luthier_pki::client_config(env, trusted, Some(&client_cert))?;

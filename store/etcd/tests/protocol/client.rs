@@ -7,7 +7,7 @@ use futures::StreamExt;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use luthier_env::{Cancel, Env, Task};
-use luthier_pki::{Authority, Credentials, ServerIdentity, Template};
+use luthier_pki::{CertificateAuthority, CertificateTemplate, Credentials, ServerIdentity};
 use luthier_store::{
     ErrorKind, KeyRange, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision, Store,
     StoreExt, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
@@ -236,7 +236,7 @@ async fn long_range_is_paginated_at_one_revision() {
     }
 }
 
-fn mutual_tls_config(authority: &Authority, server: &Credentials) -> Arc<ServerConfig> {
+fn mutual_tls_config(authority: &CertificateAuthority, server: &Credentials) -> Arc<ServerConfig> {
     let mut roots = RootCertStore::empty();
     let pem = authority.certificate_pem().as_bytes();
     let root =
@@ -257,13 +257,16 @@ fn mutual_tls_config(authority: &Authority, server: &Credentials) -> Arc<ServerC
 #[tokio::test]
 async fn with_tls_only_owners_of_certificates_get_in() {
     let env = Env::real();
-    let authority = Authority::create(&env, "etcd").expect("the CA is created");
-    let issue = |template: &Template| {
+    let authority = CertificateAuthority::create(&env, "etcd").expect("the CA is created");
+    let issue = |template: &CertificateTemplate| {
         authority
             .issue(&env, template)
             .expect("the certificate is issued")
     };
-    let tls = mutual_tls_config(&authority, &issue(&Template::server("etcd", ["127.0.0.1"])));
+    let tls = mutual_tls_config(
+        &authority,
+        &issue(&CertificateTemplate::server("etcd", ["127.0.0.1"])),
+    );
     let store = MemoryStore::new(&env);
     let server = serve_with(&env, store, ServerOptions::default(), Some(tls)).await;
     let connect = |credentials: Option<&Credentials>| {
@@ -274,14 +277,14 @@ async fn with_tls_only_owners_of_certificates_get_in() {
             options.with_tls(Arc::new(tls.expect("the TLS configuration is valid"))),
         )
     };
-    let trusted = issue(&Template::client("luthier"));
+    let trusted = issue(&CertificateTemplate::client("luthier"));
     let store = connect(Some(&trusted))
         .await
         .expect("the client is authenticated");
     store.put("k", "v").await.expect("the write succeeds");
-    let untrusted = Authority::create(&env, "other").expect("the CA is created");
+    let untrusted = CertificateAuthority::create(&env, "other").expect("the CA is created");
     let untrusted = untrusted
-        .issue(&env, &Template::client("luthier"))
+        .issue(&env, &CertificateTemplate::client("luthier"))
         .expect("the certificate is issued");
     for refused in [connect(None).await, connect(Some(&untrusted)).await] {
         let e = refused.expect_err("the client is rejected");
@@ -537,7 +540,7 @@ async fn write_skips_endpoint_with_stalled_tls_handshake() {
     let (listener, address) = listen().await;
     let proxy = proxy(&env, listener, server.address.clone()).await;
     let (_mute, second) = listen().await;
-    let authority = Authority::create(&env, "etcd").expect("the CA is valid");
+    let authority = CertificateAuthority::create(&env, "etcd").expect("the CA is valid");
     let tls = luthier_pki::client_config(&env, authority.certificate_pem(), None)
         .expect("the TLS configuration is valid");
     let options = ClientOptions::new([
