@@ -11,7 +11,7 @@ use crate::{
     Exit, Feature, HintBroadcaster, NetworkOwner, PodStatus, SandboxId, State,
 };
 use images::Images;
-use luthier_env::{Env, Mono, Wall};
+use luthier_env::{Env, MonotonicTime, WallTime};
 use std::{
     collections::BTreeMap,
     fmt::Debug,
@@ -78,8 +78,8 @@ struct Pods {
 struct SimulatedContainer {
     pod: String,
     program: Program,
-    started: Option<Mono>,
-    stop_requested: Option<Mono>,
+    started: Option<MonotonicTime>,
+    stop_requested: Option<MonotonicTime>,
 }
 
 impl Debug for Simulated {
@@ -163,7 +163,13 @@ impl Simulated {
     }
 
     /// Schedules the container's exit for `at`, unless it exits earlier.
-    fn end_at(&self, id: &ContainerId, at: Mono, exit: fn(Wall, Wall, i32) -> Exit, code: i32) {
+    fn end_at(
+        &self,
+        id: &ContainerId,
+        at: MonotonicTime,
+        exit: fn(WallTime, WallTime, i32) -> Exit,
+        code: i32,
+    ) {
         let (env, inner, id) = (self.env.clone(), self.inner.clone(), id.clone());
         self.env
             .spawn(format!("container {id}"), async move {
@@ -179,7 +185,12 @@ impl Inner {
         self.pods.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn end(&self, id: &ContainerId, now: Wall, exit: impl FnOnce(Wall, Wall) -> Exit) -> bool {
+    fn end(
+        &self,
+        id: &ContainerId,
+        now: WallTime,
+        exit: impl FnOnce(WallTime, WallTime) -> Exit,
+    ) -> bool {
         self.change(id, |c, _| {
             let State::Running { started } = c.state else {
                 return false;
@@ -214,13 +225,13 @@ impl Inner {
     }
 }
 
-fn exited(started: Wall, now: Wall, code: i32) -> Exit {
+fn exited(started: WallTime, now: WallTime, code: i32) -> Exit {
     Exit::new(code, Some(started), now)
 }
-fn killed(started: Wall, now: Wall, _: i32) -> Exit {
+fn killed(started: WallTime, now: WallTime, _: i32) -> Exit {
     Exit::new(137, Some(started), now).with_signal(9)
 }
-fn out_of_memory(started: Wall, now: Wall, _: i32) -> Exit {
+fn out_of_memory(started: WallTime, now: WallTime, _: i32) -> Exit {
     killed(started, now, 0).with_oom()
 }
 

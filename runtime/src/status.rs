@@ -1,7 +1,7 @@
 //! The status and resource usage of pods and containers.
 
 use crate::{ContainerId, SandboxId, SandboxNetwork};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// A snapshot of a pod's sandboxes and containers. It is empty for an unknown pod.
@@ -69,7 +69,7 @@ pub struct SandboxStatus {
     /// The network that [`create_sandbox`](crate::ContainerRuntime::create_sandbox) returned.
     pub network: SandboxNetwork,
     /// The creation time.
-    pub created: Wall,
+    pub created: WallTime,
     /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
     /// The annotations from its configuration.
@@ -78,7 +78,7 @@ pub struct SandboxStatus {
 
 impl SandboxStatus {
     /// Creates the status of a ready sandbox without labels.
-    pub fn new(id: SandboxId, attempt: u32, network: SandboxNetwork, created: Wall) -> Self {
+    pub fn new(id: SandboxId, attempt: u32, network: SandboxNetwork, created: WallTime) -> Self {
         Self {
             id,
             attempt,
@@ -110,7 +110,7 @@ pub struct ContainerStatus {
     /// The digest that the image resolved to, or the runtime's equivalent.
     pub image_id: String,
     /// The creation time.
-    pub created: Wall,
+    pub created: WallTime,
     /// The lifecycle state.
     pub state: State,
     /// Human-readable notes on settings that were clamped or skipped on this machine.
@@ -131,7 +131,7 @@ impl ContainerStatus {
         sandbox: SandboxId,
         name: impl Into<String>,
         attempt: u32,
-        created: Wall,
+        created: WallTime,
     ) -> Self {
         Self {
             id,
@@ -160,7 +160,7 @@ pub enum State {
     /// The main process is running.
     Running {
         /// The start time.
-        started: Wall,
+        started: WallTime,
     },
     /// The main process has exited or could not be started.
     Exited(Exit),
@@ -197,14 +197,14 @@ pub struct Exit {
     /// A human-readable explanation, which may be empty.
     pub message: String,
     /// The start time, or `None` if the container never ran.
-    pub started: Option<Wall>,
+    pub started: Option<WallTime>,
     /// The exit time.
-    pub finished: Wall,
+    pub finished: WallTime,
 }
 
 impl Exit {
     /// Creates an exit status with the reason `Completed` for code 0, and `Error` otherwise.
-    pub fn new(code: i32, started: Option<Wall>, finished: Wall) -> Self {
+    pub fn new(code: i32, started: Option<WallTime>, finished: WallTime) -> Self {
         Self {
             code,
             reason: if code == 0 { "Completed" } else { "Error" }.into(),
@@ -276,7 +276,7 @@ pub struct ContainerStats {
     /// The container's name in the pod.
     pub name: String,
     /// The time of the sample.
-    pub at: Wall,
+    pub at: WallTime,
     /// The cumulative CPU time in nanoseconds.
     pub cpu_usage: u64,
     /// The working set in bytes: memory that the kernel cannot easily reclaim.
@@ -287,7 +287,7 @@ pub struct ContainerStats {
 
 impl ContainerStats {
     /// Creates stats with all counts at zero.
-    pub fn new(id: ContainerId, name: impl Into<String>, at: Wall) -> Self {
+    pub fn new(id: ContainerId, name: impl Into<String>, at: WallTime) -> Self {
         Self {
             id,
             name: name.into(),

@@ -4,7 +4,7 @@ use crate::{
     AffinityTerm, LabelMap, NodeSelector, PodSelector, PodVolume, PreferredNodeTerm, Resources,
     SpreadConstraint, Taint, TaintEffect, WeightedAffinityTerm,
 };
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use std::{net::IpAddr, sync::Arc};
 
 /// The unique ID of a pod. A pod that is deleted and recreated with the same name gets a new one.
@@ -77,7 +77,7 @@ pub struct PodInfo {
     #[doc(alias = "nominatedNodeName")]
     pub nominated: Option<Arc<str>>,
     /// The start time, or `None` if the pod has not started.
-    pub started: Option<Wall>,
+    pub started: Option<WallTime>,
     /// The tolerations for node taints.
     pub tolerations: Vec<Toleration>,
     /// The host ports that the pod uses.
@@ -227,7 +227,7 @@ impl PodInfo {
     }
 
     /// Sets the start time.
-    pub fn with_started(mut self, at: Wall) -> Self {
+    pub fn with_started(mut self, at: WallTime) -> Self {
         self.started = Some(at);
         self
     }

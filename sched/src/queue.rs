@@ -1,7 +1,7 @@
 //! The scheduling queue.
 
 use crate::{Event, PodInfo, PodUid, Rejection, Scheduler};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,11 +20,11 @@ use std::{
 /// The queue has no clock and starts no task. The caller passes in the current time.
 ///
 /// ```
-/// use luthier_env::Mono;
+/// use luthier_env::MonotonicTime;
 /// use luthier_sched::{FirstFit, PodInfo, Queue};
 /// use std::time::Duration;
 ///
-/// let (mut queue, now) = (Queue::default(), Mono(Duration::ZERO));
+/// let (mut queue, now) = (Queue::default(), MonotonicTime(Duration::ZERO));
 /// queue.put(now, PodInfo::new("batch").into(), &FirstFit);
 /// queue.put(now, PodInfo::new("urgent").with_priority(10).into(), &FirstFit);
 /// assert_eq!(&*queue.pop().unwrap().pod.name, "urgent");
@@ -35,8 +35,8 @@ pub struct Queue {
     backoff: Backoff,
     pods: BTreeMap<PodUid, Entry>,
     active: BTreeSet<SortKey>,
-    backing_off: BTreeSet<(Mono, SortKey)>,
-    error_backoff: BTreeSet<(Mono, SortKey)>,
+    backing_off: BTreeSet<(MonotonicTime, SortKey)>,
+    error_backoff: BTreeSet<(MonotonicTime, SortKey)>,
     unschedulable: BTreeSet<PodUid>,
     /// Events that arrived while pods were in flight, checked if such a pod is rejected.
     /// `dropped_events` counts the events before the first one.
@@ -85,14 +85,14 @@ const MAX_UNSCHEDULABLE_DURATION: Duration = Duration::from_secs(300);
 const MAX_IN_FLIGHT_EVENTS: usize = 4096;
 
 /// The sort key: highest priority, then earliest timestamp, then UID as a tie-breaker.
-type SortKey = (Reverse<i32>, Mono, PodUid);
+type SortKey = (Reverse<i32>, MonotonicTime, PodUid);
 
 #[derive(Debug)]
 struct Entry {
     pod: Arc<PodInfo>,
-    added: Mono,
+    added: MonotonicTime,
     /// The time at which the pod was added, or its last attempt ended.
-    since: Mono,
+    since: MonotonicTime,
     rejection: Rejection,
     attempts: u32,
     rejections: u32,
@@ -112,10 +112,10 @@ pub enum QueueState {
     Active,
     /// Backing off until this time. Popped earlier if the active queue is empty.
     #[doc(alias = "Backoff")]
-    Resting(Mono),
+    Resting(MonotonicTime),
     /// Backing off until this time after an error that was not a rejection. Never popped early.
     #[doc(alias = "ErrorBackoff")]
-    Failed(Mono),
+    Failed(MonotonicTime),
     /// Unschedulable until the cluster changes.
     #[doc(alias = "Unschedulable")]
     Waiting,
@@ -135,7 +135,7 @@ pub struct Attempt {
     /// The number of this attempt, from 1.
     pub number: u32,
     /// The time at which the pod was added, or its last gate was removed.
-    pub added: Mono,
+    pub added: MonotonicTime,
     /// Whether the pod was popped before its backoff expired.
     pub early: bool,
 }
@@ -151,7 +151,7 @@ impl Queue {
 
     /// Adds or updates a pod. For an unschedulable pod, the queueing hint of `scheduler` decides
     /// whether the update requeues it.
-    pub fn put(&mut self, now: Mono, pod: Arc<PodInfo>, scheduler: &dyn Scheduler) {
+    pub fn put(&mut self, now: MonotonicTime, pod: Arc<PodInfo>, scheduler: &dyn Scheduler) {
         let uid = pod.uid.clone();
         let Some(entry) = self.pods.get_mut(&uid) else {
             let gated = !pod.gates.is_empty();
@@ -235,7 +235,7 @@ impl Queue {
     /// the pod is retried after its backoff.
     pub fn refused(
         &mut self,
-        now: Mono,
+        now: MonotonicTime,
         pod: &PodUid,
         rejection: Rejection,
         scheduler: &dyn Scheduler,
@@ -269,7 +269,7 @@ impl Queue {
 
     /// Records that the attempt for a popped pod ended in an error. The pod is retried after its
     /// backoff.
-    pub fn failed(&mut self, now: Mono, pod: &PodUid) {
+    pub fn failed(&mut self, now: MonotonicTime, pod: &PodUid) {
         let Some(entry) = self.pods.get_mut(pod) else {
             return;
         };
@@ -281,7 +281,7 @@ impl Queue {
 
     /// Returns an untried pod that was popped [early](Attempt::early) to the queue, for the rest of
     /// its backoff.
-    pub fn put_back(&mut self, now: Mono, pod: &PodUid) {
+    pub fn put_back(&mut self, now: MonotonicTime, pod: &PodUid) {
         if let Some(entry) = self.pods.get_mut(pod) {
             entry.attempts = entry.attempts.saturating_sub(1);
             self.start_full_backoff(now, pod);
@@ -289,7 +289,7 @@ impl Queue {
     }
 
     /// Requeues an unschedulable pod, subject to its backoff.
-    pub fn wake(&mut self, now: Mono, pod: &PodUid) {
+    pub fn wake(&mut self, now: MonotonicTime, pod: &PodUid) {
         if self.unschedulable.contains(pod) {
             self.set_state(pod, self.state_after_backoff(now, pod));
         }
@@ -309,7 +309,7 @@ impl Queue {
         }
     }
 
-    fn start_full_backoff(&mut self, now: Mono, pod: &PodUid) {
+    fn start_full_backoff(&mut self, now: MonotonicTime, pod: &PodUid) {
         let next = match self.state_after_backoff(now, pod) {
             QueueState::Resting(until) => QueueState::Failed(until),
             other => other,
@@ -318,7 +318,7 @@ impl Queue {
     }
 
     /// Requeues the unschedulable pods that `event` may help, subject to their backoff.
-    pub fn event(&mut self, now: Mono, event: Event, scheduler: &dyn Scheduler) {
+    pub fn event(&mut self, now: MonotonicTime, event: Event, scheduler: &dyn Scheduler) {
         let helped = self.unschedulable.iter().filter(|uid| {
             let entry = self.pods.get(*uid);
             entry.is_some_and(|e| scheduler.may_help(&e.pod, &e.rejection, &event))
@@ -336,8 +336,8 @@ impl Queue {
     }
 
     /// Moves the pods whose backoff has expired to the active queue.
-    pub fn flush_backoff(&mut self, now: Mono) {
-        let over = |until: &Mono| *until < whole_second(now);
+    pub fn flush_backoff(&mut self, now: MonotonicTime) {
+        let over = |until: &MonotonicTime| *until < whole_second(now);
         let backing_off = self.backing_off.iter().take_while(|(until, _)| over(until));
         let failed = self
             .error_backoff
@@ -354,7 +354,7 @@ impl Queue {
 
     /// Requeues the pods that have been unschedulable for five minutes, in case an event was
     /// missed.
-    pub fn flush_unschedulable(&mut self, now: Mono) {
+    pub fn flush_unschedulable(&mut self, now: MonotonicTime) {
         let timed_out = |uid: &&PodUid| {
             let entry = self.pods.get(*uid);
             entry.is_some_and(|e| now - e.since > MAX_UNSCHEDULABLE_DURATION)
@@ -371,7 +371,7 @@ impl Queue {
     }
 
     /// Returns the next time at which [`flush_backoff`](Self::flush_backoff) will move a pod.
-    pub fn next_backoff_expiry(&self) -> Option<Mono> {
+    pub fn next_backoff_expiry(&self) -> Option<MonotonicTime> {
         let first = [self.backing_off.first(), self.error_backoff.first()];
         let until = first.into_iter().flatten().map(|(until, _)| *until).min()?;
         Some(until + Duration::from_secs(1))
@@ -402,7 +402,7 @@ impl Queue {
 
     /// Returns the backoff state if the pod's backoff has not expired, and otherwise the active
     /// state.
-    fn state_after_backoff(&self, now: Mono, pod: &PodUid) -> QueueState {
+    fn state_after_backoff(&self, now: MonotonicTime, pod: &PodUid) -> QueueState {
         let Some(entry) = self.pods.get(pod) else {
             return QueueState::Active;
         };
@@ -478,8 +478,8 @@ impl Queue {
 
 /// Truncates to a whole second, so that pods whose backoff ends in the same second are ordered by
 /// priority.
-fn whole_second(t: Mono) -> Mono {
-    Mono(Duration::from_secs(t.0.as_secs()))
+fn whole_second(t: MonotonicTime) -> MonotonicTime {
+    MonotonicTime(Duration::from_secs(t.0.as_secs()))
 }
 
 #[cfg(test)]
@@ -487,8 +487,8 @@ mod tests {
     use super::*;
     use crate::{FirstFit, NodeInfo, NodeSet, Reason, Resolution};
 
-    fn at(ms: u64) -> Mono {
-        Mono(Duration::from_millis(ms))
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_millis(ms))
     }
 
     fn pod(name: &str, priority: i32) -> Arc<PodInfo> {

@@ -167,7 +167,8 @@ fn interpret(suffix: &str) -> Option<(i32, u32, Style)> {
 impl Quantity {
     /// Returns the value in billionths, the smallest unit. Values beyond 10^29 are clamped.
     pub fn nano(&self) -> i128 {
-        self.checked_nano().unwrap_or(i128::MAX * self.value.signum())
+        self.checked_nano()
+            .unwrap_or(i128::MAX * self.value.signum())
     }
 
     /// Returns the value in billionths, or `None` if that overflows.

@@ -20,7 +20,6 @@ mod decode;
 mod defaults;
 pub(crate) mod time;
 
-pub(crate) use luthier_apimachinery::quantity;
 pub use arena::Builder;
 pub(crate) use decode::{
     MessageStyle, decode_base64, decode_in, drop_mistyped, normal_base64, word, zero,
@@ -28,6 +27,7 @@ pub(crate) use decode::{
 pub use decode::{decode, decode_at};
 pub use defaults::fill;
 pub(crate) use defaults::{Condition, DefaultValue, Rule};
+pub(crate) use luthier_apimachinery::quantity;
 
 use std::borrow::Cow;
 use std::ops::Range;

@@ -12,7 +12,7 @@ use crate::{
     status::{Result, Status},
 };
 use luthier_env::{Cancel, Env, Rng};
-use luthier_store::{Keys, LeaseId, RangeRequest, Store, StoreExt};
+use luthier_store::{KeyRange, LeaseId, RangeRequest, Store, StoreExt};
 use std::{
     fmt,
     sync::{Arc, Mutex, PoisonError, RwLock},
@@ -125,7 +125,7 @@ impl Server {
     /// # Errors
     /// 504 if the cache does not catch up within 3 s.
     pub async fn fresh(&self) -> Result<View> {
-        let request = RangeRequest::new(Keys::one("/registry")).with_keys_only();
+        let request = RangeRequest::new(KeyRange::one("/registry")).with_keys_only();
         let newest = self.store.range(request).await.map_err(store_failed)?;
         self.reached(newest.revision.0).await
     }

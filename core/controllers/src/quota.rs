@@ -21,7 +21,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{Amount, Informers, KubeSources, ObjectKey, Objects, key_of};
+use luthier_kube::{Informers, KubeSources, ObjectKey, Objects, ParsedQuantity, key_of};
 use reservations::Reservations;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -86,7 +86,7 @@ impl ControlLoop for ResourceQuotaController {
         }
         let lowers = old.used.iter().flatten().any(|(name, was)| {
             used.get(name)
-                .is_some_and(|is| Amount::of(is) < Amount::of(was))
+                .is_some_and(|is| ParsedQuantity::of(is) < ParsedQuantity::of(was))
         });
         if lowers && old.hard.as_ref() == Some(&hard) && !reserved_for.is_zero() {
             return Ok(Next::After(reserved_for));
@@ -120,14 +120,16 @@ impl ControlLoop for ResourceQuotaController {
 /// Returns whether two usages are numerically equal, regardless of notation.
 fn same_usage(old: Option<&BTreeMap<String, Quantity>>, new: &BTreeMap<String, Quantity>) -> bool {
     let amounts = |m: &BTreeMap<String, Quantity>| -> Vec<_> {
-        m.iter().map(|(k, q)| (k.clone(), Amount::of(q))).collect()
+        m.iter()
+            .map(|(k, q)| (k.clone(), ParsedQuantity::of(q)))
+            .collect()
     };
     old.is_some_and(|o| amounts(o) == amounts(new))
 }
 
 /// Returns the pods' usage of the resource `name`, or `None` if it is not a pod resource.
-fn pod_usage(name: &str, pods: &[Arc<Pod>], at: Timestamp) -> Option<Amount> {
-    let number = |n: usize| Amount::whole(i64::try_from(n).unwrap_or(i64::MAX));
+fn pod_usage(name: &str, pods: &[Arc<Pod>], at: Timestamp) -> Option<ParsedQuantity> {
+    let number = |n: usize| ParsedQuantity::whole(i64::try_from(n).unwrap_or(i64::MAX));
     match name {
         "count/pods" => Some(number(pods.len())),
         "pods" => Some(number(
@@ -166,15 +168,15 @@ impl ResourceQuotaController {
         spec: &ResourceQuotaSpec,
         name: &str,
         discovery: &mut Option<DiscoveryResult>,
-    ) -> Result<Option<Amount>> {
-        let number = |n: usize| Amount::whole(i64::try_from(n).unwrap_or(i64::MAX));
+    ) -> Result<Option<ParsedQuantity>> {
+        let number = |n: usize| ParsedQuantity::whole(i64::try_from(n).unwrap_or(i64::MAX));
         let volume_claims = self.claims.by_index("namespace", &key.namespace);
         if let Some(amount) = claims::volume_claim_usage(spec, name, &volume_claims) {
             return Ok(Some(amount));
         }
         // Scopes select only pods and volume claims.
         if usage::scopes(spec).next().is_some() {
-            return Ok(Some(Amount::default()));
+            return Ok(Some(ParsedQuantity::default()));
         }
         if let Some(class) = name.strip_suffix(".deviceclass.resource.k8s.io/devices") {
             let all = in_namespace(cx, &self.informers.optional::<ResourceClaim>(), key).await;
@@ -200,7 +202,7 @@ impl ResourceQuotaController {
             .find(|k| k.namespaced && k.supports(&["list", "watch"]) && k.name() == wanted)
         else {
             let group = wanted.split_once('.').map_or("", |(_, group)| group);
-            return Ok((!discovery.is_incomplete(group)).then(Amount::default));
+            return Ok((!discovery.is_incomplete(group)).then(ParsedQuantity::default));
         };
         let all = in_namespace(cx, &self.informers.metadata(&kind.resource), key).await;
         Ok(all.map(|all| number(all.len())))

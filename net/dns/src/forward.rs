@@ -16,7 +16,7 @@ use hickory_proto::{
     op::ResponseCode,
     rr::{Name, RecordType},
 };
-use luthier_env::{Env, Mono};
+use luthier_env::{Env, MonotonicTime};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddr,
@@ -51,11 +51,11 @@ pub(crate) struct Forwarder {
 #[derive(Debug, Default)]
 struct State {
     upstreams: Vec<SocketAddr>,
-    demoted_until: BTreeMap<SocketAddr, Mono>,
+    demoted_until: BTreeMap<SocketAddr, MonotonicTime>,
     cache: Cache,
     /// A lookup is polled by the queries that wait for it, and ends with the last of them.
     lookups: BTreeMap<Question, WeakShared<BoxFuture<'static, Answer>>>,
-    next_warning: Mono,
+    next_warning: MonotonicTime,
 }
 
 impl Forwarder {

@@ -3,7 +3,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::{Informers, Objects};
 use luthier_net::{Error, ErrorKind, ServiceDataplane};
 use std::{
@@ -37,14 +37,14 @@ pub struct SyncKey;
 /// # Examples
 ///
 /// ```
-/// use luthier_core::{ControlLoop, Shared};
+/// use luthier_core::{ControlLoop, MemoryCache};
 /// use luthier_kube::ObjectKey;
 /// use luthier_net::MemoryServices;
 /// use luthier_net_kube::Services;
 /// use std::sync::Arc;
 ///
-/// let services = Arc::new(Shared::<ObjectKey, _>::synced());
-/// let slices = Arc::new(Shared::<ObjectKey, _>::synced());
+/// let services = Arc::new(MemoryCache::<ObjectKey, _>::synced());
+/// let slices = Arc::new(MemoryCache::<ObjectKey, _>::synced());
 /// let dataplane = Arc::new(MemoryServices::default());
 /// let control_loop = Services::over(services, slices, dataplane, [[192, 0, 2, 7].into()]);
 /// assert_eq!(control_loop.name(), "services");
@@ -63,8 +63,8 @@ pub struct Services {
 
 #[derive(Copy, Clone, Debug)]
 struct SyncTimes {
-    resynced_at: Mono,
-    verify_at: Mono,
+    resynced_at: MonotonicTime,
+    verify_at: MonotonicTime,
 }
 
 impl Services {
@@ -179,7 +179,7 @@ impl ControlLoop for Services {
 
 impl Services {
     /// Returns `None` if the dataplane needs a resync.
-    async fn verify(&self, times: SyncTimes, now: Mono) -> Option<SyncTimes> {
+    async fn verify(&self, times: SyncTimes, now: MonotonicTime) -> Option<SyncTimes> {
         let intact = match self.dataplane.verify().await {
             Ok(()) => true,
             Err(error) if matches!(error.kind, ErrorKind::Unsupported(_)) => {

@@ -1,5 +1,5 @@
 use crate::Service;
-use luthier_env::{Env, Mono};
+use luthier_env::{Env, MonotonicTime};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -15,7 +15,7 @@ struct State {
     service: Service,
     next_index: usize,
     /// The session affinity table: each client's endpoint and the time of its last use.
-    clients: BTreeMap<IpAddr, (SocketAddr, Mono)>,
+    clients: BTreeMap<IpAddr, (SocketAddr, MonotonicTime)>,
 }
 
 /// Maximum size of the affinity table. If expiry frees no entry, the table is cleared.
@@ -44,7 +44,7 @@ impl Balancer {
     }
 
     /// Returns the endpoints to try for a new connection, in order.
-    pub(super) fn choose(&self, client: IpAddr, now: Mono) -> Vec<SocketAddr> {
+    pub(super) fn choose(&self, client: IpAddr, now: MonotonicTime) -> Vec<SocketAddr> {
         let state = &mut *self.lock();
         let all = &state.service.endpoints;
         let mut order: Vec<_> = all.iter().map(|e| e.address).collect();
@@ -65,7 +65,7 @@ impl Balancer {
     }
 
     /// Records the client's endpoint for session affinity.
-    pub(super) fn record_affinity(&self, client: IpAddr, endpoint: SocketAddr, now: Mono) {
+    pub(super) fn record_affinity(&self, client: IpAddr, endpoint: SocketAddr, now: MonotonicTime) {
         let state = &mut *self.lock();
         let Some(timeout) = state.service.affinity else {
             return;

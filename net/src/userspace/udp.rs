@@ -1,5 +1,5 @@
 use super::Balancer;
-use luthier_env::{Env, Mono, Task};
+use luthier_env::{Env, MonotonicTime, Task};
 use std::{
     collections::BTreeMap,
     io,
@@ -161,6 +161,6 @@ async fn reply(
     }
 }
 
-fn millis(at: Mono) -> u64 {
+fn millis(at: MonotonicTime) -> u64 {
     at.0.as_millis() as u64
 }

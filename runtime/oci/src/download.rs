@@ -9,7 +9,7 @@ use crate::{
     space::SpaceMonitor,
 };
 use futures::future::{AbortHandle, BoxFuture, FutureExt, Shared, abortable};
-use luthier_env::{Env, Gone};
+use luthier_env::{Env, TaskError};
 use std::{
     collections::BTreeMap,
     fs::File,
@@ -82,7 +82,7 @@ impl Download {
             result.map(Arc::new)
         });
         let task = env.spawn("download a layer", work);
-        let result = async move { task.await?.map_err(|_| Gone)? };
+        let result = async move { task.await?.map_err(|_| TaskError)? };
         Ok(Arc::new(Self {
             session: session.clone(),
             status,

@@ -47,8 +47,8 @@ impl From<io::Error> for ImageError {
     }
 }
 
-impl From<luthier_env::Gone> for ImageError {
-    fn from(_: luthier_env::Gone) -> Self {
+impl From<luthier_env::TaskError> for ImageError {
+    fn from(_: luthier_env::TaskError) -> Self {
         Self::invalid("the work was interrupted")
     }
 }

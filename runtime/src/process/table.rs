@@ -9,7 +9,7 @@ use crate::{
     SandboxStatus,
     shim::wire::{Status, Statuses},
 };
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 #[derive(Debug, Default)]
@@ -128,7 +128,7 @@ impl Table {
         view.generation = *self.generations.get(pod_uid).unwrap_or(&self.changes);
         for (id, entry) in self.entries(Some(pod_uid)) {
             let c = &entry.config;
-            let created = Wall(entry.record.created);
+            let created = WallTime(entry.record.created);
             let mut s = SandboxStatus::new(id.clone(), c.attempt, entry.network(), created);
             s.ready = entry.ready;
             s.namespace.clone_from(&c.namespace);
@@ -162,7 +162,7 @@ fn container_view(
         sandbox.clone(),
         &record.name,
         record.attempt,
-        Wall(record.created),
+        WallTime(record.created),
     );
     view.image.clone_from(&record.image);
     view.image_id.clone_from(&record.image_id);

@@ -6,7 +6,7 @@
 //! stay valid.
 
 use crate::{Exit, State};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, io, path::PathBuf};
 
@@ -188,10 +188,10 @@ pub(crate) struct ExitRecord {
 impl Status {
     /// Converts the status to the public [`State`].
     pub(crate) fn state(&self) -> State {
-        let started = self.started.map(Wall);
+        let started = self.started.map(WallTime);
         match (&self.ended, started) {
             (Some(end), _) => {
-                let mut exit = Exit::new(end.code, started, Wall(end.at));
+                let mut exit = Exit::new(end.code, started, WallTime(end.at));
                 if end.oom {
                     exit = exit.with_oom();
                 }

@@ -8,7 +8,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
-use luthier_env::{Env, Wall};
+use luthier_env::{Env, WallTime};
 use std::{
     path::PathBuf,
     sync::{
@@ -233,7 +233,7 @@ impl ContainerRuntime for FaultyRuntime {
             match &mut container.state {
                 State::Exited(exit) if self.has_fault(Fault::WrongCode) => exit.code = 0,
                 State::Running { started } if self.has_fault(Fault::StartsAgain) => {
-                    *started = Wall(started.0 + u64::from(self.calls.load(Relaxed)));
+                    *started = WallTime(started.0 + u64::from(self.calls.load(Relaxed)));
                 }
                 _ => {}
             }

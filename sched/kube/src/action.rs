@@ -1,7 +1,7 @@
 //! The API and extender calls that the scheduler cache requests.
 
 use crate::cache::devices::{Deallocation, Reservations};
-use luthier_env::{Cancel, Mono};
+use luthier_env::{Cancel, MonotonicTime};
 use luthier_kube::{ObjectKey, key_of};
 use luthier_sched::{
     Attempt, ClaimBinding, NodeId, PodInfo, PreemptionCandidate, Rejection, Snapshot,
@@ -33,7 +33,7 @@ pub(crate) enum Action {
 #[derive(Debug)]
 pub(crate) struct BindRequest {
     pub(crate) attempt: Attempt,
-    pub(crate) started: Mono,
+    pub(crate) started: MonotonicTime,
     pub(crate) node: String,
     /// The volume bindings that must complete first.
     pub(crate) provisions: Vec<ClaimBinding>,

@@ -14,7 +14,7 @@ use k8s_openapi::api::{
     storage::v1::CSINode,
 };
 use luthier_core::Delta;
-use luthier_env::{Cancel, Mono};
+use luthier_env::{Cancel, MonotonicTime};
 use luthier_kube::key_of;
 use luthier_sched::{
     Event, Interner, NodeId, NodeInfo, PodInfo, PodSelector, PodUid, Queue, Scheduler, Snapshot,
@@ -53,7 +53,7 @@ pub(crate) struct SchedulerCache {
     drivers: BTreeMap<String, Arc<CSINode>>,
     device_claims: devices::DeviceClaims,
     /// The time of the last flush of unschedulable pods.
-    last_flush: Mono,
+    last_flush: MonotonicTime,
 }
 
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl SchedulerCache {
                 .collect(),
             drivers: BTreeMap::new(),
             device_claims: devices::DeviceClaims::default(),
-            last_flush: Mono::default(),
+            last_flush: MonotonicTime::default(),
         }
     }
 
@@ -113,7 +113,11 @@ impl SchedulerCache {
     /// was work to do, which is never the case before all kinds have synced.
     ///
     /// `peers` returns a pod's default spreading selector.
-    pub(crate) fn step(&mut self, now: Mono, peers: impl Fn(&PodInfo) -> PodSelector) -> bool {
+    pub(crate) fn step(
+        &mut self,
+        now: MonotonicTime,
+        peers: impl Fn(&PodInfo) -> PodSelector,
+    ) -> bool {
         if !self.unsynced.is_empty() || self.cycle.as_ref().is_some_and(Cycle::awaits_extenders) {
             return false;
         }
@@ -142,7 +146,7 @@ impl SchedulerCache {
     }
 
     /// Returns how long [`step`](Self::step) will have no work unless an event arrives.
-    pub(crate) fn idle(&self, now: Mono) -> Duration {
+    pub(crate) fn idle(&self, now: MonotonicTime) -> Duration {
         // An expired backoff that was not flushed is waiting for a call. The minimum avoids
         // spinning.
         let remaining = self.queue.next_backoff_expiry().map(|at| at.max(now) - now);
@@ -169,7 +173,7 @@ impl SchedulerCache {
         self.unsynced.remove(kind);
     }
 
-    pub(crate) fn namespace_changed(&mut self, _: Mono, delta: Delta<Namespace>) {
+    pub(crate) fn namespace_changed(&mut self, _: MonotonicTime, delta: Delta<Namespace>) {
         let (namespace, known) = match delta {
             Delta::Upsert { new, .. } => (new, true),
             Delta::Delete(old) => (old, false),
@@ -182,7 +186,7 @@ impl SchedulerCache {
         self.cluster.set_namespace(name, labels);
     }
 
-    pub(crate) fn budget_changed(&mut self, _: Mono, delta: Delta<PodDisruptionBudget>) {
+    pub(crate) fn budget_changed(&mut self, _: MonotonicTime, delta: Delta<PodDisruptionBudget>) {
         match delta {
             Delta::Upsert { new, .. } => {
                 let name = key_of(&*new).to_string();
@@ -193,7 +197,7 @@ impl SchedulerCache {
         }
     }
 
-    pub(crate) fn node_changed(&mut self, now: Mono, delta: Delta<Node>) {
+    pub(crate) fn node_changed(&mut self, now: MonotonicTime, delta: Delta<Node>) {
         match delta {
             Delta::Upsert { new, .. } => self.set_node(now, self.node_with_drivers(&new)),
             Delta::Delete(old) => {
@@ -209,7 +213,7 @@ impl SchedulerCache {
         }
     }
 
-    fn set_node(&mut self, now: Mono, node: NodeInfo) {
+    fn set_node(&mut self, now: MonotonicTime, node: NodeInfo) {
         let new = Arc::new(node);
         let known = self.cluster.node(&new.name);
         let old = known.and_then(|id| self.cluster.info(id)).cloned();
@@ -225,7 +229,7 @@ impl SchedulerCache {
         self.queue.event(now, event, &self.scheduler);
     }
 
-    pub(crate) fn pod_changed(&mut self, now: Mono, delta: Delta<Pod>) {
+    pub(crate) fn pod_changed(&mut self, now: MonotonicTime, delta: Delta<Pod>) {
         match delta {
             Delta::Upsert { mut old, new } => {
                 // The pod was deleted and recreated under the same name between two events.
@@ -245,7 +249,7 @@ impl SchedulerCache {
     }
 
     /// Adds or updates a pod. `nominated` is its nominated node before this change.
-    fn upsert(&mut self, now: Mono, pod: &Pod, nominated: Option<&str>) {
+    fn upsert(&mut self, now: MonotonicTime, pod: &Pod, nominated: Option<&str>) {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
         let info = self.interner.pod(&pod_info(pod));
         if matches!(phase, Some("Succeeded" | "Failed")) {
@@ -281,7 +285,7 @@ impl SchedulerCache {
     }
 
     /// Records that a pod is bound to a node, by any scheduler.
-    fn observe_bound(&mut self, now: Mono, pod: Arc<PodInfo>, node: &str) {
+    fn observe_bound(&mut self, now: MonotonicTime, pod: Arc<PodInfo>, node: &str) {
         if self
             .placed
             .get(&pod.uid)
@@ -313,7 +317,7 @@ impl SchedulerCache {
         self.queue.event(now, event, &self.scheduler);
     }
 
-    fn forget_pod(&mut self, now: Mono, pod: &PodUid) {
+    fn forget_pod(&mut self, now: MonotonicTime, pod: &PodUid) {
         if let Some(pod) = self.queue.remove(pod) {
             self.clear_nomination(now, &pod);
         }
@@ -323,7 +327,7 @@ impl SchedulerCache {
     }
 
     /// Clears the nomination of a pod that is about to be assumed on, or nominated for, `node`.
-    fn clear_nomination_for(&mut self, now: Mono, pod: &Arc<PodInfo>, node: NodeId) {
+    fn clear_nomination_for(&mut self, now: MonotonicTime, pod: &Arc<PodInfo>, node: NodeId) {
         match self.cluster.nomination(&pod.uid) == Some(node) {
             true => self.cluster.nominate(pod, None),
             false => self.clear_nomination(now, pod),
@@ -331,7 +335,7 @@ impl SchedulerCache {
     }
 
     /// Clears a pod's nomination, and requeues the pods that may fit as a result.
-    fn clear_nomination(&mut self, now: Mono, pod: &Arc<PodInfo>) {
+    fn clear_nomination(&mut self, now: MonotonicTime, pod: &Arc<PodInfo>) {
         if self.cluster.nomination(&pod.uid).is_some() {
             self.cluster.nominate(pod, None);
             self.queue
@@ -339,7 +343,7 @@ impl SchedulerCache {
         }
     }
 
-    fn release_pod(&mut self, now: Mono, pod: &PodUid) {
+    fn release_pod(&mut self, now: MonotonicTime, pod: &PodUid) {
         if let Some(p) = self.placed.remove(pod) {
             p.assumed.iter().for_each(Cancel::cancel);
             self.scheduler.release(pod, p.node, &mut self.cluster);

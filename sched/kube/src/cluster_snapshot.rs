@@ -13,7 +13,7 @@ use k8s_openapi::api::{
     storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment},
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams};
-use luthier_core::Shared;
+use luthier_core::MemoryCache;
 use luthier_kube::{ApiError, ObjectKey, Objects, key_of};
 use luthier_sched::{NodeId, PodInfo, PodUid, Scheduler, Snapshot};
 use serde::de::DeserializeOwned;
@@ -79,7 +79,7 @@ where
     K: Resource + Send + Sync + 'static,
 {
     let index = |o: &K| o.meta().namespace.iter().cloned().collect();
-    let cache = Shared::<ObjectKey, K>::synced().with_index("namespace", index);
+    let cache = MemoryCache::<ObjectKey, K>::synced().with_index("namespace", index);
     for object in objects {
         cache.put(key_of(&object), object);
     }

@@ -1,6 +1,6 @@
 use crate::requests::resources;
 use k8s_openapi::api::core::v1::{Node, Taint as ApiTaint};
-use luthier_kube::Amount;
+use luthier_kube::ParsedQuantity;
 use luthier_sched::{NodeInfo, Taint, TaintEffect};
 
 /// Converts a Node to the scheduler's [`NodeInfo`].
@@ -27,7 +27,7 @@ pub fn node_info(node: &Node) -> NodeInfo {
     }
     if let Some(status) = &node.status {
         let amounts = status.allocatable.iter().flatten();
-        let amounts = amounts.filter_map(|(name, q)| Some((name.as_str(), Amount::of(q)?)));
+        let amounts = amounts.filter_map(|(name, q)| Some((name.as_str(), ParsedQuantity::of(q)?)));
         info = info.with_allocatable(resources(amounts));
         for feature in status.declared_features.iter().flatten() {
             info = info.with_feature(&**feature);

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{
     Container, NodeSelector as ApiNodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
     PodSpec, Toleration as ApiToleration,
 };
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_sched::{
     HostPort, NodeSelector, NodeTerm, Operator, PodInfo, PreferredNodeTerm, Protocol, Requirement,
     Toleration,
@@ -68,7 +68,7 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
         }
         if let Some(at) = &status.start_time {
             let at = u64::try_from(at.0.as_nanosecond()).unwrap_or(0);
-            info = info.with_started(Wall(at));
+            info = info.with_started(WallTime(at));
         }
         let preempted = status.conditions.iter().flatten().any(|c| {
             c.type_ == "DisruptionTarget"

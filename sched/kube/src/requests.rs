@@ -5,15 +5,15 @@ use k8s_openapi::{
     api::core::v1::{Container, ContainerStatus, Pod, ResourceRequirements},
     apimachinery::pkg::api::resource::Quantity,
 };
-use luthier_kube::Amount;
+use luthier_kube::ParsedQuantity;
 use luthier_sched::Resources;
 use std::collections::BTreeMap;
 
-type Amounts<'a> = BTreeMap<&'a str, Amount>;
+type Amounts<'a> = BTreeMap<&'a str, ParsedQuantity>;
 
 /// The defaults that scoring uses for a container without requests.
-const DEFAULT_CPU_REQUEST: Amount = Amount::milli(100);
-const DEFAULT_MEMORY_REQUEST: Amount = Amount::whole(200 << 20);
+const DEFAULT_CPU_REQUEST: ParsedQuantity = ParsedQuantity::milli(100);
+const DEFAULT_MEMORY_REQUEST: ParsedQuantity = ParsedQuantity::whole(200 << 20);
 
 /// Returns the pod's requests, and the non-zero requests that scoring uses. For an unbound pod, the
 /// latter ignore pod-level requests.
@@ -35,7 +35,9 @@ pub(crate) fn requests(pod: &Pod) -> (Resources, Resources) {
 }
 
 /// Collects quantities, keyed by Kubernetes resource name, into [`Resources`].
-pub(crate) fn resources<'a>(amounts: impl IntoIterator<Item = (&'a str, Amount)>) -> Resources {
+pub(crate) fn resources<'a>(
+    amounts: impl IntoIterator<Item = (&'a str, ParsedQuantity)>,
+) -> Resources {
     let mut all = Resources::default();
     for (name, amount) in amounts {
         match name {
@@ -58,7 +60,7 @@ fn total<'a>(
     pod: &'a Pod,
     own: Option<&'a ResourceRequirements>,
     bound: bool,
-    defaults: &[(&'a str, Amount)],
+    defaults: &[(&'a str, ParsedQuantity)],
 ) -> Amounts<'a> {
     let Some(spec) = &pod.spec else {
         return Amounts::new();
@@ -147,7 +149,7 @@ fn pod_level(pod: &Pod) -> Option<&ResourceRequirements> {
 fn max_of<'a, const N: usize>(lists: [Option<&'a BTreeMap<String, Quantity>>; N]) -> Amounts<'a> {
     let mut all = Amounts::new();
     for (name, quantity) in lists.into_iter().flatten().flatten() {
-        let amount = Amount::of(quantity).unwrap_or_default();
+        let amount = ParsedQuantity::of(quantity).unwrap_or_default();
         let current = all.entry(name.as_str()).or_insert(amount);
         *current = amount.max(*current);
     }

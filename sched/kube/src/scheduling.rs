@@ -10,7 +10,7 @@ use executor::Executor;
 use futures::stream;
 use kube::Client;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::{Env, Mono};
+use luthier_env::{Env, MonotonicTime};
 use luthier_kube::Informers;
 use luthier_sched::PodUid;
 use session::{Session, Wakeup};
@@ -57,7 +57,7 @@ struct Abandoned {
     /// The pod that caused the hang. It is not retried until the thread returns and `until` has
     /// passed.
     pod: Option<PodUid>,
-    until: Mono,
+    until: MonotonicTime,
 }
 
 /// With this many hung threads, scheduling stops until one returns.
@@ -92,7 +92,7 @@ impl Scheduling {
     }
 
     /// Takes the current session or creates one. Returns `None` if too many threads hang.
-    fn session(&self, now: Mono) -> Option<Box<Session>> {
+    fn session(&self, now: MonotonicTime) -> Option<Box<Session>> {
         let mut state = self.lock();
         let hangs = |a: &Abandoned| a.running.strong_count() > 0;
         state.abandoned.retain(|a| hangs(a) || now < a.until);
@@ -146,7 +146,7 @@ impl Scheduling {
         None
     }
 
-    fn abandon(&self, progress: &Progress, fault: &str, running: Weak<()>, until: Mono) {
+    fn abandon(&self, progress: &Progress, fault: &str, running: Weak<()>, until: MonotonicTime) {
         let (uid, message) = (
             progress.pod(),
             format!("{} {fault}", progress.running_plugin()),

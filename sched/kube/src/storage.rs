@@ -12,7 +12,7 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity,
 };
 use kube::Resource;
-use luthier_kube::{Amount, controller_of};
+use luthier_kube::{ParsedQuantity, controller_of};
 use luthier_sched::{
     AccessMode, Attachment, Claim, ClaimRef, Disk, NodeInfo, NodeSelector, NodeTerm, Operator,
     PodInfo, PodUid, PodVolume, Requirement, StorageCapacity, StorageClass, Volume,
@@ -34,7 +34,7 @@ fn annotation<'a>(object: &'a impl Resource, name: &str) -> Option<&'a str> {
 }
 
 fn bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
-    Some(Amount::of(amounts?.get("storage")?)?.to_whole())
+    Some(ParsedQuantity::of(amounts?.get("storage")?)?.to_whole())
 }
 
 fn access(modes: Option<&Vec<String>>) -> Vec<AccessMode> {
@@ -137,7 +137,9 @@ pub(crate) fn pool(of: &CSIStorageCapacity) -> StorageCapacity {
     let mut pool = StorageCapacity::default();
     pool.class = (&*of.storage_class_name).into();
     let largest = of.maximum_volume_size.as_ref().or(of.capacity.as_ref());
-    pool.largest = largest.and_then(Amount::of).map(Amount::to_whole);
+    pool.largest = largest
+        .and_then(ParsedQuantity::of)
+        .map(ParsedQuantity::to_whole);
     pool.nodes =
         of.node_topology
             .as_ref()

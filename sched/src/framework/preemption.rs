@@ -2,7 +2,7 @@
 
 use super::{Framework, Scope, prepare, selection::uid_hash};
 use crate::{NodeId, NodeSet, PodInfo, Rejection, Snapshot};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use std::{cmp::Reverse, sync::Arc};
 
 /// A node on which a pod would fit after preempting the listed victims.
@@ -20,8 +20,11 @@ pub struct PreemptionCandidate {
 
 /// Returns a key that sorts more important pods first: by priority, then by start time. A pod that
 /// has not started counts as the youngest.
-fn importance(pod: &PodInfo) -> (Reverse<i32>, Wall) {
-    (Reverse(pod.priority), pod.started.unwrap_or(Wall(u64::MAX)))
+fn importance(pod: &PodInfo) -> (Reverse<i32>, WallTime) {
+    (
+        Reverse(pod.priority),
+        pod.started.unwrap_or(WallTime(u64::MAX)),
+    )
 }
 
 /// The parameters of a search for preemption candidates.
@@ -49,7 +52,7 @@ impl Search {
     }
 }
 
-pub(super) type Cost = (usize, i32, i64, usize, Reverse<Wall>);
+pub(super) type Cost = (usize, i32, i64, usize, Reverse<WallTime>);
 
 impl PreemptionCandidate {
     /// Returns a key that sorts better candidates first: fewer budget violations, then less
@@ -58,7 +61,10 @@ impl PreemptionCandidate {
         let highest = self.victims.first().map_or(i32::MIN, |v| v.priority);
         // The offset makes every victim add to the sum, even one with a negative priority.
         let each = |v: &Arc<PodInfo>| i64::from(v.priority) + (1 << 31);
-        let oldest = self.victims.first().map_or(Wall(0), |v| importance(v).1);
+        let oldest = self
+            .victims
+            .first()
+            .map_or(WallTime(0), |v| importance(v).1);
         let sum = self.victims.iter().map(each).sum();
         (
             self.violations,

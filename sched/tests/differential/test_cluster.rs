@@ -1,6 +1,6 @@
 //! A randomly changing cluster, with a plain model from which its snapshot can be rebuilt.
 
-use luthier_env::{Rng, Wall};
+use luthier_env::{Rng, WallTime};
 use luthier_sched::{
     AccessMode, AffinityTerm, Claim, ClaimBinding, Decision, DisruptionBudget, Framework, HostPort,
     LabelMap, NodeId, NodeInfo, NodeSelector, NodeTerm, Operator, PodInfo, PodSelector, PodUid,
@@ -208,7 +208,7 @@ impl TestCluster {
         let mut pod = choose(&self.templates, rng).clone();
         pod.name = format!("p{}", self.pods_created).into();
         pod.uid = PodUid(pod.name.clone());
-        pod.started = Some(Wall(self.pods_created % 7));
+        pod.started = Some(WallTime(self.pods_created % 7));
         Arc::new(pod)
     }
 

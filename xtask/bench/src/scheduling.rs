@@ -7,7 +7,7 @@ use http::{Method, Request, header::CONTENT_TYPE};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Client;
 use luthier::{
-    ControlPlane, Leading, Role,
+    ComponentRunner, ControlPlane, ControlPlaneComponent,
     core::Delta,
     env::{Cancel, Env},
     kube::Informers,
@@ -112,9 +112,9 @@ async fn measure(env: &Env, client: &Client, workload: &Workload) -> Outcome<(Du
     let started = env.now();
     create(client, PODS, "measured", workload.pods, workload.pod).await?;
     let created = env.now();
-    let role = Role::Scheduler(Profiles::default().with_pod_groups(true));
+    let role = ControlPlaneComponent::Scheduler(Profiles::default().with_pod_groups(true));
     let stop = Cancel::new();
-    let scheduler = Leading::new(env.clone(), role, client.clone(), informers);
+    let scheduler = ComponentRunner::new(env.clone(), role, client.clone(), informers);
     let scheduler = env.spawn("scheduler", scheduler.run(stop.clone()));
     let counts = |pod: &Pod| {
         pod.spec.as_ref().is_some_and(|s| s.node_name.is_some())

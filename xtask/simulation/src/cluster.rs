@@ -9,16 +9,16 @@ use crate::{
 };
 use kube::Client;
 use luthier::{
-    Leading, Role,
+    ComponentRunner, ControlPlaneComponent,
     apiserver::{ApiServer, Identity},
     controllers::Options,
-    core::{Observer, Outcome},
-    env::{Cancel, Env, Mono},
+    core::{Observer, ReconcileOutcome},
+    env::{Cancel, Env, MonotonicTime},
     kube::{Informers, ObjectKey},
     kubelet::{Kubelet, Machine},
     runtime::{Program, Simulated},
     sched_kube::Profiles,
-    sim::{Network, World},
+    sim::{Network, Sim},
     store::Store,
 };
 use std::{
@@ -62,7 +62,7 @@ struct Shared {
 }
 
 impl Cluster {
-    pub(crate) fn start(world: &World, store: Arc<dyn Store>, model: SharedModel) -> Self {
+    pub(crate) fn start(world: &Sim, store: Arc<dyn Store>, model: SharedModel) -> Self {
         let env = world.env.clone();
         let faults = Faults::new(env.clone());
         let mut cluster = Self {
@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     /// Kills a master and starts it again at `at`.
-    pub(crate) fn restart_master(&mut self, master: usize, power_cut: bool, at: Mono) {
+    pub(crate) fn restart_master(&mut self, master: usize, power_cut: bool, at: MonotonicTime) {
         let env = self.new_process();
         if let Some(old) = self.masters[master].replace(env.clone()) {
             old.kill();
@@ -120,7 +120,7 @@ impl Cluster {
     }
 
     /// Kills an agent, with its containers if `reboot`, and starts it again at `at`.
-    pub(crate) fn restart_node(&mut self, node: usize, reboot: bool, at: Mono) {
+    pub(crate) fn restart_node(&mut self, node: usize, reboot: bool, at: MonotonicTime) {
         let (env, machine) = (self.new_process(), self.new_process());
         if let Some(old) = self.agents[node].replace(env.clone()) {
             old.kill();
@@ -155,7 +155,7 @@ impl Shared {
         self.network.client(name, API, client)
     }
 
-    async fn run_master(self, env: Env, master: usize, at: Mono) {
+    async fn run_master(self, env: Env, master: usize, at: MonotonicTime) {
         env.sleep_until(at).await;
         let store = FaultyStore::new(env.clone(), self.store.clone(), self.faults.clone(), master);
         let store = Arc::new(store);
@@ -176,13 +176,16 @@ impl Shared {
         let informers = Informers::new(env.clone(), client.clone());
         let holder = env.rng("holder").uuid();
         let elected = |role, client| {
-            Leading::new(env.clone(), role, client, informers.clone())
+            ComponentRunner::new(env.clone(), role, client, informers.clone())
                 .with_election(&holder, LEASE_DURATION)
                 .with_observer(Some(self.observer(master)))
         };
         let loops = |names: &[&str]| {
             let options = Options::default().with_node_monitor_grace_period(NODE_GRACE_PERIOD);
-            Role::Controllers(options.with_controllers(names.iter().copied()), None)
+            ControlPlaneComponent::Controllers(
+                options.with_controllers(names.iter().copied()),
+                None,
+            )
         };
         // The collector has a client of its own, so that its deletions can be told from others.
         let collector = self.client(&collector_name, controllers, Some(master));
@@ -191,7 +194,10 @@ impl Shared {
             elected(loops(&["*", &format!("-{COLLECTOR_LOOP}")]), client),
             elected(loops(&[COLLECTOR_LOOP]), collector)
                 .with_lease(ObjectKey::new("kube-system", "collector")),
-            elected(Role::Scheduler(Profiles::default()), scheduler),
+            elected(
+                ControlPlaneComponent::Scheduler(Profiles::default()),
+                scheduler,
+            ),
         ];
         for component in components {
             env.spawn("component", component.run(Cancel::new()))
@@ -199,7 +205,7 @@ impl Shared {
         }
     }
 
-    async fn run_agent(self, env: Env, node: usize, runtime: Simulated, at: Mono) {
+    async fn run_agent(self, env: Env, node: usize, runtime: Simulated, at: MonotonicTime) {
         env.sleep_until(at).await;
         let [.., name] = Cluster::client_names(0, node);
         let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
@@ -224,8 +230,10 @@ impl Shared {
         Arc::new(move |reconciled| {
             let (name, key) = (reconciled.name, reconciled.key);
             match reconciled.outcome {
-                Outcome::Done => {}
-                Outcome::Panic(text) => lock(&model).fail(format!("{name} panicked: {text}")),
+                ReconcileOutcome::Done => {}
+                ReconcileOutcome::Panic(text) => {
+                    lock(&model).fail(format!("{name} panicked: {text}"))
+                }
                 other => lock(&model).trace(format_args!("{master}/{name} {key:?}: {other:?}")),
             }
         })

@@ -71,9 +71,11 @@ fn unfinished(objects: &Objects, object: &Object) -> Option<String> {
     let replicas = spec["replicas"].as_u64().unwrap_or(1);
     let is_done = match &*object.kind {
         "Deployment" => runs(
-            (objects.dependents(object).filter(|d| d.kind == "ReplicaSet"))
-                .flat_map(active_pods)
-                .collect(),
+            (objects
+                .dependents(object)
+                .filter(|d| d.kind == "ReplicaSet"))
+            .flat_map(active_pods)
+            .collect(),
             replicas,
             &["replicas", "updatedReplicas", "availableReplicas"],
         ),

@@ -6,7 +6,7 @@ use crate::{
     model::SharedModel,
     user::pick,
 };
-use luthier::env::{Env, Mono, Rng};
+use luthier::env::{Env, MonotonicTime, Rng};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -47,7 +47,7 @@ pub(crate) enum Fault {
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
     env: Env,
-    ends: Arc<Mutex<BTreeMap<Fault, Mono>>>,
+    ends: Arc<Mutex<BTreeMap<Fault, MonotonicTime>>>,
 }
 
 impl Faults {
@@ -69,13 +69,13 @@ impl Faults {
         }
     }
 
-    fn end_of(&self, fault: &Fault) -> Option<Mono> {
+    fn end_of(&self, fault: &Fault) -> Option<MonotonicTime> {
         let end = lock(&self.ends).get(fault).copied();
         end.filter(|end| *end > self.env.now())
     }
 
     /// Activates `fault` until `end`, and mirrors it in the network if it is a fault of a link.
-    fn begin(&self, cluster: &Cluster, fault: Fault, end: Mono) {
+    fn begin(&self, cluster: &Cluster, fault: Fault, end: MonotonicTime) {
         let end = self.end_of(&fault).map_or(end, |earlier| earlier.max(end));
         lock(&self.ends).insert(fault.clone(), end);
         let (Fault::Partition(client) | Fault::Loss(client)) = fault.clone() else {
@@ -105,7 +105,7 @@ pub(crate) async fn inject_until(
     env: &Env,
     cluster: &mut Cluster,
     model: &SharedModel,
-    end: Mono,
+    end: MonotonicTime,
 ) -> u64 {
     let mut rng = env.rng("faults");
     // Calm histories let workloads progress, stormy ones overlap their faults.
@@ -125,7 +125,7 @@ pub(crate) async fn inject_until(
     }
 }
 
-fn inject(rng: &mut Rng, cluster: &mut Cluster, until: Mono) -> String {
+fn inject(rng: &mut Rng, cluster: &mut Cluster, until: MonotonicTime) -> String {
     let master = rng.below(MASTERS as u64) as usize;
     let node = rng.below(NODES as u64) as usize;
     let clients = Cluster::client_names(master, node);

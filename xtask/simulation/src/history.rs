@@ -8,7 +8,7 @@ use crate::{
 };
 use luthier::{
     env::Env,
-    sim::{self, World},
+    sim::{self, Sim},
     store::{MemoryStore, Store},
 };
 use std::{fmt, sync::Arc, time::Duration};
@@ -84,7 +84,7 @@ pub(crate) fn run(seed: u64, traced: bool) -> Result<Summary, Failure> {
     result.map_err(|violation| Failure { seed, violation })
 }
 
-async fn history(world: World, traced: bool) -> Result<Summary, String> {
+async fn history(world: Sim, traced: bool) -> Result<Summary, String> {
     let env = world.env.clone();
     let started = env.now();
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new(&env.node("store", None)));

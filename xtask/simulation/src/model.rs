@@ -4,8 +4,8 @@ use crate::{lock, safety::Safety};
 use futures::StreamExt;
 use http::Method;
 use luthier::{
-    env::{Env, Mono},
-    store::{Event, EventKind, Keys, Store, WatchRequest},
+    env::{Env, MonotonicTime},
+    store::{Event, EventKind, KeyRange, Store, WatchRequest},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -129,13 +129,13 @@ pub(crate) struct Model {
     /// The uid at each `resource/namespace/name`.
     uids: BTreeMap<String, String>,
     safety: Safety,
-    last_write: (Mono, String),
+    last_write: (MonotonicTime, String),
 }
 
 impl Model {
     /// Returns a model that follows `store` from now on.
     pub(crate) async fn follow(env: &Env, store: &dyn Store, traced: bool) -> SharedModel {
-        let request = WatchRequest::new(Keys::prefix("/registry/"));
+        let request = WatchRequest::new(KeyRange::prefix("/registry/"));
         let mut changes = store.watch(request).await.expect("the store is in memory");
         let model = Arc::new(Mutex::new(Self {
             env: env.clone(),
@@ -180,7 +180,7 @@ impl Model {
     }
 
     /// Returns the time and subject of the latest write or write request.
-    pub(crate) fn last_write(&self) -> (Mono, &str) {
+    pub(crate) fn last_write(&self) -> (MonotonicTime, &str) {
         (self.last_write.0, &self.last_write.1)
     }
 

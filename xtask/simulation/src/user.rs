@@ -6,7 +6,7 @@ use crate::{
 };
 use http::{Method, Request, header::CONTENT_TYPE};
 use kube::Client;
-use luthier::env::{Env, Mono, Rng};
+use luthier::env::{Env, MonotonicTime, Rng};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl User {
     }
 
     /// Acts until `end`, and returns the number of actions.
-    pub(crate) async fn act_until(&mut self, end: Mono) -> u64 {
+    pub(crate) async fn act_until(&mut self, end: MonotonicTime) -> u64 {
         let mut count = 0;
         while self.env.now() < end {
             match self.rng.below(20) {

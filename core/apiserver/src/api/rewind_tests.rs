@@ -7,7 +7,7 @@ use futures::StreamExt;
 use http_body_util::BodyExt;
 use luthier_env::{Cancel, Env, Impact};
 use luthier_store::{
-    Keys, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision, Store, StoreExt,
+    KeyRange, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision, Store, StoreExt,
     StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use serde_json::json;
@@ -34,7 +34,10 @@ impl Replaceable {
 
     /// Returns a copy of all keys, at revision 2.
     async fn copy(&self, env: &Env) -> MemoryStore {
-        let all = self.range(RangeRequest::new(Keys::all())).await.unwrap();
+        let all = self
+            .range(RangeRequest::new(KeyRange::all()))
+            .await
+            .unwrap();
         let puts = all.kvs.into_iter().map(|kv| Put::new(kv.key, kv.value));
         let copy = MemoryStore::new(env);
         copy.txn(puts.fold(Txn::new(), Txn::then)).await.unwrap();

@@ -5,7 +5,7 @@ use crate::{hooks, server::Server};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use luthier_env::MonotonicTime;
-use luthier_store::{Changes, EventKind, KeyValue, Keys, RangeRequest, Revision, WatchRequest};
+use luthier_store::{Changes, EventKind, KeyRange, KeyValue, RangeRequest, Revision, WatchRequest};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The key prefix of all objects in the store.
@@ -75,7 +75,7 @@ async fn follow_store(server: &Server, ready: tokio::sync::oneshot::Sender<()>) 
 }
 
 async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
-    let request = WatchRequest::new(Keys::all())
+    let request = WatchRequest::new(KeyRange::all())
         .with_after(after)
         .with_progress();
     let gone = || luthier_store::Error::new(luthier_store::ErrorKind::Unavailable, "watch");
@@ -170,7 +170,7 @@ pub(crate) fn object(
 /// Reloads all objects. Watches that have missed changes expire.
 async fn load(server: &Server) -> luthier_store::Result<Revision> {
     let (mut kvs, mut at) = (Vec::new(), None);
-    let mut keys = Keys::prefix(ROOT);
+    let mut keys = KeyRange::prefix(ROOT);
     loop {
         let mut request = RangeRequest::new(keys.clone()).with_limit(10_000);
         if let Some(at) = at {
@@ -180,9 +180,9 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
         at.get_or_insert(page.revision);
         kvs.extend(page.kvs);
         match (page.more, kvs.last(), &keys) {
-            (true, Some(last), Keys::Between(_, end)) => {
+            (true, Some(last), KeyRange::Between(_, end)) => {
                 let next = [&last.key[..], &[0]].concat();
-                keys = Keys::Between(next.into(), end.clone());
+                keys = KeyRange::Between(next.into(), end.clone());
             }
             _ => break,
         }

@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use luthier_store::{
-    Compare, Delete, Keys, LeaseId, OpResponse, Put, RangeRequest, Revision, StoreExt, Txn,
+    Compare, Delete, KeyRange, LeaseId, OpResponse, Put, RangeRequest, Revision, StoreExt, Txn,
 };
 use std::time::Duration;
 
@@ -71,18 +71,18 @@ impl Call {
                     let lease = self.event_lease_id().await?;
                     txn.then(Put::new(at.clone(), value.clone()).with_lease(lease))
                 }
-                None => txn.then(Delete::new(Keys::one(at.clone()))),
+                None => txn.then(Delete::new(KeyRange::one(at.clone()))),
             };
             for (key, value) in &claims.take {
                 let free = Compare::modified(key.clone(), Revision(0));
                 txn = txn.when(free).then(Put::new(key.clone(), value.clone()));
             }
             for key in &claims.free {
-                txn = txn.then(Delete::new(Keys::one(key.clone())));
+                txn = txn.then(Delete::new(KeyRange::one(key.clone())));
             }
-            let mut txn = txn.otherwise(RangeRequest::new(Keys::one(at.clone())));
+            let mut txn = txn.otherwise(RangeRequest::new(KeyRange::one(at.clone())));
             for (key, _) in &claims.take {
-                txn = txn.otherwise(RangeRequest::new(Keys::one(key.clone())));
+                txn = txn.otherwise(RangeRequest::new(KeyRange::one(key.clone())));
             }
             let done = self.server.store.txn(txn).await.map_err(store_failed)?;
             if done.succeeded {

@@ -14,7 +14,7 @@ use base64::{
     alphabet::URL_SAFE,
     engine::{GeneralPurpose, GeneralPurposeConfig},
 };
-use luthier_store::{ErrorKind, Keys, RangeRequest, Revision};
+use luthier_store::{ErrorKind, KeyRange, RangeRequest, Revision};
 use std::sync::Arc;
 
 /// The approximate maximum number of keys in one store read for a page.
@@ -349,8 +349,8 @@ impl Call {
     async fn past(&self, revision: u64, options: &ListOptions) -> Result<Source> {
         let root = store_key(&self.resource, "");
         let prefix = store_key(&self.resource, &key_of(self.namespace(), ""));
-        let mut keys = Keys::prefix(prefix.clone());
-        if let (Some(token), Keys::Between(start, _)) = (&options.next, &mut keys) {
+        let mut keys = KeyRange::prefix(prefix.clone());
+        if let (Some(token), KeyRange::Between(start, _)) = (&options.next, &mut keys) {
             *start = (prefix + &token.start).into();
         }
         let mut range = RangeRequest::new(keys).with_revision(Revision(revision));

@@ -18,7 +18,7 @@ use luthier::{
     ControlPlane,
     env::Env,
     runtime::{Program, Simulated},
-    sched::{Hypothesis, plugins, simulate},
+    sched::{SimulatedChange, plugins, simulate},
     sched_kube::ClusterSnapshot,
 };
 use serde_json::{Value, json};
@@ -212,9 +212,9 @@ fn released_device_is_allocated_to_pending_pod() {
                 .clone()
         };
         let what_if = |changes| simulate(&mut plugins::kubernetes(), snapshot.cluster(), changes);
-        let add_second = Hypothesis::Pods(vec![info("second")]);
+        let add_second = SimulatedChange::Pods(vec![info("second")]);
         assert_eq!(what_if(vec![add_second.clone()]).pending.len(), 1);
-        let end_first = Hypothesis::Ended(info("first").uid.clone());
+        let end_first = SimulatedChange::Ended(info("first").uid.clone());
         assert_eq!(what_if(vec![end_first, add_second]).placed[0].1, "node-1");
 
         let second = c.runs_on("second", "node-1").await;

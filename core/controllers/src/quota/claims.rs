@@ -6,7 +6,7 @@ use k8s_openapi::api::{
     core::v1::{PersistentVolumeClaim, ResourceQuotaSpec},
     resource::v1::ResourceClaim,
 };
-use luthier_kube::Amount;
+use luthier_kube::ParsedQuantity;
 use std::sync::Arc;
 
 /// The charge for a request for all matching devices: the most that one allocation can hold.
@@ -17,12 +17,12 @@ pub(super) fn volume_claim_usage(
     quota: &ResourceQuotaSpec,
     name: &str,
     claims: &[Arc<PersistentVolumeClaim>],
-) -> Option<Amount> {
+) -> Option<ParsedQuantity> {
     let split = name.split_once(".storageclass.storage.k8s.io/");
     let (class, what) = split.map_or((None, name), |(class, what)| (Some(class), what));
-    let each: fn(&PersistentVolumeClaim) -> Amount = match what {
+    let each: fn(&PersistentVolumeClaim) -> ParsedQuantity = match what {
         "requests.storage" => size,
-        "persistentvolumeclaims" | "count/persistentvolumeclaims" => |_| Amount::whole(1),
+        "persistentvolumeclaims" | "count/persistentvolumeclaims" => |_| ParsedQuantity::whole(1),
         _ => return None,
     };
     let counted = claims
@@ -31,7 +31,7 @@ pub(super) fn volume_claim_usage(
     Some(counted.map(|claim| each(claim)).sum())
 }
 
-fn size(claim: &PersistentVolumeClaim) -> Amount {
+fn size(claim: &PersistentVolumeClaim) -> ParsedQuantity {
     let requested = claim
         .spec
         .iter()
@@ -40,7 +40,7 @@ fn size(claim: &PersistentVolumeClaim) -> Amount {
     let allocated = claim.status.iter().flat_map(|s| &s.allocated_resources);
     let sizes = requested
         .chain(allocated)
-        .filter_map(|all| Amount::of(all.get("storage")?));
+        .filter_map(|all| ParsedQuantity::of(all.get("storage")?));
     sizes.max().unwrap_or_default()
 }
 
@@ -66,7 +66,7 @@ fn covers(quota: &ResourceQuotaSpec, claim: &PersistentVolumeClaim) -> bool {
 }
 
 /// Returns how many devices of a class a claim may get. Of alternatives, the largest counts.
-pub(super) fn devices(claim: &ResourceClaim, class: &str) -> Amount {
+pub(super) fn devices(claim: &ResourceClaim, class: &str) -> ParsedQuantity {
     let requests = claim
         .spec
         .devices
@@ -87,7 +87,7 @@ pub(super) fn devices(claim: &ResourceClaim, class: &str) -> Amount {
                 Some("All") => MAX_DEVICES,
                 _ => count.unwrap_or(1),
             });
-        Amount::whole(counts.max().unwrap_or(0))
+        ParsedQuantity::whole(counts.max().unwrap_or(0))
     });
     each.sum()
 }

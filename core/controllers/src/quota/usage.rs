@@ -8,7 +8,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::api::resource::Quantity,
 };
-use luthier_kube::Amount;
+use luthier_kube::ParsedQuantity;
 use std::collections::BTreeMap;
 
 type Quantities = Option<BTreeMap<String, Quantity>>;
@@ -26,7 +26,7 @@ pub(crate) fn is_charged(pod: &Pod, at: Timestamp) -> bool {
 
 /// Returns a pod's usage of `name`, such as `cpu`, `limits.memory` or `requests.example.com/gpu`.
 /// Returns `None` if `name` is not a compute resource of pods.
-pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<Amount> {
+pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
     let (limits, resource) = match name.split_once('.') {
         Some(("requests", r)) => (false, r),
         Some(("limits", r)) => (true, r),
@@ -44,7 +44,7 @@ pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<Amount> {
     let pick = |r: &Quantities| {
         r.as_ref()
             .and_then(|r| r.get(resource))
-            .and_then(Amount::of)
+            .and_then(ParsedQuantity::of)
     };
     let whole = spec
         .resources
@@ -73,8 +73,8 @@ pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<Amount> {
 
 /// Returns the larger of the sum over containers and sidecars and the peak during initialization
 /// (KEP-753).
-fn effective_total(spec: &PodSpec, of: impl Fn(&Container) -> Amount) -> Amount {
-    let (mut sidecars, mut start) = (Amount::default(), Amount::default());
+fn effective_total(spec: &PodSpec, of: impl Fn(&Container) -> ParsedQuantity) -> ParsedQuantity {
+    let (mut sidecars, mut start) = (ParsedQuantity::default(), ParsedQuantity::default());
     for c in spec.init_containers.iter().flatten() {
         if c.restart_policy.as_deref() == Some("Always") {
             sidecars = sidecars + of(c);
@@ -197,8 +197,8 @@ fn has_cross_namespace_affinity(spec: Option<&PodSpec>) -> bool {
 }
 
 /// Formats an amount of the resource `name` compactly: `1500m`, `2Gi`, `7`.
-pub(crate) fn quantity(amount: Amount, name: &str) -> Quantity {
-    if amount != Amount::whole(amount.to_whole()) {
+pub(crate) fn quantity(amount: ParsedQuantity, name: &str) -> Quantity {
+    if amount != ParsedQuantity::whole(amount.to_whole()) {
         return Quantity(format!("{}m", amount.to_milli()));
     }
     let whole = amount.to_whole();
@@ -241,8 +241,14 @@ mod tests {
             requesting("100m", Some("Always")),
             requesting("1", None),
         ]);
-        assert_eq!(compute_usage(&p, "requests.cpu"), Some(Amount::milli(1100)));
-        assert_eq!(compute_usage(&p, "limits.cpu"), Some(Amount::default()));
+        assert_eq!(
+            compute_usage(&p, "requests.cpu"),
+            Some(ParsedQuantity::milli(1100))
+        );
+        assert_eq!(
+            compute_usage(&p, "limits.cpu"),
+            Some(ParsedQuantity::default())
+        );
         assert_eq!(compute_usage(&p, "services"), None);
     }
 
@@ -266,12 +272,12 @@ mod tests {
 
     #[test]
     fn quantities_are_formatted_compactly() {
-        assert_eq!(quantity(Amount::milli(1500), "cpu").0, "1500m");
-        assert_eq!(quantity(Amount::whole(2), "cpu").0, "2");
+        assert_eq!(quantity(ParsedQuantity::milli(1500), "cpu").0, "1500m");
+        assert_eq!(quantity(ParsedQuantity::whole(2), "cpu").0, "2");
         assert_eq!(
-            quantity(Amount::whole(3 << 29), "limits.memory").0,
+            quantity(ParsedQuantity::whole(3 << 29), "limits.memory").0,
             "1536Mi"
         );
-        assert_eq!(quantity(Amount::default(), "memory").0, "0");
+        assert_eq!(quantity(ParsedQuantity::default(), "memory").0, "0");
     }
 }

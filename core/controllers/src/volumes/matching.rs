@@ -5,7 +5,7 @@ use kube::{
     ResourceExt,
     core::{Selector, SelectorExt},
 };
-use luthier_kube::Amount;
+use luthier_kube::ParsedQuantity;
 use std::sync::Arc;
 
 const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
@@ -64,10 +64,12 @@ fn incompatibility(
     };
     let block = |m: &Option<String>| m.as_deref() == Some("Block");
     let name = |n: &Option<String>| n.clone().unwrap_or_default();
-    let requested = claim_spec
-        .resources
-        .as_ref()
-        .and_then(|r| r.requests.as_ref()?.get("storage").and_then(Amount::of));
+    let requested = claim_spec.resources.as_ref().and_then(|r| {
+        r.requests
+            .as_ref()?
+            .get("storage")
+            .and_then(ParsedQuantity::of)
+    });
     let rules = [
         (
             volume.metadata.deletion_timestamp.is_some(),
@@ -100,12 +102,12 @@ fn access_modes(volume: &PersistentVolume) -> &[String] {
     modes.unwrap_or_default()
 }
 
-fn size(volume: &PersistentVolume) -> Amount {
+fn size(volume: &PersistentVolume) -> ParsedQuantity {
     let capacity = volume
         .spec
         .as_ref()
         .and_then(|s| s.capacity.as_ref()?.get("storage"));
-    capacity.and_then(Amount::of).unwrap_or_default()
+    capacity.and_then(ParsedQuantity::of).unwrap_or_default()
 }
 
 /// Returns the volume that is pre-bound to this claim, or else the available one with the fewest

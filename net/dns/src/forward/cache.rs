@@ -6,7 +6,7 @@ use hickory_proto::{
     op::{Message, ResponseCode},
     rr::{RData, RecordType},
 };
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{collections::BTreeMap, time::Duration};
 
 const MAX_BYTES: usize = 4 << 20;
@@ -28,14 +28,14 @@ pub(super) struct Cache {
 struct Entry {
     /// Kept encoded, which is a tenth of the size and makes the bound exact.
     packet: Vec<u8>,
-    received: Mono,
-    expires: Mono,
+    received: MonotonicTime,
+    expires: MonotonicTime,
     sequence: u64,
 }
 
 impl Cache {
     /// Returns an answer whose TTLs are reduced by its age.
-    pub(super) fn get(&self, question: &Question, now: Mono) -> Option<Answer> {
+    pub(super) fn get(&self, question: &Question, now: MonotonicTime) -> Option<Answer> {
         let entry = self.entries.get(question).filter(|e| now < e.expires)?;
         let message = Message::from_vec(&entry.packet).ok()?;
         let age = (now - entry.received).as_secs() as u32;
@@ -43,7 +43,12 @@ impl Cache {
     }
 
     /// Stores a response if it may be cached, and returns its answer.
-    pub(super) fn insert(&mut self, question: &Question, response: Response, now: Mono) -> Answer {
+    pub(super) fn insert(
+        &mut self,
+        question: &Question,
+        response: Response,
+        now: MonotonicTime,
+    ) -> Answer {
         let (answer, ttl) = answer(question, response.message, 0);
         self.remove(question);
         if ttl == 0 {
@@ -144,8 +149,8 @@ mod tests {
         Response { message, packet }
     }
 
-    fn at(seconds: u64) -> Mono {
-        Mono(Duration::from_secs(seconds))
+    fn at(seconds: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_secs(seconds))
     }
 
     #[test]

@@ -3,7 +3,7 @@ use hickory_proto::{
     op::{Message, MessageType, OpCode, Query, ResponseCode},
     rr::Name,
 };
-use luthier_core::{Options, Runner, Shared};
+use luthier_core::{MemoryCache, Options, Runner};
 use luthier_env::{Cancel, Env};
 use serde_json::{Value, from_value, json};
 use std::time::Duration;
@@ -78,7 +78,10 @@ fn changed_slice_marks_only_its_service() {
 #[tokio::test]
 async fn answers_follow_services_and_slices() {
     let env = Env::real();
-    let (services, slices) = (Arc::new(Shared::synced()), Arc::new(Shared::new()));
+    let (services, slices) = (
+        Arc::new(MemoryCache::synced()),
+        Arc::new(MemoryCache::new()),
+    );
     let zone = Zone::new("cluster.local").unwrap();
     let mut runner = Runner::new(env.clone());
     let control_loop = DnsRecords::over(services.clone(), slices.clone(), zone.clone());

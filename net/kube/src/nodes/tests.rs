@@ -1,5 +1,5 @@
 use super::*;
-use luthier_core::{Options, Runner, Shared};
+use luthier_core::{MemoryCache, Options, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{ObjectKey, key_of};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Result};
@@ -58,14 +58,17 @@ impl Overlay for Recorder {
 
 struct Harness {
     env: Env,
-    nodes: Arc<Shared<ObjectKey, Node>>,
-    cidrs: Arc<Shared<ObjectKey, ServiceCIDR>>,
+    nodes: Arc<MemoryCache<ObjectKey, Node>>,
+    cidrs: Arc<MemoryCache<ObjectKey, ServiceCIDR>>,
     seen: Arc<Recorder>,
 }
 
 impl Harness {
     fn start() -> Self {
-        let (nodes, cidrs) = (Arc::new(Shared::synced()), Arc::new(Shared::synced()));
+        let (nodes, cidrs) = (
+            Arc::new(MemoryCache::synced()),
+            Arc::new(MemoryCache::synced()),
+        );
         let (env, seen) = (Env::simulated(1), Arc::<Recorder>::default());
         let mut runner = Runner::new(env.clone());
         let ranges = Ranges::over(nodes.clone(), cidrs.clone(), "a", seen.clone());

@@ -1,5 +1,5 @@
 use super::*;
-use luthier_core::{Options, Runner, Shared};
+use luthier_core::{MemoryCache, Options, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{ObjectKey, key_of};
 use luthier_net::{ErrorKind, Frontend, MemoryServices, Protocol, ServiceDelta, ServiceState};
@@ -12,8 +12,8 @@ use std::{
 
 struct Harness {
     env: Env,
-    services: Arc<Shared<ObjectKey, Service>>,
-    slices: Arc<Shared<ObjectKey, EndpointSlice>>,
+    services: Arc<MemoryCache<ObjectKey, Service>>,
+    slices: Arc<MemoryCache<ObjectKey, EndpointSlice>>,
     dataplane: Arc<MemoryServices>,
 }
 
@@ -23,8 +23,8 @@ impl Harness {
     fn start(wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>) -> Self {
         let harness = Self {
             env: Env::simulated(1),
-            services: Arc::new(Shared::synced()),
-            slices: Arc::new(Shared::synced()),
+            services: Arc::new(MemoryCache::synced()),
+            slices: Arc::new(MemoryCache::synced()),
             dataplane: Arc::default(),
         };
         let dataplane = wrap(harness.dataplane.clone());

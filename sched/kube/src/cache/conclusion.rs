@@ -9,12 +9,12 @@ use crate::{
     action::{Action, BindRequest, Preemption, SchedulingFailure},
     metrics::AttemptResult,
 };
-use luthier_env::{Cancel, Mono};
+use luthier_env::{Cancel, MonotonicTime};
 use luthier_sched::{Attempt, PodInfo, Rejection, Scheduler, Snapshot};
 use std::sync::Arc;
 
 impl SchedulerCache {
-    pub(super) fn conclude(&mut self, now: Mono, mut cycle: Cycle) {
+    pub(super) fn conclude(&mut self, now: MonotonicTime, mut cycle: Cycle) {
         self.profiles.metrics().decided(now - cycle.started);
         self.invalidate_stale_results(&mut cycle);
         let preempting = |v: &PodResult| matches!(v, PodResult::Preempts { .. });
@@ -143,7 +143,7 @@ impl SchedulerCache {
     }
 
     /// Assumes a pod on its node, and emits the action that binds it.
-    fn assume(&mut self, now: Mono, attempt: Attempt, name: &str, started: Mono) {
+    fn assume(&mut self, now: MonotonicTime, attempt: Attempt, name: &str, started: MonotonicTime) {
         let (pod, node) = (&attempt.pod, self.cluster.slot(name));
         let aborted = Cancel::new();
         self.clear_nomination_for(now, pod, node);
@@ -175,7 +175,7 @@ impl SchedulerCache {
 
     fn reject(
         &mut self,
-        now: Mono,
+        now: MonotonicTime,
         pod: Arc<PodInfo>,
         why: Rejection,
         text: String,
@@ -192,7 +192,7 @@ impl SchedulerCache {
     /// Reports why a pod is unschedulable, and clears its nomination.
     pub(super) fn report_and_clear_nomination(
         &mut self,
-        now: Mono,
+        now: MonotonicTime,
         mut failure: SchedulingFailure,
     ) {
         self.clear_nomination(now, &failure.pod);
@@ -200,14 +200,14 @@ impl SchedulerCache {
         self.actions.push_back(Action::ReportFailure(failure));
     }
 
-    fn fail(&mut self, now: Mono, pod: Arc<PodInfo>, why: String) {
+    fn fail(&mut self, now: MonotonicTime, pod: Arc<PodInfo>, why: String) {
         self.queue.failed(now, &pod.uid);
         self.actions
             .push_back(Action::ReportFailure(SchedulingFailure::error(pod, why)));
     }
 
     /// Handles a failed binding: forgets the assumed pod, reports the error and requeues the pod.
-    pub(crate) fn binding_failed(&mut self, now: Mono, pod: &Arc<PodInfo>, why: String) {
+    pub(crate) fn binding_failed(&mut self, now: MonotonicTime, pod: &Arc<PodInfo>, why: String) {
         if self
             .placed
             .get(&pod.uid)
@@ -222,7 +222,7 @@ impl SchedulerCache {
     /// because an earlier attempt would select more victims.
     pub(crate) fn preemption_finished(
         &mut self,
-        now: Mono,
+        now: MonotonicTime,
         all: Vec<Preemption>,
         result: Result<(), String>,
     ) {

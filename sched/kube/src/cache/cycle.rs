@@ -3,7 +3,7 @@
 
 use super::SchedulerCache;
 use crate::action::{Action, Candidates, ExtenderRequest, SchedulingFailure};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::ObjectKey;
 use luthier_sched::{
     Attempt, Decision, ExtenderResponse, NodeId, PodInfo, PodSelector, PodUid, QueueState,
@@ -13,7 +13,7 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 #[derive(Debug)]
 pub(super) struct Cycle {
-    pub(super) started: Mono,
+    pub(super) started: MonotonicTime,
     pub(super) pods: Vec<Attempt>,
     /// The results so far, in the order of `pods`.
     pub(super) results: Vec<PodResult>,
@@ -70,7 +70,7 @@ impl SchedulerCache {
     /// Starts a cycle for `first` and the rest of its gang, unless the gang is incomplete.
     pub(super) fn begin(
         &mut self,
-        now: Mono,
+        now: MonotonicTime,
         first: Attempt,
         peers: impl Fn(&PodInfo) -> PodSelector,
     ) {
@@ -165,7 +165,7 @@ impl SchedulerCache {
     }
 
     /// Schedules the next pod of a cycle, or concludes the cycle.
-    pub(super) fn advance(&mut self, now: Mono, mut cycle: Cycle) {
+    pub(super) fn advance(&mut self, now: MonotonicTime, mut cycle: Cycle) {
         let Some(Attempt { pod, .. }) = cycle.pods.get(cycle.results.len()) else {
             self.end_trial(&mut cycle);
             return self.conclude(now, cycle);

@@ -9,7 +9,7 @@ use crate::devices;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use kube::ResourceExt;
 use luthier_core::Delta;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::version_of;
 use luthier_sched::{
     ClaimRef, Event, PodInfo, Rejection, devices::Allocation, plugins::DynamicResources,
@@ -33,7 +33,7 @@ struct PendingWrites {
     /// Each action that may write the claim has a clone, and holds the lock while it writes.
     writes: Arc<Mutex<WriteState>>,
     /// The time since which no action has had a clone.
-    idle_since: Option<Mono>,
+    idle_since: Option<MonotonicTime>,
 }
 
 /// The results of writes to a claim, which the cache may not have observed yet.
@@ -84,7 +84,7 @@ impl DeviceClaims {
 
 impl PendingWrites {
     /// Returns whether the claim at resourceVersion `seen` reflects all past and future writes.
-    fn is_settled(&mut self, now: Mono, seen: u64) -> bool {
+    fn is_settled(&mut self, now: MonotonicTime, seen: u64) -> bool {
         let Some(sent) = Arc::get_mut(&mut self.writes).map(Mutex::get_mut) else {
             return false;
         };
@@ -94,7 +94,7 @@ impl PendingWrites {
 }
 
 impl SchedulerCache {
-    pub(crate) fn device_class_changed(&mut self, now: Mono, delta: Delta<DeviceClass>) {
+    pub(crate) fn device_class_changed(&mut self, now: MonotonicTime, delta: Delta<DeviceClass>) {
         match delta {
             Delta::Upsert { new, .. } => {
                 let selectors = devices::selectors(&new.spec.selectors);
@@ -107,7 +107,7 @@ impl SchedulerCache {
         }
     }
 
-    pub(crate) fn device_slice_changed(&mut self, now: Mono, delta: Delta<ResourceSlice>) {
+    pub(crate) fn device_slice_changed(&mut self, now: MonotonicTime, delta: Delta<ResourceSlice>) {
         let (name, slice) = match delta {
             Delta::Upsert { new, .. } => (new.name_any(), Some(devices::slice(&new.spec))),
             // A deletion can help too, because the slice may have made its pool invalid.
@@ -118,7 +118,7 @@ impl SchedulerCache {
         self.device_event(now, Event::DevicesChanged);
     }
 
-    pub(crate) fn device_claim_changed(&mut self, now: Mono, delta: Delta<ResourceClaim>) {
+    pub(crate) fn device_claim_changed(&mut self, now: MonotonicTime, delta: Delta<ResourceClaim>) {
         let (id, new) = match delta {
             Delta::Upsert { new, .. } => (devices::claim_ref(&new), Some(new)),
             Delta::Delete(old) => (devices::claim_ref(&old), None),
@@ -178,7 +178,7 @@ impl SchedulerCache {
     }
 
     /// Unpins the allocations whose writes have settled.
-    pub(super) fn settle_devices(&mut self, now: Mono) {
+    pub(super) fn settle_devices(&mut self, now: MonotonicTime) {
         let DeviceClaims {
             objects, writing, ..
         } = &mut self.device_claims;
@@ -191,13 +191,18 @@ impl SchedulerCache {
         }
     }
 
-    fn wake_if_freed(&mut self, now: Mono, claim: &ClaimRef, had: Option<Arc<Allocation>>) {
+    fn wake_if_freed(
+        &mut self,
+        now: MonotonicTime,
+        claim: &ClaimRef,
+        had: Option<Arc<Allocation>>,
+    ) {
         if had.is_some() && had.as_ref() != self.cluster.devices().allocation(claim) {
             self.device_event(now, Event::DevicesChanged);
         }
     }
 
-    fn device_event(&mut self, now: Mono, event: Event) {
+    fn device_event(&mut self, now: MonotonicTime, event: Event) {
         self.queue.event(now, event, &self.scheduler);
     }
 }

@@ -3,7 +3,7 @@
 use super::SchedulerCache;
 use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
 use luthier_core::Delta;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::{ObjectKey, key_of};
 use luthier_sched::{PodInfo, PodUid};
 use std::{
@@ -63,7 +63,7 @@ impl Gangs {
 }
 
 impl SchedulerCache {
-    pub(crate) fn group_changed(&mut self, now: Mono, delta: Delta<PodGroup>) {
+    pub(crate) fn group_changed(&mut self, now: MonotonicTime, delta: Delta<PodGroup>) {
         let (group, min_count) = match delta {
             Delta::Upsert { new, .. } => {
                 let gang = new.spec.scheduling_policy.gang.as_ref();
@@ -82,7 +82,7 @@ impl SchedulerCache {
     }
 
     /// Adds a pod to the members of its group, or removes it if it is gated or terminating.
-    pub(super) fn update_gang_membership(&mut self, now: Mono, pod: &Pod, info: &PodInfo) {
+    pub(super) fn update_gang_membership(&mut self, now: MonotonicTime, pod: &Pod, info: &PodInfo) {
         let group = pod.spec.as_ref().and_then(|s| s.scheduling_group.as_ref());
         let name = group.and_then(|g| g.pod_group_name.as_deref());
         let Some(name) = name.filter(|_| self.profiles.pod_groups()) else {
@@ -101,7 +101,7 @@ impl SchedulerCache {
         self.gangs.group_of.insert(info.uid.clone(), group);
     }
 
-    fn unpark(&mut self, now: Mono, group: &ObjectKey) {
+    fn unpark(&mut self, now: MonotonicTime, group: &ObjectKey) {
         let members = self
             .gangs
             .groups

@@ -8,13 +8,17 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::Delta;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::key_of;
 use luthier_sched::{Event, NodeInfo};
 use std::sync::Arc;
 
 impl SchedulerCache {
-    pub(crate) fn claim_changed(&mut self, now: Mono, delta: Delta<PersistentVolumeClaim>) {
+    pub(crate) fn claim_changed(
+        &mut self,
+        now: MonotonicTime,
+        delta: Delta<PersistentVolumeClaim>,
+    ) {
         let (claim, exists) = match delta {
             Delta::Upsert { new, .. } => (storage::claim(&new), true),
             Delta::Delete(old) => (storage::claim(&old), false),
@@ -32,7 +36,7 @@ impl SchedulerCache {
         self.queue.event(now, event, &self.scheduler);
     }
 
-    pub(crate) fn volume_changed(&mut self, now: Mono, delta: Delta<PersistentVolume>) {
+    pub(crate) fn volume_changed(&mut self, now: MonotonicTime, delta: Delta<PersistentVolume>) {
         match delta {
             Delta::Upsert { new, .. } => {
                 let volume = storage::volume(&new);
@@ -47,7 +51,7 @@ impl SchedulerCache {
         }
     }
 
-    pub(crate) fn class_changed(&mut self, now: Mono, delta: Delta<StorageClass>) {
+    pub(crate) fn class_changed(&mut self, now: MonotonicTime, delta: Delta<StorageClass>) {
         match delta {
             Delta::Upsert { new, .. } => {
                 let class = storage::class(&new);
@@ -60,7 +64,7 @@ impl SchedulerCache {
         }
     }
 
-    pub(crate) fn pool_changed(&mut self, now: Mono, delta: Delta<CSIStorageCapacity>) {
+    pub(crate) fn pool_changed(&mut self, now: MonotonicTime, delta: Delta<CSIStorageCapacity>) {
         match delta {
             Delta::Upsert { new, .. } => {
                 let pool = storage::pool(&new);
@@ -75,7 +79,7 @@ impl SchedulerCache {
         }
     }
 
-    pub(crate) fn driver_changed(&mut self, now: Mono, delta: Delta<CSIDriver>) {
+    pub(crate) fn driver_changed(&mut self, now: MonotonicTime, delta: Delta<CSIDriver>) {
         let (driver, tracks_capacity) = match delta {
             Delta::Upsert { new, .. } => {
                 let tracks_capacity = new.spec.storage_capacity == Some(true);
@@ -89,7 +93,11 @@ impl SchedulerCache {
         self.storage_changed(now);
     }
 
-    pub(crate) fn attachment_changed(&mut self, now: Mono, delta: Delta<VolumeAttachment>) {
+    pub(crate) fn attachment_changed(
+        &mut self,
+        now: MonotonicTime,
+        delta: Delta<VolumeAttachment>,
+    ) {
         match delta {
             Delta::Upsert { new, .. } => {
                 if let Some(attachment) = storage::attachment(&new) {
@@ -105,7 +113,7 @@ impl SchedulerCache {
     }
 
     /// Applies a CSINode event. Its attach limits are part of the node's `NodeInfo`.
-    pub(crate) fn node_drivers_changed(&mut self, now: Mono, delta: Delta<CSINode>) {
+    pub(crate) fn node_drivers_changed(&mut self, now: MonotonicTime, delta: Delta<CSINode>) {
         let name = match delta {
             Delta::Upsert { new, .. } => {
                 let name = new.name_any();
@@ -139,7 +147,7 @@ impl SchedulerCache {
         }
     }
 
-    fn storage_changed(&mut self, now: Mono) {
+    fn storage_changed(&mut self, now: MonotonicTime) {
         self.queue
             .event(now, Event::StorageChanged, &self.scheduler);
     }

@@ -4,7 +4,7 @@ use k8s_openapi::{
     api::core::v1::{Pod, Toleration},
     apimachinery::pkg::api::resource::Quantity,
 };
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_sched::{
     Decision, Event, Framework, NodeId, PodInfo, PodUid, Queue, QueueState, Rejection, Scheduler,
     Snapshot, Verdict,
@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// A scheduler with its queue, and a clock that the recording advances.
 struct QueueReplay {
-    now: Mono,
+    now: MonotonicTime,
     cluster: Snapshot,
     workloads: Workloads,
     framework: Framework,
@@ -28,7 +28,7 @@ struct QueueReplay {
 /// Replays pod and node events, comparing the state of the queue after each step.
 pub(super) fn replay(case: &Value) -> Result<(), String> {
     let mut replay = QueueReplay {
-        now: Mono::default(),
+        now: MonotonicTime::default(),
         cluster: super::cluster(&case["objects"])?,
         workloads: workloads(&case["objects"])?,
         framework: super::framework(case)?,

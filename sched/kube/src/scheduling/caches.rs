@@ -8,7 +8,7 @@ use k8s_openapi::api::{
     scheduling::v1alpha2::PodGroup,
 };
 use luthier_core::Delta;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_kube::{Informers, ObjectKey, Objects};
 use luthier_sched::PodInfo;
 use std::sync::Arc;
@@ -81,7 +81,7 @@ impl InformerCaches {
 
 fn updates<T: Send + Sync + 'static>(
     objects: &Objects<T>,
-    apply: fn(&mut SchedulerCache, Mono, Delta<T>),
+    apply: fn(&mut SchedulerCache, MonotonicTime, Delta<T>),
 ) -> BoxStream<'static, CacheUpdate> {
     let updates =
         move |delta| -> CacheUpdate { Box::new(move |cache, now| apply(cache, now, delta)) };

@@ -7,7 +7,7 @@ use futures::{
     StreamExt,
     stream::{BoxStream, SelectAll},
 };
-use luthier_env::{Cancel, Mono};
+use luthier_env::{Cancel, MonotonicTime};
 use luthier_sched::PodInfo;
 use std::{
     fmt,
@@ -18,7 +18,7 @@ use std::{
 use tokio::sync::Notify;
 
 /// An update of the scheduler cache, which is called with the current time.
-pub(super) type CacheUpdate = Box<dyn FnOnce(&mut SchedulerCache, Mono) + Send>;
+pub(super) type CacheUpdate = Box<dyn FnOnce(&mut SchedulerCache, MonotonicTime) + Send>;
 
 /// The merged updates of all kinds. Each kind's updates keep their order.
 pub(super) type UpdateStream = SelectAll<BoxStream<'static, CacheUpdate>>;

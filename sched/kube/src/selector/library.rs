@@ -3,7 +3,7 @@
 use super::Function;
 use cel::{ExecutionError, Value, common::value::CowVal, objects::Opaque};
 use k8s_openapi::apimachinery::pkg::api::resource;
-use luthier_kube::Amount;
+use luthier_kube::ParsedQuantity;
 use std::{cmp::Ordering, sync::Arc};
 
 #[rustfmt::skip]
@@ -17,7 +17,7 @@ const NAMES: [&str; 16] = [
 #[derive(Debug, PartialEq, Eq)]
 struct Quantity(i128);
 
-const ONE: i128 = Amount::whole(1).to_nano();
+const ONE: i128 = ParsedQuantity::whole(1).to_nano();
 
 /// A semantic version without build metadata, which comparisons ignore.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Opaque for Semver {
 }
 
 pub(super) fn quantity(text: &str) -> Result<Value, String> {
-    let amount = Amount::of(&resource::Quantity(text.into()));
+    let amount = ParsedQuantity::of(&resource::Quantity(text.into()));
     let amount = amount.ok_or_else(|| format!("{text:?} is not a quantity"))?;
     Ok(Value::Opaque(Arc::new(Quantity(amount.to_nano()))))
 }
@@ -91,7 +91,7 @@ fn apply(name: &str, args: &[Value]) -> Option<Result<Value, String>> {
         ("asApproximateFloat", [q]) => Ok(Value::Float(nanos(q)? as f64 / ONE as f64)),
         ("add" | "sub", [a, b]) => {
             let b = match b {
-                Value::Int(units) => Amount::whole(*units).to_nano(),
+                Value::Int(units) => ParsedQuantity::whole(*units).to_nano(),
                 other => nanos(other)?,
             };
             let result = match name {

@@ -2,7 +2,7 @@
 
 use crate::{SERVER_GROUP, TIMEOUT, tls, transport};
 use luthier_env::Env;
-use luthier_pki::Authority;
+use luthier_pki::CertificateAuthority;
 use luthier_store_raft::{Peer, PeerMessage, Transport};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -15,7 +15,7 @@ async fn sender_detects_a_closed_idle_connection_before_the_next_message() {
     let env = Env::real();
     let tls = tls(
         &env,
-        &Authority::create(&env, "luthier").unwrap(),
+        &CertificateAuthority::create(&env, "luthier").unwrap(),
         SERVER_GROUP,
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

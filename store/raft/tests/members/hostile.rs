@@ -2,7 +2,7 @@
 
 use super::{NAME, SERVER_GROUP, open, tls, until, voters};
 use luthier_env::{Env, Rng};
-use luthier_pki::Authority;
+use luthier_pki::CertificateAuthority;
 use luthier_store::StoreExt;
 use luthier_store_raft::PeerMessage;
 use rustls_pki_types::ServerName;
@@ -33,7 +33,7 @@ async fn garbage_on_the_peer_port_does_not_disturb_the_cluster() {
     let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
     let tls = tls(
         &env,
-        &Authority::create(&env, "luthier").unwrap(),
+        &CertificateAuthority::create(&env, "luthier").unwrap(),
         SERVER_GROUP,
     );
     let (a, address) = open(&env, &dir.path().join("a"), tls.clone(), &[]).await;
@@ -71,7 +71,7 @@ async fn oldest_idle_handshake_is_evicted_before_its_timeout() {
     let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
     let tls = tls(
         &env,
-        &Authority::create(&env, "luthier").unwrap(),
+        &CertificateAuthority::create(&env, "luthier").unwrap(),
         SERVER_GROUP,
     );
     let (a, address) = open(&env, dir.path(), tls, &[]).await;

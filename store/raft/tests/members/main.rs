@@ -6,7 +6,7 @@ mod hostile;
 mod operations;
 
 use luthier_env::{Env, RealDisk};
-use luthier_pki::{Authority, Directory, ServerIdentity, Subject, Template};
+use luthier_pki::{CertificateAuthority, CertificateTemplate, PkiDir, ServerIdentity, Subject};
 use luthier_store::{
     ErrorKind, KeyRange, MemberRefusal, Membership, RangeRequest, Revision, Store, StoreExt,
     WatchRequest,
@@ -37,9 +37,9 @@ fn is_server(certificate: &CertificateDer<'_>) -> bool {
 }
 
 /// Returns the TLS configuration for a member of `group`.
-fn tls(env: &Env, authority: &Authority, group: &str) -> Tls {
-    let server_params = Template::server("master", [NAME]).with_group(group);
-    let client_params = Template::client("master").with_group(group);
+fn tls(env: &Env, authority: &CertificateAuthority, group: &str) -> Tls {
+    let server_params = CertificateTemplate::server("master", [NAME]).with_group(group);
+    let client_params = CertificateTemplate::client("master").with_group(group);
     let issue = |template| {
         authority
             .issue(env, template)
@@ -102,7 +102,7 @@ async fn cluster_grows_to_three_members_and_shrinks_to_one_while_serving() {
         Env::real(),
         tempfile::tempdir().expect("failed to create the directory"),
     );
-    let authority = Authority::create(&env, "luthier").expect("failed to create the CA");
+    let authority = CertificateAuthority::create(&env, "luthier").expect("failed to create the CA");
     let tls = || tls(&env, &authority, SERVER_GROUP);
     let path = |name| dir.path().join(name);
     // The first member starts without a network.
@@ -190,7 +190,7 @@ async fn surviving_member_is_recovered_after_loss_of_quorum() {
         Env::real(),
         tempfile::tempdir().expect("failed to create the directory"),
     );
-    let authority = Authority::create(&env, "luthier").expect("failed to create the CA");
+    let authority = CertificateAuthority::create(&env, "luthier").expect("failed to create the CA");
     let tls = || tls(&env, &authority, SERVER_GROUP);
     let path = |name| dir.path().join(name);
     let none = RaftStore::read(&env, path("a"))
@@ -286,11 +286,11 @@ async fn peers_without_a_member_certificate_cannot_join() {
         Env::real(),
         tempfile::tempdir().expect("failed to create the directory"),
     );
-    let authority = Authority::create(&env, "luthier").expect("failed to create the CA");
+    let authority = CertificateAuthority::create(&env, "luthier").expect("failed to create the CA");
     let path = |name| dir.path().join(name);
     let (store, address) = open(&env, &path("a"), tls(&env, &authority, SERVER_GROUP), &[]).await;
     store.put("k", "1").await.expect("write failed");
-    let another = Authority::create(&env, "luthier").expect("failed to create the CA");
+    let another = CertificateAuthority::create(&env, "luthier").expect("failed to create the CA");
     let node = tls(&env, &authority, "system:nodes");
     for outsider in [tls(&env, &another, SERVER_GROUP), node] {
         let transport = transport(&env, outsider).await;
@@ -503,9 +503,8 @@ async fn open_again(env: &Env, dir: &Path, tls: Tls, address: &str) -> Arc<RaftS
     Arc::new(store.expect("failed to open the store"))
 }
 
-fn load(env: &Env, dir: &Path) -> Arc<Authority> {
-    let pki =
-        Directory::open(env.clone(), dir.join("pki")).expect("failed to open the PKI directory");
+fn load(env: &Env, dir: &Path) -> Arc<CertificateAuthority> {
+    let pki = PkiDir::open(env.clone(), dir.join("pki")).expect("failed to open the PKI directory");
     pki.authority().clone()
 }
 

@@ -8,7 +8,7 @@ use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use luthier::{
     env::Env,
-    pki::{self, Directory, Template},
+    pki::{self, CertificateTemplate, PkiDir},
 };
 use luthier_lab::Network;
 use std::{path::Path, sync::Arc};
@@ -28,8 +28,8 @@ pub(super) struct Client {
 impl Client {
     /// Creates a client with a certificate issued by the CA in the data directory `data`.
     pub(super) fn new(env: &Env, data: &Path) -> Outcome<Self> {
-        let pki = Directory::open(env.clone(), data.join("pki"))?;
-        let admin = Template::client("bench").with_group("system:servers");
+        let pki = PkiDir::open(env.clone(), data.join("pki"))?;
+        let admin = CertificateTemplate::client("bench").with_group("system:servers");
         let admin = pki.authority().issue(env, &admin)?;
         let tls = pki::client_config(env, pki.authority().certificate_pem(), Some(&admin))?;
         Ok(Self {
