@@ -232,7 +232,7 @@ impl Shared {
             match reconciled.outcome {
                 ReconcileOutcome::Done => {}
                 ReconcileOutcome::Panic(text) => {
-                    lock(&model).fail(format!("{name} panicked: {text}"))
+                    lock(&model).fail(format!("{name} panicked: {text}"));
                 }
                 other => lock(&model).trace(format_args!("{master}/{name} {key:?}: {other:?}")),
             }

@@ -26,8 +26,8 @@ pub(super) fn upsert<T>(new: &Arc<T>) -> Delta<T> {
     }
 }
 
-pub(super) fn at(s: u64) -> Mono {
-    Mono(Duration::from_secs(s))
+pub(super) fn at(s: u64) -> MonotonicTime {
+    MonotonicTime(Duration::from_secs(s))
 }
 
 pub(super) fn synced_cache(nodes: &[&str]) -> SchedulerCache {
