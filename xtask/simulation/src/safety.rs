@@ -154,7 +154,8 @@ impl Safety {
         }
         for reference in references {
             let pair = (reference.uid.clone(), object.metadata.uid.clone());
-            if self.orphaned.contains(&pair) {
+            // A pod owns a claim only because `whenScaled` releases it, which is checked below.
+            if self.orphaned.contains(&pair) && reference.kind != "Pod" {
                 return Some(format!("{} {} orphaned it", reference.kind, reference.name));
             }
             if let Some(owner) = objects.owner(reference, object)
