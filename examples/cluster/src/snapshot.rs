@@ -88,7 +88,7 @@ async fn restore(args: &Restore) -> Outcome {
         let max = MAX_BUMPED_REVISION.saturating_sub(state.status().revision.0);
         if args.bump_revision > max {
             return Err(format!(
-                "--bump-revision is too large: expected at max {max}"
+                "--bump-revision is too large: expected at most {max}"
             ));
         }
         state.skip(args.bump_revision);

@@ -40,11 +40,12 @@ struct Write {
 
 type Writes = Arc<Mutex<Vec<Write>>>;
 
-/// Wraps `client` to record its writes.
-fn recording_client(client: Client, writes: Writes) -> Client {
+/// Wraps `client` to record its writes, and delays them by different amounts, so that a burst is
+/// spread over virtual time and can be interrupted.
+fn recording_client(env: Env, client: Client, writes: Writes) -> Client {
     let namespace = client.default_namespace().to_owned();
     let service = service_fn(move |request: Request<Body>| {
-        let (client, writes) = (client.clone(), writes.clone());
+        let (env, client, writes) = (env.clone(), client.clone(), writes.clone());
         async move {
             let term = request.headers().get(LEADER_HEADER);
             let term = term.map(|t| {
@@ -63,6 +64,9 @@ fn recording_client(client: Client, writes: Writes) -> Client {
                 });
                 writes.len() - 1
             });
+            if let Some(sent) = sent {
+                env.sleep(Duration::from_millis(sent as u64 % 10)).await;
+            }
             let response = client.send(request).await.map_err(BoxError::from)?;
             if let Some(sent) = sent {
                 writes.lock().expect("the lock should not be poisoned")[sent].status =
@@ -89,7 +93,7 @@ impl Candidate {
     ) -> Self {
         let (env, writes) = (root.node(name, None), Writes::default());
         let user = Identity::new(format!("system:{}", component.name())).group("system:masters");
-        let client = recording_client(cluster.api().client(user), writes.clone());
+        let client = recording_client(env.clone(), cluster.api().client(user), writes.clone());
         let informers = Informers::new(env.clone(), client.clone());
         let runner = ComponentRunner::new(env.clone(), component.clone(), client, informers);
         let runner = runner.with_election(name, LEASE_DURATION);
