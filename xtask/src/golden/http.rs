@@ -136,7 +136,7 @@ impl Client {
         let (mut head, anonymous) = self.head(method, target, headers, anonymous);
         if body.is_some() || matches!(method, "POST" | "PUT" | "PATCH") {
             head.push_str(&format!(
-                "Content-Framing: {}\r\n",
+                "Content-Length: {}\r\n",
                 body.map_or(0, <[u8]>::len)
             ));
         }

@@ -38,7 +38,7 @@ fn respond(client: &mut TcpStream) -> bool {
     let token = request.contains("Authorization: Bearer secret\r\n");
     let body = format!(r#"{{"uid":"01234567-89ab-cdef-0123-456789abcdef","token":{token}}}"#);
     let head = format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Framing: {}\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
         body.len()
     );
     client.write_all((head + &body).as_bytes()).is_ok()
