@@ -29,7 +29,7 @@ impl Client {
     /// Creates a client with a certificate issued by the CA in the data directory `data`.
     pub(super) fn new(env: &Env, data: &Path) -> Outcome<Self> {
         let pki = PkiDir::open(env.clone(), data.join("pki"))?;
-        let admin = CertificateTemplate::client("bench").with_group("system:servers");
+        let admin = CertificateTemplate::client("bench").with_group("system:masters");
         let admin = pki.authority().issue(env, &admin)?;
         let tls = pki::client_config(env, pki.authority().certificate_pem(), Some(&admin))?;
         Ok(Self {
