@@ -24,7 +24,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         run.args(["--example", example, "--"]).args(rest);
         Some(vec![run])
     });
-    let steps = standalone.unwrap_or_else(|| {
+    let mut steps = standalone.unwrap_or_else(|| {
         let both = ["--package", "luthier-cli", "--package", "luthier-bench"];
         // Not `cargo run`: for a single package, cargo would select other features and rebuild
         // everything.
@@ -35,11 +35,5 @@ pub(crate) fn run(args: &[String]) -> Outcome {
             run,
         ]
     });
-    for mut step in steps {
-        let status = step.status().map_err(|e| e.to_string())?;
-        if !status.success() {
-            return Err(status.to_string());
-        }
-    }
-    Ok(())
+    steps.iter_mut().try_for_each(crate::process::succeed)
 }

@@ -1,6 +1,6 @@
 //! `cargo xtask fuzz`: runs a cargo-fuzz target from its corpus, and stores the minimized result.
 
-use crate::{Outcome, test::root};
+use crate::{Outcome, process::succeed, test::root};
 use std::{fs, path::Path, process::Command};
 
 const USAGE: &str = "usage: cargo xtask fuzz json|yaml|protobuf|patch|selector|spdy [SECONDS]";
@@ -65,12 +65,4 @@ fn tar(directory: &Path) -> Command {
     let mut command = Command::new("tar");
     command.arg("-C").arg(directory);
     command
-}
-
-fn succeed(command: &mut Command) -> Outcome {
-    match command.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{command:?}: {status}")),
-        Err(error) => Err(format!("{command:?}: {error}")),
-    }
 }

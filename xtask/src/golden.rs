@@ -130,12 +130,7 @@ fn scheduler(args: &[String]) -> Result<(), String> {
     if !args.iter().any(|a| a == "--dir") {
         command.arg("--dir").arg(recordings_dir("scheduler"));
     }
-    let status = command.args(args).status().map_err(|e| e.to_string())?;
-    if status.success() {
-        Ok(())
-    } else {
-        Err(format!("the scheduler replay failed: {status}"))
-    }
+    crate::process::succeed(command.args(args))
 }
 
 /// Runs `cargo xtask golden apiserver`.

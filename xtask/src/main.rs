@@ -10,8 +10,8 @@ mod features;
 mod fuzz;
 mod golden;
 mod kinds;
+mod process;
 mod simulate;
-mod sweep;
 mod test;
 mod tools;
 
@@ -40,12 +40,12 @@ const COMMANDS: &[Command] = &[
     Command(
         "sweep",
         "run the store's simulator over many seeds: sweep FIRST..END [--threads N] [--log FILE], sweep SEED",
-        sweep::run,
+        simulate::store,
     ),
     Command(
         "simulate",
         "simulate a whole cluster under faults: simulate FIRST..END [--threads N], simulate SEED",
-        simulate::run,
+        simulate::cluster,
     ),
     Command(
         "fuzz",

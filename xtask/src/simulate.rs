@@ -1,12 +1,22 @@
-//! `cargo xtask simulate`: simulates a whole cluster over many seeds, in a release build.
+//! `cargo xtask simulate` and `cargo xtask sweep`: optimized builds of the two simulators.
 
-use crate::Outcome;
+use crate::{Outcome, process::succeed};
 
-pub(crate) fn run(args: &[String]) -> Outcome {
-    let status = crate::cargo()
-        .args(["run", "--release", "--package", "luthier-simulation", "--"])
-        .args(args)
-        .status()
-        .map_err(|e| e.to_string())?;
-    status.success().then_some(()).ok_or(status.to_string())
+/// Simulates a whole cluster over many seeds.
+pub(crate) fn cluster(args: &[String]) -> Outcome {
+    run(&["--release", "--package=luthier-simulation"], args)
+}
+
+/// Simulates the Raft store over many seeds.
+pub(crate) fn store(args: &[String]) -> Outcome {
+    let target = [
+        "--profile=sweep",
+        "--package=luthier-store-raft",
+        "--example=sweep",
+    ];
+    run(&target, args)
+}
+
+fn run(target: &[&str], args: &[String]) -> Outcome {
+    succeed(crate::cargo().arg("run").args(target).arg("--").args(args))
 }

@@ -187,7 +187,7 @@ impl Shared {
                 None,
             )
         };
-        // The collector has a client of its own, so that its deletions can be told from others.
+        // The collector has a client of its own, so that the model can attribute deletions to it.
         let collector = self.client(&collector_name, controllers, Some(master));
         let scheduler = self.client(&name, Identity::new("system:kube-scheduler"), Some(master));
         let components = [

@@ -1,0 +1,17 @@
+//! Child processes of the commands.
+
+use crate::Outcome;
+use std::process::Command;
+
+/// Runs a command on this terminal. The error names the command and its exit status.
+pub(crate) fn succeed(command: &mut Command) -> Outcome {
+    let arguments = command.get_args().map(|a| a.to_string_lossy());
+    let mut words = vec![command.get_program().to_string_lossy()];
+    words.extend(arguments);
+    let line = words.join(" ");
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("`{line}` failed: {status}")),
+        Err(error) => Err(format!("cannot start `{line}`: {error}")),
+    }
+}
