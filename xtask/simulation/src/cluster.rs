@@ -8,6 +8,7 @@ use crate::{
     transport::{COLLECTOR_PREFIX, Endpoint, Transport},
 };
 use kube::Client;
+use luthier::core::error_chain;
 use luthier::{
     ComponentRunner, ControlPlaneComponent,
     apiserver::{ApiServer, Identity},
@@ -164,7 +165,8 @@ impl Shared {
                 .with_default_toleration_seconds(TOLERATION_SECONDS, TOLERATION_SECONDS);
             match builder.build().await {
                 Ok(api) => break api,
-                Err(error) => lock(&self.model).trace(format_args!("master {master}: {error}")),
+                Err(error) => lock(&self.model)
+                    .trace(format_args!("master {master}: {}", error_chain(&error))),
             }
             env.sleep(RESTART_DELAY).await;
         };
@@ -218,7 +220,9 @@ impl Shared {
                 .events(false);
             match builder.start().await {
                 Ok(kubelet) => break kubelet,
-                Err(error) => lock(&self.model).trace(format_args!("{name}: {error}")),
+                Err(error) => {
+                    lock(&self.model).trace(format_args!("{name}: {}", error_chain(&error)))
+                }
             }
             env.sleep(RESTART_DELAY).await;
         };

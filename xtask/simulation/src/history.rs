@@ -4,7 +4,7 @@ use crate::{
     cluster::Cluster,
     convergence, faults, lock,
     model::{Model, SharedModel},
-    user::User,
+    user::{User, pick},
 };
 use luthier::{
     env::Env,
@@ -13,8 +13,8 @@ use luthier::{
 };
 use std::{fmt, sync::Arc, time::Duration};
 
-/// Length of the phase in which the user acts and faults are injected.
-const CHAOS_DURATION: Duration = Duration::from_secs(90);
+/// The lengths, one for each history, of the phase in which the user acts and faults are injected.
+const CHAOS_SECONDS: [u64; 3] = [30, 45, 90];
 /// A converged cluster must send no write for this long, Leases and heartbeats aside.
 const QUIET_DURATION: Duration = Duration::from_secs(45);
 /// Covers the longest backoff of a Job's pods and the idle limit of a watch.
@@ -93,7 +93,7 @@ async fn history(world: Sim, traced: bool) -> Result<Summary, String> {
     let mut user = User::new(&env, cluster.admin(), model.clone());
     user.prepare().await;
 
-    let end = env.now() + CHAOS_DURATION;
+    let end = env.now() + Duration::from_secs(*pick(&mut env.rng("length"), &CHAOS_SECONDS));
     let acting = user.act_until(end);
     let injecting = faults::inject_until(&env, &mut cluster, &model, end);
     let (actions, faults) = futures::join!(acting, injecting);

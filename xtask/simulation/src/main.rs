@@ -121,6 +121,16 @@ mod tests {
     }
 
     #[test]
+    fn simulate_commands_in_the_manual_parse() {
+        let mut commands = luthier_lab::manual::invocations("cargo xtask simulate");
+        commands.retain(|command| !command.words.is_empty());
+        assert!(!commands.is_empty());
+        for command in commands {
+            Args::try_parse_from([vec![String::new()], command.words].concat()).unwrap();
+        }
+    }
+
+    #[test]
     fn same_seed_gives_same_history() {
         let digest = |seed| history::run(seed, false).map(|s| s.digest).unwrap();
         assert_eq!(digest(1), digest(1));

@@ -15,6 +15,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+/// A loop without a delay sends about 250 requests a second over the simulated network.
+const MAX_REPEATS_PER_SECOND: u32 = 100;
+
 pub(crate) type SharedModel = Arc<Mutex<Model>>;
 
 /// The parts of an object that the invariants read.
@@ -130,6 +133,8 @@ pub(crate) struct Model {
     uids: BTreeMap<String, String>,
     safety: Safety,
     last_write: (MonotonicTime, String),
+    /// The current virtual second, and how often each write request was sent in it.
+    repeats: (u64, BTreeMap<String, u32>),
 }
 
 impl Model {
@@ -145,6 +150,7 @@ impl Model {
             uids: BTreeMap::new(),
             safety: Safety::default(),
             last_write: (env.now(), String::new()),
+            repeats: Default::default(),
         }));
         let shared = model.clone();
         let follow = async move {
@@ -219,11 +225,29 @@ impl Model {
         }
         self.last_write = (self.env.now(), format!("{client}: {method} {path}"));
         self.trace(format_args!("  {}", self.last_write.1));
+        // Creates of different objects have the same path.
+        if method != Method::POST {
+            self.count_repeat();
+        }
         let [name, resource, namespace] = *path.rsplit('/').take(3).collect::<Vec<_>>() else {
             return None;
         };
         let uid = self.uids.get(&format!("{resource}/{namespace}/{name}"))?;
         (!self.objects.0[uid].is_terminating()).then(|| uid.clone())
+    }
+
+    /// Fails the history if the latest write request is being sent in a loop without a delay.
+    fn count_repeat(&mut self) {
+        let (at, request) = &self.last_write;
+        if self.repeats.0 != at.0.as_secs() {
+            self.repeats = (at.0.as_secs(), BTreeMap::new());
+        }
+        let count = self.repeats.1.entry(request.clone()).or_default();
+        *count += 1;
+        if *count == MAX_REPEATS_PER_SECOND {
+            let violation = format!("{request} was sent {count} times in one second");
+            self.fail(violation);
+        }
     }
 
     fn apply(&mut self, event: &Event) {

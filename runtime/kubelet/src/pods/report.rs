@@ -22,6 +22,9 @@ const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which minor changes are batched. Changes of phase or readiness are never delayed.
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
 
+/// The delay before a failed write is sent again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// The state of a pod's status in the API.
 pub(super) enum StatusSync {
     /// The API has the current status.
@@ -96,7 +99,7 @@ pub(super) fn status(
             }
             Err(e) => {
                 lock(&state).record(&agent, "pod-status", Some(&error_chain(&e)));
-                agent.env.sleep(Duration::from_secs(1)).await;
+                agent.env.sleep(RETRY_DELAY).await;
             }
         }
     });
@@ -118,9 +121,14 @@ fn is_urgent(pod: &Pod, new: &PodStatus) -> bool {
 }
 
 /// Removes a terminating pod from the API, once its containers have stopped.
+///
+/// The request is not repeated once it has succeeded: finalizers or a stale watch can keep the pod
+/// in the cache for any length of time.
 pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
-    let (agent, pods, pod) = (pod_sync.agent.clone(), pod_sync.pods.clone(), pod.clone());
-    let state = pod_sync.state.clone();
+    if lock(&pod_sync.state).delete_accepted {
+        return;
+    }
+    let (agent, state, pod) = (pod_sync.agent.clone(), pod_sync.state.clone(), pod.clone());
     pod_sync.cx.child("delete", async move {
         let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(&pod));
         let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -130,17 +138,14 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
         };
         let now = DeleteParams::default().grace_period(0).preconditions(same);
         match agent.call(api.delete(name, &now)).await {
-            Ok(response) => {
-                if let Some(last) = response.left() {
-                    let seen = pods.observed(version_of(&last));
-                    let _ = agent.env.timeout(CACHE_SYNC_TIMEOUT, seen).await;
-                }
-            }
-            Err(e) if e.is_not_found() || e.is_conflict() => {}
+            Ok(_) => lock(&state).delete_accepted = true,
+            Err(e) if e.is_not_found() => lock(&state).delete_accepted = true,
+            // Another pod has the name, or the request lost a race with other writes.
+            Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
             Err(e) => {
                 let cause = format!("cannot delete the pod: {}", error_chain(&e));
                 lock(&state).record(&agent, "pod-status", Some(&cause));
-                agent.env.sleep(Duration::from_secs(1)).await;
+                agent.env.sleep(RETRY_DELAY).await;
             }
         }
     });

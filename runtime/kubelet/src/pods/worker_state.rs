@@ -54,6 +54,8 @@ pub(super) struct PodWorkerState {
     pub(super) back_off_reported: BTreeSet<ContainerId>,
     /// The status that was last written, and the pod's resource version after that write.
     pub(super) sent: Option<(PodStatus, u64)>,
+    /// Whether the API server has accepted the final deletion, or no longer has the pod.
+    pub(super) delete_accepted: bool,
     /// The time since which the status in the API has been out of date.
     pub(super) stale: Option<MonotonicTime>,
     /// The objects from which containers last got their environment.
