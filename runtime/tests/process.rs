@@ -127,6 +127,31 @@ async fn restarted_agent_adopts_the_running_process() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn attached_reader_that_pauses_gets_all_output() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
+    let script = "read go; head -c 8000000 /dev/zero";
+    let stdin = |c: ContainerConfig| c.with_stdin(true);
+    let (_, container) = run(&node, &runtime, script, stdin).await.unwrap();
+    let attach = StreamRequest::Attach {
+        container,
+        stdin: true,
+    };
+    let mut session = runtime.open(attach).await.unwrap();
+    session.input.send("go\n").await;
+    node.env.sleep(Duration::from_millis(500)).await;
+    let mut bytes = 0;
+    let code = loop {
+        match session.output.next().await.unwrap() {
+            Output::Stdout(piece) => bytes += piece.len(),
+            Output::End(code) => break code.unwrap(),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!((bytes, code), (8_000_000, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_with_tty_gets_a_resizable_terminal() {
     let node = TestNode::new();
     let runtime = node.open().await;

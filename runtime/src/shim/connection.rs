@@ -9,10 +9,18 @@ use std::{
         fd::{AsFd, BorrowedFd, OwnedFd},
         unix::net::UnixStream,
     },
+    time::{Duration, Instant},
 };
 
-/// The maximum number of unsent bytes. A client that falls further behind is disconnected.
-const MAX_OUTBOX_BYTES: usize = 1 << 20;
+/// The number of unsent bytes at which an attached client pauses its container's output.
+const BACKLOG_BYTES: usize = 64 << 10;
+
+/// The time after which a backlogged client that reads nothing is disconnected, so that one that
+/// has vanished cannot block its container.
+const MAX_STALL: Duration = Duration::from_secs(60);
+
+/// The maximum number of unsent bytes: the backlog, and the pipes of a container that has exited.
+const MAX_OUTBOX_BYTES: usize = 4 << 20;
 
 /// A non-blocking connection from the agent.
 #[derive(Debug)]
@@ -24,6 +32,8 @@ pub(super) struct Connection {
     /// Whether to close the connection once the outbox is empty.
     close_when_flushed: bool,
     broken: bool,
+    /// The time since which a backlogged client has read nothing.
+    stalled_since: Option<Instant>,
 }
 
 /// The purpose of a connection, set by its request.
@@ -51,6 +61,7 @@ impl Connection {
             outbox: Vec::new(),
             close_when_flushed: false,
             broken: false,
+            stalled_since: None,
         })
     }
 
@@ -108,6 +119,23 @@ impl Connection {
         self.flush();
     }
 
+    /// Returns the container whose output must wait for this client.
+    pub(super) fn backlogged_container(&self) -> Option<&str> {
+        match &self.role {
+            Role::Attached { id, .. } if self.outbox.len() >= BACKLOG_BYTES => Some(id.as_str()),
+            _ => None,
+        }
+    }
+
+    /// Disconnects a client that has stalled for [`MAX_STALL`]. Returns the time that a backlogged
+    /// one has left.
+    pub(super) fn enforce_stall_limit(&mut self, now: Instant) -> Option<Duration> {
+        self.backlogged_container()?;
+        let deadline = *self.stalled_since.get_or_insert(now) + MAX_STALL;
+        self.broken |= deadline <= now;
+        Some(deadline.saturating_duration_since(now))
+    }
+
     /// Closes the connection once all buffered output is sent.
     pub(super) fn finish(&mut self) {
         self.close_when_flushed = true;
@@ -116,7 +144,10 @@ impl Connection {
     pub(super) fn flush(&mut self) {
         while !self.outbox.is_empty() && !self.broken {
             match os::send(&self.stream, &self.outbox, &[]) {
-                Ok(n) => drop(self.outbox.drain(..n)),
+                Ok(n) => {
+                    self.outbox.drain(..n);
+                    self.stalled_since = None;
+                }
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(_) => self.broken = true,
@@ -135,8 +166,41 @@ impl Connection {
     /// Sends the remaining output, blocking for up to a second per write.
     pub(super) fn drain(mut self) {
         let _ = self.stream.set_nonblocking(false);
-        let limit = Some(std::time::Duration::from_secs(1));
+        let limit = Some(Duration::from_secs(1));
         let _ = self.stream.set_write_timeout(limit);
         self.flush();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shim::supervisor::clocks;
+
+    #[test]
+    fn attached_client_is_disconnected_only_after_a_stall_without_progress() {
+        let (ours, mut client) = UnixStream::pair().unwrap();
+        client.set_nonblocking(true).unwrap();
+        let mut connection = Connection::new(ours).unwrap();
+        let (id, stdin) = ("c".to_owned(), false);
+        connection.role = Role::Attached { id, stdin };
+        let fill = |connection: &mut Connection| {
+            while connection.backlogged_container().is_none() {
+                connection.data(FrameKind::Stdout, &[0; 4096]);
+            }
+        };
+        let start = clocks().0;
+        assert_eq!(connection.enforce_stall_limit(start), None);
+        fill(&mut connection);
+        assert_eq!(connection.enforce_stall_limit(start), Some(MAX_STALL));
+
+        let drained = client.read_to_end(&mut Vec::new());
+        assert_eq!(drained.unwrap_err().kind(), ErrorKind::WouldBlock);
+        connection.flush();
+        fill(&mut connection);
+        let left = connection.enforce_stall_limit(start + MAX_STALL);
+        assert_eq!((left, connection.is_closed()), (Some(MAX_STALL), false));
+        connection.enforce_stall_limit(start + 2 * MAX_STALL);
+        assert!(connection.is_closed());
     }
 }

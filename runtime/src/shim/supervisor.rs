@@ -129,8 +129,11 @@ impl Supervisor {
             PollFd::new(signals.as_fd(), PollFlags::POLLIN),
         ];
         for (i, c) in self.containers.iter().enumerate() {
+            // Backpressure: the container's writes block while an attached client is behind
+            let mut clients = self.connections.values();
+            let is_paused = clients.any(|client| client.backlogged_container() == Some(&*c.id));
             for (which, fd) in c.outputs.iter().enumerate() {
-                if let Some(fd) = fd {
+                if let Some(fd) = fd.as_ref().filter(|_| !is_paused) {
                     sources.push(Ready::Output(i, which));
                     fds.push(PollFd::new(fd.as_fd(), PollFlags::POLLIN));
                 }
@@ -177,8 +180,8 @@ impl Supervisor {
             .collect())
     }
 
-    /// Kills containers whose grace period has expired, and finalizes those that have exited.
-    /// Returns the time until the next check, if one is needed.
+    /// Kills containers whose grace period has expired, finalizes those that have exited, and
+    /// disconnects stalled clients. Returns the time until the next check, if one is needed.
     fn enforce_deadlines_and_finalize(&mut self) -> Option<Duration> {
         let (now, wall) = clocks();
         let mut timeout: Option<Duration> = None;
@@ -209,6 +212,11 @@ impl Supervisor {
                 c.kill_at = None;
             } else if let Some(at) = c.kill_at {
                 wake_within(at - now);
+            }
+        }
+        for connection in self.connections.values_mut() {
+            if let Some(left) = connection.enforce_stall_limit(now) {
+                wake_within(left);
             }
         }
         let running = self.containers.iter().any(Container::is_running);
