@@ -96,6 +96,12 @@ unsafe fn close_from(first: i32) {
     }
 }
 
+/// Returns the size of a memory page in bytes, which on aarch64 depends on the kernel's build.
+pub(crate) fn page_bytes() -> u64 {
+    // SAFETY: it takes an integer and touches no memory.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u64 }
+}
+
 /// Installs a seccomp filter in the calling thread.
 pub(crate) fn install_seccomp(program: &[libc::sock_filter], flags: u32) -> io::Result<()> {
     let header = libc::sock_fprog {

@@ -1,5 +1,6 @@
 //! Process information from `/proc`.
 
+use crate::os;
 use std::{fs, io};
 
 /// Returns the PIDs of all processes.
@@ -48,7 +49,7 @@ impl Stat {
 
     /// Returns the resident set size in bytes.
     pub(crate) fn resident(&self) -> u64 {
-        self.field(24) * 4096
+        self.field(24) * os::page_bytes()
     }
 
     /// Returns whether the thread has an address space. Exited and kernel threads have none.
@@ -59,5 +60,19 @@ impl Stat {
     /// Returns whether the program is loaded and has no environment variables.
     pub(crate) fn has_empty_environment(&self) -> bool {
         self.field(26) != 0 && self.field(50) == self.field(51)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resident_size_counts_pages_of_the_kernels_size() {
+        let maps = fs::read_to_string("/proc/self/smaps").unwrap();
+        let size = maps.lines().find_map(|l| l.strip_prefix("KernelPageSize:"));
+        let kibibytes = size.unwrap().trim_end_matches("kB").trim();
+        let page = kibibytes.parse::<u64>().unwrap() << 10;
+        assert_eq!(Stat(vec![3; 22]).resident(), 3 * page);
     }
 }

@@ -96,7 +96,7 @@ fn become_shim(
     dir: &Path,
     launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>,
 ) -> std::io::Result<()> {
-    // What the agent inherited without close-on-exec would reach host programs
+    // Descriptors that the agent inherited without close-on-exec would leak into host programs
     os::close_inherited();
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     os::daemonize()?;
