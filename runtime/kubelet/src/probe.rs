@@ -5,12 +5,13 @@ use crate::{
     actions::ProbeResults,
     agent::Agent,
     check::{self, CheckError, check_error},
+    environment::{Budget, ConfigError},
     pod_containers::PodContainer,
 };
-use k8s_openapi::api::core::v1::{Container, Pod, Probe};
+use k8s_openapi::api::core::v1::{Container, ExecAction, Pod, Probe};
 use luthier_env::MonotonicTime;
 use luthier_runtime::{ContainerId, ErrorKind};
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// The type of a probe.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,7 +128,10 @@ pub(crate) async fn run_once(
 ) -> Option<Result<(), CheckError>> {
     let timeout = seconds(probe.timeout_seconds, 1).max(Duration::from_secs(1));
     if let Some(exec) = &probe.exec {
-        let command = exec.command.clone().unwrap_or_default();
+        let command = match exec_command(exec, &pod_container.container) {
+            Ok(command) => command,
+            Err(e) => return Some(Err(check_error(e))),
+        };
         return match agent.runtime.exec_sync(id, &command, timeout).await {
             Ok(out) if out.code == 0 => Some(Ok(())),
             Ok(out) => {
@@ -166,6 +170,20 @@ pub(crate) async fn run_once(
         return Some(check::grpc(&origin, at, timeout).await);
     }
     None
+}
+
+/// Expands `$(NAME)` in a probe's command to the literal values of the container's `env`. A
+/// variable with `valueFrom` counts as empty (Kubernetes: `ExpandContainerCommandOnlyStatic`).
+fn exec_command(exec: &ExecAction, c: &Container) -> Result<Vec<String>, ConfigError> {
+    let mut values = BTreeMap::new();
+    for var in c.env.iter().flatten() {
+        values.insert(var.name.as_str(), var.value.as_deref().unwrap_or_default());
+    }
+    let budget = Budget::default();
+    let words = exec.command.iter().flatten();
+    words
+        .map(|word| budget.expand(word, |name| values.get(name).copied()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -221,5 +239,21 @@ mod tests {
         assert_eq!(running(yes, None, None, false), "LR");
         assert_eq!(running(yes, no, yes, false), "R");
         assert_eq!(running(yes, yes, yes, true), "R");
+    }
+
+    #[test]
+    fn exec_probe_expands_the_literal_variables_of_its_container() {
+        let c: Container = from_value(json!({"name": "c", "env": [
+            {"name": "PORT", "value": "1"},
+            {"name": "PORT", "value": "80"},
+            {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
+        ]}))
+        .unwrap();
+        let words = ["-p$(PORT)", "[$(POD)]", "$(hostname)", "$$(PORT)", "$PORT"];
+        let exec: ExecAction = from_value(json!({"command": words})).unwrap();
+        assert_eq!(
+            exec_command(&exec, &c).unwrap(),
+            ["-p80", "[]", "$(hostname)", "$(PORT)", "$PORT"]
+        );
     }
 }
