@@ -16,6 +16,8 @@ use std::{
 };
 
 /// Returns the log files of one container attempt, oldest first. The current file is last.
+///
+/// Only regular files count: a pod with the log directory as a volume can put anything there.
 fn files(directory: &Path, attempt: u32) -> Vec<PathBuf> {
     let current = format!("{attempt}.log");
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -28,10 +30,8 @@ fn files(directory: &Path, attempt: u32) -> Vec<PathBuf> {
         .collect();
     rotated.sort();
     let mut all: Vec<_> = rotated.into_iter().map(|(_, path)| path).collect();
-    let current = directory.join(current);
-    if current.exists() {
-        all.push(current);
-    }
+    all.push(directory.join(current));
+    all.retain(|path| fs::symlink_metadata(path).is_ok_and(|found| found.is_file()));
     all
 }
 

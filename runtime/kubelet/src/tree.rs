@@ -69,16 +69,22 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Reads the last `limit` bytes of a regular file, without following a link or blocking on a FIFO.
-pub(crate) fn read_end(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+/// Opens a regular file for reading, without following a link or blocking on a FIFO.
+pub(crate) fn open_regular(path: &Path) -> io::Result<fs::File> {
     let flags = (OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits();
     let mut options = fs::OpenOptions::new();
-    let mut file = options.read(true).custom_flags(flags).open(path)?;
-    let found = file.metadata()?;
-    if !found.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
+    let file = options.read(true).custom_flags(flags).open(path)?;
+    match file.metadata()?.is_file() {
+        true => Ok(file),
+        false => Err(io::Error::other("it is not a regular file")),
     }
-    file.seek(SeekFrom::Start(found.len().saturating_sub(limit)))?;
+}
+
+/// Reads the last `limit` bytes of a [regular file](open_regular).
+pub(crate) fn read_end(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    let mut file = open_regular(path)?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(limit)))?;
     let mut bytes = Vec::new();
     file.take(limit).read_to_end(&mut bytes)?;
     Ok(bytes)

@@ -1,6 +1,7 @@
 //! Reads and follows container logs.
 
 use super::files;
+use crate::tree::open_regular;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use k8s_openapi::jiff::Timestamp;
@@ -34,6 +35,9 @@ pub(crate) struct LogOptions {
 
 /// The polling interval of a followed file. Files that are not followed are never polled.
 const FOLLOW_POLL_PERIOD: Duration = Duration::from_millis(100);
+
+/// The maximum length of a line that is buffered. Runtimes split their lines at 16 KiB.
+const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// Returns a container's log as a stream of chunks. With `follow`, the stream ends after `ended`
 /// resolves, which signals that the container has exited.
@@ -149,7 +153,7 @@ impl Reader {
             later.drain(..later.len() - keep);
         }
         let first = later.pop_front().ok_or(io::ErrorKind::NotFound)?;
-        let mut file = File::open(first)?;
+        let mut file = open_regular(&first)?;
         file.seek(SeekFrom::Start(from))?;
         Ok(Self {
             directory,
@@ -177,7 +181,7 @@ impl Reader {
                 self.later = self.newer()?;
             }
             match self.later.pop_front() {
-                Some(next) => self.file = File::open(next)?,
+                Some(next) => self.file = open_regular(&next)?,
                 None => return Ok(Vec::new()),
             }
         }
@@ -199,7 +203,7 @@ impl Reader {
 /// Returns the offset of the last `lines` lines before `end`, and the number of lines found, which
 /// may be smaller.
 fn line_from_end(path: &Path, mut end: u64, lines: u64) -> io::Result<(u64, u64)> {
-    let mut file = File::open(path)?;
+    let mut file = open_regular(path)?;
     if lines == 0 {
         return Ok((end, 0));
     }
@@ -243,6 +247,9 @@ impl LineFilter {
             .rposition(|b| *b == b'\n')
             .map_or(0, |i| i + 1);
         let lines: Vec<u8> = self.rest.drain(..whole).collect();
+        if self.rest.len() > MAX_LINE_BYTES {
+            self.rest.clear();
+        }
         for line in lines.split_inclusive(|b| *b == b'\n') {
             self.line(line, &mut out);
         }
@@ -387,5 +394,41 @@ mod tests {
         assert_eq!(log.next().await.unwrap().unwrap(), "line 2\n");
         end.send(()).unwrap();
         assert!(log.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn link_or_fifo_among_the_log_files_is_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::write(at("elsewhere"), line(1)).unwrap();
+        fs::write(at("0.log.1"), line(2)).unwrap();
+        nix::unistd::mkfifo(&at("0.log.2"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        std::os::unix::fs::symlink(at("elsewhere"), at("0.log")).unwrap();
+        assert_eq!(all(dir.path(), LogOptions::default()).await, "line 2\n");
+
+        // The link replaces a file that the reader has already listed.
+        fs::remove_file(at("0.log")).unwrap();
+        fs::write(at("0.log"), line(3)).unwrap();
+        let mut reader = Reader::open(dir.path().to_owned(), 0, None, false).unwrap();
+        fs::remove_file(at("0.log")).unwrap();
+        std::os::unix::fs::symlink(at("elsewhere"), at("0.log")).unwrap();
+        assert_eq!(reader.next_chunk().unwrap(), line(2).as_bytes());
+        let error = reader.next_chunk().unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(nix::libc::ELOOP));
+    }
+
+    #[test]
+    fn log_without_newlines_is_not_buffered_whole() {
+        let mut filter = LineFilter {
+            options: LogOptions::default(),
+            rest: Vec::new(),
+            left: u64::MAX,
+        };
+        let chunk = vec![0; MAX_LINE_BYTES / 2];
+        for _ in 0..4 {
+            assert!(filter.take(&chunk).is_empty());
+            assert!(filter.rest.len() <= MAX_LINE_BYTES);
+        }
+        assert_eq!(filter.take(format!("\n{}", line(1)).as_bytes()), "line 1\n");
     }
 }

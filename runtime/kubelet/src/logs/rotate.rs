@@ -63,12 +63,12 @@ fn rename_if_full(
     limit: u64,
 ) -> io::Result<Option<(PathBuf, PathBuf)>> {
     let current = directory.join(format!("{attempt}.log"));
-    match fs::metadata(&current) {
+    match fs::symlink_metadata(&current) {
         Ok(m) if m.len() >= limit => {}
         _ => return Ok(None),
     }
-    let all = files(directory, attempt);
-    let old = &all[..all.len() - 1];
+    let mut old = files(directory, attempt);
+    old.retain(|path| *path != current);
     let number = |path: &PathBuf| path.extension()?.to_str()?.parse::<u64>().ok();
     let next = old.last().and_then(number).unwrap_or(0) + 1;
     for file in old.iter().take((old.len() + 2).saturating_sub(MAX_FILES)) {
