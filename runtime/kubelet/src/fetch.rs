@@ -20,6 +20,9 @@ use std::{
     time::Duration,
 };
 
+/// The finalizer that keeps a deleted claim for as long as a pod uses it.
+const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+
 /// The objects that a pod references, by name. `None` marks one that does not exist.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fetched {
@@ -283,6 +286,10 @@ async fn bound_volume(
         return Err(format!(
             "the claim {ns}/{name} was not created for this pod"
         ));
+    }
+    let mut finalizers = claim.metadata.finalizers.iter().flatten();
+    if claim.metadata.deletion_timestamp.is_some() && !finalizers.any(|f| f == CLAIM_PROTECTION) {
+        return Err(format!("the claim {ns}/{name} is being deleted"));
     }
     let unbound = || format!("the claim {ns}/{name} is not bound yet");
     let volume = claim.spec.and_then(|s| s.volume_name);

@@ -108,6 +108,7 @@ impl Kubelet {
             dns: ClusterDns::default(),
             api_address: None,
             server: None,
+            clients: vec![API_SERVER_USER.to_owned()],
             unsafe_sysctls: Vec::new(),
             max_pods: None,
         }
@@ -262,6 +263,8 @@ pub struct Builder {
     resolv_conf: ResolvConf,
     api_address: Option<SocketAddr>,
     server: Option<Server>,
+    /// The users that the server authorizes.
+    clients: Vec<String>,
     unsafe_sysctls: Vec<String>,
     max_pods: Option<u32>,
     selinux: bool,
@@ -279,7 +282,6 @@ impl fmt::Debug for Builder {
 struct Server {
     listener: TcpListener,
     tls: Arc<ServerConfig>,
-    clients: Vec<String>,
 }
 
 impl Builder {
@@ -407,33 +409,31 @@ impl Builder {
     /// The port is published in the Node's status. `tls` must request client certificates, as the
     /// result of `luthier_pki::server_config` does.
     pub fn serve(mut self, listener: TcpListener, tls: Arc<ServerConfig>) -> Self {
-        let clients = vec![API_SERVER_USER.to_owned()];
-        self.server = Some(Server {
-            listener,
-            tls,
-            clients,
-        });
+        self.server = Some(Server { listener, tls });
         self
     }
 
-    /// Authorizes these users in place of [`API_SERVER_USER`]. Call it after
-    /// [`serve`](Self::serve).
+    /// Authorizes these users in place of [`API_SERVER_USER`] on the [server](Self::serve).
     pub fn serve_only(mut self, users: impl IntoIterator<Item = String>) -> Self {
-        if let Some(server) = &mut self.server {
-            server.clients = users.into_iter().collect();
-        }
+        self.clients = users.into_iter().collect();
         self
     }
 
     /// Registers the Node and starts the agent.
     ///
     /// Retries for as long as the API server is unreachable, and meanwhile restarts the containers
-    /// of pods that an earlier agent left running. The future is safe to drop.
+    /// of pods that an earlier agent left running. A 401 or 403 for reading the Node is retried for
+    /// 30 s. The future is safe to drop.
     ///
     /// # Errors
     /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`],
     /// [`ErrorKind::Server`], [`ErrorKind::InvalidConfig`].
     pub async fn start(self) -> Result<Kubelet> {
+        if let Some(root) = &self.root {
+            volumes::protect_pods_directory(root).map_err(|e| {
+                Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
+            })?;
+        }
         let identity = match (self.identity, &self.root) {
             (Some(identity), _) => identity,
             (None, Some(root)) => load_or_create_identity(&self.env, root).map_err(|e| {
@@ -532,12 +532,8 @@ impl Builder {
         runner.service("pod network", |_, cancel| {
             network::maintain(of_network, cancel)
         });
-        if let Some(Server {
-            listener,
-            tls,
-            clients,
-        }) = self.server
-        {
+        if let Some(Server { listener, tls }) = self.server {
+            let clients = self.clients;
             let api = KubeletServer::new(agent.clone(), pods.clone());
             runner.service("kubelet server", |_, cancel| {
                 api.listen(listener, tls, clients, cancel)
@@ -577,7 +573,6 @@ impl Builder {
 
 /// Loads the agent's identity, or generates and stores it on the first start.
 fn load_or_create_identity(env: &Env, root: &Path) -> std::io::Result<String> {
-    fs::create_dir_all(root)?;
     let file = root.join("agent-id");
     if let Ok(text) = fs::read_to_string(&file)
         && !text.trim().is_empty()

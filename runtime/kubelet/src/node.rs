@@ -38,6 +38,10 @@ const LEASE_DURATION_SECONDS: i32 = 40;
 const INITIAL_RENEW_PERIODS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 /// The interval at which an unchanged status is written again.
 const STATUS_REPORT_PERIOD: Duration = Duration::from_secs(300);
+/// The time for which registration retries a 401 or 403 for reading the Node. An API server that is
+/// starting returns those until it has loaded its rules.
+const MAX_DENIED_TIME: Duration = Duration::from_secs(30);
+
 /// The maximum number of images listed in the status.
 const MAX_STATUS_IMAGES: usize = 50;
 /// The annotation that holds the identity of the agent that owns the Node.
@@ -67,16 +71,25 @@ impl NodeManager {
     pub(crate) async fn register(&self) -> Result<(Node, NodeStatus), Error> {
         let mut wait = Duration::from_millis(50);
         let check = self.check("registration", Impact::Unready);
+        let mut denied_since = None;
         loop {
             match self.claim().await {
                 Ok(claimed) => return Ok(claimed),
                 Err(RegisterError::Permanent(e)) => return Err(e),
+                Err(RegisterError::Denied(e)) => {
+                    let now = self.agent.env.now();
+                    if now - *denied_since.get_or_insert(now) >= MAX_DENIED_TIME {
+                        return Err(e);
+                    }
+                    check.failed(error_chain(&e));
+                }
                 Err(RegisterError::Transient(e)) => {
-                    check.failed(e);
-                    self.agent.env.sleep(wait).await;
-                    wait = (wait * 2).min(Duration::from_secs(5));
+                    denied_since = None;
+                    check.failed(error_chain(&e));
                 }
             }
+            self.agent.env.sleep(wait).await;
+            wait = (wait * 2).min(Duration::from_secs(5));
         }
     }
 
@@ -95,7 +108,14 @@ impl NodeManager {
             }
         };
         let agent = &self.agent;
-        let mut node = match agent.call(api.get_opt(name)).await.map_err(fails)? {
+        let found = agent.call(api.get_opt(name)).await;
+        let found = found.map_err(|e| match fails(e) {
+            RegisterError::Permanent(e) if matches!(e.api_status(), Some(401 | 403)) => {
+                RegisterError::Denied(e)
+            }
+            other => other,
+        })?;
+        let mut node = match found {
             Some(node) => node,
             None => match agent
                 .call(api.create(&PostParams::default(), &self.initial_node()))
@@ -226,7 +246,9 @@ impl NodeManager {
                 );
                 let claimed = self.claim().await;
                 let (node, status) = claimed.map_err(
-                    |(RegisterError::Permanent(e) | RegisterError::Transient(e))| e.to_string(),
+                    |(RegisterError::Permanent(e)
+                     | RegisterError::Denied(e)
+                     | RegisterError::Transient(e))| error_chain(&e),
                 )?;
                 (*written, *at) = (status, now);
                 owner.uid = node.metadata.uid.unwrap_or_default();
@@ -469,6 +491,8 @@ impl NodeManager {
 /// A failed registration attempt.
 enum RegisterError {
     Permanent(Error),
+    /// The agent may not read its Node, which is permanent after [`MAX_DENIED_TIME`].
+    Denied(Error),
     Transient(Error),
 }
 

@@ -46,6 +46,9 @@ use std::{
 };
 use tmpfs::Tmpfs;
 
+/// The `mountOptions` that restrict a bind mount. The node applies none, so it refuses these.
+const RESTRICTING_MOUNT_OPTIONS: [&str; 5] = ["ro", "nodev", "noexec", "nosuid", "nosymfollow"];
+
 /// Sets up or updates a pod's volumes: `all` of them, or only those with files from the API.
 /// Idempotent. A volume that cannot be updated keeps its files, and the cause is returned.
 ///
@@ -98,6 +101,14 @@ pub(crate) async fn prepare(
 /// leave no mounts behind.
 pub(crate) fn may_mount(agent: &Agent) -> bool {
     geteuid().is_root() && agent.runtime.capabilities().name != "simulated"
+}
+
+/// Creates `<root>/pods`, and closes it to the node's other users. Volumes have the modes that
+/// containers need: Secrets are readable by all, and an `emptyDir` can hold set-user-ID programs.
+pub(crate) fn protect_pods_directory(root: &Path) -> io::Result<()> {
+    let pods = root.join("pods");
+    fs::create_dir_all(&pods)?;
+    fs::set_permissions(pods, fs::Permissions::from_mode(0o700))
 }
 
 /// Creates a directory that only the agent's user can enter, if possible a tmpfs with `in_memory`.
@@ -207,6 +218,13 @@ fn plan(
         }
         let local = spec.local.as_ref();
         let local = local.ok_or("this node has no driver for its volume")?;
+        let options = spec.mount_options.iter().flatten();
+        let mut options = options.flat_map(|list| list.split(','));
+        if let Some(option) = options.find(|option| RESTRICTING_MOUNT_OPTIONS.contains(option)) {
+            return Err(format!(
+                "this node cannot apply {option:?} in the mountOptions of its PersistentVolume"
+            ));
+        }
         return Ok(Plan::Link {
             source: HostPathVolumeSource {
                 path: local.path.clone(),

@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
     fs,
+    os::unix::fs::PermissionsExt,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -651,4 +652,86 @@ async fn deleted_node_is_registered_again() {
     c.after(11).await;
     let status = nodes.get("n1").await.unwrap().status.unwrap();
     assert_eq!(status.allocatable.unwrap()["pods"].0, "7");
+}
+
+#[tokio::test(start_paused = true)]
+async fn registration_outlasts_a_short_denial_and_fails_after_a_long_one() {
+    for (denied_seconds, expected) in [(10, None), (60, Some(ErrorKind::Refused))] {
+        let c = Cluster::new().await;
+        let node = Identity::new("system:node:n1").group("system:nodes");
+        let (node, stranger) = (c.api.client(node), c.api.client(Identity::new("stranger")));
+        let env = c.env.clone();
+        let until = env.now() + Duration::from_secs(denied_seconds);
+        let service = tower::service_fn(move |request| {
+            let client = if env.now() < until { &stranger } else { &node }.clone();
+            async move { client.send(request).await }
+        });
+        let runtime = Arc::new(Simulated::new(c.env.node("runtime", None)));
+        let client = Client::new(service, "default");
+        let builder = Kubelet::builder(c.env.node("n1", None), client, runtime);
+        let started = builder.node_name("n1").start().await;
+        assert_eq!(started.err().map(|e| e.kind), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn volumes_are_closed_to_other_users_of_the_node() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let pods = root.path().join("pods");
+    fs::create_dir(&pods).unwrap();
+    fs::set_permissions(&pods, fs::Permissions::from_mode(0o755)).unwrap();
+    let _kubelet = c.node("n1").root_dir(root.path()).start().await.unwrap();
+    let mode = fs::metadata(pods).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o700);
+}
+
+#[tokio::test(start_paused = true)]
+async fn released_claim_or_volume_with_a_restricting_mount_option_is_not_mounted() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let _kubelet = c.node("n1").root_dir(root.path()).start().await.unwrap();
+    let claims = Api::<PersistentVolumeClaim>::namespaced(c.admin.clone(), "ns");
+    let (size, modes) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
+    let anywhere = json!([{"key": "kubernetes.io/hostname", "operator": "Exists"}]);
+    for (name, option, finalizer, fault) in [
+        ("protected", "noatime", "kubernetes.io/pvc-protection", None),
+        (
+            "released",
+            "noatime",
+            "example.com/other",
+            Some("ns/released is being deleted"),
+        ),
+        (
+            "noexec",
+            "rw,noexec",
+            "kubernetes.io/pvc-protection",
+            Some("\"noexec\" in the mountOptions"),
+        ),
+    ] {
+        let spec =
+            json!({"accessModes": modes, "resources": {"requests": size}, "volumeName": name});
+        let claim = json!({"metadata": {"name": name, "finalizers": [finalizer]}, "spec": spec});
+        let uid = c.create(claims.clone(), claim).await.metadata.uid;
+        let volume = json!({"metadata": {"name": name}, "spec": {
+            "accessModes": modes, "capacity": size, "local": {"path": root.path()},
+            "mountOptions": [option], "claimRef": {"namespace": "ns", "name": name, "uid": uid},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": anywhere}]}}
+        }});
+        c.create(Api::<PersistentVolume>::all(c.admin.clone()), volume)
+            .await;
+        claims.delete(name, &DeleteParams::default()).await.unwrap();
+        // Admission has added the protection to each claim.
+        let kept = Patch::Merge(json!({"metadata": {"finalizers": [finalizer]}}));
+        claims
+            .patch(name, &PatchParams::default(), &kept)
+            .await
+            .unwrap();
+        let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": name}});
+        c.start_pod(name, json!({"volumes": [volume]}), json!({}))
+            .await;
+        c.after(10).await;
+        let events = c.events().await;
+        let phase = fault.map_or("Running", |_| "Pending");
+        assert_eq!(c.outcome(name).await, phase, "{events}");
+        assert!(fault.is_none_or(|fault| events.contains(fault)), "{events}");
+    }
 }

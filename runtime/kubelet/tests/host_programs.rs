@@ -47,6 +47,9 @@ fn main() {
         ("only the API server is authorized", |n| {
             Box::pin(authorization(n))
         }),
+        ("serve_only holds when it is called before serve", |n| {
+            Box::pin(other_user(n))
+        }),
         ("a restarted agent adopts running containers", |n| {
             Box::pin(adopt(n))
         }),
@@ -92,6 +95,8 @@ struct Node {
     kubelet: Option<Kubelet>,
     runtime: ProcessRuntime,
     dir: PathBuf,
+    /// The user that the next agent authorizes in place of the API server.
+    only_user: Option<&'static str>,
 }
 
 /// The timeout of every wait. It is generous because the machine may be busy.
@@ -127,6 +132,7 @@ impl Node {
             kubelet: None,
             runtime,
             dir: dir.to_owned(),
+            only_user: None,
         };
         node.agent().await;
         node
@@ -149,7 +155,11 @@ impl Node {
         let identity = Identity::new("system:node:n1").group("system:nodes");
         let client = self.api.client(identity);
         let runtime = Arc::new(self.runtime.clone());
-        let kubelet = Kubelet::builder(self.env.clone(), client, runtime)
+        let mut builder = Kubelet::builder(self.env.clone(), client, runtime);
+        if let Some(user) = self.only_user {
+            builder = builder.serve_only([user.to_owned()]);
+        }
+        let kubelet = builder
             .node_name("n1")
             .root_dir(self.dir.join("kubelet"))
             .serve(listener, tls)
@@ -341,8 +351,18 @@ async fn forward(node: Node) -> Node {
 }
 
 async fn authorization(node: Node) -> Node {
+    check_users(node, API_SERVER_USER, "admin").await
+}
+
+async fn other_user(mut node: Node) -> Node {
+    node.only_user = Some("admin");
+    node.agent().await;
+    check_users(node, "admin", API_SERVER_USER).await
+}
+
+async fn check_users(node: Node, allowed: &str, denied: &str) -> Node {
     let port = node.kubelet.as_ref().unwrap().port().unwrap();
-    for (user, code) in [(API_SERVER_USER, "200 OK"), ("admin", "401 Unauthorized")] {
+    for (user, code) in [(allowed, "200 OK"), (denied, "401 Unauthorized")] {
         let tls = client_tls(&node.env, &node.authority, user);
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let name = "127.0.0.1".try_into().unwrap();
