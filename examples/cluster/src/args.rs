@@ -256,6 +256,9 @@ pub(crate) struct Node {
     /// Allow pods to run host programs (`image: host:/path`)
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = true, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) host_programs: bool,
+    /// Port of the kubelet API, which the API server calls for logs and exec; 0 picks a free port
+    #[arg(long, value_name = "PORT", default_value_t = 0)]
+    pub(crate) kubelet_port: u16,
     /// Maximum number of pods on this node
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max_pods: u32,

@@ -12,6 +12,7 @@ use crate::{
 use k8s_openapi::api::core::v1::Taint;
 use kube::Client;
 use luthier::{
+    core::error_chain,
     env::Env,
     kube::Informers,
     kubelet::Kubelet,
@@ -104,11 +105,12 @@ impl RunningNode {
             } else {
                 [0; 16].into()
             };
-            let listener = TcpListener::bind((any, 0))
+            let port = args.kubelet_port;
+            let listener = TcpListener::bind((any, port))
                 .await
-                .map_err(|e| format!("cannot bind the kubelet's port: {e}"))?;
+                .map_err(|e| format!("cannot bind the kubelet's port {port}: {e}"))?;
             let tls = pki::server_config(env, &access.serving, &access.authority_pem)
-                .map_err(|e| e.to_string())?;
+                .map_err(|e| error_chain(&e))?;
             let builder = Kubelet::builder(env.clone(), access.client.clone(), runtime)
                 .node_name(&identity.name)
                 .addresses([identity.address])
@@ -119,7 +121,7 @@ impl RunningNode {
                 .allowed_unsafe_sysctls(args.allowed_unsafe_sysctls.clone())
                 .serve(listener, tls);
             let builder = network.configure(builder);
-            builder.start().await.map_err(|e| e.to_string())
+            builder.start().await.map_err(|e| error_chain(&e))
         };
         let kubelet = match kubelet.await {
             Ok(kubelet) => kubelet,
@@ -162,7 +164,9 @@ async fn runtime(
     let process = ProcessOptions::new(data.run_dir()?)
         .with_pod_network(network.attaches_pods())
         .with_deny_host_programs(!args.host_programs);
-    let failed = |e: luthier_runtime::Error| format!("cannot start the container runtime: {e}");
+    let failed = |e: luthier_runtime::Error| {
+        format!("cannot start the container runtime: {}", error_chain(&e))
+    };
     let kind = args.runtime.unwrap_or(if root {
         RuntimeKind::Oci
     } else {

@@ -71,6 +71,47 @@ fn kubectl_1_32_drives_containers() {
     }
 }
 
+#[test]
+fn node_flags_reach_the_kubelet() {
+    let Some(sandbox) = Sandbox::new() else {
+        return;
+    };
+    let port = sandbox.port(1);
+    let _up = sandbox.up(&[
+        "--host-programs=false",
+        "--max-pods=7",
+        "--allowed-unsafe-sysctls=kernel.sem,kernel.msg*",
+        &format!("--kubelet-port={port}"),
+    ]);
+    let fields = "{.status.allocatable.pods} {.status.daemonEndpoints.kubeletEndpoint.Port}";
+    let node = sandbox.sh(&format!(
+        "kubectl get $(kubectl get nodes -o name) -o jsonpath='{fields}'"
+    ));
+    assert_eq!(node, format!("7 {port}"));
+    sandbox.sh("until kubectl get serviceaccount default; do sleep 0.1; done");
+    // Sysctls are checked first, so only a pod with allowed ones is rejected for its image.
+    for (name, expected) in [
+        ("shmmax", "not allowlisted"),
+        ("msgmax", "host programs are turned off"),
+    ] {
+        let pod = format!(
+            "
+apiVersion: v1
+kind: Pod
+metadata: {{ name: {name} }}
+spec:
+  securityContext: {{ sysctls: [{{ name: kernel.{name}, value: '4096' }}] }}
+  containers: [{{ name: main, image: 'host:/bin/true' }}]
+"
+        );
+        sandbox.file("pod.yaml", pod);
+        sandbox.sh("kubectl create -f pod.yaml");
+        sandbox.sh("kubectl wait -f pod.yaml --for=jsonpath={.status.phase}=Failed --timeout 120s");
+        let message = sandbox.sh("kubectl get -f pod.yaml -o jsonpath={.status.message}");
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
 pub(crate) fn drive(sandbox: &Sandbox, kubectl: &str, image: &str) {
     sandbox.use_kubectl(kubectl);
     sandbox.file("web.yaml", WEB.replace("IMAGE", image));
