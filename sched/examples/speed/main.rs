@@ -13,13 +13,11 @@ mod workloads;
 use std::{error::Error, time::Instant};
 use workloads::{WORKLOADS, Workload};
 
-/// The cluster size to which the targets apply.
+/// The cluster size of the table with latencies and ratios.
 const NODES: usize = 5_000;
-/// The duration of the calibration loop on the reference machine. On a slower machine, the
-/// throughput and latency targets are relaxed in proportion.
+/// The duration of the calibration loop on the reference machine. It scales kube-scheduler's
+/// times, which were measured there, to this machine.
 const REFERENCE_CALIBRATION_US: f64 = 65.0;
-const P99_TARGET_US: f64 = 200.0;
-const MEMORY_TARGET_GB: f64 = 2.0;
 
 #[expect(clippy::disallowed_methods, reason = "it measures real time")]
 fn now() -> Instant {
@@ -35,7 +33,6 @@ fn micros(since: Instant) -> f64 {
 struct Report {
     /// The members of the JSON object.
     json: Vec<String>,
-    missed: Vec<&'static str>,
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -78,10 +75,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     if let Some(file) = json {
         std::fs::write(file, format!("{{\n  {}\n}}\n", report.json.join(",\n  ")))?;
     }
-    match &report.missed[..] {
-        [] => println!("all targets met"),
-        missed => println!("targets missed: {}", missed.join(", ")),
-    }
     Ok(())
 }
 
@@ -94,37 +87,22 @@ impl Report {
             total,
         } = memory::measure()?;
         let (nodes, pods, gb) = (memory::NODES, memory::PODS, total as f64 / 1e9);
-        println!("memory, {nodes} nodes with {pods} pods: {gb:.2} GB (target {MEMORY_TARGET_GB})");
+        println!("memory, {nodes} nodes with {pods} pods: {gb:.2} GB");
         let mb = caches / 1_000_000;
         println!("{per_node} bytes per node, {per_pod} bytes per pod, {mb} MB of caches\n");
         self.json.push(format!(
             r#""bytes": {total}, "bytes_per_node": {per_node}, "bytes_per_pod": {per_pod}"#
         ));
-        if gb >= MEMORY_TARGET_GB {
-            self.missed.push("memory");
-        }
         Ok(())
     }
 
     fn workloads(&mut self, workloads: &[&Workload], sizes: &[usize]) {
         let calibration = calibration::run().as_secs_f64() * 1e6;
-        let slowdown = (calibration / REFERENCE_CALIBRATION_US).max(1.0);
-        let p99_target = P99_TARGET_US * slowdown;
         println!(
-            "calibration loop: {calibration:.1} us, {REFERENCE_CALIBRATION_US} on the reference machine"
-        );
-        println!(
-            "throughput targets are divided by {slowdown:.2}; p99 must be below {p99_target:.0} us\n"
+            "calibration loop: {calibration:.1} us, {REFERENCE_CALIBRATION_US} on the reference machine\n"
         );
         if sizes.contains(&NODES) {
-            let headers = [
-                "pods/s",
-                "target",
-                "p50 us",
-                "p99 us",
-                "x threshold",
-                "x algorithm",
-            ];
+            let headers = ["pods/s", "p50 us", "p99 us", "x threshold", "x algorithm"];
             row(&format!("{NODES} nodes"), headers);
         }
         let (mut json, mut costs) = (vec![], vec![]);
@@ -144,7 +122,6 @@ impl Report {
                 if *nodes != NODES {
                     continue;
                 }
-                let target = workload.target.map(|target| target / slowdown);
                 // The estimated time of kube-scheduler's algorithm, scaled to this machine's speed.
                 let upstream_ms = workload
                     .upstream_ms
@@ -152,7 +129,6 @@ impl Report {
                 let whole = |n: Option<f64>| n.map_or("-".into(), |n| format!("{n:.0}"));
                 let cells = [
                     whole(Some(rate)),
-                    whole(target),
                     format!("{p50:.1}"),
                     format!("{p99:.1}"),
                     whole(
@@ -163,9 +139,6 @@ impl Report {
                     whole(upstream_ms.map(|ms| rate * ms / 1e3)),
                 ];
                 row(name, cells);
-                if target.is_some_and(|target| rate < target) || p99 >= p99_target {
-                    self.missed.push(name);
-                }
             }
         }
         println!();

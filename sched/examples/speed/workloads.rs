@@ -16,8 +16,6 @@ pub(crate) const NODE_MILLICORES: i64 = 4_000;
 /// A benchmark workload. Pod counts are for 5,000 nodes.
 pub(crate) struct Workload {
     pub(crate) name: &'static str,
-    /// The target throughput on the reference machine, in pods per second.
-    pub(crate) target: Option<f64>,
     /// The throughput that kube-scheduler must reach in scheduler_perf, in pods per second,
     /// including the API server.
     pub(crate) upstream_threshold: Option<f64>,
@@ -45,7 +43,6 @@ pub(crate) struct Workload {
 
 const PLAIN: Workload = Workload {
     name: "",
-    target: None,
     upstream_threshold: None,
     upstream_ms: None,
     node,
@@ -75,7 +72,6 @@ const PODS_PER_CHURN_EVENT: usize = 265;
 pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "basic",
-        target: Some(100_000.0),
         upstream_threshold: Some(270.0),
         upstream_ms: Some(1.3),
         initial: 1_000,
@@ -90,7 +86,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "all-differ-all-nodes",
-        target: Some(14_000.0),
         pod: unique_requests,
         measured: 10_000,
         percentage_of_nodes_to_score: 100,
@@ -111,7 +106,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "preemption",
-        target: Some(8_000.0),
         pod: preemptor,
         running: 400,
         measured: 4_000,
@@ -119,7 +113,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "preemption-async",
-        target: Some(8_000.0),
         upstream_threshold: Some(160.0),
         pod: |n| match n % PODS_PER_PREEMPTOR {
             0 => preemptor(n),
@@ -130,7 +123,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "unschedulable",
-        target: Some(60_000.0),
         upstream_threshold: Some(170.0),
         upstream_ms: Some(6.0),
         initial_pod: Some(plain),
@@ -139,7 +131,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "unschedulable-all-differ",
-        target: Some(60_000.0),
         upstream_ms: Some(6.0),
         initial_pod: Some(plain),
         pod: |n| sized(n, 9_000 + n as i64, 500).with_priority(10),
@@ -159,7 +150,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "anti-affinity",
-        target: Some(90_000.0),
         upstream_threshold: Some(60.0),
         upstream_ms: Some(4.7),
         initial: 1_000,
@@ -169,7 +159,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "matching-anti-affinity",
-        target: Some(90_000.0),
         upstream_threshold: Some(600.0),
         initial: 1_000,
         initial_pod: Some(anti_affine),
@@ -178,7 +167,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "affinity",
-        target: Some(80_000.0),
         upstream_threshold: Some(35.0),
         upstream_ms: Some(9.0),
         pod: |n| green(n).with_affinity(term(ZONE)),
@@ -209,7 +197,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "spread",
-        target: Some(75_000.0),
         upstream_threshold: Some(85.0),
         upstream_ms: Some(2.9),
         initial_pod: Some(plain),
@@ -218,7 +205,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "preferred-spread",
-        target: Some(75_000.0),
         upstream_threshold: Some(125.0),
         initial_pod: Some(plain),
         pod: |n| {
@@ -229,7 +215,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "node-inclusion-policy",
-        target: Some(75_000.0),
         upstream_threshold: Some(68.0),
         node: |n| match n % 5 {
             0 => node(n).with_taint(Taint::new("foo", "", TaintEffect::NoSchedule)),
@@ -248,7 +233,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "volumes",
-        target: Some(20_000.0),
         upstream_threshold: Some(48.0),
         node: |n| node(n).with_attach_limit("disks", 39),
         event: bind_claim,

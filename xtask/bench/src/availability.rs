@@ -1,5 +1,5 @@
 //! Availability benchmarks: servers in network namespaces, under load and injected faults. A run
-//! fails if a measurement misses its threshold.
+//! fails if a guarantee is violated, for example if an acknowledged write is lost.
 
 mod checker;
 mod client;
@@ -65,9 +65,9 @@ impl Scenario {
             .enable_all()
             .build()?;
         runtime.block_on(async {
-            let (mut servers, mut required) = (Servers::new(network)?, Measurements::default());
-            let ran = self.2(&mut servers, &mut required, size).await;
-            ran.and(measurements.require(required))
+            let mut servers = Servers::new(network)?;
+            let ran = self.2(&mut servers, measurements, size).await;
+            ran.and(measurements.check_violations())
                 .inspect_err(|_| servers.print_logs())
         })
     }

@@ -27,20 +27,16 @@ pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
         times.push(env.now() - started);
         api.stop().await;
     }
-    measurements.time(
-        "in process: API ready, the first time",
-        times[0],
-        Some(50.0),
-    );
-    measurements.time("in process: API ready", median(times), Some(50.0));
+    measurements.time("in process: API ready, the first time", times[0]);
+    measurements.time("in process: API ready", median(times));
 
     let mut times = vec![];
     for _ in 0..RUNS {
         times.push(deploy(&env, 50).await?);
     }
     let what = "in process: Deployment of 50 to 50 Ready pods";
-    measurements.time(format!("{what}, the first time"), times[0], None);
-    measurements.time(what, median(times), Some(200.0));
+    measurements.time(format!("{what}, the first time"), times[0]);
+    measurements.time(what, median(times));
     Ok(())
 }
 

@@ -1,5 +1,4 @@
-//! `cargo xtask bench`: runs benchmarks in a release build, and prints each measurement with its
-//! threshold, if it has one.
+//! `cargo xtask bench`: runs benchmarks in a release build, and prints each measurement.
 
 mod availability;
 mod inprocess;
@@ -113,7 +112,7 @@ fn main() -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     let mut ended = |name: &str, outcome: Outcome| {
         if let Err(why) = outcome {
-            eprintln!("{name}: {why}");
+            eprintln!("{name}: {}", luthier::core::error_chain(&*why));
             code = ExitCode::FAILURE;
         }
     };
@@ -144,4 +143,21 @@ fn main() -> ExitCode {
         );
     }
     code
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bench_commands_in_the_manual_parse() {
+        let mut commands = luthier_lab::manual::invocations("cargo xtask bench");
+        // xtask passes these two to other programs.
+        let is_standalone = |name: &String| name == "sched" || name == "store";
+        commands.retain(|command| !command.words.first().is_some_and(is_standalone));
+        assert!(!commands.is_empty());
+        for command in commands {
+            Args::try_parse_from([vec![String::new()], command.words].concat()).unwrap();
+        }
+    }
 }

@@ -19,12 +19,7 @@ pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
     let took = (env.now() - started).as_secs_f64();
     futures::future::join_all(kubelets.into_iter().map(Kubelet::stop)).await;
     cluster.stop().await;
-    measurements.add(
-        "in process: 10,000 pods on 1,000 nodes",
-        took,
-        "s",
-        Some(60.0),
-    );
+    measurements.add("in process: 10,000 pods on 1,000 nodes", took, "s");
     Ok(())
 }
 

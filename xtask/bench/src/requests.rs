@@ -48,7 +48,7 @@ pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
             return Err("the list is incomplete".into());
         }
     }
-    measurements.time("HTTPS: list of 20,000 pods", median(times), None);
+    measurements.time("HTTPS: list of 20,000 pods", median(times));
     watchers(measurements, &env, &client).await?;
     up.end()
 }
@@ -85,11 +85,7 @@ async fn writes(measurements: &mut Measurements, env: &Env, how: &str, client: &
     let started = env.now();
     create(client, 0..WRITES).await?;
     let created = env.now();
-    measurements.rate(
-        format!("{how}: pods created"),
-        rate(created - started),
-        None,
-    );
+    measurements.rate(format!("{how}: pods created"), rate(created - started));
     let pods = Api::<Pod>::default_namespaced(client.clone());
     let patch = Patch::Merge(json!({ "metadata": { "annotations": { "seen": "yes" } } }));
     let each = stream::iter((0..WRITES).map(Ok));
@@ -102,11 +98,7 @@ async fn writes(measurements: &mut Measurements, env: &Env, how: &str, client: &
         }
     })
     .await?;
-    measurements.rate(
-        format!("{how}: pods updated"),
-        rate(env.now() - created),
-        None,
-    );
+    measurements.rate(format!("{how}: pods updated"), rate(env.now() - created));
     Ok(())
 }
 
@@ -139,6 +131,6 @@ async fn watchers(measurements: &mut Measurements, env: &Env, client: &Client) -
             .await??;
         times.push(env.now() - started);
     }
-    measurements.time("HTTPS: one event to 500 watchers", median(times), None);
+    measurements.time("HTTPS: one event to 500 watchers", median(times));
     Ok(())
 }

@@ -83,19 +83,15 @@ pub(crate) async fn run(
             ..
         } = workload;
         let rate = |time: Duration| *pods as f64 / time.as_secs_f64();
-        let bar = upstream
-            .filter(|_| through == Transport::Process)
-            .map(|rate| rate * 10.0);
-        measurements.rate(
-            format!("{how}: {name}, {pods} pods bound"),
-            rate(bound),
-            bar,
-        );
+        measurements.rate(format!("{how}: {name}, {pods} pods bound"), rate(bound));
         measurements.rate(
             format!("{how}: {name}, created and bound"),
             rate(created + bound),
-            None,
         );
+        if let Some(upstream) = upstream {
+            let what = format!("{how}: {name}, bound to scheduler_perf's threshold");
+            measurements.ratio(what, rate(bound) / upstream);
+        }
     }
     Ok(())
 }

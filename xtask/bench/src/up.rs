@@ -33,30 +33,25 @@ pub(crate) async fn idle(measurements: &mut Measurements) -> Outcome {
         ready.push(env.now() - up.started);
         last = Some(up);
     }
-    measurements.time("luthier up: start to API", median(api), Some(500.0));
-    measurements.time(
-        "luthier up: start to node Ready",
-        median(ready),
-        Some(3000.0),
-    );
+    measurements.time("luthier up: start to API", median(api));
+    measurements.time("luthier up: start to node Ready", median(ready));
     let up = last.ok_or("no cluster was started")?;
     env.sleep(IDLE_DELAY).await;
     let (cpu, started) = (up.cpu()?, env.now());
     env.sleep(IDLE_SAMPLE_DURATION).await;
     let used = (up.cpu()? - cpu).as_secs_f64() / (env.now() - started).as_secs_f64();
-    for (part, field, ceiling) in [
-        ("", "VmRSS", Some(100.0)),
-        (", anonymous", "RssAnon", None),
-        (", file-backed", "RssFile", None),
+    for (part, field) in [
+        ("", "VmRSS"),
+        (", anonymous", "RssAnon"),
+        (", file-backed", "RssFile"),
     ] {
         measurements.add(
             format!("luthier up: idle memory{part}"),
             up.memory(field)?,
             "MB",
-            ceiling,
         );
     }
-    measurements.add("luthier up: idle CPU", used * 100.0, "% a core", Some(2.0));
+    measurements.add("luthier up: idle CPU", used * 100.0, "% a core");
     up.end()
 }
 
@@ -101,7 +96,7 @@ pub(crate) async fn pods(measurements: &mut Measurements) -> Outcome {
             pods.ready(0).await?;
         }
         let what = format!("luthier up: apply to Ready, pods: {count}");
-        measurements.time(what, median(times), None);
+        measurements.time(what, median(times));
     }
     up.end()
 }

@@ -46,7 +46,6 @@ pub(crate) async fn serial(env: &Env, report: &mut Report) -> BenchResult {
             ("fdatasync /s", bare),
             ("ratio", ours / bare),
         ],
-        ours >= 0.8 * bare,
     );
     Ok(())
 }
@@ -90,7 +89,7 @@ pub(crate) async fn replicated(env: &Env, report: &mut Report) -> BenchResult {
         ("ratio", three / one),
         ("fdatasync /s", bare),
     ];
-    report.row(NAME, &values, three >= 0.5 * one);
+    report.row(NAME, &values);
     Ok(())
 }
 

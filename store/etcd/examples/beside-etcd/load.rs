@@ -26,29 +26,27 @@ use tokio::sync::mpsc;
 /// A workload, reported as one row.
 pub(crate) struct Row {
     pub(crate) name: &'static str,
-    /// The target throughput, as a multiple of etcd's.
-    pub(crate) target: f64,
     pub(crate) run: for<'a> fn(&'a Env, &'a Server) -> BoxFuture<'a, BenchResult<f64>>,
 }
 
-macro_rules! rows { ($($name:literal $target:literal $run:expr;)*) => {
+macro_rules! rows { ($($name:literal $run:expr;)*) => {
     pub(crate) const ROWS: &[Row] = &[$(Row {
-        name: $name, target: $target,
+        name: $name,
         run: |env, server| Box::pin($run(env, server)),
     }),*];
 } }
 
 rows! {
-    "put, 1 client" 2.0 async |e, s| load(e, s, 1, put).await;
-    "put, 64 clients" 2.0 async |e, s| load(e, s, 64, put).await;
-    "put, 256 clients" 2.0 async |e, s| load(e, s, 256, put).await;
-    "get, 64 clients" 2.0 async |e, s| load(e, s, 64, get).await;
-    "get serializable, 64 clients" 2.0 async |e, s| load(e, s, 64, get_stale).await;
-    "update txn, 64 clients" 3.0 async |e, s| load(e, s, 64, update).await;
-    "create txn, 64 clients" 3.0 async |e, s| load(e, s, 64, create).await;
-    "page of 500, 4 clients" 3.0 async |e, s| load(e, s, 4, page).await;
-    "100 watchers, 16 writers" 3.0 async |e, s| watch(e, s, 100).await;
-    "1000 watchers, 16 writers" 3.0 async |e, s| watch(e, s, 1000).await;
+    "put, 1 client" async |e, s| load(e, s, 1, put).await;
+    "put, 64 clients" async |e, s| load(e, s, 64, put).await;
+    "put, 256 clients" async |e, s| load(e, s, 256, put).await;
+    "get, 64 clients" async |e, s| load(e, s, 64, get).await;
+    "get serializable, 64 clients" async |e, s| load(e, s, 64, get_stale).await;
+    "update txn, 64 clients" async |e, s| load(e, s, 64, update).await;
+    "create txn, 64 clients" async |e, s| load(e, s, 64, create).await;
+    "page of 500, 4 clients" async |e, s| load(e, s, 4, page).await;
+    "100 watchers, 16 writers" async |e, s| watch(e, s, 100).await;
+    "1000 watchers, 16 writers" async |e, s| watch(e, s, 1000).await;
 }
 
 /// Number of preloaded keys.

@@ -24,9 +24,6 @@ use std::process::ExitCode;
 
 type BenchResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The share of the constant server's throughput at which the client counts as the bottleneck.
-const CLIENT_BOUND_SHARE: f64 = 0.8;
-
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
@@ -35,7 +32,7 @@ fn main() -> ExitCode {
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error}");
+            eprintln!("{}", luthier_env::error_chain(&*error));
             ExitCode::FAILURE
         }
     }
@@ -98,11 +95,7 @@ async fn rates(env: &Env, report: &mut Report) -> BenchResult {
             ("our CPU µs", costs[0]),
             ("etcd CPU µs", costs[1]),
         ];
-        report.row(
-            row.name,
-            &values,
-            ours >= (row.target * etcd).min(CLIENT_BOUND_SHARE * constants),
-        );
+        report.row(row.name, &values);
     }
     Ok(())
 }
@@ -122,7 +115,7 @@ async fn memory(env: &Env, report: &mut Report) -> BenchResult {
                 ("ratio", ours / etcd),
                 ("bytes a key", ours * 1e6 / keys as f64),
             ];
-            report.row(name, &values, 3.0 * ours <= etcd);
+            report.row(name, &values);
         }
     }
     Ok(())

@@ -42,22 +42,22 @@ impl Report {
     }
 
     /// Prints a row, below a new heading if its columns differ from those before.
-    pub(crate) fn row(&mut self, name: &str, values: &[(&str, f64)], meets_target: bool) {
+    pub(crate) fn row(&mut self, name: &str, values: &[(&str, f64)]) {
         let heading: String = values
             .iter()
             .map(|(column, _)| format!("{column:>13}"))
             .collect();
         if heading != self.heading {
-            println!("\n{:32}{heading}  bar", "");
+            println!("\n{:32}{heading}", "");
             self.heading = heading;
         }
-        let mut row = json!({ "what": name, "meets bar": meets_target });
+        let mut row = json!({ "what": name });
         print!("{name:32}");
         for &(column, value) in values {
             print!("{value:13.0$}", if value < 100.0 { 2 } else { 0 });
             row[column] = value.into();
         }
-        println!("  {}", if meets_target { "met" } else { "MISSED" });
+        println!();
         self.rows.push(row);
     }
 

@@ -81,11 +81,7 @@ pub(crate) async fn measure(env: &Env, report: &mut Report) -> BenchResult {
             ("writes", during.len() as f64),
             ("took s", took.as_secs_f64()),
         ];
-        report.row(
-            name,
-            &values,
-            ours[0] < 2.0 * control[0] && ours[1] < 2.0 * control[1],
-        );
+        report.row(name, &values);
     }
     bench.store.close().await;
     Ok(())

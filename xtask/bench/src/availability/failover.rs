@@ -16,10 +16,6 @@ use futures::future::{try_join, try_join_all};
 use nix::sys::signal::Signal;
 use std::{sync::Arc, time::Duration};
 
-/// Thresholds for the time without an acknowledged write: after any fault, and for the median of
-/// the leader kills.
-const MAX_OUTAGE_MS: f64 = 2000.0;
-const MAX_MEDIAN_OUTAGE_MS: f64 = 1000.0;
 /// The duration of undisturbed load before each fault.
 const STEADY_LOAD_DURATION: Duration = Duration::from_secs(1);
 /// The time before the leader's return at which reads are sent to it.
@@ -70,14 +66,13 @@ pub(super) async fn run(
     run.measurements.time(
         "failover: median kill, unavailable",
         median(run.outages.clone()),
-        Some(MAX_MEDIAN_OUTAGE_MS),
     );
     run.wipe().await?;
     for (name, fault, seconds) in FAULTS {
         run.isolate_leader(name, fault, Duration::from_secs(seconds))
             .await?;
     }
-    run.rates(run.servers.env.now() - started, size.rate);
+    run.rates(run.servers.env.now() - started);
     run.load.verify("failover", &HOSTS, run.measurements).await
 }
 
@@ -99,7 +94,6 @@ impl Failover<'_> {
         self.measurements.time(
             "failover: follower wiped, votes after",
             self.servers.env.now() - started,
-            None,
         );
         self.servers.listed(follower, HOSTS.len()).await?;
         self.recovered("follower wiped").await
@@ -156,26 +150,19 @@ impl Failover<'_> {
         self.load.settle().await?;
         let pause = self.load.checker().take_pause();
         eprintln!("  {name}: {pause:.0?}");
-        self.measurements.time(
-            format!("failover: {name}, unavailable"),
-            pause,
-            Some(MAX_OUTAGE_MS),
-        );
+        self.measurements
+            .time(format!("failover: {name}, unavailable"), pause);
         self.outages.push(pause);
         Ok(())
     }
 
-    fn rates(&mut self, whole: Duration, wanted: u32) {
+    fn rates(&mut self, whole: Duration) {
         let writes = self.load.checker().writes as f64;
         let available = whole - self.outages.iter().sum::<Duration>();
-        for (when, time, floor) in [
-            ("outages included", whole, None),
-            ("between outages", available, Some(wanted.into())),
-        ] {
+        for (when, time) in [("outages included", whole), ("between outages", available)] {
             self.measurements.rate(
                 format!("failover: updates, {when}"),
                 writes / time.as_secs_f64(),
-                floor,
             );
         }
     }

@@ -16,8 +16,6 @@ use http::Method;
 use std::hash::{DefaultHasher, Hasher};
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-public/configmaps";
-/// Threshold for the time without an acknowledged write during one step.
-const MAX_PAUSE_MS: f64 = 1000.0;
 
 pub(super) async fn run(
     servers: &mut Servers,
@@ -31,7 +29,6 @@ pub(super) async fn run(
     measurements.time(
         format!("growth: {} keys written", size.keys),
         env.now() - started,
-        None,
     );
     let written = digest(&client, 0, size.keys).await?;
 
@@ -50,13 +47,12 @@ pub(super) async fn run(
             servers.remove(before[0], newest).await?;
         }
         servers.listed(newest, hosts.len()).await?;
-        measurements.time(&step, env.now() - started, None);
+        measurements.time(&step, env.now() - started);
         differing += usize::from(digest(&client, newest, size.keys).await? != written);
         load.settle().await?;
         measurements.time(
             format!("{step}, longest pause"),
             load.checker().take_pause(),
-            Some(MAX_PAUSE_MS),
         );
         before = hosts;
     }

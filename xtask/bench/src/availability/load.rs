@@ -162,7 +162,6 @@ impl Load {
             format!("{name}: writes acknowledged"),
             checker.writes as f64,
             "",
-            None,
         );
         measurements.violations(format!("{name}: writes lost"), checker.lost + missing);
         measurements.violations(format!("{name}: gaps in watches"), checker.gaps);

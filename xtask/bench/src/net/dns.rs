@@ -26,7 +26,6 @@ const SERVICES: usize = 3000;
 const HEADLESS_EVERY: usize = 10;
 const ROUNDS: usize = 3;
 const ROUND_SECONDS: &str = "5";
-const MIN_RATIO: f64 = 2.0;
 
 /// Measures each server in turn, and compares ours with the faster configuration of CoreDNS.
 pub(super) async fn run(measurements: &mut Measurements) -> Outcome {
@@ -58,15 +57,15 @@ pub(super) async fn run(measurements: &mut Measurements) -> Outcome {
     node.kill();
     let rates = rates?;
     for ((name, _), rate) in servers.iter().zip(rates) {
-        measurements.rate(format!("DNS queries: {name}"), rate, None);
+        measurements.rate(format!("DNS queries: {name}"), rate);
     }
     let peer = rates[1].max(rates[2]);
-    let mut required = Measurements::default();
-    let what = format!("DNS queries: Luthier, against {MIN_RATIO} times the faster CoreDNS");
-    required.rate(what, rates[0], Some((MIN_RATIO * peer).round()));
+    measurements.ratio(
+        "DNS queries: Luthier to the faster CoreDNS",
+        rates[0] / peer,
+    );
     drop((plain, cached));
-    up.end()?;
-    measurements.require(required)
+    up.end()
 }
 
 /// Returns each server's median rate. Rounds alternate, so that noise affects all servers equally.

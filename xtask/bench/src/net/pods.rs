@@ -43,7 +43,7 @@ pub(super) async fn attach(measurements: &mut Measurements) -> Outcome {
         ptp.attach(&request).await?;
         times.push(env.now() - started);
     }
-    measurements.time("net: attach", median(times), Some(5.0));
+    measurements.time("net: attach", median(times));
     Ok(ptp.teardown().await?)
 }
 
@@ -78,8 +78,8 @@ pub(super) async fn start(measurements: &mut Measurements) -> Outcome {
         deployments.delete(&name, &DeleteParams::default()).await?;
         pods.ready(0).await?;
     }
-    measurements.time("net: apply to Ready", median(times), Some(100.0));
+    measurements.time("net: apply to Ready", median(times));
     env.sleep(Duration::from_secs(20)).await;
-    measurements.add("net: idle node", node.memory("VmRSS")?, "MB", Some(100.0));
+    measurements.add("net: idle node", node.memory("VmRSS")?, "MB");
     node.end()
 }

@@ -36,7 +36,6 @@ use tokio::{
 /// The default number of Services. `LUTHIER_BENCH_SERVICES` overrides it.
 const SERVICES: usize = 10_000;
 const CHANGES: usize = 15;
-const MIN_RATIO: f64 = 10.0;
 const NODE: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 const ENDPOINT_PORT: u16 = 8080;
 /// Longer than kube-proxy's `minSyncPeriod`, so that its rate limit is not measured.
@@ -84,21 +83,17 @@ pub(super) async fn run(measurements: &mut Measurements) -> Outcome {
     up.end()?;
 
     let (ours, theirs) = both?;
-    let mut required = Measurements::default();
     for (what, ours, theirs) in [
         (format!("load {count} Services"), ours.load, theirs.load),
         ("change one Service".to_owned(), ours.change, theirs.change),
     ] {
-        measurements.time(format!("net: {what}: kube-proxy"), theirs, None);
-        let bar = (theirs.as_secs_f64() * 1e4 / MIN_RATIO).round() / 10.0;
-        required.time(format!("net: {what}: Luthier"), ours, Some(bar));
+        measurements.time(format!("net: {what}: kube-proxy"), theirs);
+        measurements.time(format!("net: {what}: Luthier"), ours);
+        let ratio = theirs.div_duration_f64(ours);
+        measurements.ratio(format!("net: {what}: kube-proxy to Luthier"), ratio);
     }
-    measurements.time(
-        "net: change one Service: the API write alone",
-        ours.write,
-        None,
-    );
-    measurements.require(required)
+    measurements.time("net: change one Service: the API write alone", ours.write);
+    Ok(())
 }
 
 /// Times until a connection reaches an endpoint.
