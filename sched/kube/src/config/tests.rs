@@ -58,3 +58,29 @@ fn parse_rejects_another_kind() {
     let text = "no kind \"Pod\" is registered for version \"v1\"";
     assert_eq!(errors.to_string(), text);
 }
+
+#[test]
+fn device_timeouts_must_be_durations_in_range() {
+    let errors = |args: &str| {
+        let config = format!("{{ name: DynamicResources, args: {{ {args} }} }}");
+        let parsed = parse(&format!("profiles:\n- pluginConfig: [{config}]"));
+        parsed.err().map(|errors| errors.to_string())
+    };
+    for args in [
+        "",
+        "filterTimeout: 0s, bindingTimeout: 1s",
+        "filterTimeout: 1m30s",
+    ] {
+        assert_eq!(errors(args), None, "{args}");
+    }
+    for (field, value, rule) in [
+        ("filterTimeout", "-1ns", "must be zero or positive"),
+        ("filterTimeout", "soon", "time: invalid duration \"soon\""),
+        ("bindingTimeout", "999ms", "must be at least 1 second"),
+        ("bindingTimeout", "-5s", "must be at least 1 second"),
+    ] {
+        let path = format!("profiles[0].pluginConfig[0].args.{field}");
+        let expected = format!("{path}: Invalid value: \"{value}\": {rule}");
+        assert_eq!(errors(&format!("{field}: \"{value}\"")), Some(expected));
+    }
+}

@@ -8,6 +8,7 @@ use super::{
     },
 };
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm};
+use luthier_apimachinery::duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -365,7 +366,23 @@ fn volumes(args: &VolumeArgs, path: &str, errors: &mut ValidationErrors) {
     }
 }
 
-fn devices(_: &DeviceArgs, _: &str, _: &mut ValidationErrors) {}
+fn devices(args: &DeviceArgs, path: &str, errors: &mut ValidationErrors) {
+    let (filter, binding) = (&args.filter_timeout, &args.binding_timeout);
+    for (field, text, min_seconds, rule) in [
+        ("filterTimeout", filter, 0.0, "must be zero or positive"),
+        ("bindingTimeout", binding, 1.0, "must be at least 1 second"),
+    ] {
+        let Some(text) = text.as_deref() else {
+            continue;
+        };
+        let path = format!("{path}.{field}");
+        match duration::parse(text) {
+            Ok(timeout) if timeout.as_secs_f64() >= min_seconds => {}
+            Ok(_) => errors.invalid(&path, text, rule),
+            Err(e) => errors.invalid(&path, text, &e.to_string()),
+        }
+    }
+}
 
 fn extenders(extenders: &[ExtenderFile], errors: &mut ValidationErrors) {
     let mut managed = BTreeSet::new();
