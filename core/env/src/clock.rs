@@ -96,6 +96,11 @@ impl Clock for SystemClock {
         reason = "this type wraps the system clock"
     )]
     fn sleep_until(&self, at: MonotonicTime) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        // A deadline may come from user input, and `Instant` panics on overflow.
+        const MAX_DEADLINE: Duration = Duration::from_secs(1000 * 365 * 24 * 3600);
+        if at.0 > MAX_DEADLINE {
+            return Box::pin(std::future::pending());
+        }
         Box::pin(tokio::time::sleep_until(self.0 + at.0))
     }
 }
