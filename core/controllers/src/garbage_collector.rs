@@ -9,6 +9,7 @@ mod decision;
 mod finalize;
 mod kinds;
 mod owners;
+mod recent;
 mod writes;
 
 use crate::{
@@ -28,8 +29,9 @@ use futures::{
 };
 use kinds::{Kinds, Object};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
-use luthier_kube::{Informers, ObjectKey};
-use owners::AbsentOwners;
+use luthier_kube::{Informers, ObjectKey, Recorder};
+use owners::Coordinates;
+use recent::RecentSet;
 use std::{
     sync::{
         Arc, Mutex,
@@ -63,9 +65,13 @@ type Keys = BoxStream<'static, Vec<Key>>;
 #[derive(Debug)]
 pub(crate) struct GarbageCollector {
     writer: Writer,
+    recorder: Recorder,
     informers: Informers,
     kinds: Kinds,
-    absent: AbsentOwners,
+    /// The owners found absent, so that many dependents cost one request.
+    absent: RecentSet<Coordinates>,
+    /// The UIDs of the dependents that have got the event `OwnerRefInvalidNamespace`.
+    reported: RecentSet<String>,
     finalizing: FinalizationState,
     /// Whether a CustomResourceDefinition has changed since the last discovery.
     definitions_changed: Arc<AtomicBool>,
@@ -118,12 +124,14 @@ impl ControlLoop for GarbageCollector {
 }
 
 impl GarbageCollector {
-    pub(crate) fn new(writer: Writer, informers: Informers) -> Self {
+    pub(crate) fn new(writer: Writer, recorder: Recorder, informers: Informers) -> Self {
         Self {
             writer,
+            recorder,
             informers,
             kinds: Kinds::default(),
-            absent: AbsentOwners::default(),
+            absent: RecentSet::default(),
+            reported: RecentSet::default(),
             finalizing: FinalizationState::default(),
             definitions_changed: Arc::default(),
             unresolved: AtomicUsize::new(0),
@@ -198,6 +206,10 @@ impl GarbageCollector {
         let meta = object.meta();
         if meta.deletion_timestamp.is_some() {
             return Ok(Next::Done);
+        }
+        if let Some(uid) = self.finalizing.missed_orphaning(object) {
+            // This write enqueues the object again if it has other owners.
+            return self.remove_owner(object, uid).await.map(|()| Next::Done);
         }
         let mut owners = vec![];
         for reference in object.owners() {

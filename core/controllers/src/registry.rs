@@ -165,8 +165,8 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             },
         );
     }),
-    ("garbage-collector-controller", |cx, runner, _| {
-        let collector = GarbageCollector::new(cx.writer(), cx.informers.clone());
+    ("garbage-collector-controller", |cx, runner, name| {
+        let collector = GarbageCollector::new(cx.writer(), cx.recorder(name), cx.informers.clone());
         // A round of lists has to outlast the timeouts of several kinds.
         let options = luthier_core::Options::default().with_limit(Duration::from_secs(120));
         runner.add(collector, options.with_workers(20));

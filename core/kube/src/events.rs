@@ -90,7 +90,7 @@ impl Recorder {
         reason: &str,
         note: impl Into<String>,
     ) {
-        self.enqueue(object, "", false, reason, note.into());
+        self.about_kind(object, &(), "", false, reason, note.into());
     }
 
     /// Records a `Warning` event.
@@ -100,7 +100,7 @@ impl Recorder {
         reason: &str,
         note: impl Into<String>,
     ) {
-        self.enqueue(object, "", true, reason, note.into());
+        self.about_kind(object, &(), "", true, reason, note.into());
     }
 
     /// Records an event about a field of an object, such as `spec.containers{web}`.
@@ -112,7 +112,7 @@ impl Recorder {
         reason: &str,
         note: impl Into<String>,
     ) {
-        self.enqueue(object, field, warning, reason, note.into());
+        self.about_kind(object, &(), field, warning, reason, note.into());
     }
 
     /// Returns the number of events dropped because the queue was full.
@@ -120,9 +120,11 @@ impl Recorder {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    fn enqueue<K: Resource<DynamicType = ()>>(
+    /// Like [`about`](Self::about), for an object whose kind is known only at run time.
+    pub fn about_kind<K: Resource>(
         &self,
         object: &K,
+        kind: &K::DynamicType,
         field: &str,
         warning: bool,
         reason: &str,
@@ -136,9 +138,9 @@ impl Recorder {
                 key.namespace
             },
             uid: object.meta().uid.clone().unwrap_or_default(),
-            kind: K::kind(&()).into_owned(),
+            kind: K::kind(kind).into_owned(),
             name: key.name,
-            api_version: K::api_version(&()).into_owned(),
+            api_version: K::api_version(kind).into_owned(),
             version: object.meta().resource_version.clone().unwrap_or_default(),
             field: field.to_owned(),
             warning,

@@ -3,11 +3,14 @@
 //! A cache that is still filling, or that lags behind the owner's, hides dependents. So the
 //! finalizer is removed only after every kind has been listed from the API. One round of lists
 //! serves all the owners of a namespace that were ready when it began.
+//!
+//! A kind that keeps failing is left out, and the orphaning is completed when its objects appear.
 
 use super::{
     GarbageCollector, Key, LAG_INTERVAL,
     decision::{FOREGROUND, ORPHAN, is_orphaning},
     kinds::{Object, is_collected},
+    recent::RecentSet,
 };
 use crate::{
     discovery::{self, ServedKind},
@@ -42,6 +45,8 @@ pub(super) struct FinalizationState {
     ready: Mutex<BTreeMap<String, Owners>>,
     /// The current list failures, by the name of the kind or group version.
     failures: Mutex<BTreeMap<String, ListFailure>>,
+    /// The UID of an orphaning owner, and a kind or group version that its round left out.
+    unlisted: RecentSet<(String, String)>,
 }
 
 #[derive(Debug)]
@@ -195,7 +200,10 @@ impl GarbageCollector {
         if !self.finalizing.gives_up_on(&failed, cx.env.now()) {
             return Ok(None);
         }
-        for uid in owners.keys().filter(|_| !failed.is_empty()) {
+        for (uid, owner) in owners.iter().filter(|_| !failed.is_empty()) {
+            for name in failed.keys().filter(|_| is_orphaning(owner.meta())) {
+                self.finalizing.unlisted.insert((uid.clone(), name.clone()));
+            }
             let cached = self.kinds.dependents(uid).into_iter().map(|(_, d)| d);
             let unlisted = cached.filter(|d| {
                 failed.contains_key(&d.served.name())
@@ -226,6 +234,17 @@ impl GarbageCollector {
 }
 
 impl FinalizationState {
+    /// Returns the UID of an owner that orphaned its dependents while the kind of `object` could
+    /// not be listed.
+    pub(super) fn missed_orphaning<'a>(&self, object: &'a Object) -> Option<&'a str> {
+        let served = &object.served;
+        let mut uids = object.owners().iter().map(|r| r.uid.as_str());
+        uids.find(|uid| {
+            let was_unlisted = |name: String| self.unlisted.contains(&((*uid).to_owned(), name));
+            was_unlisted(served.name()) || was_unlisted(served.resource.api_version.clone())
+        })
+    }
+
     /// Records a round's failures, given with their causes. Returns whether all have lasted too
     /// long to wait for.
     fn gives_up_on(&self, failed: &BTreeMap<String, String>, now: MonotonicTime) -> bool {

@@ -3,7 +3,8 @@
 use super::{
     Key,
     decision::{is_deleting_dependents, is_orphaning},
-    owners::{AbsentOwners, Coordinates},
+    owners::Coordinates,
+    recent::RecentSet,
 };
 use crate::discovery::{DiscoveryResult, ServedKind, group_of};
 use futures::FutureExt;
@@ -104,7 +105,7 @@ pub(super) struct Kinds {
     table: Arc<RwLock<Table>>,
     /// Owners whose deletion a watch has delivered. Once their kind is no longer served, as after
     /// the deletion of its definition, this is the only evidence that they are gone.
-    pub(super) deleted: Arc<AbsentOwners>,
+    pub(super) deleted: Arc<RecentSet<Coordinates>>,
 }
 
 #[derive(Debug, Default)]

@@ -5,21 +5,12 @@ use super::{
     decision::{Owner, is_deleting_dependents},
     kinds::{Kind, Object},
 };
-use crate::{
-    error::{Error, Result},
-    sync::lock,
-    time::{api_time, now},
-};
-use k8s_openapi::{
-    api::core::v1::{Event, EventSource, ObjectReference},
-    apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
-};
+use crate::error::{Error, Result};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use luthier_core::Ctx;
 use luthier_kube::ObjectKey;
-use std::{collections::BTreeSet, sync::Mutex, time::Duration};
+use std::time::Duration;
 
-/// The size of each of the two generations of [`AbsentOwners`].
-const MAX_ABSENT_OWNERS: usize = 2048;
 /// The maximum wait for a new cache to sync. After it, owners are read individually from the API.
 const MAX_CACHE_WAIT: Duration = Duration::from_secs(5);
 
@@ -46,24 +37,6 @@ impl Coordinates {
     }
 }
 
-/// The owners most recently found absent, so that many dependents cost one request.
-#[derive(Debug, Default)]
-pub(super) struct AbsentOwners(Mutex<[BTreeSet<Coordinates>; 2]>);
-
-impl AbsentOwners {
-    pub(super) fn insert(&self, owner: Coordinates) {
-        let [new, old] = &mut *lock(&self.0);
-        if new.len() >= MAX_ABSENT_OWNERS {
-            *old = std::mem::take(new);
-        }
-        new.insert(owner);
-    }
-
-    fn contains(&self, owner: &Coordinates) -> bool {
-        lock(&self.0).iter().any(|set| set.contains(owner))
-    }
-}
-
 impl GarbageCollector {
     /// Looks up an owner. The cache is trusted only if it shows an existing owner, because the
     /// event that corrects it enqueues the dependent again.
@@ -83,7 +56,7 @@ impl GarbageCollector {
             return Ok(if_unserved);
         };
         let Some(key) = kind.locate(dependent.meta(), &reference.name) else {
-            self.report_namespace(cx, dependent, reference).await;
+            self.report_namespace(dependent, reference);
             return Ok(Owner::Unknown);
         };
         let cache_timeout = (kind.watched_since + MAX_CACHE_WAIT) - cx.env.now();
@@ -118,50 +91,27 @@ impl GarbageCollector {
             self.absent.insert(coordinates);
         }
         if !seen_deleted && is_in_other_namespace(&kind, &key, &reference.uid) {
-            self.report_namespace(cx, dependent, reference).await;
+            self.report_namespace(dependent, reference);
         }
         Ok(Owner::Gone)
     }
 
-    /// Writes the event `OwnerRefInvalidNamespace`, once for each dependent.
-    async fn report_namespace(&self, cx: &Ctx, dependent: &Object, reference: &OwnerReference) {
-        let (meta, resource) = (dependent.meta(), &dependent.served.resource);
-        let namespace = meta.namespace.as_deref().unwrap_or_default();
+    /// Records the event `OwnerRefInvalidNamespace`, once for each dependent.
+    fn report_namespace(&self, dependent: &Object, reference: &OwnerReference) {
+        let uid = dependent.uid().to_owned();
+        if self.reported.contains(&uid) {
+            return;
+        }
+        self.reported.insert(uid);
+        let namespace = dependent.key().namespace;
         let message = format!(
             "ownerRef [{}/{}, namespace: {namespace}, name: {}, uid: {}] does not exist in \
              namespace {namespace:?}",
             reference.api_version, reference.kind, reference.name, reference.uid
         );
-        let at = Some(api_time(now(&cx.env)));
-        let event = Event {
-            metadata: ObjectMeta {
-                name: Some(format!("owner-ref.{}", dependent.uid())),
-                namespace: Some(meta.namespace.clone().unwrap_or_else(|| "default".into())),
-                ..Default::default()
-            },
-            involved_object: ObjectReference {
-                api_version: Some(resource.api_version.clone()),
-                kind: Some(resource.kind.clone()),
-                namespace: meta.namespace.clone(),
-                name: meta.name.clone(),
-                uid: meta.uid.clone(),
-                ..Default::default()
-            },
-            type_: Some("Warning".into()),
-            reason: Some("OwnerRefInvalidNamespace".into()),
-            message: Some(message),
-            source: Some(EventSource {
-                component: Some("garbage-collector-controller".into()),
-                host: None,
-            }),
-            first_timestamp: at.clone(),
-            last_timestamp: at,
-            count: Some(1),
-            ..Default::default()
-        };
-        if let Err(error) = self.writer.create_returning_metadata(&event).await {
-            tracing::debug!("cannot record the event: {}", error.full_message());
-        }
+        let (object, kind) = (&*dependent.object, &dependent.served.resource);
+        self.recorder
+            .about_kind(object, kind, "", true, "OwnerRefInvalidNamespace", message);
     }
 }
 
