@@ -26,7 +26,8 @@ use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::HashMap;
 use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, owned_by, version_of};
 pub(crate) use plan::is_finished;
-use pods::{TRACKING_FINALIZER, is_tracked};
+pub(crate) use pods::TRACKING_FINALIZER;
+use pods::is_tracked;
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,

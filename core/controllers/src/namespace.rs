@@ -5,6 +5,7 @@ use crate::{
     discovery::{self, ServedKind},
     error::{Error, Result},
     finalizers::ignore_obsolete,
+    job::TRACKING_FINALIZER,
     live::concurrently,
     sync::lock,
     time::{api_time, now},
@@ -88,13 +89,18 @@ impl ControlLoop for NamespaceController {
         };
         let at = api_time(now(&cx.env));
         let mut found = Blockers::default();
-        let (pods, rest): (Vec<_>, Vec<_>) = discovery
+        let (pods, mut rest): (Vec<_>, Vec<_>) = discovery
             .kinds
             .into_iter()
             .filter(|k| k.namespaced && k.supports(&["delete"]))
             .partition(|k| k.resource.group.is_empty() && k.resource.plural == "pods");
         self.delete_content(&key.name, &pods, &mut found).await;
         if found.is_clear() {
+            self.delete_content(&key.name, &rest, &mut found).await;
+        } else if found.finalizers.contains_key(TRACKING_FINALIZER) {
+            // A Job with `backoffLimitPerIndex` keeps a failed pod until it has replaced it, which
+            // a terminating namespace does not allow.
+            rest.retain(|k| k.name() == "jobs.batch");
             self.delete_content(&key.name, &rest, &mut found).await;
         }
         found.undiscovered = Vec::from_iter(discovery.failed);

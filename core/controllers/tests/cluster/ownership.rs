@@ -178,6 +178,29 @@ async fn kind_that_cannot_be_listed_delays_orphaning_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dependent_of_a_kind_that_cannot_be_listed_is_orphaned_when_the_kind_returns() {
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.faults(|f| f.failing = Some("/secrets"));
+    cluster.run(Options::default());
+    for name in ["orphans", "cascades"] {
+        let owner = cluster.create(MAPS, named(name)).await;
+        cluster
+            .create(SECRETS, owned(name, reference(&owner)))
+            .await;
+    }
+    cluster.delete_with(MAPS, "orphans", Orphan).await;
+    cluster.delete_with(MAPS, "cascades", Foreground).await;
+    cluster.sleep(45).await;
+    assert!(!cluster.has(MAPS, "orphans").await && !cluster.has(MAPS, "cascades").await);
+    cluster.faults(|f| f.failing = None);
+    cluster.sleep(100).await;
+    assert!(!cluster.has(SECRETS, "cascades").await);
+    let kept = cluster.get(SECRETS, "orphans").await;
+    assert_eq!(kept["metadata"]["name"], "orphans");
+    assert_eq!(kept["metadata"]["ownerReferences"][0], Value::Null);
+}
+
+#[tokio::test(start_paused = true)]
 async fn foreground_deletion_of_a_cycle_ends() {
     for (members, deleted) in [(1, 1), (3, 1), (3, 3)] {
         let cluster = FaultyCluster::idle(0).await;
@@ -251,4 +274,23 @@ async fn stale_namespace_cache_does_not_empty_a_new_namespace_of_the_name() {
     cluster.sleep(10).await;
     assert!(cluster.has("/api/v1/namespaces/team/pods", "web").await);
     assert!(cluster.has(TEAM_MAPS, "content").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn namespace_with_a_job_that_retries_each_index_is_deleted() {
+    let cluster = FaultyCluster::start(1).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    cluster.sleep(1).await;
+    let mut template = crate::workloads::template("work", "one");
+    template["spec"]["restartPolicy"] = json!("Never");
+    let mut job = named("work");
+    job["spec"] = json!({ "completionMode": "Indexed", "completions": 1, "backoffLimitPerIndex": 3, "template": template });
+    cluster
+        .create("/apis/batch/v1/namespaces/team/jobs", job)
+        .await;
+    cluster.sleep(2).await;
+    assert_eq!(cluster.items("/api/v1/namespaces/team/pods").await.len(), 1);
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(20).await;
+    assert!(!cluster.has(NAMESPACES, "team").await);
 }
