@@ -8,27 +8,30 @@ use crate::{
     error::{Error, Result},
     expectations::Expectations,
     history::History,
+    live::concurrently,
     pod_control::{BURST_REPLICAS, Parent, PodControl},
     pod_status::phase,
     stateful_set::REVISION,
+    sync::lock,
     template,
     time::{add_seconds, now, until},
-    writer::Writer,
+    writer::{Writer, subject},
 };
 use async_trait::async_trait;
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, DaemonSet},
-    core::v1::{Node, Pod},
+    core::v1::{Node, Pod, PodSpec},
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::HashMap;
 use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of, owned_by, version_of};
+use placement::Eligibility;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -78,6 +81,31 @@ impl DaemonSetController {
         }
     }
 
+    /// Confirms with the API server that the nodes of `pods` that are cached as ineligible still
+    /// are.
+    ///
+    /// # Errors
+    /// A conflict otherwise. The node's event then starts a new reconcile.
+    async fn confirm_ineligible(&self, mut spec: PodSpec, pods: &[Arc<Pod>]) -> Result<()> {
+        placement::add_daemon_tolerations(&mut spec);
+        let is_ineligible =
+            |node: &Node| placement::eligibility(&spec, node) == Eligibility::Ineligible;
+        let mut reads = vec![];
+        for pod in pods {
+            let name = placement::target_node(pod).unwrap_or_default();
+            let cached = self.nodes.get(&ObjectKey::new("", name));
+            if cached.is_some_and(|node| is_ineligible(&node)) {
+                reads.push(self.writer.get::<Node>(None, name));
+            }
+        }
+        for read in concurrently(reads).await {
+            if let Some(node) = read?.filter(|node| !is_ineligible(node)) {
+                return Err(Error::conflict("remove a daemon pod from", subject(&node)));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks whether a failed pod on `node` may be replaced now. The error is the end of the
     /// backoff.
     fn check_backoff(
@@ -86,7 +114,7 @@ impl DaemonSetController {
         node: &str,
         at: Timestamp,
     ) -> std::result::Result<(), Timestamp> {
-        let mut all = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.failures);
         let failures = all.entry(key_of(set)).or_default();
         let spec = (set.uid(), set.metadata.generation);
         // The backoff resets when the spec changes, and for a node that has had no failure for
@@ -158,10 +186,7 @@ impl ControlLoop for DaemonSetController {
             self.pods.forget(key);
             self.history.forget(key);
             self.expectations.forget(key);
-            self.failures
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .remove(key);
+            lock(&self.failures).remove(key);
             return Ok(Next::Done);
         };
         let Some((spec, selector)) = set
@@ -217,6 +242,8 @@ impl ControlLoop for DaemonSetController {
         plan.delete.truncate(BURST_REPLICAS);
         if !plan.delete.is_empty() || !plan.create.is_empty() {
             self.writer.confirm(&*set).await?;
+            let pod_spec = spec.template.spec.clone().unwrap_or_default();
+            self.confirm_ineligible(pod_spec, &plan.delete).await?;
         }
         let deleted = self.pods.delete(&parent, &plan.delete).await;
         let nodes = plan.create.iter().take(BURST_REPLICAS);

@@ -183,3 +183,67 @@ async fn device_taint_evicts_the_consumer_after_its_toleration() {
     cluster.sleep(10).await;
     assert_eq!(evicted(&cluster, 1).await, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn largest_toleration_does_not_stop_the_eviction_of_other_pods() {
+    let cluster = FaultyCluster::start(0).await;
+    add_workers(&cluster, 1, i64::MAX.unsigned_abs()).await;
+    let taint = json!({ "key": "example.com/drain", "effect": "NoExecute" });
+    cluster
+        .patch(NODES, "w0", json!({ "spec": { "taints": [taint] } }))
+        .await;
+    cluster.sleep(5).await;
+    cluster
+        .create(PODS, pod("intolerant", "w0", json!({})))
+        .await;
+    cluster.sleep(5).await;
+    assert_eq!(evicted(&cluster, 2).await, 1);
+    assert!(cluster.has(PODS, "w0").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn daemon_pod_stays_on_a_node_that_was_labelled_behind_a_stale_watch() {
+    const SETS: &str = "/apis/apps/v1/namespaces/default/daemonsets";
+    let cluster = FaultyCluster::start(1).await;
+    let spec = json!({
+        "selector": { "matchLabels": { "app": "agent" } },
+        "template": crate::workloads::template("agent", "one"),
+        "updateStrategy": { "type": "OnDelete" },
+    });
+    cluster
+        .create(
+            SETS,
+            json!({ "metadata": { "name": "agent" }, "spec": spec }),
+        )
+        .await;
+    cluster.sleep(2).await;
+    cluster.faults(|f| f.stale = Some("/nodes"));
+    let label = |tier: &str| json!({ "metadata": { "labels": { "tier": tier } } });
+    cluster.patch(NODES, "n0", label("edge")).await;
+    let template = json!({ "spec": { "nodeSelector": { "tier": "edge" } } });
+    cluster
+        .patch(SETS, "agent", json!({ "spec": { "template": template } }))
+        .await;
+    cluster.sleep(10).await;
+    assert_eq!(evicted(&cluster, 1).await, 0);
+    cluster.faults(|f| f.stale = None);
+    cluster.patch(NODES, "n0", label("core")).await;
+    cluster.sleep(10).await;
+    assert_eq!(evicted(&cluster, 1).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_a_silent_node_reports_ready_is_marked_unready_once_in_a_period() {
+    let cluster = FaultyCluster::start(1).await;
+    add_workers(&cluster, 1, 600).await[0].cancel();
+    cluster.sleep(70).await;
+    let ready = json!({ "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
+    let mut marked = 0;
+    for _ in 0..20 {
+        cluster.patch(PODS, "w0/status", ready.clone()).await;
+        cluster.sleep(1).await;
+        let pod = cluster.get(PODS, "w0").await;
+        marked += usize::from(pod["status"]["conditions"][0]["status"] == "False");
+    }
+    assert!((3..=5).contains(&marked), "marked {marked} times in 20 s");
+}
