@@ -8,7 +8,7 @@ use crate::{
     error::{Error, Result},
     expectations::Expectations,
     time::{now, until},
-    writer::{DeleteOptions, Writer},
+    writer::{DeleteOptions, Writer, subject},
 };
 use async_trait::async_trait;
 use jiff::Timestamp;
@@ -56,7 +56,11 @@ impl ControlLoop for CronJobController {
         let at = now(&cx.env);
         let mut plan = plan::plan(&cron, &jobs, owned_by(&*cron), at);
         if plan.create.is_some() || !plan.trim.is_empty() {
-            self.writer.confirm(&*cron).await?;
+            // A stale status may lack an earlier leader's run, whose Job is active or already gone.
+            let live = self.writer.get_live(&*cron).await?;
+            if live.is_none_or(|live| !same_state(&live, &cron)) {
+                return Err(Error::conflict("reconcile", subject(&*cron)));
+            }
         }
         let started = match &plan.create {
             Some((job, due)) => {
@@ -176,6 +180,13 @@ impl CronJobController {
         );
         Ok(())
     }
+}
+
+/// Returns whether a plan computed for one version of a CronJob is valid for the other.
+fn same_state(a: &CronJob, b: &CronJob) -> bool {
+    a.metadata.generation == b.metadata.generation
+        && a.metadata.deletion_timestamp == b.metadata.deletion_timestamp
+        && a.status == b.status
 }
 
 fn is_controlled(job: &Job, cron: &CronJob) -> bool {

@@ -22,10 +22,18 @@ pub(crate) fn api_time(at: Timestamp) -> Time {
     Time(Timestamp::from_second(at.as_second()).unwrap_or(at))
 }
 
-/// Adds `seconds` to `at`. Returns the maximum timestamp if the result is out of range.
+/// Adds `seconds` to `at`. A result that is out of range saturates in the direction of `seconds`.
 pub(crate) fn add_seconds(at: Timestamp, seconds: i64) -> Timestamp {
-    Timestamp::from_nanosecond(at.as_nanosecond() + i128::from(seconds) * 1_000_000_000)
-        .unwrap_or(Timestamp::MAX)
+    let limit = if seconds < 0 {
+        Timestamp::MIN
+    } else {
+        Timestamp::MAX
+    };
+    Timestamp::new(
+        at.as_second().saturating_add(seconds),
+        at.subsec_nanosecond(),
+    )
+    .unwrap_or(limit)
 }
 
 /// Returns the time from `now` until `at`, or `None` if `at` is not in the future.
@@ -38,4 +46,18 @@ pub(crate) fn until(at: Timestamp, now: Timestamp) -> Option<Duration> {
 /// Returns the time `second` seconds after an arbitrary epoch, for tests.
 pub(crate) fn at(second: i64) -> Timestamp {
     Timestamp::from_second(1_800_000_000 + second).unwrap()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn add_seconds_saturates_in_both_directions() {
+        assert_eq!(add_seconds(at(5), -7), at(-2));
+        for seconds in [1 << 40, i64::MAX] {
+            assert_eq!(add_seconds(at(0), seconds), Timestamp::MAX);
+            assert_eq!(add_seconds(at(0), -seconds), Timestamp::MIN);
+        }
+    }
 }

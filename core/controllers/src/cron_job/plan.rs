@@ -346,6 +346,14 @@ mod tests {
     }
 
     #[test]
+    fn job_is_created_under_the_largest_starting_deadline() {
+        let mut c = cron("Allow");
+        c.spec.starting_deadline_seconds = Some(i64::MAX);
+        let created = plan(&c, &[], OwnerReference::default(), time("10:02:00")).create;
+        assert_eq!(created.unwrap().1, time("10:00:00"));
+    }
+
+    #[test]
     fn concurrency_policy_allows_forbids_or_replaces_an_active_job() {
         let running = [job_started_at("a", "09:45:00", None)];
         let p = |policy| {

@@ -400,6 +400,27 @@ async fn replace_deletes_the_scheduled_job_and_keeps_a_manual_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn forbid_holds_for_an_active_job_that_a_stale_cron_job_hides() {
+    let (w, faults) = start().await;
+    let template = json!({ "spec": job("")["spec"] });
+    let spec =
+        json!({ "schedule": "@every 20s", "concurrencyPolicy": "Forbid", "jobTemplate": template });
+    w.create::<CronJob>(json!({ "metadata": { "name": "tick" }, "spec": spec }))
+        .await;
+    sleep(&w, 1).await;
+    faults.set_stale(Some("/cronjobs"));
+    let running: Job = w.create(job("earlier")).await;
+    let active = json!([{ "name": "earlier", "namespace": "default", "uid": running.uid() }]);
+    let patch = Patch::Merge(json!({ "status": { "active": active } }));
+    w.api::<CronJob>()
+        .patch_status("tick", &PatchParams::default(), &patch)
+        .await
+        .unwrap();
+    sleep(&w, 30).await;
+    assert_eq!(uids(&w.list::<Job>().await), [running.uid()]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn disruption_target_of_a_pod_that_stays_is_reset_after_two_minutes() {
     let (w, _) = start().await;
     w.create::<ReplicaSet>(replica_set(1)).await;
