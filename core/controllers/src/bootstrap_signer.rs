@@ -8,7 +8,7 @@ use crate::{
     finalizers::ignore_obsolete,
     time::{now, until},
     token_cleaner::expires,
-    writer::Writer,
+    writer::{Writer, subject},
 };
 use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
@@ -30,25 +30,32 @@ pub(crate) struct BootstrapSigner {
     pub(crate) writer: Writer,
 }
 
-/// Returns the id and the secret of a token that is well-formed and enabled for signing.
-fn signing_key(token: &Secret) -> Option<(&str, &str)> {
-    let field = |name: &str| std::str::from_utf8(&token.data.as_ref()?.get(name)?.0).ok();
-    let id = token
-        .metadata
-        .name
-        .as_ref()?
-        .strip_prefix("bootstrap-token-")?;
-    let well_formed = id.len() == 6 && id.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9'));
-    let secret = field("token-secret").filter(|secret| !secret.is_empty())?;
-    (well_formed && field("token-id")? == id && field("usage-bootstrap-signing")? == "true")
-        .then_some((id, secret))
+fn field<'a>(token: &'a Secret, name: &str) -> &'a [u8] {
+    let value = token.data.as_ref().and_then(|data| data.get(name));
+    value.map_or(&[][..], |value| value.0.as_slice())
+}
+
+/// Returns the id and the secret of a token, or the reason why it is malformed.
+fn signing_key(token: &Secret) -> std::result::Result<(&str, &[u8]), &'static str> {
+    let name = token.metadata.name.as_deref().unwrap_or_default();
+    let id = name.strip_prefix("bootstrap-token-").unwrap_or_default();
+    if id.len() != 6 || !id.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9')) {
+        return Err("its name must be bootstrap-token- and six lower-case letters or digits");
+    }
+    if field(token, "token-id") != id.as_bytes() {
+        return Err("token-id must equal the end of its name");
+    }
+    match field(token, "token-secret") {
+        [] => Err("token-secret is missing"),
+        secret => Ok((id, secret)),
+    }
 }
 
 /// Returns a JWS with detached content (RFC 7515, appendix F).
-fn sign(content: &str, id: &str, secret: &str) -> String {
+fn sign(content: &str, id: &str, secret: &[u8]) -> String {
     let header = BASE64.encode(json!({ "alg": "HS256", "kid": id }).to_string());
     let input = format!("{header}.{}", BASE64.encode(content));
-    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
     format!(
         "{header}..{}",
         BASE64.encode(hmac::sign(&key, input.as_bytes()))
@@ -80,11 +87,20 @@ impl ControlLoop for BootstrapSigner {
         let (now, mut tokens) = (now(&cx.env), self.tokens.list());
         tokens.retain(|token| expires(token).is_none_or(|at| at > now));
         data.retain(|key, _| !key.starts_with(SIGNATURE_PREFIX));
-        for (id, secret) in tokens.iter().filter_map(|token| signing_key(token)) {
-            data.insert(
-                format!("{SIGNATURE_PREFIX}{id}"),
-                sign(&content, id, secret),
-            );
+        let is_enabled = |token: &Secret| field(token, "usage-bootstrap-signing") == b"true";
+        for token in tokens.iter().filter(|token| is_enabled(token)) {
+            match signing_key(token) {
+                Ok((id, secret)) => {
+                    let signature = sign(&content, id, secret);
+                    data.insert(format!("{SIGNATURE_PREFIX}{id}"), signature);
+                }
+                Err(cause) => {
+                    tracing::warn!(
+                        "cannot sign cluster-info with {}: {cause}",
+                        subject(&**token)
+                    );
+                }
+            }
         }
         if map.data.as_ref() != Some(&data) {
             let replace = |m: &mut ConfigMap| m.data.replace(data.clone()) == map.data;
@@ -102,6 +118,26 @@ impl ControlLoop for BootstrapSigner {
 mod tests {
     use super::*;
 
+    #[test]
+    fn malformed_signing_token_is_rejected_with_the_field() {
+        for (name, id, secret, cause) in [
+            ("bootstrap-token-abc123", "abc123", "s", None),
+            ("bootstrap-token-ABC123", "ABC123", "s", Some("its name")),
+            ("bootstrap-token-abc123", "abc124", "s", Some("token-id")),
+            ("bootstrap-token-abc123", "abc123", "", Some("token-secret")),
+        ] {
+            let mut token = Secret::default();
+            token.metadata.name = Some(name.into());
+            let data = [("token-id", id), ("token-secret", secret)];
+            let data = data.map(|(k, v)| (k.to_owned(), k8s_openapi::ByteString(v.into())));
+            token.data = Some(data.into());
+            match cause {
+                None => assert_eq!(signing_key(&token), Ok((id, secret.as_bytes()))),
+                Some(cause) => assert!(signing_key(&token).unwrap_err().starts_with(cause)),
+            }
+        }
+    }
+
     /// The values are those of the test of Kubernetes' `cluster-bootstrap/token/jws`.
     #[test]
     fn signature_equals_that_of_kubernetes() {
@@ -109,7 +145,7 @@ mod tests {
             sign(
                 "Hello from the other side. I must have called a thousand times.",
                 "joshua",
-                "my voice is my passcode"
+                b"my voice is my passcode"
             ),
             "eyJhbGciOiJIUzI1NiIsImtpZCI6Impvc2h1YSJ9..VShe2taLd-YTrmWuRkcL_8QTNDHYxQIEBsAYYiIj1_8"
         );

@@ -13,6 +13,9 @@ use jiff::{
 
 const MAX_YEARS: i16 = 5;
 
+/// The error of a step that leaves the years -9999 to 9999.
+type OutOfRange = jiff::Error;
+
 #[derive(Copy, Clone)]
 enum Unit {
     Month,
@@ -33,9 +36,14 @@ struct Cursor<'a> {
 impl Calendar {
     /// Returns the first activation at or after `second`, a Unix time.
     pub(super) fn first_from(&self, second: i64, zone: &TimeZone) -> Option<Timestamp> {
+        // No activation exists beyond the range of `Timestamp`.
+        self.search(second, zone).unwrap_or(None)
+    }
+
+    fn search(&self, second: i64, zone: &TimeZone) -> Result<Option<Timestamp>, OutOfRange> {
         // A field of commas alone selects nothing; do not walk through five years of minutes.
         if self.minutes.values == 0 || self.hours.values == 0 {
-            return None;
+            return Ok(None);
         }
         let mut at = Cursor::new(second, zone)?;
         let last_year = at.local.year() + MAX_YEARS;
@@ -58,9 +66,9 @@ impl Calendar {
                     }
                 }
             }
-            return Timestamp::from_second(at.second).ok();
+            return Timestamp::from_second(at.second).map(Some);
         }
-        None
+        Ok(None)
     }
 
     fn selects(&self, unit: Unit, local: DateTime) -> bool {
@@ -84,57 +92,58 @@ impl Calendar {
 }
 
 impl<'a> Cursor<'a> {
-    fn new(second: i64, zone: &'a TimeZone) -> Option<Self> {
-        let local = zone.to_datetime(Timestamp::from_second(second).ok()?);
-        Some(Self {
+    fn new(second: i64, zone: &'a TimeZone) -> Result<Self, OutOfRange> {
+        let local = zone.to_datetime(Timestamp::from_second(second)?);
+        Ok(Self {
             second,
             local,
             zone,
         })
     }
 
-    fn plus(self, seconds: i64) -> Option<Self> {
+    fn plus(self, seconds: i64) -> Result<Self, OutOfRange> {
         Self::new(self.second + seconds, self.zone)
     }
 
     /// Moves to a local time. One that is skipped or repeated resolves as in Go's `time.Date`: the
     /// offset at the same reading in UTC gives an estimate, and the offset at the estimate is used.
-    fn with_local(self, date: Date, time: Time) -> Option<Self> {
-        let reading = Offset::UTC.to_timestamp(date.to_datetime(time)).ok()?;
+    fn with_local(self, date: Date, time: Time) -> Result<Self, OutOfRange> {
+        let reading = Offset::UTC.to_timestamp(date.to_datetime(time))?;
         let shifted = |offset_at: Timestamp| {
             reading.as_second() - i64::from(self.zone.to_offset(offset_at).seconds())
         };
-        let estimate = Timestamp::from_second(shifted(reading)).ok()?;
+        let estimate = Timestamp::from_second(shifted(reading))?;
         Self::new(shifted(estimate), self.zone)
     }
 
-    fn start_of(self, unit: Unit) -> Option<Self> {
+    fn start_of(self, unit: Unit) -> Result<Self, OutOfRange> {
         let date = self.local.date();
         match unit {
             Unit::Month => self.with_local(date.first_of_month(), Time::midnight()),
             Unit::Day => self.with_local(date, Time::midnight()),
-            Unit::Hour => self.with_local(date, Time::new(self.local.hour(), 0, 0, 0).ok()?),
+            Unit::Hour => self.with_local(date, Time::new(self.local.hour(), 0, 0, 0)?),
             Unit::Minute => self.plus(-self.second.rem_euclid(60)),
-            Unit::Second => Some(self),
+            Unit::Second => Ok(self),
         }
     }
 
-    fn step(self, unit: Unit) -> Option<Self> {
+    fn step(self, unit: Unit) -> Result<Self, OutOfRange> {
         let (date, time) = (self.local.date(), self.local.time());
         match unit {
             Unit::Month => {
                 // A day that the next month lacks overflows into the month after it.
-                let later = date.last_of_month().checked_add(date.day().days()).ok()?;
+                let later = date.last_of_month().checked_add(date.day().days())?;
                 self.with_local(later, time)
             }
             Unit::Day => {
-                let later = self.with_local(date.tomorrow().ok()?, time)?;
-                // Where midnight is skipped, return to the nearest start of a day.
+                let later = self.with_local(date.tomorrow()?, time)?;
+                // If a change of offset skips midnight, `later` is at 23:00 or 01:00. Round it to
+                // the nearest midnight.
                 let hour = i64::from(later.local.hour());
                 let later = later.plus(3600 * if hour > 12 { 24 - hour } else { -hour })?;
-                // A zone may skip a whole day, as Samoa did; the search must still advance.
+                // The search must also advance in a zone that skips a whole day.
                 if later.second > self.second {
-                    Some(later)
+                    Ok(later)
                 } else {
                     self.plus(24 * 3600)
                 }
