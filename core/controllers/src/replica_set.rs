@@ -214,6 +214,60 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
     }
 }
 
+/// Implements the status methods of [`Replicated`]. The status types of the two kinds share no
+/// trait, and differ only in the field that counts terminating pods.
+macro_rules! status_methods {
+    ($status:ident, $condition:ident $(, $terminating:ident)?) => {
+        fn status_matches(&self, c: &Counts, failure: Option<&ReplicaFailure>) -> bool {
+            self.status.as_ref().is_some_and(|s| {
+                s.replicas == c.replicas
+                    && s.fully_labeled_replicas.unwrap_or(0) == c.fully_labeled
+                    && s.ready_replicas.unwrap_or(0) == c.ready
+                    && s.available_replicas.unwrap_or(0) == c.available
+                    $(&& s.$terminating == Some(c.terminating))?
+                    && s.observed_generation == self.metadata.generation
+                    && conditions::is_true(s.conditions.as_deref().unwrap_or(&[]), "ReplicaFailure")
+                        == failure.is_some()
+            })
+        }
+
+        fn set_status(
+            &mut self,
+            c: &Counts,
+            failure: Option<&ReplicaFailure>,
+            generation: Option<i64>,
+        ) {
+            let mut existing = self
+                .status
+                .take()
+                .and_then(|s| s.conditions)
+                .unwrap_or_default();
+            match failure {
+                Some(f) => conditions::set(
+                    &mut existing,
+                    $condition {
+                        type_: "ReplicaFailure".into(),
+                        status: "True".into(),
+                        reason: Some(f.reason.into()),
+                        message: Some(f.message.clone()),
+                        last_transition_time: Some(f.at.clone()),
+                    },
+                ),
+                None => conditions::remove(&mut existing, "ReplicaFailure"),
+            }
+            self.status = Some($status {
+                replicas: c.replicas,
+                fully_labeled_replicas: Some(c.fully_labeled),
+                ready_replicas: Some(c.ready),
+                available_replicas: Some(c.available),
+                $($terminating: Some(c.terminating),)?
+                observed_generation: generation,
+                conditions: (!existing.is_empty()).then_some(existing),
+            });
+        }
+    };
+}
+
 impl Replicated for ReplicaSet {
     const CONTROLLER_NAME: &'static str = "replicaset-controller";
 
@@ -233,53 +287,7 @@ impl Replicated for ReplicaSet {
         self.spec.as_ref()?.template.as_ref()
     }
 
-    fn status_matches(&self, c: &Counts, failure: Option<&ReplicaFailure>) -> bool {
-        self.status.as_ref().is_some_and(|s| {
-            s.replicas == c.replicas
-                && s.fully_labeled_replicas.unwrap_or(0) == c.fully_labeled
-                && s.ready_replicas.unwrap_or(0) == c.ready
-                && s.available_replicas.unwrap_or(0) == c.available
-                && s.terminating_replicas == Some(c.terminating)
-                && s.observed_generation == self.metadata.generation
-                && conditions::is_true(s.conditions.as_deref().unwrap_or(&[]), "ReplicaFailure")
-                    == failure.is_some()
-        })
-    }
-
-    fn set_status(
-        &mut self,
-        c: &Counts,
-        failure: Option<&ReplicaFailure>,
-        generation: Option<i64>,
-    ) {
-        let mut existing = self
-            .status
-            .take()
-            .and_then(|s| s.conditions)
-            .unwrap_or_default();
-        match failure {
-            Some(f) => conditions::set(
-                &mut existing,
-                ReplicaSetCondition {
-                    type_: "ReplicaFailure".into(),
-                    status: "True".into(),
-                    reason: Some(f.reason.into()),
-                    message: Some(f.message.clone()),
-                    last_transition_time: Some(f.at.clone()),
-                },
-            ),
-            None => conditions::remove(&mut existing, "ReplicaFailure"),
-        }
-        self.status = Some(ReplicaSetStatus {
-            replicas: c.replicas,
-            fully_labeled_replicas: Some(c.fully_labeled),
-            ready_replicas: Some(c.ready),
-            available_replicas: Some(c.available),
-            terminating_replicas: Some(c.terminating),
-            observed_generation: generation,
-            conditions: (!existing.is_empty()).then_some(existing),
-        });
-    }
+    status_methods!(ReplicaSetStatus, ReplicaSetCondition, terminating_replicas);
 }
 
 impl Replicated for ReplicationController {
@@ -302,49 +310,5 @@ impl Replicated for ReplicationController {
         self.spec.as_ref()?.template.as_ref()
     }
 
-    fn status_matches(&self, c: &Counts, failure: Option<&ReplicaFailure>) -> bool {
-        self.status.as_ref().is_some_and(|s| {
-            s.replicas == c.replicas
-                && s.fully_labeled_replicas.unwrap_or(0) == c.fully_labeled
-                && s.ready_replicas.unwrap_or(0) == c.ready
-                && s.available_replicas.unwrap_or(0) == c.available
-                && s.observed_generation == self.metadata.generation
-                && conditions::is_true(s.conditions.as_deref().unwrap_or(&[]), "ReplicaFailure")
-                    == failure.is_some()
-        })
-    }
-
-    fn set_status(
-        &mut self,
-        c: &Counts,
-        failure: Option<&ReplicaFailure>,
-        generation: Option<i64>,
-    ) {
-        let mut existing = self
-            .status
-            .take()
-            .and_then(|s| s.conditions)
-            .unwrap_or_default();
-        match failure {
-            Some(f) => conditions::set(
-                &mut existing,
-                ReplicationControllerCondition {
-                    type_: "ReplicaFailure".into(),
-                    status: "True".into(),
-                    reason: Some(f.reason.into()),
-                    message: Some(f.message.clone()),
-                    last_transition_time: Some(f.at.clone()),
-                },
-            ),
-            None => conditions::remove(&mut existing, "ReplicaFailure"),
-        }
-        self.status = Some(ReplicationControllerStatus {
-            replicas: c.replicas,
-            fully_labeled_replicas: Some(c.fully_labeled),
-            ready_replicas: Some(c.ready),
-            available_replicas: Some(c.available),
-            observed_generation: generation,
-            conditions: (!existing.is_empty()).then_some(existing),
-        });
-    }
+    status_methods!(ReplicationControllerStatus, ReplicationControllerCondition);
 }
