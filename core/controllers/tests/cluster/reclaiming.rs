@@ -353,3 +353,41 @@ async fn deleted_pod_group_stays_until_its_pod_has_ended() {
     cluster.sleep(1).await;
     assert!(!cluster.has(GROUPS, "gang").await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn claim_older_than_the_default_class_gets_it_unless_it_chose_none() {
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(CLAIMS, claim("unset")).await;
+    let mut none = claim("none");
+    none["spec"]["storageClassName"] = "".into();
+    cluster.create(CLAIMS, none).await;
+    cluster.sleep(1).await;
+    let default = json!({ "storageclass.kubernetes.io/is-default-class": "true" });
+    let class = json!({ "metadata": { "name": "fast", "annotations": default }, "provisioner": "example.com/fast" });
+    cluster
+        .create("/apis/storage.k8s.io/v1/storageclasses", class)
+        .await;
+    cluster.sleep(1).await;
+    for (name, class) in [("unset", "fast"), ("none", "")] {
+        let claim = cluster.get(CLAIMS, name).await;
+        assert_eq!(claim["spec"]["storageClassName"], class);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn foreground_deletion_of_a_pod_that_owns_its_claim_completes() {
+    let cluster = FaultyCluster::start(1).await;
+    let volume = json!({ "name": "data", "persistentVolumeClaim": { "claimName": "data" } });
+    let pod = pod("db", "n0", json!({ "volumes": [volume] }));
+    let pod = cluster.create(PODS, pod).await;
+    let mut owned = claim("data");
+    owned["metadata"]["ownerReferences"] = json!([{
+        "apiVersion": "v1", "kind": "Pod", "name": "db", "uid": pod["metadata"]["uid"],
+        "controller": true, "blockOwnerDeletion": true,
+    }]);
+    cluster.create(CLAIMS, owned).await;
+    cluster.sleep(5).await;
+    cluster.delete_with(PODS, "db", Foreground).await;
+    cluster.sleep(10).await;
+    assert!(!cluster.has(CLAIMS, "data").await && !cluster.has(PODS, "db").await);
+}
