@@ -118,12 +118,19 @@ impl Join {
     /// Joins the cluster, or reconnects with the stored client certificate.
     ///
     /// # Errors
-    /// Fails if the server belongs to another cluster, the token is invalid or expired, or no
-    /// certificate is signed within a minute.
+    /// Fails if a stored file cannot be read, the server belongs to another cluster, the token is
+    /// invalid or expired, or no certificate is signed within a minute.
     pub async fn run(&self, env: &Env) -> Result<Joined, Error> {
         std::fs::create_dir_all(&self.folder).map_err(|e| Error::new(ErrorKind::Join, e))?;
         let authority_file = self.folder.join("authority.pem");
-        let stored_ca = std::fs::read_to_string(&authority_file).ok();
+        let stored_ca = match std::fs::read_to_string(&authority_file) {
+            Ok(pem) => Some(pem),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
+            Err(e) => {
+                let message = format!("cannot read {}: {e}", authority_file.display());
+                return Err(Error::from_message(ErrorKind::Join, message));
+            }
+        };
         self.address()?;
         // Keep a certificate that is due for renewal: `renew` needs it to request the next one.
         let stored = stored_ca.zip(self.load("node")?.filter(|stored| !is_expired(env, stored)));

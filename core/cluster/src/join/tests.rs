@@ -60,7 +60,7 @@ impl Cluster {
         machine
             .request_client_certificate(&self.env, &client)
             .await
-            .map_err(|e| e.to_string())
+            .map_err(|e| luthier_env::error_chain(&e))
     }
 
     fn node(&self, name: &str) -> Client {
@@ -166,11 +166,25 @@ async fn agent_starts_without_a_token_until_its_certificate_expires() {
 
     env.sleep(DAY * 300).await;
     named("n1").run(&env).await.unwrap();
-    let renamed = named("n2").run(&env).await.unwrap_err().to_string();
+    let renamed = luthier_env::error_chain(&named("n2").run(&env).await.unwrap_err());
     assert!(renamed.contains("--node-name n1"), "{renamed}");
     env.sleep(DAY * 66).await;
-    let expired = named("n1").run(&env).await.unwrap_err().to_string();
+    let expired = luthier_env::error_chain(&named("n1").run(&env).await.unwrap_err());
     assert!(expired.contains("expired"), "{expired}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_authority_file_is_reported_and_not_taken_for_a_missing_one() {
+    let (env, folder) = (Env::simulated(1), tempfile::tempdir().unwrap());
+    let machine = Join::new("https://api.invalid", "n1", vec![], folder.path());
+    let missing = luthier_env::error_chain(&machine.run(&env).await.unwrap_err());
+    assert!(missing.contains("give a token"), "{missing}");
+
+    let file = folder.path().join("authority.pem");
+    std::fs::create_dir(&file).unwrap();
+    let unreadable = luthier_env::error_chain(&machine.run(&env).await.unwrap_err());
+    let expected = format!("cannot read {}", file.display());
+    assert!(unreadable.contains(&expected), "{unreadable}");
 }
 
 #[test]
