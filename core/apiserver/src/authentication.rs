@@ -53,7 +53,7 @@ use http::{HeaderMap, header};
 use luthier_env::WallTime;
 use luthier_pki::{Subject, TokenKey, Validity};
 use ring::digest::{SHA256, digest};
-use std::{borrow::Cow, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
 /// The key in [`Identity::extra`] that identifies the credential used.
 const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
@@ -131,8 +131,8 @@ impl Authenticator {
             shown => shown.is_some(),
         };
         let token = match bearer(headers) {
-            Some(token) => Ok(Some(token.into())),
-            None => websocket::token(headers).map(|token| token.map(Cow::Owned)),
+            Some(token) => Ok(Some(token)),
+            None => websocket::token(headers),
         };
         let known = match token {
             Ok(None) if expired => Err("the client certificate has expired".to_owned()),
@@ -182,11 +182,11 @@ impl Authenticator {
 
 /// Returns the bearer token of a request. As in Kubernetes, other schemes and empty tokens are
 /// ignored.
-fn bearer(headers: &HeaderMap) -> Option<&str> {
-    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim();
-    let (scheme, token) = value.split_once(' ')?;
+fn bearer(headers: &HeaderMap) -> Option<String> {
+    let value = String::from_utf8_lossy(headers.get(header::AUTHORIZATION)?.as_bytes());
+    let (scheme, token) = value.trim().split_once(' ')?;
     let token = token.split(' ').next().unwrap_or_default();
-    (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
+    (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then(|| token.to_owned())
 }
 
 fn by_certificate(der: &[u8]) -> Option<(Identity, Validity)> {

@@ -34,7 +34,7 @@ fn check(view: &View, now: WallTime, id: &str, secret: &str) -> Result<Identity,
     }
     let data = |key: &str| {
         let text = tree.str(tree.path(&["data", key])?)?;
-        String::from_utf8(STANDARD.decode(&*text).ok()?).ok()
+        Some(String::from_utf8_lossy(&STANDARD.decode(&*text).ok()?).into_owned())
     };
     let same = |key: &str, value: &str| {
         super::sha256(&data(key).unwrap_or_default()) == super::sha256(value)
@@ -42,8 +42,9 @@ fn check(view: &View, now: WallTime, id: &str, secret: &str) -> Result<Identity,
     if !same("token-secret", secret) || !same("token-id", id) {
         return Err(unknown());
     }
-    if let Some(end) = data("expiration") {
-        let end: jiff::Timestamp = end.parse().map_err(|_| format!("{name} never began"))?;
+    if let Some(end) = data("expiration").filter(|end| !end.is_empty()) {
+        let malformed = |_| format!("the expiration of bootstrap token {id} is not RFC 3339");
+        let end = end.parse::<jiff::Timestamp>().map_err(malformed)?;
         if end.as_nanosecond() <= i128::from(now.0) {
             return Err(format!("bootstrap token {id} has expired"));
         }

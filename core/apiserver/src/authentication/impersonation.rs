@@ -106,6 +106,17 @@ fn account(name: &str) -> Option<(&str, &str)> {
     good.then_some((namespace, name))
 }
 
+/// Returns whether a constrained mode may set this entry of [`Identity::extra`].
+fn is_valid_extra(key: &str, values: &[String]) -> bool {
+    let in_path =
+        |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"/-._~%!$&'()*+,;=:".contains(&b);
+    let (domain, path) = key.split_once('/').unwrap_or_default();
+    crate::validation::name::is_subdomain(domain)
+        && !path.is_empty()
+        && path.bytes().all(in_path)
+        && values.iter().all(|value| !value.is_empty())
+}
+
 /// Returns the constrained modes that apply when `who` impersonates `wanted`.
 fn modes(who: &Identity, wanted: &Identity) -> Vec<&'static str> {
     let name_alone = wanted.uid.is_empty() && wanted.groups.is_empty() && wanted.extra.is_empty();
@@ -205,6 +216,14 @@ impl<'a> Check<'a> {
             self.may(group, "groups", "", "", name)?;
         }
         for (key, values) in &wanted.extra {
+            if self.mode.is_some() && !is_valid_extra(key, values) {
+                let why = format!(
+                    "impersonating the extra {} is not allowed: it needs a lowercase key such as \
+                     \"example.com/name\" and values that are not empty",
+                    go_quote(key)
+                );
+                return Err(Status::forbidden(AUTHENTICATION, "userextras", "", why));
+            }
             for value in values {
                 self.may(AUTHENTICATION, "userextras", key, "", value)?;
             }

@@ -21,7 +21,7 @@ async fn server(objects: &[(&str, Value)]) -> ApiServer {
 fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
     let pair = |(name, value): &(&str, &str)| {
         let name: HeaderName = name.parse().unwrap();
-        (name, HeaderValue::from_str(value).unwrap())
+        (name, HeaderValue::from_bytes(value.as_bytes()).unwrap())
     };
     pairs.iter().map(pair).collect()
 }
@@ -70,6 +70,7 @@ async fn only_an_invalid_bearer_token_is_rejected() {
     }
     for bad in [
         "Bearer nonsense",
+        "Bearer é",
         "Bearer eyJhbGciOiJub25lIn0.e30.",
         "bearer abcdef.0123456789abcdef",
     ] {
@@ -287,4 +288,44 @@ fn impersonation_reports_the_first_missing_permission() {
         400
     );
     assert_eq!(as_whom(&ann, &[]).unwrap(), ann);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bootstrap_token_with_a_malformed_expiration_is_rejected() {
+    for (expiration, is_valid) in [
+        (&b""[..], true),
+        (&b"soon"[..], false),
+        (&b"\xff"[..], false),
+    ] {
+        let data = json!({
+            "token-id": STANDARD.encode("abcdef"),
+            "token-secret": STANDARD.encode("0123456789abcdef"),
+            "usage-bootstrap-authentication": STANDARD.encode("true"),
+            "expiration": STANDARD.encode(expiration),
+        });
+        let metadata = json!({"name": "bootstrap-token-abcdef", "namespace": "kube-system"});
+        let secret =
+            json!({"metadata": metadata, "type": "bootstrap.kubernetes.io/token", "data": data});
+        let api = server(&[("secrets/kube-system/bootstrap-token-abcdef", secret)]).await;
+        let who = ask(api.server(), "Bearer abcdef.0123456789abcdef");
+        assert_eq!(who.is_ok(), is_valid, "{expiration:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_bound_to_a_secret_is_rejected_once_the_secret_is_deleted() {
+    let secret = json!({"metadata": {"name": "s", "namespace": "a", "uid": "u2"}});
+    let api = server(&[account(), ("secrets/a/s", secret)]).await;
+    let server = api.server();
+    let bound = json!({"boundObjectRef": {"kind": "Secret", "apiVersion": "v1", "name": "s"}});
+    let issued = token(server, bound).await.unwrap();
+    let bearer = format!("Bearer {}", text(&issued, &["status", "token"]));
+    ask(server, &bearer).unwrap();
+    server
+        .store
+        .delete("/registry/core/secrets/a/s")
+        .await
+        .unwrap();
+    server.fresh().await.unwrap();
+    assert_eq!(ask(server, &bearer).unwrap_err().code, 401);
 }

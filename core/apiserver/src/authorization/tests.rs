@@ -36,7 +36,9 @@ fn a_new_cluster_lets_everyone_see_health_and_users_discover() {
     let rbac = authorizer();
     let may = |who: Identity, uri| rbac.check(&who, &info(Method::GET, uri)).is_ok();
     assert!(may(Identity::anonymous(), "/version"));
-    assert!(!may(Identity::anonymous(), "/apis"));
+    for private in ["/apis", "/metrics", "/healthz/etcd", "/readyz/etcd"] {
+        assert!(!may(Identity::anonymous(), private), "{private}");
+    }
     assert!(may(Identity::new("ann"), "/apis/apps/v1"));
     assert!(!may(Identity::new("ann"), "/api/v1/pods"));
     assert!(may(Identity::admin(), "/api/v1/pods"));
