@@ -34,6 +34,7 @@ mod security;
 mod standards;
 mod storage;
 
+pub(crate) use node::restrict_unmasked;
 pub use pod::DefaultTolerations;
 
 use crate::{
@@ -65,6 +66,7 @@ pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Resul
 pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Result<()> {
     let Some(new) = new else {
         namespace::check(server, write).await?;
+        pod::keep_system_class(write)?;
         return node::restrict(server, write, None).await;
     };
     limits::check(server, write, new)?;

@@ -45,7 +45,7 @@ pub(crate) fn prepare(write: &Write<'_>, now: &str, new: &mut Tree) {
                 new.remove(spec, "configSource");
             }
         }
-        (("", "persistentvolumeclaims"), "", _) => data_source(new),
+        (("", "persistentvolumeclaims"), "", old) => data_source(new, old),
         (("batch", "jobs"), "", None) if creates => {
             job_labels(new);
             own_labels(new);
@@ -84,7 +84,7 @@ fn keep_decision(new: &mut Tree, old: &Tree) {
 
 fn pod(new: &mut Tree, now: &str) {
     let root = new.root();
-    let class = quality(new);
+    let class = qos_class(new);
     let status = new.object_at(root, "status");
     new.set(status, "qosClass", class);
     let Some(spec) = new.path(&["spec"]) else {
@@ -225,7 +225,7 @@ pub(crate) fn app_armor_profile(note: &str) -> Option<Tree> {
 }
 
 /// Returns a pod's QoS class.
-pub(crate) fn quality(pod: &Tree) -> &'static str {
+pub(crate) fn qos_class(pod: &Tree) -> &'static str {
     let Some(spec) = pod.path(&["spec"]) else {
         return "BestEffort";
     };
@@ -281,6 +281,9 @@ pub(crate) fn read(kind: &Kind, object: &mut Tree) {
     if kind.group.is_empty() && kind.plural == "secrets" {
         return secret_texts(object);
     }
+    if kind.group.is_empty() && kind.plural == "nodes" {
+        return synchronize_pod_cidrs(object);
+    }
     let pod = pod_of(kind, object);
     let Some(spec) = pod.and_then(|pod| object.get(pod, "spec")) else {
         return;
@@ -296,6 +299,33 @@ pub(crate) fn read(kind: &Kind, object: &mut Tree) {
     let seconds = object.get(spec, grace).and_then(|g| object.i64(g));
     if kind.plural == "pods" && seconds.is_some_and(|s| s < 0) {
         object.set(spec, grace, 1);
+    }
+}
+
+/// Returns a node's pod ranges. Where `podCIDR` is not the first of `podCIDRs`, it alone counts.
+pub(crate) fn pod_cidrs(node: &Tree) -> Vec<String> {
+    let first = node.text(node.root(), &["spec", "podCIDR"]).into_owned();
+    let list = node.path(&["spec", "podCIDRs"]).into_iter();
+    let all = list.flat_map(|list| node.items(list));
+    let all: Vec<String> = all
+        .map(|at| node.str(at).unwrap_or_default().into_owned())
+        .collect();
+    match first.is_empty() || all.first() == Some(&first) {
+        true => all,
+        false => vec![first],
+    }
+}
+
+fn synchronize_pod_cidrs(node: &mut Tree) {
+    let all = pod_cidrs(node);
+    let (Some(first), Some(spec)) = (all.first(), node.path(&["spec"])) else {
+        return;
+    };
+    node.set(spec, "podCIDR", first.as_str());
+    let list = node.array_at(spec, "podCIDRs");
+    node.clear(list);
+    for range in &all {
+        node.push(list, range.as_str());
     }
 }
 
@@ -326,10 +356,16 @@ fn secret_texts(new: &mut Tree) {
 }
 
 /// Synchronizes a claim's two data source fields, of which old clients use only the first.
-fn data_source(new: &mut Tree) {
+fn data_source(new: &mut Tree, old: Option<&Tree>) {
     let Some(spec) = new.path(&["spec"]) else {
         return;
     };
+    // Sources in other namespaces are behind a feature gate that is off in Kubernetes.
+    if !new.text(spec, &["dataSourceRef", "namespace"]).is_empty()
+        && old.is_none_or(|old| old.path(&["spec", "dataSourceRef"]).is_none())
+    {
+        new.remove(spec, "dataSourceRef");
+    }
     let (source, reference) = (new.get(spec, "dataSource"), new.get(spec, "dataSourceRef"));
     match (source, reference) {
         (Some(source), None) => {

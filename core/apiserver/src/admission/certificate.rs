@@ -11,12 +11,16 @@ use crate::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use luthier_pki::SigningRequest;
 
+/// The groups that no requested client certificate may have, because RBAC does not limit them and
+/// a certificate cannot be revoked. The second is that of Raft peers, which get the whole store.
+const RESERVED_GROUPS: [&str; 2] = ["system:masters", "luthier:masters"];
+
 /// Parses the PKCS #10 request in a CertificateSigningRequest.
 pub(super) fn request(csr: &Tree) -> std::result::Result<SigningRequest, String> {
     let text = csr.text(csr.root(), &["spec", "request"]);
     let pem = STANDARD.decode(&*text).map_err(|e| e.to_string())?;
     let pem = String::from_utf8(pem).map_err(|e| e.to_string())?;
-    SigningRequest::parse(&pem).map_err(|e| e.to_string())
+    SigningRequest::parse(&pem).map_err(|e| luthier_env::error_chain(&e))
 }
 
 pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
@@ -66,14 +70,18 @@ pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()
             }
         }
         "" if is_create(write) && signer == "kubernetes.io/kube-apiserver-client" => {
-            match request(new) {
-                Err(why) => refuse(format!("failed to parse CSR: {why}")),
-                Ok(request) if request.subject.groups.iter().any(|g| g == "system:masters") => {
-                    refuse(format!(
-                        "use of {signer} signer with system:masters group is not allowed"
-                    ))
-                }
-                Ok(_) => Ok(()),
+            let groups = match request(new) {
+                Ok(request) => request.subject.groups,
+                Err(why) => return refuse(format!("failed to parse CSR: {why}")),
+            };
+            match groups
+                .iter()
+                .find(|g| RESERVED_GROUPS.contains(&g.as_str()))
+            {
+                Some(group) => refuse(format!(
+                    "use of {signer} signer with {group} group is not allowed"
+                )),
+                None => Ok(()),
             }
         }
         _ => Ok(()),

@@ -37,9 +37,35 @@ fn sizes_pod(write: &Write<'_>) -> bool {
     is_core(write, "pods") && is_create(write) || is_pod_part(write, "resize")
 }
 
+/// Gives a pod with limits of its own the requests that go with them: those of its containers, or
+/// else the limit. Quotas do not require requests of such a pod's containers.
+///
+/// This is not among the schema's defaults, because it would change the spec of stored pods.
+fn default_pod_requests(pod: &mut Tree) {
+    let Some(resources) = pod.path(&["spec", "resources"]) else {
+        return;
+    };
+    let mut defaults = amounts(pod, resources, &["limits"]);
+    if defaults.is_empty() {
+        return;
+    }
+    let mut of_containers = total(pod, "requests");
+    of_containers.retain(|name, _| name == "cpu" || name == "memory");
+    defaults.extend(of_containers);
+    let requests = pod.object_at(resources, "requests");
+    for (name, amount) in &defaults {
+        if pod.get(requests, name).is_none() {
+            pod.set(requests, name, amount.as_str());
+        }
+    }
+}
+
 pub(super) fn fill(server: &Server, write: &Write<'_>, pod: &mut Tree) -> Result<()> {
     if !sizes_pod(write) {
         return Ok(());
+    }
+    if is_create(write) {
+        default_pod_requests(pod);
     }
     let root = pod.root();
     let spec = pod.object_at(root, "spec");
@@ -64,10 +90,10 @@ pub(super) fn fill(server: &Server, write: &Write<'_>, pod: &mut Tree) -> Result
                 for (field, defaults, kind) in
                     [("requests", &usual, "request"), ("limits", &most, "limit")]
                 {
-                    let said = amounts(pod, resources, &[field]);
+                    let specified = amounts(pod, resources, &[field]);
                     let missing: Vec<_> = defaults
                         .iter()
-                        .filter(|(k, _)| !said.contains_key(*k))
+                        .filter(|(k, _)| !specified.contains_key(*k))
                         .collect();
                     if missing.is_empty() {
                         continue;
@@ -208,13 +234,15 @@ fn too_large(
     kind: &str,
     resource: &str,
     bound: &str,
-    said: (&str, Option<&String>),
+    specified: (&str, Option<&String>),
 ) -> Option<String> {
     let start = format!("maximum {resource} usage per {kind} is {bound}");
-    let (what, said) = said;
-    match said {
+    let (what, specified) = specified;
+    match specified {
         None => Some(format!("{start}.  No {what} is specified")),
-        Some(said) if nano(said) > nano(bound) => Some(format!("{start}, but {what} is {said}")),
+        Some(specified) if nano(specified) > nano(bound) => {
+            Some(format!("{start}, but {what} is {specified}"))
+        }
         Some(_) => None,
     }
 }

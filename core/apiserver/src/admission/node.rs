@@ -57,6 +57,21 @@ pub(super) async fn restrict(
     Ok(())
 }
 
+/// Rejects a kubelet's status update that also asks for a forbidden change of the spec. The field
+/// mask would drop that change before [`restrict`] sees it.
+pub(crate) fn restrict_unmasked(write: &Write<'_>, new: &Tree) -> Result<()> {
+    let Some(node) = node_of(&write.request.identity) else {
+        return Ok(());
+    };
+    match (&*write.kind.group, &*write.kind.plural, write.subresource) {
+        ("", "nodes", "status") if write.name == node => {
+            own_node(write, Some(new), &go_quote(node))
+        }
+        ("", "persistentvolumeclaims", "status") => claim_status(write, Some(new), &go_quote(node)),
+        _ => Ok(()),
+    }
+}
+
 async fn check(server: &Server, write: &Write<'_>, new: Option<&Tree>, node: &str) -> Result<()> {
     let refuse = |why: String| Err(forbidden(write, new, why));
     let quoted = go_quote(node);
@@ -230,8 +245,9 @@ fn claim_status(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<(
         "generateName",
     ];
     let mut fixed = status
-        .map(|name| ["status", name])
-        .chain(metadata.map(|name| ["metadata", name]));
+        .map(|name| vec!["status", name])
+        .chain(metadata.map(|name| vec!["metadata", name]))
+        .chain([vec!["spec"]]);
     let Some(path) = fixed.find(|path| !same(old, new, path)) else {
         return Ok(());
     };

@@ -10,7 +10,7 @@ use crate::{
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-const PLACES: [&str; 2] = [
+const TOPOLOGY_LABELS: [&str; 2] = [
     "topology.kubernetes.io/zone",
     "topology.kubernetes.io/region",
 ];
@@ -35,10 +35,10 @@ impl Default for DefaultTolerations {
 
 pub(super) async fn fill(server: &Server, write: &Write<'_>, new: &mut Tree) -> Result<()> {
     let root = new.root();
-    let of_pods = write.kind.group.is_empty() && write.kind.plural == "pods";
-    if of_pods && write.subresource == "binding" {
+    let is_pod_resource = write.kind.group.is_empty() && write.kind.plural == "pods";
+    if is_pod_resource && write.subresource == "binding" {
         let node = new.text(root, &["target", "name"]).into_owned();
-        place(server, &node, new);
+        copy_topology_labels(server, &node, new);
         return Ok(());
     }
     if !is_core(write, "pods") {
@@ -51,7 +51,7 @@ pub(super) async fn fill(server: &Server, write: &Write<'_>, new: &mut Tree) -> 
             tolerations(server.tolerations, new, spec);
             runtime_class(server, write, new, spec).await?;
             let node = new.text(spec, &["nodeName"]).into_owned();
-            place(server, &node, new);
+            copy_topology_labels(server, &node, new);
         }
         Operation::Update => {
             let Some(old) = write.old else { return Ok(()) };
@@ -70,12 +70,12 @@ pub(super) async fn fill(server: &Server, write: &Write<'_>, new: &mut Tree) -> 
 }
 
 /// Copies the node's topology labels to `new`.
-fn place(server: &Server, node: &str, new: &mut Tree) {
+fn copy_topology_labels(server: &Server, node: &str, new: &mut Tree) {
     let view = server.view();
     let Some(node) = view.get("", "nodes", "", node).filter(|_| !node.is_empty()) else {
         return;
     };
-    for name in PLACES {
+    for name in TOPOLOGY_LABELS {
         if let Some(value) = node.label(name) {
             let root = new.root();
             let metadata = new.object_at(root, "metadata");
@@ -103,7 +103,7 @@ fn value(class: &Tree) -> i64 {
 }
 
 fn priority(server: &Server, write: &Write<'_>, pod: &mut Tree, spec: NodeId) -> Result<()> {
-    let refuse = |pod: &Tree, why: String| Err(forbidden(write, Some(pod), why));
+    let reject = |pod: &Tree, why: String| Err(forbidden(write, Some(pod), why));
     let name = pod.text(spec, &["priorityClassName"]).into_owned();
     let class = if name.is_empty() {
         default_class(server)
@@ -113,7 +113,7 @@ fn priority(server: &Server, write: &Write<'_>, pod: &mut Tree, spec: NodeId) ->
         match found {
             Some(found) => Some(found.tree()),
             None => {
-                return refuse(pod, format!("no PriorityClass with name {name} was found"));
+                return reject(pod, format!("no PriorityClass with name {name} was found"));
             }
         }
     };
@@ -132,23 +132,23 @@ fn priority(server: &Server, write: &Write<'_>, pod: &mut Tree, spec: NodeId) ->
         None => (0, "PreemptLowerPriority".to_owned()),
     };
     let end = "from the given PriorityClass name";
-    let said = pod.get(spec, "priority").and_then(|p| pod.i64(p));
-    if let Some(said) = said.filter(|s| *s != priority) {
-        return refuse(
+    let specified = pod.get(spec, "priority").and_then(|p| pod.i64(p));
+    if let Some(specified) = specified.filter(|s| *s != priority) {
+        return reject(
             pod,
             format!(
-                "the integer value of priority ({said}) must not be provided in pod spec; priority admission controller computed {priority} {end}"
+                "the integer value of priority ({specified}) must not be provided in pod spec; priority admission controller computed {priority} {end}"
             ),
         );
     }
     pod.set(spec, "priority", priority);
     if !policy.is_empty() {
-        let said = pod.text(spec, &["preemptionPolicy"]).into_owned();
-        if !said.is_empty() && said != policy {
-            return refuse(
+        let specified = pod.text(spec, &["preemptionPolicy"]).into_owned();
+        if !specified.is_empty() && specified != policy {
+            return reject(
                 pod,
                 format!(
-                    "the string value of PreemptionPolicy ({said}) must not be provided in pod spec; priority admission controller computed {policy} {end}"
+                    "the string value of PreemptionPolicy ({specified}) must not be provided in pod spec; priority admission controller computed {policy} {end}"
                 ),
             );
         }
@@ -170,7 +170,7 @@ pub(super) fn tolerations(default: DefaultTolerations, pod: &mut Tree, spec: Nod
         (NOT_READY, default.not_ready),
         (UNREACHABLE, default.unreachable),
     ];
-    // Missing entries are reported before any is added.
+    // Both taints are checked before a toleration is added.
     let missing =
         defaults.map(|(taint, seconds)| (!tolerates(pod, taint)).then_some((taint, seconds)));
     for (taint, seconds) in missing.into_iter().flatten() {
@@ -183,7 +183,7 @@ pub(super) fn tolerations(default: DefaultTolerations, pod: &mut Tree, spec: Nod
     }
 }
 
-async fn class_of(
+async fn find_runtime_class(
     server: &Server,
     write: &Write<'_>,
     pod: &Tree,
@@ -208,12 +208,12 @@ async fn runtime_class(
     pod: &mut Tree,
     spec: NodeId,
 ) -> Result<()> {
-    let Some(class) = class_of(server, write, pod, spec).await? else {
+    let Some(class) = find_runtime_class(server, write, pod, spec).await? else {
         return Ok(());
     };
     if let Some(overhead) = class.path(&["overhead", "podFixed"]) {
-        let said = pod.get(spec, "overhead");
-        if said.is_some_and(|s| !pod.is_empty(s) && !pod.equal(s, &class, overhead)) {
+        let specified = pod.get(spec, "overhead");
+        if specified.is_some_and(|s| !pod.is_empty(s) && !pod.equal(s, &class, overhead)) {
             let why = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
             return Err(forbidden(write, Some(pod), why));
         }
@@ -223,13 +223,13 @@ async fn runtime_class(
     for (key, value) in selector.flat_map(|s| class.fields(s)) {
         let value = class.str(value).unwrap_or_default();
         let own = pod.object_at(spec, "nodeSelector");
-        let said = pod
+        let specified = pod
             .get(own, key)
             .and_then(|v| pod.str(v))
             .map(|v| v.into_owned());
-        if let Some(said) = said.filter(|s| *s != value) {
+        if let Some(specified) = specified.filter(|s| *s != value) {
             let why = format!(
-                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; pod.spec.nodeSelector[{key}] = {said}"
+                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; pod.spec.nodeSelector[{key}] = {specified}"
             );
             return Err(forbidden(write, Some(pod), why));
         }
@@ -241,6 +241,22 @@ async fn runtime_class(
         if !pod.items(list).any(|t| pod.equal(t, &class, toleration)) {
             pod.push_copy(list, &class, toleration);
         }
+    }
+    Ok(())
+}
+
+/// Rejects the deletion of a built-in PriorityClass, without which its pods cannot be created.
+pub(super) fn keep_system_class(write: &Write<'_>) -> Result<()> {
+    let is_system = write.kind.group == "scheduling.k8s.io"
+        && write.kind.plural == "priorityclasses"
+        && matches!(
+            write.name,
+            "system-node-critical" | "system-cluster-critical"
+        );
+    // Kubernetes does not apply this rule to `deletecollection`.
+    if is_system && write.request.info.verb == "delete" {
+        let why = "this is a system priority class and cannot be deleted";
+        return Err(forbidden(write, None, why));
     }
     Ok(())
 }
@@ -266,11 +282,11 @@ pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()
         let name = new.text(root, &["spec", "runtimeClassName"]);
         let view = server.view();
         let class = view.get("node.k8s.io", "runtimeclasses", "", &name);
-        let has = class.is_some_and(|c| {
+        let class_has_overhead = class.is_some_and(|c| {
             let class = c.tree();
             class.path(&["overhead", "podFixed"]).is_some()
         });
-        if !has {
+        if !class_has_overhead {
             let why = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
             return Err(forbidden(write, Some(new), why));
         }

@@ -1,7 +1,10 @@
 //! Tests of authorization and admission through whole requests.
 
 mod admission_tests;
+mod escalation_tests;
 mod node_tests;
+mod pod_security_tests;
+mod resource_tests;
 mod subresource_tests;
 
 use super::test_fixture::{get, json_of, send, simulated, write};

@@ -238,6 +238,9 @@ impl Call {
                 return refuse(format!("pod {name} has non-empty .spec.schedulingGates"));
             }
             tree.set(spec, "nodeName", &node);
+            if let Some(status) = tree.path(&["status"]) {
+                tree.remove(status, "nominatedNodeName");
+            }
             for (field, notes) in &notes {
                 let Some(notes) = notes else { continue };
                 let own = tree.object_at(at, field);

@@ -232,8 +232,9 @@ impl Call {
             ));
         }
         let mut new = change.apply(self, Some(old)).await?;
-        prepare::reset(self, &mut new, old);
         let write = self.write(Operation::Update, name, Some(old));
+        crate::admission::restrict_unmasked(&write, &new)?;
+        prepare::reset(self, &mut new, old);
         hooks::own_fields(&self.server, &write, &mut new);
         hooks::mutate(&self.server, &write, &mut new).await?;
         let at = metadata(&mut new);

@@ -121,11 +121,25 @@ pub(super) fn claim_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors
     claim_spec(&new.get("spec"), errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
     let bound = new.get("status").get("phase").text() == "Bound";
+    // The annotation takes precedence over the field, and may only be moved into it.
+    let (noted, was_noted) = (class_annotation(new), class_annotation(old));
+    let class = now.get("storageClassName");
+    let gets_class = class.exists()
+        && !before.get("storageClassName").exists()
+        && was_noted
+            .as_ref()
+            .is_none_or(|was| class.text() == was.as_str());
+    let is_moved = gets_class && noted.is_none();
+    let noted = noted.unwrap_or_default();
+    if !is_moved && noted != was_noted.unwrap_or_default() {
+        let path = format!("metadata.annotations.{CLASS_ANNOTATION}");
+        errors.push(FieldError::invalid(path, &noted, "field is immutable"));
+    }
     let changed = now.entries().chain(before.entries()).any(|(field, _)| {
         let (n, b) = (now.get(field), before.get(field));
         match field {
             "volumeName" if b.is_empty() => false,
-            "storageClassName" if !b.exists() => false,
+            "storageClassName" if gets_class => false,
             "volumeAttributesClassName" if bound => false,
             "resources" if bound => !n.get("limits").same(&b.get("limits")),
             _ => !n.same(&b),
@@ -137,7 +151,7 @@ pub(super) fn claim_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors
         if before.get("volumeName").is_empty() {
             was.copy("VolumeName", &mut is);
         }
-        if !before.get("storageClassName").exists() {
+        if gets_class {
             is.copy("StorageClassName", &mut was);
         }
         let difference = internal::difference(&was, &is);
@@ -167,6 +181,15 @@ pub(super) fn claim_update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors
         &now.get("volumeMode").called("volumeMode"),
         &before.get("volumeMode"),
     );
+}
+
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+
+fn class_annotation(claim: &Field<'_>) -> Option<String> {
+    let metadata = claim.get("metadata");
+    let annotations = metadata.get("annotations");
+    let class = annotations.get(CLASS_ANNOTATION);
+    class.exists().then(|| class.text().into_owned())
 }
 
 /// The sources of a persistent volume in validation order, each with its name in the error for

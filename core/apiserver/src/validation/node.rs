@@ -6,7 +6,7 @@ use super::{
     placement::taints,
     resources::amount_of,
 };
-use crate::status::FieldError;
+use crate::{preparation::pod_cidrs, status::FieldError};
 use std::collections::BTreeSet;
 
 const MAX_POD_CIDRS: usize = 2;
@@ -53,14 +53,24 @@ pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
             errors.push(FieldError::duplicate(address.path(), shown));
         }
     }
-    if before.get("podCIDRs").is_empty() {
+    let mut fixed = |field, called| {
+        let detail = format!("node updates may not change {called} except from \"\" to valid");
+        errors.forbidden(&spec.get(field), detail);
+    };
+    // A stored node may have only one of the two fields.
+    let assigned = pod_cidrs(old.position().0);
+    if !assigned.is_empty() && pod_cidrs(new.position().0) != assigned {
+        fixed("podCIDRs", "podCIDR");
+    }
+    let provider = before.get("providerID");
+    if !provider.is_empty() && !provider.same(&spec.get("providerID")) {
+        fixed("providerID", "providerID");
+    }
+    if assigned.is_empty() {
         pod_ranges(&spec, errors);
     }
-    for (field, called) in [("podCIDRs", "podCIDR"), ("providerID", "providerID")] {
-        let (is, was) = (spec.get(field), before.get(field));
-        if !was.is_empty() && !is.same(&was) {
-            let detail = format!("node updates may not change {called} except from \"\" to valid");
-            errors.forbidden(&is, detail);
-        }
+    let external = spec.get("externalID");
+    if !external.same(&before.get("externalID")) {
+        errors.forbidden(&external, "may not be updated");
     }
 }

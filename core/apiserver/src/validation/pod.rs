@@ -8,7 +8,7 @@ use super::{
     metadata::{annotations, labels},
     name,
     placement::{affinity, spreading, tolerations},
-    resources, security,
+    platform, profile, resources, security,
     volume::volumes,
 };
 use crate::status::FieldError;
@@ -41,6 +41,10 @@ pub(super) fn pod(pod: &Field<'_>, errors: &mut Errors) {
 pub(super) fn create(object: &Field<'_>, errors: &mut Errors) {
     pod(object, errors);
     let spec = object.get("spec");
+    // Not checked on updates, which cannot change these and must keep working for stored pods.
+    resources::containers_fit_pod(&spec, errors);
+    platform::fields(&spec, errors);
+    profile::annotations_match(object, errors);
     let (debug, node) = (spec.get("ephemeralContainers"), spec.get("nodeName"));
     if !debug.is_empty() {
         errors.forbidden(&debug, "cannot be set on create");
@@ -107,6 +111,9 @@ pub(super) fn template_with(template: &Field<'_>, claims: &[String], errors: &mu
     let notes = metadata.get("annotations").called(&path);
     pod_annotations(&notes, &spec, errors);
     pod_spec(&spec, "", claims, errors);
+    resources::containers_fit_pod(&spec, errors);
+    platform::fields(&spec, errors);
+    profile::annotations_match(template, errors);
     let debug = spec.get("ephemeralContainers");
     if !debug.is_empty() {
         errors.forbidden(&debug, "ephemeral containers not allowed in pod template");
@@ -493,6 +500,7 @@ pub(super) fn update_ephemeral(new: &Field<'_>, old: &Field<'_>, errors: &mut Er
     }
     pod(new, errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
+    platform::fields(&now, errors);
     let now = now.get("ephemeralContainers");
     for was in before.get("ephemeralContainers").items() {
         let name = was.get("name");

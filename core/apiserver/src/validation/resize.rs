@@ -7,9 +7,9 @@ use super::{
     field::{Errors, Field},
     pod, resources,
 };
-use crate::{preparation::quality, status::FieldError};
+use crate::{preparation::qos_class, status::FieldError};
 
-const LISTS: [&str; 2] = ["containers", "initContainers"];
+const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
 pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let (spec, before, status) = (new.get("spec"), old.get("spec"), old.get("status"));
@@ -23,7 +23,8 @@ pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
         ));
     }
     pod::pod(new, errors);
-    if quality(new.place().0) != quality(old.place().0) {
+    resources::containers_fit_pod(&spec, errors);
+    if qos_class(new.position().0) != qos_class(old.position().0) {
         let detail = "Pod QOS Class may not change as a result of resizing";
         errors.invalid_as(&spec, status.get("qosClass").shown(), detail);
     }
@@ -35,12 +36,12 @@ pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     if running.is_some_and(|c| !c.get("resources").exists()) {
         errors.forbidden(&spec, "Pod running on node without support for resize");
     }
-    let (whole, was) = (spec.get("resources"), before.get("resources"));
-    if was.exists() && !whole.exists() {
-        errors.forbidden(&whole, "pod-level resources cannot be removed");
+    let (pod_level, previous) = (spec.get("resources"), before.get("resources"));
+    if previous.exists() && !pod_level.exists() {
+        errors.forbidden(&pod_level, "pod-level resources cannot be removed");
     } else {
-        removals(&whole, &was, "pod-level resource", errors);
-        if changes_others(&whole, &was) {
+        forbid_removals(&pod_level, &previous, "pod-level resource", errors);
+        if changes_immutable_resources(&pod_level, &previous) {
             errors.forbidden(
                 &spec,
                 "only cpu and memory resources are mutable at pod-level",
@@ -56,22 +57,26 @@ pub(super) fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
             "pods with node allocatable resource claims cannot be resized",
         );
     }
-    if keeps_containers(&spec, &before, errors) {
+    if check_container_names(&spec, &before, errors) {
         containers(&spec, &before, errors);
     }
 }
 
-fn keeps_containers(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) -> bool {
-    let known = errors.0.len();
-    for list in LISTS {
-        let (is, was) = (spec.get(list), before.get(list));
-        if is.len() != was.len() {
-            errors.forbidden(&is, format!("{list} may not be added or removed on resize"));
+/// Returns whether the pod has the same containers in the same order, and records an error if not.
+fn check_container_names(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) -> bool {
+    let errors_before = errors.0.len();
+    for list in CONTAINER_LISTS {
+        let (current, previous) = (spec.get(list), before.get(list));
+        if current.len() != previous.len() {
+            errors.forbidden(
+                &current,
+                format!("{list} may not be added or removed on resize"),
+            );
             continue;
         }
-        for (is, was) in is.items().zip(was.items()) {
-            let name = is.get("name");
-            if !name.same(&was.get("name")) {
+        for (current, previous) in current.items().zip(previous.items()) {
+            let name = current.get("name");
+            if !name.same(&previous.get("name")) {
                 errors.forbidden(
                     &name,
                     format!("{list} may not be renamed or reordered on resize"),
@@ -79,18 +84,20 @@ fn keeps_containers(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) -
             }
         }
     }
-    errors.0.len() == known
+    errors.0.len() == errors_before
 }
 
 fn containers(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) {
-    for list in LISTS {
+    for list in CONTAINER_LISTS {
         let (now, before) = (spec.get(list), before.get(list));
         for (container, old) in now.items().zip(before.items()) {
-            let (is, was) = (container.get("resources"), old.get("resources"));
-            removals(&is, &was, "resource", errors);
+            let (current, previous) = (container.get("resources"), old.get("resources"));
+            forbid_removals(&current, &previous, "resource", errors);
             let policies = container.get("resizePolicy");
             let is_init = list == "initContainers";
-            if changes_others(&is, &was) || !policies.same(&old.get("resizePolicy")) {
+            if changes_immutable_resources(&current, &previous)
+                || !policies.same(&old.get("resizePolicy"))
+            {
                 match is_init {
                     true => errors.forbidden(
                         &container,
@@ -102,7 +109,7 @@ fn containers(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) {
             let runs_once = is_init && container.get("restartPolicy").text() != "Always";
             let restarts =
                 |policy: Field<'_>| policy.get("restartPolicy").text() == "RestartContainer";
-            if runs_once && !is.same(&was) && policies.items().any(restarts) {
+            if runs_once && !current.same(&previous) && policies.items().any(restarts) {
                 let detail = "non-sidecar init containers with a resize policy of RestartContainer \
                               cannot be resized";
                 errors.forbidden(&container, detail);
@@ -111,25 +118,29 @@ fn containers(spec: &Field<'_>, before: &Field<'_>, errors: &mut Errors) {
     }
 }
 
-fn removals(is: &Field<'_>, was: &Field<'_>, what: &str, errors: &mut Errors) {
+fn forbid_removals(current: &Field<'_>, previous: &Field<'_>, what: &str, errors: &mut Errors) {
     for list in ["requests", "limits"] {
-        let (is, was) = (is.get(list), was.get(list));
-        if was.entries().any(|(name, _)| !is.get(name).exists()) {
-            errors.forbidden(&is, format!("{what} {list} cannot be removed"));
+        let (current, previous) = (current.get(list), previous.get(list));
+        if previous
+            .entries()
+            .any(|(name, _)| !current.get(name).exists())
+        {
+            errors.forbidden(&current, format!("{what} {list} cannot be removed"));
         }
     }
 }
 
 /// Returns whether anything but the amounts of CPU and memory differs.
-fn changes_others(is: &Field<'_>, was: &Field<'_>) -> bool {
+fn changes_immutable_resources(current: &Field<'_>, previous: &Field<'_>) -> bool {
     let amount =
         |list: &Field<'_>, name: &str| resources::amount(&list.get(name)).map(|a| a.nano());
-    !is.get("claims").same(&was.get("claims"))
+    !current.get("claims").same(&previous.get("claims"))
         || ["requests", "limits"].iter().any(|list| {
-            let (is, was) = (is.get(list), was.get(list));
-            let mut all = is.entries().chain(was.entries());
+            let (current, previous) = (current.get(list), previous.get(list));
+            let mut all = current.entries().chain(previous.entries());
             all.any(|(name, _)| {
-                !matches!(name, "cpu" | "memory") && amount(&is, name) != amount(&was, name)
+                !matches!(name, "cpu" | "memory")
+                    && amount(&current, name) != amount(&previous, name)
             })
         })
 }

@@ -196,21 +196,57 @@ pub(super) fn of_pod(spec: &Field<'_>, errors: &mut Errors) {
             );
             errors.invalid_as(&resources.get("requests"), asked.shown(), detail);
         }
-        let sum: i128 = spec
-            .get("containers")
-            .items()
-            .filter_map(|c| amount(&c.get("resources").get("requests").get(name)))
-            .map(|a| a.nano())
-            .fold(0, i128::saturating_add);
-        if let Some(request) = request
-            && sum > request.nano()
-        {
-            let sum = request.with_nano(sum);
+    }
+}
+
+/// Requires the containers to fit a pod's own resources, which are what quotas charge.
+pub(super) fn containers_fit_pod(spec: &Field<'_>, errors: &mut Errors) {
+    let resources = spec.get("resources");
+    let (requests, limits) = (resources.get("requests"), resources.get("limits"));
+    let huge_pages = limits.entries().filter(|(name, _)| is_huge_pages(name));
+    let bounds = requests.entries().map(|entry| ("requests", entry));
+    for (list, (name, bound)) in bounds.chain(huge_pages.map(|entry| ("limits", entry))) {
+        let peak = peak_nanos(spec, list, name);
+        if let Some(most) = amount(&bound).filter(|most| peak > most.nano()) {
+            let peak = most.with_nano(peak);
             let detail =
-                format!("must be greater than or equal to aggregate container requests of {sum}");
-            errors.invalid(&asked, detail);
+                format!("must be greater than or equal to aggregate container {list} of {peak}");
+            errors.invalid(&bound, detail);
         }
     }
+    for (i, container) in spec.get("containers").items().enumerate() {
+        let own = container.get("resources");
+        for (name, limit) in own.get("limits").entries() {
+            let bound = limits.get(name);
+            if let (Some(is), Some(most)) = (amount(&limit), amount(&bound))
+                && is.nano() > most.nano()
+            {
+                let path = format!("{}.containers[{i}][{name}].limits", resources.path());
+                let detail = format!("must be less than or equal to pod limits of {most}");
+                errors.invalid(&limit.called(&path), detail);
+            }
+        }
+    }
+}
+
+/// Returns the most of a resource that the containers have at one time, in billionths.
+fn peak_nanos(spec: &Field<'_>, list: &str, name: &str) -> i128 {
+    let of = |container: &Field<'_>| {
+        let own = amount(&container.get("resources").get(list).get(name));
+        own.map_or(0, |own| own.nano())
+    };
+    let (mut running, mut peak) = (0_i128, 0_i128);
+    for container in spec.get("initContainers").items() {
+        let during = running.saturating_add(of(&container));
+        peak = peak.max(during);
+        if container.get("restartPolicy").text() == "Always" {
+            running = during;
+        }
+    }
+    for container in spec.get("containers").items() {
+        running = running.saturating_add(of(&container));
+    }
+    peak.max(running)
 }
 
 fn used_claims(used: &Field<'_>, claims: &[String], errors: &mut Errors) {

@@ -86,10 +86,10 @@ pub(super) fn pod(context: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
             errors.duplicate(&name);
         }
         let first = text.split(['.', '/']).next().unwrap_or_default();
-        let of_ipc = text.starts_with("kernel.shm")
-            || text.starts_with("kernel.msg")
-            || text.starts_with("kernel.sem")
-            || text.starts_with("fs.mqueue.");
+        let dotted = text.replace('/', ".");
+        let of_ipc = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."]
+            .iter()
+            .any(|prefix| dotted.starts_with(prefix));
         if spec.get("hostNetwork").flag() && first == "net" {
             errors.invalid(&name, "may not be specified when 'hostNetwork' is true");
         } else if spec.get("hostIPC").flag() && of_ipc {

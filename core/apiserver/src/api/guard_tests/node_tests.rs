@@ -162,3 +162,77 @@ async fn rejected_eviction_leaves_the_budget_and_the_pod_unchanged() {
     assert_eq!(get(&api, &format!("{PODS}/p")).await, before);
     expect(&api, "system:node:m", &line, at(current), 201).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_cannot_change_its_pod_range_through_either_field() {
+    let (api, line) = (server().await, "PATCH /api/v1/nodes/n");
+    let node = |range: &str| json!({"metadata": {"name": "n"}, "spec": {"podCIDR": range}});
+    let (own, other) = ("10.42.0.0/24", "10.42.1.0/24");
+    expect(&api, NODE, "POST /api/v1/nodes", node("no range"), 422).await;
+    expect(&api, NODE, "POST /api/v1/nodes", node(own), 201).await;
+    for (spec, code) in [
+        (json!({"podCIDR": other}), 422),
+        (json!({"podCIDR": null, "podCIDRs": [other]}), 422),
+        (json!({"podCIDR": null, "podCIDRs": null}), 422),
+        (json!({"podCIDRs": [other]}), 200),
+        (json!({"podCIDRs": null}), 200),
+        (json!({"podCIDR": null}), 200),
+    ] {
+        expect(&api, NODE, line, json!({"spec": spec}), code).await;
+        let stored = get(&api, "/api/v1/nodes/n").await;
+        assert_eq!(stored["spec"]["podCIDR"], own, "{spec}");
+        assert_eq!(stored["spec"]["podCIDRs"], json!([own]), "{spec}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_writes_only_its_own_lease_and_the_permitted_parts_of_a_status() {
+    let api = server().await;
+    write(
+        &api,
+        "POST /api/v1/nodes",
+        json!({"metadata": {"name": "n"}}),
+    )
+    .await;
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let size = |storage: &str| json!({"requests": {"storage": storage}});
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": size("1")});
+    write(
+        &api,
+        &format!("POST {claims}"),
+        json!({"metadata": {"name": "c"}, "spec": spec}),
+    )
+    .await;
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
+    let own = pod("own", json!({"nodeName": "n", "volumes": volumes}));
+    write(&api, &format!("POST {PODS}"), own).await;
+    write(
+        &api,
+        &format!("POST {PODS}"),
+        pod("far", json!({"nodeName": "m"})),
+    )
+    .await;
+    let (claim, far) = (
+        format!("PATCH {claims}/c/status"),
+        format!("PATCH {PODS}/far/status"),
+    );
+    let node = "PATCH /api/v1/nodes/n/status";
+    let leases = "POST /apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    for (line, body, code) in [
+        (
+            &*claim,
+            json!({"status": {"capacity": {"storage": "2"}}}),
+            200,
+        ),
+        (&*claim, json!({"status": {"phase": "Bound"}}), 403),
+        (&*claim, json!({"metadata": {"labels": {"a": "b"}}}), 403),
+        (&*claim, json!({"spec": {"resources": size("2")}}), 403),
+        (&*far, json!({"status": {"message": "m"}}), 403),
+        (node, json!({"status": {"capacity": {"cpu": "1"}}}), 200),
+        (node, json!({"spec": {"taints": null}}), 403),
+        (leases, json!({"metadata": {"name": "n"}}), 201),
+        (leases, json!({"metadata": {"name": "m"}}), 403),
+    ] {
+        expect(&api, NODE, line, body, code).await;
+    }
+}

@@ -213,3 +213,16 @@ async fn finalize_changes_only_the_finalizers_of_a_namespace() {
     assert_eq!(namespace["spec"]["finalizers"], json!(["a/b"]));
     assert_eq!(namespace["status"]["phase"], "Active");
 }
+
+#[tokio::test(start_paused = true)]
+async fn binding_clears_the_nominated_node() {
+    let api = server().await;
+    write(&api, &format!("POST {PODS}"), pod("p", json!({}))).await;
+    let nominated = json!({"status": {"nominatedNodeName": "m"}});
+    write(&api, &format!("PATCH {PODS}/p/status"), nominated).await;
+    let binding = json!({"metadata": {"name": "p"}, "target": {"name": "n"}});
+    write(&api, &format!("POST {PODS}/p/binding"), binding).await;
+    let bound = get(&api, &format!("{PODS}/p")).await;
+    assert_eq!(bound["spec"]["nodeName"], "n");
+    assert_eq!(bound["status"]["nominatedNodeName"], Value::Null);
+}
