@@ -4,6 +4,7 @@
 mod confinement;
 mod namespaces;
 mod pod;
+mod privilege;
 mod process;
 
 use luthier_env::Env;
