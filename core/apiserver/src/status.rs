@@ -380,6 +380,11 @@ impl BadValue {
         Self(text.into())
     }
 
+    /// Returns the number of bytes that an error leaves out of the value.
+    pub(crate) fn omitted_bytes(&self) -> usize {
+        self.0.len().saturating_sub(MAX_SHOWN_BYTES)
+    }
+
     /// Formats a node of a tree.
     pub fn node(tree: &Tree, at: NodeId) -> Self {
         match tree.str(at) {

@@ -24,6 +24,7 @@
 //! - `metadata.managedFields[*].fieldsV1` is one node of [`Kind::Raw`]: its text is checked and
 //!   kept, not taken apart.
 
+mod cursor;
 mod edit;
 mod index;
 mod measure;
@@ -38,6 +39,7 @@ pub use edit::Value;
 pub use parse::{MAX_DEPTH, SyntaxError};
 pub use text::{hash, quote};
 
+pub(crate) use cursor::Cursor;
 pub(crate) use index::FieldIndex;
 pub(crate) use measure::Measure;
 pub(crate) use text::unescape;

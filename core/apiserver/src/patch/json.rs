@@ -3,14 +3,14 @@
 use super::budget::Budget;
 use crate::limits::MAX_BODY_BYTES;
 use crate::status::{Result, Status};
-use crate::tree::{Kind, MAX_DEPTH, NodeId, Tree};
+use crate::tree::{Cursor, Kind, MAX_DEPTH, NodeId, Tree};
 
 /// The maximum number of operations in a patch.
 const MAX_OPERATIONS: usize = 10_000;
 /// The maximum number of bytes that all `copy` operations of a patch may add, as in Kubernetes.
 const MAX_COPIED_BYTES: usize = MAX_BODY_BYTES;
 /// Measuring the depth of a value costs about this many steps for each value in it.
-const DEPTH_STEPS: usize = 8;
+const DEPTH_STEPS: usize = 32;
 
 /// Applies a JSON patch.
 ///
@@ -87,7 +87,9 @@ impl Run<'_> {
                     self.check_depth(&place, patch, value)?;
                 }
                 let at = match (op, self.object.kind(place.parent)) {
-                    ("replace", Kind::Array) => self.item(place.parent, &place.key)?,
+                    ("replace", Kind::Array) => {
+                        self.child(place.parent, &place.key)?.ok_or_else(rejected)?
+                    }
                     _ => self.insert(&place)?,
                 };
                 match value {
@@ -101,7 +103,10 @@ impl Run<'_> {
                 let found = found.filter(|at| !self.object.is_null(*at));
                 match (found, value.filter(|at| !patch.is_null(*at))) {
                     (None, None) => {}
-                    (Some(found), Some(wanted)) if self.object.equal(found, patch, wanted) => {}
+                    (Some(found), Some(wanted)) if self.object.equal(found, patch, wanted) => {
+                        // A number can equal one that is written with far fewer digits.
+                        self.budget.spend(self.object.bytes_at(found).len())?;
+                    }
                     _ => return Err(rejected()),
                 }
             }
@@ -168,40 +173,36 @@ impl Run<'_> {
 
     /// Returns an item, which must exist, or a field, which may be missing.
     fn child(&self, parent: NodeId, key: &str) -> Result<Option<NodeId>> {
+        Ok(self.seek(parent, key)?.node())
+    }
+
+    /// Returns the position of [`child`](Self::child).
+    fn seek(&self, parent: NodeId, key: &str) -> Result<Cursor> {
         if self.object.kind(parent) == Kind::Array {
-            return self.item(parent, key).map(Some);
+            let item = self.seek_index(parent, key, 0)?;
+            return item.node().map(|_| item).ok_or_else(rejected);
         }
-        let (hash, mut steps) = (crate::tree::hash(key.as_bytes()), 0);
-        let first = self.object.first(parent);
-        let found = std::iter::successors(first, |at| self.object.next(*at)).find(|at| {
-            let collides = self.object.key_hash(*at) == hash;
-            steps += if collides { 16 + key.len() } else { 1 };
-            collides && self.object.key(*at) == key
-        });
-        self.budget.spend(steps)?;
-        Ok(found)
+        self.charge(self.object.seek_field(parent, key))
     }
 
-    fn item(&self, array: NodeId, index: &str) -> Result<NodeId> {
-        let index = self.index(array, index, 0)?;
-        self.object.items(array).nth(index).ok_or_else(rejected)
-    }
-
-    /// Reads an index. A negative one counts back from `past_end` places after the last item.
-    fn index(&self, array: NodeId, text: &str, past_end: usize) -> Result<usize> {
+    /// Returns the position of an index, which may be the end. A negative one counts back from
+    /// `past_end` places after the last item.
+    fn seek_index(&self, array: NodeId, text: &str, past_end: usize) -> Result<Cursor> {
         let index: isize = text.parse().map_err(|_| rejected())?;
         let index = match usize::try_from(index) {
             Ok(index) => index,
             Err(_) => {
-                let len = self.object.len(array);
-                self.budget.spend(len)?;
+                let len = self.charge(self.object.seek_item(array, usize::MAX))?.steps;
                 let index = (len + past_end).checked_add_signed(index);
                 index.ok_or_else(rejected)?
             }
         };
-        let before = self.object.items(array).take(index).count();
-        self.budget.spend(before)?;
-        (before == index).then_some(index).ok_or_else(rejected)
+        let found = self.charge(self.object.seek_item(array, index))?;
+        (found.steps == index).then_some(found).ok_or_else(rejected)
+    }
+
+    fn charge(&self, walked: Cursor) -> Result<Cursor> {
+        self.budget.spend(walked.steps).map(|()| walked)
     }
 
     /// Returns the node for an added value: a new item, or the field of that name.
@@ -209,8 +210,8 @@ impl Run<'_> {
         Ok(match self.object.kind(*parent) {
             Kind::Array if key == "-" => self.object.push(*parent, ()),
             Kind::Array => {
-                let index = self.index(*parent, key, 1)?;
-                self.object.insert_at(*parent, index, ())
+                let at = self.seek_index(*parent, key, 1)?;
+                self.object.insert_item(at)
             }
             _ => match self.child(*parent, key)? {
                 Some(field) => field,
@@ -220,8 +221,7 @@ impl Run<'_> {
     }
 
     fn remove(&mut self, place: &Location) -> Result<NodeId> {
-        let at = self.child(place.parent, &place.key)?.ok_or_else(rejected)?;
-        self.object.unlink(place.parent, at);
-        Ok(at)
+        let at = self.seek(place.parent, &place.key)?;
+        self.object.unlink_at(at).ok_or_else(rejected)
     }
 }

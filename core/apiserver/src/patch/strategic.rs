@@ -16,7 +16,7 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ORDER: &str = "$setElementOrder/";
 /// Indexing a field or an item costs about this many steps.
-const INDEX_STEPS: usize = 64;
+const INDEX_STEPS: usize = 128;
 
 /// Applies a strategic merge patch.
 ///
@@ -318,7 +318,10 @@ impl<'a> Merge<'a> {
     /// Returns [`identity`], and charges it to the budget.
     fn identify(&self, tree: &Tree, item: NodeId, key: Option<&str>) -> Result<Option<Vec<u8>>> {
         let found = identity(tree, item, key);
-        let bytes = found.as_ref().map_or(0, Vec::len);
+        // The identity of a number can be far shorter than the text that was parsed for it.
+        let value = key.map_or(Some(item), |key| tree.get(item, key));
+        let digits = value.and_then(|at| tree.number(at)).map_or(0, str::len);
+        let bytes = digits + found.as_ref().map_or(0, Vec::len);
         self.budget.spend(INDEX_STEPS + tree.len(item) + bytes)?;
         Ok(found)
     }

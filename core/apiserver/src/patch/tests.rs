@@ -74,6 +74,42 @@ fn json_patch_has_the_quirks_of_kubernetes() {
 }
 
 #[test]
+fn json_patch_inserts_and_removes_at_both_ends_and_in_the_middle() {
+    let add = |path: &str| format!(r#"{{"op":"add","path":"/{path}","value":0}}"#);
+    let remove = |path: &str| format!(r#"{{"op":"remove","path":"/{path}"}}"#);
+    for (object, operations, wanted) in [
+        ("[]", [add("0"), add("-")], Some("[0,0]")),
+        ("[1,2]", [add("0"), add("2")], Some("[0,1,0,2]")),
+        ("[1,2]", [add("2"), add("-")], Some("[1,2,0,0]")),
+        ("[1,2]", [add("-1"), add("-4")], Some("[0,1,2,0]")),
+        ("[1,2]", [remove("-1"), add("-")], Some("[1,0]")),
+        ("[1]", [remove("0"), add("-")], Some("[0]")),
+        ("[1,2,3]", [remove("1"), remove("0")], Some("[3]")),
+        ("[1]", [add("0"), add("3")], None),
+        ("[1]", [add("0"), remove("2")], None),
+        ("[1]", [add("0"), remove("-3")], None),
+        (r#"{"a":1}"#, [remove("a"), add("b")], Some(r#"{"b":0}"#)),
+        (
+            r#"{"a":1,"b":2}"#,
+            [remove("b"), add("c")],
+            Some(r#"{"a":1,"c":0}"#),
+        ),
+    ] {
+        let patch = format!("[{}]", operations.join(","));
+        assert_eq!(after_json(object, &patch).as_deref(), wanted, "{patch}");
+    }
+}
+
+#[test]
+fn json_patch_may_add_a_field_with_each_of_its_10_000_operations() {
+    let add = |n| format!(r#"{{"op":"add","path":"/k{n}","value":0}}"#);
+    let operations: Vec<_> = (0..10_000).map(add).collect();
+    let mut object = tree("{}");
+    json(&mut object, &tree(&format!("[{}]", operations.join(",")))).unwrap();
+    assert_eq!(object.len(object.root()), 10_000);
+}
+
+#[test]
 fn merge_patches_remove_with_null() {
     let mut object = tree(r#"{"a":{"b":1,"c":2},"d":[1]}"#);
     merge(

@@ -163,9 +163,8 @@ impl Tree {
         index: usize,
         value: impl Into<Value<'v>>,
     ) -> NodeId {
-        let child = self.add(Node::new(Form::Null, 0, 0));
+        let child = self.insert_item(self.seek_item(at, index));
         self.replace(child, value);
-        self.link_at(at, index, child);
         child
     }
 
@@ -289,7 +288,7 @@ impl Tree {
         (form, start as u32, text.len() as u32)
     }
 
-    fn add(&mut self, node: Node) -> NodeId {
+    pub(super) fn add(&mut self, node: Node) -> NodeId {
         self.nodes.push(node);
         NodeId(self.nodes.len() as u32 - 1)
     }
@@ -328,24 +327,7 @@ impl Tree {
         self.nodes[at.0 as usize].b = child.0;
     }
 
-    fn link_at(&mut self, at: NodeId, index: usize, child: NodeId) {
-        let mut before = NONE;
-        let mut here = self.first(at);
-        for _ in 0..index {
-            let Some(c) = here else { break };
-            before = c.0;
-            here = self.next(c);
-        }
-        match here {
-            None => self.link_last(at, child),
-            Some(after) => {
-                self.link_after(at, before, child);
-                self.nodes[child.0 as usize].next = after.0;
-            }
-        }
-    }
-
-    fn link_after(&mut self, at: NodeId, before: u32, child: NodeId) {
+    pub(super) fn link_after(&mut self, at: NodeId, before: u32, child: NodeId) {
         match before {
             NONE => self.nodes[at.0 as usize].a = child.0,
             before => self.nodes[before as usize].next = child.0,

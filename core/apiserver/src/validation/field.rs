@@ -45,7 +45,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the tree, and the field's node if it is present.
-    pub(super) fn place(&self) -> (&'a Tree, Option<NodeId>) {
+    pub(super) fn position(&self) -> (&'a Tree, Option<NodeId>) {
         (self.tree, self.at)
     }
 
@@ -231,7 +231,11 @@ impl Errors {
     /// Records an invalid value.
     pub(super) fn invalid(&mut self, field: &Field<'_>, detail: impl Into<String>) {
         if !self.is_full() {
-            self.push(FieldError::invalid(field.path(), field.shown(), detail));
+            // The whole value is formatted, however little of it the error keeps.
+            let shown = field.shown();
+            let omitted_bytes = shown.omitted_bytes();
+            self.push(FieldError::invalid(field.path(), shown, detail));
+            self.1.bytes += omitted_bytes;
         }
     }
 
