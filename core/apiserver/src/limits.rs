@@ -60,6 +60,12 @@ impl Attempts {
     }
 }
 
+/// Returns the size up to which a response with `json_bytes` of compact JSON is indented. A value
+/// at the greatest depth would take over a hundred times its size.
+pub(crate) fn max_indented_bytes(json_bytes: usize) -> usize {
+    8 * json_bytes + (1 << 20)
+}
+
 /// Returns a 413 that starts with Kubernetes' words.
 pub(crate) fn too_large(detail: impl std::fmt::Display) -> Status {
     let message = format!("Request entity too large: {detail}");

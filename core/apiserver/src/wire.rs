@@ -1,5 +1,6 @@
 //! Wire formats other than JSON: YAML, and protobuf for built-in kinds.
 
+mod pretty;
 pub(crate) mod protobuf;
 mod yaml;
 
@@ -8,6 +9,7 @@ pub use protobuf::{
 };
 pub use yaml::{read as from_yaml, write as to_yaml};
 
+pub(crate) use pretty::indented;
 pub(crate) use yaml::read_bytes as from_yaml_bytes;
 
 #[cfg(test)]

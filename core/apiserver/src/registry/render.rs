@@ -8,7 +8,7 @@ use crate::{
     preparation::TEMPLATE_GENERATION,
     status::{Result, Status},
     tree::{Tree, quote},
-    wire::protobuf,
+    wire::{indented, protobuf},
 };
 use std::sync::Arc;
 
@@ -84,7 +84,7 @@ impl Call {
     pub(super) fn written(&self, code: u16, json: Vec<u8>) -> Result<ApiResponse> {
         let media = self.format.media;
         let json = match self.format.pretty {
-            true => indented(&json),
+            true => indented(&json).unwrap_or(json),
             false => json,
         };
         let bytes = hooks::encode(&self.server, media, &self.kind, json)?;
@@ -267,13 +267,4 @@ fn finished(pod: &Tree) -> Option<String> {
     Some(format!(
         r#","conditions":[{{"type":"Completed","status":"True","reason":"{phase}","message":"{message}"}}]"#
     ))
-}
-
-fn indented(json: &[u8]) -> Vec<u8> {
-    let value: std::result::Result<serde_json::Value, _> = serde_json::from_slice(json);
-    let text = value.and_then(|v| serde_json::to_vec_pretty(&v));
-    text.map_or(json.to_vec(), |mut t| {
-        t.push(b'\n');
-        t
-    })
 }

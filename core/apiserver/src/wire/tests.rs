@@ -18,6 +18,29 @@ fn yaml_is_read_as_version_1_1() {
 }
 
 #[test]
+fn indented_json_has_the_usual_layout() {
+    let json = r#"{"a":[],"b":[{},[1,"\\"],{"c":null}],"d\":{":"[,]"}"#;
+    let value: serde_json::Value = serde_json::from_str(json).unwrap();
+    let text = String::from_utf8(indented(json.as_bytes()).unwrap()).unwrap();
+    assert_eq!(text, format!("{value:#}\n"));
+}
+
+#[test]
+fn indentation_does_not_multiply_a_deep_object() {
+    let deep = |inner: String| format!("{}{inner}{}", r#"{"a":"#.repeat(110), "}".repeat(110));
+    let items = deep(format!("[{}0]", "0,".repeat(20_000)));
+    assert_eq!(indented(items.as_bytes()), None);
+    let lines = deep(format!(r#""{}""#, r"a\n".repeat(20_000)));
+    let words = deep(format!(r#""{}a""#, "a ".repeat(20_000)));
+    for json in [items, lines, words] {
+        let tree = Tree::parse(json.clone().into()).unwrap();
+        let yaml = to_yaml(&tree, tree.root());
+        assert_eq!(yaml.len(), json.len() + 1);
+        assert_eq!(from_yaml(&yaml).unwrap().0, json.as_bytes());
+    }
+}
+
+#[test]
 fn yaml_is_written_in_block_style() {
     let tree = Tree::parse(
         r#"{"kind":"X","a":{},"l":[{"b":"true","c":"x: y"},1],"m":"a\nb","n":{"o":null},

@@ -3,8 +3,10 @@
 
 use granit_parser::{Event, Parser, ScalarStyle};
 
-use crate::limits::{MAX_BODY_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
-use crate::tree::{Kind, MAX_DEPTH, NodeId, Tree, quote};
+use crate::limits::{
+    MAX_BODY_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES, abridged, max_indented_bytes,
+};
+use crate::tree::{Kind, MAX_DEPTH, Measure, NodeId, Tree, quote};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
@@ -14,7 +16,8 @@ use std::{
 /// rejects.
 ///
 /// # Errors
-/// A message that starts with `yaml: line N: ` if the text is not valid YAML.
+/// A message that starts with `yaml: line N: ` if the text is not valid YAML, or has more than
+/// 250,000 keys and values.
 pub fn read(text: &str) -> Result<(Vec<u8>, Vec<String>), String> {
     let mut reader = Reader::default();
     for event in Parser::new_from_str(text) {
@@ -28,6 +31,13 @@ pub fn read(text: &str) -> Result<(Vec<u8>, Vec<String>), String> {
         reader.line = span.start.line();
         if reader.take(event)? {
             break;
+        }
+        // Checked here, because parsing the rest would take far longer than in JSON.
+        if reader.nodes - reader.aliased_nodes > MAX_VALUES {
+            return Err(format!(
+                "yaml: line {}: too many keys and values, limit is {MAX_VALUES}",
+                reader.line
+            ));
         }
     }
     if reader.out.is_empty() {
@@ -100,6 +110,8 @@ const MAX_ALIASED_BYTES: usize = MAX_BODY_BYTES;
 const MAX_ALIASED_PERCENT: usize = 99;
 /// The share is not limited in a document of up to this many nodes.
 const SMALL_DOCUMENT_NODES: usize = 1000;
+/// A written line is broken at the first space after this column.
+const FOLD_COLUMNS: usize = 80;
 
 impl Reader {
     /// Processes one event. Returns true at the end of the document.
@@ -279,13 +291,36 @@ fn number(text: &str) -> Option<String> {
 }
 
 /// Serializes a node as YAML: sorted keys, block style, lines folded after 80 columns.
+///
+/// A node that would consist mostly of indentation is written as JSON, which is YAML too.
 pub fn write(tree: &Tree, at: NodeId) -> String {
+    let json = tree.bytes_at(at);
+    if indentation_bytes(tree, at) > max_indented_bytes(json.len()) {
+        return format!("{}\n", String::from_utf8_lossy(&json));
+    }
     let mut out = String::new();
     value(tree, at, 0, &mut out);
     if !out.ends_with('\n') {
         out.push('\n');
     }
     out
+}
+
+/// Estimates the spaces with which the lines of a node begin in block style.
+fn indentation_bytes(tree: &Tree, at: NodeId) -> usize {
+    let of_node = |(at, level): (NodeId, usize)| {
+        let indent = 2 * level;
+        if let Some(raw) = tree.raw(at) {
+            let lines = raw.iter().filter(|b| matches!(**b, b':' | b',')).count();
+            return lines * (indent + 2 * Measure::of(raw).depth);
+        }
+        let breaks = |text: &str| {
+            let folds = text.len() / FOLD_COLUMNS.saturating_sub(indent).max(1);
+            text.matches('\n').count() + text.matches(' ').take(folds).count()
+        };
+        indent * (1 + breaks(tree.key(at)) + breaks(&tree.str(at).unwrap_or_default()))
+    };
+    tree.descendants(at).map(of_node).sum()
 }
 
 fn value(tree: &Tree, at: NodeId, indent: usize, out: &mut String) {
@@ -385,7 +420,6 @@ fn is_plain_dash(text: &str) -> bool {
 
 /// Breaks a line at a space after its 80th column.
 fn fold(text: &str, indent: usize, out: &mut String) {
-    const FOLD_COLUMNS: usize = 80;
     let mut column = out.chars().rev().take_while(|c| *c != '\n').count();
     let letters: Vec<char> = text.chars().collect();
     for (i, letter) in letters.iter().enumerate() {
