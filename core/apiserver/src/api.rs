@@ -7,6 +7,7 @@ use crate::{
     cache,
     computed::{Computed, ComputedKind},
     encryption::Encryptor,
+    error::{BuildError, BuildErrorKind},
     kinds::Table,
     nodes::NodeDialer,
     registry::{self, Advertiser, ServiceRanges},
@@ -102,18 +103,6 @@ pub struct Builder {
     computed: Vec<Box<dyn Computed>>,
     metrics: Vec<Box<dyn MetricsSource>>,
 }
-
-/// The error returned when an [`ApiServer`] cannot start.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BuildError(String);
-
-impl fmt::Display for BuildError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for BuildError {}
 
 impl ApiServer {
     /// Returns a builder for a server with all stable kinds of Kubernetes 1.36.
@@ -339,9 +328,8 @@ impl Builder {
         if let Some(address) = advertised
             && (address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
         {
-            return Err(BuildError(format!(
-                "cannot advertise {address}: expected a unicast address and a port"
-            )));
+            let error = BuildError::new(BuildErrorKind::InvalidConfig, "advertise", address);
+            return Err(error.with_detail("expected a unicast address and a port"));
         }
         let range = ranges.addresses;
         let advertised = advertised.filter(|address| {
@@ -352,13 +340,17 @@ impl Builder {
             fits
         });
         let computed: Result<Vec<_>, _> = computed.into_iter().map(ComputedKind::new).collect();
-        let computed = computed.map_err(BuildError)?;
+        let computed = computed.map_err(|why: String| {
+            BuildError::new(BuildErrorKind::InvalidConfig, "serve", "a computed kind")
+                .with_detail(why)
+        })?;
         computed.iter().for_each(|c| kinds.insert(c.kind.clone()));
         let authenticator = match authenticator {
             Some(given) => given,
             None => {
                 let key = luthier_pki::TokenKey::generate();
-                Authenticator::new(Arc::new(key.map_err(|e| BuildError(e.to_string()))?))
+                let failed = BuildError::new(BuildErrorKind::Crypto, "generate", "a token key");
+                Authenticator::new(Arc::new(key.map_err(|e| failed.with_source(e))?))
             }
         };
         let mut server = Server::new(
@@ -396,7 +388,10 @@ impl Builder {
             cancel,
             advertiser,
         }));
-        let failed = |_| BuildError("the environment runs no tasks".into());
+        let failed = |_| {
+            BuildError::new(BuildErrorKind::Stopped, "start", "the watch cache")
+                .with_detail("the environment runs no tasks")
+        };
         ready.await.map_err(failed)?;
         let work = async move {
             luthier_env::select! {
@@ -405,9 +400,9 @@ impl Builder {
             }
         };
         env.spawn("apiserver/own objects", work).detach();
-        registry::begin(api.server(), port)
-            .await
-            .map_err(|e| BuildError(e.to_string()))?;
+        registry::begin(api.server(), port).await.map_err(|e| {
+            BuildError::new(BuildErrorKind::Store, "create", "the built-in objects").with_source(e)
+        })?;
         if let Some(advertiser) = api.0.advertiser.clone() {
             // A failure is logged, and the task below retries.
             advertiser.sync().await;
@@ -436,8 +431,6 @@ mod endpoints_tests;
 mod guard_tests;
 #[cfg(test)]
 mod limit_tests;
-#[cfg(test)]
-mod oversized_inputs_tests;
 #[cfg(test)]
 mod protocol_tests;
 #[cfg(test)]

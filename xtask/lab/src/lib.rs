@@ -1,11 +1,14 @@
-//! Hosts in network namespaces, images made from this machine's programs, and a registry.
+//! Hosts in network namespaces, images made from this machine's programs, a registry, and
+//! oversized requests.
 //!
 //! The end-to-end tests, the benchmarks and the conformance runner build their clusters from
 //! these. Nothing here has a route out of its namespaces, or changes the machine's own network.
 
 mod cluster;
 mod image;
+pub mod manual;
 mod network;
+pub mod oversized;
 mod process;
 mod registry;
 

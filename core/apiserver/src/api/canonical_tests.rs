@@ -1,6 +1,6 @@
 //! Tests that stored objects are canonical and decodable, whichever route or release wrote them.
 
-use super::{oversized_inputs_tests::nested, test_fixture::*};
+use super::test_fixture::*;
 use crate::{
     body::{self, Validation},
     cache::{self, Object},
@@ -18,6 +18,7 @@ use k8s_openapi::{
     apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
 };
 use luthier_env::{Env, Rng};
+use luthier_lab::oversized::nested;
 use luthier_store::StoreExt;
 use proptest::prelude::*;
 use serde_json::{Value, json};

@@ -1,10 +1,8 @@
 //! The limits of `docs/limits.md` that one request or the watch log can reach.
 
-use super::{
-    oversized_inputs_tests::{self as inputs, joined, nested},
-    test_fixture::*,
-};
+use super::test_fixture::*;
 use crate::cache::Scope;
+use luthier_lab::oversized::{self as inputs, joined, nested};
 use serde_json::json;
 use std::time::Duration;
 

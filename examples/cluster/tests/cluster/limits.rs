@@ -1,12 +1,10 @@
 //! Sends input that exceeds each limit to a server with a 1 GB memory cap.
 
-#[path = "../../../../core/apiserver/src/api/oversized_inputs_tests.rs"]
-mod inputs;
-
 use crate::sandbox::Sandbox;
 use futures::{StreamExt, future::join_all, stream};
 use kube::{Client, Config, config::Kubeconfig};
 use luthier::env::Env;
+use luthier_lab::oversized as inputs;
 use serde_json::json;
 use std::{
     fs,

@@ -1,5 +1,4 @@
-//! Test-only: for each limit, an input that is past it. The tests of the `luthier` binary include
-//! this file too.
+//! For each limit of the API server, an input that is past it.
 //!
 //! The inputs expect the kind Foo with [`schema`], and the [`targets`].
 
@@ -17,19 +16,25 @@ const APPLY: &str = "application/apply-patch+yaml";
 
 /// A request, and the rejection that it must get.
 #[derive(Debug)]
-pub(crate) struct Oversized {
-    pub(crate) name: &'static str,
-    pub(crate) method: &'static str,
-    pub(crate) path: String,
-    pub(crate) media: &'static str,
-    pub(crate) body: Vec<u8>,
-    pub(crate) code: u16,
+pub struct Oversized {
+    /// The limit, and the way in which it is exceeded.
+    pub name: &'static str,
+    /// The HTTP method.
+    pub method: &'static str,
+    /// The path, with its query.
+    pub path: String,
+    /// The `Content-Type`.
+    pub media: &'static str,
+    /// The request body.
+    pub body: Vec<u8>,
+    /// The expected HTTP status.
+    pub code: u16,
     /// A part of the message.
-    pub(crate) message: &'static str,
+    pub message: &'static str,
 }
 
-/// Any `spec`, and a list whose items get a default of 64 KiB.
-pub(crate) fn schema() -> Value {
+/// Returns a schema with any `spec`, and a list whose items get a default of 64 KiB.
+pub fn schema() -> Value {
     let text = json!({"type": "string", "default": "x".repeat(64 << 10)});
     let item = json!({"type": "object", "properties": {"text": text}});
     let spec = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
@@ -38,11 +43,12 @@ pub(crate) fn schema() -> Value {
 }
 
 /// Returns an object that is `depth` levels deep.
-pub(crate) fn nested(depth: usize, key: &str) -> String {
+pub fn nested(depth: usize, key: &str) -> String {
     format!(r#"{{"{key}":"#).repeat(depth - 1) + "{}" + &"}".repeat(depth - 1)
 }
 
-pub(crate) fn joined(count: usize, item: impl Fn(usize) -> String) -> String {
+/// Returns `count` items, separated by commas.
+pub fn joined(count: usize, item: impl Fn(usize) -> String) -> String {
     (0..count).map(item).collect::<Vec<_>>().join(",")
 }
 
@@ -80,8 +86,9 @@ fn aliases(levels: usize, leaf: &str) -> String {
     format!("x0: &x0 {leaf}\n") + &(1..=levels).map(level).collect::<String>()
 }
 
+/// Returns all inputs.
 #[rustfmt::skip]
-pub(crate) fn all() -> Vec<Oversized> {
+pub fn all() -> Vec<Oversized> {
     let (map, foo_target) = (format!("{MAPS}/target"), format!("{FOOS}/target"));
     let post = |path: &str, media, body: String| ("POST", path.to_owned(), media, body.into_bytes());
     let patch = |path: &str, media, body: String| ("PATCH", path.to_owned(), media, body.into_bytes());
@@ -101,6 +108,7 @@ pub(crate) fn all() -> Vec<Oversized> {
     let repeated = joined(5_000, |_| r#"{"name":"c","env":[{"name":"e"}]}"#.into());
     let variables = joined(5_000, |n| format!(r#"{{"name":"e{n}"}}"#));
     let templates = "/api/v1/namespaces/default/podtemplates/target";
+    let long_zero = format!("0.{}", "0".repeat(1 << 20));
     let rows = [
         ("body", post(MAPS, JSON, text(4 << 20)), 413, "limit is 3145728"),
         ("object, by a patch", patch(&foo_target, JSON_PATCH, format!("[{},{}]",
@@ -154,6 +162,12 @@ pub(crate) fn all() -> Vec<Oversized> {
         ("steps of a strategic patch", patch(templates, STRATEGIC_PATCH,
             format!(r#"{{"template":{{"spec":{{"containers":[{{"name":"c","env":[{variables}]}},{repeated}]}}}}}}"#)),
             413, "limit is 64000000"),
+        ("steps of a JSON patch, by a long number", patch(&map, JSON_PATCH, format!("[{},{}]", add("/a", long_zero.clone()),
+            joined(9_000, |_| r#"{"op":"test","path":"/a","value":0}"#.into()))), 413, "limit is 64000000"),
+        ("steps of a strategic patch, by a long number", patch(templates, STRATEGIC_PATCH,
+            format!(r#"{{"template":{{"spec":{{"containers":[{{"name":"c","ports":[{{"containerPort":{long_zero}}}]}},{}]}}}}}}"#,
+                joined(5_000, |_| r#"{"name":"c","ports":[]}"#.into()))), 413, "limit is 64000000"),
+        ("values in YAML", post(MAPS, YAML, format!("a: [{}0]", "0,".repeat(1_400_000))), 400, "limit is 250000"),
         ("nodes of YAML aliases", post(MAPS, YAML, aliases(6, "0")), 400, "excessive aliasing"),
         ("bytes of YAML aliases", post(MAPS, YAML, aliases(2, &text(1 << 20))), 400, "3145728 bytes"),
         ("YAML aliases, by apply", apply(aliases(9, "0")), 400, "excessive aliasing"),
@@ -173,7 +187,7 @@ pub(crate) fn all() -> Vec<Oversized> {
 }
 
 /// Returns the objects that the inputs change, each with the path of its collection.
-pub(crate) fn targets() -> [(&'static str, Value); 3] {
+pub fn targets() -> [(&'static str, Value); 3] {
     let metadata = json!({"name": "target"});
     let template = json!({"spec": {"containers": [{"name": "c", "image": "i"}]}});
     [
