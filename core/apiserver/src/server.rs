@@ -11,7 +11,8 @@ use crate::{
     registry::ServiceRanges,
     status::{Result, Status},
 };
-use luthier_env::{Cancel, Env, Rng};
+use luthier_core::MetricSet;
+use luthier_env::{Cancel, Check, Env, Impact, Rng};
 use luthier_store::{KeyRange, LeaseId, RangeRequest, Store, StoreExt};
 use std::{
     fmt,
@@ -53,6 +54,10 @@ pub struct Server {
     pub(crate) encodings: crate::registry::Encodings,
     pub(crate) flow: crate::http::Flow,
     pub(crate) openapi_v2: crate::openapi::RenderedV2,
+    /// Fails from a write that the store has no space for until one that it accepts.
+    pub(crate) store_space: Check,
+    /// Fails while writes are acknowledged before the cache has them.
+    pub(crate) cache_lag: Check,
     kinds: RwLock<Arc<Table>>,
     uids: Mutex<Rng>,
     suffixes: Mutex<Rng>,
@@ -78,7 +83,13 @@ impl Server {
         ranges: ServiceRanges,
         dialer: Option<Arc<dyn NodeDialer>>,
     ) -> Self {
+        let check = |name, subject, impact| {
+            let check = env.check(name, subject, impact);
+            check.with_grace(Duration::ZERO)
+        };
         Self {
+            store_space: check("store-space", "space in the store", Impact::Unhealthy),
+            cache_lag: check("cache-lag", "the cache of the store", Impact::Advisory),
             uids: Mutex::new(env.rng("apiserver/uid")),
             suffixes: Mutex::new(env.rng("apiserver/generateName")),
             cache: Arc::default(),
@@ -202,25 +213,31 @@ impl Server {
     /// Renders the metrics in the Prometheus text format.
     pub(crate) fn metrics(&self) -> String {
         let view = self.cache.view();
-        let mut out = String::from(
-            "# HELP apiserver_storage_objects Number of stored objects by resource.\n# TYPE apiserver_storage_objects gauge\n",
-        );
-        for (resource, all) in view.resources() {
+        let objects = view.resources().map(|(resource, all)| {
+            let resource: &str = resource;
             let (group, plural) = resource.split_once('/').unwrap_or(("", resource));
-            out += &format!(
-                "apiserver_storage_objects{{group=\"{group}\",resource=\"{plural}\"}} {}\n",
-                all.len()
-            );
-        }
-        out += &format!(
-            "# HELP luthier_apiserver_watch_encodings_total Changes encoded for watchers that do not take the stored JSON.\n# TYPE luthier_apiserver_watch_encodings_total counter\nluthier_apiserver_watch_encodings_total {}\n",
-            self.encodings.made()
-        );
+            ([("group", group), ("resource", plural)], all.len() as f64)
+        });
+        let own = MetricSet::default()
+            .with_gauge(
+                "apiserver_storage_objects",
+                "Number of stored objects by resource",
+                objects,
+            )
+            .with_counter(
+                "luthier_apiserver_watch_encodings_total",
+                "Changes encoded for watchers that do not take the stored JSON",
+                [([], self.encodings.made() as f64)],
+            )
+            .with_gauge(
+                "luthier_apiserver_revision",
+                "Revision of the store that the cache has reached",
+                [([], view.revision() as f64)],
+            )
+            .with_health(self.env.health());
+        let mut out = own.to_string();
         out.extend(self.other_metrics.iter().map(ToString::to_string));
-        let revision = view.revision();
-        out + &format!(
-            "# HELP luthier_apiserver_revision Revision of the store that the cache has reached.\n# TYPE luthier_apiserver_revision gauge\nluthier_apiserver_revision {revision}\n"
-        )
+        out
     }
 
     /// Returns a random number below `n`.
@@ -303,11 +320,8 @@ pub fn store_key(resource: &str, key: &str) -> String {
 pub fn store_failed(error: luthier_store::Error) -> Status {
     use luthier_store::ErrorKind::{Indeterminate, NoSpace, TooLarge, Unavailable};
     match error.kind() {
-        NoSpace => {
-            tracing::warn!(%error, "the store is full");
-            // Kubernetes passes on etcd's message, and alerts match on it.
-            Status::new(500, "", "etcdserver: mvcc: database space exceeded")
-        }
+        // Kubernetes passes on etcd's message, and alerts match on it.
+        NoSpace => Status::new(500, "", "etcdserver: mvcc: database space exceeded"),
         Unavailable => Status::new(503, "ServiceUnavailable", error.to_string()),
         Indeterminate => Status::new(504, "Timeout", error.to_string()),
         TooLarge => Status::new(

@@ -141,6 +141,8 @@ impl Transport for TcpTransport {
             return tracing::error!("a transport can be opened only once");
         };
         let (env, tls, stop) = (self.env.clone(), self.tls.clone(), self.stop.clone());
+        let accepting = env.check("accept", "the peer port", luthier_env::Impact::Advisory);
+        let accepting = accepting.with_grace(Duration::ZERO);
         let accept = async move {
             let mut newest = VecDeque::new();
             while !inbox.is_closed() {
@@ -151,11 +153,12 @@ impl Transport for TcpTransport {
                 let (stream, from) = match stream {
                     Ok(accepted) => accepted,
                     Err(e) => {
-                        tracing::warn!(error = %e, "failed to accept a peer connection");
+                        accepting.failed(format!("cannot accept a connection: {e}"));
                         env.sleep(RECONNECT_DELAY).await; // file descriptors may be exhausted
                         continue;
                     }
                 };
+                accepting.passed();
                 let (eviction, evicted) = oneshot::channel();
                 newest.push_front(eviction);
                 newest.truncate(MAX_HANDSHAKES);

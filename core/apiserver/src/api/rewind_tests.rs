@@ -7,18 +7,22 @@ use futures::StreamExt;
 use http_body_util::BodyExt;
 use luthier_env::{Cancel, Env, Impact};
 use luthier_store::{
-    KeyRange, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision, Store, StoreExt,
-    StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
+    Error, ErrorKind, KeyRange, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision,
+    Store, StoreExt, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use serde_json::json;
 use std::{
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
-/// A store that can be exchanged for another, which ends its watches.
+/// A store that can be exchanged for another, which ends its watches. While the flag is set, it
+/// has no space.
 #[derive(Debug)]
-struct Replaceable(Mutex<(Arc<MemoryStore>, Cancel)>);
+struct Replaceable(Mutex<(Arc<MemoryStore>, Cancel)>, AtomicBool);
 
 impl Replaceable {
     fn current(&self) -> Arc<MemoryStore> {
@@ -51,6 +55,9 @@ impl Store for Replaceable {
         self.current().range(request).await
     }
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
+        if self.1.load(Relaxed) {
+            return Err(Error::new(ErrorKind::NoSpace, "write"));
+        }
         self.current().txn(txn).await
     }
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
@@ -69,7 +76,7 @@ impl Store for Replaceable {
 async fn start() -> (Env, Arc<Replaceable>, ApiServer) {
     let env = Env::simulated(1);
     let first = (Arc::new(MemoryStore::new(&env)), Cancel::new());
-    let store = Arc::new(Replaceable(Mutex::new(first)));
+    let store = Arc::new(Replaceable(Mutex::new(first), AtomicBool::new(false)));
     let api = ApiServer::builder(env.clone(), store.clone())
         .build()
         .await
@@ -168,4 +175,33 @@ async fn failing_control_loop_fails_healthz_and_leaves_the_server_ready() {
             .1
             .contains("luthier_check_failing{check=\"watch\"} 1")
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_whose_watches_end_at_once_fails_readyz_until_one_lasts() {
+    let (env, store, api) = start().await;
+    store.0.lock().unwrap().1.cancel();
+    env.sleep(Duration::from_secs(10)).await;
+    let (code, text) = probe(&api, "/readyz/store-cache").await;
+    assert!(code == 500 && text.contains("watching the store"), "{text}");
+
+    store.0.lock().unwrap().1 = Cancel::new();
+    env.sleep(Duration::from_secs(4)).await;
+    assert_eq!(probe(&api, "/readyz").await.0, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_store_fails_healthz_until_a_write_succeeds() {
+    let (_, store, api) = start().await;
+    store.1.store(true, Relaxed);
+    let body = r#"{"metadata":{"name":"a"}}"#;
+    let response = send(&api, &format!("POST {MAPS}"), &[], body).await;
+    assert_eq!(response.status(), 500);
+    assert_eq!(probe(&api, "/healthz/store-space").await.0, 500);
+    assert_eq!(probe(&api, "/healthz").await.0, 500);
+    assert_eq!(probe(&api, "/readyz").await.0, 200);
+
+    store.1.store(false, Relaxed);
+    create(&api, "a").await;
+    assert_eq!(probe(&api, "/healthz").await.0, 200);
 }

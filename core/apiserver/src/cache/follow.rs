@@ -4,9 +4,9 @@ use super::{Cache, Change, Object, View};
 use crate::{hooks, server::Server};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
-use luthier_env::MonotonicTime;
+use luthier_env::{Impact, MonotonicTime, error_chain};
 use luthier_store::{Changes, EventKind, KeyRange, KeyValue, RangeRequest, Revision, WatchRequest};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 /// The key prefix of all objects in the store.
 const ROOT: &str = "/registry/";
@@ -16,6 +16,11 @@ const MAX_BATCH_COMMITS: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 << 20;
 /// The interval at which old changes are dropped from the logs.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
+/// The delay before the store is read again. It doubles for each watch that ends at once.
+const MIN_RELOAD_DELAY: Duration = Duration::from_millis(100);
+const MAX_RELOAD_DELAY: Duration = Duration::from_secs(2);
+/// A watch of the store that lasts this long counts as working.
+const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
 /// A change to a key that has been read but not yet published.
@@ -55,22 +60,37 @@ async fn expire_logs(server: &Server) {
 }
 
 async fn follow_store(server: &Server, ready: tokio::sync::oneshot::Sender<()>) {
-    let mut ready = Some(ready);
-    let impact = luthier_env::Impact::Unready;
-    let check = server.env.check("store-cache", "reading the store", impact);
+    let (env, mut ready) = (&server.env, Some(ready));
+    let loading = env.check("store-cache", "reading the store", Impact::Unready);
+    let watching = env.check("store-cache", "watching the store", Impact::Unready);
+    let mut delay = MIN_RELOAD_DELAY;
     loop {
-        match load(server).await {
-            Ok(revision) => {
-                check.passed();
-                if let Some(ready) = ready.take() {
-                    let _ = ready.send(());
-                }
-                let end = changes(server, revision).await;
-                tracing::info!(%end, "reading everything anew");
+        let revision = match load(server).await {
+            Ok(revision) => revision,
+            Err(error) => {
+                loading.failed(error_chain(&error));
+                env.sleep(MIN_RELOAD_DELAY).await;
+                continue;
             }
-            Err(error) => check.failed(error),
+        };
+        loading.passed();
+        if let Some(ready) = ready.take() {
+            let _ = ready.send(());
         }
-        server.env.sleep(Duration::from_millis(100)).await;
+        let mut watch = pin!(changes(server, revision));
+        let early_end = env.timeout(MIN_WATCH_DURATION, watch.as_mut()).await;
+        let end = match early_end {
+            Ok(end) => end,
+            Err(_) => {
+                watching.passed();
+                delay = MIN_RELOAD_DELAY;
+                watch.await
+            }
+        };
+        tracing::info!(error = %end, "the watch of the store ended; reloading the cache");
+        watching.failed(error_chain(&end));
+        env.sleep(delay).await;
+        delay = MAX_RELOAD_DELAY.min(2 * delay);
     }
 }
 
@@ -78,14 +98,14 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
     let request = WatchRequest::new(KeyRange::all())
         .with_after(after)
         .with_progress();
-    let gone = || luthier_store::Error::new(luthier_store::ErrorKind::Unavailable, "watch");
+    let ended = || luthier_store::Error::new(luthier_store::ErrorKind::Unavailable, "watch");
     let mut stream = match server.store.watch(request).await {
         Ok(stream) => stream,
         Err(error) => return error,
     };
     loop {
         let mut next = stream.next().await;
-        let (mut news, mut revision, mut bytes) = (Vec::new(), 0, 0);
+        let (mut pending, mut revision, mut bytes) = (Vec::new(), 0, 0);
         for left in (0..MAX_BATCH_COMMITS).rev() {
             match next {
                 Some(Ok(changes)) => {
@@ -95,11 +115,11 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
                         .iter()
                         .map(|e| e.kv.value.len())
                         .sum::<usize>();
-                    read(server, changes, &mut news);
+                    read(server, changes, &mut pending);
                 }
                 end => {
-                    publish(server, news, revision, Origin::Watch);
-                    return end.and_then(Result::err).unwrap_or_else(gone);
+                    publish(server, pending, revision, Origin::Watch);
+                    return end.and_then(Result::err).unwrap_or_else(ended);
                 }
             }
             if left == 0 || bytes >= MAX_BATCH_BYTES {
@@ -110,18 +130,18 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
                 None => break,
             }
         }
-        let behind = news.len() >= MAX_BATCH_COMMITS || bytes >= MAX_BATCH_BYTES;
-        publish(server, news, revision, Origin::Watch);
+        let behind = pending.len() >= MAX_BATCH_COMMITS || bytes >= MAX_BATCH_BYTES;
+        publish(server, pending, revision, Origin::Watch);
         if behind {
             tokio::task::yield_now().await; // or a backlog would overrun the watchers
         }
     }
 }
 
-fn read(server: &Server, changes: Changes, news: &mut Vec<PendingChange>) {
+fn read(server: &Server, changes: Changes, pending: &mut Vec<PendingChange>) {
     for event in changes.events {
         let deleted = event.kind == EventKind::Delete;
-        news.extend(parse(server, &event.kv, deleted));
+        pending.extend(parse(server, &event.kv, deleted));
     }
 }
 
@@ -198,45 +218,50 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
                 .map(|o| ((r.clone(), o.key().clone()), o.revision()))
         })
         .collect();
-    let mut news = Vec::new();
+    let mut pending = Vec::new();
     for kv in &kvs {
-        let Some(n) = parse(server, kv, false) else {
+        let Some(change) = parse(server, kv, false) else {
             continue;
         };
-        let cached = gone.remove(&(n.resource.clone(), n.key.as_str().into()));
+        let cached = gone.remove(&(change.resource.clone(), change.key.as_str().into()));
         // A store that was restored reuses revisions for other writes.
-        let old = before.collection(&n.resource).get_key(&n.key);
-        let is_same = old.map(|o| o.stored()) == n.new.as_ref().map(|o| o.stored());
-        if cached != Some(n.revision) || !is_same {
-            news.push(n);
+        let old = before.collection(&change.resource).get_key(&change.key);
+        let is_same = old.map(|o| o.stored()) == change.new.as_ref().map(|o| o.stored());
+        if cached != Some(change.revision) || !is_same {
+            pending.push(change);
         }
     }
-    news.extend(gone.into_keys().map(|(resource, key)| PendingChange {
+    pending.extend(gone.into_keys().map(|(resource, key)| PendingChange {
         resource,
         key: key.to_string(),
         revision: revision.0,
         new: None,
     }));
-    news.sort_by_key(|n| n.revision);
-    publish(server, news, revision.0, Origin::List);
+    pending.sort_by_key(|change| change.revision);
+    publish(server, pending, revision.0, Origin::List);
     Ok(revision)
 }
 
-fn publish(server: &Server, news: Vec<PendingChange>, revision: u64, origin: Origin) {
+fn publish(server: &Server, pending: Vec<PendingChange>, revision: u64, origin: Origin) {
     let mut view = server.cache.view();
-    let has_changed = !news.is_empty();
-    let redefined = news.iter().any(|n| &*n.resource == CRDS);
+    let has_changed = !pending.is_empty();
+    let redefined = pending.iter().any(|change| &*change.resource == CRDS);
     let mut logged: BTreeMap<Arc<str>, Vec<Change>> = BTreeMap::new();
-    for n in news {
-        hooks::observe(server, &n.resource, &n.key, n.new.as_deref());
-        let old = view.change(&n.resource, &n.key, n.revision, n.new.clone());
-        if origin == Origin::List || old.is_none() && n.new.is_none() {
+    for change in pending {
+        hooks::observe(server, &change.resource, &change.key, change.new.as_deref());
+        let old = view.change(
+            &change.resource,
+            &change.key,
+            change.revision,
+            change.new.clone(),
+        );
+        if origin == Origin::List || old.is_none() && change.new.is_none() {
             continue;
         }
-        logged.entry(n.resource).or_default().push(Change {
-            revision: n.revision,
+        logged.entry(change.resource).or_default().push(Change {
+            revision: change.revision,
             old,
-            new: n.new,
+            new: change.new,
         });
     }
     view.set_revision(match origin {

@@ -62,6 +62,8 @@ pub(crate) async fn serve(
     let closing = server.closing.child();
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     let mut was_full = false;
+    let accepting = env.check("accept", "the API's port", luthier_env::Impact::Advisory);
+    let accepting = accepting.with_grace(Duration::ZERO);
     loop {
         let accepted = luthier_env::select! {
             () = cancel.cancelled() => break,
@@ -72,11 +74,12 @@ pub(crate) async fn serve(
             Ok((stream, _)) => stream,
             Err(error) => {
                 // Usually the process is out of file descriptors, until other connections close.
-                tracing::warn!(%error, "cannot accept a connection");
+                accepting.failed(format!("cannot accept a connection: {error}"));
                 env.sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
+        accepting.passed();
         let is_full = alive.strong_count() > MAX_CONNECTIONS;
         if is_full && !was_full {
             tracing::warn!(

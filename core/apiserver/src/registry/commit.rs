@@ -9,8 +9,10 @@ use crate::{
     status::{Result, Status},
 };
 use bytes::Bytes;
+use luthier_env::error_chain;
 use luthier_store::{
-    Compare, Delete, KeyRange, LeaseId, OpResponse, Put, RangeRequest, Revision, StoreExt, Txn,
+    Compare, Delete, ErrorKind, KeyRange, LeaseId, OpResponse, Put, RangeRequest, Revision,
+    StoreExt, Txn,
 };
 use std::time::Duration;
 
@@ -84,11 +86,20 @@ impl Call {
             for (key, _) in &claims.take {
                 txn = txn.otherwise(RangeRequest::new(KeyRange::one(key.clone())));
             }
-            let done = self.server.store.txn(txn).await.map_err(store_failed)?;
+            let done = self.server.store.txn(txn).await;
+            let done = done.map_err(|error| self.write_failed(error))?;
             if done.succeeded {
+                // A full store still accepts deletions.
+                if value.is_some() {
+                    self.server.store_space.passed();
+                }
                 // Wait for the cache, so that the next read from this server sees the write.
-                if let Err(error) = self.server.reached(done.revision.0).await {
-                    tracing::warn!(key = at, %error, "a write is stored, but the cache lags behind");
+                match self.server.reached(done.revision.0).await {
+                    Ok(_) => self.server.cache_lag.passed(),
+                    Err(error) => {
+                        let cause = format!("{at} is stored, but reads do not see it yet: {error}");
+                        self.server.cache_lag.failed(cause);
+                    }
                 }
                 return Ok(Committed::Done(done.revision.0));
             }
@@ -105,6 +116,13 @@ impl Call {
             let object = object.transpose().map_err(Status::internal)?;
             return Ok(Committed::Otherwise(object));
         }
+    }
+
+    fn write_failed(&self, error: luthier_store::Error) -> Status {
+        if *error.kind() == ErrorKind::NoSpace {
+            self.server.store_space.failed(error_chain(&error));
+        }
+        store_failed(error)
     }
 
     /// Checks the term that the request was sent in, if it names one.
@@ -154,7 +172,7 @@ impl Call {
         let minute = Duration::from_secs(60);
         // Without a lease the event would be kept forever.
         let lease = leases.grant(EVENT_TTL + minute, None).await;
-        let lease = lease.map_err(store_failed)?;
+        let lease = lease.map_err(|error| self.write_failed(error))?;
         self.server.set_event_lease(lease.id, now + minute);
         Ok(lease.id)
     }

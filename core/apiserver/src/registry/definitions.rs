@@ -29,14 +29,17 @@ const RECHECK_DELAY: Duration = Duration::from_millis(500);
 
 /// Reconciles all definitions for as long as it is polled.
 pub(crate) async fn reconcile(server: Arc<Server>) {
+    let (env, subject) = (&server.env, "updating CustomResourceDefinitions");
+    let check = env.check("definitions", subject, luthier_env::Impact::Advisory);
     loop {
-        match reconcile_once(&server).await {
+        let done = reconcile_once(&server).await;
+        match &done {
+            Ok(_) => check.passed(),
+            Err(error) => check.failed(error),
+        }
+        match done {
             Ok(true) => server.redefined.notified().await,
-            Ok(false) => server.env.sleep(RECHECK_DELAY).await,
-            Err(error) => {
-                tracing::warn!(%error, "a definition of custom resources cannot be brought up to date");
-                server.env.sleep(RECHECK_DELAY).await;
-            }
+            _ => env.sleep(RECHECK_DELAY).await,
         }
     }
 }

@@ -79,6 +79,12 @@ pub(super) async fn serve<S: Socket>(
     let env = core.env.clone();
     let acceptor = tls.map(TlsAcceptor::from);
     let services = Arc::new(Services::new(core, mode));
+    let accepting = env.check(
+        "accept",
+        "the etcd client port",
+        luthier_env::Impact::Advisory,
+    );
+    let accepting = accepting.with_grace(Duration::ZERO);
     let (closing, warnings) = (Cancel::new(), Arc::new(Semaphore::new(1)));
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     loop {
@@ -90,11 +96,12 @@ pub(super) async fn serve<S: Socket>(
             Ok(stream) => stream,
             Err(error) => {
                 // Usually out of file descriptors, so wait for other connections to close.
-                tracing::warn!(%error, "cannot accept a connection");
+                accepting.failed(format!("cannot accept a connection: {error}"));
                 env.sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
+        accepting.passed();
         let (services, closing, alive) = (services.clone(), closing.clone(), alive.clone());
         let (acceptor, task_env, warnings) = (acceptor.clone(), env.clone(), warnings.clone());
         let work = async move {
