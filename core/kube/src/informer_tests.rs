@@ -148,9 +148,7 @@ async fn undecodable_object_is_skipped_and_counted_and_keeps_its_previous_versio
     let services = h.services();
     h.wait(1).await;
     assert_eq!(contents(&services), ["kept@1", "no-time@7"]);
-    let metrics = h.env.health().to_string();
-    let expected = "luthier_check_failures_total{check=\"undecodable-object\"} 4";
-    assert!(metrics.contains(expected), "{metrics}");
+    assert_eq!(h.env.health().metrics()["undecodable-object"].failures, 4);
     assert_eq!(
         h.env.health().respond("/healthz", "", false).unwrap().0,
         200
@@ -322,4 +320,21 @@ async fn election_without_a_response_is_retried_and_fails_its_check() {
             .unwrap()
             .contains("no response")
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn term_ends_when_its_lease_is_replaced_by_one_of_another_term() {
+    // The election and the first renewal each read and write the Lease.
+    let h = Harness::new(|_, index| {
+        let transitions = if index < 4 { 7 } else { 0 };
+        let spec = json!({"holderIdentity": "me", "leaseTransitions": transitions});
+        Reply::Closed(json!({"metadata": {"name": "b"}, "spec": spec}).to_string())
+    });
+    let key = ObjectKey::new("a", "b");
+    let elector = LeaseElector::new(h.env.clone(), h.client.clone(), key, "me");
+    let term = elector.elected().await;
+    h.wait(5).await;
+    assert!(!term.lost.is_cancelled());
+    h.wait(2).await;
+    assert!(term.lost.is_cancelled());
 }

@@ -1,6 +1,10 @@
 //! Leader election with a `coordination.k8s.io` Lease.
 
-use crate::{ApiError, ObjectKey, reflector::describe, time};
+use crate::{
+    ApiError, ObjectKey,
+    reflector::{describe, with_timeout},
+    time,
+};
 use async_trait::async_trait;
 use k8s_openapi::{
     api::coordination::v1::{Lease, LeaseSpec},
@@ -20,7 +24,7 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A candidate considers a lease expired once it has observed it unchanged for the lease duration,
 /// so clocks need not be synchronized. A leader that cannot renew steps down after two thirds of
 /// that duration, before another can take over. Use [`fenced`](crate::fenced) to reject writes
-/// still in flight.
+/// still in flight. A term also ends if its Lease is replaced by one with other `leaseTransitions`.
 #[derive(Clone, Debug)]
 pub struct LeaseElector {
     env: Env,
@@ -56,11 +60,12 @@ impl LeaseElector {
     fn spec(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
         let now = Some(MicroTime(time(self.env.wall()).0));
         let is_holder = before.is_some_and(|b| b.holder_identity.as_deref() == Some(&self.holder));
-        let transitions = before.and_then(|b| b.lease_transitions).unwrap_or(0)
-            + i32::from(before.is_some() && !is_holder);
+        let transitions = before.and_then(|b| b.lease_transitions).unwrap_or(0);
+        let transitions = transitions.saturating_add(i32::from(before.is_some() && !is_holder));
         LeaseSpec {
             holder_identity: Some(self.holder.clone()),
-            lease_duration_seconds: Some(self.term.as_secs() as i32),
+            // Rounded up, or another candidate could take over before this one steps down.
+            lease_duration_seconds: Some(self.term.as_secs_f64().ceil() as i32),
             acquire_time: if is_holder {
                 before.and_then(|b| b.acquire_time.clone())
             } else {
@@ -120,8 +125,9 @@ impl LeaseElector {
             .map(Some)
     }
 
-    /// Renews the lease, requested at `acquired_at`, until renewal fails or `lost` is cancelled.
-    async fn renew_loop(self, acquired_at: MonotonicTime, lost: luthier_env::Cancel) {
+    /// Renews the lease, requested at `acquired_at`, until renewal fails or the term ends.
+    async fn renew_loop(self, acquired_at: MonotonicTime, leadership: Leadership) {
+        let lost = leadership.lost;
         let (renew_interval, mut deadline) = (self.term / 5, acquired_at + self.term * 2 / 3);
         let mut observed = None;
         while !lost.is_cancelled() {
@@ -134,11 +140,16 @@ impl LeaseElector {
             }
             let remaining = deadline - self.env.now();
             let requested_at = self.env.now();
-            match self
-                .env
-                .timeout(remaining, self.try_acquire_or_renew(&mut observed))
-                .await
-            {
+            let renewal = self.try_acquire_or_renew(&mut observed);
+            let renewed = luthier_env::select! {
+                // A renewal that outlived its term would acquire the released lease again.
+                () = lost.cancelled() => return,
+                renewed = self.env.timeout(remaining, renewal) => renewed,
+            };
+            match renewed {
+                // The lease was deleted or released meanwhile. Fenced writes would fail for as long
+                // as this term was renewed.
+                Ok(Ok(Some(lease))) if transitions_of(&lease) != leadership.transitions => break,
                 Ok(Ok(Some(_))) => deadline = requested_at + self.term * 2 / 3,
                 Ok(Ok(None)) => break, // another candidate holds the lease
                 Ok(Err(e)) if self.env.now() < deadline => {
@@ -168,6 +179,11 @@ impl LeaseElector {
     }
 }
 
+fn transitions_of(lease: &Lease) -> u64 {
+    let transitions = lease.spec.as_ref().and_then(|s| s.lease_transitions);
+    transitions.unwrap_or(0) as u64
+}
+
 #[async_trait]
 impl Elector for LeaseElector {
     async fn elected(&self) -> Leadership {
@@ -185,13 +201,12 @@ impl Elector for LeaseElector {
             {
                 Ok(Ok(Some(lease))) => {
                     check.passed();
-                    let transitions =
-                        lease.spec.and_then(|s| s.lease_transitions).unwrap_or(0) as u64;
+                    let transitions = transitions_of(&lease);
                     let term = Leadership::new(self.key.to_string(), &self.holder, transitions);
                     self.env
                         .spawn(
                             format!("renew lease {}", self.key),
-                            self.clone().renew_loop(requested_at, term.lost.clone()),
+                            self.clone().renew_loop(requested_at, term.clone()),
                         )
                         .detach();
                     return term;
@@ -209,10 +224,16 @@ impl Elector for LeaseElector {
 
     async fn resign(&self, term: Leadership) {
         term.lost.cancel();
-        match self.env.timeout(RESIGN_TIMEOUT, self.release()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(e)) => tracing::debug!(lease = %self.key, "failed to release lease: {e}"),
-            Err(e) => tracing::debug!(lease = %self.key, "failed to release lease: {e}"),
+        let release = async {
+            match self.release().await {
+                // The last renewal was still in flight.
+                Err(e) if e.is_conflict() => self.release().await,
+                released => released,
+            }
+        };
+        if let Err(e) = with_timeout(&self.env, RESIGN_TIMEOUT, release).await {
+            let cause = describe(&e);
+            tracing::warn!(lease = %self.key, "lease not released, so it must expire: {cause}");
         }
     }
 }
