@@ -8,6 +8,7 @@ use crate::{
     settings::{self, Setting},
 };
 use luthier::{
+    core::error_chain,
     env::Env,
     pki::{self, Credentials},
     store::Store,
@@ -162,10 +163,21 @@ pub(crate) async fn connect(env: &Env, etcd: &Etcd, user: Option<&str>) -> Outco
             _ => None,
         };
         let tls = pki::client_config(env, &read(authority)?, client.as_ref());
-        let tls = tls.map_err(|e| format!("--datastore-cafile: {}: {e}", authority.display()))?;
+        let tls = tls.map_err(|e| {
+            format!(
+                "--datastore-cafile: {}: {}",
+                authority.display(),
+                error_chain(&e)
+            )
+        })?;
         options = options.with_tls(Arc::new(tls));
     } else if etcd.endpoints.iter().any(|e| e.starts_with("https")) {
         return Err("--datastore-endpoint: https requires --datastore-cafile".to_owned());
+    } else if etcd.certfile.is_some() {
+        tracing::warn!(
+            "--datastore-certfile has no effect, and the connection to etcd is not encrypted: pass \
+             --datastore-cafile and https endpoints"
+        );
     }
     if let Some(user) = user {
         let (name, password) = user
@@ -174,13 +186,13 @@ pub(crate) async fn connect(env: &Env, etcd: &Etcd, user: Option<&str>) -> Outco
         options = options.with_user(name, password);
     }
     let connected = EtcdStore::connect(env, options).await;
-    connected.map_err(|e| format!("--datastore-endpoint: {e}"))
+    connected.map_err(|e| format!("--datastore-endpoint: {}", error_chain(&e)))
 }
 
 /// Loads a certificate and its private key from PEM files.
 pub(crate) fn credentials(flag: &str, certificate: &Path, key: &Path) -> Outcome<Credentials> {
     let read = Credentials::new(read(certificate)?, read(key)?);
-    read.map_err(|e| format!("{flag}: {}: {e}", certificate.display()))
+    read.map_err(|e| format!("{flag}: {}: {}", certificate.display(), error_chain(&e)))
 }
 
 /// Reads a text file. The error names the path.

@@ -217,6 +217,9 @@ impl Request {
             domain: value(Setting::ClusterDomain).to_owned(),
             recorded,
         };
+        if let [used, _, ..] = &settings.services[..] {
+            tracing::warn!("--service-cidr: Services get addresses from {used} only");
+        }
         let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
         if existing.is_none() || self.changes.iter().any(changes_ranges) {
             settings.check_ranges()?;
