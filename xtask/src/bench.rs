@@ -7,7 +7,7 @@ use crate::{Outcome, test::root};
 use std::process::Command;
 
 /// Benchmarks that are examples of another crate: name, package and example.
-const STANDALONE: &[(&str, &str, &str)] = &[
+pub(crate) const STANDALONE: &[(&str, &str, &str)] = &[
     ("sched", "luthier-sched", "speed"),
     ("store", "luthier-store-etcd", "beside-etcd"),
 ];

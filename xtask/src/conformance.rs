@@ -30,7 +30,7 @@ const BINARY_ENV_VAR: &str = "LUTHIER_CONFORMANCE_BINARY";
 const NODES: usize = 2;
 
 #[derive(Debug)]
-struct Args {
+pub(crate) struct Args {
     suite: PathBuf,
     images: PathBuf,
     focus: Option<String>,
@@ -51,7 +51,7 @@ pub(crate) fn run(words: &[String]) -> Outcome {
 }
 
 impl Args {
-    fn parse(words: &[String]) -> Result<Self, String> {
+    pub(crate) fn parse(words: &[String]) -> Result<Self, String> {
         let (mut suite, mut images, mut luthier, mut output) = (None, None, None, None);
         let (mut focus, mut skip, mut procs, mut timeout) = (None, None, None, None);
         let mut words = words.iter();

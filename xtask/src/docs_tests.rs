@@ -4,7 +4,7 @@ use crate::test::root;
 use std::{fs, path::Path};
 
 /// Returns the text of every file below `directory` whose name ends in `extension`.
-fn read_all(directory: &Path, extension: &str) -> String {
+pub(crate) fn read_all(directory: &Path, extension: &str) -> String {
     let mut text = String::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

@@ -10,6 +10,8 @@ mod features;
 mod fuzz;
 mod golden;
 mod kinds;
+#[cfg(test)]
+mod manual_tests;
 mod process;
 mod simulate;
 mod test;

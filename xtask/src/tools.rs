@@ -15,7 +15,9 @@ const DEBIAN: &[(&str, &str)] = &[
     ("conntrack", "conntrack"),
     ("curl", "curl"),
     ("iproute2", "ip"),
+    ("iptables", "iptables"),
     ("nftables", "nft"),
+    ("openssl", "openssl"),
     ("python3-pip", "pip3"),
     ("redis-tools", "redis-cli"),
 ];

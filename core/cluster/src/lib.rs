@@ -81,3 +81,8 @@ pub use luthier_store as store;
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 struct Readme;
+
+/// Runs the example of the page on health checks as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/health.md")]
+struct HealthPage;

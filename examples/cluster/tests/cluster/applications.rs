@@ -4,7 +4,7 @@ use crate::testbed::Testbed;
 use luthier_lab::{Image, find_program};
 use std::fs;
 
-fn nginx(page: &str) -> Image {
+pub(crate) fn nginx(page: &str) -> Image {
     let config = "
         daemon off; user nobody nogroup; pid /tmp/nginx.pid; error_log /dev/stderr;
         events {}
@@ -15,22 +15,6 @@ fn nginx(page: &str) -> Image {
         .with_file("/var/lib/nginx/.keep", "")
         .with_file("/www/index.html", page)
         .with_command(&["nginx"])
-}
-
-#[test]
-fn first_commands_of_the_readme_get_an_answer_from_nginx() {
-    let Some(mut testbed) = Testbed::new(1, &["nginx", "curl"]) else {
-        return;
-    };
-    testbed.push("nginx:latest", &nginx("Welcome"));
-    testbed.cluster.start_all(&[]).unwrap();
-    let mut blocks = include_str!("../../../../README.md").split("```");
-    let commands = blocks
-        .find(|block| block.contains("--image=nginx"))
-        .unwrap();
-    let commands = commands.strip_prefix("sh").unwrap();
-    let script = format!("ln -s data luthier-data; export no_proxy='*'{commands}");
-    assert!(testbed.on_host(0, &script).ends_with("Welcome"));
 }
 
 #[test]

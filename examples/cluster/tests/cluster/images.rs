@@ -6,7 +6,8 @@ use std::process::Command;
 
 const PRIVATE: &str = "127.0.0.1:5001/app:1";
 /// The user `u` with the password `secret`.
-const HTPASSWD: &str = "u:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\n";
+pub(crate) const HTPASSWD: &str =
+    "u:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\n";
 
 fn sandbox() -> Option<Sandbox> {
     let programs = ["busybox", "docker-registry"].map(find_program);

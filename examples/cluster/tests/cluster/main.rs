@@ -14,6 +14,7 @@ mod helm;
 mod images;
 mod kubectl;
 mod limits;
+mod manual;
 mod sandbox;
 mod scheduling;
 mod servers;

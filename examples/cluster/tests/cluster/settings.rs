@@ -22,6 +22,10 @@ fn restarted_master_adopts_refuses_and_changes_its_service_range() {
     );
     let server = sandbox.server(&[]);
     assert!(address_of("adopted").starts_with("10.77.0."));
+    let settings = "configmap/luthier-settings -n kube-public --as ann";
+    let published = sandbox.sh(&format!("kubectl get {settings} -o yaml"));
+    assert!(published.contains("10.77.0.0/24"), "{published}");
+    sandbox.fails(&format!("kubectl auth can-i update {settings}"));
     let refusal = sandbox.fails("timeout 60 luthier controllers --cluster-cidr 10.1.0.0/16");
     assert!(refusal.contains("recorded 10.42.0.0/16"), "{refusal}");
     drop(server);
@@ -43,8 +47,9 @@ fn restored_master_is_refused_until_its_keys_are_copied() {
         return;
     };
     drop(sandbox.server(&[]));
-    sandbox.sh("luthier snapshot save backup.db -d data; mv data old
-              luthier snapshot restore backup.db -d data");
+    sandbox.sh("luthier snapshot save backup.db -d data; mv data old");
+    let output = sandbox.sh("luthier snapshot restore backup.db -d data");
+    assert!(output.contains("copy the old cluster's keys"), "{output}");
     let refusal = sandbox.fails(&format!("{SERVER} -d data"));
     assert!(refusal.contains("keys are not in"), "{refusal}");
     sandbox.sh("cp -a old/pki data/pki");

@@ -318,22 +318,3 @@ fn store_or_keys_of_another_cluster_are_rejected() {
         assert_fails(&b, command, "another cluster");
     }
 }
-
-#[test]
-fn server_is_restored_from_snapshot_and_keys() {
-    let Some(p) = Sandbox::new() else { return };
-    let lost = p.server(&["--cluster-init"]);
-    p.sh("kubectl create secret generic saved --from-literal=k=v
-          luthier snapshot save backup.db -d data; cp -a data/pki pki
-          kubectl create secret generic later");
-    drop(lost);
-    let output = p.sh("rm -r data; luthier snapshot restore backup.db -d data --bump-revision 1000000000; cp -a pki data/");
-    assert!(output.contains("copy the old cluster's keys"), "{output}");
-    let _restored = p.server(&[]);
-    assert_eq!(
-        p.sh("kubectl get secret saved -o jsonpath={.data.k} | base64 -d"),
-        "v"
-    );
-    assert_fails(&p, "kubectl get secret later", "NotFound");
-    assert!(p.sh("luthier member list 2>&1").contains("no member list"));
-}

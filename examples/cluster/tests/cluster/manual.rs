@@ -1,0 +1,36 @@
+//! Runs the code blocks of the README and of `docs/`, as written, and checks their effects.
+//!
+//! Pages share a cluster where they can, because starting one takes most of a test's time.
+
+mod machines;
+mod one_node;
+mod operations;
+
+use luthier_lab::{manual::invocations, output};
+use std::{collections::BTreeMap, process::Command};
+
+#[test]
+fn luthier_commands_in_the_manual_name_existing_subcommands_and_flags() {
+    let commands = invocations("luthier");
+    assert!(commands.len() > 100, "the pages' format has changed");
+    let mut helps = BTreeMap::new();
+    for command in commands {
+        let words = command.words.iter().map(String::as_str);
+        let is_name = |word: &&str| word.chars().all(|c| c.is_ascii_lowercase() || c == '|');
+        let path: Vec<&str> = words.clone().take_while(is_name).collect();
+        // `member list|remove` stands for two commands.
+        let (last, parents) = path.split_last().unwrap_or((&"", &[]));
+        for last in last.split('|') {
+            let line = format!("{} {last} --help", parents.join(" "));
+            let help: &String = helps.entry(line).or_insert_with_key(|line| {
+                let mut luthier = Command::new(env!("CARGO_BIN_EXE_luthier"));
+                output(luthier.args(line.split_whitespace())).unwrap()
+            });
+            for flag in words.clone().filter(|word| word.starts_with("--")) {
+                let flag = flag.split('=').next().unwrap();
+                let exists = help.split_whitespace().any(|word| word == flag);
+                assert!(exists, "{flag} in {command:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The examples that use a one-node cluster with default settings, starting with the README's.
+
+use super::machines::{ISSUE, Machine, Machines};
+use crate::{applications::nginx, images::HTPASSWD};
+use luthier_lab::{Daemon, Image, Registry, manual::block};
+
+#[test]
+fn examples_for_one_node_work_as_written() {
+    let programs = [
+        "busybox",
+        "curl",
+        "docker-registry",
+        "iptables",
+        "nginx",
+        "openssl",
+    ];
+    let Some(machines) = Machines::new(&programs) else {
+        return;
+    };
+    let [a, _, _, gateway] = machines.all();
+    let _mirror = start_mirror(&gateway);
+    a.file("luthier-data/registries.yaml", block("registries").text);
+    a.sh("cp ../gateway/mirror-ca.pem luthier-data");
+    // `cargo run` starts the binary without arguments.
+    let mut cluster = a.spawn("luthier", "The cluster is ready");
+
+    assert!(a.run(&block("nginx")).ends_with("Welcome"));
+    health_checks_and_the_store_respond(&a);
+    host_program_logs(&a);
+    service_map_lists_the_pod(&a);
+    firewall_rules_let_pods_through(&a);
+    image_is_imported_listed_and_removed(&a);
+    claim_gets_a_directory(&a);
+    refused_pod_names_the_field(&a);
+    storage_version_is_read_without_the_webhook(&a);
+    server_gets_the_label(&a);
+
+    cluster.signal("INT");
+    assert!(cluster.wait());
+    a.sh("luthier check luthier-data");
+}
+
+/// Serves `hub/nginx` at the second endpoint of the example, with TLS and a password.
+fn start_mirror(gateway: &Machine<'_>) -> Daemon {
+    let directory = gateway.directory().join("registry");
+    let open = Registry::start(&directory, "127.0.0.1:5000".parse().unwrap()).unwrap();
+    let archive = nginx("Welcome").archive("docker.io/hub/nginx:latest");
+    open.push(&archive.unwrap()).unwrap();
+    gateway.file("htpasswd", HTPASSWD.replacen("u:", "node:", 1));
+    // The first endpoint refuses connections.
+    gateway.sh("ip address add 10.0.0.4/24 dev eth0");
+    gateway.sh(&format!("{ISSUE} issue mirror mirror-ca"));
+    let registry = "env REGISTRY_HTTP_ADDR=10.0.0.5:443 \
+        REGISTRY_HTTP_TLS_CERTIFICATE=mirror.pem REGISTRY_HTTP_TLS_KEY=mirror.key \
+        REGISTRY_AUTH_HTPASSWD_REALM=test REGISTRY_AUTH_HTPASSWD_PATH=htpasswd \
+        docker-registry serve registry/config.json";
+    gateway.spawn(registry, "listening on")
+}
+
+fn health_checks_and_the_store_respond(a: &Machine<'_>) {
+    let checks = a.run(&block("health-checks"));
+    assert!(checks.contains("[+]etcd ok"), "{checks}");
+    assert!(checks.trim_end().ends_with("\nok"), "{checks}");
+    let status = a.run(&block("admin-socket"));
+    assert!(status.starts_with("unix://"), "{status}");
+    assert!(status.contains("etcd_server_has_leader 1"), "{status}");
+}
+
+fn host_program_logs(a: &Machine<'_>) {
+    let log = a.start(&block("host-program"), "hello").log();
+    assert!(log.starts_with("hello\n"), "{log}");
+}
+
+fn service_map_lists_the_pod(a: &Machine<'_>) {
+    let pod = a.sh("kubectl get pods -l app=web -o jsonpath={.items[0].status.podIP}");
+    let map = a.run(&block("list-endpoints"));
+    assert!(map.contains(&format!("{pod} . 80")), "{map}");
+}
+
+fn firewall_rules_let_pods_through(a: &Machine<'_>) {
+    // The pod's connection to its own Service is forwarded by the node.
+    let fetch = |seconds: u32| {
+        a.sh(&format!(
+            "ip=$(kubectl get service web -o jsonpath={{.spec.clusterIP}})
+            kubectl exec deployment/web -- timeout {seconds} wget -qO- $ip || echo blocked"
+        ))
+    };
+    a.sh("iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER");
+    assert_eq!(fetch(1), "blocked\n");
+    a.run(&block("docker-firewall"));
+    assert_eq!(fetch(60), "Welcome");
+}
+
+fn image_is_imported_listed_and_removed(a: &Machine<'_>) {
+    let archive = Image::busybox().unwrap().archive("docker.io/library/app:1");
+    a.file("app.tar", archive.unwrap());
+    let output = a.run(&block("image-commands"));
+    assert!(output.contains("app:1"), "{output}");
+    let list = a.sh("luthier image list");
+    assert!(list.contains("nginx") && !list.contains("app:1"), "{list}");
+}
+
+const WRITER: &str = "
+apiVersion: v1
+kind: Pod
+metadata: { name: writer }
+spec:
+  restartPolicy: Never
+  volumes: [{ name: data, persistentVolumeClaim: { claimName: data } }]
+  containers:
+  - name: writer
+    image: nginx
+    command: [sh, -c, echo kept > /data/file]
+    volumeMounts: [{ name: data, mountPath: /data }]
+";
+
+fn claim_gets_a_directory(a: &Machine<'_>) {
+    a.apply(&format!("{}---{WRITER}", block("volume-claim").text));
+    a.sh("kubectl wait pod/writer --for=jsonpath={.status.phase}=Succeeded --timeout=2m");
+    let written = a.sh("cat luthier-data/storage/pvc-*_default_data/file");
+    assert_eq!(written, "kept\n");
+}
+
+const POD_WITH_NFS: &str = "
+apiVersion: v1
+kind: Pod
+metadata: { name: web }
+spec:
+  volumes: [{ name: data, nfs: { server: 10.0.0.5, path: / } }]
+  containers: [{ name: web, image: nginx, volumeMounts: [{ name: data, mountPath: /data }] }]
+";
+
+fn refused_pod_names_the_field(a: &Machine<'_>) {
+    a.apply(POD_WITH_NFS);
+    a.sh("kubectl wait pod/web --for=jsonpath={.status.phase}=Failed --timeout=2m");
+    let session = block("refused-pod").text;
+    let (command, output) = session.split_once('\n').unwrap();
+    assert_eq!(a.sh(command.strip_prefix("$ ").unwrap()), output.trim_end());
+}
+
+const WIDGETS: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: { name: widgets.example.com }
+spec:
+  group: example.com
+  scope: Namespaced
+  names: { kind: Widget, plural: widgets }
+  versions:
+  - { name: v1, served: true, storage: false, schema: { openAPIV3Schema: { type: object } } }
+  - { name: v1beta1, served: true, storage: true, schema: { openAPIV3Schema: { type: object } } }
+  conversion:
+    strategy: Webhook
+    webhook:
+      conversionReviewVersions: [v1]
+      clientConfig: { service: { namespace: default, name: converter } }
+";
+
+fn storage_version_is_read_without_the_webhook(a: &Machine<'_>) {
+    a.apply(WIDGETS);
+    a.sh("kubectl wait crd/widgets.example.com --for=condition=Established --timeout=2m");
+    a.apply("apiVersion: example.com/v1beta1\nkind: Widget\nmetadata: { name: sprocket }");
+    let refusal = a.sh("! kubectl get widgets 2>&1");
+    assert!(refusal.contains("webhook"), "{refusal}");
+    assert!(a.run(&block("storage-version")).contains("sprocket"));
+}
+
+fn server_gets_the_label(a: &Machine<'_>) {
+    a.run(&block("exclude-server"));
+    let nodes = a.sh("kubectl get nodes -l node.kubernetes.io/exclude-disruption -o name");
+    assert_eq!(nodes, "node/a\n");
+}

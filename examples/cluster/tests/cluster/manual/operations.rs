@@ -1,0 +1,152 @@
+//! The examples that configure, extend or restore servers and stores.
+
+use super::machines::{ISSUE, Machine, Machines};
+use luthier_lab::manual::block;
+
+const SERVER_READY: &str = "the administrator's kubeconfig";
+const ETCD_READY: &str = "clients of etcd are served";
+
+/// The nginx configuration of an extender that accepts the node `a`.
+const EXTENDER: &str = r#"
+daemon off; master_process off; pid nginx.pid; error_log stderr notice;
+events {}
+http {
+    access_log extender.log;
+    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
+    uwsgi_temp_path tmp; scgi_temp_path tmp;
+    server { listen 127.0.0.1:8888; return 200 '{"NodeNames":["a"]}'; }
+}"#;
+
+const GPUS: &str = "
+apiVersion: resource.k8s.io/v1
+kind: DeviceClass
+metadata: { name: gpu }
+spec: {}
+---
+apiVersion: resource.k8s.io/v1
+kind: ResourceSlice
+metadata: { name: a }
+spec:
+  driver: gpu.io
+  nodeName: a
+  pool: { name: a, generation: 1, resourceSliceCount: 1 }
+  devices:
+  - { name: gpu-16, capacity: { memory: { value: 16Gi } } }
+  - { name: gpu-80, capacity: { memory: { value: 80Gi } } }
+";
+
+/// Returns the manifest of a pod that has `field` in its spec, and exits at once.
+fn pod(name: &str, field: &str) -> String {
+    format!(
+        "---
+apiVersion: v1
+kind: Pod
+metadata: {{ name: {name} }}
+spec:
+  {field}
+  restartPolicy: Never
+  containers: [{{ name: main, image: 'host:/bin/true', command: [/bin/true] }}]
+"
+    )
+}
+
+#[test]
+fn examples_for_the_scheduler_work_as_written() {
+    let Some(machines) = Machines::new(&["nginx"]) else {
+        return;
+    };
+    let [a, ..] = machines.all();
+    a.file("nginx.conf", EXTENDER);
+    let _extender = a.spawn("nginx -e stderr -p $PWD -c nginx.conf", "event method");
+    a.file("scheduler.yaml", block("scheduler-config").text);
+    let up = "luthier up --scheduler-config scheduler.yaml --enable-pod-groups";
+    let _cluster = a.spawn(up, "The cluster is ready");
+    a.sh("kubectl wait --for=create serviceaccount/default --timeout=2m");
+
+    a.apply(&pod("packed", "schedulerName: packing"));
+    a.sh("kubectl wait pod/packed --for=condition=PodScheduled --timeout=2m");
+    a.sh("grep 'POST /licences/filter' extender.log");
+    gang_is_bound_with_its_eighth_pod(&a);
+    claim_gets_the_large_device(&a);
+}
+
+fn gang_is_bound_with_its_eighth_pod(a: &Machine<'_>) {
+    let group = block("pod-group").text;
+    let (_, field) = group.split_once("# in each pod's spec: ").unwrap();
+    let member = |n: u32| pod(&format!("member-{n}"), field);
+    a.apply(&group);
+    a.apply(&(1..8).map(member).collect::<String>());
+    a.sh("kubectl wait pod/member-{1..7} --for=condition=PodScheduled=false --timeout=2m");
+    a.apply(&member(8));
+    a.sh("kubectl wait pod/member-{1..8} --for=condition=PodScheduled --timeout=2m");
+}
+
+fn claim_gets_the_large_device(a: &Machine<'_>) {
+    a.apply(&format!("{}---{GPUS}", block("claim-template").text));
+    let claim = "resourceClaims: [{ name: gpu, resourceClaimTemplateName: large }]";
+    // The claim of a pod that has ended is deleted.
+    a.apply(&pod("gpu", claim).replace("Never", "Always"));
+    a.sh("kubectl wait pod/gpu --for=condition=PodScheduled --timeout=2m");
+    let device = "{.items[*].status.allocation.devices.results[*].device}";
+    let allocated = a.sh(&format!(
+        "kubectl get resourceclaims -o jsonpath='{device}'"
+    ));
+    assert_eq!(allocated, "gpu-80");
+}
+
+#[test]
+fn examples_for_settings_servers_and_backups_work_as_written() {
+    let Some(machines) = Machines::new(&[]) else {
+        return;
+    };
+    let [a, b, ..] = machines.all();
+    drop(a.spawn("luthier server", SERVER_READY));
+    let first = a.start(&block("change-setting"), SERVER_READY);
+    a.sh("kubectl create service nodeport low --tcp 80 --node-port 20000");
+
+    let printed = a.run(&block("add-server"));
+    let join = printed.lines().find(|line| line.contains("--token"));
+    let second = b.spawn(join.unwrap(), SERVER_READY);
+    b.sh("until [ $(luthier member list | grep -c ' true ') = 2 ]; do sleep 0.2; done");
+
+    b.sh("kubectl create secret generic saved --from-literal=k=v");
+    a.run(&block("backup"));
+    a.sh("kubectl create secret generic later");
+    drop((first, second));
+    a.sh("luthier down; rm -r luthier-data");
+
+    let _restored = a.start(&block("restore"), SERVER_READY);
+    let kubectl = |args: &str| a.sh(&format!("kubectl --kubeconfig new/kubeconfig {args}"));
+    kubectl("wait node/restored --for=create --timeout=2m");
+    assert_eq!(kubectl("get secrets -o name"), "secret/saved\n");
+    let value = kubectl("get secret saved -o jsonpath={.data.k} | base64 -d");
+    assert_eq!(value, "v");
+    let members = a.sh("luthier member list --kubeconfig new/kubeconfig 2>&1");
+    assert!(members.contains("no member list"), "{members}");
+}
+
+#[test]
+fn examples_for_etcd_work_as_written() {
+    let Some(machines) = Machines::new(&["openssl"]) else {
+        return;
+    };
+    let [a, b, c, gateway] = machines.all();
+    a.sh(&format!(
+        "{ISSUE} issue server ca; issue client ca; issue peer peer-ca
+        for machine in b c; do cp *.pem *.key ../$machine; done"
+    ));
+    let _members = [&a, &b, &c].map(|machine| machine.start(&block("etcd-member"), "waiting"));
+    let _first = a.start(&block("external-etcd"), SERVER_READY);
+    a.sh("kubectl create secret generic shared --from-literal=k=v");
+    b.sh("mkdir -p luthier-data; cp -a ../a/luthier-data/pki luthier-data");
+    let _second = b.start(&block("external-etcd"), SERVER_READY);
+    let value = b.sh("kubectl get secret shared -o jsonpath={.data.k} | base64 -d");
+    assert_eq!(value, "v");
+
+    let _small = gateway.spawn("luthier etcd --quota-backend-bytes 100000", ETCD_READY);
+    gateway.file("large", vec![b'x'; 60_000]);
+    let refusal = gateway.sh("etcdctl put unwanted/a < large; ! etcdctl put wanted < large 2>&1");
+    assert!(refusal.contains("database space exceeded"), "{refusal}");
+    gateway.run(&block("recover-quota"));
+    gateway.sh("etcdctl put wanted < large");
+}

@@ -1,0 +1,124 @@
+//! The code blocks and commands of the README, CONTRIBUTING.md and the pages in `docs/`.
+//!
+//! Every function reads the pages from the source tree, and panics if one cannot be read.
+
+use std::{fs, path::Path};
+
+/// A fenced code block. Its opening fence has a language and, optionally, a name: `sh backup`.
+#[derive(Clone, Debug)]
+pub struct Block {
+    /// The page's path in the repository.
+    pub page: String,
+    /// The first word after the opening fence.
+    pub language: String,
+    /// The rest of the opening fence, by which a test gets the block. Empty if there is none.
+    pub name: String,
+    /// The lines between the fences.
+    pub text: String,
+}
+
+/// A shell command, without its quotes and its comment.
+#[derive(Clone, Debug)]
+pub struct Invocation {
+    /// The names of the environment variables that the command sets.
+    pub variables: Vec<String>,
+    /// The program and its arguments.
+    pub words: Vec<String>,
+}
+
+impl Block {
+    /// Returns the lines of a shell block, with continued lines joined.
+    pub fn lines(&self) -> Vec<String> {
+        let text = self.text.replace("\\\n", "");
+        let lines = text.lines().filter(|line| !line.is_empty());
+        lines.map(str::to_owned).collect()
+    }
+
+    /// Returns the commands of a shell block.
+    pub fn invocations(&self) -> Vec<Invocation> {
+        self.lines().iter().map(|line| parse(line)).collect()
+    }
+}
+
+/// Returns the code blocks of all pages.
+pub fn blocks() -> Vec<Block> {
+    read_pages().0
+}
+
+/// Returns the block that has this name.
+///
+/// # Panics
+/// Panics unless exactly one block has it.
+pub fn block(name: &str) -> Block {
+    let mut found = blocks();
+    found.retain(|block| block.name == name);
+    assert_eq!(found.len(), 1, "one block should be named {name}");
+    found.remove(0)
+}
+
+/// Returns the commands that start with the words of `prefix`, without those words.
+///
+/// They come from shell blocks and from code spans. A span may have placeholders, such as `FILE`
+/// or `[--flag]`, which are left out.
+pub fn invocations(prefix: &str) -> Vec<Invocation> {
+    let (blocks, prose) = read_pages();
+    let in_blocks = blocks.iter().filter(|block| block.language == "sh");
+    let in_spans = prose.split('`').skip(1).step_by(2).map(|span| {
+        let mut invocation = parse(span);
+        let is_placeholder = |word: &str| word.starts_with(|c: char| c == '[' || c.is_uppercase());
+        invocation.words.retain(|word| !is_placeholder(word));
+        invocation
+    });
+    let prefix: Vec<String> = prefix.split(' ').map(str::to_owned).collect();
+    let all = in_blocks.flat_map(Block::invocations).chain(in_spans);
+    all.filter_map(|Invocation { variables, words }| {
+        let words = words.strip_prefix(prefix.as_slice())?.to_vec();
+        Some(Invocation { variables, words })
+    })
+    .collect()
+}
+
+/// Returns the code blocks of all pages, and the text outside them.
+fn read_pages() -> (Vec<Block>, String) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut pages = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned()];
+    for entry in fs::read_dir(root.join("docs")).expect("docs/ should exist") {
+        let name = entry.expect("docs/ should be readable").file_name();
+        pages.push(format!("docs/{}", name.display()));
+    }
+    pages.sort();
+    let (mut blocks, mut prose) = (vec![], String::new());
+    for page in pages {
+        let text = fs::read_to_string(root.join(&page)).expect("a page should be readable");
+        let mut lines = text.lines();
+        while let Some(line) = lines.next() {
+            let Some(fence) = line.trim_start().strip_prefix("```") else {
+                prose.extend([line, "\n"]);
+                continue;
+            };
+            let (language, name) = fence.split_once(' ').unwrap_or((fence, ""));
+            let body = lines.by_ref().take_while(|line| line.trim() != "```");
+            blocks.push(Block {
+                page: page.clone(),
+                language: language.to_owned(),
+                name: name.to_owned(),
+                text: body.flat_map(|line| [line, "\n"]).collect(),
+            });
+        }
+        let is_balanced = prose.matches('`').count().is_multiple_of(2);
+        assert!(is_balanced, "{page} has a code span without an end");
+    }
+    (blocks, prose)
+}
+
+/// Splits a command at whitespace, even inside quotes.
+fn parse(line: &str) -> Invocation {
+    let words = line.split_whitespace().take_while(|word| *word != "#");
+    let mut words = words.map(|word| word.replace(['\'', '"'], "")).peekable();
+    let mut variables = vec![];
+    while let Some(assignment) = words.next_if(|word| word.contains('=')) {
+        variables.extend(assignment.split('=').next().map(str::to_owned));
+    }
+    let words = words.collect();
+    Invocation { variables, words }
+}

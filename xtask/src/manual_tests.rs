@@ -1,0 +1,186 @@
+//! Checks that a test takes every code block of the manual, and checks the cargo commands and
+//! manifests, which are too costly to run. `examples/cluster/tests/cluster/manual` runs the rest.
+
+use crate::{COMMANDS, bench::STANDALONE, conformance, docs_tests::read_all, test::root};
+use luthier_lab::{
+    manual::{Block, block, blocks, invocations},
+    output,
+};
+use serde_json::Value;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
+#[test]
+fn every_code_block_is_claimed_by_a_test() {
+    let cluster_tests = read_all(&root().join("examples/cluster/tests"), "rs");
+    let tests = cluster_tests + &read("xtask/src/manual_tests.rs");
+    let doctests = read("core/cluster/src/lib.rs");
+    let is_claimed = |block: &Block| match (block.language.as_str(), block.name.as_str()) {
+        ("rust", "") => doctests.contains(&format!("include_str!(\"../../../{}\")", block.page)),
+        ("sh", "") => {
+            let commands = block.invocations();
+            let mut programs = commands.iter().map(|command| command.words.first());
+            programs.all(|program| program.is_some_and(|program| program == "cargo"))
+        }
+        // A diagram.
+        ("text", "") => block.text.contains('│'),
+        (_, "") => false,
+        (_, name) => tests.contains(&format!("block(\"{name}\")")),
+    };
+    let mut unclaimed = blocks();
+    assert!(unclaimed.len() > 30, "the pages' format has changed");
+    unclaimed.retain(|block| !is_claimed(block));
+    assert!(unclaimed.is_empty(), "see CONTRIBUTING.md: {unclaimed:#?}");
+}
+
+/// The output of `cargo metadata`.
+struct Workspace(Value);
+
+impl Workspace {
+    fn load() -> Self {
+        let mut cargo = crate::cargo();
+        cargo.args(["metadata", "--format-version=1", "--no-deps", "--offline"]);
+        Self(serde_json::from_str(&output(cargo.current_dir(root())).unwrap()).unwrap())
+    }
+
+    fn package(&self, name: &str) -> &Value {
+        let mut packages = self.0["packages"].as_array().unwrap().iter();
+        let found = packages.find(|package| package["name"] == name);
+        found.unwrap_or_else(|| panic!("there is no package {name}"))
+    }
+
+    /// Returns the Rust source in a package's directory.
+    fn source(&self, package: &str) -> String {
+        let manifest = Path::new(self.package(package)["manifest_path"].as_str().unwrap());
+        read_all(manifest.parent().unwrap(), "rs")
+    }
+
+    /// Returns the main file of a test or an example.
+    fn target(&self, package: &str, kind: &str, name: &str) -> PathBuf {
+        let mut targets = self.package(package)["targets"].as_array().unwrap().iter();
+        let found = targets.find(|target| target["kind"][0] == kind && target["name"] == name);
+        let found = found.unwrap_or_else(|| panic!("{package} has no {kind} {name}"));
+        found["src_path"].as_str().unwrap().into()
+    }
+}
+
+#[test]
+fn cargo_commands_name_existing_packages_targets_and_tests() {
+    let workspace = Workspace::load();
+    let mut commands = invocations("cargo");
+    commands.retain(|command| command.words.first().is_some_and(|verb| verb != "xtask"));
+    assert!(commands.len() > 10, "the pages' format has changed");
+    for command in commands {
+        let mut words = command.words.iter().map(String::as_str);
+        let verb = words.next().unwrap();
+        let verbs = ["build", "doc", "install", "run", "test"];
+        assert!(verbs.contains(&verb), "{command:?}");
+        let (mut package, mut source) = ("luthier-cli", String::new());
+        while let Some(word) = words.next() {
+            let exists = match word {
+                "--" | "--lib" | "--locked" | "--nocapture" | "--open" => true,
+                "--release" | "--workspace" => true,
+                // Without a value, the page has a placeholder there.
+                "-p" => {
+                    package = words.next().unwrap_or(package);
+                    source += &workspace.source(package);
+                    true
+                }
+                "--test" | "--example" => {
+                    let name = words.next().unwrap();
+                    workspace.target(package, &word[2..], name).is_file()
+                }
+                "--profile" => {
+                    read("Cargo.toml").contains(&format!("[profile.{}]", words.next().unwrap()))
+                }
+                "--path" => {
+                    let directory = root().join(words.next().unwrap());
+                    directory.join("src/main.rs").is_file()
+                }
+                filter => ["fn", "mod"]
+                    .iter()
+                    .any(|item| source.contains(&format!("{item} {filter}"))),
+            };
+            assert!(exists, "{word} in {command:?}");
+        }
+        for variable in &command.variables {
+            let is_read = source.contains(&format!("\"{variable}\""));
+            assert!(is_read, "{variable} in {command:?}");
+        }
+    }
+}
+
+/// The arguments of `simulate` and of most benchmarks are parsed by tests of their own programs.
+#[test]
+fn xtask_commands_name_existing_subcommands_flags_and_targets() {
+    let workspace = Workspace::load();
+    let commands = invocations("cargo xtask");
+    assert!(commands.len() > 20, "the pages' format has changed");
+    for command in commands {
+        let Some((name, args)) = command.words.split_first() else {
+            continue;
+        };
+        assert!(COMMANDS.iter().any(|c| c.0 == name), "{command:?}");
+        let Some(first) = args.first() else { continue };
+        let parser = match name.as_str() {
+            "conformance" => {
+                // The suite and its images are the reader's files, and must exist.
+                let files = ["--suite=.".to_owned(), "--images=.".to_owned()];
+                conformance::Args::parse(&[args, &files[..]].concat()).unwrap();
+                continue;
+            }
+            "fuzz" => {
+                let target = root().join(format!("xtask/fuzz/targets/{first}.rs"));
+                assert!(target.is_file(), "{command:?}");
+                continue;
+            }
+            "simulate" => continue,
+            "bench" => {
+                let Some((_, package, example)) = STANDALONE.iter().find(|b| b.0 == first) else {
+                    continue;
+                };
+                let main = workspace.target(package, "example", example);
+                read_all(main.parent().unwrap(), "rs")
+            }
+            "sweep" => read(workspace.target("luthier-store-raft", "example", "sweep")),
+            _ => read(format!("xtask/src/{name}.rs")),
+        };
+        for flag in args.iter().filter(|word| word.starts_with("--")) {
+            let is_known = parser.contains(&format!("\"{flag}\""));
+            assert!(is_known, "{flag} in {command:?}");
+        }
+    }
+}
+
+#[test]
+fn manifest_for_embedders_resolves_to_the_versions_that_luthier_uses() {
+    let (dependencies, profile) = (block("dependencies").text, block("profile").text);
+    let dependencies = dependencies.replace("../luthier", root().to_str().unwrap());
+    let package = "[workspace]\n[package]\nname = 'embedder'\nedition = '2024'";
+    let directory = root().join("target/embedder");
+    fs::create_dir_all(directory.join("src")).unwrap();
+    fs::write(directory.join("src/lib.rs"), "").unwrap();
+    let manifest = format!("{package}\n{dependencies}\n{profile}");
+    fs::write(directory.join("Cargo.toml"), manifest).unwrap();
+    fs::write(directory.join("Cargo.lock"), read("Cargo.lock")).unwrap();
+
+    let mut cargo = crate::cargo();
+    cargo.args(["update", "--workspace", "--offline"]);
+    output(cargo.current_dir(&directory)).unwrap();
+    let lock = read(directory.join("Cargo.lock"));
+    fs::remove_dir_all(directory).unwrap();
+    let optimized = profile.lines().filter_map(|l| l.split_once(".opt-level"));
+    for name in optimized
+        .map(|(name, _)| name)
+        .chain(["k8s-openapi", "kube"])
+    {
+        let versions = lock.matches(&format!("name = \"{name}\"\n")).count();
+        assert_eq!(versions, 1, "versions of {name}");
+    }
+}
