@@ -1,6 +1,6 @@
 //! Indexed in-memory caches with change subscriptions.
 
-use crate::Key;
+use crate::{Key, sync::lock};
 use futures::{
     Stream, StreamExt,
     future::BoxFuture,
@@ -11,7 +11,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt::Debug,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     task::{Context, Poll},
 };
 use tokio::sync::oneshot;
@@ -420,10 +420,6 @@ fn wake(waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>) {
     for one in waiters.into_values().flatten() {
         let _ = one.send(()); // the waiter may have been dropped
     }
-}
-
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 enum Notification<K, T> {

@@ -63,10 +63,12 @@ mod compat;
 mod control_loop;
 mod election;
 mod failure;
+mod metric_set;
 mod metrics;
 mod queue;
 mod runner;
 mod sources;
+mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 
@@ -75,7 +77,9 @@ pub use cache::{Cache, Delta, MemoryCache};
 pub use compat::{Outcome, Reconciled, Report, Shared};
 pub use control_loop::{ControlLoop, Ctx, Key, Next, Retry};
 pub use election::{Elector, Leadership, lead};
-pub use failure::{error_chain, panic_message};
+pub use failure::panic_message;
+pub use luthier_env::error_chain;
+pub use metric_set::MetricSet;
 pub use metrics::{LoopMetrics, Metrics};
 pub use runner::{Observer, Options, ReconcileEvent, ReconcileOutcome, Runner, ShutdownReport};
 pub use sources::Sources;

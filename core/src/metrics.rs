@@ -1,10 +1,14 @@
 //! Reconcile counters and queue depths.
 
-use crate::runner::{ReconcileEvent, ReconcileOutcome};
+use crate::{
+    MetricSet,
+    runner::{ReconcileEvent, ReconcileOutcome},
+    sync::lock,
+};
 use std::{
     collections::BTreeMap,
-    fmt::{self, Display, Write},
-    sync::{Arc, Mutex, PoisonError},
+    fmt::{self, Display},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -34,14 +38,11 @@ pub struct LoopMetrics {
 impl Metrics {
     /// Returns the current metrics of each loop, by loop name.
     pub fn snapshot(&self) -> BTreeMap<&'static str, LoopMetrics> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.0).clone()
     }
 
     pub(crate) fn record(&self, r: &ReconcileEvent<'_>, depth: usize) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         let m = all.entry(r.name).or_default();
         match r.outcome {
             ReconcileOutcome::Done => m.done += 1,
@@ -57,40 +58,28 @@ impl Metrics {
 impl Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all = self.snapshot();
-        let mut family =
-            |name: &str, kind: &str, write: &dyn Fn(&str, &LoopMetrics, &mut String)| {
-                let mut lines = String::new();
-                for (l, m) in &all {
-                    write(l, m, &mut lines);
-                }
-                write!(f, "# TYPE {name} {kind}\n{lines}")
-            };
-        family("luthier_reconcile_total", "counter", &|l, m, out| {
-            for (result, n) in [
+        let loops = || all.iter().map(|(name, m)| ([("loop", *name)], m));
+        let results = loops().flat_map(|([name], m)| {
+            let counts = [
                 ("done", m.done),
                 ("error", m.errors),
                 ("panic", m.panics),
                 ("timeout", m.timeouts),
-            ] {
-                let _ = writeln!(
-                    out,
-                    "luthier_reconcile_total{{loop=\"{l}\",result=\"{result}\"}} {n}"
-                );
-            }
-        })?;
-        family(
-            "luthier_reconcile_seconds_total",
-            "counter",
-            &|l, m, out| {
-                let _ = writeln!(
-                    out,
-                    "luthier_reconcile_seconds_total{{loop=\"{l}\"}} {}",
-                    m.busy.as_secs_f64()
-                );
-            },
-        )?;
-        family("luthier_queue_depth", "gauge", &|l, m, out| {
-            let _ = writeln!(out, "luthier_queue_depth{{loop=\"{l}\"}} {}", m.depth);
-        })
+            ];
+            counts.map(|(result, count)| ([name, ("result", result)], count as f64))
+        });
+        let set = MetricSet::default()
+            .with_counter("luthier_reconcile_total", "Number of reconciles", results)
+            .with_counter(
+                "luthier_reconcile_seconds_total",
+                "Time spent in reconciles",
+                loops().map(|(labels, m)| (labels, m.busy.as_secs_f64())),
+            )
+            .with_gauge(
+                "luthier_queue_depth",
+                "Number of keys that wait for a worker",
+                loops().map(|(labels, m)| (labels, m.depth as f64)),
+            );
+        write!(f, "{set}")
     }
 }

@@ -4,6 +4,7 @@ use crate::{
     ControlLoop, Ctx, Metrics, Next, Retry, Sources, error_chain, panic_message,
     queue::{Queue, Requeue},
     sources::Trigger,
+    sync::lock,
 };
 use futures::{
     FutureExt, StreamExt,
@@ -16,7 +17,7 @@ use std::{
     fmt::{self, Debug},
     panic::AssertUnwindSafe,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -292,7 +293,7 @@ pub(crate) struct Children {
 
 impl Children {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(u32, String), (u64, AbortOnDrop)>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.tasks)
     }
 
     pub(crate) fn start(

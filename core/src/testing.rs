@@ -63,7 +63,7 @@
 //! # });
 //! ```
 
-use crate::{ControlLoop, Ctx, Next, Options, Retry, Runner, Sources};
+use crate::{ControlLoop, Ctx, Next, Options, Retry, Runner, Sources, sync::lock};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use luthier_env::{
@@ -75,7 +75,7 @@ use std::{
     fmt::{self, Debug},
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     task::Poll,
     time::Duration,
 };
@@ -262,10 +262,6 @@ struct Attempts {
 }
 
 type AttemptLog<K> = Arc<Mutex<BTreeMap<K, Attempts>>>;
-
-fn lock<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
-    it.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A loop running in a fresh environment. Dropping the harness stops it.
 struct Harness<'a, F: Fixture> {

@@ -67,7 +67,7 @@ pub(crate) async fn answer(
         ["metrics"] => ApiResponse::new(
             200,
             "text/plain; version=0.0.4; charset=utf-8",
-            Body::full(server.metrics() + &server.env.health().to_string()),
+            Body::full(server.metrics()),
         ),
         ["openapi", ..] if read => openapi::answer(server, request),
         ["api"] => discover(server, request, true, || {

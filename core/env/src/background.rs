@@ -1,9 +1,9 @@
 //! Low-priority work that runs on idle CPU time.
 
-use crate::{Env, MonotonicTime, TaskError};
+use crate::{Env, MonotonicTime, TaskError, sync::lock};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -58,9 +58,7 @@ impl Env {
 
 impl IdleThread {
     fn boosted_until(&self) -> MutexGuard<'_, MonotonicTime> {
-        self.boosted_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.boosted_until)
     }
 
     async fn run<T: Send + 'static>(

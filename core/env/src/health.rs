@@ -1,11 +1,11 @@
 //! Named health checks, with rate-limited logging of persistent failures.
 
-use crate::{Clock, MonotonicTime};
+use crate::{Clock, MonotonicTime, sync::lock};
 use std::{
     collections::BTreeMap,
-    fmt::{self, Display},
+    fmt::Display,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -34,10 +34,19 @@ pub enum Impact {
 
 /// The health checks of one node, from [`Env::health`](crate::Env::health).
 ///
-/// [`Display`] writes them in Prometheus' text format: the gauge `luthier_check_failing` counts the
-/// subjects that keep failing, and `luthier_check_failures_total` every failure.
+/// `MetricSet::with_health` of `luthier-core` exports their [`metrics`](Self::metrics).
 #[derive(Clone, Debug, Default)]
 pub struct Health(Arc<Mutex<Registry>>);
+
+/// The metrics of the checks that share a name.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckMetrics {
+    /// Number of subjects that keep failing.
+    pub failing: usize,
+    /// Number of failures so far, including those within the grace period.
+    pub failures: u64,
+}
 
 #[derive(Debug, Default)]
 struct Registry {
@@ -131,6 +140,16 @@ impl Health {
         Some(message.clone())
     }
 
+    /// Returns the current metrics, by check name.
+    pub fn metrics(&self) -> BTreeMap<&'static str, CheckMetrics> {
+        let registry = self.lock();
+        let groups = registry.groups.iter().map(|(name, group)| {
+            let (failing, failures) = (group.reported().count(), group.total);
+            (*name, CheckMetrics { failing, failures })
+        });
+        groups.collect()
+    }
+
     /// Returns the HTTP status and the text for a health endpoint, or `None` for any other path.
     ///
     /// The paths are `/livez`, `/readyz` and `/healthz`, and `/NAME` below each, in the format of
@@ -188,26 +207,7 @@ impl Health {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let registry = self.lock();
-        writeln!(f, "# TYPE luthier_check_failing gauge")?;
-        for (name, group) in &registry.groups {
-            let failing = group.reported().count();
-            writeln!(f, "luthier_check_failing{{check=\"{name}\"}} {failing}")?;
-        }
-        writeln!(f, "# TYPE luthier_check_failures_total counter")?;
-        for (name, Group { total, .. }) in &registry.groups {
-            writeln!(
-                f,
-                "luthier_check_failures_total{{check=\"{name}\"}} {total}"
-            )?;
-        }
-        Ok(())
+        lock(&self.0)
     }
 }
 
@@ -340,8 +340,8 @@ mod tests {
             assert_eq!(env.health().failure("a"), None);
             check.passed();
         }
-        let metrics = env.health().to_string();
-        assert!(metrics.contains("luthier_check_failures_total{check=\"a\"} 3"));
+        let metrics = env.health().metrics()["a"];
+        assert_eq!((metrics.failing, metrics.failures), (0, 3));
     }
 
     #[tokio::test(start_paused = true)]

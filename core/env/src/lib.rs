@@ -36,12 +36,14 @@ mod clock;
 mod compat;
 pub mod contract;
 mod disk;
+mod error;
 mod hash;
 mod health;
 #[cfg(target_os = "linux")]
 mod linux;
 mod panics;
 mod rng;
+mod sync;
 mod tasks;
 
 pub use cancel::Cancel;
@@ -49,8 +51,9 @@ pub use clock::{Clock, MonotonicTime, SkewedClock, SystemClock, VirtualClock, Wa
 #[allow(deprecated)]
 pub use compat::{Gone, Mono, Skewed, Wall};
 pub use disk::{Disk, DiskFile, DiskLock, MemoryDisk, RealDisk, replace_file};
+pub use error::error_chain;
 pub use hash::{HashMap, HashSet};
-pub use health::{Check, Health, Impact};
+pub use health::{Check, CheckMetrics, Health, Impact};
 pub use panics::first_panic;
 pub use rng::Rng;
 pub use tasks::{Elapsed, Env, Task, TaskError};

@@ -2,13 +2,13 @@
 
 use crate::{
     Check, Clock, Health, Impact, MonotonicTime, Rng, SystemClock, VirtualClock, WallTime,
-    background::IdleThread,
+    background::IdleThread, sync::lock,
 };
 use std::{
     collections::BTreeMap,
     future::poll_fn,
     pin::{Pin, pin},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -349,10 +349,6 @@ impl Tasks {
         }
         self.frozen
     }
-}
-
-fn lock(tasks: &Mutex<Tasks>) -> MutexGuard<'_, Tasks> {
-    tasks.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A runtime that can be dropped anywhere, including inside another runtime.

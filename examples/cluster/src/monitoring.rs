@@ -3,7 +3,7 @@
 use crate::Outcome;
 use hyper::{Request, Response, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use luthier::env::Env;
+use luthier::{core::MetricSet, env::Env};
 use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::Semaphore};
 
@@ -27,7 +27,10 @@ pub(crate) async fn serve(
         let path = if path == "/readyz" { "/healthz" } else { path };
         let (status, text) = match health.respond(path, query, false) {
             Some(response) => response,
-            None if path == "/metrics" => (200, format!("{}{health}", metrics())),
+            None if path == "/metrics" => {
+                let checks = MetricSet::default().with_health(&health);
+                (200, format!("{}{checks}", metrics()))
+            }
             None => (
                 404,
                 "not found: try /metrics, /livez, /readyz and /healthz\n".to_owned(),

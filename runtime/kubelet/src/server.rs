@@ -22,6 +22,7 @@ use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
+use luthier_core::MetricSet;
 use luthier_env::Cancel;
 use luthier_kube::{ObjectKey, Objects};
 use luthier_pki::Subject;
@@ -162,7 +163,10 @@ impl KubeletServer {
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let reads = request.method() == Method::GET;
         match *parts.as_slice() {
-            ["metrics"] if reads => Ok(full("text/plain", self.agent.env.health().to_string())),
+            ["metrics"] if reads => {
+                let metrics = MetricSet::default().with_health(self.agent.env.health());
+                Ok(full("text/plain", metrics.to_string()))
+            }
             ["pods"] if reads => Ok(self.list()),
             ["stats", "summary"] if reads => stats::summary(&self.agent).await,
             ["containerLogs", ns, pod, container] if reads => {

@@ -1,9 +1,9 @@
 use super::{Disk, DiskFile, DiskLock};
-use crate::Rng;
+use crate::{Rng, sync::lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 /// An in-memory [`Disk`] with fault injection: power loss, I/O errors, corruption and a full disk.
@@ -172,10 +172,6 @@ impl Content {
             dirty: BTreeSet::new(),
         }
     }
-}
-
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Disk for MemoryDisk {

@@ -1,0 +1,158 @@
+//! The export of counters and gauges whose values are read at each scrape.
+
+use luthier_env::Health;
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, text::encode_registry},
+    metrics::MetricType,
+    registry::Registry,
+};
+use std::fmt;
+
+/// The values of counters and gauges at one scrape. [`Display`](fmt::Display) writes them in the
+/// Prometheus text format, so the output of several sets can be concatenated.
+///
+/// ```
+/// use luthier_core::MetricSet;
+///
+/// let set = MetricSet::default()
+///     .with_counter("jobs_total", "Finished jobs", [([("queue", "mail")], 3.0)])
+///     .with_gauge("load", "Share of busy workers", [([], 0.5)]);
+/// let text = set.to_string();
+/// assert!(text.contains("jobs_total{queue=\"mail\"} 3\n"));
+/// assert!(text.contains("load 0.5\n"));
+/// ```
+#[derive(Debug, Default)]
+#[must_use]
+pub struct MetricSet(Registry);
+
+impl MetricSet {
+    /// Adds a counter, with the labels and the value of each sample. `name` includes the suffix
+    /// `_total`, and `help` has no final period.
+    pub fn with_counter<'a, const N: usize>(
+        self,
+        name: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], f64)>,
+    ) -> Self {
+        self.with_family(MetricType::Counter, name, help, samples)
+    }
+
+    /// Adds a gauge, with the labels and the value of each sample. `help` has no final period.
+    pub fn with_gauge<'a, const N: usize>(
+        self,
+        name: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], f64)>,
+    ) -> Self {
+        self.with_family(MetricType::Gauge, name, help, samples)
+    }
+
+    /// Adds `luthier_check_failing` and `luthier_check_failures_total` for the checks of a node.
+    pub fn with_health(self, health: &Health) -> Self {
+        let checks = health.metrics();
+        let checks = || checks.iter().map(|(name, m)| ([("check", *name)], m));
+        self.with_gauge(
+            "luthier_check_failing",
+            "Number of subjects that keep failing a health check",
+            checks().map(|(labels, m)| (labels, m.failing as f64)),
+        )
+        .with_counter(
+            "luthier_check_failures_total",
+            "Number of failures of a health check",
+            checks().map(|(labels, m)| (labels, m.failures as f64)),
+        )
+    }
+
+    fn with_family<'a, const N: usize>(
+        mut self,
+        kind: MetricType,
+        name: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], f64)>,
+    ) -> Self {
+        let samples = samples.into_iter().map(|(labels, value)| {
+            let labels = labels.map(|(key, value)| (key, value.to_owned()));
+            (Vec::from(labels), value)
+        });
+        self.0.register_collector(Box::new(Family {
+            name: name.to_owned(),
+            help: format!("{help}."),
+            kind,
+            samples: samples.collect(),
+        }));
+        self
+    }
+}
+
+impl fmt::Display for MetricSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        encode_registry(f, &self.0)
+    }
+}
+
+type Labels = Vec<(&'static str, String)>;
+
+/// The samples of one metric. Unlike the library's `Family`, it keeps their order.
+#[derive(Debug)]
+struct Family {
+    name: String,
+    help: String,
+    kind: MetricType,
+    samples: Vec<(Labels, f64)>,
+}
+
+impl Collector for Family {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut encoder = encoder.encode_descriptor(&self.name, &self.help, None, self.kind)?;
+        for (labels, value) in &self.samples {
+            // `encode_counter` would append `_total` to the samples alone, as OpenMetrics does. In
+            // the Prometheus format, a sample has a type only if its `TYPE` line has the same name.
+            let mut sample = encoder.encode_family(labels)?;
+            let whole = *value as i64;
+            if whole as f64 == *value {
+                sample.encode_gauge(&whole)?;
+            } else {
+                sample.encode_gauge(value)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_env::{Env, Impact};
+    use std::time::Duration;
+
+    #[test]
+    fn metric_set_keeps_names_and_order_and_escapes_labels() {
+        let samples = [([("k", "z\"\n")], 2.0), ([("k", "a")], 0.25)];
+        let set = MetricSet::default()
+            .with_counter("a_total", "First", samples)
+            .with_gauge("b", "Second", [([], 7.0)]);
+        let expected = [
+            "# HELP a_total First.",
+            "# TYPE a_total counter",
+            r#"a_total{k="z\"\n"} 2"#,
+            r#"a_total{k="a"} 0.25"#,
+            "# HELP b Second.",
+            "# TYPE b gauge",
+            "b 7",
+        ];
+        assert_eq!(set.to_string().lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn metric_set_exports_health_checks() {
+        let env = Env::simulated(1);
+        let check = env.check("a", "subject", Impact::Advisory);
+        let check = check.with_grace(Duration::ZERO);
+        check.failed("cause");
+        check.failed("cause");
+        let text = MetricSet::default().with_health(env.health()).to_string();
+        assert!(text.contains("luthier_check_failing{check=\"a\"} 1\n"));
+        assert!(text.contains("luthier_check_failures_total{check=\"a\"} 2\n"));
+    }
+}
