@@ -1,13 +1,8 @@
-use crate::{AttachKey, Error, ErrorKind, Result, Route};
+use crate::{AttachKey, Error, ErrorKind, Result, Route, sync::lock};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::BTreeSet,
-    fmt,
-    net::IpAddr,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeSet, fmt, net::IpAddr, sync::Mutex};
 
 mod disk;
 mod pool;
@@ -124,7 +119,7 @@ impl MemoryIpam {
     }
 
     fn pools(&self) -> std::sync::MutexGuard<'_, Pools> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

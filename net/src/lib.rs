@@ -51,6 +51,7 @@ mod overlay;
 mod policy;
 mod service;
 mod simulated;
+mod sync;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(feature = "userspace")]

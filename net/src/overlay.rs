@@ -1,12 +1,8 @@
-use crate::Result;
+use crate::{Result, sync::lock};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::{
-    fmt,
-    net::IpAddr,
-    sync::{Mutex, PoisonError},
-};
+use std::{fmt, net::IpAddr, sync::Mutex};
 
 /// A network that carries packets between pods on different nodes.
 ///
@@ -74,7 +70,7 @@ pub struct FlatNetwork(Mutex<Vec<NodeRoute>>);
 impl FlatNetwork {
     /// Returns the name of the node whose pod CIDRs contain `pod`.
     pub fn route(&self, pod: IpAddr) -> Option<String> {
-        let routes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let routes = lock(&self.0);
         let mut holding = routes
             .iter()
             .filter(|r| r.pods.iter().any(|n| n.contains(&pod)));
@@ -89,7 +85,7 @@ impl Overlay for FlatNetwork {
     }
 
     async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = peers.to_vec();
+        *lock(&self.0) = peers.to_vec();
         Ok(())
     }
 }

@@ -1,18 +1,14 @@
 use crate::{
     AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error,
     ErrorKind, Frontend, Ipam, NetworkPlugin, PolicyDataplane, PolicyDelta, PolicyState, Protocol,
-    Result, ServiceDataplane, ServiceDelta, ServiceState,
+    Result, ServiceDataplane, ServiceDelta, ServiceState, sync::lock,
 };
 use async_trait::async_trait;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A [`NetworkPlugin`] whose interfaces exist only in memory. It needs no privileges and does not
 /// change the host.

@@ -1,13 +1,13 @@
 //! Delivery of pod change hints to subscribers.
 
-use crate::Hint;
+use crate::{Hint, sync::lock};
 use futures::{
     StreamExt,
     stream::{BoxStream, poll_fn},
 };
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     task::{Poll, Waker},
 };
 
@@ -43,12 +43,9 @@ impl HintBroadcaster {
             resync: true,
             ..Pending::default()
         }));
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(Arc::downgrade(&subscriber));
+        lock(&self.0).push(Arc::downgrade(&subscriber));
         poll_fn(move |cx| {
-            let mut pending = subscriber.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = lock(&subscriber);
             if std::mem::take(&mut pending.resync) {
                 pending.pods.clear();
                 return Poll::Ready(Some(Hint::Resync));
@@ -79,18 +76,15 @@ impl HintBroadcaster {
 
     fn notify(&self, update: impl Fn(&mut Pending)) {
         let mut wake = Vec::new();
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|subscriber| {
-                let Some(pending) = subscriber.upgrade() else {
-                    return false;
-                };
-                let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
-                update(&mut pending);
-                wake.extend(pending.waker.take());
-                true
-            });
+        lock(&self.0).retain(|subscriber| {
+            let Some(pending) = subscriber.upgrade() else {
+                return false;
+            };
+            let mut pending = lock(&pending);
+            update(&mut pending);
+            wake.extend(pending.waker.take());
+            true
+        });
         wake.into_iter().for_each(Waker::wake);
     }
 }

@@ -77,6 +77,7 @@ pub mod shim;
 mod simulated;
 mod status;
 mod stream;
+mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 

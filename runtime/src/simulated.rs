@@ -8,14 +8,14 @@ pub use program::Program;
 
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, ExecOutput,
-    Exit, Feature, HintBroadcaster, NetworkOwner, PodStatus, SandboxId, State,
+    Exit, Feature, HintBroadcaster, NetworkOwner, PodStatus, SandboxId, State, sync::lock,
 };
 use images::Images;
 use luthier_env::{Env, MonotonicTime, WallTime};
 use std::{
     collections::BTreeMap,
     fmt::Debug,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -182,7 +182,7 @@ impl Simulated {
 
 impl Inner {
     fn lock(&self) -> MutexGuard<'_, Pods> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pods)
     }
 
     fn end(

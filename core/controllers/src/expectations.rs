@@ -6,11 +6,12 @@
 //! resourceVersion that it wrote for each key, and its next reconcile waits until the cache has
 //! observed that version. Pods that it deleted count as gone at once.
 
+use crate::sync::lock;
 use luthier_env::HashMap;
 use std::{
     collections::BTreeSet,
     hash::Hash,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 #[derive(Clone, Debug, Default)]
@@ -34,7 +35,7 @@ impl<K: Eq + Hash + Clone> Expectations<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<K, Written>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Marks the start of writes, whose outcome is unknown until [`end`](Self::end) is called.

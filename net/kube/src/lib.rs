@@ -37,6 +37,7 @@ mod dns;
 mod endpoints;
 mod nodes;
 mod services;
+mod sync;
 mod tracker;
 
 #[allow(deprecated)]

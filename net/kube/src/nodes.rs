@@ -1,5 +1,6 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
+use crate::sync::lock;
 use async_trait::async_trait;
 use futures::{
     FutureExt, StreamExt,
@@ -12,7 +13,7 @@ use luthier_kube::{Informers, Objects};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NodeRanges, NodeRoute, Overlay};
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -145,10 +146,7 @@ impl ControlLoop for Ranges {
             Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => Some(e.to_string()),
             Err(e) => return Err(e),
         };
-        let mut last_warning = self
-            .last_warning
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = lock(&self.last_warning);
         if let Some(warning) = warning.as_ref().filter(|_| warning != *last_warning) {
             tracing::warn!("{warning}");
         }

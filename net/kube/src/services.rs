@@ -1,4 +1,4 @@
-use crate::{endpoints::LocalNode, tracker::ChangeTracker};
+use crate::{endpoints::LocalNode, sync::lock, tracker::ChangeTracker};
 use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
@@ -8,7 +8,7 @@ use luthier_kube::{Informers, Objects};
 use luthier_net::{Error, ErrorKind, ServiceDataplane};
 use std::{
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -195,10 +195,6 @@ impl Services {
             ..times
         })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 use super::{AddressRequest, Ipam, Lease, Pools, allocate_error};
-use crate::{AttachKey, Error, ErrorKind, Result};
+use crate::{AttachKey, Error, ErrorKind, Result, sync::lock};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use luthier_env::{Disk, DiskLock, Env};
 use std::{
     collections::BTreeSet,
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 use tokio::sync::OwnedMutexGuard;
 
@@ -162,7 +162,7 @@ impl DiskIpam {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn write(&self, _write_guard: OwnedMutexGuard<()>) -> io::Result<()> {

@@ -1,9 +1,9 @@
-use crate::Service;
+use crate::{Service, sync::lock};
 use luthier_env::{Env, MonotonicTime};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 /// The load balancer of one port. Each change replaces its whole service.
@@ -33,7 +33,7 @@ impl Balancer {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(super) fn set(&self, service: &Service) {

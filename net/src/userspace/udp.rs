@@ -1,11 +1,12 @@
 use super::Balancer;
+use crate::sync::lock;
 use luthier_env::{Env, MonotonicTime, Task};
 use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -56,7 +57,7 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, balancer: Arc<Balancer>) 
             }
         };
         let known = {
-            let mut all = flows.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = lock(&flows);
             if all
                 .get(&client)
                 .is_some_and(|x| !balancer.keeps(client.ip(), x.endpoint))
@@ -111,7 +112,7 @@ async fn open_flow(
             flows.clone(),
         ),
     );
-    let mut all = flows.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = lock(flows);
     if all.len() >= MAX_FLOWS {
         let idlest = all.iter().min_by_key(|(_, x)| x.last.load(Relaxed));
         if let Some(longest) = idlest.map(|(client, _)| *client) {
@@ -152,7 +153,7 @@ async fn reply(
             Err(_) => break,
         }
     }
-    let mut all = flows.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = lock(&flows);
     if all
         .get(&client)
         .is_some_and(|x| Arc::ptr_eq(&x.server, &server))

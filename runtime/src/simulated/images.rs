@@ -1,12 +1,14 @@
 //! The image service of the simulated runtime.
 
 use super::latency;
-use crate::{Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, PullRequest, Result};
+use crate::{
+    Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, PullRequest, Result, sync::lock,
+};
 use async_trait::async_trait;
 use luthier_env::Env;
 use std::{
     collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 /// An image service that can pull any image whose name does not contain `missing`.
@@ -18,7 +20,7 @@ pub(super) struct Images {
 
 impl Images {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.present.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.present)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Combines several profiles into one scheduler, and contains their panics.
 
-use crate::Profiles;
+use crate::{Profiles, sync::lock};
 use luthier_sched::{
     Decision, Event, Explanation, ExtenderResponse, NodeId, PluginActivity, PodInfo, PodUid,
     Rejection, Scheduler, Snapshot, Ticket,
@@ -8,7 +8,7 @@ use luthier_sched::{
 use std::{
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// A scheduler that delegates each pod to the scheduler of its profile. A scheduler that panics is
@@ -67,7 +67,7 @@ impl Progress {
     }
 
     fn lock(&self) -> MutexGuard<'_, ProgressState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -3,6 +3,7 @@ use crate::{
     action::{Action, SchedulingFailure},
     dispatcher::Progress,
     pod_info,
+    sync::lock,
 };
 use async_trait::async_trait;
 use caches::InformerCaches;
@@ -18,7 +19,7 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
@@ -172,7 +173,7 @@ impl Scheduling {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -66,6 +66,7 @@ mod server;
 pub mod snapshot;
 mod status;
 mod streams;
+mod sync;
 mod wire;
 
 pub use client::{Channel, ClientOptions, EtcdStore};

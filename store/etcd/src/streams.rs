@@ -4,7 +4,7 @@
 //! awaits, less than handing it to another thread and back. Polling the streams together with the
 //! connection also lets their output share one write.
 
-use crate::cork::Corked;
+use crate::{cork::Corked, sync::lock};
 use futures::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
@@ -13,7 +13,7 @@ use futures::{
 use std::{
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     task::{Context, Poll, Wake, Waker},
@@ -37,7 +37,7 @@ where
 
 impl StreamExecutor {
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<BoxFuture<'static, ()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns a future that drives `connection` and the streams spawned on this executor.

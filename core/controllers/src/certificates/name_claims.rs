@@ -5,11 +5,12 @@
 //! deleting the Node frees the name.
 
 use super::{has_condition, parse_csr, rules::NODE_CLIENT};
+use crate::sync::lock;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use kube::ResourceExt;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// The annotation that marks a request whose node has registered.
@@ -70,7 +71,7 @@ impl NameClaims {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<NameClaim>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

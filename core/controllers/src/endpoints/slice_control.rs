@@ -4,6 +4,7 @@ use super::{MANAGED_BY, SERVICE, packing::SliceChanges};
 use crate::{
     error::Result,
     expectations::Expectations,
+    sync::lock,
     writer::{DeleteOptions, Writer},
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -12,7 +13,7 @@ use luthier_core::{Next, Sources};
 use luthier_kube::{ObjectKey, Objects, version_of};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 type Names = BTreeMap<ObjectKey, BTreeSet<String>>;
@@ -145,8 +146,4 @@ fn remember(names: &Mutex<Names>, service: &ObjectKey, slice: &EndpointSlice) {
     let mut names = lock(names);
     let names = names.entry(service.clone()).or_default();
     names.insert(slice.name_any());
-}
-
-fn lock(names: &Mutex<Names>) -> MutexGuard<'_, Names> {
-    names.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
+    sync::lock,
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -15,7 +16,7 @@ use luthier_kube::{Informers, ObjectKey, Objects};
 use std::{
     collections::BTreeMap,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -136,8 +137,4 @@ impl ControlLoop for LocalDirectories {
         });
         Ok(Next::Done)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,12 +3,13 @@
 //! Admission adds an object's usage to the quota before it stores the object. A recount in between
 //! would undo that, and let further objects in over the limit.
 
+use crate::sync::lock;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use luthier_env::MonotonicTime;
 use luthier_kube::{ObjectKey, key_of, version_of};
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -36,6 +37,6 @@ impl Reservations {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, (u64, MonotonicTime)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

@@ -1,6 +1,7 @@
 //! SPDY over an upgraded HTTP connection.
 
 use super::{HandlerResult, bad_request, websocket::empty};
+use crate::locks::lock;
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -11,7 +12,7 @@ use luthier_streams::{
 };
 use std::{
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
@@ -107,9 +108,7 @@ impl<S: AsyncRead + AsyncWrite> Events<S> {
 
 impl<S: AsyncRead + AsyncWrite> Writer<S> {
     fn lock(&self) -> MutexGuard<'_, Connection> {
-        self.connection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.connection)
     }
 
     /// Writes the pending output. The task that holds the socket's lock takes all of it, which

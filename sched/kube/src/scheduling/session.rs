@@ -2,7 +2,7 @@
 //! as after a restart.
 
 use super::{Scheduling, executor::Executor};
-use crate::{action::Action, cache::SchedulerCache};
+use crate::{action::Action, cache::SchedulerCache, sync::lock};
 use futures::{
     StreamExt,
     stream::{BoxStream, SelectAll},
@@ -11,7 +11,7 @@ use luthier_env::{Cancel, MonotonicTime};
 use luthier_sched::PodInfo;
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     task::{Context, Poll, Wake, Waker},
     time::Duration,
 };
@@ -98,7 +98,7 @@ impl Session {
         if self.cache.is_deciding() {
             self.wakeup.wake_by_ref();
         } else {
-            self.read();
+            self.apply_updates();
         }
         let Executor { env, caches, .. } = &*self.executor;
         let peers = |pod: &PodInfo| {
@@ -123,7 +123,8 @@ impl Session {
         self.cache.actions.drain(..).collect()
     }
 
-    fn read(&mut self) {
+    /// Applies informer updates and call results to the cache, for at most [`TIME_SLICE`].
+    fn apply_updates(&mut self) {
         let env = &self.executor.env;
         let mut apply = |update: CacheUpdate| {
             self.cache.progress().step(None);
@@ -131,7 +132,7 @@ impl Session {
         };
         // Results are counted first and applied last, so that the cache sees a call's writes before
         // its completion.
-        let results = || self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let results = || lock(&self.results);
         let completed = results().len();
         let until = env.now() + TIME_SLICE;
         while let Poll::Ready(Some(update)) = self
@@ -166,7 +167,7 @@ impl Session {
             luthier_env::select! {
                 () = shutdown.cancelled() => {}
                 update = Box::pin(executor.execute(action, &mut in_flight)) => {
-                    results.lock().unwrap_or_else(PoisonError::into_inner).extend(update);
+                    lock(&results).extend(update);
                 }
             }
         }

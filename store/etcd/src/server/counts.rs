@@ -4,11 +4,12 @@
 //! costs as much as reading them. At a fixed revision, the next page's count is this page's count
 //! minus its keys.
 
+use crate::sync::lock;
 use bytes::Bytes;
 use luthier_store::{KeyRange, RangeRequest, RangeResponse, Revision};
 use std::{
     collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 /// Maximum number of cached counts. After an eviction, that list is counted again.
@@ -29,7 +30,7 @@ struct Remaining {
 
 impl CountCache {
     fn lock(&self) -> MutexGuard<'_, VecDeque<Remaining>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns the number of keys in the request's range, if the previous page recorded it.

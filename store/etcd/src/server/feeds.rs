@@ -9,7 +9,7 @@
 //! an idle period is not delayed.
 
 use super::inflight::{InflightBudget, SMALL_MESSAGE_BYTES};
-use crate::proto::Event;
+use crate::{proto::Event, sync::lock};
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture};
 use luthier_env::Env;
@@ -19,7 +19,7 @@ use std::{
     ops::Range,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
@@ -131,10 +131,6 @@ impl Wake for Waiting {
         let all = std::mem::take(&mut *lock(&self.0));
         all.into_values().for_each(Waker::wake);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Feeds {
