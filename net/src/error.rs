@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 /// The error of a network operation. It is cheap to clone, so one failure can be reported to many
 /// callers.
@@ -12,8 +12,7 @@ use std::sync::Arc;
 /// assert_eq!(error.kind(), &ErrorKind::Exhausted);
 /// assert_eq!((error.op(), error.subject()), ("allocate", "pods/web/eth0"));
 /// ```
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{op} {subject}: {kind}")]
+#[derive(Clone, Debug)]
 pub struct Error {
     /// The category of the error.
     pub kind: ErrorKind,
@@ -22,7 +21,6 @@ pub struct Error {
     /// The object of the operation, such as a key, an address or a path.
     pub subject: String,
     /// The underlying cause, if any.
-    #[source]
     pub source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -109,5 +107,42 @@ impl Error {
     }
 }
 
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}: {}", self.op, self.subject, self.kind)
+    }
+}
+
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        let source = self.source.as_deref()?;
+        match &self.kind {
+            // The message already includes this source, so a printed chain would repeat it.
+            ErrorKind::Failed(text) | ErrorKind::Denied(text) if *text == source.to_string() => {
+                source.source()
+            }
+            _ => Some(source),
+        }
+    }
+}
+
 /// The result of a network operation.
 pub type Result<T> = std::result::Result<T, Error>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{error::Error as _, io};
+
+    #[test]
+    fn error_shows_its_cause_once_in_a_chain() {
+        for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::Other] {
+            let error = Error::io("attach", "web", io::Error::new(kind, "no veth"));
+            assert!(error.to_string().ends_with(": no veth"), "{error}");
+            assert!(error.source().is_none());
+        }
+        let error = Error::new(ErrorKind::Exhausted, "attach", "web");
+        let error = error.with_source(io::Error::other("254 leases"));
+        assert_eq!(error.source().unwrap().to_string(), "254 leases");
+    }
+}

@@ -8,6 +8,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 ///
 /// Cheap to clone, because one failure is delivered to every watcher.
 ///
+/// `Display` omits the cause, which [`source`](std::error::Error::source) returns.
+/// [`error_chain`](luthier_env::error_chain) formats both.
+///
 /// ```
 /// use luthier_store::{Error, ErrorKind};
 ///
@@ -73,6 +76,12 @@ impl Error {
             subject: String::new(),
             source: None,
         }
+    }
+
+    /// Replaces the operation, for a caller that reports the failure as its own.
+    pub fn with_op(mut self, op: &'static str) -> Self {
+        self.op = op;
+        self
     }
 
     /// Sets the subject, such as a key, file or lease.

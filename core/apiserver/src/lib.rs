@@ -105,6 +105,7 @@ pub mod custom;
 mod descriptions;
 mod discovery;
 pub mod encryption;
+mod error;
 pub mod hooks;
 pub mod http;
 mod identity;
@@ -127,9 +128,10 @@ mod unenforced;
 pub mod validation;
 pub mod wire;
 
-pub use api::{ApiServer, BuildError, Builder};
+pub use api::{ApiServer, Builder};
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use compat::{owners, sealing};
 pub use computed::Computed;
+pub use error::{BuildError, BuildErrorKind};
 pub use identity::Identity;

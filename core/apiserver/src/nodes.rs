@@ -173,7 +173,8 @@ impl NodeDialer for TlsDialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
         let stream = match &node.authorities_pem {
             Some(pem) => {
-                let verifier = luthier_pki::server_verifier(pem).map_err(io::Error::other)?;
+                let verifier = luthier_pki::server_verifier(pem)
+                    .map_err(|e| io::Error::other(luthier_env::error_chain(&e)))?;
                 let mut config = ClientConfig::clone(&self.0);
                 config.dangerous().set_certificate_verifier(verifier);
                 match connect(node, Arc::new(config)).await {

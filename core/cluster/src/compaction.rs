@@ -30,7 +30,7 @@ pub async fn compact_periodically(
         env.sleep(interval).await;
         match round.run(&*store).await {
             Ok(()) => check.passed(),
-            Err(error) => check.failed(error),
+            Err(error) => check.failed(luthier_env::error_chain(&error)),
         }
     }
 }

@@ -4,7 +4,8 @@ use std::{fmt, sync::Arc};
 
 /// An error that kept the API server or an agent from starting.
 ///
-/// Its message includes the cause.
+/// `Display` omits the cause, which [`source`](std::error::Error::source) returns.
+/// [`error_chain`](luthier_env::error_chain) formats both.
 ///
 /// ```
 /// use luthier::{ErrorKind, Join, env::Env};
@@ -75,7 +76,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} did not start: {}", self.subject(), self.source)
+        write!(f, "{} did not start", self.subject())
     }
 }
 

@@ -4,6 +4,9 @@ use std::{error::Error as StdError, fmt, sync::Arc};
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// A PKI error: its kind, the failed operation, its subject and an optional source.
+///
+/// `Display` omits the cause, which [`source`](std::error::Error::source) returns.
+/// [`error_chain`](luthier_env::error_chain) formats both.
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -67,16 +70,26 @@ impl fmt::Display for Error {
             ErrorKind::Mismatch => "they do not match",
             ErrorKind::Crypto => "cryptographic operation failed",
         };
-        write!(f, "{} {}: {reason}", self.op, self.subject)?;
-        match &self.source {
-            Some(source) => write!(f, ": {source}"),
-            None => Ok(()),
-        }
+        write!(f, "{} {}: {reason}", self.op, self.subject)
     }
 }
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.source.as_deref().map(|e| e as _)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_shows_its_cause_once_in_a_chain() {
+        let error = Error::new(ErrorKind::Io, "read", "ca.pem");
+        let error = error.with_source(std::io::Error::other("bad sector"));
+        assert_eq!(error.to_string(), "read ca.pem: I/O error");
+        let chain = luthier_env::error_chain(&error);
+        assert_eq!(chain, "read ca.pem: I/O error: bad sector");
     }
 }

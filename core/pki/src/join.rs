@@ -231,7 +231,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
         };
         let pem = der::pem("CERTIFICATE", authority);
         let general = |e: String| rustls::Error::General(e);
-        let roots = tls::roots(&pem).map_err(|e| general(e.to_string()))?;
+        let roots = tls::roots(&pem).map_err(|e| general(luthier_env::error_chain(&e)))?;
         WebPkiServerVerifier::builder_with_provider(roots, self.provider.clone())
             .build()
             .map_err(|e| general(e.to_string()))?

@@ -92,6 +92,7 @@ impl ServerIdentity {
                     Ok(())
                 });
                 if let Err(e) = renewed {
+                    let e = luthier_env::error_chain(&e);
                     tracing::error!("failed to renew a certificate that is about to expire: {e}");
                 }
             }

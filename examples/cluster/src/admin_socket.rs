@@ -6,6 +6,7 @@ use crate::{
     data_dir::{DataDir, explain},
 };
 use luthier::{
+    core::error_chain,
     env::{Cancel, Env},
     store::{Backup, BackupStream},
 };
@@ -52,7 +53,8 @@ pub(crate) async fn snapshot(env: &Env, dir: &Path) -> Outcome<BackupStream> {
     let path = dir.join(DIRECTORY);
     let directory = File::open(&path).map_err(|e| explain(&path, &e))?;
     let options = ClientOptions::new([format!("unix://{}", socket(&directory, STORE_SOCKET))]);
-    let failed = |e| {
+    let failed = |e: luthier::store::Error| {
+        let e = error_chain(&e);
         format!(
             "cannot take a snapshot of the store in {}: {e}. If it has lost quorum, stop it and \
              save again",
@@ -129,3 +131,6 @@ fn listen(data: &DataDir, name: &str) -> Outcome<UnixListener> {
 fn socket(directory: &File, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())
 }
+
+#[cfg(test)]
+mod tests;

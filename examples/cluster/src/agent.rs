@@ -76,7 +76,7 @@ async fn start(
         join = join.with_token(token);
     }
     let joined = join.run(env).await;
-    let joined = joined.map_err(|e| format!("--server {server}: {e}"))?;
+    let joined = joined.map_err(|e| format!("--server {server}: {}", error_chain(&e)))?;
     progress.done(&format!("joined {server} as {}", identity.name));
     let domain = args.node.network.cluster_domain.as_deref();
     let access = Access {

@@ -12,7 +12,7 @@ use crate::{
 use kube::Client;
 use luthier::{
     ComponentRunner, ControlPlaneComponent,
-    core::{self, Metrics, Observer},
+    core::{self, Metrics, Observer, error_chain},
     env::{Check, Env, Impact},
     kube::{Informers, ObjectKey},
     pki::CertificateAuthority,
@@ -71,8 +71,8 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
 /// Reads the CA from a server's data directory. Never generates one.
 fn signing_authority(dir: &Path) -> Outcome<Arc<CertificateAuthority>> {
     let file = dir.join("pki").join(keys::AUTHORITY);
-    let invalid = |why: &dyn std::fmt::Display| {
-        let file = file.display();
+    let invalid = |error: &dyn std::error::Error| {
+        let (file, why) = (file.display(), error_chain(error));
         format!("--signing-data-dir: {file}: {why}; expected the data directory of a server")
     };
     let pem = std::fs::read_to_string(&file).map_err(|e| invalid(&e))?;

@@ -2,7 +2,7 @@
 //! machine.
 
 use crate::{Outcome, data_dir::DataDir};
-use luthier::env::Env;
+use luthier::{core::error_chain, env::Env};
 use luthier_runtime::ProcessOptions;
 use luthier_runtime_oci::Options;
 use nix::{
@@ -52,8 +52,8 @@ pub(crate) async fn purge(env: &Env, data: &DataDir) -> Outcome {
     let purged = luthier_runtime_oci::purge(env, &options).await;
     let volumes = luthier::kubelet::unmount_volumes(&data.join("agent"));
     let network = crate::network::purge(env, data).await;
-    purged.map_err(|e| format!("cannot remove all containers: {e}"))?;
-    volumes.map_err(|e| format!("cannot unmount all volumes: {e}"))?;
+    purged.map_err(|e| format!("cannot remove all containers: {}", error_chain(&e)))?;
+    volumes.map_err(|e| format!("cannot unmount all volumes: {}", error_chain(&e)))?;
     network?;
     if let Err(e) = std::fs::remove_dir(&run_dir)
         && e.kind() != std::io::ErrorKind::NotFound

@@ -11,6 +11,7 @@ use crate::{
     server::open_store,
 };
 use luthier::{
+    core::error_chain,
     env::Env,
     pki::{self, ServerIdentity},
 };
@@ -74,7 +75,7 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
     }
     let ended = luthier::env::select! {
         () = stop.cancelled() => Ok(()),
-        why = store.stopped() => Err(format!("the store has stopped: {why}")),
+        why = store.stopped() => Err(format!("the store has stopped: {}", error_chain(&why))),
     };
     stop.cancel();
     for served in serving {
@@ -126,7 +127,8 @@ fn tls(args: &Etcd) -> Outcome<Option<Arc<ServerConfig>>> {
         return Ok(None);
     };
     let identity = credentials("--cert-file", certificate, key)?;
-    let identity = ServerIdentity::new(&identity).map_err(|e| format!("--cert-file: {e}"))?;
+    let identity =
+        ServerIdentity::new(&identity).map_err(|e| format!("--cert-file: {}", error_chain(&e)))?;
     let tls = ServerConfig::builder_with_provider(pki::provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| e.to_string())?;

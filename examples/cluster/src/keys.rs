@@ -3,6 +3,7 @@
 use crate::Outcome;
 use luthier::{
     apiserver::encryption::Encryptor,
+    core::error_chain,
     env::Env,
     pki::PkiDir,
     store::{self, Compare, Delete, KeyRange, KeyValue, Put, Revision, Store, StoreExt, Txn},
@@ -93,7 +94,7 @@ pub(crate) async fn check_secrets(store: &dyn Store, encryptor: &Encryptor, dir:
     let (_, secrets) = store
         .list(SECRETS_PREFIX)
         .await
-        .map_err(|e| e.to_string())?;
+        .map_err(|e| error_chain(&e))?;
     let decrypts = |kv: &KeyValue| encryptor.unseal(&kv.key, &kv.value).is_ok();
     if secrets.is_empty() || secrets.iter().any(decrypts) {
         return Ok(());

@@ -86,7 +86,7 @@ pub(crate) fn write_admin(pki: &PkiDir, server: SocketAddr, path: &Path) -> Outc
     let template = CertificateTemplate::client("luthier-admin").with_group("system:masters");
     let admin = pki
         .credentials("admin", &template)
-        .map_err(|e| e.to_string())?;
+        .map_err(|e| error_chain(&e))?;
     let authority = pki.authority().certificate_pem();
     let text = pki::kubeconfig("luthier", &format!("https://{server}"), authority, &admin);
     write_private(path, text.as_bytes()).map_err(|e| explain(path, &e))

@@ -22,7 +22,7 @@ use kube::{
     api::{DeleteParams, ListParams, Patch, PatchParams, PostParams},
     runtime::{conditions::is_deleted, wait::await_condition},
 };
-use luthier::{env::Env, pki::ControlPlaneKeys};
+use luthier::{core::error_chain, env::Env, pki::ControlPlaneKeys};
 use luthier_store_raft::{DataDirReport, MemberStatus, RaftStore};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -150,7 +150,7 @@ async fn add(data: &DataDir, ttl: Duration) -> Outcome {
     let mut key = [0; 32];
     env.secret("master key", &mut key);
     let sealed = ControlPlaneKeys::load(&dir.join("pki")).and_then(|keys| keys.seal(&env, &key));
-    let sealed = sealed.map_err(|e| e.to_string())?;
+    let sealed = sealed.map_err(|e| error_chain(&e))?;
 
     let (token, secret) = token::issue(&env, &api, ttl, "a server").await?;
     let (id, client) = (token.id(), client(&api)?);
@@ -229,7 +229,7 @@ fn store(dir: &Path) -> Outcome<PathBuf> {
 /// Reads a stopped server's store. Fails if it belongs to another cluster.
 pub(crate) async fn read_stopped_store(dir: &Path) -> Outcome<DataDirReport> {
     let found = RaftStore::read(&Env::real(), store(dir)?).await;
-    let found = found.map_err(|e| e.to_string())?;
+    let found = found.map_err(|e| error_chain(&e))?;
     let record = dir.join(CLUSTER_ID_FILE);
     match recorded_cluster(&record).filter(|own| *own != found.cluster) {
         None => Ok(found),
@@ -253,7 +253,7 @@ async fn recover(dir: &Path, dry_run: bool) -> Outcome {
         return Ok(());
     }
     let recovered = RaftStore::recover(&Env::real(), store(dir)?).await;
-    let recovered = recovered.map_err(|e| e.to_string())?;
+    let recovered = recovered.map_err(|e| error_chain(&e))?;
     println!("{} is now the only member.", dir.display());
     println!(
         "The next revision is {}, so clients will relist. Start the server, then add others with \

@@ -13,7 +13,7 @@ use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier::{
-    core::{Options, Runner, ShutdownReport},
+    core::{Options, Runner, ShutdownReport, error_chain},
     env::{Cancel, Env, Task},
     kube::Informers,
     kubelet::Builder,
@@ -72,7 +72,7 @@ fn dns_address(text: &str) -> Outcome<IpAddr> {
 
 fn domain(text: &str) -> Outcome<String> {
     let domain = text.trim_end_matches('.').to_ascii_lowercase();
-    Zone::new(&domain).map_err(|e| e.to_string())?;
+    Zone::new(&domain).map_err(|e| error_chain(&e))?;
     Ok(domain)
 }
 
@@ -169,7 +169,7 @@ impl Network {
             runner.add(ranges, Options::default());
             let routes = Routes::new(cx.informers, name, Arc::new(HostGateway::new(env, pods.id)));
             runner.add(routes, Options::default());
-            let zone = Zone::new(&cx.access.domain).map_err(|e| e.to_string())?;
+            let zone = Zone::new(&cx.access.domain).map_err(|e| error_chain(&e))?;
             runner.add(
                 DnsRecords::new(cx.informers, zone.clone()),
                 Options::default(),

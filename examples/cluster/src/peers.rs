@@ -15,6 +15,7 @@ use kube::{
 };
 use luthier::{
     Join,
+    core::error_chain,
     env::{Cancel, Env},
     pki::{self, CertificateTemplate, ControlPlaneKeys, JoinToken, PkiDir, Subject},
     store::Membership,
@@ -69,10 +70,10 @@ pub(crate) async fn join(env: &Env, args: &Clustering, data: &DataDir) -> Outcom
     )?;
     let joining = Join::new(server, "master", vec![], &pki_dir);
     let authority = joining.greet(env, &token).await;
-    let authority = authority.map_err(|e| e.to_string())?;
+    let authority = authority.map_err(|e| error_chain(&e))?;
     let client = joining
         .bearer(&authority, &token)
-        .map_err(|e| e.to_string())?;
+        .map_err(|e| error_chain(&e))?;
     let found = Api::<Secret>::namespaced(client, "kube-system")
         .get(&keys_secret_name(token.id()))
         .await;
@@ -81,8 +82,8 @@ pub(crate) async fn join(env: &Env, args: &Clustering, data: &DataDir) -> Outcom
     })?;
     let data = found.data.unwrap_or_default();
     let of = |name: &str| data.get(name).map(|d| &d.0[..]).unwrap_or_default();
-    let keys = ControlPlaneKeys::open(of("keys"), key).map_err(|e| e.to_string())?;
-    keys.save(&pki_dir).map_err(|e| e.to_string())?;
+    let keys = ControlPlaneKeys::open(of("keys"), key).map_err(|e| error_chain(&e))?;
+    keys.save(&pki_dir).map_err(|e| error_chain(&e))?;
     let stores = String::from_utf8_lossy(of("stores"));
     Ok(stores.split_whitespace().map(str::to_owned).collect())
 }
@@ -94,7 +95,7 @@ pub(crate) fn check_authority(pki_dir: &Path, token: &JoinToken) -> Outcome {
     };
     if token
         .pins(&own)
-        .map_err(|e| format!("{}: {e}", pki_dir.display()))?
+        .map_err(|e| format!("{}: {}", pki_dir.display(), error_chain(&e)))?
     {
         return Ok(());
     }
@@ -202,7 +203,7 @@ impl PeerPort {
     ) -> Outcome {
         if !self.open {
             let connected = raft.connect(self.bind().await?).await;
-            connected.map_err(|e| e.to_string())?;
+            connected.map_err(|e| error_chain(&e))?;
             self.open = true;
             start_member_sync(&self.env, raft.clone(), maps.clone(), stop.clone()).await;
         }
@@ -210,7 +211,7 @@ impl PeerPort {
     }
 
     async fn bind(&self) -> Outcome<Network> {
-        let tls = tls(&self.env, &self.pki).map_err(|e| e.to_string())?;
+        let tls = tls(&self.env, &self.pki).map_err(|e| error_chain(&e))?;
         let at = self.listen;
         let transport = TcpTransport::bind(&self.env, at, tls).await;
         let transport = transport.map_err(|e| {

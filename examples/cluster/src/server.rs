@@ -21,6 +21,7 @@ use luthier::{
     apiserver::{
         ApiServer, authentication::Authenticator, encryption::Encryptor, nodes::TlsDialer,
     },
+    core::error_chain,
     env::{Cancel, Env, RealDisk, Task},
     kubelet::API_SERVER_USER,
     pki::{self, CertificateTemplate, PkiDir},
@@ -36,10 +37,13 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::net::TcpListener;
+use tokio::net::TcpSocket;
 
 /// Duration of the leader-election Lease.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
+
+/// The backlog of the API's listener.
+const MAX_PENDING_CONNECTIONS: u32 = 1024;
 
 /// History limit in a cluster with several servers. Watches on a server that was disconnected
 /// resume only if the history still covers the gap.
@@ -71,8 +75,8 @@ impl RunningServer {
         let controllers = controllers(&args.loops).with_local_storage(local_storage);
         let (_, profiles) = components::scheduler_config(args.scheduler_config.as_deref())?;
         let pod_groups = args.enable_pod_groups;
-        let listener = listen(args.bind_address, args.https_listen_port).await?;
-        let port = listener.local_addr().map_err(|e| e.to_string())?.port();
+        let socket = bind(args.bind_address, args.https_listen_port)?;
+        let port = socket.local_addr().map_err(|e| e.to_string())?.port();
         let join = peers::join(env, &args.clustering, data).await?;
         let pki_dir = data.join("pki");
         request.missing_keys = keys::missing(&pki_dir);
@@ -85,7 +89,7 @@ impl RunningServer {
             return Err(keys::refusal(&pki_dir, &request.missing_keys));
         }
         let generated = keys::Generated::in_dir(&pki_dir);
-        let pki = PkiDir::open(env.clone(), &pki_dir).map_err(|e| e.to_string())?;
+        let pki = PkiDir::open(env.clone(), &pki_dir).map_err(|e| error_chain(&e))?;
         let node = Identity::of(&args.node);
         let mut peer_port = peers::PeerPort::new(env, args, data, &pki, &node);
         let (name, node_ip) = (node.name, node.address);
@@ -113,6 +117,8 @@ impl RunningServer {
         choice.check_content(args, data, &*store).await?;
         let settings = request.reconcile(env, &*store, &pki, &pki_dir).await?;
         generated.keep();
+        let listener = socket.listen(MAX_PENDING_CONNECTIONS);
+        let listener = listener.map_err(|e| format!("cannot listen on port {port}: {e}"))?;
 
         let tls = tls(
             env,
@@ -157,7 +163,7 @@ impl RunningServer {
         if args.disable_scheduler {
             builder = builder.without_scheduler();
         }
-        let cluster = builder.start().await.map_err(|e| e.to_string())?;
+        let cluster = builder.start().await.map_err(|e| error_chain(&e))?;
         if let Err(why) = choice.record(data) {
             tracing::warn!("cannot save the datastore choice for the next start: {why}");
         }
@@ -274,7 +280,8 @@ pub(crate) async fn open_store(
             RaftStore::open_member(env, Arc::new(disk), options, network).await
         }
     };
-    let store = Arc::new(opened.map_err(|e| match e.kind() {
+    let opened = opened.map_err(|e| (e.kind().clone(), error_chain(&e)));
+    let store = Arc::new(opened.map_err(|(kind, e)| match kind {
         luthier::store::ErrorKind::Foreign if options.cluster.is_some() => format!(
             "cannot open the store: {e}. If the whole store was replaced on purpose, remove {}",
             record.display()
@@ -298,9 +305,18 @@ pub(crate) async fn open_store(
     Ok(store)
 }
 
-async fn listen(address: IpAddr, port: u16) -> Outcome<TcpListener> {
-    TcpListener::bind((address, port))
-        .await
+/// Reserves the API's port without listening. While the store waits for a quorum, connections are
+/// refused, so that clients try another server instead of waiting for this one.
+fn bind(address: IpAddr, port: u16) -> Outcome<TcpSocket> {
+    let socket = match address {
+        IpAddr::V4(_) => TcpSocket::new_v4(),
+        IpAddr::V6(_) => TcpSocket::new_v6(),
+    };
+    socket
+        .and_then(|socket| {
+            socket.set_reuseaddr(true)?;
+            socket.bind(SocketAddr::new(address, port)).map(|()| socket)
+        })
         .map_err(|e| match e.kind() {
             ErrorKind::AddrInUse => format!(
                 "port {port} is in use: choose another with --https-listen-port, or stop its listener"
@@ -365,7 +381,12 @@ fn tls(env: &Env, pki: &PkiDir, names: &[String]) -> Outcome<Arc<rustls::ServerC
         let identity = pki.identity("kube-apiserver", &template)?;
         pki::server_config(env, &identity, pki.authority().certificate_pem())
     };
-    server().map_err(|e| format!("cannot issue the server's certificate (check --tls-san): {e}"))
+    server().map_err(|e| {
+        format!(
+            "cannot issue the server's certificate (check --tls-san): {}",
+            error_chain(&e)
+        )
+    })
 }
 
 /// Returns the TLS dialer with which the API server connects to kubelets.
@@ -379,7 +400,7 @@ fn dialer(env: &Env, pki: &PkiDir) -> Outcome<TlsDialer> {
         config.client_auth_cert_resolver = Arc::new(identity);
         Ok::<_, pki::Error>(config)
     };
-    client().map(TlsDialer::new).map_err(|e| e.to_string())
+    client().map(TlsDialer::new).map_err(|e| error_chain(&e))
 }
 
 /// Adds the ClusterRoleBindings that nodes need beyond the Kubernetes defaults: to request and
@@ -431,4 +452,22 @@ async fn apply_node_bindings(cluster: &ControlPlane) -> Outcome {
 pub(crate) fn controllers(loops: &ControllerOptions) -> luthier::controllers::Options {
     luthier::controllers::Options::default()
         .with_node_monitor_grace_period(loops.node_monitor_grace_period)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpStream;
+
+    #[tokio::test]
+    async fn reserved_port_refuses_connections_until_the_server_listens() {
+        let socket = bind([127, 0, 0, 1].into(), 0).unwrap();
+        let address = socket.local_addr().unwrap();
+        let refused = TcpStream::connect(address).await.unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+        let _listener = socket.listen(1).unwrap();
+        TcpStream::connect(address).await.unwrap();
+        let second = bind(address.ip(), address.port()).unwrap_err();
+        assert!(second.contains("is in use"), "{second}");
+    }
 }

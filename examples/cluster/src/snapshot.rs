@@ -9,6 +9,7 @@ use crate::{
 };
 use futures::{StreamExt, stream};
 use luthier::{
+    core::error_chain,
     env::Env,
     store::{KeyRange, RangeRequest, State},
 };
@@ -58,7 +59,7 @@ async fn save(dir: &Path, file: &Path) -> Outcome {
     let mut partial = NamedTempFile::new_in(directory).map_err(failed)?;
     while let Some(part) = parts.next().await {
         partial
-            .write_all(&part.map_err(|e| e.to_string())?)
+            .write_all(&part.map_err(|e| error_chain(&e))?)
             .map_err(failed)?;
     }
     partial.as_file().sync_all().map_err(failed)?;
@@ -109,7 +110,7 @@ async fn restore(args: &Restore) -> Outcome {
     let staging = data.join("store.restoring");
     let _ = std::fs::remove_dir_all(&staging);
     let restored = RaftStore::restore(&Env::real(), &staging, Options::default(), state).await;
-    restored.map_err(|e| e.to_string())?;
+    restored.map_err(|e| error_chain(&e))?;
     let moved = std::fs::rename(&staging, &store)
         .and_then(|()| File::open(&args.data.data_dir)?.sync_all());
     moved.map_err(|e| explain(&store, &e))?;

@@ -10,7 +10,7 @@ use kube::{
     Api,
     api::{DeleteParams, ListParams, PostParams},
 };
-use luthier::{env::Env, kube::time, pki::JoinToken};
+use luthier::{core::error_chain, env::Env, kube::time, pki::JoinToken};
 use serde_json::json;
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ pub(crate) async fn issue(
         .create(&PostParams::default(), &object)
         .await
         .map_err(|e| e.to_string())?;
-    let token = JoinToken::pinning(&authority(api)?, id, secret).map_err(|e| e.to_string())?;
+    let token = JoinToken::pinning(&authority(api)?, id, secret).map_err(|e| error_chain(&e))?;
     Ok((token, created))
 }
 

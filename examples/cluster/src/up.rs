@@ -14,6 +14,7 @@ use crate::{
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, runtime::wait::await_condition};
 use luthier::{
+    core::error_chain,
     env::{Cancel, Env},
     pki::CertificateTemplate,
 };
@@ -132,7 +133,7 @@ async fn start(
     let access = Access {
         client: server.cluster.api().client(user),
         authority_pem: server.pki.authority().certificate_pem().to_owned(),
-        serving: serving.map_err(|e| e.to_string())?,
+        serving: serving.map_err(|e| error_chain(&e))?,
         api: Some(server.address),
         ranges: KnownRanges::of(&server.settings),
         domain: server.settings.domain.clone(),

@@ -12,6 +12,9 @@ pub enum ErrorKind {
 
 /// A failure to set up a zone, a Service or a server.
 ///
+/// `Display` omits the cause, which [`source`](std::error::Error::source) returns.
+/// [`error_chain`](luthier_env::error_chain) formats both.
+///
 /// # Examples
 ///
 /// ```
@@ -66,10 +69,10 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (subject, source) = (&self.subject, &self.source);
+        let subject = &self.subject;
         match self.kind {
-            ErrorKind::InvalidName => write!(f, "`{subject}` is not a valid DNS name: {source}"),
-            ErrorKind::Bind => write!(f, "the DNS server cannot listen on {subject}: {source}"),
+            ErrorKind::InvalidName => write!(f, "`{subject}` is not a valid DNS name"),
+            ErrorKind::Bind => write!(f, "the DNS server cannot listen on {subject}"),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The loop that fills the cluster DNS zone from Services and EndpointSlices.
 
+use crate::sync::lock;
 use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
@@ -9,7 +10,7 @@ use luthier_net_dns::{self as dns, Endpoint, Port, Zone};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -84,6 +85,7 @@ impl ControlLoop for DnsRecords {
                 None => self.zone.remove(&key.namespace, &key.name),
                 Some(records) => {
                     if let Err(error) = self.zone.set(&key.namespace, &key.name, records) {
+                        let error = luthier_env::error_chain(&error);
                         tracing::warn!("Service {key} has no DNS records: {error}");
                     }
                 }
@@ -215,10 +217,6 @@ fn endpoints(slice: &EndpointSlice, publish_unready: bool) -> Vec<Endpoint> {
 fn port(name: Option<&str>, protocol: Option<&str>, number: i32) -> Option<Port> {
     let (name, protocol) = (name.unwrap_or_default(), protocol.unwrap_or("TCP"));
     Some(Port::new(name, protocol, number.try_into().ok()?))
-}
-
-fn lock(index: &Mutex<Index>) -> MutexGuard<'_, Index> {
-    index.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -35,6 +35,23 @@ pub struct References {
 #[error("{0}")]
 pub struct ConfigError(pub String);
 
+impl ConfigError {
+    /// Returns the category, which is always [`InvalidConfig`](crate::ErrorKind::InvalidConfig).
+    pub fn kind(&self) -> crate::ErrorKind {
+        crate::ErrorKind::InvalidConfig
+    }
+
+    /// Returns the operation that failed, which is always `resolve`.
+    pub fn op(&self) -> &'static str {
+        "resolve"
+    }
+
+    /// Returns the object of the operation, which is always `the container's configuration`.
+    pub fn subject(&self) -> &str {
+        "the container's configuration"
+    }
+}
+
 /// Resolves a container's environment variables to name-value pairs.
 ///
 /// Each name appears once. The container's own variables come in the order of their first

@@ -7,6 +7,9 @@ use std::{error::Error as StdError, fmt, sync::Arc};
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// An error that prevents a kubelet from starting, or its volumes from being unmounted.
+///
+/// `Display` omits the cause, which [`source`](std::error::Error::source) returns.
+/// [`error_chain`](luthier_env::error_chain) formats both.
 #[derive(Clone, Debug)]
 pub struct Error {
     /// The category of the error.
@@ -32,7 +35,7 @@ pub enum ErrorKind {
     Disk,
     /// The server cannot listen, or its certificates cannot be used.
     Server,
-    /// A setting of the [`Builder`](crate::Builder) is invalid.
+    /// A setting of the [`Builder`](crate::Builder), or a container's configuration, is invalid.
     InvalidConfig,
 }
 
@@ -86,19 +89,34 @@ impl fmt::Display for Error {
             ErrorKind::Server => "the kubelet's server cannot start",
             ErrorKind::InvalidConfig => "invalid setting",
         };
-        write!(f, "{} {}: {why}", self.op, self.subject)?;
-        match &self.source {
-            Some(source) => match source.downcast_ref() {
-                Some(kube::Error::Api(status)) => write!(f, ": {}", status.message),
-                _ => write!(f, ": {}", luthier_core::error_chain(&**source)),
-            },
-            None => Ok(()),
-        }
+        write!(f, "{} {}: {why}", self.op, self.subject)
     }
 }
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        self.source.as_ref().map(|s| &**s as _)
+        let source = self.source.as_deref()?;
+        match source.downcast_ref::<kube::Error>() {
+            // The client's error displays the status twice, the second time with `Debug`.
+            Some(kube::Error::Api(status)) => Some(&**status),
+            _ => Some(source),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_shows_its_cause_once_in_a_chain() {
+        let status = r#"{"code": 403, "reason": "Forbidden", "message": "not this node"}"#;
+        let cause = kube::Error::Api(serde_json::from_str(status).unwrap());
+        let error = Error::new(ErrorKind::Refused, "register", "n1").with_source(cause);
+        assert_eq!(error.to_string(), "register n1: the API request failed");
+        assert_eq!(
+            luthier_env::error_chain(&error),
+            "register n1: the API request failed: not this node: Forbidden"
+        );
     }
 }

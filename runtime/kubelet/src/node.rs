@@ -36,6 +36,8 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 const LEASE_DURATION_SECONDS: i32 = 40;
 /// The first renewal intervals. They are short, so that a shortened duration is detected early.
 const INITIAL_RENEW_PERIODS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+/// The delay after a failed renewal, so that a few lost requests do not use up the grace period.
+const RENEW_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The interval at which an unchanged status is written again.
 const STATUS_REPORT_PERIOD: Duration = Duration::from_secs(300);
 /// The time for which registration retries a 401 or 403 for reading the Node. An API server that is
@@ -206,7 +208,8 @@ impl NodeManager {
             loop {
                 let begun = self.agent.env.now();
                 let duration = self.renew(&owner, &heartbeat).await;
-                let next = begun + first.next().unwrap_or(duration / 4);
+                let period = duration.map(|duration| first.next().unwrap_or(duration / 4));
+                let next = begun + period.unwrap_or(RENEW_RETRY_DELAY);
                 loop {
                     match self.report(&mut written, &mut at, &mut owner).await {
                         Ok(()) => reported.passed(),
@@ -277,8 +280,8 @@ impl NodeManager {
         Ok(())
     }
 
-    /// Renews or creates the Lease, and returns its duration.
-    async fn renew(&self, owner: &OwnerReference, check: &Check) -> Duration {
+    /// Renews or creates the Lease. Returns its duration, or `None` after a failure.
+    async fn renew(&self, owner: &OwnerReference, check: &Check) -> Option<Duration> {
         let api = Api::<Lease>::namespaced(self.agent.client.clone(), LEASE_NAMESPACE);
         let name = &self.agent.name;
         let now = MicroTime(luthier_kube::time(self.agent.env.wall()).0);
@@ -310,12 +313,11 @@ impl NodeManager {
             Ok(_) => check.passed(),
             Err(e) => check.failed(error_chain(e)),
         }
-        let duration = done.ok().and_then(|l| l.spec?.lease_duration_seconds);
-        Duration::from_secs(
-            duration
-                .unwrap_or(LEASE_DURATION_SECONDS)
-                .clamp(1, LEASE_DURATION_SECONDS) as u64,
-        )
+        let seconds = done.ok()?.spec.and_then(|s| s.lease_duration_seconds);
+        let seconds = seconds.map_or(LEASE_DURATION_SECONDS, |s| {
+            s.clamp(1, LEASE_DURATION_SECONDS)
+        });
+        Some(Duration::from_secs(seconds as u64))
     }
 
     /// Returns the status without condition timestamps, so that two statuses can be compared.

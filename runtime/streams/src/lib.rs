@@ -67,3 +67,37 @@ pub enum Error {
     #[error("malformed SPDY headers: {0}")]
     Headers(&'static str),
 }
+
+/// The category of an [`Error`](enum@Error): the protocol that the peer violated.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A channel subprotocol of WebSocket.
+    WebSocket,
+    /// SPDY/3.1.
+    Spdy,
+}
+
+impl Error {
+    /// Returns the category of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Channel | Self::Base64 => ErrorKind::WebSocket,
+            Self::Frame(_) | Self::Headers(_) => ErrorKind::Spdy,
+        }
+    }
+
+    /// Returns the operation that failed, which is always `decode`.
+    pub fn op(&self) -> &'static str {
+        "decode"
+    }
+
+    /// Returns the unit that could not be decoded, such as `SPDY frame`.
+    pub fn subject(&self) -> &str {
+        match self {
+            Self::Channel | Self::Base64 => "WebSocket message",
+            Self::Frame(_) => "SPDY frame",
+            Self::Headers(_) => "SPDY headers",
+        }
+    }
+}

@@ -7,7 +7,7 @@ mod plugins;
 mod validation;
 
 use crate::{DEFAULT_SCHEDULER, Profiles, extender::Extenders, profiles::Profile};
-pub use errors::ValidationErrors;
+pub use errors::{ValidationErrorKind, ValidationErrors};
 pub(crate) use file::{ExtenderFile, TlsFile};
 use file::{File, ProfileFile};
 use luthier_kube::ObjectKey;

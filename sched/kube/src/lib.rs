@@ -74,13 +74,14 @@ mod requests;
 mod scheduling;
 mod selector;
 mod storage;
+mod sync;
 mod volume_binding;
 mod workloads;
 
 pub use cluster_snapshot::ClusterSnapshot;
 #[allow(deprecated)]
 pub use compat::{Cycle, Mistakes, Picture};
-pub use config::{Configuration, Plugin, ValidationErrors};
+pub use config::{Configuration, Plugin, ValidationErrorKind, ValidationErrors};
 pub use explanation::{NodeVerdict, PodExplanation, Shortage};
 pub use metrics::Metrics;
 pub use node::node_info;

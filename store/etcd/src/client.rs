@@ -240,7 +240,7 @@ impl Shared {
         let sent = self.send_with_retries(op, writes, request, send).await;
         match &sent {
             Err(e) if matches!(e.kind(), ErrorKind::Unavailable | ErrorKind::Indeterminate) => {
-                self.connection.failed(e);
+                self.connection.failed(luthier_env::error_chain(e));
             }
             _ => self.connection.passed(),
         }

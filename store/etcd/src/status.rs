@@ -84,7 +84,7 @@ pub(crate) fn to_status(error: &Error) -> Status {
         ErrorKind::Member(MemberRefusal::NotLeader) => NOT_LEADER,
         ErrorKind::Member(MemberRefusal::NotVoter) => BAD_TRANSFEREE,
         ErrorKind::Unsupported => return Status::unimplemented(error.to_string()),
-        _ => return Status::unknown(error.to_string()),
+        _ => return Status::unknown(luthier_env::error_chain(error)),
     };
     etcd_error.into()
 }

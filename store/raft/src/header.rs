@@ -122,11 +122,7 @@ pub(crate) fn io_error(op: &'static str, name: &str, e: io::Error) -> Error {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => ErrorKind::Corrupt,
         _ => ErrorKind::Unavailable,
     };
-    let subject = match kind {
-        ErrorKind::Unavailable => format!("{name}: {e}"), // the kind alone is too vague
-        _ => name.to_owned(),
-    };
-    Error::new(kind, op).with_subject(subject).with_source(e)
+    Error::new(kind, op).with_subject(name).with_source(e)
 }
 
 /// Creates a file atomically: it gets its name only when it is complete and durable.

@@ -511,7 +511,7 @@ impl Member {
         let ended = match cause {
             None => ended.with_subject("the store was closed"),
             Some(cause) => {
-                tracing::error!(error = %cause, "the store failed and rejects all further writes");
+                tracing::error!(error = %luthier_env::error_chain(&cause), "the store failed and rejects all further writes");
                 ended.with_source(cause)
             }
         };

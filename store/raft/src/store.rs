@@ -155,10 +155,11 @@ impl RaftStore {
             RealDisk::new(dir).map_err(|e| io_error("open", &dir.display().to_string(), e))?;
         let opened = Self::open_on(env, Arc::new(disk), options).await;
         opened.map_err(|e| {
-            let subject = format!("{}: {}", dir.display(), e.subject());
-            Error::new(e.kind().clone(), "open")
-                .with_subject(subject)
-                .with_source(e)
+            let subject = match e.subject() {
+                "" => dir.display().to_string(),
+                inner => format!("{}: {inner}", dir.display()),
+            };
+            e.with_op("open").with_subject(subject)
         })
     }
 
@@ -263,7 +264,7 @@ impl RaftStore {
                 let _ = running.await; // this unlocks the directory
                 return Err(root_cause(&e).unwrap_or(e));
             }
-            tracing::info!(error = %e, "waiting for the other members of the store");
+            tracing::info!(error = %luthier_env::error_chain(&e), "waiting for the other members of the store");
         }
         running.detach();
         Ok(Self {

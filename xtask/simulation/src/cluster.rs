@@ -221,7 +221,7 @@ impl Shared {
             match builder.start().await {
                 Ok(kubelet) => break kubelet,
                 Err(error) => {
-                    lock(&self.model).trace(format_args!("{name}: {}", error_chain(&error)))
+                    lock(&self.model).trace(format_args!("{name}: {}", error_chain(&error)));
                 }
             }
             env.sleep(RESTART_DELAY).await;

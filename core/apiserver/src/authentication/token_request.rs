@@ -39,19 +39,19 @@ impl Authenticator {
         let root = answer.root();
         let metadata = answer.object_at(root, "metadata");
         for (field, own) in [("name", name), ("namespace", namespace)] {
-            let said = text(&answer, metadata, field);
-            if !said.is_empty() && said != *own {
+            let specified = text(&answer, metadata, field);
+            if !specified.is_empty() && specified != *own {
                 let detail = format!("must match the service account {field} if specified");
-                let error = FieldError::invalid(format!("metadata.{field}"), &said, detail);
+                let error = FieldError::invalid(format!("metadata.{field}"), &specified, detail);
                 return Err(Status::invalid(GROUP, "TokenRequest", name, vec![error]));
             }
         }
         let account = find(server, "serviceaccounts", namespace, name).await?;
         let account = ObjectRef::of(&account);
-        let said = text(&answer, metadata, "uid");
-        if !said.is_empty() && said != account.uid {
+        let specified = text(&answer, metadata, "uid");
+        if !specified.is_empty() && specified != account.uid {
             let why = format!(
-                "the UID in the token request ({said}) does not match the UID of the service account ({})",
+                "the UID in the token request ({specified}) does not match the UID of the service account ({})",
                 account.uid
             );
             return Err(Status::conflict(GROUP, "TokenRequest", name, why));
@@ -108,7 +108,9 @@ impl Authenticator {
             account: account.clone(),
             bound,
         };
-        let token = claims.sign(&self.key).map_err(Status::internal)?;
+        let token = claims
+            .sign(&self.key)
+            .map_err(|e| Status::internal(luthier_env::error_chain(&e)))?;
 
         let time = |seconds: u64| {
             let time = jiff::Timestamp::from_second(seconds as i64);
@@ -195,10 +197,10 @@ async fn bind(
             return Err(Status::bad_request(message));
         }
     };
-    let said = text(body, reference, "uid");
-    if !said.is_empty() && said != found.uid {
+    let specified = text(body, reference, "uid");
+    if !specified.is_empty() && specified != found.uid {
         let why = format!(
-            "the UID in the bound object reference ({said}) does not match the UID in record. The object might have been deleted and then recreated"
+            "the UID in the bound object reference ({specified}) does not match the UID in record. The object might have been deleted and then recreated"
         );
         return Err(Status::conflict("", &kind, &name, why));
     }

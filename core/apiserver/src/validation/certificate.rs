@@ -82,7 +82,7 @@ pub(super) fn request(
     if !pem.contains("-----BEGIN CERTIFICATE REQUEST-----") {
         errors.invalid(&request, "PEM block type must be CERTIFICATE REQUEST");
     } else if let Err(e) = luthier_pki::SigningRequest::parse(&pem) {
-        errors.invalid(&request, e.to_string());
+        errors.invalid(&request, luthier_env::error_chain(&e));
     }
     if usages.is_empty() {
         errors.required(&usages, "");

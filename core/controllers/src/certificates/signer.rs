@@ -105,6 +105,6 @@ impl CsrSigner {
             NODE_SERVING => self.authority.for_nodes().and_then(|nodes| sign(&nodes)),
             _ => sign(&self.authority),
         };
-        signed.map_err(|e| e.to_string())
+        signed.map_err(|e| luthier_env::error_chain(&e))
     }
 }

@@ -6,6 +6,7 @@ use crate::{
     datastore::{credentials, read},
 };
 use luthier::{
+    core::error_chain,
     env::Env,
     pki::{self, ServerIdentity},
 };
@@ -102,14 +103,20 @@ fn tls(env: &Env, args: &EtcdPeers) -> Outcome<Tls> {
         );
     };
     let server_credentials = credentials("--peer-cert-file", certificate, key)?;
-    let identity =
-        ServerIdentity::new(&server_credentials).map_err(|e| format!("--peer-cert-file: {e}"))?;
+    let identity = ServerIdentity::new(&server_credentials)
+        .map_err(|e| format!("--peer-cert-file: {}", error_chain(&e)))?;
     let client_credentials = match (&args.peer_client_cert_file, &args.peer_client_key_file) {
         (Some(certificate), Some(key)) => credentials("--peer-client-cert-file", certificate, key)?,
         _ => server_credentials,
     };
     let authority = read(trusted)?;
-    let failed = |e| format!("--peer-trusted-ca-file: {}: {e}", trusted.display());
+    let failed = |e: luthier::pki::Error| {
+        format!(
+            "--peer-trusted-ca-file: {}: {}",
+            trusted.display(),
+            error_chain(&e)
+        )
+    };
     let server = pki::server_config(env, &identity, &authority).map_err(failed)?;
     let client = pki::client_config(env, &authority, Some(&client_credentials)).map_err(failed)?;
     // The transport rejects peers without a certificate, so any verified one is accepted.

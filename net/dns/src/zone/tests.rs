@@ -179,6 +179,8 @@ fn invalid_names_are_rejected_with_the_rule() {
     let error = zone.set("a", "web", Service::external_name("a..b"));
     let expected =
         "`a..b` is not a valid DNS name: a label has 1 to 63 letters, digits, `-` or `_`";
-    assert_eq!(error.unwrap_err().to_string(), expected);
+    let error = error.unwrap_err();
+    assert_eq!(error.to_string(), "`a..b` is not a valid DNS name");
+    assert_eq!(luthier_env::error_chain(&error), expected);
     check(&zone, &[("web.a.svc.Z A", "NXDOMAIN")]);
 }

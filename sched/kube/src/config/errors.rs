@@ -10,11 +10,36 @@ use std::{error::Error, fmt};
 ///
 /// let errors = Configuration::parse("apiVersion: v1\nkind: Pod").unwrap_err();
 /// assert!(errors.iter().eq([r#"no kind "Pod" is registered for version "v1""#]));
+/// assert_eq!(errors.op(), "validate");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ValidationErrors(Vec<String>);
 
+/// The category of [`ValidationErrors`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ValidationErrorKind {
+    /// The configuration cannot be decoded, or violates a rule.
+    InvalidConfig,
+}
+
 impl ValidationErrors {
+    /// Returns the category, which all the errors share.
+    pub fn kind(&self) -> ValidationErrorKind {
+        ValidationErrorKind::InvalidConfig
+    }
+
+    /// Returns the operation that failed, which is always `validate`.
+    pub fn op(&self) -> &'static str {
+        "validate"
+    }
+
+    /// Returns the object of the operation, which is always `KubeSchedulerConfiguration`. Each
+    /// message names its field.
+    pub fn subject(&self) -> &str {
+        "KubeSchedulerConfiguration"
+    }
+
     /// Iterates over the error messages.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|m| &**m)

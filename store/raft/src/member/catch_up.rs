@@ -27,7 +27,7 @@ impl Member {
                 Ok(ChunkAction::Finish(writer)) => return self.finish(*writer),
                 Err(e) => {
                     self.incoming = None;
-                    return tracing::warn!(error = %e, "failed to write an incoming snapshot");
+                    return tracing::warn!(error = %luthier_env::error_chain(&e), "failed to write an incoming snapshot");
                 }
             }
         };
@@ -59,7 +59,7 @@ impl Member {
                 vec![Input::Sent(to, complete)]
             }
             TaskResult::Arrived(Err(e)) => {
-                tracing::warn!(error = %e, "failed to load a received snapshot");
+                tracing::warn!(error = %luthier_env::error_chain(&e), "failed to load a received snapshot");
                 self.incoming = None;
                 vec![]
             }

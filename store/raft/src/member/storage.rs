@@ -212,7 +212,9 @@ impl Member {
                 self.sweep(index);
             }
             // No data is lost, because the WAL is still complete.
-            Err(e) => tracing::warn!(error = %e, "failed to write a checkpoint"),
+            Err(e) => {
+                tracing::warn!(error = %luthier_env::error_chain(&e), "failed to write a checkpoint");
+            }
         }
     }
 
@@ -230,7 +232,7 @@ impl Member {
             disk.sync()
         };
         let remove = remove.inspect_err(
-            |error| tracing::warn!(%error, "old files are kept until the next checkpoint"),
+            |error| tracing::warn!(error = %luthier_env::error_chain(&error), "old files are kept until the next checkpoint"),
         );
         self.sweep = Some(self.spawn_background("sweep", remove));
     }

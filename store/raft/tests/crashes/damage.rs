@@ -61,7 +61,7 @@ async fn each_kind_of_damage_has_a_specific_error() {
             let opened = RaftStore::open_on(&env, Arc::new(disk), Options::default()).await;
             let e = opened.expect_err(words);
             assert!(
-                *e.kind() == kind && e.to_string().contains(words),
+                *e.kind() == kind && luthier_env::error_chain(&e).contains(words),
                 "{words}: {e}"
             );
         };

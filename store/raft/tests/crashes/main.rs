@@ -289,7 +289,9 @@ async fn directory_is_locked_to_one_store_and_bound_to_one_cluster() {
     let e = RaftStore::open(&env, dir.path(), small())
         .await
         .expect_err("the directory was opened twice");
-    assert_eq!(e.kind(), &ErrorKind::InUse);
+    assert_eq!((e.kind(), e.op()), (&ErrorKind::InUse, "open"));
+    let chain = luthier_env::error_chain(&e);
+    assert_eq!(chain.matches("in use by another").count(), 1, "{chain}");
     assert!(
         e.to_string().contains(&*dir.path().to_string_lossy()),
         "{e}"
@@ -298,10 +300,13 @@ async fn directory_is_locked_to_one_store_and_bound_to_one_cluster() {
     let e = RaftStore::open(&env, &file, small())
         .await
         .expect_err("a regular file was opened as a directory");
+    let cause = std::error::Error::source(&e).expect("the I/O error is missing");
+    let cause = cause.to_string();
     assert!(
-        e.to_string().contains("exists") || e.to_string().contains("directory"),
-        "{e}"
+        cause.contains("exists") || cause.contains("directory"),
+        "{cause}"
     );
+    assert!(!e.to_string().contains(&cause), "{e}");
     let cluster = store.cluster();
     store.close().await;
     let e = store
