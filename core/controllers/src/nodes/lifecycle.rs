@@ -27,9 +27,10 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::MonotonicTime;
 use luthier_kube::{Informers, ObjectKey, Objects, Recorder};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -59,8 +60,8 @@ pub(crate) struct NodeLifecycleController {
     writer: Writer,
     recorder: Recorder,
     heartbeats: Mutex<Heartbeats>,
-    /// The unready nodes whose pods have been marked as not ready.
-    marked: Mutex<BTreeSet<String>>,
+    /// For each unready node, the time at which its pods were last marked as not ready.
+    marked: Mutex<BTreeMap<String, MonotonicTime>>,
     /// The rate limiter of each zone, or `None` before the first pass over the zones.
     limiters: Mutex<Option<BTreeMap<Zone, ZoneRateLimiter>>>,
 }
@@ -173,11 +174,16 @@ impl NodeLifecycleController {
         if is_up(&node) {
             lock(&self.marked).remove(name);
         } else if readiness(&node).is_some() {
-            // A running kubelet reports its pods as ready again, and that is not overwritten.
-            let marked = lock(&self.marked).contains(name);
-            if !marked || silence >= grace {
+            // A running kubelet reports its pods as ready again. That is overwritten only while
+            // its heartbeats are missing, and once in a period, or the two would write in a loop.
+            let marked = lock(&self.marked).get(name).copied();
+            let wait = marked.map_or(Duration::ZERO, |at| (at + self.period()) - cx.env.now());
+            if silence >= grace && !wait.is_zero() {
+                return Ok(Next::After(wait));
+            }
+            if marked.is_none() || silence >= grace {
                 self.mark_pods_unready(name, now(&cx.env)).await?;
-                lock(&self.marked).insert(name.to_owned());
+                lock(&self.marked).insert(name.to_owned(), cx.env.now());
             }
         }
         self.shorten_lease(name).await?;
