@@ -38,18 +38,19 @@ fn used(pod: &Pod) -> Vec<ObjectKey> {
     names.map(|n| ObjectKey::new(&namespace, n)).collect()
 }
 
-/// Returns whether a pod keeps a claim from being deleted. An ephemeral claim is free once its pod
-/// has shut down, because that pod may be waiting for it in a foreground deletion.
+/// Returns whether a pod keeps a claim from being deleted. A claim that the pod owns is free once
+/// the pod has shut down, because the pod may be waiting for it in a foreground deletion. Pods own
+/// their ephemeral claims, and those of a StatefulSet that scales down with `whenScaled: Delete`.
 fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let key = key_of(claim);
     let shut_down = pod.metadata.deletion_grace_period_seconds == Some(0);
     let mut volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
     node(pod).is_some()
+        && !(shut_down && is_owner(pod, claim))
         && volumes.any(|volume| match &volume.persistent_volume_claim {
             Some(source) => source.claim_name == key.name,
             None => {
                 volume.ephemeral.is_some()
-                    && !shut_down
                     && is_owner(pod, claim)
                     && claim_key(pod, &volume.name) == key
             }
