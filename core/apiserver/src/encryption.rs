@@ -38,7 +38,7 @@ pub struct Encryptor {
     env: Env,
     /// The keys with their IDs. The first encrypts; all decrypt.
     keys: Vec<(String, LessSafeKey)>,
-    sealed: AtomicU64,
+    encrypted_count: AtomicU64,
 }
 
 impl fmt::Debug for Encryptor {
@@ -53,7 +53,7 @@ impl fmt::Debug for Encryptor {
 fn key(secret: &[u8; 32]) -> (String, LessSafeKey) {
     let digest = ring::digest::digest(&ring::digest::SHA256, secret);
     let id = digest.as_ref()[..4].iter().map(|b| format!("{b:02x}"));
-    let key = UnboundKey::new(&AES_256_GCM, secret).expect("32 bytes are a key of AES-256");
+    let key = UnboundKey::new(&AES_256_GCM, secret).expect("an AES-256 key has 32 bytes");
     (id.collect(), LessSafeKey::new(key))
 }
 
@@ -63,7 +63,7 @@ impl Encryptor {
         Self {
             env,
             keys: vec![key(secret)],
-            sealed: AtomicU64::new(0),
+            encrypted_count: AtomicU64::new(0),
         }
     }
 
@@ -97,7 +97,7 @@ impl Encryptor {
         let (id, key) = &self.keys[0];
         let mut nonce = [0; NONCE_LEN];
         // The nonce is random in production. In a simulation each draw needs a unique name.
-        let count = self.sealed.fetch_add(1, Relaxed);
+        let count = self.encrypted_count.fetch_add(1, Relaxed);
         self.env.secret(&format!("nonce {count}"), &mut nonce);
         let mut body = text.to_vec();
         let tag = key
@@ -123,8 +123,8 @@ impl Encryptor {
         let end = rest.iter().position(|b| *b == b':').unwrap_or(rest.len());
         let id = String::from_utf8_lossy(&rest[..end]);
         let found = self.keys.iter().find(|(known, _)| *known == id);
-        let (_, key) = found.ok_or_else(|| format!("sealed with the unknown key {id}"))?;
-        let changed = || "sealed for another object, or changed".to_owned();
+        let (_, key) = found.ok_or_else(|| format!("encrypted with the unknown key {id}"))?;
+        let changed = || "modified, or encrypted for another object".to_owned();
         let rest = rest.get(end + 1..).unwrap_or_default();
         let (nonce, body) = rest.split_at_checked(NONCE_LEN).ok_or_else(changed)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| changed())?;
@@ -143,7 +143,7 @@ mod tests {
         let env = Env::simulated(1);
         let old = Encryptor::new(env.clone(), &[1; 32]);
         let value = old.seal(b"k", b"text");
-        assert_ne!(value, old.seal(b"k", b"text"), "no nonce comes twice");
+        assert_ne!(value, old.seal(b"k", b"text"), "a nonce was reused");
         let new = Encryptor::new(env, &[2; 32]);
         assert!(
             new.unseal(b"k", &value)

@@ -58,8 +58,12 @@ pub(super) async fn assign(server: &Server, write: &Write<'_>, pod: &mut Tree) -
     }
     let root = pod.root();
     let spec = pod.object_at(root, "spec");
-    let said = pod.text(spec, &["serviceAccountName"]).into_owned();
-    let name = if said.is_empty() { "default" } else { &said };
+    let specified = pod.text(spec, &["serviceAccountName"]).into_owned();
+    let name = if specified.is_empty() {
+        "default"
+    } else {
+        &specified
+    };
     set(pod, spec, name);
     let account = account(server, write, pod, name).await?;
     let own = account.root();

@@ -164,9 +164,9 @@ fn validate(kind: &str, tree: &Tree, spec: Option<NodeId>) -> Vec<FieldError> {
     let metadata = tree.get(tree.root(), "metadata");
     let local = kind == "LocalSubjectAccessReview";
     let allowed = |name: &str| name == "managedFields" || local && name == "namespace";
-    let said = metadata.into_iter().flat_map(|m| tree.fields(m));
+    let specified = metadata.into_iter().flat_map(|m| tree.fields(m));
     if let Some(metadata) = metadata
-        && said
+        && specified
             .into_iter()
             .any(|(name, at)| !allowed(name) && !tree.is_null(at))
     {

@@ -172,7 +172,7 @@ async fn yaml_alias_bomb_is_rejected() {
         laughs += &format!("a{i}: &a{i} [{before}]\n");
     }
     let anchors: String = (0..100_000).map(|i| format!("[&b{i} ")).collect();
-    for (body, said) in [
+    for (body, specified) in [
         (laughs, "excessive aliasing"),
         (anchors, ""),
         ("[".repeat(100_000), ""),
@@ -180,7 +180,7 @@ async fn yaml_alias_bomb_is_rejected() {
     ] {
         let answer = server.post_as("application/yaml", MAPS, &body).await;
         assert_eq!(code(&answer), "400", "{:.40}", body);
-        assert!(answer.contains(said), "{said} in {answer:.500}");
+        assert!(answer.contains(specified), "{specified} in {answer:.500}");
     }
     let fine = "metadata:\n  name: fine\n  labels: &l {a: b}\n  annotations: *l\n";
     let answer = server.post_as("application/yaml", MAPS, fine).await;

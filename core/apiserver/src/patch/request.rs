@@ -141,12 +141,12 @@ pub fn patched(
 /// that error is reported.
 fn keeps_kind(kind: &Kind, new: &Tree) -> std::result::Result<(), String> {
     let root = new.root();
-    let said = |field: &str, own: &str| match new.text(root, &[field]) {
+    let specified = |field: &str, own: &str| match new.text(root, &[field]) {
         text if text.is_empty() => own.to_owned(),
         text => text.into_owned(),
     };
-    let version = said("apiVersion", &kind.api_version());
-    let name = said("kind", &kind.kind);
+    let version = specified("apiVersion", &kind.api_version());
+    let name = specified("kind", &kind.kind);
     if version == kind.api_version() && name == *kind.kind {
         return Ok(());
     }

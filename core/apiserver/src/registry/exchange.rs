@@ -49,9 +49,9 @@ impl Call {
     /// Passes a response on to the client. After an upgrade both connections are joined, byte for
     /// byte.
     pub(super) fn relay(&self, mut response: Response<Incoming>) -> ApiResponse {
-        let (code, headers) = (response.status(), passed_on(response.headers()));
+        let (code, headers) = (response.status(), end_to_end_headers(response.headers()));
         if code != StatusCode::SWITCHING_PROTOCOLS {
-            return answer(code, &headers, Body::stream(pieces(response.into_body())));
+            return api_response(code, &headers, Body::stream(chunks(response.into_body())));
         }
         let (near, far) = (self.upgrade.clone(), hyper::upgrade::on(&mut response));
         let closing = self.closing.clone();
@@ -67,7 +67,7 @@ impl Call {
             }
         };
         self.server.env.spawn("apiserver/stream", work).detach();
-        answer(code, &headers, Body::full(""))
+        api_response(code, &headers, Body::full(""))
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) fn request(
     Ok(request)
 }
 
-pub(super) fn answer(code: StatusCode, headers: &HeaderMap, body: Body) -> ApiResponse {
+pub(super) fn api_response(code: StatusCode, headers: &HeaderMap, body: Body) -> ApiResponse {
     let mut answer = ApiResponse::new(code.as_u16(), "", body);
     let all = headers
         .iter()
@@ -99,7 +99,7 @@ pub(super) fn answer(code: StatusCode, headers: &HeaderMap, body: Body) -> ApiRe
 }
 
 /// Returns the data of a body, until it ends or fails.
-pub(super) fn pieces(body: Incoming) -> impl Stream<Item = Bytes> + Send {
+pub(super) fn chunks(body: Incoming) -> impl Stream<Item = Bytes> + Send {
     let frames = BodyStream::new(body).take_while(|f| std::future::ready(f.is_ok()));
     frames.filter_map(|f| std::future::ready(f.ok().and_then(|f| f.into_data().ok())))
 }
@@ -120,7 +120,7 @@ pub(super) async fn read_up_to(
 }
 
 /// Returns the headers of a request or response that the next hop gets.
-pub(super) fn passed_on(headers: &HeaderMap) -> HeaderMap {
+pub(super) fn end_to_end_headers(headers: &HeaderMap) -> HeaderMap {
     let of_connection = |name: &str| {
         header_items(headers, header::CONNECTION).any(|item| item.eq_ignore_ascii_case(name))
     };

@@ -3,7 +3,7 @@
 use super::{
     Call,
     create::text,
-    exchange::{self, passed_on},
+    exchange::{self, end_to_end_headers},
 };
 use crate::{
     hooks::{self, Operation},
@@ -201,7 +201,7 @@ impl Call {
         }
         let handshake = Handshake::new(headers, self.upgrade.clone(), protocol)?;
         let response = self.ask_node(node, &Method::GET, uri, HeaderMap::new(), Bytes::new());
-        let pieces = exchange::pieces(response.await?.into_body())
+        let pieces = exchange::chunks(response.await?.into_body())
             .filter(|piece| std::future::ready(!piece.is_empty()));
         let as_text = protocol == Some(BASE64);
         // An empty first message shows that the stream is open.
@@ -221,7 +221,7 @@ impl Call {
         uri: &str,
         body: Bytes,
     ) -> Result<ApiResponse> {
-        let mut headers = passed_on(&self.request.headers);
+        let mut headers = end_to_end_headers(&self.request.headers);
         headers.remove(header::COOKIE);
         Ok(self.relay(self.ask_node(name, method, uri, headers, body).await?))
     }
@@ -245,7 +245,7 @@ impl Call {
         if !code.is_client_error() && !code.is_server_error() {
             return Ok(response);
         }
-        let mut pieces = std::pin::pin!(exchange::pieces(response.into_body()));
+        let mut pieces = std::pin::pin!(exchange::chunks(response.into_body()));
         let (message, _) = exchange::read_up_to(&mut pieces, MAX_ERROR_BYTES).await;
         Err(refused(code, &String::from_utf8_lossy(&message)))
     }

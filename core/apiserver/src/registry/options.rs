@@ -17,8 +17,8 @@ pub(super) fn check_write(query: &Query, kind: &str) -> Result<()> {
 }
 
 /// Runs [`check_write`] for a patch. Apply needs a manager, and only apply can be forced.
-pub(super) fn check_patch(query: &Query, applies: bool) -> Result<()> {
-    let error = match applies {
+pub(super) fn check_patch(query: &Query, is_apply: bool) -> Result<()> {
+    let error = match is_apply {
         true => query
             .some("fieldManager")
             .is_none()
@@ -35,9 +35,9 @@ fn check(query: &Query, kind: &str, mut errors: Vec<FieldError>) -> Result<()> {
     if manager.len() > 128 {
         errors.push(FieldError::too_long("fieldManager", 128));
     }
-    let odd = manager.chars().enumerate().find(|(_, c)| c.is_control());
-    if let Some((i, c)) = odd {
-        let why = format!("invalid character {} (at position {i})", unicode(c));
+    let control_character = manager.chars().enumerate().find(|(_, c)| c.is_control());
+    if let Some((i, c)) = control_character {
+        let why = format!("invalid character {} (at position {i})", code_point(c));
         errors.push(FieldError::invalid("fieldManager", manager, why));
     }
     errors.extend(dry_run(query.all("dryRun").map(str::to_owned).collect()));
@@ -53,7 +53,7 @@ fn check(query: &Query, kind: &str, mut errors: Vec<FieldError>) -> Result<()> {
     Err(Status::invalid(META, kind, "", errors))
 }
 
-fn unicode(c: char) -> String {
+fn code_point(c: char) -> String {
     format!("U+{:04X}", c as u32)
 }
 
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn delete_options_are_decoded_from_protobuf() {
-        // A grace of 5 s, as Go's clients write it.
+        // A grace period of 5 s, as client-go encodes it.
         let message = b"k8s\0\x0a\x13\x0a\x02v1\x12\x0dDeleteOptions\x12\x02\x08\x05\x1a\0\x22\0";
         let options = DeleteOptions::read(&Query::default(), &Bytes::from_static(message)).unwrap();
         assert_eq!(options.grace, Some(5));

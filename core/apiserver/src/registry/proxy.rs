@@ -10,7 +10,7 @@ mod tls;
 
 use super::{
     Call,
-    exchange::{self, passed_on},
+    exchange::{self, end_to_end_headers},
     forward::with_query,
 };
 use crate::{
@@ -40,14 +40,14 @@ impl Call {
         let target = self.proxy_target().await?;
         let (prefix, path) = split_path(&self.request.info.path, self.kind.namespaced);
         let query = self.request.query.raw();
-        let mut headers = passed_on(&self.request.headers);
-        let reads = matches!(*method, Method::GET | Method::HEAD);
-        if path.is_empty() && reads && !headers.contains_key(header::UPGRADE) {
+        let mut headers = end_to_end_headers(&self.request.headers);
+        let is_read = matches!(*method, Method::GET | Method::HEAD);
+        if path.is_empty() && is_read && !headers.contains_key(header::UPGRADE) {
             // Relative links resolve below the proxy only if its URL ends in a slash.
             let location = header_value(&with_query(&format!("{prefix}/"), query))?;
-            let mut answer = ApiResponse::new(301, "", Body::full(""));
-            answer.headers.push((header::LOCATION, location));
-            return Ok(answer);
+            let mut redirect = ApiResponse::new(301, "", Body::full(""));
+            redirect.headers.push((header::LOCATION, location));
+            return Ok(redirect);
         }
         let (stream, address) = match target {
             Target::Agent(node) => (self.dial_node(&node).await?, node.name),
@@ -102,37 +102,39 @@ impl Call {
         let code = response.status();
         let media = text(header::CONTENT_TYPE).split(';').next().unwrap_or("");
         let encoding = text(header::CONTENT_ENCODING);
-        let whole = method != Method::HEAD
+        let is_complete = method != Method::HEAD
             && !matches!(
                 code,
                 StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS
             );
-        if !whole || media.trim() != "text/html" || !matches!(encoding, "" | "gzip") {
+        if !is_complete || media.trim() != "text/html" || !matches!(encoding, "" | "gzip") {
             return Ok(self.relay(response));
         }
-        let (gzipped, mut headers) = (encoding == "gzip", passed_on(response.headers()));
-        let mut pieces = Box::pin(exchange::pieces(response.into_body()));
-        let (sent, ended) = exchange::read_up_to(&mut pieces, MAX_HTML_BYTES).await;
+        let (gzipped, mut headers) = (encoding == "gzip", end_to_end_headers(response.headers()));
+        let mut chunks = Box::pin(exchange::chunks(response.into_body()));
+        let (received, ended) = exchange::read_up_to(&mut chunks, MAX_HTML_BYTES).await;
         if !ended {
-            let all = stream::iter([Bytes::from(sent)]).chain(pieces);
-            return Ok(exchange::answer(code, &headers, Body::stream(all)));
+            let all = stream::iter([Bytes::from(received)]).chain(chunks);
+            return Ok(exchange::api_response(code, &headers, Body::stream(all)));
         }
         let announced = headers.get(header::CONTENT_LENGTH);
-        if !sent.is_empty() && announced.is_some_and(|length| *length != sent.len().to_string()) {
+        if !received.is_empty()
+            && announced.is_some_and(|length| *length != received.len().to_string())
+        {
             return Err(unreachable("the response ended before its Content-Length"));
         }
         let page = match gzipped {
-            true => gunzip(&sent).map(|page| links.html(&page)),
-            false => Some(links.html(&sent)),
+            true => gunzip(&received).map(|page| links.html(&page)),
+            false => Some(links.html(&received)),
         };
         if page.is_some() {
             headers.remove(header::CONTENT_ENCODING);
             headers.remove(header::CONTENT_LENGTH);
         }
-        Ok(exchange::answer(
+        Ok(exchange::api_response(
             code,
             &headers,
-            Body::full(page.unwrap_or(sent)),
+            Body::full(page.unwrap_or(received)),
         ))
     }
 }

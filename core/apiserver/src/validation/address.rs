@@ -3,11 +3,11 @@
 use super::field::{Errors, Field};
 use std::net::IpAddr;
 
-const NO_ADDRESS: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
+const INVALID_ADDRESS: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 
 /// Parses an IP address, accepting leading zeros in IPv4. Kubernetes parses them before it reports
 /// them.
-fn sloppy(text: &str) -> Option<IpAddr> {
+fn parse_lenient(text: &str) -> Option<IpAddr> {
     text.parse().ok().or_else(|| {
         let parts: Vec<u8> = text
             .split('.')
@@ -20,14 +20,14 @@ fn sloppy(text: &str) -> Option<IpAddr> {
 /// Parses an IP address, and records an error if it is invalid.
 pub(super) fn address(target: &Field<'_>, errors: &mut Errors) -> Option<IpAddr> {
     let text = target.text();
-    let Some(address) = sloppy(&text) else {
-        errors.invalid(target, NO_ADDRESS);
+    let Some(address) = parse_lenient(&text) else {
+        errors.invalid(target, INVALID_ADDRESS);
         return None;
     };
     if text.parse::<IpAddr>().is_err() {
         errors.invalid(target, "must not have leading 0s");
     }
-    if matches!(address, IpAddr::V6(six) if six.to_ipv4_mapped().is_some()) {
+    if matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some()) {
         errors.invalid(target, "must not be an IPv4-mapped IPv6 address");
     }
     Some(address)
@@ -49,10 +49,10 @@ pub(super) fn canonical_address(target: &Field<'_>, errors: &mut Errors) {
 pub(super) fn range(target: &Field<'_>, errors: &mut Errors) -> Option<(IpAddr, u8)> {
     let text = target.text();
     let parts = text.split_once('/').and_then(|(address, length)| {
-        let address = sloppy(address)?;
+        let address = parse_lenient(address)?;
         let length: u8 = length.parse().ok()?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        (length <= most).then_some((address, length))
+        let max_length = if address.is_ipv4() { 32 } else { 128 };
+        (length <= max_length).then_some((address, length))
     });
     let Some((address, length)) = parts else {
         let detail = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
@@ -60,12 +60,12 @@ pub(super) fn range(target: &Field<'_>, errors: &mut Errors) -> Option<(IpAddr, 
         return None;
     };
     let first = ipnet::IpNet::new(address, length).ok()?.network();
-    let written = text.split('/').next().unwrap_or_default();
+    let address_text = text.split('/').next().unwrap_or_default();
     let length_text = text.split('/').nth(1).unwrap_or_default();
-    if written.parse::<IpAddr>().is_err() || length_text != length.to_string() {
+    if address_text.parse::<IpAddr>().is_err() || length_text != length.to_string() {
         errors.invalid(target, "must not have leading 0s in IP or prefix length");
     }
-    if matches!(address, IpAddr::V6(six) if six.to_ipv4_mapped().is_some()) {
+    if matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some()) {
         errors.invalid(target, "must not have an IPv4-mapped IPv6 address");
     }
     if first != address {
@@ -83,13 +83,13 @@ pub(super) fn reachable(target: &Field<'_>, errors: &mut Errors) {
     let Ok(address) = text.parse::<IpAddr>() else {
         return errors.invalid(target, "must be a valid IP address");
     };
-    let (local, all) = match address {
-        IpAddr::V4(four) => {
-            let octets = four.octets();
-            (four.is_link_local(), octets[..3] == [224, 0, 0])
+    let (is_link_local, is_multicast) = match address {
+        IpAddr::V4(v4) => {
+            let octets = v4.octets();
+            (v4.is_link_local(), octets[..3] == [224, 0, 0])
         }
-        IpAddr::V6(six) => {
-            let first = six.segments()[0];
+        IpAddr::V6(v6) => {
+            let first = v6.segments()[0];
             (first & 0xffc0 == 0xfe80, first & 0xff0f == 0xff02)
         }
     };
@@ -99,11 +99,11 @@ pub(super) fn reachable(target: &Field<'_>, errors: &mut Errors) {
     if address.is_loopback() {
         errors.invalid(target, LOOPBACK);
     }
-    if local {
+    if is_link_local {
         let detail = "may not be in the link-local range (169.254.0.0/16, fe80::/10)";
         errors.invalid(target, detail);
     }
-    if all {
+    if is_multicast {
         let detail = "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)";
         errors.invalid(target, detail);
     }

@@ -19,7 +19,7 @@ pub(super) fn config_map(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut 
     keeps_data(new, old, &["data", "binaryData"], errors);
     let (text, binary) = (new.get("data"), new.get("binaryData"));
     let mut size = 0;
-    let (tree, at) = binary.place();
+    let (tree, at) = binary.position();
     let index = at.map(|at| crate::tree::FieldIndex::new(tree, at));
     for (key, value) in text.entries() {
         errors.faults_of(&value, key, name::data_key(key));

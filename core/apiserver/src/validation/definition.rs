@@ -58,7 +58,7 @@ pub(super) fn definition(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut 
         );
     }
     stored_versions(new, old.is_some(), errors);
-    let approval = custom::check_approval(new.place().0, old.map(|old| old.place().0));
+    let approval = custom::check_approval(new.position().0, old.map(|old| old.position().0));
     errors.0.extend(approval);
     let preserves = spec.get("preserveUnknownFields");
     let preserved = old.is_some_and(|old| old.get("spec").get("preserveUnknownFields").flag());

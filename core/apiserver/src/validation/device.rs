@@ -280,18 +280,18 @@ pub(super) fn slice(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Error
         "allNodes",
         "perDeviceNodeSelection",
     ];
-    let said = places(
+    let specified = places(
         &spec,
         &fields,
         "must be either unset or set to a non-empty string",
         errors,
     );
     let rule = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    match said.len() {
+    match specified.len() {
         0 => errors.required(&spec, rule),
         1 => {}
         _ => {
-            let shown = format!("{{{}}}", said.join(", "));
+            let shown = format!("{{{}}}", specified.join(", "));
             let detail = format!("{rule}, but multiple fields are set");
             errors.invalid_as(&spec, &*shown, detail);
         }
@@ -323,7 +323,7 @@ pub(super) fn slice(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Error
 
 /// Returns those of `fields` that are set to select the nodes of a device.
 fn places(target: &Field<'_>, fields: &[&str], empty: &str, errors: &mut Errors) -> Vec<String> {
-    let mut said = Vec::new();
+    let mut specified = Vec::new();
     for field in fields {
         let value = target.get(field);
         if !value.exists() {
@@ -348,9 +348,9 @@ fn places(target: &Field<'_>, fields: &[&str], empty: &str, errors: &mut Errors)
             }
             _ => {}
         }
-        said.push(format!("`{field}`"));
+        specified.push(format!("`{field}`"));
     }
-    said
+    specified
 }
 
 fn pool_name(pool: &Field<'_>, errors: &mut Errors) {
@@ -409,12 +409,12 @@ fn device(device: &Field<'_>, by_device: bool, errors: &mut Errors) {
     );
     let fields = ["nodeName", "nodeSelector", "allNodes"];
     if by_device {
-        let said = places(device, &fields, "must not be empty", errors);
+        let specified = places(device, &fields, "must not be empty", errors);
         let rule = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
-        match said.len() {
+        match specified.len() {
             0 => errors.required(device, rule),
             1 => {}
-            _ => errors.invalid_as(device, &*format!("{{{}}}", said.join(", ")), rule),
+            _ => errors.invalid_as(device, &*format!("{{{}}}", specified.join(", ")), rule),
         }
     } else if fields.iter().any(|field| device.get(field).exists()) {
         let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
@@ -479,7 +479,7 @@ fn attribute(value: &Field<'_>, errors: &mut Errors) {
     let fields = [
         "bool", "int", "string", "version", "bools", "ints", "strings", "versions",
     ];
-    let said: Vec<Field<'_>> = fields
+    let specified: Vec<Field<'_>> = fields
         .iter()
         .map(|f| value.get(f))
         .filter(Field::exists)
@@ -495,7 +495,7 @@ fn attribute(value: &Field<'_>, errors: &mut Errors) {
         }
     }
     let detail = "exactly one value must be specified";
-    match said.len() {
+    match specified.len() {
         0 => errors.invalid_as(value, "", detail),
         1 => {}
         _ => errors.invalid_as(

@@ -6,7 +6,7 @@ use super::field::Field;
 use crate::{status::BadValue, tree::Kind};
 use std::{collections::BTreeMap, sync::LazyLock};
 
-/// Go name, JSON name, shape.
+/// A field's Go name, JSON name and shape. The head of `internal.txt` lists the shapes.
 type GoField = (&'static str, &'static str, &'static str);
 
 static TYPES: LazyLock<BTreeMap<&str, Vec<GoField>>> = LazyLock::new(|| {
@@ -35,14 +35,14 @@ fn null() -> Value {
     Value::Text("null".into())
 }
 
-/// Returns a field's value as the Go type `of`, such as `core.PodSpec`.
-pub(super) fn value(target: &Field<'_>, of: &str) -> Value {
-    struct_value(target, target, of)
+/// Returns a field's value as the Go type `go_type`, such as `core.PodSpec`.
+pub(super) fn value(target: &Field<'_>, go_type: &str) -> Value {
+    struct_value(target, target, go_type)
 }
 
 /// Formats a field's value on one line.
-pub(super) fn show(target: &Field<'_>, of: &str) -> BadValue {
-    value(target, of).shown()
+pub(super) fn show(target: &Field<'_>, go_type: &str) -> BadValue {
+    value(target, go_type).shown()
 }
 
 /// Returns a map, which Go writes in the order of its keys; an absent one as `null`.
@@ -50,20 +50,23 @@ pub(super) fn map(target: &Field<'_>) -> BadValue {
     field_value(target, target, "M").shown()
 }
 
-fn struct_value(target: &Field<'_>, parent: &Field<'_>, of: &str) -> Value {
+fn struct_value(target: &Field<'_>, parent: &Field<'_>, go_type: &str) -> Value {
     let mut out = Vec::new();
-    for (go, json, shape) in TYPES.get(of).into_iter().flatten() {
+    for (go, json, shape) in TYPES.get(go_type).into_iter().flatten() {
         if *shape == "m" {
             // Metadata is embedded, and prints only the fields that are set.
             let metadata = target.get(json);
             let fields = metadata.entries().filter(|(_, v)| !v.is_empty());
-            out.extend(
-                fields.map(|(k, v)| (k.to_owned(), plain(&v, k == "labels" || k == "annotations"))),
-            );
+            out.extend(fields.map(|(k, v)| {
+                (
+                    k.to_owned(),
+                    json_value(&v, k == "labels" || k == "annotations"),
+                )
+            }));
             continue;
         }
         // In the public API, the host namespace fields are in the pod's spec itself.
-        let of_spec = of == "core.PodSecurityContext"
+        let is_in_pod_spec = go_type == "core.PodSecurityContext"
             && [
                 "hostNetwork",
                 "hostPID",
@@ -72,7 +75,7 @@ fn struct_value(target: &Field<'_>, parent: &Field<'_>, of: &str) -> Value {
                 "hostUsers",
             ]
             .contains(json);
-        let field = if of_spec {
+        let field = if is_in_pod_spec {
             parent.get(json)
         } else {
             target.get(json)
@@ -86,30 +89,30 @@ fn field_value(field: &Field<'_>, parent: &Field<'_>, shape: &str) -> Value {
     let text = |text: &str| Value::Text(text.to_owned());
     match (shape.split_at(1), field.exists()) {
         (("p" | "l" | "r" | "M" | "R", _), false) => null(),
-        (("v", of), _) | (("p", of), true) => struct_value(field, parent, of),
-        (("l", of), true) => Value::List(
+        (("v", go_type), _) | (("p", go_type), true) => struct_value(field, parent, go_type),
+        (("l", go_type), true) => Value::List(
             field
                 .items()
-                .map(|item| struct_value(&item, parent, of))
+                .map(|item| struct_value(&item, parent, go_type))
                 .collect(),
         ),
         (("s", _), false) => text("\"\""),
         (("n", _), false) => text("0"),
         (("b", _), false) => text("false"),
         (("q", _), false) => text("\"0\""),
-        ((kind, _), true) => plain(field, kind == "M"),
+        ((kind, _), true) => json_value(field, kind == "M"),
         _ => null(),
     }
 }
 
 /// Returns a value as clients see it. Go sorts maps.
-fn plain(target: &Field<'_>, sorted: bool) -> Value {
+fn json_value(target: &Field<'_>, sorted: bool) -> Value {
     match target.kind() {
-        Some(Kind::Array) => Value::List(target.items().map(|i| plain(&i, sorted)).collect()),
+        Some(Kind::Array) => Value::List(target.items().map(|i| json_value(&i, sorted)).collect()),
         Some(Kind::Object) => {
             let fields = target
                 .entries()
-                .map(|(k, v)| (k.to_owned(), plain(&v, sorted)));
+                .map(|(k, v)| (k.to_owned(), json_value(&v, sorted)));
             let mut fields: Vec<_> = fields.collect();
             if sorted {
                 fields.sort_by(|a, b| a.0.cmp(&b.0));
@@ -227,7 +230,7 @@ pub(super) fn difference(old: &Value, new: &Value) -> String {
 }
 
 /// Returns the pairs of unchanged lines, in order: a longest common subsequence.
-fn common(old: &[String], new: &[String]) -> Vec<(usize, usize)> {
+fn common_lines(old: &[String], new: &[String]) -> Vec<(usize, usize)> {
     let head = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let rest = (old.len() - head).min(new.len() - head);
     let tail = (1..=rest)
@@ -265,11 +268,11 @@ fn common(old: &[String], new: &[String]) -> Vec<(usize, usize)> {
 
 fn unified(old: &[String], new: &[String]) -> String {
     const CONTEXT_LINES: usize = 3;
-    // Each line with its sign and its place on both sides.
+    // Each line with its sign, and its index in the old and in the new text.
     let mut all: Vec<(char, &str, usize, usize)> = Vec::new();
     let (mut i, mut j) = (0, 0);
     let end = (old.len(), new.len());
-    for (a, b) in common(old, new).into_iter().chain([end]) {
+    for (a, b) in common_lines(old, new).into_iter().chain([end]) {
         while i < a {
             all.push(('-', &old[i], i, j));
             i += 1;

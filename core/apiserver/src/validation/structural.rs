@@ -200,8 +200,8 @@ fn check_default(
             errors.invalid(default, "must not have unknown fields");
         }
         _ => {
-            let (tree, at) = schema.place();
-            let Some((at, value)) = at.zip(default.place().1) else {
+            let (tree, at) = schema.position();
+            let Some((at, value)) = at.zip(default.position().1) else {
                 return;
             };
             errors.0.extend(custom::check_default(

@@ -396,7 +396,7 @@ fn containers(spec: &Field<'_>, annotations: &Field<'_>, path: &str, all: &mut V
 /// Returns whether an annotation only repeats the pod's own profile.
 fn is_profile_of(pod: &Field<'_>, note: &str) -> bool {
     let context = pod.get("securityContext");
-    let (tree, own) = context.get("appArmorProfile").place();
+    let (tree, own) = context.get("appArmorProfile").position();
     let told = app_armor_profile(note);
     told.zip(own)
         .is_some_and(|(told, own)| tree.equal(own, &told, told.root()))

@@ -33,12 +33,14 @@ pub(crate) struct NodeIpamController {
 /// Returns the pod CIDRs of a node.
 fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let spec = node.spec.as_ref();
-    let many = spec
+    let list = spec
         .and_then(|s| s.pod_cidrs.as_ref())
         .into_iter()
         .flatten();
-    let one = spec.and_then(|s| s.pod_cidr.as_ref());
-    many.chain(one).filter_map(|c| c.parse().ok()).collect()
+    let legacy_field = spec.and_then(|s| s.pod_cidr.as_ref());
+    list.chain(legacy_field)
+        .filter_map(|c| c.parse().ok())
+        .collect()
 }
 
 /// Returns the first subnet of `range` that overlaps nothing in `taken`.

@@ -47,7 +47,7 @@ const DEVICES: Points = &[
 ];
 
 /// The plugins of the default profile, in order, with their weights and extension points.
-const DEFAULT: &[(&str, i32, Points)] = &[
+const DEFAULT_PLUGINS: &[(&str, i32, Points)] = &[
     ("SchedulingGates", 0, &["preEnqueue"]),
     ("PrioritySort", 0, &["queueSort"]),
     ("NodeUnschedulable", 0, &["filter"]),
@@ -75,7 +75,7 @@ const DEFAULT: &[(&str, i32, Points)] = &[
 fn merged(own: &PluginSet) -> Vec<PluginRef> {
     let mut rest = own.enabled.clone();
     let mut all = vec![];
-    for (name, weight, _) in DEFAULT {
+    for (name, weight, _) in DEFAULT_PLUGINS {
         if own.disables(name) {
             continue;
         }
@@ -142,14 +142,14 @@ pub(super) fn framework(
             continue;
         }
         let plugin = match factories.get(name) {
-            Some(make) => make(args(name)),
-            None => make(name, args(name)),
+            Some(create) => create(args(name)),
+            None => create(name, args(name)),
         };
         let plugin = plugin.map_err(|e| format!("initializing plugin \"{name}\": {e}"))?;
         instances.insert(name.clone(), plugin);
     }
     let implements = |point: &str, name: &str| {
-        let in_tree = DEFAULT.iter().find(|(n, ..)| *n == name);
+        let in_tree = DEFAULT_PLUGINS.iter().find(|(n, ..)| *n == name);
         match (in_tree, instances.get(name)) {
             (Some((.., points)), _) => points.contains(&point),
             (None, Some(plugin)) => match point {
@@ -177,11 +177,11 @@ pub(super) fn framework(
             }
         }
         let names = plugins_at(set, &all, |name| implements(point, name));
-        let twice = names
+        let duplicate = names
             .iter()
             .enumerate()
             .find(|(i, n)| names[..*i].contains(n));
-        if let Some((_, name)) = twice {
+        if let Some((_, name)) = duplicate {
             return Err(format!(
                 "plugin \"{name}\" already registered as \"{interface}\""
             ));
@@ -226,11 +226,11 @@ pub(super) fn framework(
 
 /// Merges the preFilter-only plugins into the ordered filter plugins. The flag is true for a plugin
 /// that also runs at filter.
-fn merge_pre_filters<'a>(prepared: &'a [String], filters: &'a [String]) -> Vec<(&'a str, bool)> {
+fn merge_pre_filters<'a>(pre_filters: &'a [String], filters: &'a [String]) -> Vec<(&'a str, bool)> {
     let mut all: Vec<(&str, bool)> = filters.iter().map(|name| (&**name, true)).collect();
-    for (i, name) in prepared.iter().enumerate() {
+    for (i, name) in pre_filters.iter().enumerate() {
         if !filters.contains(name) {
-            let before = prepared[..i].last();
+            let before = pre_filters[..i].last();
             let after = before.and_then(|b| all.iter().position(|(n, _)| n == b));
             all.insert(after.map_or(0, |at| at + 1), (name, false));
         }
@@ -246,7 +246,7 @@ fn arguments<T: DeserializeOwned + Default>(args: &Value) -> Result<T, String> {
 }
 
 /// Creates an in-tree plugin from its arguments.
-fn make(name: &str, args: &Value) -> Result<Plugin, String> {
+fn create(name: &str, args: &Value) -> Result<Plugin, String> {
     Ok(match name {
         "NodeUnschedulable" => Plugin::filter(p::NodeUnschedulable::new()),
         "NodeName" => Plugin::filter(p::NodeName),

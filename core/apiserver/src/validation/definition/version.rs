@@ -115,7 +115,7 @@ pub(super) fn selectable_fields(fields: &Field<'_>, schema: &Field<'_>, errors: 
 
 /// Returns the type that a schema gives the field at a dotted path.
 fn type_at(schema: &Field<'_>, path: &str) -> Option<String> {
-    let (tree, root) = schema.place();
+    let (tree, root) = schema.position();
     let field = path.split('.').try_fold(root?, |at, name| {
         let declared = tree.path_from(at, &["properties", name]);
         declared.or_else(|| tree.get(at, "additionalProperties"))

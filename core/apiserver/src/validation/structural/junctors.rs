@@ -26,9 +26,13 @@ const FORBIDDEN: [(&str, &str); 13] = [
 /// Checks the schemas under the junctors of a structural schema.
 pub(super) fn check(schema: &Field<'_>, patterns: &mut Patterns, errors: &mut Errors) {
     // The long form of int-or-string is the one place for types: in anyOf, or in allOf[0].anyOf.
-    let first = schema.get("allOf").items().next().map(|all| all.place().1);
+    let first = schema
+        .get("allOf")
+        .items()
+        .next()
+        .map(|all| all.position().1);
     each(schema, is_int_or_string(schema), &mut |inner| {
-        let skips_any = first == Some(inner.place().1) && is_int_or_string(inner);
+        let skips_any = first == Some(inner.position().1) && is_int_or_string(inner);
         nested(inner, skips_any, patterns, errors);
     });
 }
