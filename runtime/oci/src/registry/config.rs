@@ -39,6 +39,11 @@ pub struct Registries {
     pub(super) system_roots: Arc<SystemRoots>,
 }
 
+// `Options` holds this type, and its auto traits are part of the API. The only shared state is the
+// cache of system roots, which a panic leaves either empty or complete.
+impl std::panic::UnwindSafe for Registries {}
+impl std::panic::RefUnwindSafe for Registries {}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Mirror {
     pub(super) endpoints: Vec<Address>,
