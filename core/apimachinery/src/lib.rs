@@ -28,6 +28,15 @@
 //! # Caveats
 //! Time zones other than UTC come from the machine's database, usually `/usr/share/zoneinfo`.
 
+// Every crate with Kubernetes types depends on this one, so the user sees one error.
+#[cfg(feature = "version-check")]
+k8s_openapi::k8s_if_le_1_35! {
+    compile_error!(
+        "Luthier needs the types of Kubernetes 1.36 or later, and would drop fields with older \
+         ones: replace the version feature of k8s-openapi with `v1_36` or `latest`"
+    );
+}
+
 pub mod cron;
 pub mod duration;
 mod error;

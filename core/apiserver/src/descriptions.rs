@@ -10,7 +10,7 @@ use k8s_openapi::api::{
     coordination::v1 as coordination, core::v1 as core, discovery::v1 as discovery,
     events::v1 as events, flowcontrol::v1 as flowcontrol, networking::v1 as networking,
     node::v1 as node, policy::v1 as policy, rbac::v1 as rbac, resource::v1 as resource,
-    scheduling::v1 as scheduling, scheduling::v1alpha2 as gangs, storage::v1 as storage,
+    scheduling::v1 as scheduling, storage::v1 as storage,
 };
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as extensions;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
@@ -25,6 +25,12 @@ macro_rules! kinds {
             match (group, version) {
                 $(($group, $version) => { $(generator.subschema_for::<$path>();)* })*
                 _ => {}
+            }
+            // Later versions of k8s-openapi lack this type, so its fields have no texts there.
+            k8s_openapi::k8s_if_1_36! {
+                if (group, version) == ("scheduling.k8s.io", "v1alpha2") {
+                    generator.subschema_for::<k8s_openapi::api::scheduling::v1alpha2::PodGroup>();
+                }
             }
         }
     };
@@ -62,7 +68,6 @@ kinds! {
     "resource.k8s.io" "v1": resource::DeviceClass, resource::ResourceClaim, resource::ResourceClaimTemplate,
         resource::ResourceSlice;
     "scheduling.k8s.io" "v1": scheduling::PriorityClass;
-    "scheduling.k8s.io" "v1alpha2": gangs::PodGroup;
     "storage.k8s.io" "v1": storage::CSIDriver, storage::CSINode, storage::CSIStorageCapacity, storage::StorageClass,
         storage::VolumeAttachment, storage::VolumeAttributesClass;
 }

@@ -9,6 +9,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use luthier_kube::VersionedField;
 
 /// The fields that the condition types of all kinds share.
 pub(crate) trait Condition {
@@ -22,8 +23,8 @@ pub(crate) trait Condition {
 macro_rules! conditions {
     ($($t:ty),*) => { $(
         impl Condition for $t {
-            fn kind(&self) -> &str { &self.type_ }
-            fn status(&self) -> &str { &self.status }
+            fn kind(&self) -> &str { self.type_.optional().map_or("", String::as_str) }
+            fn status(&self) -> &str { self.status.optional().map_or("", String::as_str) }
             fn reason(&self) -> &str { self.reason.as_deref().unwrap_or("") }
             fn since(&self) -> Option<Timestamp> { self.last_transition_time.as_ref().map(|t| t.0) }
             fn set_since(&mut self, at: Option<Timestamp>) { self.last_transition_time = at.map(Time); }

@@ -27,7 +27,9 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::HashMap;
-use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of, owned_by, version_of};
+use luthier_kube::{
+    KubeSources, ObjectKey, Objects, Recorder, VersionedField, key_of, owned_by, version_of,
+};
 use placement::Eligibility;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -165,7 +167,7 @@ impl ControlLoop for DaemonSetController {
         let sets = self.sets.clone();
         s.watch(&**self.pods.cache(), move |pod: &Pod| {
             controller_ref::parents(pod, &sets, |s| {
-                controller_ref::selector(&s.spec.as_ref()?.selector)
+                controller_ref::selector(&s.spec.optional()?.selector)
             })
         });
         let sets = self.sets.clone();
@@ -191,7 +193,7 @@ impl ControlLoop for DaemonSetController {
         };
         let Some((spec, selector)) = set
             .spec
-            .as_ref()
+            .optional()
             .and_then(|s| Some((s, controller_ref::selector(&s.selector)?)))
         else {
             return Ok(Next::Done);
@@ -275,7 +277,7 @@ impl ControlLoop for DaemonSetController {
 fn pod(set: &DaemonSet, node: &str, hash: &str, parent: &Parent<'_, DaemonSet>) -> Pod {
     let template = set
         .spec
-        .as_ref()
+        .optional()
         .map(|s| s.template.clone())
         .unwrap_or_default();
     let mut pod = template::pod(

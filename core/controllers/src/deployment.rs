@@ -23,7 +23,8 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, Recorder, controller_of, key_of, owned_by, version_of,
+    KubeSources, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of, owned_by,
+    version_of,
 };
 use plan::{Change, Plan, size};
 use status::{PROGRESSING, condition};
@@ -55,7 +56,7 @@ impl ControlLoop for DeploymentController {
         let deployments = self.deployments.clone();
         s.watch(&*self.sets, move |set: &ReplicaSet| {
             controller_ref::parents(set, &deployments, |d| {
-                controller_ref::selector(&d.spec.as_ref()?.selector)
+                controller_ref::selector(&d.spec.optional()?.selector)
             })
         });
         // Recreate waits for old pods to end. The status of their ReplicaSet need not report that,
@@ -91,7 +92,7 @@ impl ControlLoop for DeploymentController {
             self.expectations.1.forget(key);
             return Ok(Next::Done);
         };
-        let spec = d.spec.as_ref();
+        let spec = d.spec.optional();
         let Some(selector) = spec.and_then(|s| controller_ref::selector(&s.selector)) else {
             self.recorder.warning(
                 &*d,
@@ -106,7 +107,7 @@ impl ControlLoop for DeploymentController {
             controller_ref::adopt_and_release(&self.writer, &*d, &selector, None, claims).await?;
         let template = spec.map(|s| &s.template);
         let is_old = |s: &&Arc<ReplicaSet>| {
-            let set_template = s.spec.as_ref().and_then(|s| s.template.as_ref());
+            let set_template = s.spec.optional().and_then(|s| s.template.as_ref());
             set_template
                 .zip(template)
                 .is_none_or(|(a, b)| !revision::equal_ignoring_hash(a, b))
@@ -206,7 +207,7 @@ impl DeploymentController {
                     return false; // The plan was computed for an older version.
                 }
                 s.metadata.annotations = Some(change.annotations.clone());
-                if let Some(spec) = &mut s.spec {
+                if let Some(spec) = s.spec.optional_mut() {
                     spec.replicas = Some(change.replicas);
                     spec.min_ready_seconds = change.min_ready_seconds;
                 }
@@ -249,9 +250,9 @@ impl DeploymentController {
             let same = |t: &ReplicaSet| {
                 let both = t
                     .spec
-                    .as_ref()
+                    .optional()
                     .and_then(|s| s.template.as_ref())
-                    .zip(d.spec.as_ref());
+                    .zip(d.spec.optional());
                 both.is_some_and(|(a, b)| revision::equal_ignoring_hash(a, &b.template))
             };
             let is_controlled = |t: &ReplicaSet| {

@@ -28,7 +28,7 @@ use k8s_openapi::{
 };
 use kube::{Api, ResourceExt, api::DynamicObject, core::Selector};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of};
+use luthier_kube::{ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The time within which an evicted pod must start terminating, or it counts as healthy again.
@@ -222,14 +222,14 @@ impl DisruptionController {
                 .map(|set| {
                     let deployment = controller_of(&*set).and_then(|c| {
                         let d = resolve(&self.deployments, namespace, c)?;
-                        Some((c.uid.clone(), d.spec.as_ref()?.replicas))
+                        Some((c.uid.clone(), d.spec.optional()?.replicas))
                     });
-                    deployment.unwrap_or((uid, set.spec.as_ref().and_then(|s| s.replicas)))
+                    deployment.unwrap_or((uid, set.spec.optional().and_then(|s| s.replicas)))
                 }),
             ("", "ReplicationController") => resolve(&self.controllers, namespace, owner)
                 .map(|c| (uid, c.spec.as_ref().and_then(|s| s.replicas))),
             ("apps", "StatefulSet") => resolve(&self.stateful_sets, namespace, owner)
-                .map(|s| (uid, s.spec.as_ref().and_then(|s| s.replicas))),
+                .map(|s| (uid, s.spec.optional().and_then(|s| s.replicas))),
             _ => return self.custom_scale(&key, owner).await,
         };
         let (uid, replicas) = found.ok_or_else(|| {

@@ -17,7 +17,7 @@ use k8s_openapi::{
     apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
 };
 use kube::ResourceExt;
-use luthier_kube::{ObjectKey, Objects, version_of};
+use luthier_kube::{ObjectKey, Objects, VersionedField, version_of};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -75,11 +75,15 @@ fn snapshot(template: &PodTemplateSpec) -> Value {
     json!({ "spec": { "template": template } })
 }
 
+fn number(revision: &ControllerRevision) -> i64 {
+    revision.revision.optional().copied().unwrap_or(0)
+}
+
 /// Returns the template stored in a revision.
 pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = revision
         .data
-        .as_ref()?
+        .optional()?
         .0
         .get("spec")?
         .get("template")?
@@ -143,21 +147,21 @@ impl History {
             )
         });
         let data = snapshot(template);
-        let highest = all.last().map_or(0, |r| r.revision);
+        let highest = all.last().map_or(0, |r| number(r));
         // Another controller manager may have serialized the same template differently.
         let same = all
             .iter()
-            .rposition(|r| r.data.as_ref().is_some_and(|d| d.0 == data))
+            .rposition(|r| r.data.optional().is_some_and(|d| d.0 == data))
             .or_else(|| {
                 all.iter()
                     .rposition(|r| template_of(r).as_ref() == Some(template))
             });
         let latest = match same.map(|i| all.remove(i)) {
-            Some(r) if r.revision == highest => r,
+            Some(r) if number(&r) == highest => r,
             Some(r) => {
                 let next = highest + 1;
                 let renumbered = self.writer.update(&*r, |r| {
-                    r.revision = next;
+                    r.revision = VersionedField::present(next);
                     true
                 });
                 Arc::new(renumbered.await?)
@@ -200,8 +204,8 @@ impl History {
                 owner_references: Some(vec![parent.owner.clone()]),
                 ..Default::default()
             },
-            data: Some(RawExtension(data)),
-            revision,
+            data: VersionedField::present(RawExtension(data)),
+            revision: VersionedField::present(revision),
         };
         let taken = match self.writer.create(&new).await {
             Err(e) if e.has_code(409) => e,

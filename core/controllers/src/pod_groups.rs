@@ -8,10 +8,10 @@ use crate::{
     writer::Writer,
 };
 use async_trait::async_trait;
-use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_kube::{KubeSources, ObjectKey, Objects, PodGroup};
 use std::time::Duration;
 
 const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";

@@ -28,7 +28,8 @@ use k8s_openapi::{
 use kube::core::Selector;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, Recorder, controller_of, key_of, owned_by, version_of,
+    KubeSources, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of, owned_by,
+    version_of,
 };
 use std::{fmt::Debug, sync::Arc};
 
@@ -246,8 +247,8 @@ macro_rules! status_methods {
                 Some(f) => conditions::set(
                     &mut existing,
                     $condition {
-                        type_: "ReplicaFailure".into(),
-                        status: "True".into(),
+                        type_: VersionedField::present("ReplicaFailure".into()),
+                        status: VersionedField::present("True".into()),
                         reason: Some(f.reason.into()),
                         message: Some(f.message.clone()),
                         last_transition_time: Some(f.at.clone()),
@@ -272,19 +273,19 @@ impl Replicated for ReplicaSet {
     const CONTROLLER_NAME: &'static str = "replicaset-controller";
 
     fn replicas(&self) -> i32 {
-        self.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
+        self.spec.optional().and_then(|s| s.replicas).unwrap_or(1)
     }
     fn min_ready_seconds(&self) -> i32 {
         self.spec
-            .as_ref()
+            .optional()
             .and_then(|s| s.min_ready_seconds)
             .unwrap_or(0)
     }
     fn selector(&self) -> Option<Selector> {
-        controller_ref::selector(&self.spec.as_ref()?.selector)
+        controller_ref::selector(&self.spec.optional()?.selector)
     }
     fn template(&self) -> Option<&PodTemplateSpec> {
-        self.spec.as_ref()?.template.as_ref()
+        self.spec.optional()?.template.as_ref()
     }
 
     status_methods!(ReplicaSetStatus, ReplicaSetCondition, terminating_replicas);

@@ -17,7 +17,7 @@ use k8s_openapi::api::{
 };
 use kube::{Resource, ResourceExt};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of};
+use luthier_kube::{ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of};
 
 /// The finalizer on claims that a scheduler allocated. Other allocations are left to their
 /// creators.
@@ -107,9 +107,10 @@ fn from_template(
     // With the hash, the name has at most 63 characters.
     let prefix = format!("{:.52}", format!("{}-{entry}", pod.name_any()));
     let hash = hash(&(&pod.metadata.uid, entry), collisions);
-    let given = template.spec.metadata.clone().unwrap_or_default();
+    let template = template.spec.optional().cloned().unwrap_or_default();
+    let given = template.metadata.unwrap_or_default();
     let mut claim = ResourceClaim {
-        spec: template.spec.spec.clone(),
+        spec: template.spec,
         ..ResourceClaim::default()
     };
     let meta = &mut claim.metadata;

@@ -21,7 +21,9 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of, owned_by, version_of};
+use luthier_kube::{
+    KubeSources, ObjectKey, Objects, Recorder, VersionedField, key_of, owned_by, version_of,
+};
 pub(crate) use plan::REVISION;
 use plan::{NewPod, Plan, RevisionNames, ordinal};
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,7 +89,7 @@ impl ControlLoop for StatefulSetController {
         let sets = self.sets.clone();
         s.watch(&**self.pods.cache(), move |pod: &Pod| {
             controller_ref::parents(pod, &sets, |s| {
-                controller_ref::selector(&s.spec.as_ref()?.selector)
+                controller_ref::selector(&s.spec.optional()?.selector)
             })
         });
     }
@@ -102,7 +104,7 @@ impl ControlLoop for StatefulSetController {
         };
         let Some((spec, selector)) = set
             .spec
-            .as_ref()
+            .optional()
             .and_then(|s| Some((s, controller_ref::selector(&s.selector)?)))
         else {
             return Ok(Next::Done);
@@ -268,7 +270,7 @@ fn pod(
         spec.hostname = Some(name);
         spec.subdomain = set
             .spec
-            .as_ref()
+            .optional()
             .and_then(|s| s.service_name.clone())
             .filter(|n| !n.is_empty());
     }

@@ -320,6 +320,7 @@ async fn request(
     let spec = pod.spec.as_ref();
     let account = spec.and_then(|s| s.service_account_name.as_deref());
     let account = account.unwrap_or("default");
+    #[allow(clippy::needless_update, reason = "Kubernetes 1.37 adds a field")]
     let token_request = TokenRequest {
         spec: Some(TokenRequestSpec {
             audiences: Some(wanted.audience.iter().cloned().collect()),
@@ -330,6 +331,7 @@ async fn request(
                 name: pod.metadata.name.clone(),
                 uid: pod.metadata.uid.clone(),
             }),
+            ..Default::default()
         }),
         ..TokenRequest::default()
     };

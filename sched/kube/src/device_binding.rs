@@ -4,17 +4,18 @@
 use crate::{
     cache::devices::{Deallocation, Reservation, Reservations, WriteState},
     devices,
+    resource_slice::ResourceSlice,
 };
 use k8s_openapi::api::{
     core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod},
     resource::v1::{
         AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceClass,
         DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
-        ResourceClaimStatus, ResourceSlice,
+        ResourceClaimStatus,
     },
 };
 use kube::{Api, Client, ResourceExt, api::PostParams};
-use luthier_kube::{ApiError, Informers, ObjectKey, Objects, version_of};
+use luthier_kube::{ApiError, Informers, ObjectKey, Objects, VersionedField, version_of};
 use luthier_sched::{PodInfo, Requirement, devices::Allocation};
 
 /// The finalizer that protects an allocated claim until a controller deallocates it.
@@ -151,7 +152,8 @@ impl DeviceCaches {
         claim: &ResourceClaim,
         allocation: &Allocation,
     ) -> Result<AllocationResult, Failure> {
-        let spec = claim.spec.devices.clone().unwrap_or_default();
+        let spec = claim.spec.optional().and_then(|spec| spec.devices.clone());
+        let spec = spec.unwrap_or_default();
         let mut results = vec![];
         let mut classes: Vec<(String, Vec<String>)> = vec![];
         for (name, request) in spec
@@ -190,7 +192,8 @@ impl DeviceCaches {
         for (class, requests) in classes {
             let class = self.classes.get(&ObjectKey::new("", class));
             let class = class.ok_or(Failure::Rejected("the device class was deleted"))?;
-            for c in class.spec.config.iter().flatten() {
+            let config = class.spec.optional().and_then(|spec| spec.config.as_ref());
+            for c in config.into_iter().flatten() {
                 add("FromClass", Some(requests.clone()), c.opaque.clone());
             }
         }

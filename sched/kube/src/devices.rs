@@ -6,7 +6,7 @@ use crate::{
 };
 use k8s_openapi::api::{core::v1::Pod, resource::v1 as api};
 use kube::ResourceExt;
-use luthier_kube::controller_of;
+use luthier_kube::{VersionedField, controller_of};
 use luthier_sched::{
     ClaimRef, NodeTerm, PodUid, Snapshot,
     devices::{
@@ -19,13 +19,13 @@ use std::sync::Arc;
 /// The listed DeviceClasses, ResourceSlices and ResourceClaims.
 pub(crate) type DeviceLists = (
     Vec<api::DeviceClass>,
-    Vec<api::ResourceSlice>,
+    Vec<crate::resource_slice::ResourceSlice>,
     Vec<api::ResourceClaim>,
 );
 
 pub(crate) fn store((classes, slices, claims): &DeviceLists, cluster: &mut Snapshot) {
     for of in classes {
-        cluster.set_device_class(of.name_any(), Some(selectors(&of.spec.selectors)));
+        cluster.set_device_class(of.name_any(), Some(class_selectors(of)));
     }
     for of in slices {
         cluster.set_device_slice(of.name_any(), Some(slice(&of.spec)));
@@ -53,7 +53,12 @@ pub(crate) fn pod_claims(pod: &Pod) -> Vec<PodClaim> {
     claims.collect()
 }
 
-pub(crate) fn selectors(of: &Option<Vec<api::DeviceSelector>>) -> Selectors {
+pub(crate) fn class_selectors(class: &api::DeviceClass) -> Selectors {
+    let spec = class.spec.optional();
+    spec.map_or_else(Selectors::default, |spec| selectors(&spec.selectors))
+}
+
+fn selectors(of: &Option<Vec<api::DeviceSelector>>) -> Selectors {
     let sources = of
         .iter()
         .flatten()
@@ -92,16 +97,15 @@ fn device(driver: &str, of: &api::Device) -> Device {
     };
     let mut device = Device::new(&*of.name);
     let mut taints = of.taints.iter().flatten();
+    k8s_openapi::k8s_if_1_36! { let node_resources = &of.node_allocatable_resource_mappings; }
+    k8s_openapi::k8s_if_ge_1_37! { let node_resources = &of.node_allocatable_resources; }
     // Allocating such a device needs features that are not stable yet.
     device.withheld = taints.any(|t| matches!(&*t.effect, "NoSchedule" | "NoExecute"))
         || of.allow_multiple_allocations == Some(true)
         || of.binds_to_node == Some(true)
         || of.binding_conditions.iter().any(|c| !c.is_empty())
         || of.consumes_counters.iter().any(|c| !c.is_empty())
-        || of
-            .node_allocatable_resource_mappings
-            .iter()
-            .any(|m| !m.is_empty());
+        || node_resources.iter().any(|m| !m.is_empty());
     for (name, a) in of.attributes.iter().flatten() {
         let value = match (a.int, a.bool, a.string.as_deref(), a.version.as_deref()) {
             (Some(int), ..) => Attribute::Int(int),
@@ -137,7 +141,7 @@ pub(crate) fn claim(of: &api::ResourceClaim) -> DeviceClaim {
         let consumers = status.reserved_for.iter().flatten();
         claim.reserved_for = consumers.map(|c| PodUid(c.uid.as_str().into())).collect();
     }
-    if let Some(spec) = &of.spec.devices {
+    if let Some(spec) = of.spec.optional().and_then(|spec| spec.devices.as_ref()) {
         claim.unsupported = read_spec(spec, &mut claim).err();
     }
     claim
@@ -173,13 +177,13 @@ pub(crate) fn alternatives(
 ) -> impl Iterator<Item = (String, api::ExactDeviceRequest)> {
     let listed = request.first_available.iter().flatten().cloned().map(|s| {
         let exact = api::ExactDeviceRequest {
-            admin_access: None,
             allocation_mode: s.allocation_mode,
             capacity: s.capacity,
             count: s.count,
             device_class_name: s.device_class_name,
             selectors: s.selectors,
             tolerations: s.tolerations,
+            ..Default::default()
         };
         (format!("{}/{}", request.name, s.name), exact)
     });

@@ -46,13 +46,6 @@
 //! # Caveats
 //! The volume limits of in-tree volume plugins, which predate CSI, are not enforced.
 
-k8s_openapi::k8s_if_le_1_35! {
-    compile_error!("Luthier needs the feature `v1_36` of k8s-openapi, and an older one is enabled");
-}
-k8s_openapi::k8s_if_ge_1_37! {
-    compile_error!("Luthier needs the feature `v1_36` of k8s-openapi, and a newer one is enabled");
-}
-
 mod action;
 mod affinity;
 mod cache;
@@ -71,6 +64,7 @@ mod node;
 mod pod;
 mod profiles;
 mod requests;
+mod resource_slice;
 mod scheduling;
 mod selector;
 mod storage;

@@ -4,7 +4,7 @@ use k8s_openapi::api::{
     core::v1::{Pod, ReplicationController, Service},
 };
 use luthier_core::{Key, Sources};
-use luthier_kube::{ObjectKey, Objects, controller_of};
+use luthier_kube::{ObjectKey, Objects, VersionedField, controller_of};
 use luthier_sched::{Operator, PodSelector, Requirement};
 use std::collections::BTreeMap;
 
@@ -54,11 +54,17 @@ impl Workloads {
                     equal.extend(spec.and_then(|s| s.selector).into_iter().flatten());
                 }
                 ("apps/v1", "ReplicaSet") => {
-                    let spec = self.replica_sets.get(&key).and_then(|c| c.spec.clone());
+                    let spec = self
+                        .replica_sets
+                        .get(&key)
+                        .and_then(|c| c.spec.optional().cloned());
                     more.extend(spec.map(|s| selector(Some(&s.selector)).requirements));
                 }
                 ("apps/v1", "StatefulSet") => {
-                    let spec = self.stateful_sets.get(&key).and_then(|c| c.spec.clone());
+                    let spec = self
+                        .stateful_sets
+                        .get(&key)
+                        .and_then(|c| c.spec.optional().cloned());
                     more.extend(spec.map(|s| selector(Some(&s.selector)).requirements));
                 }
                 _ => {}

@@ -15,6 +15,7 @@ use k8s_openapi::{
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use kube::ResourceExt;
+use luthier_kube::VersionedField;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The actions of one reconcile.
@@ -37,7 +38,7 @@ struct Limits {
 }
 
 fn limits(set: &DaemonSet, desired: usize) -> Option<Limits> {
-    let strategy = set.spec.as_ref()?.update_strategy.as_ref();
+    let strategy = set.spec.optional()?.update_strategy.as_ref();
     if strategy.and_then(|s| s.type_.as_deref()) == Some("OnDelete") {
         return None;
     }
@@ -78,7 +79,7 @@ pub(crate) fn plan(
     hash: &str,
     at: Timestamp,
 ) -> Plan {
-    let Some(spec) = &set.spec else {
+    let Some(spec) = set.spec.optional() else {
         return Plan::default();
     };
     let min_ready = spec.min_ready_seconds.unwrap_or(0);

@@ -11,6 +11,7 @@ use k8s_openapi::{
     api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet},
     apimachinery::pkg::apis::meta::v1::OwnerReference,
 };
+use luthier_kube::VersionedField;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The actions of one reconcile, in the order in which they are applied.
@@ -40,7 +41,7 @@ pub(crate) struct Change {
 
 /// Returns a ReplicaSet's `spec.replicas`.
 pub(crate) fn size(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
+    set.spec.optional().and_then(|s| s.replicas).unwrap_or(1)
 }
 
 fn int_annotation(set: &ReplicaSet, name: &str) -> Option<i32> {
@@ -69,13 +70,13 @@ pub(crate) fn plan(
     owner: OwnerReference,
     at: Timestamp,
 ) -> Plan {
-    let Some(spec) = &d.spec else {
+    let Some(spec) = d.spec.optional() else {
         return Plan::default();
     };
     let limits = Limits::of(d);
     revision::sort_by_age(&mut sets);
     let matches_template = |s: &Arc<ReplicaSet>| {
-        let template = s.spec.as_ref().and_then(|s| s.template.as_ref());
+        let template = s.spec.optional().and_then(|s| s.template.as_ref());
         template.is_some_and(|t| revision::equal_ignoring_hash(t, &spec.template))
     };
     let new = sets.iter().position(matches_template);
@@ -140,7 +141,7 @@ pub(crate) fn plan(
                 limits.max_replicas(),
             );
         }
-        let current_min_ready = set.spec.as_ref().and_then(|s| s.min_ready_seconds);
+        let current_min_ready = set.spec.optional().and_then(|s| s.min_ready_seconds);
         let min_ready_seconds = if is_new {
             spec.min_ready_seconds
         } else {
@@ -193,7 +194,7 @@ fn found_or_created(plan: &mut Plan, d: &Deployment, new: Option<&ReplicaSet>, a
     } else if let Some(set) = new
         && conditions::find(existing, PROGRESSING).is_none()
         && d.spec
-            .as_ref()
+            .optional()
             .is_some_and(|s| s.progress_deadline_seconds.is_some())
     {
         let found = format!("Found new replica set {:?}", name(set));

@@ -9,6 +9,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
+use luthier_kube::VersionedField;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The label that distinguishes the pods of different revisions.
@@ -113,7 +114,7 @@ pub(crate) fn new_set(
     replicas: i32,
     set_annotations: StringMap,
 ) -> ReplicaSet {
-    let spec = d.spec.clone().unwrap_or_default();
+    let spec = d.spec.optional().cloned().unwrap_or_default();
     let collisions = d
         .status
         .as_ref()
@@ -144,7 +145,7 @@ pub(crate) fn new_set(
             owner_references: Some(vec![owner]),
             ..Default::default()
         },
-        spec: Some(ReplicaSetSpec {
+        spec: VersionedField::present(ReplicaSetSpec {
             replicas: Some(replicas),
             min_ready_seconds: spec.min_ready_seconds,
             selector,

@@ -3,6 +3,7 @@
 use crate::int_or_percent::{Round, scaled_value};
 use jiff::Timestamp;
 use k8s_openapi::{api::apps::v1::Deployment, apimachinery::pkg::util::intstr::IntOrString};
+use luthier_kube::VersionedField;
 use std::cmp::Reverse;
 
 /// A Deployment's replica count and strategy, with percentages resolved.
@@ -20,7 +21,7 @@ pub(crate) struct Limits {
 
 impl Limits {
     pub(crate) fn of(d: &Deployment) -> Self {
-        let spec = d.spec.as_ref();
+        let spec = d.spec.optional();
         let replicas = spec.and_then(|s| s.replicas).unwrap_or(1);
         let strategy = spec.and_then(|s| s.strategy.as_ref());
         if strategy.and_then(|s| s.type_.as_deref()) == Some("Recreate") {

@@ -7,6 +7,7 @@ use crate::{
 };
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
+use luthier_kube::VersionedField;
 use std::sync::Arc;
 
 pub(crate) const PROGRESSING: &str = "Progressing";
@@ -22,8 +23,8 @@ pub(crate) fn condition(
     at: Timestamp,
 ) -> DeploymentCondition {
     DeploymentCondition {
-        type_: kind.into(),
-        status: status.into(),
+        type_: VersionedField::present(kind.into()),
+        status: VersionedField::present(status.into()),
         reason: Some(reason.into()),
         message: Some(message.into()),
         last_update_time: Some(api_time(at)),
@@ -33,7 +34,7 @@ pub(crate) fn condition(
 
 /// Returns `progressDeadlineSeconds`, or `None` if the deadline is disabled.
 fn deadline(d: &Deployment) -> Option<i32> {
-    let seconds = d.spec.as_ref()?.progress_deadline_seconds;
+    let seconds = d.spec.optional()?.progress_deadline_seconds;
     seconds.filter(|s| *s != i32::MAX)
 }
 
@@ -158,7 +159,10 @@ pub(crate) fn update_progress(
                     format!("{subject} is progressing."),
                     at,
                 );
-                if let Some(c) = current.as_ref().filter(|c| c.status == "True") {
+                if let Some(c) = current
+                    .as_ref()
+                    .filter(|c| conditions::Condition::status(*c) == "True")
+                {
                     progressing.last_transition_time = c.last_transition_time.clone();
                 }
                 // Remove it first, so that `lastUpdateTime` changes even if the reason does not.
@@ -191,7 +195,7 @@ pub(crate) fn update_progress(
     }
     let replica_failure = |s: &ReplicaSet| {
         let of = s.status.as_ref()?.conditions.as_ref()?;
-        of.iter().find(|c| c.type_ == FAILURE).cloned()
+        conditions::find(of, FAILURE).cloned()
     };
     match new
         .and_then(replica_failure)
@@ -232,7 +236,7 @@ pub(crate) fn update_pause_condition(d: &Deployment, status: &mut DeploymentStat
     let reason = conditions::find(existing, PROGRESSING)
         .and_then(|c| c.reason.as_deref())
         .unwrap_or("");
-    let paused = d.spec.as_ref().and_then(|s| s.paused) == Some(true);
+    let paused = d.spec.optional().and_then(|s| s.paused) == Some(true);
     match (paused, reason) {
         (_, "ProgressDeadlineExceeded") | (true, "DeploymentPaused") => {}
         (true, _) => conditions::set(

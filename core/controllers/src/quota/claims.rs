@@ -6,7 +6,7 @@ use k8s_openapi::api::{
     core::v1::{PersistentVolumeClaim, ResourceQuotaSpec},
     resource::v1::ResourceClaim,
 };
-use luthier_kube::ParsedQuantity;
+use luthier_kube::{ParsedQuantity, VersionedField};
 use std::sync::Arc;
 
 /// The charge for a request for all matching devices: the most that one allocation can hold.
@@ -69,9 +69,9 @@ fn covers(quota: &ResourceQuotaSpec, claim: &PersistentVolumeClaim) -> bool {
 pub(super) fn devices(claim: &ResourceClaim, class: &str) -> ParsedQuantity {
     let requests = claim
         .spec
-        .devices
-        .iter()
-        .flat_map(|d| &d.requests)
+        .optional()
+        .and_then(|spec| spec.devices.as_ref()?.requests.as_ref())
+        .into_iter()
         .flatten();
     let each = requests.map(|request| {
         let exact = request

@@ -11,6 +11,7 @@ use k8s_openapi::api::{
     core::v1::Pod,
 };
 use kube::ResourceExt;
+use luthier_kube::VersionedField;
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// The label that names a pod's revision.
@@ -32,7 +33,7 @@ pub(crate) fn ordinal_after(name: &str, prefix: &str) -> Option<i32> {
 
 /// Returns the ordinals of the pods that the set should have.
 pub(crate) fn ordinals(set: &StatefulSet) -> Range<i32> {
-    let spec = set.spec.as_ref();
+    let spec = set.spec.optional();
     let start = spec.and_then(|s| s.ordinals.as_ref()?.start).unwrap_or(0);
     start..start.saturating_add(spec.and_then(|s| s.replicas).unwrap_or(1))
 }
@@ -69,7 +70,7 @@ pub(crate) fn plan(
     names: RevisionNames<'_>,
     at: Timestamp,
 ) -> Plan {
-    let Some(spec) = &set.spec else {
+    let Some(spec) = set.spec.optional() else {
         return Plan::default();
     };
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
@@ -216,7 +217,7 @@ fn status<'a>(
             updated += i32::from(revision(pod) == names.update);
         }
     }
-    let spec = set.spec.as_ref();
+    let spec = set.spec.optional();
     let wanted = spec.and_then(|s| s.replicas).unwrap_or(1);
     let on_delete =
         spec.and_then(|s| s.update_strategy.as_ref()?.type_.as_deref()) == Some("OnDelete");

@@ -9,10 +9,10 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::ResourceExt;
-use luthier_kube::owned_by;
+use luthier_kube::{VersionedField, owned_by};
 
 fn templates(set: &StatefulSet) -> impl Iterator<Item = &PersistentVolumeClaim> {
-    let spec = set.spec.as_ref();
+    let spec = set.spec.optional();
     spec.and_then(|s| s.volume_claim_templates.as_ref())
         .into_iter()
         .flatten()
@@ -22,7 +22,7 @@ fn templates(set: &StatefulSet) -> impl Iterator<Item = &PersistentVolumeClaim> 
 pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<PersistentVolumeClaim> {
     let selected = set
         .spec
-        .as_ref()
+        .optional()
         .and_then(|s| s.selector.match_labels.clone())
         .unwrap_or_default();
     let claim = |t: &PersistentVolumeClaim| {
@@ -91,7 +91,7 @@ pub(crate) fn retention(
 ) -> Retention {
     let policy = set
         .spec
-        .as_ref()
+        .optional()
         .and_then(|s| s.persistent_volume_claim_retention_policy.as_ref());
     let deletes = |when: Option<&String>| when.is_some_and(|w| w == "Delete");
     let with_set = deletes(policy.and_then(|p| p.when_deleted.as_ref()));

@@ -6,7 +6,8 @@
 
 use super::{Action, SchedulerCache};
 use crate::devices;
-use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use crate::resource_slice::ResourceSlice;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use kube::ResourceExt;
 use luthier_core::Delta;
 use luthier_env::MonotonicTime;
@@ -97,7 +98,7 @@ impl SchedulerCache {
     pub(crate) fn device_class_changed(&mut self, now: MonotonicTime, delta: Delta<DeviceClass>) {
         match delta {
             Delta::Upsert { new, .. } => {
-                let selectors = devices::selectors(&new.spec.selectors);
+                let selectors = devices::class_selectors(&new);
                 self.cluster
                     .set_device_class(new.name_any(), Some(selectors));
                 self.device_event(now, Event::DevicesChanged);

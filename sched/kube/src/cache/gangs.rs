@@ -1,10 +1,10 @@
 //! Gang scheduling: the pods of a PodGroup are scheduled together or not at all (KEP-4671).
 
 use super::SchedulerCache;
-use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Delta;
 use luthier_env::MonotonicTime;
-use luthier_kube::{ObjectKey, key_of};
+use luthier_kube::{ObjectKey, PodGroup, key_of};
 use luthier_sched::{PodInfo, PodUid};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,8 +66,7 @@ impl SchedulerCache {
     pub(crate) fn group_changed(&mut self, now: MonotonicTime, delta: Delta<PodGroup>) {
         let (group, min_count) = match delta {
             Delta::Upsert { new, .. } => {
-                let gang = new.spec.scheduling_policy.gang.as_ref();
-                let min = gang.map_or(1, |gang| gang.min_count.max(1).unsigned_abs());
+                let min = new.min_count().unwrap_or(1).max(1);
                 (key_of(&*new), Some(min as usize))
             }
             Delta::Delete(old) => (key_of(&*old), None),

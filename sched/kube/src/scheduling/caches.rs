@@ -3,13 +3,10 @@
 use super::session::{CacheUpdate, UpdateStream};
 use crate::{cache::SchedulerCache, device_binding::DeviceCaches, workloads::Workloads};
 use futures::{StreamExt, stream::BoxStream};
-use k8s_openapi::api::{
-    core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod},
-    scheduling::v1alpha2::PodGroup,
-};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use luthier_core::Delta;
 use luthier_env::MonotonicTime;
-use luthier_kube::{Informers, ObjectKey, Objects};
+use luthier_kube::{Informers, ObjectKey, Objects, PodGroup};
 use luthier_sched::PodInfo;
 use std::sync::Arc;
 

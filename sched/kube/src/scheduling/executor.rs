@@ -13,13 +13,13 @@ use crate::{
     pod::{PREEMPTED, scheduler_name},
     volume_binding::provision,
 };
-use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
+use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Api, Client,
     api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions},
 };
 use luthier_env::Env;
-use luthier_kube::{ApiError, ObjectKey, Recorder, time, version_of};
+use luthier_kube::{ApiError, ObjectKey, PodGroup, Recorder, time, version_of};
 use luthier_sched::PodInfo;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -284,12 +284,8 @@ impl Executor {
             Ok(()) => ("True", "Scheduled", String::new()),
             Err(why) => ("False", "Unschedulable", why),
         };
-        let mut conditions = group
-            .status
-            .iter()
-            .flat_map(|s| s.conditions.iter().flatten());
-        let old = conditions.find(|c| c.type_ == CONDITION && c.status == status);
-        if old.is_some_and(|c| c.message == message) {
+        let old = group.condition(CONDITION).filter(|c| c.status == status);
+        if old.as_ref().is_some_and(|c| c.message == message) {
             return Ok(());
         }
         let patch = Patch::Strategic(json!({ "status": { "conditions": [{
@@ -298,7 +294,7 @@ impl Executor {
             "reason": reason,
             "message": message,
             "observedGeneration": group.metadata.generation,
-            "lastTransitionTime": old.map_or_else(|| time(self.env.wall()), |c| c.last_transition_time.clone()),
+            "lastTransitionTime": old.map_or_else(|| time(self.env.wall()), |c| c.last_transition_time),
         }] } }));
         let groups = Api::<PodGroup>::namespaced(self.client.clone(), &key.namespace);
         let written = groups
