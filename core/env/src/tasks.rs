@@ -41,7 +41,8 @@ pub struct Env {
 #[derive(Debug, Default)]
 struct Tasks {
     next: u64,
-    live: BTreeMap<u64, (String, AbortHandle)>,
+    /// The name of each task, and its handle once tokio has returned it.
+    live: BTreeMap<u64, (String, Option<AbortHandle>)>,
     killed: bool,
     frozen: bool,
     /// Wakers of the tasks that were polled while the node was frozen.
@@ -220,6 +221,9 @@ impl Env {
         }
         let id = tasks.next;
         tasks.next += 1;
+        tasks.live.insert(id, (name.into(), None));
+        // A runtime that is shutting down drops the future inside `spawn`, and the guard locks.
+        drop(tasks);
         let entry = TaskGuard {
             id,
             tasks: self.tasks.clone(),
@@ -237,7 +241,12 @@ impl Env {
             let _ = tx.send(done.await);
         })
         .abort_handle();
-        tasks.live.insert(id, (name.into(), abort.clone()));
+        let handle = Some(abort.clone());
+        let registered = lock(&self.tasks).live.get_mut(&id).map(|t| t.1 = handle);
+        if registered.is_none() {
+            // The node was killed meanwhile, or the task has already ended.
+            abort.abort();
+        }
         Task {
             done: rx,
             abort: Some(abort),
@@ -309,7 +318,7 @@ impl Env {
             tasks.killed = true;
             std::mem::take(&mut tasks.live)
         };
-        for (_, abort) in live.into_values() {
+        for abort in live.into_values().filter_map(|(_, abort)| abort) {
             abort.abort();
         }
     }
@@ -446,6 +455,20 @@ mod tests {
         assert_eq!(tb.await, Ok(()));
         assert_eq!(a.spawn("late", async {}).await, Err(TaskError));
         assert!(a.stragglers().is_empty() && b.stragglers().is_empty());
+    }
+
+    #[test]
+    fn spawn_on_a_runtime_that_has_shut_down_fails_the_task() {
+        let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let stopped = runtime().handle().clone();
+        let (env, task) = {
+            let _inside = stopped.enter();
+            let env = Env::real();
+            let task = env.spawn("late", async {});
+            (env, task)
+        };
+        assert_eq!(runtime().block_on(task), Err(TaskError));
+        assert!(env.stragglers().is_empty());
     }
 
     #[tokio::test]
