@@ -22,7 +22,7 @@ pub(crate) async fn list<K: Kind>(
     keep: impl Fn(&K) -> bool,
 ) -> Result<Vec<K>> {
     let path = K::url_path(&(), namespace);
-    let listed = pages(client, Request::new(path), false, keep).await;
+    let listed = list_pages(client, Request::new(path), false, keep).await;
     listed.map_err(|e| Error::api("list", K::plural(&()), e))
 }
 
@@ -32,10 +32,10 @@ pub(crate) async fn list_metadata(
     path: String,
     keep: impl Fn(&PartialObjectMeta) -> bool,
 ) -> kube::Result<Vec<PartialObjectMeta>> {
-    pages(client, Request::new(path), true, keep).await
+    list_pages(client, Request::new(path), true, keep).await
 }
 
-async fn pages<T: Clone + DeserializeOwned>(
+async fn list_pages<T: Clone + DeserializeOwned>(
     client: &Client,
     requests: Request,
     metadata_only: bool,

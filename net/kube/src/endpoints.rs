@@ -82,10 +82,10 @@ fn external_addresses(service: &Service, spec: &ServiceSpec) -> Vec<(IpAddr, Fro
     let status = service.status.as_ref();
     let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     // Traffic for a load balancer in Proxy mode has to go through it.
-    let balanced = ingress.into_iter().flatten();
-    let balanced = balanced.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
-    let balanced = balanced.filter_map(|i| Some((i.ip.as_ref()?, FrontendKind::LoadBalancer)));
-    let all = external.chain(balanced);
+    let balancers = ingress.into_iter().flatten();
+    let balancers = balancers.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
+    let balancers = balancers.filter_map(|i| Some((i.ip.as_ref()?, FrontendKind::LoadBalancer)));
+    let all = external.chain(balancers);
     all.filter_map(|(ip, kind)| Some((ip.parse().ok()?, kind)))
         .collect()
 }

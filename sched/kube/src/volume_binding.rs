@@ -42,18 +42,18 @@ pub(crate) async fn provision(
         done.map_err(|e| format!("binding volumes: {e}"))?;
     }
     for provision in provisions {
-        let (of, node) = match provision {
+        let (target, node) = match provision {
             ClaimBinding::Bind { claim, .. } => (claim, None),
             ClaimBinding::Make { claim, node } => (claim, Some(&**node)),
             _ => continue,
         };
-        let wait_until_bound = env
-            .timeout(timeout, wait_until_bound(claims, of, node))
+        let bound = env
+            .timeout(timeout, wait_until_bound(claims, target, node))
             .await;
-        wait_until_bound.map_err(|_| {
+        bound.map_err(|_| {
             format!(
                 "binding volumes: {} is not bound after {timeout:?}",
-                of.name
+                target.name
             )
         })??;
     }
@@ -67,16 +67,16 @@ async fn set_claim_ref(
     claim: &ClaimRef,
     volume: &str,
 ) -> Result<(), String> {
-    let known = volumes.get(&ObjectKey::new("", volume));
-    let known = known.ok_or_else(|| format!("persistentvolume \"{volume}\" was deleted"))?;
-    let mut new = (*known).clone();
+    let cached = volumes.get(&ObjectKey::new("", volume));
+    let cached = cached.ok_or_else(|| format!("persistentvolume \"{volume}\" was deleted"))?;
+    let mut new = (*cached).clone();
     let spec = new.spec.get_or_insert_default();
-    let name = |of: &ObjectReference| (of.namespace.clone(), of.name.clone());
+    let name = |r: &ObjectReference| (r.namespace.clone(), r.name.clone());
     let ours = (
         Some(claim.namespace.to_string()),
         Some(claim.name.to_string()),
     );
-    if spec.claim_ref.as_ref().is_some_and(|of| name(of) != ours) {
+    if spec.claim_ref.as_ref().is_some_and(|r| name(r) != ours) {
         return Err(format!(
             "persistentvolume \"{volume}\" belongs to another claim"
         ));
@@ -115,20 +115,23 @@ async fn set_selected_node(client: &Client, claim: &ClaimRef, node: &str) -> Res
 /// Waits until a claim is bound. `node` is the selected node if a volume is being provisioned.
 async fn wait_until_bound(
     claims: &Objects<PersistentVolumeClaim>,
-    of: &ClaimRef,
+    target: &ClaimRef,
     node: Option<&str>,
 ) -> Result<(), String> {
-    let mut changes = claims.subscribe_index("namespace", &of.namespace);
+    let mut changes = claims.subscribe_index("namespace", &target.namespace);
     let mut node_selected = false;
     while let Some(change) = changes.next().await {
         let current = match change {
             Delta::Upsert { new, .. } => claim(&new),
-            Delta::Delete(old) if of.refers_to(&claim(&old)) => {
-                return Err(format!("persistentvolumeclaim \"{}\" was deleted", of.name));
+            Delta::Delete(old) if target.refers_to(&claim(&old)) => {
+                return Err(format!(
+                    "persistentvolumeclaim \"{}\" was deleted",
+                    target.name
+                ));
             }
             _ => continue,
         };
-        if !of.refers_to(&current) {
+        if !target.refers_to(&current) {
             continue;
         }
         if current.bound && current.volume.is_some() {
@@ -137,7 +140,7 @@ async fn wait_until_bound(
         // A provisioner signals failure by removing the selected node.
         node_selected |= current.node.is_some();
         if node_selected && current.node.as_deref() != node {
-            return Err(format!("provisioning failed for PVC \"{}\"", of.name));
+            return Err(format!("provisioning failed for PVC \"{}\"", target.name));
         }
     }
     Err("the watch of PersistentVolumeClaims has ended".into())

@@ -1,3 +1,5 @@
+//! [`RaftStore`], and the sequencer that passes its commands to the member.
+
 mod membership;
 
 use crate::{
@@ -169,7 +171,7 @@ impl RaftStore {
     ///
     /// The same as for [`open`](Self::open).
     pub async fn open_on(env: &Env, disk: Arc<dyn Disk>, options: Options) -> Result<Self> {
-        Self::begin(env, disk, options, None).await
+        Self::start_boxed(env, disk, options, None).await
     }
 
     /// Opens the store as a member of a cluster; see [`Network`]. Returns once this member has
@@ -185,11 +187,11 @@ impl RaftStore {
         options: Options,
         network: Network,
     ) -> Result<Self> {
-        Self::begin(env, disk, options, Some(network)).await
+        Self::start_boxed(env, disk, options, Some(network)).await
     }
 
     // Boxed, because an `async fn` is compiled again in each crate that awaits it.
-    fn begin(
+    fn start_boxed(
         env: &Env,
         disk: Arc<dyn Disk>,
         options: Options,
@@ -250,7 +252,7 @@ impl RaftStore {
             requests,
             parked,
             serial_streak: AtomicU32::new(0),
-            room: Arc::new(Semaphore::new(MAX_PENDING_BYTES)),
+            pending_bytes: Arc::new(Semaphore::new(MAX_PENDING_BYTES)),
             machine: machine.clone(),
             alone,
             connected: connected.into(),
@@ -431,7 +433,7 @@ struct RaftSequencer {
     parked: Parked,
     /// The number of consecutive commands that were submitted while no other was pending.
     serial_streak: AtomicU32,
-    room: Arc<Semaphore>,
+    pending_bytes: Arc<Semaphore>,
     machine: StateMachine,
     /// Whether this is the only member, so that every acknowledged write is applied here.
     alone: Arc<AtomicBool>,
@@ -447,7 +449,7 @@ impl RaftSequencer {
     /// Returns whether commands are being submitted one at a time, including the caller's of `size`
     /// bytes.
     async fn is_serial(&self, size: u32) -> bool {
-        if self.room.available_permits() + size as usize != MAX_PENDING_BYTES
+        if self.pending_bytes.available_permits() + size as usize != MAX_PENDING_BYTES
             || !self.alone.load(Ordering::Relaxed)
         {
             self.serial_streak.store(0, Ordering::Relaxed);
@@ -498,7 +500,7 @@ impl Sequencer for RaftSequencer {
             return Err(Error::new(ErrorKind::TooLarge, "write").with_subject(subject));
         }
         let size = encoded.len().clamp(1, MAX_PENDING_BYTES) as u32;
-        let room = self.room.clone().acquire_many_owned(size).await;
+        let permit = self.pending_bytes.clone().acquire_many_owned(size).await;
         let serial = self.is_serial(size).await;
         let queue = self.requests.reserve().await.map_err(|_| closed("write"))?;
         let (reply, receiver) = oneshot::channel();
@@ -506,14 +508,14 @@ impl Sequencer for RaftSequencer {
             command,
             encoded,
             reply,
-            room: room.map_err(|_| closed("write"))?,
+            room: permit.map_err(|_| closed("write"))?,
         };
-        let left = if serial {
+        let uncommitted = if serial {
             self.parked.commit(proposal)
         } else {
             Some(proposal)
         };
-        match left {
+        match uncommitted {
             Some(proposal) => queue.send(Request::Submit(proposal)),
             None => drop(queue),
         }

@@ -119,14 +119,14 @@ pub(crate) fn run(
     let mut binding = Binding::new(namespace, time);
     let managed = scenario.compare.get("managedFields") == Some(&json!(true));
     let mode = Mode { managed, lenient };
-    let found = play(client, scenario, &mut binding, mode).err();
+    let found = replay(client, scenario, &mut binding, mode).err();
     for request in &scenario.teardown {
         let _ = send(client, request, &binding);
     }
     found
 }
 
-fn play(
+fn replay(
     client: &mut Client,
     scenario: &Scenario,
     binding: &mut Binding,
@@ -276,7 +276,7 @@ impl OpenWatch<'_> {
 
     fn finish(mut self, binding: &mut Binding, mode: Mode) -> Result<(), Diff> {
         self.settle(self.expected.len());
-        let normal = |event: &Value| {
+        let normalize = |event: &Value| {
             let mut event = canonical(event, mode.managed);
             if let (true, Some(object)) = (mode.lenient, event.get_mut("object")) {
                 *object = strip_messages(object.take());
@@ -288,7 +288,7 @@ impl OpenWatch<'_> {
             let Some(got) = self.events.get(i) else {
                 return Err(Diff::new(location, want.clone(), "(none)"));
             };
-            binding.compare(&normal(want), &normal(got), &location)?;
+            binding.compare(&normalize(want), &normalize(got), &location)?;
         }
         match self.events.get(self.expected.len()) {
             None => Ok(()),
@@ -364,8 +364,8 @@ fn target(path: &str, query: &Map<String, Value>, binding: &Binding) -> Result<S
             ));
         }
     }
-    let mark = if pairs.is_empty() { "" } else { "?" };
-    Ok(format!("{path}{mark}{}", pairs.join("&")))
+    let separator = if pairs.is_empty() { "" } else { "?" };
+    Ok(format!("{path}{separator}{}", pairs.join("&")))
 }
 
 /// Percent-encodes `s` as in a form, with `+` for a space.

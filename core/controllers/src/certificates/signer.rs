@@ -47,14 +47,14 @@ impl ControlLoop for CsrSigner {
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let signers = [CLIENT, NODE_CLIENT, NODE_SERVING];
-        let ready = |r: &CertificateSigningRequest| {
+        let is_signable = |r: &CertificateSigningRequest| {
             has_condition(r, "Approved")
                 && !has_condition(r, "Denied")
                 && !has_condition(r, "Failed")
                 && !is_issued(r)
                 && signers.contains(&r.spec.signer_name.as_str())
         };
-        let Some(request) = self.requests.get(key).filter(|r| ready(r)) else {
+        let Some(request) = self.requests.get(key).filter(|r| is_signable(r)) else {
             return Ok(Next::Done);
         };
         let signed = self.sign(cx, &request);

@@ -87,22 +87,24 @@ impl ControlLoop for EndpointSliceController {
             families.contains(&s.address_type.as_str())
                 && controller_of(&**s).is_none_or(|o| Some(&o.uid) == service.metadata.uid.as_ref())
         });
-        let mut out = vec![];
-        for wanted in &families {
+        let mut changes_by_family = vec![];
+        for address_type in &families {
             let old: Vec<_> = existing
                 .iter()
-                .filter(|s| s.address_type == *wanted)
+                .filter(|s| s.address_type == *address_type)
                 .cloned()
                 .collect();
-            out.push(pack(
-                &slice_template(&service, wanted),
-                group(&service, &placed, wanted),
+            changes_by_family.push(pack(
+                &slice_template(&service, address_type),
+                group(&service, &placed, address_type),
                 &old,
                 MAX_ENDPOINTS_PER_SLICE,
             ));
         }
-        let updated = out.iter().any(|changes| !changes.update.is_empty());
-        for changes in out {
+        let updated = changes_by_family
+            .iter()
+            .any(|changes| !changes.update.is_empty());
+        for changes in changes_by_family {
             self.slices.write(key, &*service, changes).await?;
         }
         self.slices.delete(key, other).await?;
@@ -124,8 +126,8 @@ impl ControlLoop for EndpointSliceController {
 
 fn slice_template(service: &Service, family: &str) -> EndpointSlice {
     let reserved = [super::SERVICE, super::MANAGED_BY, super::HEADLESS];
-    let own = service.metadata.labels.iter().flatten();
-    let mut labels: BTreeMap<_, _> = own
+    let inherited = service.metadata.labels.iter().flatten();
+    let mut labels: BTreeMap<_, _> = inherited
         .filter(|(k, _)| !reserved.contains(&k.as_str()))
         .map(|(k, v)| (k.clone(), v.clone()))
         .collect();
@@ -149,12 +151,12 @@ fn slice_template(service: &Service, family: &str) -> EndpointSlice {
 }
 
 /// Returns the endpoints of one IP family, grouped by their resolved ports.
-fn group(service: &Service, pods: &[(&Arc<Pod>, Option<String>)], wanted: &str) -> Groups {
+fn group(service: &Service, pods: &[(&Arc<Pod>, Option<String>)], address_type: &str) -> Groups {
     let mut groups = Groups::new();
     for (pod, zone) in pods {
-        let own = addresses(pod).filter(|a| family(*a) == wanted);
-        let own: Vec<String> = own.map(|a| a.to_string()).collect();
-        if own.is_empty() {
+        let pod_ips = addresses(pod).filter(|a| family(*a) == address_type);
+        let pod_ips: Vec<String> = pod_ips.map(|a| a.to_string()).collect();
+        if pod_ips.is_empty() {
             continue;
         }
         let all = service
@@ -177,7 +179,7 @@ fn group(service: &Service, pods: &[(&Arc<Pod>, Option<String>)], wanted: &str) 
             ports,
             endpoints: BTreeMap::new(),
         });
-        let endpoint = endpoint(service, pod, zone.clone(), own);
+        let endpoint = endpoint(service, pod, zone.clone(), pod_ips);
         group
             .endpoints
             .insert(super::packing::identity(&endpoint), endpoint);
@@ -234,7 +236,7 @@ mod tests {
     use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::core::v1::ServiceSpec;
 
-    fn at(name: &str, ip: &str, ready: bool) -> Arc<Pod> {
+    fn pod_with_ip(name: &str, ip: &str, ready: bool) -> Arc<Pod> {
         let mut p = pod(name, "n", ready.then_some(1));
         p.status.as_mut().unwrap().pod_ip = Some(ip.into());
         Arc::new(p)
@@ -242,13 +244,13 @@ mod tests {
 
     #[test]
     fn endpoint_conditions_reflect_readiness_and_termination() {
-        let mut terminating = (*at("c", "10.0.0.3", true)).clone();
+        let mut terminating = (*pod_with_ip("c", "10.0.0.3", true)).clone();
         terminating.metadata.deletion_timestamp = Some(
             k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(crate::time::at(3)),
         );
         let pods = [
-            at("a", "10.0.0.1", true),
-            at("b", "10.0.0.2", false),
+            pod_with_ip("a", "10.0.0.1", true),
+            pod_with_ip("b", "10.0.0.2", false),
             Arc::new(terminating),
         ];
         let pods: Vec<_> = pods.iter().map(|p| (p, None)).collect();

@@ -1,4 +1,5 @@
-//! What a container has of the node by default, and with the settings that Pod Security rejects.
+//! Tests of a container's access to the node, by default and with settings that Pod Security
+//! rejects.
 
 use super::{
     TestNode,

@@ -74,18 +74,18 @@ fn ranges(policy: &Policy, abi: Abi) -> Result<Vec<(u32, Code)>, String> {
             by_number.entry(number).or_default().push(rule);
         }
     }
-    let only = |action: Action| vec![statement(BPF_RET, action.0)];
+    let returning = |action: Action| vec![statement(BPF_RET, action.0)];
     let mut bodies = BTreeMap::new();
     for number in bypasses(policy, abi) {
-        bodies.insert(number, only(Action::ENOSYS));
+        bodies.insert(number, returning(Action::ENOSYS));
     }
     for (number, rules) in by_number {
         bodies.insert(number, body(rules, policy.default, abi)?);
     }
     let newest = bodies.keys().copied().rfind(|n| *n < ARM_PRIVATE);
     let unnamed = |number| match policy.default.denies() && newest.is_some_and(|n| number > n) {
-        true => only(Action::ENOSYS),
-        false => only(policy.default),
+        true => returning(Action::ENOSYS),
+        false => returning(policy.default),
     };
     let mut ranges: Vec<(u32, Code)> = Vec::new();
     let mut extend_to = |last, body| match ranges.last_mut() {
@@ -101,7 +101,7 @@ fn ranges(policy: &Policy, abi: Abi) -> Result<Vec<(u32, Code)>, String> {
         next = number + 1;
     }
     extend_to(X32_BIT - 1, unnamed(next));
-    extend_to(u32::MAX, only(Action::ENOSYS));
+    extend_to(u32::MAX, returning(Action::ENOSYS));
     Ok(ranges)
 }
 
