@@ -50,8 +50,8 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     fn get(&self, key: &K) -> Option<Arc<T>>;
     /// Returns all objects, sorted by key.
     fn list(&self) -> Vec<Arc<T>>;
-    /// Returns the objects that `index` maps to `value`, sorted by key. An unknown index yields
-    /// none.
+    /// Returns the objects that `index` maps to `value`, sorted by key. An unknown index is a
+    /// mistake of the caller: [`MemoryCache`] logs it at `error` and yields none.
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>>;
     /// Streams the current objects, then [`Delta::Synced`], then every change. A slow subscriber
     /// blocks no writer and misses no key.
@@ -85,6 +85,8 @@ pub struct MemoryCache<K, T> {
 struct State<K, T> {
     objects: BTreeMap<K, Arc<T>>,
     indexes: BTreeMap<&'static str, (IndexFn<T>, BTreeMap<String, BTreeSet<K>>)>,
+    /// Whether an unknown index has been logged. Later ones are not, to bound the log.
+    logged_unknown_index: bool,
     all_subscribers: Vec<Weak<Subscriber<K, T>>>,
     index_subscribers: BTreeMap<(&'static str, String), Vec<Weak<Subscriber<K, T>>>>,
     synced: bool,
@@ -118,6 +120,7 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
         let state = State {
             objects: BTreeMap::new(),
             indexes: BTreeMap::new(),
+            logged_unknown_index: false,
             all_subscribers: vec![],
             index_subscribers: BTreeMap::new(),
             synced: false,
@@ -153,6 +156,16 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
             state.indexes.insert(name, (Arc::new(values), indexed));
         }
         self
+    }
+
+    /// Returns whether the cache has the index `name`.
+    pub fn has_index(&self, name: &str) -> bool {
+        lock(&self.state).indexes.contains_key(name)
+    }
+
+    /// Returns whether the initial sync is complete.
+    pub fn is_synced(&self) -> bool {
+        lock(&self.state).synced
     }
 
     /// Inserts or replaces an object.
@@ -313,6 +326,7 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
                 .map(|(k, o)| (k.clone(), o.clone()))
                 .collect(),
             Some((index, value)) => state
+                .check_index(index)
                 .indexed(index, value)
                 .map(|(k, o)| (k.clone(), o.clone()))
                 .collect(),
@@ -357,6 +371,15 @@ impl<K: Key, T> State<K, T> {
             .collect()
     }
 
+    fn check_index(&mut self, index: &str) -> &Self {
+        if !self.indexes.contains_key(index) && !self.logged_unknown_index {
+            self.logged_unknown_index = true;
+            let (objects, known) = (std::any::type_name::<T>(), self.indexes.keys());
+            tracing::error!("the cache of {objects} has no index {index:?}, only {known:?}");
+        }
+        self
+    }
+
     fn indexed(&self, index: &str, value: &str) -> impl Iterator<Item = (&K, &Arc<T>)> {
         let keys = self
             .indexes
@@ -379,6 +402,7 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for MemoryCache<K, T> {
 
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>> {
         lock(&self.state)
+            .check_index(index)
             .indexed(index, value)
             .map(|(_, o)| o.clone())
             .collect()

@@ -63,6 +63,7 @@ pub trait Elector: Debug + Send + Sync {
 ///
 /// # Guarantees
 /// A term is released only after its loops have stopped or were aborted at the shutdown deadline.
+/// Dropping the future aborts the loops and ends the term, whose lease then expires.
 pub async fn lead(
     env: Env,
     elector: impl Elector,
@@ -81,6 +82,7 @@ pub async fn lead(
             transitions = term.transitions,
             "leading"
         );
+        let _ends_term = CancelOnDrop(term.lost.clone());
         let stop = cancel.child();
         let (lost, stop_when_lost) = (term.lost.clone(), stop.clone());
         let guard = env.spawn("lost leadership", async move {
@@ -96,4 +98,13 @@ pub async fn lead(
         }
     }
     report
+}
+
+/// A guard that stops an elector from renewing a term whose loops no longer run.
+struct CancelOnDrop(Cancel);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
 }

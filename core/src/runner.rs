@@ -179,7 +179,7 @@ impl Runner {
     pub fn add<L: ControlLoop>(&mut self, control: L, options: Options) -> &mut Self {
         let name = control.name();
         let start: StartFn = Box::new(move |env, cancel, instrumentation| {
-            Box::pin(run(control, options, env, cancel, instrumentation))
+            Box::pin(supervise(control, options, env, cancel, instrumentation))
         });
         self.loops.push((name, start));
         self
@@ -365,6 +365,32 @@ struct Completion {
     end: Requeue,
     outcome: ReconcileOutcome,
     took: Duration,
+}
+
+/// Runs a loop. A panic outside `reconcile`, such as in a source's mapping, ends the loop, so it
+/// fails a health check until shutdown.
+async fn supervise<L: ControlLoop>(
+    control: L,
+    options: Options,
+    env: Env,
+    cancel: Cancel,
+    instrumentation: Instrumentation,
+) {
+    let name = control.name();
+    let running = run(
+        control,
+        options,
+        env.clone(),
+        cancel.clone(),
+        instrumentation,
+    );
+    if let Err(panic) = AssertUnwindSafe(running).catch_unwind().await {
+        let check = env.check("control-loop", name, Impact::Unhealthy);
+        let check = check.with_grace(Duration::ZERO);
+        let message = panic_message(&*panic);
+        check.failed(format_args!("stopped by a panic: {message}"));
+        cancel.cancelled().await;
+    }
 }
 
 async fn run<L: ControlLoop>(
@@ -706,6 +732,35 @@ mod tests {
         s.commands.remove(&"k".to_owned());
         s.env.sleep(Duration::from_secs(30)).await;
         assert_eq!(health.failure(CHECK_NAME), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn panic_in_a_source_fails_healthz() {
+        struct BadSource(MemoryCache<u8, u8>);
+        #[async_trait]
+        impl ControlLoop for BadSource {
+            type Key = u8;
+            type Error = TestError;
+            fn name(&self) -> &'static str {
+                "bad"
+            }
+            fn sources(&self, s: &mut Sources<u8>) {
+                self.0.put(1, 1);
+                s.watch(&self.0, |_| panic!("injected failure"));
+            }
+            async fn reconcile(&self, _: &Ctx, _: &u8) -> Result<Next, TestError> {
+                Ok(Next::Done)
+            }
+        }
+        let env = Env::simulated(1);
+        let mut runner = Runner::new(env.clone());
+        runner.add(BadSource(MemoryCache::synced()), Options::default());
+        env.spawn("runner", runner.run(Cancel::new())).detach();
+        env.sleep(Duration::from_secs(1)).await;
+        let failure = env.health().failure("control-loop");
+        let expected = "bad: stopped by a panic: injected failure";
+        assert_eq!(failure.as_deref(), Some(expected));
+        assert_eq!(env.health().respond("/healthz", "", false).unwrap().0, 500);
     }
 
     #[tokio::test(start_paused = true)]
