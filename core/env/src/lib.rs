@@ -54,7 +54,7 @@ pub use disk::{Disk, DiskFile, DiskLock, MemoryDisk, RealDisk, replace_file};
 pub use error::error_chain;
 pub use hash::{HashMap, HashSet};
 pub use health::{Check, CheckMetrics, Health, Impact};
-pub use panics::first_panic;
+pub use panics::{first_panic, observe_panics};
 pub use rng::Rng;
 pub use tasks::{Elapsed, Env, Task, TaskError};
 

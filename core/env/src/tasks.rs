@@ -91,11 +91,13 @@ impl Env {
     ///
     /// Wall-clock time starts at 2026-01-01T00:00:00Z.
     pub fn simulated(seed: u64) -> Self {
-        Self::with(
-            Arc::new(VirtualClock::new(WallTime(1_767_225_600_000_000_000))),
-            seed,
-            true,
-        )
+        Self::simulated_at(seed, WallTime(1_767_225_600_000_000_000))
+    }
+
+    /// Creates an environment as [`simulated`](Self::simulated) does, whose wall-clock time starts
+    /// at `start`.
+    pub fn simulated_at(seed: u64, start: WallTime) -> Self {
+        Self::with(Arc::new(VirtualClock::new(start)), seed, true)
     }
 
     fn with(clock: Arc<dyn Clock>, seed: u64, simulated: bool) -> Self {

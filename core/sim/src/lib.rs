@@ -17,18 +17,31 @@
 //! assert_ne!(dice(1), dice(2));
 //! ```
 //!
+//! A run fails if any task panics, if it does not end, and if its clock stands still.
+//! [`Simulation`] sets these limits, and returns the [`Failure`] instead of panicking.
+//!
 //! # Caveats
+//! Only tokio's clock and `Env` follow virtual time. `SystemTime::now` and `Timestamp::now` do not:
+//! see [`Simulation::with_start_time`].
+//!
+//! `tokio::select!` without `biased` is seeded only in a build with `--cfg tokio_unstable`, and
+//! `futures::select!` never.
+//!
 //! The random hasher of std's `HashMap` is not seeded. Lints keep it out of Luthier's crates, but
 //! third-party code may use it. To reproduce a history byte for byte with such code, run it in a
 //! process that replaces the C library's `getrandom`.
 
 mod compat;
 mod digest;
+mod failure;
+mod monitor;
 mod network;
 mod simulation;
+mod watchdog;
 
 #[allow(deprecated)]
 pub use compat::World;
 pub use digest::digest;
-pub use network::{Link, Network};
-pub use simulation::{Sim, run, run_reporting_panics};
+pub use failure::{Failure, FailureKind};
+pub use network::{Link, LinkError, Network};
+pub use simulation::{Sim, Simulation, run, run_reporting_panics};

@@ -1,8 +1,21 @@
 //! The entry points that run a simulation.
 
-use crate::Network;
-use luthier_env::{Env, first_panic};
-use std::panic::resume_unwind;
+use crate::{Failure, FailureKind, Network, monitor::Monitor, watchdog::Watchdog};
+use luthier_env::{Env, WallTime, first_panic, observe_panics};
+use std::{
+    future::poll_fn,
+    io::Write,
+    panic::resume_unwind,
+    sync::{Arc, mpsc},
+    task::Poll,
+    thread,
+    time::{Duration, SystemTime},
+};
+
+/// The futures of a whole cluster are large in a debug build.
+const STACK_BYTES: usize = 16 << 20;
+/// The time that a stalled simulation gets to end before its thread is abandoned.
+const ABANDON_GRACE: Duration = Duration::from_secs(1);
 
 /// The environment and network of a running simulation.
 #[derive(Clone, Debug)]
@@ -16,49 +29,305 @@ pub struct Sim {
 
 /// Runs `history` in a new simulation on a fresh thread, and returns its result.
 ///
+/// It has the default limits of a [`Simulation`]. The first call extends the process-wide panic
+/// hook.
+///
 /// # Panics
-/// If `history` panics, prints the seed and resumes the panic.
+/// Prints the seed and panics if `history` or any task panics, if `history` does not end, or if the
+/// clock stands still. A thread that never yields again cannot be left behind while it borrows from
+/// the caller, so then the process is aborted. [`Simulation::run`] only panics.
+#[track_caller]
 pub fn run<T: Send>(seed: u64, history: impl AsyncFnOnce(Sim) -> T + Send) -> T {
-    on_new_thread(seed, move || simulate(seed, history))
+    let simulation = Simulation::new(seed);
+    simulation.run_borrowing(|monitor| simulation.simulate(monitor, warning(history)))
 }
 
-/// Runs `history` as [`run`] does, and also returns the message of the first panic of any task.
-///
-/// The runtime catches task panics, which would otherwise look like injected crashes. The first
-/// call extends the process-wide panic hook.
+/// Runs `history` as [`run`] does, but goes on after a task panics, and returns the message of the
+/// first such panic.
 ///
 /// # Panics
-/// Panics if `history` itself panics.
+/// Panics if `history` itself panics, does not end, or stops the clock.
+#[track_caller]
 pub fn run_reporting_panics<T: Send>(
     seed: u64,
     history: impl AsyncFnOnce(Sim) -> T + Send,
 ) -> (T, Option<String>) {
-    on_new_thread(seed, move || first_panic(|| simulate(seed, history)))
-}
-
-fn simulate<T>(seed: u64, history: impl AsyncFnOnce(Sim) -> T) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build();
-    runtime
-        .expect("building a runtime without I/O should not fail")
-        .block_on(async {
-            let env = Env::simulated(seed);
-            let network = Network::new(env.node("network", None));
-            let result = history(Sim {
-                env: env.clone(),
-                network,
-            })
-            .await;
-            env.kill();
-            result
-        })
-}
-
-fn on_new_thread<T: Send>(seed: u64, work: impl FnOnce() -> T + Send) -> T {
-    std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| {
-        eprintln!("simulation failed with seed {seed}");
-        resume_unwind(panic)
+    let simulation = Simulation::new(seed).with_ignored_panic("");
+    simulation.run_borrowing(|monitor| {
+        let (result, panic) = first_panic(|| simulation.simulate(monitor, warning(history)));
+        Ok((result?, panic))
     })
 }
+
+/// A simulation with its limits.
+///
+/// It fails if any task panics, at its time limit, if its clock stands still, and if it changes a
+/// link of a node that no traffic uses.
+///
+/// ```
+/// use luthier_sim::{FailureKind, Simulation};
+/// use std::{future::pending, time::Duration};
+///
+/// let simulation = Simulation::new(7).with_time_limit(Duration::from_secs(60));
+/// let failure = simulation.try_run(async |_| pending::<()>().await).unwrap_err();
+/// assert_eq!((failure.kind(), failure.seed()), (FailureKind::TimeLimit, 7));
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "nothing runs before run()"]
+pub struct Simulation {
+    seed: u64,
+    time_limit: Option<Duration>,
+    stall_limit: Option<Duration>,
+    start_time: Option<SystemTime>,
+    real_io: bool,
+    ignored_panics: Vec<String>,
+}
+
+impl Simulation {
+    /// Creates a simulation whose history `seed` determines.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            seed,
+            time_limit: None,
+            stall_limit: None,
+            start_time: None,
+            real_io: false,
+            ignored_panics: vec![],
+        }
+    }
+
+    /// Fails the run after `limit` of virtual time. By default it fails once it has taken both a
+    /// day and 100,000 steps of the clock, so one long sleep is allowed.
+    pub fn with_time_limit(mut self, limit: Duration) -> Self {
+        self.time_limit = Some(limit);
+        self
+    }
+
+    /// Fails the run if its thread works or blocks for `limit` at one instant of virtual time.
+    ///
+    /// On Linux, time spent waiting for a processor does not count. The default is 20 s, plus 20 ms
+    /// for each task, and at most 10 minutes.
+    pub fn with_stall_limit(mut self, limit: Duration) -> Self {
+        self.stall_limit = Some(limit);
+        self
+    }
+
+    /// Sets the wall-clock time at the start. The default is 2026-01-01T00:00:00Z.
+    ///
+    /// Pass `SystemTime::now()` for code that compares timestamps with the system clock. That clock
+    /// does not follow virtual time, so the two agree only at the start.
+    pub fn with_start_time(mut self, start: SystemTime) -> Self {
+        self.start_time = Some(start);
+        self
+    }
+
+    /// Enables tokio's I/O driver, without which a socket or a signal handler fails the run.
+    ///
+    /// The clock does not wait for I/O, so a timeout around it expires early, and the seed does not
+    /// determine its outcome.
+    pub fn with_real_io(mut self) -> Self {
+        self.real_io = true;
+        self
+    }
+
+    /// Lets tasks panic with a message that contains `text`. Calls add up.
+    pub fn with_ignored_panic(mut self, text: impl Into<String>) -> Self {
+        self.ignored_panics.push(text.into());
+        self
+    }
+
+    /// Runs `history` on a fresh thread, and returns its result.
+    ///
+    /// # Panics
+    /// Panics with the [`Failure`] that [`try_run`](Self::try_run) would return.
+    #[track_caller]
+    pub fn run<T: Send + 'static>(self, history: impl AsyncFnOnce(Sim) -> T + Send + 'static) -> T {
+        match self.try_run(history) {
+            Ok(result) => result,
+            Err(failure) => panic!("{failure}"),
+        }
+    }
+
+    /// Runs `history` on a fresh thread, and returns its result. The first call extends the
+    /// process-wide panic hook.
+    ///
+    /// # Errors
+    /// Returns the first failure. If a task never yields, its thread is left running.
+    pub fn try_run<T: Send + 'static>(
+        self,
+        history: impl AsyncFnOnce(Sim) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let monitor = Arc::new(Monitor::new(self.seed));
+        let (running, ended) = mpsc::channel();
+        let mut watchdog = Watchdog::new(&monitor, ended, self.stall_limit);
+        let inside = monitor.clone();
+        let thread = new_thread().spawn(move || {
+            let _running = running;
+            self.simulate(&inside, async |sim: Sim| {
+                let network = sim.network.clone();
+                let result = history(sim).await;
+                if let Some(message) = unused_node(&network) {
+                    inside.fail(FailureKind::UnusedNode, message);
+                }
+                result
+            })
+        });
+        let thread = thread.expect("the system should start a thread");
+        if let Some(failure) = watchdog.watch()
+            && !watchdog.ends_within(ABANDON_GRACE)
+        {
+            return Err(failure);
+        }
+        let result = thread.join();
+        let result = result.unwrap_or_else(|_| Err(monitor.fail_by_own_panic()));
+        monitor.detach();
+        result
+    }
+
+    #[track_caller]
+    fn run_borrowing<T: Send>(
+        &self,
+        work: impl FnOnce(&Arc<Monitor>) -> Result<T, Failure> + Send,
+    ) -> T {
+        let monitor = Arc::new(Monitor::new(self.seed));
+        let (running, ended) = mpsc::channel();
+        let mut watchdog = Watchdog::new(&monitor, ended, self.stall_limit);
+        let result = thread::scope(|scope| {
+            let thread = new_thread().spawn_scoped(scope, || {
+                let _running = running;
+                work(&monitor)
+            });
+            let thread = thread.expect("the system should start a thread");
+            if let Some(failure) = watchdog.watch()
+                && !watchdog.ends_within(watchdog.limit())
+            {
+                // Not `eprintln`, whose output the test harness holds back until the test ends.
+                let _ = writeln!(std::io::stderr(), "{failure}");
+                std::process::abort();
+            }
+            thread.join()
+        });
+        let result = result.map_err(|panic| (monitor.fail_by_own_panic(), panic));
+        monitor.detach();
+        match result {
+            Ok(Ok(result)) => result,
+            Ok(Err(failure)) => panic!("{failure}"),
+            Err((failure, panic)) => {
+                eprintln!("{failure}");
+                resume_unwind(panic)
+            }
+        }
+    }
+
+    /// Runs `history` on this thread, which must be a fresh one.
+    fn simulate<T>(
+        &self,
+        monitor: &Arc<Monitor>,
+        history: impl AsyncFnOnce(Sim) -> T,
+    ) -> Result<T, Failure> {
+        // The retry delays of kube-runtime come from this thread's generator.
+        fastrand::seed(self.seed);
+        let result = self.runtime(monitor).block_on(async {
+            monitor.attach();
+            let env = self.env();
+            let network = Network::new(env.node("network", None));
+            let mut deadline = self.time_limit.map(|limit| (limit, env.sleep(limit)));
+            let mut history = Box::pin(history(Sim {
+                env: env.clone(),
+                network,
+            }));
+            let result = poll_fn(|cx| {
+                monitor.notify(cx.waker());
+                if let Some(failure) = monitor.failure() {
+                    return Poll::Ready(Err(failure));
+                }
+                if let Poll::Ready(result) = history.as_mut().poll(cx) {
+                    return Poll::Ready(Ok(result));
+                }
+                let Some((limit, timer)) = &mut deadline else {
+                    return Poll::Pending;
+                };
+                timer.as_mut().poll(cx).map(|()| {
+                    let message = format!(
+                        "the test did not end within {limit:?} of virtual time. If it needs \
+                         longer, raise `with_time_limit`"
+                    );
+                    Err(monitor.fail(FailureKind::TimeLimit, message))
+                })
+            })
+            .await;
+            drop(history);
+            env.kill();
+            result
+        });
+        // A task may also panic while it is dropped.
+        monitor.failure().map_or(result, Err)
+    }
+
+    fn env(&self) -> Env {
+        let Some(start) = self.start_time else {
+            return Env::simulated(self.seed);
+        };
+        let nanos = (start.duration_since(SystemTime::UNIX_EPOCH).ok())
+            .and_then(|since| i64::try_from(since.as_nanos()).ok())
+            .expect("the start time should lie between the years 1970 and 2262");
+        Env::simulated_at(self.seed, WallTime(nanos.unsigned_abs()))
+    }
+
+    /// Builds the runtime, and observes the panics of this thread and of its blocking pool.
+    #[allow(unexpected_cfgs, reason = "tokio's users set tokio_unstable")]
+    fn runtime(&self, monitor: &Arc<Monitor>) -> tokio::runtime::Runtime {
+        let shared = (monitor.clone(), self.ignored_panics.clone());
+        let observe = move || {
+            let (monitor, ignored) = shared.clone();
+            observe_panics(move |info| {
+                monitor.record_panic(info, |message| ignored.iter().any(|t| message.contains(t)));
+            });
+        };
+        observe();
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_time().start_paused(true);
+        builder.on_thread_start(observe);
+        if self.real_io {
+            builder.enable_all();
+        }
+        if self.time_limit.is_none() {
+            // A timer would make the clock jump to it while the history waits for another thread.
+            let monitor = monitor.clone();
+            builder.on_thread_unpark(move || monitor.count_step());
+        }
+        #[cfg(tokio_unstable)]
+        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(
+            &self.seed.to_le_bytes(),
+        ));
+        builder.build().expect("the system should start a runtime")
+    }
+}
+
+fn new_thread() -> thread::Builder {
+    let builder = thread::Builder::new().name("simulation".to_owned());
+    builder.stack_size(STACK_BYTES)
+}
+
+/// Extends `history` to print a warning about a network fault that had no effect.
+fn warning<T>(history: impl AsyncFnOnce(Sim) -> T) -> impl AsyncFnOnce(Sim) -> T {
+    async move |sim: Sim| {
+        let network = sim.network.clone();
+        let result = history(sim).await;
+        if let Some(message) = unused_node(&network) {
+            eprintln!("warning: {message}");
+        }
+        result
+    }
+}
+
+fn unused_node(network: &Network) -> Option<String> {
+    let unused = network.unused_nodes();
+    let name = unused.first()?;
+    Some(format!(
+        "a link of node {name:?} was changed, but no traffic uses that node"
+    ))
+}
+
+#[cfg(test)]
+mod tests;
