@@ -97,6 +97,12 @@ impl Default for Framework {
 impl Framework {
     /// Appends a filter plugin. Filters run in the order in which they were added.
     pub fn filter(mut self, plugin: impl FilterPlugin + 'static) -> Self {
+        if let Some(cache) = &mut self.equivalence_cache {
+            cache.by_annotations |= plugin.reads_annotations() && plugin.scope() != Scope::Cluster;
+        }
+        if let Some(cache) = &mut self.candidate_cache {
+            cache.by_annotations |= plugin.reads_annotations();
+        }
         let plugin = self.activity.trace(plugin.name(), plugin);
         self.filters.push(Box::new(plugin));
         self
@@ -104,6 +110,9 @@ impl Framework {
 
     /// Adds a score plugin whose scores are multiplied by `weight`.
     pub fn score(mut self, plugin: impl ScorePlugin + 'static, weight: i64) -> Self {
+        if let Some(cache) = &mut self.equivalence_cache {
+            cache.by_annotations |= plugin.reads_annotations() && CacheEntry::covers(&plugin);
+        }
         let plugin = self.activity.trace(plugin.name(), plugin);
         self.scores.push((Box::new(plugin), weight));
         self

@@ -3,8 +3,8 @@
 use crate::{PodInfo, Requirement};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// A string interner that lets pods share equal namespaces, labels, images, selectors, tolerations
-/// and node names.
+/// A string interner that lets pods share equal namespaces, labels, annotations, images, selectors,
+/// tolerations and node names.
 ///
 /// Every decoded pod has its own copies of these strings. Pass the pods that stay in a
 /// [`Snapshot`](crate::Snapshot) through one `Interner`. Unused strings are dropped whenever the
@@ -39,6 +39,7 @@ impl Interner {
         self.intern(&mut pod.node_name);
         self.intern(&mut pod.images);
         self.intern(pod.labels.strings_mut());
+        self.intern(pod.annotations.strings_mut());
         self.requirements(&mut pod.peers.requirements);
         for toleration in &mut pod.tolerations {
             self.intern([&mut toleration.key, &mut toleration.value]);

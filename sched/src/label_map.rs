@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-/// The labels of a node, pod or namespace.
+/// The labels or annotations of a node, pod or namespace.
 ///
 /// Most objects have few labels and a cluster may have a million pods, so the labels are stored in
 /// a sorted vector without spare capacity.

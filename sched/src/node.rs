@@ -36,6 +36,8 @@ pub struct NodeInfo {
     pub name: Arc<str>,
     /// The labels that selectors match.
     pub labels: LabelMap,
+    /// The annotations, for custom plugins. No built-in plugin reads them.
+    pub annotations: LabelMap,
     /// The taints, which repel pods that do not tolerate them.
     pub taints: Vec<Taint>,
     /// Whether the node is cordoned and accepts no new pods.
@@ -69,6 +71,12 @@ impl NodeInfo {
     /// Adds a label.
     pub fn with_label(mut self, key: impl Into<Arc<str>>, value: impl Into<Arc<str>>) -> Self {
         self.labels.insert(key, value);
+        self
+    }
+
+    /// Adds an annotation.
+    pub fn with_annotation(mut self, key: impl Into<Arc<str>>, value: impl Into<Arc<str>>) -> Self {
+        self.annotations.insert(key, value);
         self
     }
 

@@ -33,6 +33,8 @@ pub struct PodInfo {
     pub name: Arc<str>,
     /// The labels that other pods' affinity terms and spread constraints match.
     pub labels: LabelMap,
+    /// The annotations, for custom plugins. No built-in plugin reads them.
+    pub annotations: LabelMap,
     /// The priority. Pods with a higher value are scheduled first.
     pub priority: i32,
     /// The resource requests.
@@ -126,6 +128,12 @@ impl PodInfo {
     /// Adds a label.
     pub fn with_label(mut self, key: impl Into<Arc<str>>, value: impl Into<Arc<str>>) -> Self {
         self.labels.insert(key, value);
+        self
+    }
+
+    /// Adds an annotation.
+    pub fn with_annotation(mut self, key: impl Into<Arc<str>>, value: impl Into<Arc<str>>) -> Self {
+        self.annotations.insert(key, value);
         self
     }
 
@@ -233,7 +241,8 @@ impl PodInfo {
     }
 
     /// Returns whether both pods have the same requirements of a single node, and so can share
-    /// cached results. Their identities and their rules about other pods are ignored.
+    /// cached results. Their identities, labels, annotations and rules about other pods are
+    /// ignored.
     pub fn is_equivalent_to(&self, other: &Self) -> bool {
         self.requests == other.requests
             && self.floor == other.floor

@@ -1,9 +1,16 @@
 use crate::requests::resources;
-use k8s_openapi::api::core::v1::{Node, Taint as ApiTaint};
+use k8s_openapi::{
+    api::core::v1::{Node, Taint as ApiTaint},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
 use luthier_kube::ParsedQuantity;
-use luthier_sched::{NodeInfo, Taint, TaintEffect};
+use luthier_sched::{LabelMap, NodeInfo, Taint, TaintEffect};
 
-/// Converts a Node to the scheduler's [`NodeInfo`].
+/// The annotation in which `kubectl apply` keeps a copy of the whole object.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// Converts a Node to the scheduler's [`NodeInfo`]. The annotation that holds kubectl's last
+/// applied configuration is left out.
 ///
 /// # Examples
 ///
@@ -19,6 +26,7 @@ pub fn node_info(node: &Node) -> NodeInfo {
     for (key, value) in node.metadata.labels.iter().flatten() {
         info = info.with_label(&**key, &**value);
     }
+    info.annotations = annotations(&node.metadata);
     if let Some(spec) = &node.spec {
         info = info.with_unschedulable(spec.unschedulable == Some(true));
         for taint in spec.taints.iter().flatten().filter_map(taint) {
@@ -41,6 +49,13 @@ pub fn node_info(node: &Node) -> NodeInfo {
     info
 }
 
+pub(crate) fn annotations(meta: &ObjectMeta) -> LabelMap {
+    let all = meta.annotations.iter().flatten();
+    all.filter(|(key, _)| *key != LAST_APPLIED)
+        .map(|(key, value)| (&**key, &**value))
+        .collect()
+}
+
 fn taint(taint: &ApiTaint) -> Option<Taint> {
     let value = taint.value.as_deref().unwrap_or_default();
     Some(Taint::new(&*taint.key, value, effect(&taint.effect)?))
@@ -52,5 +67,23 @@ pub(crate) fn effect(name: &str) -> Option<TaintEffect> {
         "PreferNoSchedule" => Some(TaintEffect::PreferNoSchedule),
         "NoExecute" => Some(TaintEffect::NoExecute),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn pods_and_nodes_carry_annotations_except_the_last_applied_one() {
+        let object = json!({ "metadata": { "annotations": { "rack": "7", LAST_APPLIED: "{}" } } });
+        let expected = LabelMap::from([("rack", "7")]);
+        let pod = crate::pod_info(&from_value(object.clone()).unwrap());
+        assert_eq!(pod.annotations, expected);
+        assert_eq!(
+            node_info(&from_value(object).unwrap()).annotations,
+            expected
+        );
     }
 }

@@ -1,5 +1,8 @@
 use crate::{
-    affinity::with_pod_constraints, node::effect, requests::requests, storage::with_volumes,
+    affinity::with_pod_constraints,
+    node::{annotations, effect},
+    requests::requests,
+    storage::with_volumes,
 };
 use k8s_openapi::api::core::v1::{
     Container, NodeSelector as ApiNodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
@@ -13,7 +16,8 @@ use luthier_sched::{
 use std::{net::IpAddr, sync::Arc};
 
 /// Converts a Pod to the scheduler's [`PodInfo`]. The requests of a bound pod include the resources
-/// that were allocated to it during an in-place resize (KEP-1287).
+/// that were allocated to it during an in-place resize (KEP-1287). The annotation that holds
+/// kubectl's last applied configuration is left out.
 ///
 /// # Examples
 ///
@@ -35,6 +39,7 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
     for (key, value) in meta.labels.iter().flatten() {
         info = info.with_label(&**key, &**value);
     }
+    info.annotations = annotations(meta);
     let Some(spec) = &pod.spec else {
         return info;
     };

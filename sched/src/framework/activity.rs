@@ -67,6 +67,9 @@ impl<P: FilterPlugin> FilterPlugin for Traced<P> {
     fn scope(&self) -> Scope {
         self.plugin.scope()
     }
+    fn reads_annotations(&self) -> bool {
+        self.plugin.reads_annotations()
+    }
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.marker.during(|| self.plugin.prepare(pod, cluster))
     }
@@ -106,6 +109,9 @@ impl<P: ScorePlugin> ScorePlugin for Traced<P> {
     }
     fn scope(&self) -> Scope {
         self.plugin.scope()
+    }
+    fn reads_annotations(&self) -> bool {
+        self.plugin.reads_annotations()
     }
     fn stands_alone(&self) -> bool {
         self.plugin.stands_alone()

@@ -9,6 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(super) struct CandidateCache {
     entries: Lru<CachedCandidates, 8>,
     changes: Vec<Change>,
+    /// Whether a filter reads annotations, so that they distinguish classes of pods.
+    pub(super) by_annotations: bool,
 }
 
 #[derive(Debug)]
@@ -24,7 +26,9 @@ impl CandidateCache {
     /// Takes the entry for pods like `pod`, without the results that changes have invalidated.
     pub(super) fn take_refreshed(&mut self, pod: &PodInfo, cluster: &Snapshot) -> CachedCandidates {
         let same = |t: &CachedCandidates| {
-            t.template.priority == pod.priority && t.template.is_equivalent_to(pod)
+            t.template.priority == pod.priority
+                && t.template.is_equivalent_to(pod)
+                && (!self.by_annotations || t.template.annotations == pod.annotations)
         };
         let Some(mut entry) = self.entries.take(same) else {
             return CachedCandidates {

@@ -19,6 +19,8 @@ pub(super) struct EquivalenceCache {
     /// Pods seen only once. Evaluating all nodes pays off only if an equivalent pod follows.
     seen_once: Lru<Arc<PodInfo>, 24>,
     changes: Vec<Change>,
+    /// Whether a cached plugin reads annotations, so that they distinguish classes of pods.
+    pub(super) by_annotations: bool,
 }
 
 /// The results for one class of pods that do not depend on other nodes.
@@ -76,11 +78,15 @@ impl EquivalenceCache {
         cluster: &Snapshot,
         plugins: &mut Plugins<'_>,
     ) -> Option<CacheEntry> {
-        if let Some(mut cached) = self.entries.take(|k| k.template.is_equivalent_to(pod)) {
+        let same = |other: &PodInfo| {
+            other.is_equivalent_to(pod)
+                && (!self.by_annotations || other.annotations == pod.annotations)
+        };
+        if let Some(mut cached) = self.entries.take(|k| same(&k.template)) {
             if cached.update(cluster, plugins, &mut self.changes) {
                 return Some(cached);
             }
-        } else if self.seen_once.take(|p| p.is_equivalent_to(pod)).is_none() {
+        } else if self.seen_once.take(|p| same(p)).is_none() {
             self.seen_once.put(pod.clone());
             return None;
         }

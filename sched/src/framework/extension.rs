@@ -58,6 +58,12 @@ pub trait FilterPlugin: Debug + Send {
         Scope::Cluster
     }
 
+    /// Returns whether the results may depend on the [annotations](PodInfo::annotations) of the pod
+    /// that is being scheduled. If so, only pods with equal annotations share cached results.
+    fn reads_annotations(&self) -> bool {
+        true
+    }
+
     /// Runs PreFilter. Called for each pod before [`filter`](Self::filter), which may use the state
     /// computed here.
     #[doc(alias = "pre_filter")]
@@ -137,6 +143,9 @@ impl<P: FilterPlugin + ?Sized> FilterPlugin for Box<P> {
     fn scope(&self) -> Scope {
         (**self).scope()
     }
+    fn reads_annotations(&self) -> bool {
+        (**self).reads_annotations()
+    }
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         (**self).prepare(pod, cluster)
     }
@@ -198,6 +207,12 @@ pub trait ScorePlugin: Debug + Send {
         Scope::Cluster
     }
 
+    /// Returns whether the results may depend on the [annotations](PodInfo::annotations) of the pod
+    /// that is being scheduled. If so, only pods with equal annotations share cached results.
+    fn reads_annotations(&self) -> bool {
+        true
+    }
+
     /// Returns whether a node's score is independent of the other nodes, so that
     /// [`normalize`](Self::normalize) changes nothing.
     #[doc(alias = "is_absolute")]
@@ -228,6 +243,9 @@ impl<P: ScorePlugin + ?Sized> ScorePlugin for Box<P> {
     }
     fn scope(&self) -> Scope {
         (**self).scope()
+    }
+    fn reads_annotations(&self) -> bool {
+        (**self).reads_annotations()
     }
     fn stands_alone(&self) -> bool {
         (**self).stands_alone()

@@ -48,6 +48,10 @@ pub trait NodeFilter: Debug + Send {
     /// later pods.
     const SCOPE: Scope = Scope::Cluster;
 
+    /// Whether the results may depend on the pod's annotations. See
+    /// [`FilterPlugin::reads_annotations`].
+    const READS_ANNOTATIONS: bool = true;
+
     /// Returns the plugin's name.
     fn name(&self) -> &'static str;
 
@@ -92,6 +96,10 @@ impl<T: NodeFilter> FilterPlugin for PerNodeFilter<T> {
 
     fn scope(&self) -> Scope {
         T::SCOPE
+    }
+
+    fn reads_annotations(&self) -> bool {
+        T::READS_ANNOTATIONS
     }
 
     fn filter(

@@ -18,6 +18,10 @@ impl FilterPlugin for NodeDeclaredFeatures {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Node
     }

@@ -119,6 +119,10 @@ impl FilterPlugin for DynamicResources {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         if pod.device_claims.is_empty() {
             return PreFilterResult::Skip;

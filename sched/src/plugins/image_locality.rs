@@ -17,6 +17,10 @@ impl ScorePlugin for ImageLocality {
         "ImageLocality"
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Node
     }

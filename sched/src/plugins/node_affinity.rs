@@ -58,6 +58,10 @@ impl FilterPlugin for NodeAffinity {
         "NodeAffinity"
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Node
     }
@@ -132,6 +136,10 @@ impl FilterPlugin for NodeAffinity {
 impl ScorePlugin for NodeAffinity {
     fn name(&self) -> &'static str {
         "NodeAffinity"
+    }
+
+    fn reads_annotations(&self) -> bool {
+        false
     }
 
     fn scope(&self) -> Scope {

@@ -17,6 +17,10 @@ impl FilterPlugin for NodeName {
         "NodeName"
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Node
     }

@@ -23,6 +23,10 @@ impl FilterPlugin for NodePorts {
         "NodePorts"
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Load
     }

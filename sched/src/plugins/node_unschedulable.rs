@@ -33,6 +33,10 @@ impl FilterPlugin for NodeUnschedulable {
         "NodeUnschedulable"
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Node
     }

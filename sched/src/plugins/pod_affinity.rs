@@ -177,6 +177,10 @@ impl FilterPlugin for InterPodAffinity {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.sync(cluster);
         self.repelled_nodes =

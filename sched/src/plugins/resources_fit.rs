@@ -137,6 +137,10 @@ impl FilterPlugin for NodeResourcesFit {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Load
     }
@@ -302,6 +306,10 @@ fn wanted(pod: &PodInfo) -> impl Iterator<Item = (&str, i64)> {
 impl ScorePlugin for NodeResourcesFit {
     fn name(&self) -> &'static str {
         NAME
+    }
+
+    fn reads_annotations(&self) -> bool {
+        false
     }
 
     fn scope(&self) -> Scope {

@@ -44,6 +44,10 @@ impl FilterPlugin for TaintToleration {
         "TaintToleration"
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn scope(&self) -> Scope {
         Scope::Node
     }
@@ -85,6 +89,10 @@ impl FilterPlugin for TaintToleration {
 impl ScorePlugin for TaintToleration {
     fn name(&self) -> &'static str {
         "TaintToleration"
+    }
+
+    fn reads_annotations(&self) -> bool {
+        false
     }
 
     fn scope(&self) -> Scope {

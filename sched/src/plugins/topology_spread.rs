@@ -106,6 +106,10 @@ impl FilterPlugin for PodTopologySpread {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.hard.clear();
         let applicable = constraints(&self.defaults, pod, true);

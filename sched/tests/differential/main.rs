@@ -4,6 +4,7 @@
 //! [`Snapshot`] must equal a rebuilt one, and a scheduler with caches must decide like one without.
 //! `LUTHIER_SEQUENCES` sets the number of event sequences, and `LUTHIER_SEED` the first seed.
 
+mod annotations;
 mod test_cluster;
 
 use luthier_env::Rng;

@@ -340,6 +340,9 @@ impl FilterPlugin for PreFilterOnly {
     fn name(&self) -> &'static str {
         self.0.name()
     }
+    fn reads_annotations(&self) -> bool {
+        self.0.reads_annotations()
+    }
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.0.prepare(pod, cluster)
     }

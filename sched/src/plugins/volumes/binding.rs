@@ -229,6 +229,10 @@ impl FilterPlugin for VolumeBinding {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         if !pod.volumes.iter().any(|v| v.claim().is_some()) {
             return PreFilterResult::Skip;

@@ -103,6 +103,10 @@ impl FilterPlugin for NodeVolumeLimits {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> PreFilterResult {
         match pod.volumes.iter().any(|v| v.claim().is_some()) {
             true => PreFilterResult::Filter,

@@ -46,6 +46,10 @@ impl FilterPlugin for VolumeRestrictions {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         for volume in &pod.volumes {
             if let PodVolume::Claim(name) = volume

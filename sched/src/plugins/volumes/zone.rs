@@ -46,6 +46,10 @@ impl FilterPlugin for VolumeZone {
         NAME
     }
 
+    fn reads_annotations(&self) -> bool {
+        false
+    }
+
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.topologies.clear();
         let storage = cluster.storage();
