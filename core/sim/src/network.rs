@@ -1,18 +1,18 @@
 //! A simulated network with latency, loss and partitions.
 
-use futures::TryStreamExt;
-use http::Request;
-use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
-use kube::{Client, client::Body};
+use futures::{Stream, StreamExt, stream};
 use luthier_env::{Env, MonotonicTime, Rng};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 use tokio::sync::Notify;
-use tower::{BoxError, service_fn};
+
+#[cfg(feature = "kube")]
+mod client;
+mod store;
 
 /// Time after which a message that is blocked by a partition fails.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,28 +42,73 @@ impl Default for Link {
     }
 }
 
+/// The failure of a message on a [`Link`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkError {
+    timed_out: bool,
+    delivered: bool,
+}
+
+impl LinkError {
+    /// Returns whether the request arrived and took effect, so that only the response was lost.
+    pub fn was_delivered(&self) -> bool {
+        self.delivered
+    }
+
+    fn of_response(self) -> Self {
+        Self {
+            delivered: true,
+            ..self
+        }
+    }
+}
+
+impl fmt::Display for LinkError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.timed_out {
+            true => "connection timed out",
+            false => "connection reset by peer",
+        })
+    }
+}
+
+impl std::error::Error for LinkError {}
+
 /// A simulated network with a [`Link`] in each direction between any two nodes. Clones share it.
 ///
-/// ```
-/// use kube::{Client, client::Body};
+/// A link affects only the traffic that is sent across it: with [`store`](Self::store), with
+/// `client` of the feature `kube`, or for any other protocol with [`call`](Self::call) and
+/// [`stream`](Self::stream).
 ///
+/// ```
 /// luthier_sim::run(1, async |sim| {
-///     let server = tower::service_fn(async |_: http::Request<Body>| {
-///         Ok::<_, std::convert::Infallible>(http::Response::new(Body::empty()))
-///     });
-///     let client = sim.network.client("a", "b", Client::new(server, "default"));
-///     let get = || http::Request::get("/").body(vec![]).unwrap();
+///     let ping = || sim.network.call("a", "b", async { "pong" });
 ///     sim.network.partition("a", "b");
-///     assert!(client.request_text(get()).await.is_err());
+///     assert!(ping().await.is_err());
 ///     sim.network.heal();
-///     assert!(client.request_text(get()).await.is_ok());
+///     assert_eq!(ping().await, Ok("pong"));
 /// });
 /// ```
 #[derive(Clone, Debug)]
 pub struct Network {
     env: Env,
-    links: Arc<Mutex<BTreeMap<(String, String), Link>>>,
+    state: Arc<Mutex<State>>,
     changed: Arc<Notify>,
+}
+
+/// The names of a link's sender and receiver.
+type Ends = (String, String);
+
+#[derive(Debug, Default)]
+struct State {
+    links: BTreeMap<Ends, Link>,
+    isolated: BTreeSet<String>,
+    /// The random streams that the calls on a link share.
+    rngs: BTreeMap<Ends, Arc<Mutex<Rng>>>,
+    /// The nodes whose links were ever modified.
+    modified: BTreeSet<String>,
+    /// The nodes that send or receive traffic.
+    used: BTreeSet<String>,
 }
 
 impl Network {
@@ -71,91 +116,168 @@ impl Network {
     pub fn new(env: Env) -> Self {
         Self {
             env,
-            links: Arc::default(),
+            state: Arc::default(),
             changed: Arc::default(),
         }
     }
 
     /// Modifies the link from `from` to `to`. The reverse direction is unchanged.
     pub fn set(&self, from: &str, to: &str, change: impl FnOnce(&mut Link)) {
-        change(
-            self.lock()
-                .entry((from.to_owned(), to.to_owned()))
-                .or_default(),
-        );
+        let ends = (from.to_owned(), to.to_owned());
+        {
+            let mut state = self.lock();
+            state.modified.extend([from, to].map(str::to_owned));
+            change(state.links.entry(ends).or_default());
+        }
         self.changed.notify_waiters();
     }
 
     /// Partitions two nodes from each other in both directions.
+    ///
+    /// The nodes need not exist yet. [`unused_nodes`](Self::unused_nodes) finds those that never
+    /// do.
     pub fn partition(&self, a: &str, b: &str) {
         self.set(a, b, |link| link.cut = true);
         self.set(b, a, |link| link.cut = true);
     }
 
-    /// Resets every link to [`Link::default`].
-    pub fn heal(&self) {
-        self.lock().clear();
+    /// Partitions a node from all others, including those that are added later.
+    pub fn isolate(&self, name: &str) {
+        {
+            let mut state = self.lock();
+            state.modified.insert(name.to_owned());
+            state.isolated.insert(name.to_owned());
+        }
         self.changed.notify_waiters();
     }
 
-    /// Wraps `client` so that its traffic crosses the links between node `from` and the server on
-    /// node `to`.
-    pub fn client(&self, from: &str, to: &str, client: Client) -> Client {
-        let namespace = client.default_namespace().to_owned();
-        let (outbound, inbound) = (self.route(from, to), self.route(to, from));
-        let service = service_fn(move |request: Request<Body>| {
-            let (client, mut outbound, mut inbound) =
-                (client.clone(), outbound.fork(), inbound.fork());
-            async move {
-                outbound.transmit(true).await?;
-                let response = client.send(request).await.map_err(BoxError::from)?;
-                inbound.transmit(true).await?;
-                Ok::<_, BoxError>(response.map(|body| {
-                    let frames = body.into_data_stream().map_err(BoxError::from);
-                    StreamBody::new(Box::pin(frames.and_then(move |bytes| {
-                        let mut inbound = inbound.fork();
-                        async move { inbound.transmit(false).await.map(|()| Frame::data(bytes)) }
-                    })))
-                }))
-            }
-        });
-        Client::new(service, namespace)
+    /// Reverts [`isolate`](Self::isolate). Other changes to the node's links stay.
+    pub fn rejoin(&self, name: &str) {
+        self.lock().isolated.remove(name);
+        self.changed.notify_waiters();
     }
 
+    /// Resets every link to [`Link::default`], and ends all isolation.
+    pub fn heal(&self) {
+        {
+            let mut state = self.lock();
+            state.links.clear();
+            state.isolated.clear();
+        }
+        self.changed.notify_waiters();
+    }
+
+    /// Returns the current properties of the link from `from` to `to`.
+    pub fn link(&self, from: &str, to: &str) -> Link {
+        let (state, ends) = (self.lock(), (from.to_owned(), to.to_owned()));
+        let mut link = state.links.get(&ends).cloned().unwrap_or_default();
+        link.cut |= from != to && (state.isolated.contains(from) || state.isolated.contains(to));
+        link
+    }
+
+    /// Waits for the first change of any link after this call.
+    pub fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.changed.clone().notified_owned()
+    }
+
+    /// Returns the nodes whose links were modified at any time, but which are not an end of any
+    /// client, store, call or stream.
+    ///
+    /// A fault on such a node tests nothing: its name is misspelt, or its traffic does not cross
+    /// this network.
+    pub fn unused_nodes(&self) -> Vec<String> {
+        let state = self.lock();
+        state.modified.difference(&state.used).cloned().collect()
+    }
+
+    /// Declares a node that may have no traffic, so that it is not among the
+    /// [`unused_nodes`](Self::unused_nodes).
+    pub fn add_node(&self, name: &str) {
+        self.lock().used.insert(name.to_owned());
+    }
+
+    /// Sends a request from node `from` to node `to`, runs `work` once it has arrived, and sends
+    /// the result back.
+    ///
+    /// # Errors
+    /// Fails if the request or the response is lost, or is blocked by a partition for 30 s.
+    ///
+    /// # Caveats
+    /// `work` runs in the caller's task, so it is dropped with the call.
+    pub async fn call<T>(
+        &self,
+        from: &str,
+        to: &str,
+        work: impl Future<Output = T>,
+    ) -> Result<T, LinkError> {
+        self.route(from, to).transmit(true).await?;
+        let response = work.await;
+        let inbound = self.route(to, from);
+        inbound
+            .transmit(true)
+            .await
+            .map_err(LinkError::of_response)?;
+        Ok(response)
+    }
+
+    /// Sends `items` from node `from` to node `to`, in order. As on a TCP connection, they are
+    /// delayed but never lost.
+    ///
+    /// If a partition blocks an item for 30 s, the stream yields an error and ends.
+    pub fn stream<S>(
+        &self,
+        from: &str,
+        to: &str,
+        items: S,
+    ) -> impl Stream<Item = Result<S::Item, LinkError>> + use<S>
+    where
+        S: Stream,
+    {
+        let open = (Box::pin(items), self.route(from, to));
+        stream::unfold(Some(open), |open| async move {
+            let (mut items, route) = open?;
+            let item = items.next().await?;
+            Some(match route.transmit(false).await {
+                Ok(()) => (Ok(item), Some((items, route))),
+                Err(error) => (Err(error.of_response()), None),
+            })
+        })
+    }
+
+    /// Returns a route that continues the link's shared random stream.
     fn route(&self, from: &str, to: &str) -> Route {
-        let ends = (from.to_owned(), to.to_owned());
+        let mut route = self.new_route(from, to);
+        let mut state = self.lock();
+        let shared = state.rngs.entry(route.ends.clone()).or_insert(route.rng);
+        route.rng = shared.clone();
+        route
+    }
+
+    /// Returns a route with a random stream of its own.
+    fn new_route(&self, from: &str, to: &str) -> Route {
+        self.add_node(from);
+        self.add_node(to);
         Route {
             network: self.clone(),
             rng: Arc::new(Mutex::new(self.env.rng(&format!("{from} -> {to}")))),
-            ends,
+            ends: (from.to_owned(), to.to_owned()),
         }
     }
 
-    fn link(&self, ends: &(String, String)) -> Link {
-        self.lock().get(ends).cloned().unwrap_or_default()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), Link>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// One direction of a connection, with its own random stream.
+/// One direction of a connection. Clones share its random stream.
+#[derive(Clone)]
 struct Route {
     network: Network,
     rng: Arc<Mutex<Rng>>,
-    ends: (String, String),
+    ends: Ends,
 }
 
 impl Route {
-    fn fork(&self) -> Self {
-        Self {
-            network: self.network.clone(),
-            rng: self.rng.clone(),
-            ends: self.ends.clone(),
-        }
-    }
-
     fn random_unit(&self) -> f64 {
         self.rng
             .lock()
@@ -163,35 +285,36 @@ impl Route {
             .unit()
     }
 
-    async fn transmit(&mut self, may_drop: bool) -> Result<(), BoxError> {
-        let (env, until) = (
-            &self.network.env,
-            self.network.env.now() + PARTITION_TIMEOUT,
-        );
-        let link = self
-            .wait_until_connected(until)
-            .await
-            .ok_or("connection timed out")?;
+    async fn transmit(&self, may_drop: bool) -> Result<(), LinkError> {
+        let env = &self.network.env;
+        let error = |timed_out| LinkError {
+            timed_out,
+            delivered: false,
+        };
+        let link = self.wait_until_connected(env.now() + PARTITION_TIMEOUT);
+        let link = link.await.ok_or(error(true))?;
         if may_drop && link.loss > 0.0 && self.random_unit() < link.loss / 2.0 {
-            return Err("connection reset by peer".into());
+            return Err(error(false));
         }
         let (shortest, longest) = link.latency;
         let delay = shortest + longest.saturating_sub(shortest).mul_f64(self.random_unit());
-        env.sleep(delay).await;
+        // A real timer would round no delay up to its next tick.
+        if !delay.is_zero() {
+            env.sleep(delay).await;
+        }
         Ok(())
     }
 
     /// Waits until the link is not partitioned. Returns `None` if `until` passes first.
     async fn wait_until_connected(&self, until: MonotonicTime) -> Option<Link> {
         loop {
-            let mut changed = std::pin::pin!(self.network.changed.notified());
-            changed.as_mut().enable();
-            let link = self.network.link(&self.ends);
+            let changed = self.network.changed();
+            let link = self.network.link(&self.ends.0, &self.ends.1);
             if !link.cut {
                 return Some(link);
             }
             luthier_env::select! {
-                () = &mut changed => {}
+                () = changed => {}
                 () = self.network.env.sleep_until(until) => return None,
             }
         }
@@ -202,65 +325,58 @@ impl Route {
 mod tests {
     use super::*;
     use crate::run;
-    use std::convert::Infallible;
-
-    fn echo() -> Client {
-        let service = service_fn(async |_: Request<Body>| {
-            Ok::<_, Infallible>(http::Response::new(Body::from(b"{}".to_vec())))
-        });
-        Client::new(service, "default")
-    }
-
-    async fn get_root(client: &Client) -> Result<(), kube::Error> {
-        client
-            .request_text(
-                Request::get("/")
-                    .body(vec![])
-                    .expect("the request should be valid"),
-            )
-            .await
-            .map(drop)
-    }
 
     #[test]
-    fn partition_blocks_requests_until_heal_or_timeout() {
-        run(3, async |sim| {
-            let (net, env) = (sim.network, sim.env);
-            let client = net.client("a", "b", echo());
-            get_root(&client)
-                .await
-                .expect("a request on a healthy link should succeed");
-            net.set("b", "a", |link| link.cut = true);
-            let started_at = env.now();
-            assert!(get_root(&client).await.is_err());
-            assert!(env.now() - started_at >= PARTITION_TIMEOUT);
-            let healed = net.clone();
-            let later = env.sleep(Duration::from_secs(5));
-            env.spawn("heal", async move {
-                later.await;
-                healed.heal();
-            })
-            .detach();
-            get_root(&client)
-                .await
-                .expect("a blocked request should succeed once the link heals");
+    fn lossy_call_reports_whether_its_work_ran() {
+        run(1, async |sim| {
+            sim.network.set("a", "b", |link| link.loss = 0.6);
+            sim.network.set("b", "a", |link| link.loss = 0.6);
+            let mut outcomes = BTreeSet::new();
+            for _ in 0..50 {
+                let mut ran = false;
+                let result = sim.network.call("a", "b", async { ran = true }).await;
+                let result = result.map_err(|error| error.was_delivered());
+                assert_eq!(ran, result != Err(false));
+                outcomes.insert(result);
+            }
+            assert_eq!(outcomes.len(), 3);
         });
     }
 
     #[test]
-    fn losses_are_determined_by_seed() {
-        let losses = |seed| {
-            run(seed, async |sim| {
-                sim.network.set("a", "b", |link| link.loss = 0.5);
-                let client = sim.network.client("a", "b", echo());
-                let mut lost = vec![];
-                for _ in 0..32 {
-                    lost.push(get_root(&client).await.is_err());
-                }
-                lost
-            })
-        };
-        assert_eq!(losses(1), losses(1));
-        assert_ne!(losses(1), losses(2));
+    fn stream_ends_with_an_error_when_a_partition_lasts() {
+        run(1, async |sim| {
+            let mut items = std::pin::pin!(sim.network.stream("a", "b", stream::iter(0..5)));
+            assert_eq!(items.next().await, Some(Ok(0)));
+            sim.network.partition("a", "b");
+            assert!(items.next().await.unwrap().is_err());
+            sim.network.heal();
+            assert_eq!(items.next().await, None);
+        });
+    }
+
+    #[test]
+    fn isolated_node_reaches_no_other_until_it_rejoins() {
+        run(1, async |sim| {
+            let (network, changed) = (&sim.network, sim.network.changed());
+            network.isolate("a");
+            changed.await;
+            assert!(network.call("new", "a", async {}).await.is_err());
+            assert!(network.call("new", "b", async {}).await.is_ok());
+            network.rejoin("a");
+            assert!(network.call("a", "b", async {}).await.is_ok());
+        });
+    }
+
+    #[test]
+    fn partitioned_node_without_traffic_is_reported_even_after_heal() {
+        run(1, async |sim| {
+            sim.network.partition("a", "typo");
+            sim.network.heal();
+            sim.network.call("a", "b", async {}).await.unwrap();
+            assert_eq!(sim.network.unused_nodes(), ["typo"]);
+            sim.network.add_node("typo");
+            assert!(sim.network.unused_nodes().is_empty());
+        });
     }
 }
