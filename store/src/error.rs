@@ -65,6 +65,8 @@ pub enum ErrorKind {
     Foreign,
     /// The stored data is corrupt. The store does not continue.
     Corrupt,
+    /// The write was not applied, because its sender is no longer the leader.
+    Fenced,
 }
 
 impl Error {
@@ -160,6 +162,7 @@ impl fmt::Display for ErrorKind {
             Self::InUse => f.write_str("in use by another process"),
             Self::Foreign => f.write_str("the data belongs to another cluster"),
             Self::Corrupt => f.write_str("the stored data is damaged"),
+            Self::Fenced => f.write_str("the writer's term of leadership has ended"),
         }
     }
 }

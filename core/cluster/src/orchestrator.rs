@@ -1,0 +1,90 @@
+//! Parts for an orchestrator without Kubernetes, which join a [`Store`](crate::store::Store) to
+//! [control loops](crate::core::ControlLoop) and a [`Scheduler`](crate::sched::Scheduler).
+//!
+//! | Part | Job |
+//! |---|---|
+//! | [`Mirror`] | caches the JSON values under a key prefix, and writes them by compare-and-swap |
+//! | [`LeasedKey`] | keeps a key in the store for as long as its host lives |
+//! | [`StoreElector`] | elects one of several masters |
+//! | [`FencedStore`] | rejects the writes of a master whose term has ended |
+//! | [`SchedulingLoop`] | binds each [`Workload`] to a [`Host`] |
+//!
+//! The module needs no feature of this crate. `docs/guide/orchestrator.md` combines the parts, and
+//! `examples/batch` is a whole orchestrator in one file.
+//!
+//! # Health checks
+//!
+//! Persistent failures are logged and reported to [`Env::health`](crate::env::Env::health).
+//!
+//! | Check | Fails while | Impact |
+//! |---|---|---|
+//! | `mirror` | a prefix cannot be listed or watched | unhealthy |
+//! | `undecodable-object` | a mirrored key has a value that does not decode | advisory |
+//! | `lease` | a [`LeasedKey`] cannot be registered or renewed | unhealthy |
+//! | `election` | a candidate cannot campaign, or a leader cannot renew its term | unhealthy |
+//! | `binding` | a workload's scheduling attempts end in errors | advisory |
+//!
+//! # Bounds
+//!
+//! | Resource | Bound | At the bound |
+//! |---|---|---|
+//! | Keys in one list request | 1,000 | The next page is requested |
+//! | A mirror's request | 10 s | It is retried, after 0.1 s to 5 s |
+//! | A request about a lease | A third of the TTL | It is retried, after a tenth of the TTL |
+//! | Bindings in flight | 64 | The loop waits for them |
+
+mod election;
+mod fencing;
+mod leased_key;
+mod mirror;
+mod reflector;
+mod scheduling;
+mod session;
+
+pub use election::StoreElector;
+pub use fencing::FencedStore;
+pub use leased_key::LeasedKey;
+pub use mirror::{Mirror, MirrorBuilder, Record};
+pub use scheduling::{Host, SchedulingLoop, Workload};
+
+use luthier_env::{Cancel, Env};
+use luthier_store::{Error, ErrorKind, Result};
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+/// A token that is cancelled when this value is dropped.
+#[derive(Debug, Default)]
+struct CancelOnDrop(Cancel);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Encodes the value of `key` as JSON.
+fn encode(key: &str, value: &impl serde::Serialize) -> Result<Vec<u8>> {
+    serde_json::to_vec(value).map_err(|cause| {
+        let error = Error::new(ErrorKind::Invalid, "encode");
+        error.with_subject(key).with_source(cause)
+    })
+}
+
+/// Awaits the requests of the operation `op` for at most `limit`.
+async fn within<T>(
+    env: &Env,
+    limit: Duration,
+    op: &'static str,
+    requests: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    env.timeout(limit, requests).await.unwrap_or_else(|_| {
+        let error = Error::new(ErrorKind::Indeterminate, op);
+        Err(error.with_source(format!("no response from the store in {limit:?}")))
+    })
+}

@@ -1,0 +1,262 @@
+//! The task that fills a mirror: it lists a prefix, watches it, and starts again after a failure.
+
+use super::{Record, lock, within};
+use futures::StreamExt;
+use luthier_core::{Cache, MemoryCache};
+use luthier_env::{Cancel, Check, Env, Impact, error_chain};
+use luthier_store::{
+    Error, ErrorKind, EventKind, KeyRange, KeyValue, RangeRequest, RangeResponse, Result, Revision,
+    Store, WatchRequest,
+};
+use serde::de::DeserializeOwned;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::sync::{Notify, oneshot};
+
+const PAGE_KEYS: usize = 1000;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The silence after which the store is probed. An idle watch looks the same as a partition.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The time for which a watch must last before the mirror counts as healthy.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The callers that wait for a new list.
+#[derive(Debug, Default)]
+pub(super) struct Relists {
+    waiters: Mutex<Vec<oneshot::Sender<()>>>,
+    requested: Notify,
+}
+
+impl Relists {
+    /// Waits until a list that starts after this call is in the cache.
+    pub(super) async fn request(&self) {
+        let (done, listed) = oneshot::channel();
+        {
+            let mut waiters = lock(&self.waiters);
+            waiters.retain(|waiter| !waiter.is_closed());
+            waiters.push(done);
+        }
+        self.requested.notify_one();
+        if listed.await.is_err() {
+            // The node was killed, so the cache stays stale.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn any(&self) {
+        while lock(&self.waiters).is_empty() {
+            self.requested.notified().await;
+        }
+    }
+}
+
+pub(super) struct Reflector<T> {
+    env: Env,
+    store: Arc<dyn Store>,
+    prefix: String,
+    cache: Arc<MemoryCache<String, Record<T>>>,
+    relists: Arc<Relists>,
+    /// The revision that the cache shows.
+    revision: Revision,
+    check: Check,
+    /// A failing check for each key that does not decode.
+    undecodable: BTreeMap<Vec<u8>, Check>,
+    /// The check that lists `undecodable-object` while no key fails.
+    _decode: Check,
+    retry_delay: Duration,
+}
+
+impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
+    pub(super) fn new(
+        env: Env,
+        store: Arc<dyn Store>,
+        prefix: String,
+        cache: Arc<MemoryCache<String, Record<T>>>,
+        relists: Arc<Relists>,
+    ) -> Self {
+        Self {
+            check: env.check("mirror", &*prefix, Impact::Unhealthy),
+            _decode: env.check("undecodable-object", &*prefix, Impact::Advisory),
+            env,
+            store,
+            prefix,
+            cache,
+            relists,
+            revision: Revision::default(),
+            undecodable: BTreeMap::new(),
+            retry_delay: MIN_RETRY_DELAY,
+        }
+    }
+
+    pub(super) async fn run(mut self, stop: Cancel) {
+        let follow = async {
+            let mut jitter = self.env.rng(&format!("mirror of {}", self.prefix));
+            let mut waiters = vec![];
+            loop {
+                waiters.append(&mut lock(&self.relists.waiters));
+                waiters.retain(|waiter| !waiter.is_closed());
+                let mut result = self.list().await;
+                if result.is_ok() {
+                    for waiter in waiters.drain(..) {
+                        let _ = waiter.send(()); // the waiter may have been dropped
+                    }
+                    result = self.watch().await;
+                }
+                if let Err(error) = result {
+                    self.check.failed(error_chain(&error));
+                    self.env
+                        .sleep(self.retry_delay.mul_f64(1.0 - jitter.unit() / 2.0))
+                        .await;
+                    self.retry_delay = MAX_RETRY_DELAY.min(self.retry_delay * 2);
+                }
+            }
+        };
+        luthier_env::select! {
+            () = stop.cancelled() => {}
+            () = follow => {}
+        }
+    }
+
+    /// Replaces the cache's content with the store's.
+    async fn list(&mut self) -> Result<()> {
+        let mut page = self
+            .range(RangeRequest::new(self.keys()).with_limit(PAGE_KEYS))
+            .await?;
+        let (revision, mut all) = (page.revision, vec![]);
+        loop {
+            all.append(&mut page.kvs);
+            let Some(last) = all.last().filter(|_| page.more) else {
+                break;
+            };
+            let next = RangeRequest::new(self.keys().after(&last.key)).with_revision(revision);
+            page = self.range(next.with_limit(PAGE_KEYS)).await?;
+        }
+        let keys: BTreeSet<&[u8]> = all.iter().map(|kv| &kv.key[..]).collect();
+        self.undecodable.retain(|key, _| keys.contains(&key[..]));
+        self.cache
+            .retain(&keys.iter().filter_map(|key| self.name(key)).collect());
+        all.into_iter().for_each(|kv| self.put(kv));
+        if revision < self.revision {
+            self.cache.rewind(revision.0);
+        }
+        self.advance(revision);
+        self.cache.set_synced();
+        Ok(())
+    }
+
+    /// Applies changes until a new list is needed.
+    async fn watch(&mut self) -> Result<()> {
+        let request = WatchRequest::new(self.keys()).with_after(self.revision);
+        let opening = self.store.watch(request);
+        let mut watch = within(&self.env, REQUEST_TIMEOUT, "watch", opening).await?;
+        let (env, relists) = (self.env.clone(), self.relists.clone());
+        let mut silence = STABLE_AFTER;
+        loop {
+            // A slow probe must not delay the changes.
+            let probe = async {
+                env.sleep(silence).await;
+                self.range(
+                    RangeRequest::new(self.keys())
+                        .with_keys_only()
+                        .with_limit(1),
+                )
+                .await
+            };
+            let changes = luthier_env::select! {
+                () = relists.any() => return Ok(()),
+                changes = watch.next() => Some(changes.unwrap_or_else(|| {
+                    Err(Error::new(ErrorKind::Unavailable, "watch").with_source("the watch ended"))
+                })?),
+                response = probe => match response?.revision < self.revision {
+                    true => return Ok(()), // the store was restored from a backup
+                    false => None,
+                },
+            };
+            if let Some(changes) = changes {
+                for event in changes.events {
+                    match event.kind {
+                        EventKind::Put => self.put(event.kv),
+                        EventKind::Delete => self.remove(&event.kv.key),
+                    }
+                }
+                self.advance(changes.revision);
+            }
+            self.check.passed();
+            (self.retry_delay, silence) = (MIN_RETRY_DELAY, PROBE_INTERVAL);
+        }
+    }
+
+    fn put(&mut self, kv: KeyValue) {
+        let Some(name) = self.name(&kv.key) else {
+            return self.report_undecodable(&kv.key, "the key is not UTF-8");
+        };
+        let old = self.cache.get(&name);
+        if old.as_ref().is_some_and(|old| old.kv == kv) {
+            self.undecodable.remove(&kv.key[..]);
+            return;
+        }
+        match serde_json::from_slice(&kv.value) {
+            Ok(value) => {
+                if let Some(check) = self.undecodable.remove(&kv.key[..]) {
+                    check.passed();
+                }
+                self.cache.put(name.clone(), Record { name, value, kv });
+            }
+            Err(cause) => {
+                if old.is_some_and(|old| old.kv.created != kv.created) {
+                    self.cache.remove(&name); // that version was deleted
+                }
+                let expected = std::any::type_name::<T>();
+                self.report_undecodable(&kv.key, &format!("not the JSON of {expected}: {cause}"));
+            }
+        }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        self.undecodable.remove(key);
+        if let Some(name) = self.name(key) {
+            self.cache.remove(&name);
+        }
+    }
+
+    fn report_undecodable(&mut self, key: &[u8], cause: &str) {
+        let check = self.undecodable.entry(key.to_vec()).or_insert_with(|| {
+            let check = self.env.check(
+                "undecodable-object",
+                String::from_utf8_lossy(key),
+                Impact::Advisory,
+            );
+            check.with_grace(Duration::ZERO)
+        });
+        check.failed(cause);
+    }
+
+    fn advance(&mut self, revision: Revision) {
+        self.revision = revision;
+        self.cache.advance(revision.0);
+    }
+
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        within(
+            &self.env,
+            REQUEST_TIMEOUT,
+            "range",
+            self.store.range(request),
+        )
+        .await
+    }
+
+    fn keys(&self) -> KeyRange {
+        KeyRange::prefix(self.prefix.clone())
+    }
+
+    fn name(&self, key: &[u8]) -> Option<String> {
+        let name = key.strip_prefix(self.prefix.as_bytes())?;
+        String::from_utf8(name.to_vec()).ok()
+    }
+}

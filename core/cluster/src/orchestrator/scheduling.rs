@@ -1,0 +1,326 @@
+//! The control loop around a scheduler: it applies changes, decides, and writes the bindings.
+
+mod planner;
+
+use super::{Mirror, Record, lock};
+use async_trait::async_trait;
+use futures::{FutureExt, StreamExt, future::join_all, stream::BoxStream};
+use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_env::{Check, Env, Impact, error_chain};
+use luthier_sched::{NodeInfo, PodInfo, Scheduler};
+use luthier_store::{
+    Compare, CompareOp, CompareTarget, Error, ErrorKind, KeyRange, Result, Revision, Txn,
+};
+use planner::{Planner, Write};
+use serde::Serialize;
+use std::{collections::BTreeMap, fmt, sync::Mutex, time::Duration};
+
+/// A stored unit of work that a [`SchedulingLoop`] binds to a host.
+pub trait Workload: Clone + Serialize + Send + Sync + 'static {
+    /// Adds the workload's requests, priority and constraints to `pod`, which has its name.
+    fn describe(&self, pod: PodInfo) -> PodInfo;
+
+    /// Returns the name of the host that the workload is bound to.
+    fn host(&self) -> Option<&str>;
+
+    /// Binds the workload to a host, or with `None` makes it pending again. Reset here any status
+    /// that belongs to the previous host or to the wait.
+    fn set_host(&mut self, host: Option<String>);
+
+    /// Returns whether the workload has ended for good. It then takes no room, and is not moved.
+    fn is_finished(&self) -> bool {
+        false
+    }
+
+    /// Records why no host fits, for users to read. The loop stores the workload if this changes
+    /// it. The default records nothing.
+    fn set_unschedulable(&mut self, _reason: &str) {}
+}
+
+/// A stored machine on which a [`SchedulingLoop`] places workloads.
+pub trait Host: Send + Sync + 'static {
+    /// Adds the host's capacity, labels and taints to `node`, which has its name.
+    fn describe(&self, node: NodeInfo) -> NodeInfo;
+}
+
+/// A [`ControlLoop`] that binds workloads to hosts, with a [`Scheduler`] and its
+/// [`Queue`](luthier_sched::Queue).
+///
+/// ```
+/// use luthier::core::{Options, Runner};
+/// use luthier::orchestrator::{Host, Mirror, SchedulingLoop, Workload};
+/// use luthier::sched::{FirstFit, NodeInfo, PodInfo, Resources};
+/// use luthier::{env::{Cancel, Env}, store::MemoryStore};
+///
+/// #[derive(Clone, serde::Serialize, serde::Deserialize)]
+/// struct Job { cpu: i64, host: Option<String> }
+///
+/// impl Workload for Job {
+///     fn describe(&self, pod: PodInfo) -> PodInfo {
+///         pod.with_requests(Resources::new(self.cpu, 0))
+///     }
+///     fn host(&self) -> Option<&str> { self.host.as_deref() }
+///     fn set_host(&mut self, host: Option<String>) { self.host = host }
+/// }
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Machine { cpu: i64 }
+///
+/// impl Host for Machine {
+///     fn describe(&self, node: NodeInfo) -> NodeInfo {
+///         node.with_allocatable(Resources::new(self.cpu, 0))
+///     }
+/// }
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
+/// let env = Env::simulated(1);
+/// let store = std::sync::Arc::new(MemoryStore::new(&env));
+/// let jobs = Mirror::start(&env, store.clone(), "jobs/");
+/// let hosts = Mirror::start(&env, store, "hosts/");
+/// let mut runner = Runner::new(env.clone());
+/// runner.add(SchedulingLoop::new(FirstFit, jobs.clone(), hosts.clone()), Options::default());
+/// env.spawn("loops", runner.run(Cancel::new())).detach();
+///
+/// hosts.create("h1", &Machine { cpu: 1_000 }).await?;
+/// jobs.create("a", &Job { cpu: 500, host: None }).await?;
+/// jobs.until(|jobs| jobs[0].host() == Some("h1")).await;
+/// # Ok::<_, luthier::store::Error>(()) }).unwrap();
+/// ```
+///
+/// # Expected flow
+/// With several masters, create a new loop and scheduler for each term of leadership, and give it
+/// [fenced](Mirror::fenced) workloads. It first [refreshes](Mirror::refresh) both mirrors, so it
+/// accounts for every binding of the previous leader.
+///
+/// # Guarantees
+/// - Workloads are tried by priority. One that fits nowhere is tried again when a change may help.
+/// - A binding is applied only if the workload is unchanged and the host still exists.
+/// - A failed binding is released and retried after a backoff. One whose outcome is unknown keeps
+///   its room, and is repeated until the outcome is known.
+/// - A workload whose host was deleted becomes pending again.
+/// - A preemption makes the victims pending and binds the preemptor, in one transaction.
+/// - A scheduler that panics or makes an invalid decision affects only that workload, which fails
+///   the health check `binding`.
+///
+/// # Assumptions
+/// Both mirrors are of the same store, and no other loop schedules these workloads.
+///
+/// # Caveats
+/// - A host sees a preemptor together with its victims' removal, and must stop them first if they
+///   cannot overlap. [`without_preemption`](luthier_sched::Framework::without_preemption) and
+///   [`with_never_preempt`](PodInfo::with_never_preempt) turn preemption off.
+/// - Workloads are placed one by one, not in gangs. A decision that asks an extender is refused,
+///   and fails the check `binding`.
+pub struct SchedulingLoop<W, H> {
+    workloads: Mirror<W>,
+    hosts: Mirror<H>,
+    state: Mutex<State<W, H>>,
+}
+
+struct State<W, H> {
+    planner: Planner<W>,
+    workload_changes: BoxStream<'static, Delta<Record<W>>>,
+    host_changes: BoxStream<'static, Delta<Record<H>>>,
+    /// Whether the mirrors may lack bindings that the planner does not account for.
+    stale: bool,
+    /// The writes without a known outcome. They are kept here because a reconcile may be dropped.
+    unsettled: Vec<Unsettled<W>>,
+    /// A check for each workload whose last attempt ended in an error.
+    failing: BTreeMap<String, Check>,
+}
+
+struct Unsettled<W> {
+    write: Write<W>,
+    txn: Txn,
+    /// The number of times that `txn` was sent.
+    sent: u32,
+}
+
+impl<W: Workload, H: Host> SchedulingLoop<W, H> {
+    /// Creates a loop that places `workloads` on `hosts`.
+    pub fn new(scheduler: impl Scheduler, workloads: Mirror<W>, hosts: Mirror<H>) -> Self {
+        // These subscriptions precede those of `sources`, so a change is in them before it
+        // triggers a reconcile.
+        let state = State {
+            planner: Planner::new(Box::new(scheduler)),
+            workload_changes: workloads.subscribe(),
+            host_changes: hosts.subscribe(),
+            stale: true,
+            unsettled: vec![],
+            failing: BTreeMap::new(),
+        };
+        Self {
+            workloads,
+            hosts,
+            state: Mutex::new(state),
+        }
+    }
+
+    /// Applies the changes of the mirrors, and turns the next decisions into unsettled writes.
+    /// Returns whether there was anything to decide.
+    fn plan(&self, env: &Env) -> bool {
+        let (state, now) = (&mut *lock(&self.state), env.now());
+        while let Some(Some(delta)) = state.host_changes.next().now_or_never() {
+            state.planner.host_changed(now, delta);
+        }
+        while let Some(Some(delta)) = state.workload_changes.next().now_or_never() {
+            state.planner.workload_changed(now, delta);
+        }
+        state
+            .failing
+            .retain(|name, _| state.planner.needs_host(name));
+
+        let Some(plan) = state.planner.plan(now) else {
+            return false;
+        };
+        for name in plan.refused {
+            state.failing.remove(&name);
+        }
+        for (name, cause) in plan.errors {
+            state.report(env, &name, &cause);
+        }
+        for write in plan.writes {
+            match self.txn(&write) {
+                Ok(txn) => state.unsettled.push(Unsettled {
+                    write,
+                    txn,
+                    sent: 0,
+                }),
+                Err(error) => state.fail(env, &write, &error_chain(&error)),
+            }
+        }
+        true
+    }
+
+    fn txn(&self, write: &Write<W>) -> Result<Txn> {
+        let mut txn = Txn::new();
+        if let Some((name, created)) = &write.host {
+            let key = KeyRange::one(self.hosts.key(name));
+            let created = CompareTarget::Created(*created);
+            txn = txn.when(Compare::new(key, CompareOp::Equal, created));
+        }
+        for (seen, value) in &write.updates {
+            txn = txn.when(seen.unchanged()).then(seen.replace(value)?);
+        }
+        Ok(txn)
+    }
+
+    /// Sends the unsettled writes, and waits until the mirror shows those that were applied.
+    ///
+    /// # Errors
+    /// Fails if the outcome of a write is still unknown.
+    async fn settle(&self, env: &Env) -> Result<()> {
+        let txns: Vec<_> = {
+            let mut state = lock(&self.state);
+            state
+                .unsettled
+                .iter_mut()
+                .for_each(|u| u.sent = u.sent.saturating_add(1));
+            state.unsettled.iter().map(|u| u.txn.clone()).collect()
+        };
+        let results = join_all(txns.into_iter().map(|txn| self.workloads.store.txn(txn))).await;
+
+        let (mut unknown, mut latest) = (Ok(()), Revision::default());
+        let was_stale = {
+            let state = &mut *lock(&self.state);
+            for (unsettled, result) in std::mem::take(&mut state.unsettled)
+                .into_iter()
+                .zip(results)
+            {
+                let (write, repeated) = (&unsettled.write, unsettled.sent > 1);
+                match result {
+                    Ok(response) if response.succeeded => {
+                        latest = latest.max(response.revision);
+                        state.planner.applied(env.now(), write);
+                        state.failing.remove(write.name());
+                    }
+                    Ok(_) => {
+                        // The conflict may be with an earlier attempt of this write.
+                        state.stale |= repeated;
+                        state.fail(
+                            env,
+                            write,
+                            "the workload or its host differs from the mirror",
+                        );
+                    }
+                    Err(error) if may_be_applied(&error, repeated) => {
+                        state.unsettled.push(unsettled);
+                        unknown = Err(error);
+                    }
+                    Err(error) => state.fail(env, write, &error_chain(&error)),
+                }
+            }
+            // The wait below may be dropped.
+            std::mem::replace(&mut state.stale, true)
+        };
+        if self.workloads.shows(latest).await {
+            lock(&self.state).stale = was_stale;
+        }
+        unknown
+    }
+}
+
+/// Returns whether a write that failed with `error` was perhaps applied, or may yet be.
+fn may_be_applied(error: &Error, repeated: bool) -> bool {
+    match error.kind() {
+        ErrorKind::Indeterminate => true,
+        // An earlier attempt would have been rejected too.
+        ErrorKind::Invalid | ErrorKind::TooLarge | ErrorKind::Unsupported => false,
+        _ => repeated,
+    }
+}
+
+impl<W: Workload, H> State<W, H> {
+    fn fail(&mut self, env: &Env, write: &Write<W>, cause: &str) {
+        self.planner.failed(env.now(), write);
+        self.report(env, write.name(), cause);
+    }
+
+    fn report(&mut self, env: &Env, name: &str, cause: &str) {
+        let check = self.failing.entry(name.to_owned());
+        check
+            .or_insert_with(|| env.check("binding", name, Impact::Advisory))
+            .failed(cause);
+    }
+}
+
+#[async_trait]
+impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
+    type Key = ();
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "scheduler"
+    }
+
+    fn sources(&self, sources: &mut Sources<()>) {
+        sources
+            .watch(&self.workloads, |_| vec![()])
+            .watch(&self.hosts, |_| vec![()]);
+    }
+
+    async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next> {
+        if !lock(&self.state).unsettled.is_empty() {
+            self.settle(&cx.env).await?;
+        }
+        if lock(&self.state).stale {
+            // Hosts come second, so that every binding finds its host.
+            self.workloads.refresh().await;
+            self.hosts.refresh().await;
+            lock(&self.state).stale = false;
+        }
+        if self.plan(&cx.env) {
+            self.settle(&cx.env).await?;
+            return Ok(Next::After(Duration::ZERO));
+        }
+        let idle = lock(&self.state).planner.idle(cx.env.now());
+        Ok(idle.map_or(Next::Done, Next::After))
+    }
+}
+
+impl<W, H> fmt::Debug for SchedulingLoop<W, H> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SchedulingLoop({:?}, {:?})", self.workloads, self.hosts)
+    }
+}
