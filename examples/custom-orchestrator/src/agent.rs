@@ -1,12 +1,12 @@
 //! The control loop that runs jobs on a node, like the kubelet in Kubernetes.
 
-use crate::{Job, RecordCache, records::NODE_INDEX};
+use crate::{Job, records::NODE_INDEX};
 use async_trait::async_trait;
 use futures::StreamExt;
+use luthier::orchestrator::{Mirror, Record};
 use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin};
 use luthier_runtime::{ContainerConfig, ContainerRuntime, Hint, SandboxConfig, SandboxNetwork};
-use luthier_store::Store;
 use std::sync::Arc;
 
 /// The image that every job runs.
@@ -19,10 +19,8 @@ const CONTAINER_NAME: &str = "main";
 pub struct NodeAgent {
     /// The name of the local node.
     pub node: String,
-    /// The store to which job status is written.
-    pub store: Arc<dyn Store>,
-    /// The cache of all jobs in the cluster.
-    pub jobs: RecordCache<Job>,
+    /// The mirror of all jobs in the cluster, through which their status is written.
+    pub jobs: Mirror<Job>,
     /// The runtime that runs the containers.
     pub runtime: Arc<dyn ContainerRuntime>,
     /// The plugin that assigns the jobs' addresses.
@@ -54,11 +52,8 @@ impl ControlLoop for NodeAgent {
 
     fn sources(&self, sources: &mut Sources<String>) {
         // Changes to this node's jobs in the store.
-        let node = self.node.clone();
-        sources.watch(&*self.jobs, move |job: &Job| {
-            let is_local = job.node.as_ref() == Some(&node);
-            is_local.then(|| job.name.clone()).into_iter().collect()
-        });
+        let local = self.jobs.subscribe_index(NODE_INDEX, &self.node);
+        sources.deltas(local, |job| vec![job.name().to_owned()]);
         // Changes in the runtime, such as a container's exit.
         let (node, jobs) = (self.node.clone(), self.jobs.clone());
         sources.stream(self.runtime.hints().map(move |hint| match hint {
@@ -66,7 +61,7 @@ impl ControlLoop for NodeAgent {
             // Hints may have been lost, so reconcile all of this node's jobs.
             _ => {
                 let local_jobs = jobs.by_index(NODE_INDEX, &node);
-                local_jobs.iter().map(|job| job.name.clone()).collect()
+                local_jobs.iter().map(|job| job.name().to_owned()).collect()
             }
         }));
     }
@@ -82,20 +77,20 @@ impl ControlLoop for NodeAgent {
 
 impl NodeAgent {
     /// Starts a job and writes its status. Each step is idempotent, so the job may already run.
-    async fn run_job(&self, job: &Job) -> Result<(), AgentError> {
+    async fn run_job(&self, job: &Record<Job>) -> Result<(), AgentError> {
         let sandbox = self
             .runtime
-            .create_sandbox(&SandboxConfig::new(&job.name, 0u32))
+            .create_sandbox(&SandboxConfig::new(job.name(), 0u32))
             .await?;
         let SandboxNetwork::Simulated(target) = sandbox.network else {
             // This example supports only simulated sandboxes.
             return Ok(());
         };
-        let request = AttachRequest::new(attach_key(&job.name), AttachTarget::Simulated(target));
+        let request = AttachRequest::new(attach_key(job.name()), AttachTarget::Simulated(target));
         let attachment = self.network.attach(&request).await?;
 
         // A container that has exited is restarted under the next attempt number.
-        let status = self.runtime.view(&job.name).await?;
+        let status = self.runtime.view(job.name()).await?;
         let attempt = match status.container(CONTAINER_NAME) {
             Some(last) if last.state.exit().is_some() => last.attempt + 1,
             Some(last) => last.attempt,
@@ -108,10 +103,11 @@ impl NodeAgent {
         let updated = Job {
             address: attachment.addresses.first().map(|a| a.addr().to_string()),
             running: true,
-            ..job.clone()
+            ..job.value().clone()
         };
-        if updated != *job {
-            updated.update(&*self.store).await?;
+        if updated != *job.value() {
+            // On a conflict, the other write triggers another reconcile.
+            self.jobs.update(job, &updated).await?;
         }
         Ok(())
     }

@@ -1,13 +1,17 @@
 //! Node failure detection: each node sends heartbeats, and the control plane monitors them.
+//!
+//! The example's store has no leases. With one that has, `luthier::orchestrator::LeasedKey`
+//! replaces this file.
 
-use crate::{Node, Record, RecordCache};
+use crate::Node;
 use async_trait::async_trait;
-use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
+use luthier::orchestrator::{Mirror, Record};
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::MonotonicTime;
-use luthier_store::{Compare, Delete, Revision, Store, StoreExt, Txn};
+use luthier_store::Revision;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -19,8 +23,10 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A control loop that runs on each node and rewrites the node's record periodically.
 #[derive(Debug)]
 pub struct Heartbeat {
-    /// The store to write to.
-    pub store: Arc<dyn Store>,
+    /// The mirror to write through.
+    pub nodes: Mirror<Node>,
+    /// The name of the local node.
+    pub name: String,
     /// The record of the local node.
     pub node: Node,
 }
@@ -40,9 +46,10 @@ impl ControlLoop for Heartbeat {
     }
 
     async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next, Self::Error> {
-        self.store
-            .put(Node::key(&self.node.name), self.node.encode())
-            .await?;
+        match self.nodes.get(&self.name) {
+            Some(seen) => self.nodes.update(&seen, &self.node).await?,
+            None => self.nodes.create(&self.name, &self.node).await?,
+        };
         Ok(Next::After(HEARTBEAT_INTERVAL))
     }
 }
@@ -50,8 +57,7 @@ impl ControlLoop for Heartbeat {
 /// A control loop that runs on the control plane and deletes nodes whose heartbeats stop.
 #[derive(Debug)]
 pub struct NodeMonitor {
-    store: Arc<dyn Store>,
-    nodes: RecordCache<Node>,
+    nodes: Mirror<Node>,
     last_heartbeats: Mutex<BTreeMap<String, LastHeartbeat>>,
 }
 
@@ -63,10 +69,9 @@ struct LastHeartbeat {
 }
 
 impl NodeMonitor {
-    /// Creates a monitor for the nodes in the cache.
-    pub fn new(store: Arc<dyn Store>, nodes: RecordCache<Node>) -> Self {
+    /// Creates a monitor for the nodes in the mirror.
+    pub fn new(nodes: Mirror<Node>) -> Self {
         Self {
-            store,
             nodes,
             last_heartbeats: Mutex::default(),
         }
@@ -79,14 +84,14 @@ impl NodeMonitor {
     }
 
     /// Records the node's heartbeat if it is new, and returns the time since its last one.
-    fn observe(&self, node: &Node, now: MonotonicTime) -> Duration {
+    fn observe(&self, node: &Record<Node>, now: MonotonicTime) -> Duration {
         let current = LastHeartbeat {
-            revision: node.revision,
+            revision: node.revision(),
             observed_at: now,
         };
         let mut heartbeats = self.last_heartbeats();
-        let last = heartbeats.entry(node.name.clone()).or_insert(current);
-        if last.revision != node.revision {
+        let last = heartbeats.entry(node.name().to_owned()).or_insert(current);
+        if last.revision != node.revision() {
             *last = current;
         }
         now - last.observed_at
@@ -103,7 +108,7 @@ impl ControlLoop for NodeMonitor {
     }
 
     fn sources(&self, sources: &mut Sources<String>) {
-        sources.keys(&*self.nodes);
+        sources.watch(&self.nodes, |node| vec![node.name().to_owned()]);
     }
 
     async fn reconcile(&self, cx: &Ctx, name: &String) -> Result<Next, Self::Error> {
@@ -115,12 +120,8 @@ impl ControlLoop for NodeMonitor {
         if elapsed < NODE_TIMEOUT {
             return Ok(Next::After(NODE_TIMEOUT - elapsed));
         }
-        // The cache may be stale, so delete the node only if it has sent no newer heartbeat.
-        let key = Node::key(name);
-        let unchanged = Compare::modified(key.clone(), node.revision);
-        self.store
-            .txn(Txn::new().when(unchanged).then(Delete::new(key)))
-            .await?;
+        // This has no effect if the mirror is stale and the node has sent a newer heartbeat.
+        self.nodes.delete(&node).await?;
         Ok(Next::Done)
     }
 }

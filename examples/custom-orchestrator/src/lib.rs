@@ -8,13 +8,13 @@
 //! | `Scheduler` | [`LeastPodsScheduler`] | picks the node with the fewest pods |
 //! | `ContainerRuntime` | [`FutureRuntime`] | runs each container as a Rust future |
 //! | `NetworkPlugin` | [`SimpleNetwork`] | assigns the lowest free address of a subnet |
-//! | `ControlLoop` | [`SchedulingLoop`] | assigns jobs to nodes |
-//! | | [`NodeAgent`] | runs the jobs of one node |
+//! | `ControlLoop` | [`NodeAgent`] | runs the jobs of one node |
 //! | | [`Heartbeat`], [`NodeMonitor`] | detect and delete failed nodes |
 //!
-//! [`simulate`] combines them into a control plane and three nodes. It submits jobs at random
-//! times and kills node `n1` halfway, after which the other nodes take over its jobs. Everything
-//! runs in virtual time, and the same seed gives the same history:
+//! [`simulate`] combines them into a control plane and three nodes, with the mirrors and the
+//! scheduling loop of [`luthier::orchestrator`]. It submits jobs at random times and kills node
+//! `n1` halfway, after which the other nodes take over its jobs. Everything runs in virtual time,
+//! and the same seed gives the same history:
 //!
 //! ```
 //! use luthier_example_custom_orchestrator::simulate;
@@ -36,16 +36,14 @@ mod network;
 mod records;
 mod runtime;
 mod scheduler;
-mod scheduling_loop;
 mod simulation;
 mod store;
 
 pub use agent::{AgentError, NodeAgent};
 pub use heartbeat::{Heartbeat, NodeMonitor};
 pub use network::SimpleNetwork;
-pub use records::{Job, Node, Record, RecordCache, start_cache};
+pub use records::{Job, Node};
 pub use runtime::{FutureRuntime, Program};
 pub use scheduler::LeastPodsScheduler;
-pub use scheduling_loop::SchedulingLoop;
 pub use simulation::{SimulationResult, simulate};
 pub use store::SimpleStore;

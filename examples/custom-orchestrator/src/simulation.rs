@@ -2,12 +2,13 @@
 
 use crate::{
     FutureRuntime, Heartbeat, Job, LeastPodsScheduler, Node, NodeAgent, NodeMonitor, Program,
-    Record, RecordCache, SchedulingLoop, SimpleNetwork, SimpleStore, agent::JOB_IMAGE, start_cache,
+    SimpleNetwork, SimpleStore, agent::JOB_IMAGE, records::NODES,
 };
-use futures::{FutureExt, StreamExt, future::BoxFuture};
-use luthier_core::{Cache, Options, Runner};
+use futures::{FutureExt, future::BoxFuture};
+use luthier::orchestrator::{Mirror, SchedulingLoop};
+use luthier_core::{Options, Runner};
 use luthier_env::{Cancel, Env};
-use luthier_store::{Revision, Store, StoreExt};
+use luthier_store::Store;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The virtual time allowed for all jobs to start on the surviving nodes.
@@ -50,27 +51,26 @@ async fn run(seed: u64, job_count: usize) -> SimulationResult {
     start_control_plane(&env, &store);
     let nodes = [1, 2, 3].map(|number| start_node(&env, number, &store));
 
+    let jobs = Job::mirror(&env, store);
     let mut rng = env.rng("arrivals");
     for n in 0..job_count {
         env.sleep(Duration::from_millis(rng.below(200))).await;
-        let key = Job::key(&format!("j{n:03}"));
-        let created = store.create(key, Job::default().encode()).await;
+        let created = jobs.create(&format!("j{n:03}"), &Job::default()).await;
         created.expect("SimpleStore accepts every create");
         if n == job_count / 2 {
             nodes[0].kill();
         }
     }
 
-    let jobs = start_cache::<Job>(&env, store);
-    let finished = env
-        .timeout(TIMEOUT, wait_until_running(&jobs, job_count))
-        .await;
+    let is_running = |job: &Job| job.running && job.node.as_deref() != Some("n1");
+    let all_running = jobs.until(|all| all.iter().all(|job| is_running(job)));
+    let finished = env.timeout(TIMEOUT, all_running).await;
     let jobs = jobs.list();
     assert!(finished.is_ok(), "not all jobs are running: {jobs:?}");
     SimulationResult {
         jobs: jobs
             .iter()
-            .map(|job| (job.name.clone(), Job::clone(job)))
+            .map(|job| (job.name().to_owned(), job.value().clone()))
             .collect(),
         history: simple_store.history(),
     }
@@ -78,13 +78,13 @@ async fn run(seed: u64, job_count: usize) -> SimulationResult {
 
 fn start_control_plane(env: &Env, store: &Arc<dyn Store>) {
     let env = env.node("control-plane", None);
-    let jobs = start_cache(&env, store.clone());
-    let nodes = start_cache(&env, store.clone());
-    let scheduling = SchedulingLoop::new(store.clone(), jobs, nodes.clone(), LeastPodsScheduler);
+    let jobs = Job::mirror(&env, store.clone());
+    let nodes = Mirror::<Node>::start(&env, store.clone(), NODES);
+    let scheduling = SchedulingLoop::new(LeastPodsScheduler, jobs, nodes.clone());
 
     let mut runner = Runner::new(env.clone());
-    runner.add(scheduling, Options::default().with_workers(1));
-    runner.add(NodeMonitor::new(store.clone(), nodes), Options::default());
+    runner.add(scheduling, Options::default());
+    runner.add(NodeMonitor::new(nodes), Options::default());
     env.spawn("loops", runner.run(Cancel::new())).detach();
 }
 
@@ -95,8 +95,7 @@ fn start_node(env: &Env, number: u8, store: &Arc<dyn Store>) -> Env {
     let subnet = format!("10.{number}.0.0/24").parse().expect("a valid CIDR");
     let agent = NodeAgent {
         node: name.clone(),
-        store: store.clone(),
-        jobs: start_cache(&env, store.clone()),
+        jobs: Job::mirror(&env, store.clone()),
         runtime: Arc::new(FutureRuntime::new(
             env.clone(),
             [(JOB_IMAGE, pause as Program)],
@@ -104,12 +103,9 @@ fn start_node(env: &Env, number: u8, store: &Arc<dyn Store>) -> Env {
         network: Arc::new(SimpleNetwork::new(subnet)),
     };
     let heartbeat = Heartbeat {
-        store: store.clone(),
-        node: Node {
-            name,
-            cpu_millis: 1000,
-            revision: Revision::default(),
-        },
+        nodes: Mirror::start(&env, store.clone(), NODES),
+        name,
+        node: Node { cpu_millis: 1000 },
     };
 
     let mut runner = Runner::new(env.clone());
@@ -117,18 +113,6 @@ fn start_node(env: &Env, number: u8, store: &Arc<dyn Store>) -> Env {
     runner.add(heartbeat, Options::default());
     env.spawn("loops", runner.run(Cancel::new())).detach();
     env
-}
-
-/// Waits until `count` jobs exist and all of them run on a node other than `n1`.
-async fn wait_until_running(jobs: &RecordCache<Job>, count: usize) {
-    let is_running = |job: &Job| job.running && job.node.as_deref() != Some("n1");
-    let mut changes = jobs.subscribe();
-    while changes.next().await.is_some() {
-        let all = jobs.list();
-        if all.len() == count && all.iter().all(|job| is_running(job)) {
-            return;
-        }
-    }
 }
 
 /// Runs until it is stopped, then exits with code 0. Every job runs this program.

@@ -15,7 +15,7 @@ fn same_seed_gives_the_same_history() {
 #[test]
 fn jobs_of_a_failed_node_move_to_the_other_nodes() {
     let result = simulate(5, 60);
-    let assigns_job_to_n1 = |line: &String| line.contains(" jobs/") && line.contains(" n1 ");
+    let assigns_job_to_n1 = |line: &String| line.contains(" jobs/") && line.contains(r#""n1""#);
     assert!(result.history.iter().any(assigns_job_to_n1));
 
     let running = ["n1", "n2", "n3"].map(|node| result.running_on(node));
