@@ -1,6 +1,6 @@
 //! TLS bootstrapping of a node: joining a cluster and renewing certificates.
 
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, error::Wording};
 use k8s_openapi::{
     ByteString,
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
@@ -236,7 +236,7 @@ impl Join {
             .filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("node-")?.to_owned()))
             .collect();
         let node = &self.node;
-        let message = match names.first() {
+        let message = |w: Wording| match names.first() {
             None => "it has no certificate yet: give a token".to_owned(),
             Some(_) if names.contains(node) => format!(
                 "its certificate has expired or is damaged: run `kubectl delete node {node}` and \
@@ -244,10 +244,11 @@ impl Join {
             ),
             Some(other) => format!(
                 "it joined as node {other} and is now called {node}: keep the name with \
-                 --node-name {other}, or give a token to join as a new node"
+                 {}--node-name {other}, or give a token to join as a new node",
+                w.pick("`with_name` or ", "")
             ),
         };
-        Error::from_message(ErrorKind::Join, message)
+        Error::new(ErrorKind::Join, Error::worded(ErrorKind::Join, message))
     }
 
     /// Returns the host and port of the server.
@@ -312,12 +313,9 @@ impl Join {
     /// # Errors
     /// Fails if the server URL or the CA certificate is invalid.
     pub fn bearer(&self, authority_pem: &str, token: &JoinToken) -> Result<Client, Error> {
-        one_off_client(&kubeconfig_with_token(
-            "join",
-            &self.server,
-            authority_pem,
-            &token.bearer(),
-        ))
+        let file = kubeconfig_with_token("join", &self.server, authority_pem, &token.bearer());
+        // An Env of its own keeps a rejected token out of the node's health checks.
+        client(&Env::real(), &file)
     }
 
     async fn request_certificate(
@@ -398,6 +396,26 @@ impl Join {
     }
 }
 
+/// Rejects a `pki` directory whose CA is not the one that the token pins.
+#[cfg(any(feature = "server", feature = "worker"))]
+pub(crate) fn check_authority(pki_dir: &std::path::Path, token: &JoinToken) -> Result<(), Error> {
+    let Ok(own) = std::fs::read_to_string(pki_dir.join("authority.pem")) else {
+        return Ok(());
+    };
+    let dir = pki_dir.display();
+    match token.pins(&own) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Error::worded(ErrorKind::Join, |w| {
+            let option = w.pick("`data_dir`", "--data-dir");
+            format!("{dir} has the keys of another cluster: choose a new directory with {option}")
+        })),
+        Err(e) => {
+            let message = format!("{dir}: {}", luthier_env::error_chain(&e));
+            Err(Error::message(ErrorKind::Certificate, message))
+        }
+    }
+}
+
 fn is_due(env: &Env, stored: &Credentials) -> bool {
     !stored.validity().is_ok_and(|v| env.wall() < v.renew_at())
 }
@@ -420,29 +438,26 @@ fn is_decided(request: Option<&CertificateSigningRequest>) -> bool {
 
 fn request_error(e: kube::Error) -> Error {
     match &e {
-        kube::Error::Api(status) if status.code == 401 => Error::from_message(
-            ErrorKind::Join,
-            "the token is wrong or has expired: make a new one with `luthier token create`",
-        ),
+        kube::Error::Api(status) if status.code == 401 => {
+            let message = |w: Wording| {
+                format!(
+                    "the token is wrong or has expired: make a new one with {}`luthier token create`",
+                    w.pick("`ControlPlane::join_token` or ", "")
+                )
+            };
+            Error::new(ErrorKind::Join, Error::worded(ErrorKind::Join, message))
+        }
         _ => Error::new(ErrorKind::Join, e),
     }
 }
 
 /// Returns a client for the given kubeconfig text.
 fn client(env: &Env, kubeconfig: &str) -> Result<Client, Error> {
-    crate::connect(env, config(kubeconfig)?).map_err(|e| Error::new(ErrorKind::Join, e))
-}
-
-/// Returns a client for the few requests of a join, which needs no [`Env`].
-fn one_off_client(kubeconfig: &str) -> Result<Client, Error> {
-    let mut config = config(kubeconfig)?;
-    (config.default_retry, config.read_timeout) = (false, Some(JOIN_TIMEOUT));
-    Client::try_from(config).map_err(|e| Error::new(ErrorKind::Join, e))
-}
-
-fn config(kubeconfig: &str) -> Result<kube::Config, Error> {
     let file = Kubeconfig::from_yaml(kubeconfig).map_err(|e| Error::new(ErrorKind::Join, e))?;
-    kube::Config::try_from(file).map_err(|e| Error::new(ErrorKind::Join, e))
+    let mut config = kube::Config::try_from(file).map_err(|e| Error::new(ErrorKind::Join, e))?;
+    // kube takes HTTPS_PROXY from the environment, but a node connects directly, as `greet` does.
+    config.proxy_url = None;
+    crate::connect(env, config).map_err(|e| Error::new(ErrorKind::Join, e))
 }
 
 #[cfg(test)]

@@ -1,25 +1,17 @@
 //! A client for an API server on another machine.
 
+mod tls;
+#[cfg(test)]
+mod tls_tests;
+mod transport;
+
 use http::{Request, Response, StatusCode, header::RETRY_AFTER};
-use hyper_util::{
-    client::legacy::{self, connect::HttpConnector},
-    rt::{TokioExecutor, TokioTimer},
-};
-use kube::{
-    Client, Config,
-    client::{Body, ConfigExt},
-};
+use kube::{Client, Config, client::Body};
 use luthier_core::error_chain;
 use luthier_env::{Check, Env, Impact};
 use std::{sync::Arc, time::Duration};
-use tower::{BoxError, ServiceBuilder, service_fn};
+use tower::{BoxError, service_fn};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// A connection ends when data or keep-alive probes stay unacknowledged for this long.
-const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(25);
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// API servers end a request after 60 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 const MAX_RETRIES: u32 = 5;
@@ -29,8 +21,10 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 ///
 /// # Guarantees
 /// In addition to the behaviour of `kube::Client::try_from`:
-/// - TCP keep-alives close a connection 25 s after its peer disappears. With a `proxy_url`, kube's
-///   own connector is used, which has no keep-alives.
+/// - TCP keep-alives close a connection 25 s after its peer disappears.
+/// - TLS uses the process's default rustls provider if one is installed, and otherwise ring. It
+///   installs none, and works also when ring and aws-lc-rs are both in the build.
+/// - `proxy_url` may be `http`, `https` or `socks5`, with credentials.
 /// - A request times out after 65 s. For a watch, a followed log or an upgrade, the timeout applies
 ///   only to the response headers.
 /// - A request is retried, up to 5 times, only after a response with `Retry-After`. A write is
@@ -40,46 +34,17 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 ///
 /// # Errors
 /// Fails if the URL has no scheme or host, or the certificates or credentials are unusable.
-pub fn connect(env: &Env, mut config: Config) -> Result<Client, kube::Error> {
+pub fn connect(env: &Env, config: Config) -> Result<Client, kube::Error> {
     let server = config.cluster_url.to_string();
     let server = server.trim_end_matches('/').to_owned();
     if config.cluster_url.scheme().is_none() || config.cluster_url.host().is_none() {
         let message = format!("`{server}` is not a URL such as https://host:6443");
         return Err(kube::Error::Service(message.into()));
     }
-    config.default_retry = false;
-    let namespace = config.default_namespace.clone();
-    let transport = match config.proxy_url {
-        Some(_) => Client::try_from(config)?,
-        None => with_keepalives(&config)?,
-    };
+    let transport = transport::client(&config)?;
     let remote = Arc::new(Remote::new(env, server, transport));
     let send = service_fn(move |request| remote.clone().send(request));
-    Ok(Client::new(send, namespace))
-}
-
-fn with_keepalives(config: &Config) -> Result<Client, kube::Error> {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    tcp.set_keepalive(Some(KEEPALIVE_IDLE));
-    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-    let probes = (DEAD_PEER_TIMEOUT - KEEPALIVE_IDLE).as_secs() / KEEPALIVE_INTERVAL.as_secs();
-    tcp.set_keepalive_retries(Some(probes as u32));
-    #[cfg(target_os = "linux")]
-    tcp.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT));
-    let http = legacy::Builder::new(TokioExecutor::new())
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-        .build::<_, Body>(config.rustls_https_connector_with_connector(tcp)?);
-    let service = ServiceBuilder::new()
-        .layer(config.base_uri_layer())
-        .option_layer(config.auth_layer()?)
-        .layer(config.extra_headers_layer()?)
-        .map_err(BoxError::from)
-        .service(http);
-    Ok(Client::new(service, &config.default_namespace))
+    Ok(Client::new(send, config.default_namespace))
 }
 
 struct Remote {

@@ -56,6 +56,7 @@ mod request;
 mod template;
 mod tls;
 mod token_key;
+mod trust;
 mod unverified;
 
 pub use authority::CertificateAuthority;
@@ -71,4 +72,5 @@ pub use request::SigningRequest;
 pub use template::{CertificateTemplate, Subject};
 pub use tls::{ServerIdentity, client_config, provider, server_config, server_verifier};
 pub use token_key::TokenKey;
+pub use trust::Trust;
 pub use unverified::AnyServerCertificate;

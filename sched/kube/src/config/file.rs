@@ -153,8 +153,8 @@ pub(crate) struct TlsFile {
     pub(crate) cert_file: Option<String>,
     pub(crate) key_file: Option<String>,
     pub(crate) ca_file: Option<String>,
-    pub(crate) cert_data: Option<String>,
-    pub(crate) key_data: Option<String>,
+    pub(crate) cert_data: Option<k8s_openapi::ByteString>,
+    pub(crate) key_data: Option<k8s_openapi::ByteString>,
     pub(crate) ca_data: Option<k8s_openapi::ByteString>,
 }
 
