@@ -121,7 +121,7 @@ impl ProcessRuntime {
     /// Opens the runtime and adopts the pods that a previous agent left.
     ///
     /// # Errors
-    /// The run directory cannot be used.
+    /// The run directory cannot be used, or the program cannot serve as [its shim](Shim::check).
     pub async fn open(env: Env, options: ProcessOptions) -> Result<Self> {
         Self::open_with(env, options, Vec::new()).await
     }
@@ -130,7 +130,7 @@ impl ProcessRuntime {
     /// host programs.
     ///
     /// # Errors
-    /// The run directory cannot be used.
+    /// As [`open`](Self::open).
     pub async fn open_with(
         env: Env,
         options: ProcessOptions,
@@ -143,6 +143,7 @@ impl ProcessRuntime {
             let why = "the run directory must be an absolute path of at most 87 bytes".into();
             return Err(Error::new(ErrorKind::InvalidConfig(why), "open", subject));
         }
+        options.shim.check()?;
         private_dir(&dir).map_err(|e| Error::failed("open", &subject, e))?;
         let mut capabilities = Capabilities::new("luthier", NetworkOwner::Host);
         capabilities.exec = true;

@@ -6,7 +6,8 @@
 //! a restart.
 //!
 //! A program that embeds a runtime serves as its own shim by calling [`run_if_asked`] at the start
-//! of `main`.
+//! of `main`. A runtime refuses to open in a program that has not, because each pod would run that
+//! program's `main` again.
 
 mod connection;
 mod container;
@@ -30,7 +31,7 @@ pub use namespaces::Namespaces;
 pub use pipes::{chown_pipes, is_pipe};
 pub(crate) use program::ShimProgram;
 
-use crate::{cgroup::Cgroup, os};
+use crate::{Error, ErrorKind, cgroup::Cgroup, os};
 use nix::sys::{
     signal::{SigSet, Signal},
     stat::{Mode, umask},
@@ -43,6 +44,7 @@ use std::{
         unix::net::UnixListener,
     },
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 /// The `argv[0]` of a shim. Its `argv[1]` is the pod's directory.
@@ -50,6 +52,9 @@ pub(crate) const NAME: &str = "luthier-shim";
 
 /// The highest signal number, `SIGRTMAX`.
 pub(crate) const LAST_SIGNAL: i32 = 64;
+
+/// Whether the main thread has called [`run_with`], so that this executable can serve as a shim.
+static HAS_ENTRY_POINT: AtomicBool = AtomicBool::new(false);
 
 /// The shim executable. As root it is executed through a read-only mount that no process can make
 /// writable, because containers can reach its `/proc/PID/exe`.
@@ -62,9 +67,29 @@ pub enum Shim {
     Path(PathBuf),
 }
 
+impl Shim {
+    /// Checks that starting this shim would not run the current program's `main` again.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidConfig`] for [`Reexec`](Self::Reexec) if the main thread has not called
+    /// [`run_if_asked`].
+    pub fn check(&self) -> crate::Result<()> {
+        if *self != Self::Reexec || HAS_ENTRY_POINT.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let why = "each pod runs this program again as its shim, so `main` must begin with \
+                   `luthier::run_if_asked()`, or the `run_if_asked` of luthier-runtime-oci or \
+                   luthier-runtime. In a test, name a program that does with \
+                   `with_shim(Shim::Path(..))`";
+        let kind = ErrorKind::InvalidConfig(why.into());
+        Err(Error::new(kind, "use", "the shim"))
+    }
+}
+
 /// Runs the shim and exits if this process was started as a shim. Otherwise returns immediately.
 ///
-/// Call it at the start of `main`, before any thread is spawned.
+/// Call it at the start of `main`, before any thread is spawned. A call from another thread, such
+/// as a test's, does not make this executable a shim: see [`Shim::check`].
 ///
 /// ```
 /// luthier_runtime::shim::run_if_asked();
@@ -79,6 +104,9 @@ pub fn run_if_asked() {
 pub fn run_with(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>) {
     let mut args = std::env::args_os();
     if args.next().is_none_or(|name| name != NAME) {
+        if nix::unistd::gettid() == nix::unistd::getpid() {
+            HAS_ENTRY_POINT.store(true, Ordering::Relaxed);
+        }
         return;
     }
     let dir = PathBuf::from(args.next().unwrap_or_default());
@@ -96,10 +124,11 @@ fn become_shim(
     dir: &Path,
     launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>,
 ) -> std::io::Result<()> {
+    // First, because it leaves behind any thread that still uses a descriptor
+    os::daemonize()?;
     // Descriptors that the agent inherited without close-on-exec would leak into host programs
     os::close_inherited();
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-    os::daemonize()?;
     nix::unistd::setsid()?;
     // Containers and their mount points must not depend on the agent's umask
     umask(Mode::from_bits_truncate(0o022));

@@ -98,8 +98,19 @@ pub use registry::Registries;
 pub use store::ImageStore;
 
 use luthier_env::Env;
-use luthier_runtime::{ContainerRuntime, Error, ProcessOptions, ProcessRuntime, Result, shim};
-use std::{path::PathBuf, sync::Arc};
+use luthier_runtime::{
+    ContainerRuntime, Error, ErrorKind, ProcessOptions, ProcessRuntime, Result, Shim, shim,
+};
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+/// Whether the first shim entry point that this program called was [`run_if_asked`].
+static SHIM_RUNS_IMAGES: AtomicBool = AtomicBool::new(false);
 
 /// The options of an OCI runtime.
 ///
@@ -154,6 +165,10 @@ impl Options {
 ///
 /// Call it at the start of `main`, instead of [`luthier_runtime::shim::run_if_asked`].
 pub fn run_if_asked() {
+    // In a shim, an entry point that was called earlier would not have returned
+    if Shim::Reexec.check().is_err() {
+        SHIM_RUNS_IMAGES.store(true, Ordering::Relaxed);
+    }
     shim::run_with(|| vec![Box::new(launcher::Oci::default())]);
 }
 
@@ -164,13 +179,22 @@ pub fn run_if_asked() {
 /// and its status reports the reason.
 ///
 /// # Errors
-/// A directory cannot be used.
+/// A directory cannot be used, or the program is its own shim and `main` has not called
+/// [`run_if_asked`].
 pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
     let mut process = options.process;
     if let Err(why) = may_run() {
         let text = format!("only host programs (host:/bin/sh) can run, no images: {why}");
         process.limitations.push(text);
         return ProcessRuntime::open(env, process).await;
+    }
+    process.shim.check()?;
+    if process.shim == Shim::Reexec && !SHIM_RUNS_IMAGES.load(Ordering::Relaxed) {
+        let why = "`main` calls the `run_if_asked` of luthier-runtime, whose shim runs only host \
+                   programs: call `luthier_runtime_oci::run_if_asked()` instead, or \
+                   `luthier::run_if_asked()` with the feature `oci`";
+        let kind = ErrorKind::InvalidConfig(why.into());
+        return Err(Error::new(kind, "use", "the shim"));
     }
     let mut images = Images::open(env.clone(), options.data_dir, options.archives)?;
     if let Some(registries) = options.registries {

@@ -1,0 +1,26 @@
+//! The entry point of the processes that hold pods.
+
+/// Runs a pod's shim and exits if this process was started as one. Otherwise returns immediately.
+///
+/// The built-in container runtimes start the current program again for each pod, as a small process
+/// that outlives the worker. So a program that uses them calls this first in `main`, before it
+/// reads its arguments or starts a thread. Without that call they refuse to start.
+///
+/// It covers every runtime that the features enable, and does nothing if they enable none.
+///
+/// ```
+/// fn main() -> std::io::Result<()> {
+///     luthier::run_if_asked();
+///     tokio::runtime::Runtime::new()?.block_on(async {
+///         // Start a control plane and a worker here.
+///     });
+///     Ok(())
+/// }
+/// ```
+#[doc(alias = "shim")]
+pub fn run_if_asked() {
+    #[cfg(feature = "oci")]
+    luthier_runtime_oci::run_if_asked();
+    #[cfg(all(feature = "process", not(feature = "oci")))]
+    luthier_runtime::shim::run_if_asked();
+}
