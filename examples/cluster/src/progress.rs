@@ -2,10 +2,14 @@
 //! terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
-use luthier::env::{Env, MonotonicTime};
+use luthier::{
+    env::{Env, MonotonicTime},
+    worker::Event,
+};
 use std::{io::IsTerminal, time::Duration};
 
-#[derive(Debug)]
+/// Clones print to the same place. The spinner is cleared when the last one is dropped.
+#[derive(Clone, Debug)]
 pub(crate) struct Progress {
     env: Env,
     started: MonotonicTime,
@@ -51,18 +55,19 @@ impl Progress {
         self.print(&format!("     note  {message}"));
     }
 
+    /// Shows or prints a step of a node's start.
+    pub(crate) fn report(&self, event: Event) {
+        match event {
+            Event::Joining { .. } => self.begin(event.to_string()),
+            Event::Note(text) => self.note(&text),
+            done => self.done(&done.to_string()),
+        }
+    }
+
     fn print(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.println(line),
             None => eprintln!("{line}"),
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
         }
     }
 }

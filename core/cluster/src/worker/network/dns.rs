@@ -1,10 +1,7 @@
 //! Runs the node's DNS server on the gateway address and redirects the cluster DNS address to it.
 
-use super::PodNetwork;
-use luthier::{
-    core::error_chain,
-    env::{Cancel, Env},
-};
+use super::ptp::Opened;
+use luthier_env::{Cancel, Env, error_chain};
 use luthier_net_dns::{Error, Options, Server, Zone};
 use std::{
     net::{Ipv4Addr, SocketAddrV4},
@@ -17,7 +14,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn serve(
     env: Env,
-    pods: PodNetwork,
+    pods: Opened,
     zone: Zone,
     resolv_conf: Option<PathBuf>,
     stop: Cancel,
@@ -54,7 +51,7 @@ pub(super) async fn serve(
             }
         }
     };
-    luthier::env::select! {
+    luthier_env::select! {
         () = stop.cancelled() => {}
         () = follow_gateway => {}
     }

@@ -1,0 +1,416 @@
+//! The builder of a [`Worker`].
+
+use super::{
+    Context, Event, NetworkKind, RuntimeKind, Worker, join, network,
+    purge::Claim,
+    runtime,
+    settings::{Choice, Settings, invalid},
+};
+use crate::{DataDirSource, Error, error::Wording, machine};
+use k8s_openapi::api::core::v1::Taint;
+use luthier_env::Env;
+use luthier_kube::Informers;
+use luthier_net::{NetworkPlugin, ServiceDataplane};
+use luthier_pki::JoinToken;
+use luthier_runtime::{ContainerRuntime, Shim};
+use std::{fmt, net::IpAddr, path::PathBuf, sync::Arc};
+
+pub(super) type Hook = Box<dyn FnOnce(luthier_kubelet::Builder) -> luthier_kubelet::Builder + Send>;
+
+/// A builder for a [`Worker`].
+///
+/// Labels, taints, sysctls and callbacks add up. Giving any other setting twice, or one that the
+/// chosen runtime would ignore, is an error at [`start`](Self::start).
+///
+/// ```
+/// use luthier::{ErrorKind, Worker, env::Env};
+///
+/// # tokio::runtime::Runtime::new().unwrap().block_on(async {
+/// let builder = Worker::builder(Env::real()).with_max_pods(10).with_max_pods(20);
+/// assert_eq!(builder.start().await.unwrap_err().kind(), ErrorKind::Config);
+/// # });
+/// ```
+#[must_use = "nothing runs before start()"]
+pub struct Builder {
+    env: Env,
+    data: Option<DataDirSource>,
+    cluster: Option<Cluster>,
+    token: Option<JoinToken>,
+    name: Option<String>,
+    address: Option<IpAddr>,
+    settings: Settings,
+    hooks: Vec<Hook>,
+    /// The first mistake, which `start` reports.
+    mistake: Mistake,
+}
+
+/// The cluster that a worker belongs to.
+enum Cluster {
+    /// The URL of a server.
+    Remote(String),
+    #[cfg(feature = "server")]
+    Local(Box<super::local::Local>),
+}
+
+#[derive(Default)]
+struct Mistake(Option<String>);
+
+impl Mistake {
+    /// Fills `slot`, which must be empty.
+    fn set<T>(&mut self, slot: &mut Option<T>, value: T, what: &str) {
+        if slot.replace(value).is_some() {
+            self.record(format!("{what} is given twice"));
+        }
+    }
+
+    fn record(&mut self, message: String) {
+        self.0.get_or_insert(message);
+    }
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut s = f.debug_struct("Builder");
+        s.field("name", &self.name)
+            .field("data", &self.data)
+            .finish_non_exhaustive()
+    }
+}
+
+/// # The cluster and the Node
+impl Builder {
+    pub(super) fn new(env: Env) -> Self {
+        Self {
+            env,
+            data: None,
+            cluster: None,
+            token: None,
+            name: None,
+            address: None,
+            settings: Settings::default(),
+            hooks: Vec::new(),
+            mistake: Mistake::default(),
+        }
+    }
+
+    #[cfg(feature = "server")]
+    pub(super) fn in_process(mut self, local: Result<super::local::Local, String>) -> Self {
+        match local {
+            Ok(local) => self.cluster = Some(Cluster::Local(Box::new(local))),
+            Err(why) => self.mistake.record(why),
+        }
+        self
+    }
+
+    /// Sets the directory for the node's certificates, images, volumes and logs. It is created if
+    /// it is missing, and serves one worker at a time. A local worker defaults to that of its
+    /// control plane.
+    pub fn data_dir(mut self, dir: impl Into<DataDirSource>) -> Self {
+        self.mistake.set(&mut self.data, dir.into(), "`data_dir`");
+        self
+    }
+
+    /// Joins the cluster of the server at `url`, as `https://host:port`.
+    pub fn join(mut self, url: impl Into<String>) -> Self {
+        let cluster = Cluster::Remote(url.into().trim_end_matches('/').to_owned());
+        let what = "the cluster (`join` or `local_worker`)";
+        self.mistake.set(&mut self.cluster, cluster, what);
+        self
+    }
+
+    /// Sets the join token, from `ControlPlane::join_token` or `luthier token create`. It is needed
+    /// until the data directory holds the node's certificate.
+    pub fn with_token(mut self, token: JoinToken) -> Self {
+        self.mistake.set(&mut self.token, token, "`with_token`");
+        self
+    }
+
+    /// Sets the name of the Node. The default is the [hostname](machine::name).
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        let what = "the node's name (`with_name` or `local_worker`)";
+        self.mistake.set(&mut self.name, name.into(), what);
+        self
+    }
+
+    /// Sets the address at which servers and other nodes reach this one. The default is that of a
+    /// local control plane, or else [that of the default route](machine::address).
+    pub fn with_address(mut self, address: impl Into<IpAddr>) -> Self {
+        self.mistake
+            .set(&mut self.address, address.into(), "`with_address`");
+        self
+    }
+
+    /// Adds a label to the Node.
+    pub fn with_label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        let (key, value) = (key.into(), value.into());
+        let old = self.settings.labels.insert(key.clone(), value.clone());
+        if let Some(old) = old.filter(|old| *old != value) {
+            self.mistake.record(format!(
+                "the label {key} is given as both `{old}` and `{value}`"
+            ));
+        }
+        self
+    }
+
+    /// Adds a taint that is set when the worker creates the Node.
+    pub fn with_taint(mut self, taint: Taint) -> Self {
+        if !matches!(
+            &*taint.effect,
+            "NoSchedule" | "PreferNoSchedule" | "NoExecute"
+        ) {
+            self.mistake.record(format!(
+                "the taint {} has the effect `{}`: expected NoSchedule, PreferNoSchedule or NoExecute",
+                taint.key, taint.effect
+            ));
+        }
+        self.settings.taints.push(taint);
+        self
+    }
+
+    /// Sets the maximum number of pods. The default is 110.
+    pub fn with_max_pods(mut self, count: u32) -> Self {
+        self.mistake
+            .set(&mut self.settings.max_pods, count, "`with_max_pods`");
+        self
+    }
+
+    /// Sets the port of the kubelet API, which servers call for logs and exec. It is open on all
+    /// addresses. The default is a free port.
+    pub fn with_kubelet_port(mut self, port: u16) -> Self {
+        self.mistake
+            .set(&mut self.settings.kubelet_port, port, "`with_kubelet_port`");
+        self
+    }
+
+    /// Allows pods to set these sysctls besides the safe ones. A trailing `*` matches a prefix.
+    pub fn with_allowed_unsafe_sysctls(
+        mut self,
+        patterns: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        self.settings
+            .unsafe_sysctls
+            .extend(patterns.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets the directory for this node's `local-path` volumes. The default is `storage` in the
+    /// data directory.
+    pub fn with_local_storage_path(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.mistake.set(
+            &mut self.settings.storage_path,
+            dir.into(),
+            "`with_local_storage_path`",
+        );
+        self
+    }
+
+    /// Customizes the kubelet, such as the node's capacity. Calls apply in order, after the other
+    /// settings.
+    pub fn with_kubelet(
+        mut self,
+        configure: impl FnOnce(luthier_kubelet::Builder) -> luthier_kubelet::Builder + Send + 'static,
+    ) -> Self {
+        self.hooks.push(Box::new(configure));
+        self
+    }
+}
+
+/// # The container runtime
+impl Builder {
+    /// Runs pods on a runtime of your own. The program then needs no
+    /// [`run_if_asked`](crate::run_if_asked).
+    ///
+    /// If the runtime leaves the network to the agent, also call [`with_network`](Self::with_network)
+    /// or choose [`NetworkKind::Ptp`]. Otherwise the host's network is left alone.
+    pub fn with_runtime(self, runtime: impl ContainerRuntime) -> Self {
+        self.runtime(Choice::Own(Arc::new(runtime)))
+    }
+
+    /// Requires a built-in runtime, in place of the [best one available](Worker#defaults).
+    pub fn with_runtime_kind(self, kind: RuntimeKind) -> Self {
+        self.runtime(Choice::BuiltIn(kind))
+    }
+
+    fn runtime(mut self, choice: Choice<RuntimeKind, dyn ContainerRuntime>) -> Self {
+        let what = "the runtime (`with_runtime` or `with_runtime_kind`)";
+        self.mistake.set(&mut self.settings.runtime, choice, what);
+        self
+    }
+
+    /// Sets the program that holds each pod of a built-in runtime. The default is the current one.
+    ///
+    /// A test cannot be its own shim, because its `main` is the harness. Name any program that
+    /// begins with [`run_if_asked`](crate::run_if_asked), such as the `luthier` binary.
+    pub fn with_shim(mut self, shim: Shim) -> Self {
+        self.mistake
+            .set(&mut self.settings.shim, shim, "`with_shim`");
+        self
+    }
+
+    /// Makes a built-in runtime reject host programs (`image: host:/path`), which can read the
+    /// node's files.
+    pub fn without_host_programs(mut self) -> Self {
+        self.settings.deny_host_programs = true;
+        self
+    }
+
+    /// Sets the mirrors, credentials and proxies with which [`RuntimeKind::Oci`] pulls images. The
+    /// default is `registries.yaml` in the data directory, if it exists. Image archives in its
+    /// folder `images` are used before any registry.
+    #[cfg(feature = "oci")]
+    pub fn with_registries(mut self, registries: luthier_runtime_oci::Registries) -> Self {
+        self.mistake.set(
+            &mut self.settings.registries,
+            registries,
+            "`with_registries`",
+        );
+        self
+    }
+}
+
+/// # The network
+impl Builder {
+    /// Attaches pods with a plugin of your own, which gets the node's ranges through
+    /// [`configure`](NetworkPlugin::configure). Routes between nodes and a DNS server are then
+    /// yours to provide too, and so are [ClusterIPs](Self::with_service_dataplane).
+    pub fn with_network(self, plugin: impl NetworkPlugin) -> Self {
+        self.network(Choice::Own(Arc::new(plugin)))
+    }
+
+    /// Requires a built-in network, in place of the [best one available](Worker#defaults).
+    pub fn with_network_kind(self, kind: NetworkKind) -> Self {
+        self.network(Choice::BuiltIn(kind))
+    }
+
+    fn network(mut self, choice: Choice<NetworkKind, dyn NetworkPlugin>) -> Self {
+        let what = "the network (`with_network` or `with_network_kind`)";
+        self.mistake.set(&mut self.settings.network, choice, what);
+        self
+    }
+
+    /// Serves Services with a dataplane of your own. The default is nftables with
+    /// [`NetworkKind::Ptp`], and otherwise a userspace proxy for NodePorts.
+    pub fn with_service_dataplane(mut self, dataplane: impl ServiceDataplane) -> Self {
+        self.mistake.set(
+            &mut self.settings.dataplane,
+            Arc::new(dataplane),
+            "`with_service_dataplane`",
+        );
+        self
+    }
+
+    /// Sets the address of the cluster DNS. [`NetworkKind::Ptp`] serves it, by default at the tenth
+    /// address of the Service range. On other networks it is only passed on to pods.
+    pub fn with_cluster_dns(mut self, address: impl Into<IpAddr>) -> Self {
+        self.mistake.set(
+            &mut self.settings.cluster_dns,
+            address.into(),
+            "`with_cluster_dns`",
+        );
+        self
+    }
+
+    /// Sets the DNS domain of this node's pods. The default is the cluster's.
+    pub fn with_cluster_domain(mut self, domain: impl Into<String>) -> Self {
+        let domain = domain.into().trim_end_matches('.').to_ascii_lowercase();
+        self.mistake
+            .set(&mut self.settings.domain, domain, "`with_cluster_domain`");
+        self
+    }
+
+    /// Sets the resolver configuration for names outside the cluster. The default is
+    /// `/etc/resolv.conf`.
+    pub fn with_resolv_conf(mut self, file: impl Into<PathBuf>) -> Self {
+        self.mistake.set(
+            &mut self.settings.resolv_conf,
+            file.into(),
+            "`with_resolv_conf`",
+        );
+        self
+    }
+}
+
+/// # Starting
+impl Builder {
+    /// Calls `listener` at each step of the start. Without a listener, notes are logged as
+    /// warnings.
+    pub fn with_progress(mut self, listener: impl Fn(Event) + Send + Sync + 'static) -> Self {
+        self.settings.listeners.push(Box::new(listener));
+        self
+    }
+
+    /// Behaves as the `luthier` binary: notes and warnings name its flags, and the runtime's
+    /// settings are ignored where they cannot apply, as [`RuntimeKind::Oci`] without root.
+    #[doc(hidden)]
+    pub fn for_command_line(mut self) -> Self {
+        self.settings.wording = Wording::CommandLine;
+        self
+    }
+
+    /// Joins the cluster if necessary, starts the node's components and registers its Node. See
+    /// also [`Worker::ready`].
+    ///
+    /// It waits without a time limit for a server that does not accept connections yet. The future
+    /// is safe to drop, but may leave a pod network for [`Worker::purge`].
+    ///
+    /// # Errors
+    /// - [`Config`](crate::ErrorKind::Config): a setting is missing, invalid or given twice, needs
+    ///   root or a feature, or `main` has not called [`run_if_asked`](crate::run_if_asked).
+    /// - [`DataDir`](crate::ErrorKind::DataDir): the directory is in use or cannot be written.
+    /// - [`Join`](crate::ErrorKind::Join): the token is missing, invalid or of another cluster.
+    /// - [`Node`](crate::ErrorKind::Node): the Node is refused, or its name is taken.
+    /// - `Runtime`, `Network`, `Listen`, `Certificate`: that part could not be set up.
+    pub async fn start(self) -> Result<Worker, Error> {
+        let Self { env, settings, .. } = self;
+        if let Some(mistake) = self.mistake.0 {
+            return Err(invalid(mistake));
+        }
+        if env.is_simulated() {
+            return Err(invalid(
+                "a Worker opens sockets, so it needs `Env::real()`: in a simulation use \
+                 `TestCluster` or `ControlPlane::worker`",
+            ));
+        }
+        settings.check()?;
+        let cluster = self.cluster.ok_or_else(|| {
+            invalid("the worker has no cluster: call `join`, or use `ControlPlane::local_worker`")
+        })?;
+        let (data, address) = match &cluster {
+            Cluster::Remote(_) => (self.data, self.address.unwrap_or_else(machine::address)),
+            #[cfg(feature = "server")]
+            Cluster::Local(_) if self.token.is_some() => {
+                return Err(invalid(
+                    "a local worker does not join, so it takes no token",
+                ));
+            }
+            #[cfg(feature = "server")]
+            Cluster::Local(local) => local.complete(self.data, self.address),
+        };
+        let data = data.ok_or_else(|| invalid("the worker needs a directory: call `data_dir`"))?;
+        // Before joining, which takes the node's name for good.
+        let attachment = runtime::check(&settings)?;
+        network::check(&settings, attachment)?;
+        let data = data.open()?;
+        let claim = Claim::take(&data)?;
+        let name = self.name.unwrap_or_else(machine::name);
+        let access = match cluster {
+            Cluster::Remote(server) => {
+                let mut join = crate::Join::new(server, &name, vec![address], data.join("pki"));
+                join.token = self.token;
+                join::access(&env, join, &data, &settings).await?
+            }
+            #[cfg(feature = "server")]
+            Cluster::Local(local) => local.access(&name, address, &data, &settings)?,
+        };
+        let cx = Context {
+            informers: Informers::new(env.clone(), access.client.clone()),
+            env,
+            settings,
+            name,
+            address,
+            data,
+            access,
+        };
+        Box::pin(Worker::start(cx, claim, attachment, self.hooks)).await
+    }
+}

@@ -1,0 +1,112 @@
+//! A worker in the process of its control plane.
+
+use super::{Access, Builder, KnownRanges, Worker, settings::Settings};
+use crate::{
+    ControlPlane, DataDir, DataDirSource, Error,
+    https::{Pki, certificate_error},
+};
+use luthier_apiserver::{ApiServer, Identity};
+use luthier_pki::CertificateTemplate;
+use std::net::{IpAddr, SocketAddr};
+
+impl ControlPlane {
+    /// Returns a builder for a real node called `name` in this process, like that of
+    /// `luthier server`. It needs no token, and shares the control plane's data directory.
+    ///
+    /// The control plane must have been given `data_dir` or `listen`. For a bare kubelet, as in a
+    /// simulation, use `worker`.
+    ///
+    /// ```no_run
+    #[doc = include_str!("../../examples/real-cluster.rs")]
+    /// ```
+    pub fn local_worker(&self, name: impl Into<String>) -> Builder {
+        let local = self.served().map(|served| Local {
+            api: self.api().clone(),
+            pki: served.pki.clone(),
+            address: served.address,
+            advertised: served.advertised,
+            node_address: served.node_address,
+            data: served.data.clone(),
+            ranges: KnownRanges {
+                services: served.settings.services.clone(),
+                pods: served.settings.pods.clone(),
+            },
+            domain: served.settings.domain.clone(),
+        });
+        let local = local.ok_or_else(|| {
+            "`local_worker` needs a control plane with certificates: call `data_dir` or `listen` on \
+             its builder"
+                .to_owned()
+        });
+        let builder = Worker::builder(self.env().clone());
+        builder.with_name(name).in_process(local)
+    }
+}
+
+/// The parts of a control plane that its worker uses.
+pub(super) struct Local {
+    api: ApiServer,
+    pki: Pki,
+    address: Option<SocketAddr>,
+    advertised: Option<SocketAddr>,
+    node_address: IpAddr,
+    data: Option<DataDir>,
+    ranges: KnownRanges,
+    domain: String,
+}
+
+impl Local {
+    /// Fills in the control plane's data directory and address.
+    pub(super) fn complete(
+        &self,
+        data: Option<DataDirSource>,
+        address: Option<IpAddr>,
+    ) -> (Option<DataDirSource>, IpAddr) {
+        let is_shared = |source: &DataDirSource| {
+            let path = source.path().canonicalize().ok();
+            (self.data.as_ref()).is_some_and(|own| path.as_deref() == Some(own.path()))
+        };
+        // Opening the control plane's directory again would fail on its lock.
+        let data = data.filter(|source| !is_shared(source));
+        let data = data.or_else(|| self.data.as_ref().map(Into::into));
+        (data, address.unwrap_or(self.node_address))
+    }
+
+    pub(super) fn access(
+        self,
+        name: &str,
+        address: IpAddr,
+        data: &DataDir,
+        settings: &Settings,
+    ) -> Result<Access, Error> {
+        if let Some(api) = self.advertised.map(|api| api.ip())
+            && api.is_loopback()
+            && !address.is_loopback()
+        {
+            tracing::warn!(
+                "pods cannot reach the API at {api}: listen on the node's address too, or pass {} {api}",
+                settings.wording.pick("`with_address`", "--node-ip")
+            );
+        }
+        let names = [name.to_owned(), address.to_string(), "127.0.0.1".to_owned()];
+        let template = CertificateTemplate::kubelet_server(name, names);
+        // The certificates of all local workers are kept with the control plane's keys.
+        let file = match self.data.is_some_and(|own| own.path() == data.path()) {
+            true => "kubelet-serving".to_owned(),
+            false => format!("kubelet-serving-{name}"),
+        };
+        let serving = self.pki.for_nodes();
+        let serving = serving.and_then(|pki| pki.identity(&file, &template));
+        let user = Identity::new(format!("system:node:{name}")).group("system:nodes");
+        Ok(Access {
+            client: self.api.client(user),
+            authority_pem: self.pki.authority().certificate_pem().to_owned(),
+            serving: serving.map_err(certificate_error)?,
+            renewal: None,
+            api: self.address,
+            advertised_api: self.advertised,
+            ranges: self.ranges,
+            domain: settings.domain.clone().unwrap_or(self.domain),
+        })
+    }
+}

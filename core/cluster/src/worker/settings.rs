@@ -1,0 +1,154 @@
+//! The settings of a worker, and the checks that need no cluster.
+
+use crate::{Error, ErrorKind, error::Wording};
+use k8s_openapi::api::core::v1::Taint;
+use luthier_net::{NetworkPlugin, ServiceDataplane};
+use luthier_runtime::{ContainerRuntime, Shim};
+use std::{collections::BTreeMap, fmt, net::IpAddr, path::PathBuf, sync::Arc};
+
+/// A built-in container runtime.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RuntimeKind {
+    /// Host programs only (`image: host:/path`).
+    Process,
+    /// OCI containers and host programs. Requires root and the feature `oci`.
+    Oci,
+}
+
+/// A built-in pod network.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NetworkKind {
+    /// An IPv4 address for each pod, routes to other nodes, ClusterIPs and cluster DNS. Requires
+    /// root, the feature `net-linux` and a runtime that creates network namespaces.
+    Ptp,
+    /// Pods use the host's network, and a userspace proxy serves NodePorts. The host's network
+    /// configuration is not changed.
+    Host,
+}
+
+/// A step of a worker's start, for [`with_progress`](super::Builder::with_progress). It displays as
+/// a line for the user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Event {
+    /// The worker begins to join, and waits for the server if necessary.
+    #[non_exhaustive]
+    Joining {
+        /// The server's URL.
+        server: String,
+    },
+    /// The worker has its client certificate.
+    #[non_exhaustive]
+    Joined {
+        /// The server's URL.
+        server: String,
+        /// The name of the Node.
+        node: String,
+    },
+    /// Something that pods on this node lack, with the reason.
+    Note(String),
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Joining { server } => write!(f, "joining {server}"),
+            Self::Joined { server, node } => write!(f, "joined {server} as {node}"),
+            Self::Note(text) => f.write_str(text),
+        }
+    }
+}
+
+/// A built-in implementation of a trait, or the embedder's.
+pub(super) enum Choice<Kind, Own: ?Sized> {
+    BuiltIn(Kind),
+    Own(Arc<Own>),
+}
+
+impl<Kind, Own: ?Sized> Choice<Kind, Own> {
+    pub(super) fn into_own(self) -> Option<Arc<Own>> {
+        match self {
+            Self::BuiltIn(_) => None,
+            Self::Own(own) => Some(own),
+        }
+    }
+}
+
+/// The settings of a builder. `None` stands for the default.
+#[derive(Default)]
+pub(super) struct Settings {
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) taints: Vec<Taint>,
+    pub(super) max_pods: Option<u32>,
+    pub(super) kubelet_port: Option<u16>,
+    pub(super) unsafe_sysctls: Vec<String>,
+    pub(super) runtime: Option<Choice<RuntimeKind, dyn ContainerRuntime>>,
+    pub(super) shim: Option<Shim>,
+    pub(super) deny_host_programs: bool,
+    #[cfg(feature = "oci")]
+    pub(super) registries: Option<luthier_runtime_oci::Registries>,
+    pub(super) network: Option<Choice<NetworkKind, dyn NetworkPlugin>>,
+    pub(super) dataplane: Option<Arc<dyn ServiceDataplane>>,
+    pub(super) cluster_dns: Option<IpAddr>,
+    pub(super) domain: Option<String>,
+    pub(super) resolv_conf: Option<PathBuf>,
+    pub(super) storage_path: Option<PathBuf>,
+    pub(super) listeners: Vec<Box<dyn Fn(Event) + Send + Sync>>,
+    pub(super) wording: Wording,
+}
+
+impl Settings {
+    pub(super) fn report(&self, event: Event) {
+        match &event {
+            Event::Note(note) if self.listeners.is_empty() => tracing::warn!("{note}"),
+            _ => tracing::debug!("{event}"),
+        }
+        for listener in &self.listeners {
+            listener(event.clone());
+        }
+    }
+
+    pub(super) fn note(&self, text: impl Into<String>) {
+        self.report(Event::Note(text.into()));
+    }
+
+    /// Rejects values that no node can use.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        if self.max_pods == Some(0) {
+            return Err(invalid("`with_max_pods`: expected at least 1"));
+        }
+        if let Some(dns) = self.cluster_dns
+            && (dns.is_unspecified() || dns.is_multicast())
+        {
+            return Err(invalid(format!(
+                "`with_cluster_dns`: {dns} is not a unicast address"
+            )));
+        }
+        let is_label = |label: &str| {
+            let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
+            (1..=63).contains(&label.len()) && label.bytes().all(is_allowed)
+        };
+        if let Some(domain) = &self.domain
+            && !domain.split('.').all(is_label)
+        {
+            return Err(invalid(format!(
+                "`with_cluster_domain`: `{domain}` is not a DNS name such as cluster.local"
+            )));
+        }
+        if let Some(path) = &self.resolv_conf
+            && let Err(e) = std::fs::read(path)
+        {
+            return Err(invalid(format!(
+                "`with_resolv_conf`: {}: {e}",
+                path.display()
+            )));
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> Error {
+    Error::message(ErrorKind::Config, message)
+}

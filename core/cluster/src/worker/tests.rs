@@ -1,0 +1,80 @@
+//! The mistakes that a builder rejects before it touches the machine.
+
+use super::*;
+use k8s_openapi::api::core::v1::Taint;
+use luthier_net::MemoryIpam;
+use luthier_runtime::{NetworkOwner, ProcessOptions, ProcessRuntime, Shim, Simulated};
+
+#[tokio::test]
+async fn mistake_is_named_at_start_and_leaves_no_data_directory() {
+    let (env, folder) = (Env::real(), tempfile::tempdir().unwrap());
+    let dir = folder.path().join("node");
+    let bare = || Worker::builder(env.clone()).with_address([127, 0, 0, 1]);
+    let base = || bare().data_dir(&dir).join("https://127.0.0.1:1");
+    let own = |network| base().with_runtime(Simulated::new(env.clone()).with_network(network));
+    let plugin = || luthier_net::Simulated::new(Arc::new(MemoryIpam::new([])));
+    let taint = Taint {
+        effect: "NoWay".into(),
+        ..Taint::default()
+    };
+    let cases = [
+        (base(), "`luthier::run_if_asked()`"),
+        (base().with_shim(Shim::Path(dir.clone())), "path of a file"),
+        (bare().data_dir(&dir), "call `join`"),
+        (bare().join("https://127.0.0.1:1"), "call `data_dir`"),
+        (base().data_dir(&dir), "`data_dir` is given twice"),
+        (
+            base().with_label("a", "1").with_label("a", "2"),
+            "both `1` and `2`",
+        ),
+        (base().with_taint(taint), "expected NoSchedule"),
+        (base().with_max_pods(0), "at least 1"),
+        (base().with_cluster_dns([0; 4]), "unicast"),
+        (base().with_cluster_domain("a..b"), "not a DNS name"),
+        (base().with_resolv_conf(&dir), "`with_resolv_conf`"),
+        (
+            own(NetworkOwner::Host).with_runtime_kind(RuntimeKind::Process),
+            "given twice",
+        ),
+        (
+            own(NetworkOwner::Host).without_host_programs(),
+            "built-in runtimes",
+        ),
+        (
+            own(NetworkOwner::Host).with_network(plugin()),
+            "`NetworkOwner::Agent`",
+        ),
+        (
+            own(NetworkOwner::Host).with_network_kind(NetworkKind::Ptp),
+            "a pod network requires",
+        ),
+        (own(NetworkOwner::Agent), "call `with_network`"),
+        (Worker::builder(Env::simulated(1)), "`Env::real()`"),
+    ];
+    for (builder, expected) in cases {
+        let error = builder.start().await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Config);
+    }
+    let error = Worker::purge(&env, &dir).await.unwrap_err();
+    assert_eq!((error.kind(), error.op()), (ErrorKind::DataDir, "purge"));
+    assert!(!dir.exists());
+}
+
+#[tokio::test]
+async fn runtime_does_not_open_in_a_program_without_the_shim_entry_point() {
+    let folder = tempfile::tempdir().unwrap();
+    let opened = ProcessRuntime::open(Env::real(), ProcessOptions::new(folder.path())).await;
+    assert!(opened.unwrap_err().to_string().contains("run_if_asked"));
+}
+
+#[test]
+fn worker_and_its_futures_can_move_between_threads() {
+    fn is_send<T: Send>(_: T) {}
+    is_send(|builder: Builder| is_send(builder.start()));
+    is_send(|worker: Worker| {
+        is_send(worker.ready());
+        is_send(worker.shutdown());
+    });
+    is_send(Worker::purge(&Env::real(), "never polled"));
+}
