@@ -3,23 +3,26 @@
 use crate::{
     Outcome,
     args::{Explain, Simulate},
-    components::{client, scheduler_config},
+    components::scheduler_config,
+    failure::Context,
 };
 use luthier::{
+    env::Env,
     sched::{PodInfo, SimulatedChange, simulate},
     sched_kube::{ClusterSnapshot, PodExplanation},
 };
 
+const UNREADABLE: &str = "cannot read the cluster's state";
+
 /// Runs `luthier explain pod`.
-pub(crate) async fn explain(
-    Explain::Pod {
+pub(crate) async fn explain(command: Explain) -> Outcome {
+    let Explain::Pod {
         name,
         namespace,
         query,
-    }: Explain,
-) -> Outcome {
+    } = command;
     let (_, profiles) = scheduler_config(query.config.as_deref())?;
-    let client = client(&query.api)?;
+    let client = query.api.client(&Env::real())?;
     // Prefer the server's own scheduler, which has the real configuration. Otherwise read the
     // cluster's state and evaluate it locally.
     let mut explanation = None;
@@ -32,31 +35,23 @@ pub(crate) async fn explain(
             });
     }
     if explanation.is_none() {
-        let snapshot = ClusterSnapshot::take_for(&client, &namespace, &name)
-            .await
-            .map_err(read_error)?;
+        let snapshot = ClusterSnapshot::take_for(&client, &namespace, &name).await;
+        let snapshot = snapshot.context(UNREADABLE)?;
         explanation = snapshot.and_then(|p| PodExplanation::of(&p, &profiles, &namespace, &name));
     }
-    print!(
-        "{}",
-        explanation.ok_or_else(|| format!("pod {namespace}/{name} not found"))?
-    );
+    let explanation = explanation.ok_or_else(|| format!("pod {namespace}/{name} not found"))?;
+    print!("{explanation}");
     Ok(())
-}
-
-fn read_error(e: kube::Error) -> String {
-    format!("cannot read the cluster's state: {e}")
 }
 
 /// Runs `luthier simulate drain`.
 pub(crate) async fn simulate_drain(Simulate::Drain { nodes, query }: Simulate) -> Outcome {
     let (_, profiles) = scheduler_config(query.config.as_deref())?;
-    let snapshot = ClusterSnapshot::take(&client(&query.api)?)
-        .await
-        .map_err(read_error)?;
+    let client = query.api.client(&Env::real())?;
+    let snapshot = ClusterSnapshot::take(&client).await.context(UNREADABLE)?;
     let cluster = snapshot.cluster();
     if let Some(name) = nodes.iter().find(|name| cluster.node(name).is_none()) {
-        return Err(format!("node {name} not found"));
+        return Err(format!("node {name} not found").into());
     }
     let drained = nodes
         .iter()

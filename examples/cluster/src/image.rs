@@ -1,18 +1,14 @@
 //! `luthier image`: imports, lists and removes the images of a running or stopped node.
 
-use crate::{Outcome, args::DataDir, data_dir::explain};
+use crate::{Outcome, args::DataDir, failure::Context};
 use clap::Subcommand;
-use luthier_runtime::Image;
-use luthier_runtime_oci::ImageStore;
+use luthier::{admin::Images, runtime::Image};
 use std::{
-    fs,
     io::{self, IsTerminal, Write},
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
-/// Number of hex digits of an image ID that `list` shows, and the minimum that `rm` accepts.
-const SHORT_ID_DIGITS: usize = 12;
+const SHORT_ID_DIGITS: usize = Images::SHORT_ID_DIGITS;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -44,73 +40,35 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> Outcome {
     match command {
         Command::Import { file, data } => import(&file, &data.data_dir),
-        Command::List { data } => {
-            let images = open(&data.data_dir)?.list().map_err(|e| e.to_string())?;
-            print(&table(&images))
-        }
+        Command::List { data } => print(&table(&Images::open(data.data_dir)?.list()?)),
         Command::Rm { names, data } => {
-            let store = open(&data.data_dir)?;
-            let failed = names.iter().filter_map(|name| remove(&store, name).err());
-            match failed.collect::<Vec<_>>() {
+            let images = Images::open(data.data_dir)?;
+            let remove = |name| print(&format!("removed {}\n", images.remove(name)?));
+            let failed = names.iter().filter_map(|name| remove(name).err());
+            match Vec::from_iter(failed.map(|why| why.to_string())) {
                 none if none.is_empty() => Ok(()),
-                failed => Err(failed.join("; ")),
+                failed => Err(failed.join("; ").into()),
             }
         }
     }
 }
 
-fn open(data_dir: &Path) -> Outcome<ImageStore> {
-    if !data_dir.is_dir() {
-        let path = data_dir.display();
-        return Err(format!(
-            "{path} is not a directory: set --data-dir to the node's data directory"
-        ));
-    }
-    ImageStore::open(data_dir.join("containers")).map_err(|e| e.to_string())
-}
-
 fn import(file: &Path, data_dir: &Path) -> Outcome {
-    let from_stdin = file == Path::new("-");
-    if from_stdin && io::stdin().is_terminal() {
+    let images = if file != Path::new("-") {
+        file.metadata().context(file.display())?;
+        Images::create(data_dir)?.import(file)?
+    } else if io::stdin().is_terminal() {
         return Err("standard input is a terminal: pipe an archive in, or name a file".into());
-    }
-    if !from_stdin {
-        fs::metadata(file).map_err(|e| format!("{}: {e}", file.display()))?;
-    }
-    // Create the data directory, so that images can be imported before the node's first start.
-    let mut builder = fs::DirBuilder::new();
-    (builder.recursive(true).mode(0o700).create(data_dir)).map_err(|e| explain(data_dir, &e))?;
-    let store = open(data_dir)?;
-    let images = match from_stdin {
-        true => store.import_from(io::stdin().lock()),
-        false => store.import(file),
+    } else {
+        Images::create(data_dir)?.import_from(io::stdin().lock())?
     };
-    let mut text = String::new();
-    for image in images.map_err(|e| e.to_string())? {
+    images.iter().try_for_each(|image| {
         let names = match image.tags.is_empty() {
             true => "an image without a tag".into(),
             false => image.tags.join(", "),
         };
-        text += &format!("imported {names} ({})\n", image.id);
-    }
-    print(&text)
-}
-
-fn remove(store: &ImageStore, name: &str) -> Outcome {
-    let digits = name.strip_prefix("sha256:").unwrap_or(name);
-    let images = store.list().map_err(|e| e.to_string())?;
-    let mut by_id = (images.iter().map(|image| image.id.as_str()))
-        .filter(|id| digits.len() >= SHORT_ID_DIGITS && hex(id).starts_with(digits));
-    let target = match (by_id.next(), by_id.next()) {
-        (Some(_), Some(_)) => {
-            return Err(format!("image ID {digits} is ambiguous: give more digits"));
-        }
-        (id, _) => id.unwrap_or(name),
-    };
-    match store.remove(target).map_err(|e| e.to_string())? {
-        true => print(&format!("removed {target}\n")),
-        false => Err(format!("no image {name}: see `luthier image list`")),
-    }
+        print(&format!("imported {names} ({})\n", image.id))
+    })
 }
 
 /// Returns a row for each tag. An image without tags has one for each digest.
@@ -119,7 +77,8 @@ fn table(images: &[Image]) -> String {
     for image in images {
         let unnamed = vec!["<none>".to_owned()];
         let mut lists = [&image.tags, &image.digests].into_iter();
-        let id = format!("{:.SHORT_ID_DIGITS$}", hex(&image.id));
+        let hex = image.id.split_once(':').map_or(&*image.id, |(_, hex)| hex);
+        let id = format!("{hex:.SHORT_ID_DIGITS$}");
         let size = format!("{:.1} MB", image.size as f64 / 1e6);
         for name in lists.find(|list| !list.is_empty()).unwrap_or(&unnamed) {
             rows.push([name.clone(), id.clone(), size.clone()]);
@@ -133,13 +92,9 @@ fn table(images: &[Image]) -> String {
     rows.into_iter().map(line).collect()
 }
 
-fn hex(id: &str) -> &str {
-    id.split_once(':').map_or(id, |(_, hex)| hex)
-}
-
 fn print(text: &str) -> Outcome {
     match io::stdout().write_all(text.as_bytes()) {
-        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(format!("standard output: {e}")),
+        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(e).context("standard output"),
         _ => Ok(()),
     }
 }

@@ -1,22 +1,18 @@
 //! Unix sockets for the owner of a data directory. One serves the store over the etcd API; the
 //! other asks the server to open its peer port.
 
-use crate::{
-    Outcome,
-    data_dir::{DataDir, explain},
-};
-use luthier::{
-    core::error_chain,
-    env::{Cancel, Env},
-    store::{Backup, BackupStream},
-};
-use luthier_store_etcd::{ClientOptions, EtcdServer, EtcdStore, Member, ServerOptions};
-use luthier_store_raft::RaftStore;
+#[cfg(feature = "etcd")]
+mod store;
+
+#[cfg(feature = "etcd")]
+pub(crate) use store::{serve, snapshot};
+
+use crate::{DataDir, Error, ErrorKind, data_dir::explain};
+use luthier_env::{Cancel, Env};
 use std::{
     fs::{self, File, Permissions},
     os::{fd::AsRawFd, unix::fs::PermissionsExt},
     path::Path,
-    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -26,43 +22,20 @@ use tokio::{
 
 /// Subdirectory of the data directory that holds the sockets. Its mode is 0700.
 const DIRECTORY: &str = "admin";
+#[cfg(any(test, feature = "etcd"))]
 const STORE_SOCKET: &str = "etcd.sock";
 const PEERS_SOCKET: &str = "peers.sock";
 /// The success response on [`PEERS_SOCKET`].
 const OPEN: &str = "open";
 
-/// Serves the store until it stops.
-pub(crate) fn serve(env: &Env, data: &DataDir, store: Arc<RaftStore>) -> Outcome {
-    let listener = listen(data, STORE_SOCKET)?;
-    let options = ServerOptions::default()
-        .with_cluster(store.cluster())
-        .with_member(Member::new(store.member(), "default"));
-    let server = EtcdServer::new(env, store.clone(), options);
-    let serving = async move {
-        luthier::env::select! {
-            _ = store.stopped() => {}
-            () = server.serve_unix(listener, Cancel::new()) => {}
-        }
-    };
-    env.spawn("admin socket", serving).detach();
+/// Does nothing: the store's socket needs the etcd protocol.
+#[cfg(not(feature = "etcd"))]
+pub(crate) fn serve(
+    _: &Env,
+    _: &DataDir,
+    _: std::sync::Arc<luthier_store_raft::RaftStore>,
+) -> Result<(), Error> {
     Ok(())
-}
-
-/// Streams a snapshot from the store that is running in `dir`.
-pub(crate) async fn snapshot(env: &Env, dir: &Path) -> Outcome<BackupStream> {
-    let path = dir.join(DIRECTORY);
-    let directory = File::open(&path).map_err(|e| explain(&path, &e))?;
-    let options = ClientOptions::new([format!("unix://{}", socket(&directory, STORE_SOCKET))]);
-    let failed = |e: luthier::store::Error| {
-        let e = error_chain(&e);
-        format!(
-            "cannot take a snapshot of the store in {}: {e}. If it has lost quorum, stop it and \
-             save again",
-            dir.display()
-        )
-    };
-    let store = EtcdStore::connect(env, options).await.map_err(failed)?;
-    store.save().await.map_err(failed)
 }
 
 /// A listener for requests to open the peer port. Each connection is one request; the response is
@@ -73,14 +46,14 @@ pub(crate) struct PeerRequests(UnixListener);
 pub(crate) struct PeerRequest(UnixStream);
 
 impl PeerRequests {
-    pub(crate) fn listen(data: &DataDir) -> Outcome<Self> {
+    pub(crate) fn listen(data: &DataDir) -> Result<Self, Error> {
         listen(data, PEERS_SOCKET).map(Self)
     }
 
     /// Accepts the next request. Returns `None` once `stop` is cancelled.
     pub(crate) async fn next(&self, env: &Env, stop: &Cancel) -> Option<PeerRequest> {
         loop {
-            luthier::env::select! {
+            luthier_env::select! {
                 () = stop.cancelled() => return None,
                 accepted = self.0.accept() => match accepted {
                     Ok((stream, _)) => return Some(PeerRequest(stream)),
@@ -92,14 +65,14 @@ impl PeerRequests {
 }
 
 impl PeerRequest {
-    pub(crate) async fn respond(mut self, outcome: Outcome) {
-        let response = outcome.err().unwrap_or_else(|| OPEN.to_owned());
+    pub(crate) async fn respond(mut self, outcome: Result<(), Error>) {
+        let response = outcome.map_or_else(|e| e.command_line_message(), |()| OPEN.to_owned());
         let _ = self.0.write_all(response.as_bytes()).await;
     }
 }
 
 /// Asks the server running in `dir` to open its peer port. Returns `None` if it does not respond.
-pub(crate) async fn request_peers(dir: &Path) -> Option<Outcome> {
+pub(crate) async fn request_peers(dir: &Path) -> Option<Result<(), Error>> {
     let directory = File::open(dir.join(DIRECTORY)).ok()?;
     let mut stream = UnixStream::connect(socket(&directory, PEERS_SOCKET))
         .await
@@ -109,11 +82,11 @@ pub(crate) async fn request_peers(dir: &Path) -> Option<Outcome> {
     match &response[..] {
         "" => None,
         OPEN => Some(Ok(())),
-        _ => Some(Err(response)),
+        _ => Some(Err(Error::message(ErrorKind::Listen, response))),
     }
 }
 
-fn listen(data: &DataDir, name: &str) -> Outcome<UnixListener> {
+fn listen(data: &DataDir, name: &str) -> Result<UnixListener, Error> {
     let path = data.join(DIRECTORY);
     let bind = || {
         fs::create_dir_all(&path)?;

@@ -1,0 +1,70 @@
+//! Administration of a cluster: join tokens, servers, recovery, snapshots and images.
+//!
+//! | task | API | needs |
+//! |---|---|---|
+//! | let a worker join | [`JoinTokens`] | a client |
+//! | list, promote and remove servers | [`Members`] | a client |
+//! | let a server join | [`invite_server`] | a running server's data directory |
+//! | verify a store, or survive the loss of quorum | [`check`], [`recover`] | a stopped server's data directory |
+//! | back up and restore | `Snapshot` | the feature `etcd` |
+//! | run a store for etcd's clients | `EtcdMember` | the feature `etcd` |
+//! | import and remove a node's images | `Images` | the feature `oci` |
+//!
+//! A [`ControlPlane`](crate::ControlPlane) has shortcuts for the first three:
+//!
+//! ```
+//! use luthier::{ControlPlane, admin, env::Env};
+//! use std::time::Duration;
+//!
+//! # tokio::runtime::Runtime::new()?.block_on(async {
+//! # let temp = tempfile::tempdir()?;
+//! # let (env, dir) = (Env::real(), temp.path());
+//! let builder = ControlPlane::builder(env.clone()).data_dir(dir);
+//! let cluster = builder.listen("127.0.0.1:0").start().await?;
+//! let token = cluster.join_token(Some(Duration::from_secs(3600))).await?;
+//! let tokens = admin::JoinTokens::new(env.clone(), cluster.admin());
+//! assert_eq!(tokens.list().await?[0].id, token.id());
+//!
+//! cluster.stop().await;
+//! assert!(admin::check(&env, dir).await?.state.status().keys > 0);
+//! # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod cluster;
+#[cfg(feature = "controllers")]
+mod controllers;
+#[cfg(feature = "etcd")]
+mod etcd;
+#[cfg(feature = "oci")]
+mod images;
+mod invitation;
+mod members;
+mod recovery;
+#[cfg(feature = "etcd")]
+mod snapshot;
+pub(crate) mod socket;
+mod tokens;
+
+#[cfg(feature = "controllers")]
+pub use controllers::{report_denials, standalone_controllers};
+#[cfg(feature = "etcd")]
+pub use etcd::{BoundEtcdMember, EtcdBuilder, EtcdMember, EtcdPeers};
+#[cfg(feature = "oci")]
+pub use images::Images;
+pub use invitation::{Invitation, invite_server};
+pub use members::{Member, MemberId, Members, Removal};
+pub use recovery::{check, recover};
+#[cfg(feature = "etcd")]
+pub use snapshot::{Restored, Snapshot};
+pub use tokens::{JoinTokens, TokenInfo, authority_pem};
+
+use crate::{Error, ErrorKind};
+
+/// The namespace of the objects that represent tokens and servers.
+const NAMESPACE: &str = "kube-system";
+
+/// Returns a function that converts the cause of a failure of the operation `op`.
+fn failed<E: std::error::Error>(kind: ErrorKind, op: &'static str) -> impl Fn(E) -> Error + Copy {
+    move |cause| Error::caused(kind, &cause).with_op(op)
+}

@@ -1,0 +1,130 @@
+//! The ports on which an etcd member serves clients, and their TLS.
+
+use crate::{
+    Error, ErrorKind,
+    server::datastore::{credentials, read},
+};
+use luthier_env::{Cancel, Env, Task, error_chain};
+use luthier_pki::{self as pki, ServerIdentity};
+use luthier_store_etcd::EtcdServer;
+use rustls::{
+    RootCertStore, ServerConfig,
+    pki_types::{CertificateDer, pem::PemObject},
+    server::WebPkiClientVerifier,
+};
+use std::{fmt::Display, path::Path, sync::Arc};
+use tokio::net::TcpListener;
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Clients,
+    Metrics,
+}
+
+pub(super) struct Listener {
+    purpose: Purpose,
+    url: String,
+    socket: TcpListener,
+    tls: Option<Arc<ServerConfig>>,
+}
+
+impl Listener {
+    pub(super) async fn bind(
+        purpose: Purpose,
+        url: &str,
+        tls: Option<&Arc<ServerConfig>>,
+    ) -> Result<Self, Error> {
+        let (method, flag) = match purpose {
+            Purpose::Clients => ("`listen`", "--listen-client-urls"),
+            Purpose::Metrics => ("`listen_metrics`", "--listen-metrics-urls"),
+        };
+        let failed = |kind, why: &dyn Display| {
+            Error::worded(kind, |w| format!("{}: {url}: {why}", w.pick(method, flag)))
+        };
+        let invalid = |why: &str| Err(failed(ErrorKind::Config, &why));
+        let Some((scheme, address)) = url.split_once("://") else {
+            return invalid("expected a URL, such as http://localhost:2379");
+        };
+        let tls = match (scheme, tls) {
+            ("http", _) => None,
+            ("https", Some(tls)) => Some(tls.clone()),
+            ("https", None) => {
+                return Err(Error::worded(ErrorKind::Config, |w| {
+                    let needs = w.pick("`with_tls`", "--cert-file and --key-file");
+                    format!("{}: {url}: https requires {needs}", w.pick(method, flag))
+                }));
+            }
+            _ => return invalid("expected the scheme http:// or https://"),
+        };
+        let address = address.trim_end_matches('/');
+        let bound = TcpListener::bind(address).await;
+        let bound = bound.and_then(|socket| Ok((socket.local_addr()?.port(), socket)));
+        let (port, socket) = bound.map_err(|e| failed(ErrorKind::Listen, &e))?;
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        Ok(Self {
+            purpose,
+            url: format!("{scheme}://{host}:{port}"),
+            socket,
+            tls,
+        })
+    }
+
+    /// Spawns a task that serves until `stop` is cancelled.
+    pub(super) fn serve(self, env: &Env, server: EtcdServer, stop: Cancel) -> Task<()> {
+        let Self { socket, tls, .. } = self;
+        match self.purpose {
+            Purpose::Clients => env.spawn("etcd", async move {
+                server.serve(socket, tls, stop).await;
+            }),
+            Purpose::Metrics => env.spawn("etcd/probes", async move {
+                server.serve_probes(socket, tls, stop).await;
+            }),
+        }
+    }
+}
+
+pub(super) fn urls(listeners: &[Listener], purpose: Purpose) -> Vec<String> {
+    let matching = listeners.iter().filter(|l| l.purpose == purpose);
+    matching.map(|listener| listener.url.clone()).collect()
+}
+
+pub(super) fn tls(
+    certificate: &Path,
+    key: &Path,
+    client_ca: Option<&Path>,
+) -> Result<Arc<ServerConfig>, Error> {
+    let (method, flag) = ("`with_tls`", "--cert-file");
+    let invalid = |cause: &dyn std::error::Error| {
+        let why = error_chain(cause);
+        Error::worded(ErrorKind::Certificate, |w| {
+            format!("{}: {why}", w.pick(method, flag))
+        })
+    };
+    let identity = ServerIdentity::new(&credentials(method, flag, certificate, key)?);
+    let identity = identity.map_err(|e| invalid(&e))?;
+    let tls = ServerConfig::builder_with_provider(pki::provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| invalid(&e))?;
+    let tls = match client_ca {
+        None => tls.with_no_client_auth(),
+        Some(file) => {
+            let invalid = |why: &dyn Display| {
+                Error::worded(ErrorKind::Certificate, |w| {
+                    let setting = w.pick("`with_client_ca`", "--trusted-ca-file");
+                    format!("{setting}: {}: {why}", file.display())
+                })
+            };
+            let mut roots = RootCertStore::empty();
+            for certificate in CertificateDer::pem_slice_iter(read(file)?.as_bytes()) {
+                let certificate = certificate.map_err(|e| invalid(&e))?;
+                roots.add(certificate).map_err(|e| invalid(&e))?;
+            }
+            let clients =
+                WebPkiClientVerifier::builder_with_provider(roots.into(), pki::provider());
+            tls.with_client_cert_verifier(clients.build().map_err(|e| invalid(&e))?)
+        }
+    };
+    let mut tls = tls.with_cert_resolver(Arc::new(identity));
+    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(tls))
+}

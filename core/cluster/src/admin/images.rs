@@ -1,0 +1,115 @@
+//! The container images in a node's data directory.
+
+use super::failed;
+use crate::{Error, ErrorKind, data_dir::explain};
+use luthier_runtime::Image;
+use luthier_runtime_oci::ImageStore;
+use std::{fs, io::Read, os::unix::fs::DirBuilderExt, path::Path};
+
+/// The images of a running or stopped node. All methods block, and need root.
+///
+/// ```no_run
+/// let images = luthier::admin::Images::create("luthier-data")?;
+/// let imported = images.import("busybox.tar")?;
+/// assert!(images.list()?.iter().any(|image| image.id == imported[0].id));
+/// # Ok::<(), luthier::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Images(ImageStore);
+
+impl Images {
+    /// The least number of hex digits of an ID that identify an image.
+    pub const SHORT_ID_DIGITS: usize = 12;
+
+    /// Opens the images in the data directory `dir`.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist or cannot be used, or the process is not root.
+    pub fn open(dir: impl AsRef<Path>) -> Result<Self, Error> {
+        let dir = dir.as_ref();
+        if !dir.is_dir() {
+            let error = Error::worded(ErrorKind::DataDir, |w| {
+                let (dir, remedy) = (dir.display(), w.pick("expected", "set --data-dir to"));
+                format!("{dir} is not a directory: {remedy} the node's data directory")
+            });
+            return Err(error.with_op("open"));
+        }
+        let store = ImageStore::open(dir.join("containers"));
+        store.map(Self).map_err(failed(ErrorKind::Runtime, "open"))
+    }
+
+    /// Creates the data directory if it is missing, so that images can be imported before the
+    /// node's first start, and opens its images.
+    ///
+    /// # Errors
+    /// Fails like [`open`](Self::open).
+    pub fn create(dir: impl AsRef<Path>) -> Result<Self, Error> {
+        let dir = dir.as_ref();
+        let created = fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir);
+        created.map_err(|e| explain(dir, &e).with_op("open"))?;
+        Self::open(dir)
+    }
+
+    /// Imports the images of a `docker save` or OCI layout archive: plain, gzip or zstd. Each
+    /// result has the tags that the archive gave it.
+    ///
+    /// # Errors
+    /// Fails if the archive is unreadable or invalid.
+    pub fn import(&self, archive: impl AsRef<Path>) -> Result<Vec<Image>, Error> {
+        let imported = self.0.import(archive.as_ref());
+        imported.map_err(failed(ErrorKind::Runtime, "import"))
+    }
+
+    /// Imports an archive from a stream.
+    ///
+    /// # Errors
+    /// Fails like [`import`](Self::import).
+    pub fn import_from(&self, archive: impl Read) -> Result<Vec<Image>, Error> {
+        let imported = self.0.import_from(archive);
+        imported.map_err(failed(ErrorKind::Runtime, "import"))
+    }
+
+    /// Lists the images, ordered by ID.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read.
+    pub fn list(&self) -> Result<Vec<Image>, Error> {
+        self.0.list().map_err(failed(ErrorKind::Runtime, "list"))
+    }
+
+    /// Removes a reference, or an image by its ID or [a prefix](Self::SHORT_ID_DIGITS) of it. An
+    /// image is deleted with its last reference; running containers keep their files. Returns the
+    /// reference or the full ID that was removed.
+    ///
+    /// # Errors
+    /// Fails if `name` matches no image or several, or the directory cannot be written.
+    pub fn remove(&self, name: &str) -> Result<String, Error> {
+        const OP: &str = "remove";
+        let digits = name.strip_prefix("sha256:").unwrap_or(name);
+        let images = self.list()?;
+        let mut by_id = images.iter().map(|image| image.id.as_str()).filter(|id| {
+            let hex = id.split_once(':').map_or(*id, |(_, hex)| hex);
+            digits.len() >= Self::SHORT_ID_DIGITS && hex.starts_with(digits)
+        });
+        let target = by_id.next().unwrap_or(name);
+        if by_id.next().is_some() {
+            let text = format!("image ID {digits} is ambiguous: give more digits");
+            return Err(Error::message(ErrorKind::Runtime, text).with_op(OP));
+        }
+        if self
+            .0
+            .remove(target)
+            .map_err(failed(ErrorKind::Runtime, OP))?
+        {
+            return Ok(target.to_owned());
+        }
+        let error = Error::worded(ErrorKind::Runtime, |w| {
+            let list = w.pick("Images::list", "luthier image list");
+            format!("no image {name}: see `{list}`")
+        });
+        Err(error.with_op(OP))
+    }
+}

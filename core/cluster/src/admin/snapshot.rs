@@ -1,0 +1,228 @@
+//! Snapshots of the store, as files.
+
+use super::{check, failed, socket};
+use crate::{
+    DataDir, DataDirSource, Error, ErrorKind,
+    data_dir::{CLUSTER_ID_FILE, explain},
+    server::datastore::Choice,
+};
+use futures::{StreamExt, stream};
+use luthier_env::Env;
+use luthier_store::{KeyRange, RangeRequest, State, StoreStatus};
+use luthier_store_etcd::snapshot;
+use luthier_store_raft::{Options, RaftStore};
+use std::{
+    fmt,
+    fs::{self, File},
+    io::{self, BufReader, Write},
+    path::{Path, PathBuf},
+};
+use tempfile::NamedTempFile;
+
+/// Highest revision after a bump: half of the range of etcd's signed 64-bit revisions.
+const MAX_BUMPED_REVISION: u64 = 1 << 62;
+
+/// A verified snapshot of a store, in memory.
+///
+/// A snapshot has none of the cluster's keys. Back up `pki` in the data directory too: without it,
+/// Secrets cannot be decrypted and a server does not start.
+///
+/// ```
+/// use luthier::{admin::{EtcdMember, Snapshot}, env::Env, store::StoreExt};
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// # let temp = tempfile::tempdir()?;
+/// # let [old, new, file] = ["old", "new", "backup"].map(|name| temp.path().join(name));
+/// let env = Env::real();
+/// let member = EtcdMember::builder(env.clone(), &old).listen("http://127.0.0.1:0").start().await?;
+/// member.store().create("key", "value").await?;
+/// Snapshot::save(&env, &old, &file).await?;
+/// member.stop().await;
+///
+/// let restored = Snapshot::read(&file)?.restore(&env, &new).await?;
+/// assert_eq!(restored.status.keys, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Snapshot {
+    state: State,
+}
+
+/// The outcome of [`Snapshot::restore`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The revision and size of the new store.
+    pub status: StoreStatus,
+    /// The path to which the old cluster's `pki` directory must be copied before a server starts.
+    /// `None` if it exists, or if the store has no Kubernetes objects.
+    pub missing_keys: Option<PathBuf>,
+}
+
+impl fmt::Debug for Snapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Snapshot").field(&self.status()).finish()
+    }
+}
+
+impl Snapshot {
+    /// Saves the store in the data directory `dir` to `file`, with mode 0600. The store may be
+    /// stopped, or running in any process that has the feature `etcd`.
+    ///
+    /// # Guarantees
+    /// An existing file is replaced only once the new one is synced and verified.
+    ///
+    /// # Errors
+    /// Fails if the server uses an external etcd or its own store, a running store has no quorum,
+    /// a stopped one fails its [`check`], or the file cannot be written.
+    pub async fn save(
+        env: &Env,
+        dir: impl AsRef<Path>,
+        file: impl AsRef<Path>,
+    ) -> Result<(), Error> {
+        let saved = save(env, dir.as_ref(), file.as_ref()).await;
+        saved.map_err(|e| e.with_op("save"))
+    }
+
+    /// Reads and verifies a file that [`save`](Self::save) wrote. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable, truncated or corrupt.
+    pub fn read(file: impl AsRef<Path>) -> Result<Self, Error> {
+        let file = file.as_ref();
+        let opened = File::open(file).map_err(|e| file_error(file, &e).with_op("read"))?;
+        let state = State::load(snapshot::read(BufReader::new(opened)));
+        let state = state.map_err(|e| corrupt(file, &e).with_op("read"))?;
+        Ok(Self { state })
+    }
+
+    /// Returns the revision and size of the store in the snapshot.
+    pub fn status(&self) -> StoreStatus {
+        self.state.status()
+    }
+
+    /// Advances the revision by `count` and compacts all earlier ones, so that clients of the old
+    /// cluster relist. A count of 0 keeps the revision and the history.
+    ///
+    /// # Errors
+    /// Fails if the revision would exceed 2<sup>62</sup>.
+    pub fn bump_revision(&mut self, count: u64) -> Result<(), Error> {
+        let max = MAX_BUMPED_REVISION.saturating_sub(self.status().revision.0);
+        if count > max {
+            let error = Error::worded(ErrorKind::Config, |w| {
+                let what = w.pick("the count of `bump_revision`", "--bump-revision");
+                format!("{what} is too large: expected at most {max}")
+            });
+            return Err(error.with_op("restore"));
+        }
+        if count > 0 {
+            self.state.skip(count);
+        }
+        Ok(())
+    }
+
+    /// Restores the snapshot into a data directory, as the only member of a new cluster.
+    ///
+    /// # Errors
+    /// Fails if the directory is in use, has a store already, or cannot be written.
+    pub async fn restore(
+        self,
+        env: &Env,
+        data_dir: impl Into<DataDirSource>,
+    ) -> Result<Restored, Error> {
+        let data = data_dir.into().open();
+        let restored = async { restore(env, self.state, data?).await };
+        restored.await.map_err(|e| e.with_op("restore"))
+    }
+}
+
+async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error> {
+    let choice = Choice::recorded(dir)?;
+    if let Some(Choice::Etcd(etcd)) = &choice {
+        let text = format!(
+            "{} keeps its state in {etcd}: use `etcdctl snapshot save`, and back up the pki \
+             directory",
+            dir.display()
+        );
+        return Err(Error::message(ErrorKind::Snapshot, text));
+    }
+    if choice == Some(Choice::Custom) {
+        let text = format!(
+            "{} keeps its state in an application's own store: back up that store, and the pki \
+             directory",
+            dir.display()
+        );
+        return Err(Error::message(ErrorKind::Snapshot, text));
+    }
+    let stopped;
+    let mut parts = if DataDir::lock_holder(dir).is_some() {
+        socket::snapshot(env, dir).await?
+    } else {
+        stopped = check(env, dir).await?;
+        snapshot::write(env, stream::iter(stopped.state.save().map(Ok))).boxed()
+    };
+    let unwritable = |e: io::Error| file_error(file, &e);
+    let absolute = std::path::absolute(file).map_err(unwritable)?;
+    let directory = absolute.parent().unwrap_or(&absolute).to_owned();
+    let mut partial = NamedTempFile::new_in(&directory).map_err(unwritable)?;
+    while let Some(part) = parts.next().await {
+        let part = part.map_err(failed(ErrorKind::Snapshot, "save"))?;
+        let written = env.blocking(move || partial.write_all(&part).map(|()| partial));
+        let written = written.await.map_err(failed(ErrorKind::Snapshot, "save"))?;
+        partial = written.map_err(unwritable)?;
+    }
+    let file = file.to_owned();
+    let committed = env.blocking(move || commit(partial, &directory, &file));
+    committed
+        .await
+        .map_err(failed(ErrorKind::Snapshot, "save"))?
+}
+
+/// Syncs and verifies `partial`, and renames it to `file` in `directory`.
+fn commit(partial: NamedTempFile, directory: &Path, file: &Path) -> Result<(), Error> {
+    let unwritable = |e: io::Error| file_error(file, &e);
+    partial.as_file().sync_all().map_err(unwritable)?;
+    // Verify only the checksum: loading the snapshot would take as much memory as a second store.
+    let mut chunks = snapshot::read(BufReader::new(partial.reopen().map_err(unwritable)?));
+    let verified = chunks.try_for_each(|chunk| chunk.map(drop));
+    verified.map_err(|e| corrupt(file, &e))?;
+    partial.persist(file).map_err(|e| unwritable(e.error))?;
+    let synced = File::open(directory).and_then(|directory| directory.sync_all());
+    synced.map_err(unwritable)
+}
+
+async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Error> {
+    let (store, keys) = (data.join("store"), data.join("pki"));
+    if store.try_exists().map_err(|e| explain(&store, &e))? {
+        return Err(Error::worded(ErrorKind::DataDir, |w| {
+            let (store, flag) = (store.display(), w.pick("", " with --data-dir"));
+            format!("{store} exists: move it away, or choose another directory{flag}")
+        }));
+    }
+    let objects = RangeRequest::new(KeyRange::prefix("/registry/core/")).with_limit(1);
+    let has_api_objects = state.range(&objects).is_ok_and(|found| found.count > 0);
+    let status = state.status();
+    let _ = fs::remove_file(data.join(CLUSTER_ID_FILE)); // the cluster gets a new ID
+    // Restore under another name first: a server would treat a partial store as a new one.
+    let staging = data.join("store.restoring");
+    let _ = fs::remove_dir_all(&staging);
+    let restored = RaftStore::restore(env, &staging, Options::default(), state).await;
+    restored.map_err(failed(ErrorKind::Store, "restore"))?;
+    let moved = fs::rename(&staging, &store).and_then(|()| File::open(data.path())?.sync_all());
+    moved.map_err(|e| explain(&store, &e))?;
+    Choice::Raft.record(&data)?;
+    Ok(Restored {
+        status,
+        missing_keys: (has_api_objects && !keys.exists()).then_some(keys),
+    })
+}
+
+fn file_error(file: &Path, error: &io::Error) -> Error {
+    Error::message(ErrorKind::Snapshot, format!("{}: {error}", file.display()))
+}
+
+fn corrupt(file: &Path, error: &dyn std::error::Error) -> Error {
+    let why = error.source().unwrap_or(error);
+    let text = format!("snapshot {} is truncated or corrupt: {why}", file.display());
+    Error::message(ErrorKind::Snapshot, text)
+}
