@@ -16,7 +16,9 @@ fn luthier_commands_in_the_manual_name_existing_subcommands_and_flags() {
     let mut helps = BTreeMap::new();
     for command in commands {
         let words = command.words.iter().map(String::as_str);
-        let is_name = |word: &&str| word.chars().all(|c| c.is_ascii_lowercase() || c == '|');
+        let is_name = |word: &&str| {
+            !word.starts_with('-') && word.chars().all(|c| matches!(c, 'a'..='z' | '|' | '-'))
+        };
         let path: Vec<&str> = words.clone().take_while(is_name).collect();
         // `member list|remove` stands for two commands.
         let (last, parents) = path.split_last().unwrap_or((&"", &[]));

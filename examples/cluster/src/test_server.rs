@@ -1,0 +1,72 @@
+//! `luthier test-server`: a test cluster on a loopback port, for tests in any language.
+
+use crate::{
+    Outcome,
+    args::test_server::{ImageScript, Step, TestServer},
+    failure::Context,
+    machine::shutdown_signal,
+};
+use luthier::{
+    env::Env,
+    testing::{Served, TestCluster},
+};
+use std::{
+    fs::File,
+    io::{self, Write},
+    net::Ipv4Addr,
+};
+
+pub(crate) async fn run(args: TestServer) -> Outcome {
+    let stop = shutdown_signal(&Env::real());
+    let served = luthier::env::select! {
+        () = stop.cancelled() => return Ok(()),
+        served = start(&args) => served?,
+    };
+    if let Some(file) = &args.write_kubeconfig {
+        luthier::write_private(file, served.kubeconfig().as_bytes()).context(file.display())?;
+    }
+    print_and_close(served.kubeconfig()).context("standard output")?;
+    // The reader of standard error may have gone, which must not end the cluster.
+    let url = served.url();
+    let _ = writeln!(
+        io::stderr(),
+        "the test cluster is at {url}; Ctrl-C stops it"
+    );
+    stop.cancelled().await;
+    Ok(())
+}
+
+async fn start(args: &TestServer) -> Outcome<Served> {
+    let builder = match args.api_only {
+        true => TestCluster::builder().api_only(),
+        false => TestCluster::builder().with_nodes(args.nodes.into()),
+    };
+    let cluster = builder.start().await?;
+    for ImageScript { pattern, steps } in &args.image {
+        let image = cluster.image(pattern);
+        for step in steps {
+            match step {
+                Step::ReadyAfter(time) => image.ready_after(*time),
+                Step::NeverReady => image.never_ready(),
+                Step::Exit(code) => image.then_exit(*code),
+                Step::Crash => image.crash(),
+                Step::FailPull => image.fail_pull("the image is scripted with fail-pull"),
+                Step::Log(line) => image.log(line),
+            };
+        }
+    }
+    for path in &args.apply {
+        cluster.apply(path).await.context("--apply")?;
+    }
+    let served = cluster.serve_on((Ipv4Addr::LOCALHOST, args.port).into());
+    served.await.context("--port")
+}
+
+/// Prints `text` and closes standard output, so that a parent can read the pipe to its end.
+fn print_and_close(text: &str) -> io::Result<()> {
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(text.as_bytes())?;
+    stdout.flush()?;
+    let null = File::options().write(true).open("/dev/null")?;
+    Ok(nix::unistd::dup2_stdout(null)?)
+}

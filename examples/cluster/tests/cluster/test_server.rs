@@ -1,0 +1,82 @@
+//! `luthier test-server`, with kubectl and helm.
+
+use crate::sandbox::Sandbox;
+use luthier_lab::manual::block;
+
+const CRD: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: { name: tunes.example.com }
+spec:
+  group: example.com
+  scope: Namespaced
+  names: { plural: tunes, singular: tune, kind: Tune }
+  versions:
+  - { name: v1, served: true, storage: true, schema: { openAPIV3Schema: { type: object } } }
+";
+const TUNE: &str = "{ apiVersion: example.com/v1, kind: Tune, metadata: { name: air } }";
+
+#[test]
+fn guide_installs_the_default_helm_chart_whose_pod_has_endpoints_logs_and_exec() {
+    let Some(sandbox) = Sandbox::new() else {
+        return;
+    };
+    sandbox.file("crds/tune.yaml", CRD);
+    let checks = "
+        kubectl get crd/tunes.example.com node/node-2 -o name
+        kubectl wait endpoints/web '--for=jsonpath={.subsets[0].addresses[0].ip}' --timeout 1m
+        kubectl exec deployment/web -- echo from exec";
+    let out = sandbox.sh(&(block("test-server").text + checks));
+    for expected in ["STATUS: deployed", "listening", "node/node-2", "from exec"] {
+        assert!(out.contains(expected), "{expected} is not in {out}");
+    }
+}
+
+#[test]
+fn api_only_server_runs_without_root_or_files_and_prints_only_its_kubeconfig() {
+    let Some(sandbox) = Sandbox::new() else {
+        return;
+    };
+    sandbox.file("manifests/a.yaml", TUNE);
+    sandbox.file("manifests/b.yaml", CRD);
+    // Another user may be unable to reach the binary by its path, but can run an open descriptor.
+    sandbox.sh(r#"
+        chmod -R a+rX . && mkdir -m 777 out && mkfifo pipe
+        exec 4< "$(command -v luthier)"
+        user=; [ "$(id -u)" != 0 ] || user='setpriv --reuid 65534 --regid 65534 --clear-groups'
+        TMPDIR=$PWD/out $user /proc/self/fd/4 test-server --api-only -f manifests -o out/config >pipe &
+        server=$!
+        trap 'kill $server 2>/dev/null || true' EXIT
+        cat pipe >printed
+        export KUBECONFIG=printed
+        cmp printed out/config
+        [ "$(stat -c %a out/config)" = 600 ]
+        [ "$(ls -A out)" = config ]
+        kubectl get tune air
+        kubectl run unscheduled --image=busybox
+        [ -z "$(kubectl get nodes -o name)" ]
+        kill -INT $server
+        wait $server
+    "#);
+}
+
+#[test]
+fn unusable_manifest_port_or_script_fails_the_start_and_is_named() {
+    let Some(sandbox) = Sandbox::new() else {
+        return;
+    };
+    sandbox.file("broken/tune.yaml", "kind: [");
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = format!("--port {}", taken.local_addr().unwrap().port());
+    for (flags, expected) in [
+        ("--api-only -f broken", "broken/tune.yaml"),
+        ("--api-only -f absent", "absent"),
+        (&port, "in use"),
+        ("--image db,sleep", "unknown step `sleep`"),
+        ("--api-only --nodes 2", "cannot be used with"),
+    ] {
+        let error = sandbox.fails(&format!("luthier test-server {flags} >printed"));
+        assert!(error.contains(expected), "{flags}: {error}");
+        assert_eq!(std::fs::read(sandbox.path().join("printed")).unwrap(), b"");
+    }
+}
