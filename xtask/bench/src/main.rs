@@ -9,6 +9,7 @@ mod objects;
 mod process;
 mod requests;
 mod scheduling;
+mod test_server;
 mod up;
 
 use availability::{SCENARIOS, Scenario, Size};
@@ -43,6 +44,11 @@ const BENCHES: &[Bench] = &[
         "up",
         "`luthier up`: start time, idle memory and CPU",
         |f, _| up::idle(f).boxed(),
+    ),
+    Bench(
+        "test-server",
+        "`luthier test-server`: start time, beside kube-apiserver with etcd if they are on the PATH",
+        |f, _| test_server::run(f).boxed(),
     ),
     Bench(
         "pods",

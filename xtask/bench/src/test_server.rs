@@ -1,0 +1,203 @@
+//! The `test-server` benchmark: the time from the start of a process to the first successful
+//! requests, for `luthier test-server` and for kube-apiserver with etcd as envtest starts them.
+
+use crate::{
+    Outcome,
+    measurements::{Measurements, median},
+    objects::STEP_TIMEOUT,
+    process::program,
+};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, Client, api::PostParams, config::Kubeconfig};
+use luthier::{
+    env::Env,
+    pki::{self, CertificateAuthority, CertificateTemplate},
+};
+use luthier_lab::find_program;
+use serde_json::json;
+use std::{
+    fs::{self, File},
+    io,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+const RUNS: usize = 5;
+/// Pause between two attempts. envtest pauses for 100 ms, which would count against its servers.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The configurations of `luthier test-server`: a suffix for the name, and the flags.
+const VARIANTS: [(&str, &[&str]); 2] = [("", &[]), (" --api-only", &["--api-only"])];
+
+pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
+    let env = Env::real();
+    let peer = find_program("kube-apiserver").zip(find_program("etcd"));
+    let (mut ours, mut theirs) = (VARIANTS.map(|_| vec![]), vec![]);
+    // The programs take turns, so that a change in the machine's load affects all of them.
+    for _ in 0..RUNS {
+        for ((_, flags), times) in VARIANTS.iter().zip(&mut ours) {
+            times.push(test_server(&env, flags).await?);
+        }
+        if let Some((apiserver, etcd)) = &peer {
+            theirs.push(envtest(&env, apiserver, etcd).await?);
+        }
+    }
+    let theirs = peer.map(|_| median(theirs));
+    match theirs {
+        Some(time) => measurements.time("kube-apiserver with etcd: start to first write", time),
+        None => eprintln!("SKIPPED the comparison: kube-apiserver and etcd must be on the PATH"),
+    }
+    for ((suffix, _), times) in VARIANTS.iter().zip(ours) {
+        let (name, time) = (format!("luthier test-server{suffix}"), median(times));
+        measurements.time(format!("{name}: start to first write"), time);
+        if let Some(theirs) = theirs {
+            let what = format!("{name}: sooner than kube-apiserver with etcd");
+            measurements.ratio(what, theirs.div_duration_f64(time));
+        }
+    }
+    Ok(())
+}
+
+async fn test_server(env: &Env, flags: &[&str]) -> Outcome<Duration> {
+    let dir = tempfile::tempdir()?;
+    let mut command = Command::new(program()?);
+    command.arg("test-server").args(flags);
+    let started = env.now();
+    let mut server = Server::start(command.stdout(Stdio::piped()), dir.path().join("log"))?;
+    let stdout = server.child.stdout.take().ok_or("no standard output")?;
+    let kubeconfig = env.blocking(move || io::read_to_string(stdout));
+    let kubeconfig = env.timeout(STEP_TIMEOUT, kubeconfig).await???;
+    if kubeconfig.is_empty() {
+        return Err(server.failure("printed no kubeconfig"));
+    }
+    first_write(env, &mut server, client(&kubeconfig)?).await?;
+    Ok(env.now() - started)
+}
+
+/// Starts etcd and, once that is healthy, kube-apiserver. Keys are generated before the clock
+/// starts, whereas the time of `luthier test-server` includes them.
+async fn envtest(env: &Env, apiserver: &Path, etcd: &Path) -> Outcome<Duration> {
+    let dir = tempfile::tempdir()?;
+    let [store, peers, api] = free_addresses()?;
+    let authority = CertificateAuthority::create(env, "envtest")?;
+    let serving = CertificateTemplate::server("kube-apiserver", ["127.0.0.1"]);
+    let serving = authority.issue(env, &serving)?;
+    serving.save(&dir.path().join("server.pem"))?;
+    fs::write(dir.path().join("ca.pem"), authority.certificate_pem())?;
+    let admin = CertificateTemplate::client("admin").with_group("system:masters");
+    let (admin, url) = (authority.issue(env, &admin)?, format!("https://{api}"));
+    let kubeconfig = pki::kubeconfig("envtest", &url, authority.certificate_pem(), &admin);
+    let api_client = client(&kubeconfig)?;
+    let store_client = Client::try_from(kube::Config::new(format!("http://{store}").parse()?))?;
+
+    let mut etcd = Command::new(etcd);
+    etcd.current_dir(&dir).stdout(Stdio::null());
+    etcd.args(["--data-dir=etcd", "--unsafe-no-fsync=true"]);
+    etcd.arg(format!("--listen-client-urls=http://{store}"));
+    etcd.arg(format!("--advertise-client-urls=http://{store}"));
+    etcd.arg(format!("--listen-peer-urls=http://{peers}"));
+    let mut apiserver = Command::new(apiserver);
+    apiserver.current_dir(&dir).stdout(Stdio::null());
+    apiserver.arg(format!("--etcd-servers=http://{store}"));
+    apiserver.arg(format!("--secure-port={}", api.port()));
+    apiserver.arg(format!("--service-account-issuer={url}"));
+    apiserver.args([
+        "--allow-privileged=true",
+        "--authorization-mode=RBAC",
+        "--bind-address=127.0.0.1",
+        "--client-ca-file=ca.pem",
+        "--disable-admission-plugins=ServiceAccount",
+        "--service-account-key-file=server.pem",
+        "--service-account-signing-key-file=server.pem",
+        "--service-cluster-ip-range=10.0.0.0/24",
+        "--tls-cert-file=server.pem",
+        "--tls-private-key-file=server.pem",
+        // Without these two it needs a default route, which the benchmarks' namespace lacks.
+        "--advertise-address=127.0.0.1",
+        "--endpoint-reconciler-type=none",
+    ]);
+
+    let started = env.now();
+    let mut etcd = Server::start(&mut etcd, dir.path().join("etcd.log"))?;
+    etcd.until_ok(env, || get(&store_client, "/health")).await?;
+    let mut apiserver = Server::start(&mut apiserver, dir.path().join("apiserver.log"))?;
+    first_write(env, &mut apiserver, api_client).await?;
+    Ok(env.now() - started)
+}
+
+/// Waits until `/readyz` succeeds and a ConfigMap has been created in `default`.
+async fn first_write(env: &Env, server: &mut Server, client: Client) -> Outcome {
+    server.until_ok(env, || get(&client, "/readyz")).await?;
+    let maps = Api::<ConfigMap>::namespaced(client, "default");
+    let map = serde_json::from_value(json!({ "metadata": { "name": "first" } }))?;
+    let params = PostParams::default();
+    let create = || async { Ok(maps.create(&params, &map).await.map(drop)?) };
+    server.until_ok(env, create).await
+}
+
+async fn get(client: &Client, path: &str) -> Outcome {
+    let request = http::Request::get(path).body(vec![])?;
+    Ok(client.request_text(request).await.map(drop)?)
+}
+
+fn client(kubeconfig: &str) -> Outcome<Client> {
+    let mut config = kube::Config::try_from(Kubeconfig::from_yaml(kubeconfig)?)?;
+    config.default_retry = false; // its pauses would be measured
+    config.proxy_url = None;
+    Ok(Client::try_from(config)?)
+}
+
+fn free_addresses<const N: usize>() -> Outcome<[SocketAddr; N]> {
+    let listeners = [(); N].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
+    let mut addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); N];
+    let listeners = listeners.into_iter().collect::<io::Result<Vec<_>>>()?;
+    for (address, listener) in addresses.iter_mut().zip(&listeners) {
+        *address = listener.local_addr()?;
+    }
+    Ok(addresses)
+}
+
+/// A process with a log file. It is killed when dropped.
+struct Server {
+    child: Child,
+    name: String,
+    log: PathBuf,
+}
+
+impl Server {
+    fn start(command: &mut Command, log: PathBuf) -> Outcome<Self> {
+        let name = command.get_program().display().to_string();
+        let child = command.stdin(Stdio::null()).stderr(File::create(&log)?);
+        let child = child.spawn().map_err(|e| format!("{name}: {e}"))?;
+        Ok(Self { child, name, log })
+    }
+
+    /// Repeats `request` until it succeeds. Fails if the process exits, or at the time limit.
+    async fn until_ok<F>(&mut self, env: &Env, request: impl Fn() -> F) -> Outcome
+    where
+        F: Future<Output = Outcome>,
+    {
+        let started = env.now();
+        while let Err(why) = env.timeout(STEP_TIMEOUT, request()).await? {
+            if self.child.try_wait()?.is_some() || env.now() - started > STEP_TIMEOUT {
+                return Err(self.failure(&format!("did not become ready ({why})")));
+            }
+            env.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn failure(&self, what: &str) -> Box<dyn std::error::Error + Send + Sync> {
+        let log = fs::read_to_string(&self.log).unwrap_or_else(|e| e.to_string());
+        format!("{} {what}:\n{log}", self.name).into()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
