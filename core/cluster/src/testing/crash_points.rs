@@ -1,0 +1,281 @@
+//! One run for each point at which a process can crash, and the comparison of their end states.
+
+mod diff;
+mod end_state;
+mod masks;
+
+use super::{
+    Builder, Failure, FailureKind, Result, TestCluster,
+    process::{Moment, Outcome, Write},
+    run::{History, Plan, add_history, or_panic},
+    shared::lock,
+};
+use end_state::EndState;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::{self, Debug},
+    sync::Arc,
+    time::Duration,
+};
+
+/// After the scenario, writes are crash points for this long. The state is read after as long
+/// again, which lets the last crash end and a Lease of 15 s change hands.
+const TAIL: Duration = Duration::from_secs(30);
+/// A process that changes one object more often than this is taken to be in a loop.
+const MAX_REPEATED_CHANGES: usize = 100;
+
+/// A point just before or just after one write of a process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CrashPoint {
+    process: String,
+    pub(super) moment: Moment,
+    number: usize,
+    write: String,
+}
+
+impl CrashPoint {
+    /// Returns the name of the process.
+    pub fn process(&self) -> &str {
+        &self.process
+    }
+
+    /// Returns whether the write took effect before the crash.
+    pub fn is_after_write(&self) -> bool {
+        self.moment == Moment::After
+    }
+
+    /// Returns the argument of [`crash_after_write`](super::Process::crash_after_write) or
+    /// [`crash_before_write`](super::Process::crash_before_write) that gives this crash.
+    pub fn number(&self) -> usize {
+        self.number
+    }
+
+    /// Returns the write, such as `patch sites/status default/shop`.
+    pub fn write(&self) -> &str {
+        &self.write
+    }
+}
+
+impl fmt::Display for CrashPoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let side = if self.is_after_write() {
+            "after"
+        } else {
+            "before"
+        };
+        write!(
+            f,
+            "{side} write {} of {:?} ({})",
+            self.number, self.process, self.write
+        )
+    }
+}
+
+/// The outcome of one run of the scenario.
+struct Trial<T> {
+    returned: T,
+    state: EndState,
+    points: Vec<CrashPoint>,
+    has_crashed: bool,
+    history: History,
+}
+
+impl Builder {
+    /// Sets the seed of all runs of [`each_crash_point`](Self::each_crash_point). The default is 0.
+    pub fn with_crash_seed(mut self, seed: u64) -> Self {
+        let earlier = self.run.crash_seed.replace(seed);
+        self.set_once("with_crash_seed", earlier, seed)
+    }
+
+    /// Leaves a field of every object of `kind` out of the end states that
+    /// [`each_crash_point`](Self::each_crash_point) compares, such as a random password.
+    ///
+    /// `pointer` is a JSON pointer, such as `/data/password`. An empty one leaves out the whole
+    /// kind. Calls add up. An unknown kind or a malformed pointer fails the first run.
+    pub fn with_ignored_field(
+        mut self,
+        kind: impl Into<String>,
+        pointer: impl Into<String>,
+    ) -> Self {
+        self.run.ignored_fields.push((kind.into(), pointer.into()));
+        self
+    }
+
+    /// Checks that `scenario` ends in the same state wherever a [`Process`](super::Process)
+    /// crashes, and returns the points that it tested.
+    ///
+    /// # Expected flow
+    /// 1. The scenario runs once, as in [`run`](Self::run), and the writes of its processes are
+    ///    recorded.
+    /// 2. It runs twice more for each write. The process is killed just before it sends the write,
+    ///    or after the write took effect and before the response. It restarts a second later. A
+    ///    write that is rejected or changes nothing is tested only the first time that it occurs.
+    /// 3. A virtual minute after the scenario returns, the cluster's objects are compared with
+    ///    those of the first run, and so is the value that it returned.
+    ///
+    /// The comparison leaves out UIDs, resource versions, generations, managed fields, RFC 3339
+    /// timestamps, generated names, PEM blocks, allocated addresses and ports, the placement of
+    /// pods, the details of the status of pods and nodes, Events, Leases, and the endpoints that
+    /// the cluster derives from pods.
+    ///
+    /// # Assumptions
+    /// The scenario creates its mocks itself, so that each run starts afresh. It calls
+    /// [`settle`](TestCluster::settle) before it returns their state, since the process may be
+    /// down when the last condition is met.
+    ///
+    /// # Panics
+    /// Panics if any run fails, if an end state differs, or if no process writes. The report names
+    /// the crash point, its write and the differences.
+    #[track_caller]
+    pub fn each_crash_point<T: PartialEq + Debug + Send + 'static>(
+        &self,
+        scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
+    ) -> Vec<CrashPoint> {
+        or_panic(self.try_each_crash_point(scenario))
+    }
+
+    /// Runs `scenario` as [`each_crash_point`](Self::each_crash_point) does.
+    ///
+    /// # Errors
+    /// Returns the first failure instead of panicking.
+    pub fn try_each_crash_point<T: PartialEq + Debug + Send + 'static>(
+        &self,
+        scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
+    ) -> Result<Vec<CrashPoint>, Failure> {
+        let (seed, scenario) = (self.run.crash_seed.unwrap_or(0), Arc::new(scenario));
+        let attempt = |crash: Option<CrashPoint>| {
+            let (scenario, ignored) = (scenario.clone(), self.run.ignored_fields.clone());
+            let is_clean = crash.is_none();
+            let plan = Plan {
+                seed,
+                crash,
+                extra_time: TAIL * 3,
+            };
+            self.execute(plan, async move |c: TestCluster| {
+                let returned = scenario(c.clone()).await?;
+                conclude(&c, returned, is_clean, &ignored).await
+            })
+        };
+        let fail = |kind, message: String, trial: &Trial<T>| {
+            add_history(Failure::new(seed, kind, message), &trial.history)
+        };
+
+        let clean = attempt(None)?;
+        let mut tested = vec![];
+        for point in &clean.points {
+            let trial = attempt(Some(point.clone()))?;
+            if let Some(differences) = clean.compare(&trial) {
+                let kind = FailureKind::EndStateDiffers;
+                if let Some(differences) = clean.compare(&attempt(None)?) {
+                    let message = format!(
+                        "two runs without a crash end in different states. Create mocks inside \
+                         the scenario, and leave random values out with `with_ignored_field`:\n\
+                         {differences}"
+                    );
+                    return Err(fail(kind, message, &clean));
+                }
+                let message = format!(
+                    "the end state differs (without a crash -> with the crash):\n{differences}"
+                );
+                return Err(fail(kind, message, &trial).with_crash_point(Some(point.clone())));
+            }
+            // A process that reads the system clock may write less often than in the first run.
+            if trial.has_crashed {
+                tested.push(point.clone());
+            }
+        }
+        if tested.is_empty() {
+            let message = "there is no crash point, because no process wrote anything. Start the \
+                operator with `TestCluster::process`, and give it something to do";
+            return Err(fail(FailureKind::Untested, message.to_owned(), &clean));
+        }
+        Ok(tested)
+    }
+}
+
+/// Lets the cluster come to rest after the scenario, and reads its state.
+async fn conclude<T>(
+    cluster: &TestCluster,
+    returned: T,
+    is_clean: bool,
+    ignored: &[(String, String)],
+) -> Result<Trial<T>> {
+    let ledgers = || cluster.faults().traffic().lock().processes.clone();
+    cluster.env().sleep(TAIL).await;
+    let mut points = vec![];
+    for (process, ledger) in ledgers().iter().filter(|_| is_clean) {
+        let ledger = lock(ledger);
+        let (sent, kept) = (ledger.sent, ledger.writes.len());
+        if sent > kept {
+            return Err(
+                format!("{process:?} made {sent} writes; at most {kept} can be tested").into(),
+            );
+        }
+        points.extend(crash_points(process, ledger.writes.iter())?);
+    }
+    cluster.env().sleep(TAIL).await;
+    Ok(Trial {
+        returned,
+        state: EndState::read(cluster, ignored).await?,
+        points,
+        has_crashed: !ledgers()
+            .values()
+            .any(|ledger| lock(ledger).has_planned_crash()),
+        history: History::of(cluster),
+    })
+}
+
+fn crash_points<'a>(
+    process: &str,
+    writes: impl Iterator<Item = &'a Write>,
+) -> Result<Vec<CrashPoint>, String> {
+    let (mut points, mut idle, mut changes) = (vec![], BTreeSet::new(), BTreeMap::new());
+    for write in writes {
+        let summary = &write.summary;
+        if let Outcome::Accepted { changed: true, .. } = write.outcome {
+            let count = changes.entry(summary).or_insert(0);
+            *count += 1;
+            // A name with `*` is generated, and stands for many objects.
+            if *count > MAX_REPEATED_CHANGES && !summary.ends_with('*') {
+                return Err(format!(
+                    "the process {process:?} does not settle: it repeats {summary} more than \
+                     {MAX_REPEATED_CHANGES} times"
+                ));
+            }
+        } else if !idle.insert(summary) {
+            continue;
+        }
+        let point = |moment, number| CrashPoint {
+            process: process.to_owned(),
+            moment,
+            number,
+            write: summary.clone(),
+        };
+        points.push(point(Moment::Before, write.number));
+        if let Outcome::Accepted { number, .. } = write.outcome {
+            points.push(point(Moment::After, number));
+        }
+    }
+    Ok(points)
+}
+
+impl<T: PartialEq + Debug> Trial<T> {
+    /// Describes how `other` ended differently, if it did.
+    fn compare(&self, other: &Self) -> Option<String> {
+        let mut lines = vec![];
+        if self.returned != other.returned {
+            let [left, right] = [self, other].map(|trial| format!("{:?}", trial.returned));
+            // A mock may hold UIDs or generated names.
+            let is_explained =
+                left != right && self.state.masks.apply(&left) == other.state.masks.apply(&right);
+            if !is_explained {
+                lines.push(format!(
+                    "the scenario's result: {}",
+                    diff::texts(&left, &right)
+                ));
+            }
+        }
+        lines.extend(diff::objects(&self.state.objects, &other.state.objects));
+        (!lines.is_empty()).then(|| diff::shorten(lines))
+    }
+}

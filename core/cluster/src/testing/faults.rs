@@ -1,0 +1,278 @@
+//! Faults of the API, chosen by verb and resource.
+
+mod exchange;
+mod rule;
+mod traffic;
+mod watch;
+
+pub(super) use exchange::{BoxError, Origin};
+pub(super) use traffic::Traffic;
+
+use super::{Request, Result, TestCluster, report::failure, shared::lock};
+use kube::Client;
+use luthier_apiserver::{ApiServer, kinds::Kind, server::Server};
+use luthier_env::Env;
+use rule::{Effect, Rule, Selector};
+use std::{
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+/// The rules that make chosen requests fail, returned by [`TestCluster::faults`].
+///
+/// A rule applies to every [`Process`](super::Process), unless [`by`](Selection::by) names an
+/// actor. It never applies to [`TestCluster::client`] or to the cluster's own components. A rule
+/// that never fires fails the test, unless it is [`optional`](Fault::optional).
+///
+/// Delays of several rules add up. Otherwise the oldest rule that is due decides a request.
+///
+/// ```
+/// use k8s_openapi::api::core::v1::Pod;
+/// use luthier::testing::{Identity, TestCluster};
+///
+/// TestCluster::builder().api_only().run(1, async |c| {
+///     c.faults().on("list", "pods").by("ann").fail(503).times(1);
+///     let pods = kube::Api::<Pod>::all(c.client_as("ann", Identity::admin()));
+///     assert!(pods.list(&Default::default()).await.is_err());
+///     assert!(pods.list(&Default::default()).await.is_ok());
+///     Ok(())
+/// });
+/// ```
+#[derive(Clone, Debug)]
+pub struct Faults(Arc<Owner>);
+
+/// The part of [`Faults`] that no client or task holds, so that it is dropped with the cluster.
+#[derive(Debug)]
+struct Owner {
+    traffic: Arc<Traffic>,
+    servers: Mutex<Vec<Weak<Server>>>,
+}
+
+/// A choice of requests, which becomes a [`Fault`] once it is given an effect.
+#[derive(Debug)]
+#[must_use = "a selection does nothing without an effect, such as fail(500)"]
+pub struct Selection {
+    traffic: Arc<Traffic>,
+    selector: Selector,
+}
+
+/// A rule that is in force. Dropping the handle leaves it so.
+#[derive(Clone, Debug)]
+pub struct Fault {
+    traffic: Arc<Traffic>,
+    index: usize,
+}
+
+impl Faults {
+    /// Selects the requests with `verb` on `resource`, both spelled as in RBAC.
+    ///
+    /// | argument | forms |
+    /// |---|---|
+    /// | `verb` | `get`, `list`, `watch`, `create`, `update`, `patch` (also an apply), `delete`, `deletecollection`, `*` |
+    /// | `resource` | `sites` (without its subresources), `sites/status`, `sites/*` (with them), `sites.example.com`, `*` |
+    ///
+    /// # Panics
+    /// Panics if the cluster does not serve that verb on that resource. To select a custom resource
+    /// before its definition is installed, give its group: `sites.example.com/status`.
+    #[track_caller]
+    pub fn on(&self, verb: &str, resource: &str) -> Selection {
+        match Selector::parse(verb, resource, &self.kinds()) {
+            Ok(selector) => Selection {
+                traffic: self.0.traffic.clone(),
+                selector,
+            },
+            Err(cause) => panic!("cannot inject a fault on({verb:?}, {resource:?}): {cause}"),
+        }
+    }
+
+    /// Ends every rule. Those that never fired still fail the test.
+    pub fn clear(&self) {
+        for rule in &mut self.0.traffic.lock().rules {
+            rule.is_removed = true;
+        }
+    }
+
+    pub(super) fn new(env: Env) -> Self {
+        Self(Arc::new(Owner {
+            traffic: Arc::new(Traffic::new(env)),
+            servers: Mutex::default(),
+        }))
+    }
+
+    /// Returns a client whose requests are logged and subject to the rules for `actor`.
+    pub(super) fn wrap(&self, actor: &str, client: Client) -> Client {
+        exchange::wrap(self.0.traffic.clone(), actor, client)
+    }
+
+    /// Adds a master whose resources rules may name.
+    pub(super) fn add_server(&self, api: &ApiServer) {
+        let mut servers = lock(&self.0.servers);
+        servers.retain(|server| server.strong_count() > 0);
+        servers.push(Arc::downgrade(api.server()));
+    }
+
+    /// Returns the kinds of all masters, the latest master's first.
+    pub(super) fn kinds(&self) -> Vec<Arc<Kind>> {
+        let mut kinds = vec![];
+        for server in lock(&self.0.servers).iter().rev().filter_map(Weak::upgrade) {
+            kinds.extend(server.kinds().iter().cloned());
+        }
+        kinds
+    }
+
+    pub(super) fn traffic(&self) -> &Arc<Traffic> {
+        &self.0.traffic
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        if std::thread::panicking() || self.traffic.lock().is_verified {
+            return;
+        }
+        if let Err(problems) = self.traffic.verify() {
+            panic!("{problems}\n(If the test returned an error, this panic hides it.)");
+        }
+    }
+}
+
+impl Selection {
+    /// Keeps only requests for the object `name`. Several calls select several objects.
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.selector.names.push(name.into());
+        self
+    }
+
+    /// Keeps only requests in `namespace`. Several calls select several namespaces.
+    pub fn in_namespace(mut self, namespace: impl Into<String>) -> Self {
+        self.selector.namespaces.push(namespace.into());
+        self
+    }
+
+    /// Keeps only the requests of one process, or of one actor of [`TestCluster::client_as`].
+    /// Several calls select several of them.
+    pub fn by(mut self, actor: impl Into<String>) -> Self {
+        self.selector.actors.push(actor.into());
+        self
+    }
+
+    /// Responds with the HTTP status `code`. The request does not reach the API.
+    ///
+    /// # Panics
+    /// Panics unless `code` is from 400 to 599.
+    #[track_caller]
+    pub fn fail(self, code: u16) -> Fault {
+        assert!(
+            (400..600).contains(&code),
+            "cannot fail a request with {code}: expected a status from 400 to 599"
+        );
+        self.add(Effect::Fail(code))
+    }
+
+    /// Lets the request take effect, and then resets the connection.
+    #[doc(alias = "lose_answer")]
+    pub fn lose_response(self) -> Fault {
+        self.add(Effect::LoseResponse)
+    }
+
+    /// Holds the request back for `delay`. That of a process arrives even if its caller has timed
+    /// out meanwhile.
+    pub fn delay(self, delay: Duration) -> Fault {
+        self.add(Effect::Delay(delay))
+    }
+
+    /// Delivers each watch event `lag` late and in order, so that caches are stale. It also applies
+    /// to watches that are already open. [`Fault::after`] and [`Fault::times`] count events.
+    ///
+    /// # Panics
+    /// Panics unless the verb is `watch` or `*`.
+    #[track_caller]
+    pub fn lag_watch(self, lag: Duration) -> Fault {
+        self.require_watch("lag_watch");
+        self.add(Effect::LagWatch(lag))
+    }
+
+    /// Ends the open watches with 410 Gone, or the next one if none is open, so that the client
+    /// must list again. [`Fault::after`] counts events, and [`Fault::times`] counts watches.
+    ///
+    /// # Panics
+    /// Panics unless the verb is `watch` or `*`.
+    #[track_caller]
+    pub fn expire_watch(self) -> Fault {
+        self.require_watch("expire_watch");
+        self.add(Effect::ExpireWatch)
+    }
+
+    #[track_caller]
+    fn require_watch(&self, effect: &str) {
+        let verb = &self.selector.verb;
+        assert!(
+            verb == "watch" || verb == "*",
+            "{effect} needs the verb \"watch\", not {verb:?}"
+        );
+    }
+
+    fn add(self, effect: Effect) -> Fault {
+        Fault {
+            index: self.traffic.add(Rule::new(self.selector, effect)),
+            traffic: self.traffic,
+        }
+    }
+}
+
+impl Fault {
+    /// Ends the rule once it has fired `count` times. By default it fires until it is removed.
+    ///
+    /// # Panics
+    /// Panics if `count` is 0.
+    #[track_caller]
+    pub fn times(self, count: usize) -> Self {
+        assert!(count > 0, "a fault with times(0) would never fire");
+        self.change(|rule| rule.times = Some(count))
+    }
+
+    /// Lets the first `count` selected requests pass.
+    pub fn after(self, count: usize) -> Self {
+        self.change(|rule| rule.after = count)
+    }
+
+    /// Lets the test pass even if the rule never fires.
+    pub fn optional(self) -> Self {
+        self.change(|rule| rule.is_optional = true)
+    }
+
+    /// Returns how often the rule has fired.
+    pub fn hits(&self) -> usize {
+        self.traffic.lock().rules[self.index].hits
+    }
+
+    /// Ends the rule. If it never fired, it still fails the test.
+    pub fn remove(&self) {
+        self.traffic.lock().rules[self.index].is_removed = true;
+    }
+
+    fn change(self, change: impl FnOnce(&mut Rule)) -> Self {
+        change(&mut self.traffic.lock().rules[self.index]);
+        self.traffic.rules_changed.notify_waiters();
+        self
+    }
+}
+
+impl TestCluster {
+    /// Returns the latest 10,000 requests of processes and of [`client_as`](Self::client_as), in
+    /// the order in which they ended. A watch is listed when it opens.
+    pub fn requests(&self) -> Vec<Request> {
+        self.faults().traffic().lock().log.iter().cloned().collect()
+    }
+
+    /// Checks that every fault and crash has fired, and that no process has ended unexpectedly.
+    ///
+    /// [`Builder::run`](super::Builder::run) does this itself. A cluster in real time that was not
+    /// verified does it when it is dropped, and panics.
+    ///
+    /// # Errors
+    /// Names each rule, crash and process at fault.
+    pub fn verify(&self) -> Result {
+        self.faults().traffic().verify().map_err(failure)
+    }
+}

@@ -1,0 +1,192 @@
+//! The rules, the request log and the processes of one cluster.
+
+use super::rule::{Actor, Effect, Rule};
+use crate::testing::{CrashPoint, Request, process::Ledger, shared::lock};
+use luthier_apiserver::request::Info;
+use luthier_env::Env;
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+use tokio::sync::Notify;
+
+const MAX_LOGGED_REQUESTS: usize = 10_000;
+
+/// The state that all wrapped clients of a cluster share.
+#[derive(Debug)]
+pub(in crate::testing) struct Traffic {
+    pub(super) env: Env,
+    pub(super) rules_changed: Notify,
+    exited: Notify,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::testing) struct State {
+    pub(super) rules: Vec<Rule>,
+    pub(super) actors: BTreeSet<String>,
+    pub(in crate::testing) log: VecDeque<Request>,
+    pub(in crate::testing) processes: BTreeMap<String, Arc<Mutex<Ledger>>>,
+    /// The crash that `each_crash_point` arms when its process is created.
+    pub(in crate::testing) planned_crash: Option<CrashPoint>,
+    /// Whether the test has seen the outcome of `verify`, so that a drop need not report it.
+    pub(in crate::testing) is_verified: bool,
+    /// The first unexpected end of a process.
+    exit: Option<String>,
+}
+
+/// The combined effect of all rules on one request.
+#[derive(Debug, Default)]
+pub(super) struct Verdict {
+    pub(super) delay: Duration,
+    pub(super) failure: Option<Effect>,
+}
+
+impl Traffic {
+    pub(super) fn new(env: Env) -> Self {
+        Self {
+            env,
+            rules_changed: Notify::new(),
+            exited: Notify::new(),
+            state: Mutex::default(),
+        }
+    }
+
+    pub(in crate::testing) fn lock(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Adds a rule and returns its index.
+    pub(super) fn add(&self, rule: Rule) -> usize {
+        let index = {
+            let mut state = self.lock();
+            state.is_verified = false;
+            state.rules.push(rule);
+            state.rules.len() - 1
+        };
+        self.rules_changed.notify_waiters();
+        index
+    }
+
+    pub(super) fn judge_request(&self, actor: &Actor, info: &Info) -> Verdict {
+        let mut verdict = Verdict::default();
+        for rule in &mut self.lock().rules {
+            let is_for_events = matches!(rule.effect, Effect::LagWatch(_) | Effect::ExpireWatch);
+            if is_for_events || !rule.observe(actor, info) {
+                continue;
+            }
+            match rule.effect {
+                Effect::Delay(delay) => verdict.delay = verdict.delay.saturating_add(delay),
+                _ if verdict.failure.is_some() => continue,
+                effect => verdict.failure = Some(effect),
+            }
+            rule.hits += 1;
+        }
+        verdict
+    }
+
+    /// Returns whether any rule needs to see watch events.
+    pub(super) fn has_watch_rules(&self) -> bool {
+        let is_for_events = |rule: &Rule| {
+            !rule.is_removed && matches!(rule.effect, Effect::LagWatch(_) | Effect::ExpireWatch)
+        };
+        self.lock().rules.iter().any(is_for_events)
+    }
+
+    /// Returns the lag of an event about the object in `info`.
+    pub(super) fn judge_event(&self, actor: &Actor, info: &Info) -> Duration {
+        let mut total = Duration::ZERO;
+        for rule in &mut self.lock().rules {
+            let effect = rule.effect;
+            match effect {
+                Effect::LagWatch(lag) if rule.observe(actor, info) => {
+                    total = total.saturating_add(lag);
+                    rule.hits += 1;
+                }
+                Effect::ExpireWatch if rule.applies(actor, info) => rule.seen += 1,
+                _ => {}
+            }
+        }
+        total
+    }
+
+    /// Returns whether a watch expires now. `older_rules` is the number of rules when it opened.
+    pub(super) fn expires(&self, actor: &Actor, info: &Info, older_rules: usize) -> bool {
+        let mut state = self.lock();
+        let due = state.rules.iter_mut().enumerate().find(|(index, rule)| {
+            // Without `times`, the watch that replaces an expired one must be left alone.
+            let is_replacement = rule.times.is_none() && rule.hits > 0 && *index < older_rules;
+            rule.effect == Effect::ExpireWatch
+                && rule.applies(actor, info)
+                && rule.seen >= rule.after
+                && !is_replacement
+        });
+        due.map(|(_, rule)| rule.hits += 1).is_some()
+    }
+
+    pub(super) fn log(&self, request: Request) {
+        let log = &mut self.lock().log;
+        if log.len() == MAX_LOGGED_REQUESTS {
+            log.pop_front();
+        }
+        log.push_back(request);
+    }
+
+    /// Records that a process has ended unexpectedly.
+    pub(in crate::testing) fn report_exit(&self, message: String) {
+        self.lock().exit.get_or_insert(message);
+        self.exited.notify_one();
+    }
+
+    /// Waits until a process ends unexpectedly, and returns the report. For one caller only.
+    pub(in crate::testing) async fn unexpected_exit(&self) -> String {
+        loop {
+            if let Some(message) = self.exit() {
+                return message;
+            }
+            self.exited.notified().await;
+        }
+    }
+
+    pub(in crate::testing) fn exit(&self) -> Option<String> {
+        self.lock().exit.clone()
+    }
+
+    /// Describes each rule and crash that should have fired and has not.
+    pub(in crate::testing) fn unfired(&self) -> Vec<String> {
+        let state = self.lock();
+        let mut lines = vec![];
+        for rule in state.rules.iter().filter(|rule| rule.hits == 0) {
+            let actors = &rule.selector.actors;
+            let cause = match actors.iter().find(|actor| !state.actors.contains(*actor)) {
+                Some(unknown) => format!(
+                    "{unknown:?} is no process and no actor of `client_as`; they are {:?}",
+                    state.actors
+                ),
+                None if rule.is_optional => continue,
+                None if actors.is_empty() && state.processes.is_empty() => {
+                    "there is no process; select an actor of `client_as` with `by`".to_owned()
+                }
+                None => format!(
+                    "it selected {} requests or events; if that may be, mark it `optional()`",
+                    rule.seen
+                ),
+            };
+            lines.push(format!("the fault {rule} never fired: {cause}"));
+        }
+        for (name, ledger) in &state.processes {
+            lines.extend(lock(ledger).unfired(name));
+        }
+        lines
+    }
+
+    pub(super) fn verify(&self) -> Result<(), String> {
+        self.lock().is_verified = true;
+        let problems: Vec<_> = self.exit().into_iter().chain(self.unfired()).collect();
+        match problems.is_empty() {
+            true => Ok(()),
+            false => Err(problems.join("\n")),
+        }
+    }
+}

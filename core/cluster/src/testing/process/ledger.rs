@@ -1,0 +1,148 @@
+//! The state of a process that outlives its instances: its writes, and the crashes to come.
+
+use crate::testing::requests::Call;
+use luthier_env::{Cancel, Env};
+use std::{collections::VecDeque, fmt};
+
+const MAX_RECORDED_WRITES: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(in crate::testing) struct Ledger {
+    /// The tasks of the running instance, and the token that cuts its client.
+    pub(super) running: Option<(Env, Cancel)>,
+    /// Changes at every start and kill, so that a restart that is overtaken does nothing.
+    pub(super) epoch: u64,
+    pub(super) starts: usize,
+    pub(super) on_exit: OnExit,
+    pub(super) is_partitioned: bool,
+    /// The number of writes that were sent, and the number that the API accepted.
+    pub(in crate::testing) sent: usize,
+    accepted: usize,
+    /// The latest writes, in the order in which they were sent.
+    pub(in crate::testing) writes: VecDeque<Write>,
+    crashes: Vec<Crash>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum OnExit {
+    #[default]
+    Fail,
+    Allow,
+    Restart,
+}
+
+/// The side of a write on which a crash happens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::testing) enum Moment {
+    Before,
+    After,
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::testing) struct Write {
+    /// The position among all writes that were sent, from 1.
+    pub(in crate::testing) number: usize,
+    pub(in crate::testing) summary: String,
+    pub(super) is_event: bool,
+    pub(in crate::testing) outcome: Outcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::testing) enum Outcome {
+    Unanswered,
+    Rejected(u16),
+    /// `number` is the position among the accepted writes, from 1.
+    Accepted {
+        number: usize,
+        changed: bool,
+    },
+}
+
+#[derive(Debug)]
+struct Crash {
+    moment: Moment,
+    /// The count that the test gave, and the total at which it is reached.
+    count: usize,
+    at: usize,
+    is_required: bool,
+}
+
+impl Ledger {
+    pub(super) fn arm(&mut self, moment: Moment, count: usize, is_required: bool) {
+        self.crashes.push(Crash {
+            moment,
+            count,
+            at: self.total(moment).saturating_add(count),
+            is_required,
+        });
+    }
+
+    /// Records a write that is about to be sent, and returns its number.
+    pub(super) fn send(&mut self, call: &Call) -> usize {
+        self.sent += 1;
+        if self.writes.len() == MAX_RECORDED_WRITES {
+            self.writes.pop_front();
+        }
+        self.writes.push_back(Write {
+            number: self.sent,
+            summary: call.to_string(),
+            is_event: call.is_event(),
+            outcome: Outcome::Unanswered,
+        });
+        self.sent
+    }
+
+    pub(super) fn accept(&mut self, write: usize, changed: bool) {
+        self.accepted += 1;
+        let number = self.accepted;
+        self.set_outcome(write, Outcome::Accepted { number, changed });
+    }
+
+    pub(super) fn set_outcome(&mut self, number: usize, outcome: Outcome) {
+        if let Some(write) = self.writes.iter_mut().rfind(|write| write.number == number) {
+            write.outcome = outcome;
+        }
+    }
+
+    /// Returns whether a crash is due, and disarms it.
+    pub(super) fn take_crash(&mut self, moment: Moment) -> bool {
+        let (armed, total) = (self.crashes.len(), self.total(moment));
+        self.crashes
+            .retain(|crash| crash.moment != moment || crash.at > total);
+        self.crashes.len() < armed
+    }
+
+    /// Returns whether the crash of `each_crash_point` is still to come.
+    pub(in crate::testing) fn has_planned_crash(&self) -> bool {
+        self.crashes.iter().any(|crash| !crash.is_required)
+    }
+
+    /// Describes each crash that the test asked for and that has not happened.
+    pub(in crate::testing) fn unfired(&self, process: &str) -> Vec<String> {
+        let required = self.crashes.iter().filter(|crash| crash.is_required);
+        let describe = |Crash {
+                            moment, count, at, ..
+                        }: &Crash| {
+            let made = count - (at - self.total(*moment));
+            format!("{moment}({count}) of {process:?} never fired: it made {made} such writes")
+        };
+        required.map(describe).collect()
+    }
+
+    fn total(&self, moment: Moment) -> usize {
+        match moment {
+            Moment::Before => self.sent,
+            Moment::After => self.accepted,
+        }
+    }
+}
+
+/// Writes the name of the method that arms such a crash.
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Before => "crash_before_write",
+            Self::After => "crash_after_write",
+        })
+    }
+}

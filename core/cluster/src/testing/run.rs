@@ -1,0 +1,260 @@
+//! Runs of a scenario in virtual time.
+
+mod failure;
+
+pub use failure::{Failure, FailureKind};
+
+use super::{
+    Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described, shared::lock,
+};
+use futures::FutureExt;
+use luthier_sim::{Network, Sim, Simulation};
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, SystemTime},
+};
+
+const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(3600);
+/// The number of events, and of failed requests, in a report.
+const REPORTED_LINES: usize = 15;
+
+/// The settings of a [`Builder`] that apply to runs in virtual time.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Options {
+    time_limit: Option<Duration>,
+    stall_limit: Option<Duration>,
+    start_time: Option<SystemTime>,
+    real_io: bool,
+    pub(super) crash_seed: Option<u64>,
+    /// Kinds and JSON pointers that are left out of end states.
+    pub(super) ignored_fields: Vec<(String, String)>,
+}
+
+/// The parameters of one run.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) seed: u64,
+    pub(super) crash: Option<CrashPoint>,
+    /// Virtual time that the run may take beyond its limit.
+    pub(super) extra_time: Duration,
+}
+
+impl Builder {
+    /// Fails a run after `limit` of virtual time. The default is one hour.
+    pub fn with_time_limit(mut self, limit: Duration) -> Self {
+        let earlier = self.run.time_limit.replace(limit);
+        self.set_once("with_time_limit", earlier, limit)
+    }
+
+    /// Fails a run whose virtual clock stands still during `limit` of real work. See
+    /// [`Simulation::with_stall_limit`] for the default, which is about half a minute.
+    pub fn with_stall_limit(mut self, limit: Duration) -> Self {
+        let earlier = self.run.stall_limit.replace(limit);
+        self.set_once("with_stall_limit", earlier, limit)
+    }
+
+    /// Sets the cluster's wall-clock time at the start of a run. The default is
+    /// 2026-01-01T00:00:00Z, so by `Timestamp::now()` every object is old.
+    ///
+    /// With `SystemTime::now()`, objects are new at the start. The system clock does not follow
+    /// virtual time, so they do not age by it, and timestamps differ between replays.
+    pub fn with_start_time(mut self, start: SystemTime) -> Self {
+        let earlier = self.run.start_time.replace(start);
+        self.set_once("with_start_time", earlier, start)
+    }
+
+    /// Lets a process in virtual time install signal handlers, as `shutdown_on_signal` does, and
+    /// open sockets. Without it, either one fails the run.
+    ///
+    /// Once a handler is installed, Ctrl-C no longer ends the test program. The virtual clock does
+    /// not wait for a socket, so test calls to real services in real time.
+    pub fn with_real_io(mut self) -> Self {
+        self.run.real_io = true;
+        self
+    }
+
+    /// Runs `scenario` on a new cluster in virtual time, and returns its result. `seed` determines
+    /// every delay and random choice, so the same seed replays the same run.
+    ///
+    /// It blocks, so call it from a plain `#[test]`. The scenario runs on a thread of its own: use
+    /// `async move` to capture variables. The first call extends the process-wide panic hook.
+    ///
+    /// # Panics
+    /// Panics with a report if the run fails for any reason in [`FailureKind`].
+    #[track_caller]
+    pub fn run<T: Send + 'static>(
+        &self,
+        seed: u64,
+        scenario: impl AsyncFnOnce(TestCluster) -> Result<T> + Send + 'static,
+    ) -> T {
+        or_panic(self.try_run(seed, scenario))
+    }
+
+    /// Runs `scenario` as [`run`](Self::run) does.
+    ///
+    /// # Errors
+    /// Returns the failure instead of panicking.
+    pub fn try_run<T: Send + 'static>(
+        &self,
+        seed: u64,
+        scenario: impl AsyncFnOnce(TestCluster) -> Result<T> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let plan = Plan {
+            seed,
+            ..Plan::default()
+        };
+        self.execute(plan, scenario)
+    }
+
+    /// Runs `scenario` once for each of `seeds`, in order, each time on a new cluster.
+    ///
+    /// # Panics
+    /// Panics with the report of the first seed that fails, which [`run`](Self::run) replays. Also
+    /// panics if there is no seed.
+    #[track_caller]
+    pub fn seeds<T: Send + 'static>(
+        &self,
+        seeds: impl IntoIterator<Item = u64>,
+        scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
+    ) {
+        or_panic(self.try_seeds(seeds, scenario));
+    }
+
+    /// Runs `scenario` as [`seeds`](Self::seeds) does.
+    ///
+    /// # Errors
+    /// Returns the first failure instead of panicking.
+    pub fn try_seeds<T: Send + 'static>(
+        &self,
+        seeds: impl IntoIterator<Item = u64>,
+        scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
+    ) -> Result<(), Failure> {
+        let (scenario, mut seeds) = (Arc::new(scenario), seeds.into_iter().peekable());
+        if seeds.peek().is_none() {
+            let message = "the range of seeds is empty".to_owned();
+            return Err(Failure::new(0, FailureKind::Untested, message));
+        }
+        seeds.try_for_each(|seed| {
+            let scenario = scenario.clone();
+            self.try_run(seed, async move |c| scenario(c).await)
+                .map(drop)
+        })
+    }
+
+    pub(super) fn execute<T: Send + 'static>(
+        &self,
+        plan: Plan,
+        scenario: impl AsyncFnOnce(TestCluster) -> Result<T> + Send + 'static,
+    ) -> Result<T, Failure> {
+        // The report needs the cluster even if its thread has panicked or never returns.
+        let started = Arc::new(Mutex::new(None));
+        let (builder, slot, crash) = (self.clone(), started.clone(), plan.crash.clone());
+        let seed = plan.seed;
+        let outcome = self.run.simulation(&plan).try_run(async move |sim: Sim| {
+            // Not `sim.network`, whose own check for unused nodes would hide the scenario's error.
+            let network = Network::new(sim.env.node("network", None));
+            let result = async {
+                let cluster = builder.start_in(sim.env.clone(), network).await;
+                let cluster = cluster.map_err(|error| (FailureKind::Error, described(&*error)))?;
+                *lock(&slot) = Some(cluster.clone());
+                supervise(cluster, crash, scenario).await
+            };
+            let failed = |(kind, message)| Failure::new(seed, kind, message).at(sim.env.now().0);
+            result.await.map_err(failed)
+        });
+        let result = outcome.unwrap_or_else(|failure| Err(Failure::from_simulation(&failure)));
+        let cluster = lock(&started).take();
+        let result = result.map_err(|failure| failure.with_crash_point(plan.crash));
+        let Some(cluster) = cluster else {
+            return result;
+        };
+        cluster.faults().traffic().lock().is_verified = true;
+        let result = result.map_err(|failure| add_history(failure, &History::of(&cluster)));
+        cluster.shut_down();
+        result
+    }
+}
+
+impl Options {
+    fn simulation(&self, plan: &Plan) -> Simulation {
+        let limit = self.time_limit.unwrap_or(DEFAULT_TIME_LIMIT);
+        let mut simulation = Simulation::new(plan.seed)
+            .with_time_limit(limit.saturating_add(plan.extra_time))
+            .with_ignored_panic(KILLED);
+        if let Some(limit) = self.stall_limit {
+            simulation = simulation.with_stall_limit(limit);
+        }
+        if let Some(start) = self.start_time {
+            simulation = simulation.with_start_time(start);
+        }
+        if self.real_io {
+            simulation = simulation.with_real_io();
+        }
+        simulation
+    }
+}
+
+/// Runs the scenario until it or a process ends, and checks that its faults had an effect.
+async fn supervise<T>(
+    cluster: TestCluster,
+    crash: Option<CrashPoint>,
+    scenario: impl AsyncFnOnce(TestCluster) -> Result<T>,
+) -> Result<T, (FailureKind, String)> {
+    let traffic = cluster.faults().traffic();
+    let has_crash = crash.is_some();
+    traffic.lock().planned_crash = crash;
+    let result = luthier_env::select! {
+        report = traffic.unexpected_exit() => return Err((FailureKind::ProcessEnded, report)),
+        result = Box::pin(scenario(cluster.clone())) => result,
+    };
+    let result = result.map_err(|error| (FailureKind::Error, described(&*error)))?;
+    // A crash may take the process along another path, on which a fault is not met.
+    let mut untested = if has_crash { vec![] } else { traffic.unfired() };
+    untested.extend(
+        cluster.network().unused_nodes().iter().map(|node| {
+            format!("a link of node {node:?} was changed, but no traffic uses that node")
+        }),
+    );
+    match untested.is_empty() {
+        true => Ok(result),
+        false => Err((FailureKind::Untested, untested.join("\n"))),
+    }
+}
+
+/// The end of a run, for its report.
+#[derive(Debug)]
+pub(super) struct History {
+    unfired: Vec<String>,
+    events: Vec<String>,
+    failed_requests: Vec<String>,
+}
+
+impl History {
+    pub(super) fn of(cluster: &TestCluster) -> Self {
+        let mut requests = cluster.requests();
+        requests.retain(|request| request.error.is_some());
+        let latest = &requests[requests.len().saturating_sub(REPORTED_LINES)..];
+        Self {
+            unfired: cluster.faults().traffic().unfired(),
+            events: (cluster.recent_events(REPORTED_LINES).now_or_never()).unwrap_or_default(),
+            failed_requests: latest.iter().map(ToString::to_string).collect(),
+        }
+    }
+}
+
+pub(super) fn add_history(mut failure: Failure, history: &History) -> Failure {
+    if failure.kind() != FailureKind::Untested {
+        failure.add_section("faults that have not fired", &history.unfired);
+    }
+    failure.add_section("last events", &history.events);
+    failure.add_section("last failed requests", &history.failed_requests);
+    failure
+}
+
+#[track_caller]
+pub(super) fn or_panic<T>(result: Result<T, Failure>) -> T {
+    match result {
+        Ok(value) => value,
+        Err(failure) => panic!("{failure}"),
+    }
+}

@@ -1,0 +1,185 @@
+//! The reasons for which a run fails, and its replay.
+
+use super::*;
+use crate::fixtures::{config_map, pod};
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{
+    Api,
+    runtime::{Controller, controller::Action},
+};
+use luthier::testing::secs;
+use serde_json::json;
+use std::{
+    future::{pending, ready},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+/// Runs a controller of ConfigMaps whose reconcile is `act`.
+fn run_controller(builder: Builder, act: fn() -> Action) -> Result<(), Failure> {
+    builder.try_run(4, async move |c| {
+        c.apply_object(&config_map("a", 1)).await?;
+        c.process("op", Identity::admin(), move |client| {
+            let reconcile = move |_, _| async move { Ok::<_, kube::Error>(act()) };
+            Controller::new(Api::<ConfigMap>::all(client), Default::default())
+                .run(reconcile, |_, _, _| Action::await_change(), Arc::new(()))
+                .for_each(|_| ready(()))
+        });
+        c.settle().await
+    })
+}
+
+#[test]
+fn panic_in_a_reconcile_fails_the_run_with_the_seed() {
+    let result = run_controller(api_only(), || panic!("planted"));
+    assert_failure(
+        result,
+        FailureKind::Panic,
+        &["seed 4", "planted", "runs.rs"],
+    );
+}
+
+#[test]
+fn controller_that_requeues_without_a_delay_fails_as_a_stall() {
+    let builder = api_only().with_stall_limit(secs(1));
+    let result = run_controller(builder, || Action::requeue(Duration::ZERO));
+    assert_failure(result, FailureKind::Stall, &["stood still"]);
+}
+
+#[test]
+fn time_limit_fails_the_run_with_the_last_events() {
+    let builder = TestCluster::builder().with_time_limit(secs(20));
+    let result = builder.try_run(1, async |c| {
+        let spec = json!({ "nodeSelector": { "no": "such" } });
+        c.apply_object(&pod("lost", "web", spec)).await?;
+        pending::<Result>().await
+    });
+    let parts = ["within 20s", "last events", "FailedScheduling"];
+    assert_failure(result, FailureKind::TimeLimit, &parts);
+}
+
+#[test]
+fn socket_in_virtual_time_fails_with_the_remedy() {
+    let result = api_only().try_run(1, async |c| {
+        c.process("op", Identity::admin(), |_| {
+            tokio::net::TcpListener::bind("127.0.0.1:0")
+        });
+        c.settle().await
+    });
+    assert_failure(result, FailureKind::Panic, &["no sockets", "with_real_io"]);
+}
+
+#[test]
+fn controller_with_a_signal_handler_needs_real_io() {
+    let scenario = async |c: TestCluster| {
+        c.process("op", Identity::admin(), |client| {
+            let reconcile = |_, _| ready(Ok::<_, kube::Error>(Action::await_change()));
+            Controller::new(Api::<ConfigMap>::all(client), Default::default())
+                .shutdown_on_signal()
+                .run(reconcile, |_, _, _| Action::await_change(), Arc::new(()))
+                .for_each(|_| ready(()))
+        });
+        c.settle().await
+    };
+    let result = api_only().try_run(1, scenario);
+    assert_failure(result, FailureKind::Panic, &["with_real_io"]);
+    api_only().with_real_io().run(1, scenario);
+}
+
+#[test]
+fn start_time_is_the_time_of_new_objects() {
+    let start = SystemTime::UNIX_EPOCH + secs(2_000_000_000);
+    let map = (api_only().with_start_time(start))
+        .run(1, async |c| c.apply_object(&config_map("a", 1)).await);
+    assert_eq!(
+        map.metadata.creation_timestamp.unwrap().0.as_second(),
+        2_000_000_000
+    );
+}
+
+#[test]
+fn seeds_reports_the_first_failure_and_that_seed_replays_it() {
+    let scenario = async |c: TestCluster| {
+        let drawn = c.env().rng("dice").below(3);
+        if drawn == 0 {
+            Err("unlucky".into())
+        } else {
+            Ok(())
+        }
+    };
+    let failure = api_only().try_seeds(10..40, scenario).unwrap_err();
+    for seed in 10..failure.seed() {
+        api_only().run(seed, scenario);
+    }
+    let replayed = api_only().try_run(failure.seed(), scenario).unwrap_err();
+    assert_eq!(replayed.to_string(), failure.to_string());
+    assert_failure(
+        api_only().try_seeds(0..0, scenario),
+        FailureKind::Untested,
+        &["empty"],
+    );
+}
+
+#[test]
+fn controller_under_faults_sends_the_same_requests_at_the_same_times_for_one_seed() {
+    let history = |seed| {
+        TestCluster::builder().run(seed, async |c| {
+            // Every resync of these writes at one instant, in the order of a hash map.
+            let (op, _) = start(&c, Mistake::RepeatsStatus).await?;
+            let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
+            c.faults().on("list", "buckets").fail(500).times(3);
+            c.faults()
+                .on("patch", "buckets")
+                .fail(409)
+                .after(2)
+                .times(5);
+            c.faults()
+                .on("patch", "buckets/status")
+                .lose_response()
+                .times(3);
+            c.faults()
+                .on("watch", "buckets")
+                .expire_watch()
+                .after(6)
+                .times(2);
+            c.faults()
+                .on("watch", "buckets")
+                .lag_watch(secs(1))
+                .times(4);
+            c.network().set("op", "master-1", |link| link.loss = 0.2);
+            op.crash_after_write(20);
+            for name in names {
+                create(&c, name).await?;
+            }
+            c.sleep(secs(120)).await;
+            let all = c.api::<Bucket>().list(&Default::default()).await?;
+            assert_eq!(
+                all.iter().filter(|bucket| is_ready(bucket)).count(),
+                names.len()
+            );
+            Ok((c.requests(), json!(all)))
+        })
+    };
+    let first = history(1);
+    assert_eq!(first, history(1));
+    assert_ne!(first.0, history(2).0);
+}
+
+#[test]
+fn requests_of_one_instant_are_sent_in_the_same_order_whatever_their_order_in_the_program() {
+    let order = |names: [&'static str; 4]| {
+        api_only().run(1, async move |c| {
+            let op = c.process("op", Identity::admin(), move |client| async move {
+                let maps = Api::<ConfigMap>::default_namespaced(client);
+                futures::future::join_all(names.map(|name| maps.get_opt(name))).await;
+            });
+            op.allow_exit();
+            c.sleep(secs(1)).await;
+            Ok(c.requests())
+        })
+    };
+    let forward = order(["a", "b", "c", "d"]);
+    assert_eq!(forward.len(), 4);
+    assert_eq!(forward, order(["d", "c", "b", "a"]));
+}
