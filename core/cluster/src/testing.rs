@@ -1,0 +1,83 @@
+//! A whole cluster inside a test, in virtual or real time.
+//!
+//! A [`TestCluster`] has the real API server, controllers, scheduler and kubelets. Its containers,
+//! network and disks are simulated, so it needs no root, binary or socket. Code under test gets an
+//! ordinary [`kube::Client`].
+//!
+//! ```
+//! use k8s_openapi::api::core::v1::Pod;
+//! use luthier::testing::{TestCluster, is_pod_ready, secs};
+//!
+//! TestCluster::builder().with_nodes(2).run(1, async |c| {
+//!     c.image("db:*").ready_after(secs(30)).log("accepting connections");
+//!     c.apply_yaml(
+//!         "{ apiVersion: v1, kind: Pod, metadata: { name: db },
+//!            spec: { containers: [{ name: db, image: 'db:16' }] } }",
+//!     ).await?;
+//!     c.until::<Pod>("db", is_pod_ready).await?;
+//!     let log = c.api::<Pod>().logs("db", &Default::default()).await?;
+//!     assert_eq!(log, "accepting connections\n");
+//!     c.settle().await
+//! });
+//! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | run in virtual time, where a seed gives one history | [`Builder::run`], [`Builder::seeds`] |
+//! | run in real time, under `#[tokio::test]` | [`Builder::start`], and [`TestCluster::serve`] for a port |
+//! | create objects | [`TestCluster::apply`], [`TestCluster::install`], [`TestCluster::api`] |
+//! | wait | [`TestCluster::until`], [`TestCluster::eventually`], [`TestCluster::settle`] |
+//! | script containers | [`TestCluster::image`] |
+//! | run an operator | [`TestCluster::process`], [`TestCluster::service_account`] |
+//! | kill, restart and partition | [`Host`], [`Process`] |
+//! | make API requests fail | [`TestCluster::faults`] |
+//! | find mistakes in an operator | [`Builder::each_crash_point`], [`TestCluster::assert_no_writes`] |
+//!
+//! # Caveats
+//! No image is run, and pods exchange no traffic. So webhooks and aggregated APIs that would run in
+//! pods do not exist; give admission rules to [`Builder::with_control_plane`] instead. All masters
+//! share one store, which never fails.
+
+mod apply;
+mod builder;
+mod cluster;
+mod crash_points;
+mod faults;
+mod host;
+mod images;
+mod kind;
+mod links;
+mod load_balancer;
+mod manifest;
+mod master;
+mod node;
+mod process;
+mod report;
+mod requests;
+mod run;
+mod serve;
+mod settle;
+mod shared;
+mod transport;
+mod wait;
+
+pub use builder::Builder;
+pub use cluster::TestCluster;
+pub use crash_points::CrashPoint;
+pub use faults::{Fault, Faults, Selection};
+pub use host::Host;
+pub use images::Image;
+pub use kind::Kind;
+pub use luthier_apiserver::Identity;
+pub use node::NodeOptions;
+pub use process::{Exit, Process};
+pub use requests::Request;
+pub use run::{Failure, FailureKind};
+pub use serve::Served;
+pub use wait::{is_node_ready, is_pod_ready, secs};
+
+/// Any error, so that a test can use `?` on everything.
+pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// The result of a test or of one of its steps.
+pub type Result<T = (), E = Error> = std::result::Result<T, E>;

@@ -1,0 +1,195 @@
+//! The state that all handles, clients and hosts of one cluster share.
+
+use super::{Result, builder::Plan, images::Scripts, settle::Tally};
+use luthier_apiserver::ApiServer;
+use luthier_env::{Cancel, Env, Task, WallTime};
+use luthier_kubelet::Kubelet;
+use luthier_pki::TokenKey;
+use luthier_runtime::Simulated;
+use luthier_sim::Network;
+use luthier_store::Store;
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+};
+
+/// The network name of the store.
+pub(super) const STORE: &str = "store";
+/// The network name of the test's own client.
+pub(super) const TEST: &str = "test";
+/// The network name of the controller for Services of type `LoadBalancer`.
+pub(super) const LOAD_BALANCER: &str = "load-balancer";
+pub(super) const RESERVED_NAMES: [&str; 3] = [STORE, TEST, LOAD_BALANCER];
+
+const MAX_JOURNAL_ENTRIES: usize = 100;
+
+pub(super) struct Shared {
+    pub(super) env: Env,
+    pub(super) network: Network,
+    pub(super) store: Arc<dyn Store>,
+    pub(super) plan: Plan,
+    pub(super) scripts: Scripts,
+    /// Signs service account tokens, which therefore outlive a master.
+    pub(super) token_key: Arc<TokenKey>,
+    pub(super) started_at: WallTime,
+    pub(super) stopped: Cancel,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The masters and nodes that have power, by name.
+    pub(super) boots: BTreeMap<String, Boot>,
+    /// Cancelled and replaced whenever a master starts or stops serving.
+    pub(super) masters_changed: Cancel,
+    /// The network names of the API's clients, including the nodes.
+    pub(super) actors: BTreeSet<String>,
+    /// The tallies of the calls of `settle` that are in progress.
+    pub(super) tallies: Vec<Weak<Mutex<Tally>>>,
+    /// The faults that the test injected, oldest first.
+    pub(super) journal: VecDeque<(WallTime, String)>,
+    /// The tasks that own a listening socket.
+    pub(super) listeners: Vec<Task<()>>,
+    envs: Vec<Env>,
+}
+
+/// One run of a master or a node, from its start to its death.
+#[derive(Clone)]
+pub(super) struct Boot {
+    pub(super) env: Env,
+    pub(super) dead: Cancel,
+    /// A master's API server, once it serves.
+    pub(super) api: Option<ApiServer>,
+    /// A node's runtime.
+    pub(super) runtime: Option<Simulated>,
+    /// A node's agent, once it has registered.
+    pub(super) kubelet: Option<Arc<Kubelet>>,
+}
+
+impl Boot {
+    fn end(self) {
+        self.dead.cancel();
+        self.env.kill();
+        if let Some(api) = &self.api {
+            api.stop();
+        }
+    }
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shared")
+            .field("masters", &self.plan.masters.len())
+            .field("nodes", &self.plan.nodes.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Shared {
+    pub(super) fn new(
+        env: Env,
+        network: Network,
+        store: Arc<dyn Store>,
+        plan: Plan,
+    ) -> Result<Arc<Self>> {
+        network.add_node(STORE);
+        plan.masters.iter().for_each(|name| network.add_node(name));
+        Ok(Arc::new(Self {
+            scripts: Scripts::default(),
+            token_key: Arc::new(TokenKey::generate()?),
+            started_at: env.wall(),
+            stopped: Cancel::new(),
+            state: Mutex::default(),
+            env,
+            network,
+            store,
+            plan,
+        }))
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    pub(super) fn is_master(&self, name: &str) -> bool {
+        self.plan.masters.iter().any(|master| master == name)
+    }
+
+    /// Creates an environment that is killed with the cluster, with random streams of its own.
+    pub(super) fn new_env(&self, name: &str) -> Env {
+        let mut state = self.state();
+        let env = self.env.node(&format!("{name} {}", state.envs.len()), None);
+        match self.stopped.is_cancelled() {
+            true => env.kill(),
+            false => state.envs.push(env.clone()),
+        }
+        env
+    }
+
+    /// Kills the host `name` if it runs, and gives it a new run in which nothing is started yet.
+    pub(super) fn power_on(&self, name: &str) -> Boot {
+        let boot = Boot {
+            env: self.new_env(name),
+            dead: self.stopped.child(),
+            api: None,
+            runtime: None,
+            kubelet: None,
+        };
+        self.replace_boot(name, Some(boot.clone()));
+        boot
+    }
+
+    pub(super) fn power_off(&self, name: &str) {
+        self.replace_boot(name, None);
+    }
+
+    fn replace_boot(&self, name: &str, new: Option<Boot>) {
+        let mut state = self.state();
+        let old = match new {
+            Some(new) => state.boots.insert(name.to_owned(), new),
+            None => state.boots.remove(name),
+        };
+        // Under the lock, so that `update_boot` cannot mistake the new run for the old one.
+        old.iter().for_each(|old| old.dead.cancel());
+        std::mem::take(&mut state.masters_changed).cancel();
+        drop(state);
+        old.into_iter().for_each(Boot::end);
+    }
+
+    /// Records a part that `boot` has started, unless the host has been killed since.
+    pub(super) fn update_boot(&self, name: &str, boot: &Boot, update: impl FnOnce(&mut Boot)) {
+        let mut state = self.state();
+        if let Some(current) = state.boots.get_mut(name)
+            && !boot.dead.is_cancelled()
+        {
+            update(current);
+            std::mem::take(&mut state.masters_changed).cancel();
+        }
+    }
+
+    /// Records an action of the test, for reports.
+    pub(super) fn note(&self, action: String) {
+        let journal = &mut self.state().journal;
+        if journal.len() == MAX_JOURNAL_ENTRIES {
+            journal.pop_front();
+        }
+        journal.push_back((self.env.wall(), action));
+    }
+
+    /// Kills every task, and drops the hosts, which refer back to this state.
+    pub(super) fn shut_down(&self) {
+        self.stopped.cancel();
+        let mut state = self.state();
+        let boots = std::mem::take(&mut state.boots);
+        let envs = std::mem::take(&mut state.envs);
+        drop(state);
+        boots.into_values().for_each(Boot::end);
+        envs.iter().for_each(Env::kill);
+        self.env.kill();
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

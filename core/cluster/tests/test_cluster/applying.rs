@@ -1,0 +1,173 @@
+//! Applying files, folders, text and typed objects.
+
+use crate::fixtures::{assert_fails, at, config_map};
+use k8s_openapi::{
+    api::core::v1::{ConfigMap, Pod},
+    apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
+};
+use kube::{CustomResource, CustomResourceExt};
+use luthier::testing::{Result, TestCluster};
+use serde::{Deserialize, Serialize};
+use std::{fs, path::Path};
+
+#[derive(Clone, CustomResource, Debug, Deserialize, Serialize, schemars::JsonSchema)]
+#[kube(group = "example.com", version = "v1", kind = "AllowList", namespaced)]
+struct AllowListSpec {
+    size: u32,
+    note: Option<String>,
+}
+
+fn map(name: &str, value: &str) -> String {
+    format!("apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: {name}\ndata:\n  key: {value}\n")
+}
+
+fn write(folder: &Path, name: &str, content: impl AsRef<[u8]>) -> Result {
+    let path = folder.join(name);
+    fs::create_dir_all(path.parent().ok_or("no parent")?)?;
+    Ok(fs::write(path, content)?)
+}
+
+async fn value(c: &TestCluster, name: &str) -> Result<serde_json::Value> {
+    Ok(at(&c.api::<ConfigMap>().get(name).await?, "/data/key"))
+}
+
+#[test]
+fn folder_is_applied_in_order_with_definitions_and_namespaces_first() {
+    TestCluster::builder().with_nodes(0).run(1, async |c| {
+        let folder = tempfile::tempdir()?;
+        let dir = folder.path();
+        let custom = "{ apiVersion: example.com/v1, kind: AllowList,
+            metadata: { name: a, namespace: team }, spec: { size: 3 } }";
+        write(
+            dir,
+            "a.yaml",
+            format!("---\n# none\n---\n{custom}\n---\n{}---\n", map("m", "a")),
+        )?;
+        let pod = "{ apiVersion: v1, kind: Pod, metadata: { generateName: p- }, spec: {
+            serviceAccountName: own, containers: [{ name: a, image: a }],
+            volumes: [{ name: v, secret: { secretName: s, defaultMode: 0644 } }] } }";
+        write(dir, "b/c/pod.YML", pod)?;
+        write(dir, "b/last.yaml", map("m", "b"))?;
+        write(
+            dir,
+            "y/crd.json",
+            serde_json::to_string_pretty(&AllowList::crd())?,
+        )?;
+        let lists = r#"{ "apiVersion": "v1", "kind": "List", "items": [
+                { "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "team" } }] }
+            { "apiVersion": "v1", "kind": "ServiceAccountList", "items": [
+                { "metadata": { "name": "own", "uid": "1", "resourceVersion": "7" } }] }"#;
+        write(dir, "z.json", lists)?;
+        for ignored in ["README.md", ".hidden.yaml", ".git/a.yaml"] {
+            write(dir, ignored, "not: [a manifest")?;
+        }
+        std::os::unix::fs::symlink(dir, dir.join("b/cycle"))?;
+        c.apply(dir).await?;
+        assert_eq!(c.api_in::<AllowList>("team").get("a").await?.spec.size, 3);
+        assert_eq!(value(&c, "m").await?, "b");
+        let pods = c.api::<Pod>().list(&Default::default()).await?;
+        assert_eq!(
+            at(&pods, "/items/0/spec/volumes/0/secret/defaultMode"),
+            0o644
+        );
+
+        c.apply(dir.join("a.yaml")).await?;
+        assert_eq!(value(&c, "m").await?, "a");
+        Ok(())
+    });
+}
+
+#[test]
+fn byte_order_marks_and_windows_line_ends_are_read() {
+    TestCluster::builder().api_only().run(1, async |c| {
+        let folder = tempfile::tempdir()?;
+        let text = |name| {
+            let second = map(name, "|\n    é\n    b");
+            format!("\u{feff}{}---\n{second}", map("first", "a")).replace('\n', "\r\n")
+        };
+        let utf16 = |name, bytes: fn(u16) -> [u8; 2]| {
+            Vec::from_iter(text(name).encode_utf16().flat_map(bytes))
+        };
+        write(folder.path(), "1.yaml", text("utf8"))?;
+        write(folder.path(), "2.yaml", utf16("le", u16::to_le_bytes))?;
+        write(folder.path(), "3.yaml", utf16("be", u16::to_be_bytes))?;
+        c.apply(folder.path()).await?;
+        for name in ["utf8", "le", "be"] {
+            assert_eq!(value(&c, name).await?, "é\nb\n");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn error_names_the_file_the_document_and_the_cause() {
+    TestCluster::builder().api_only().run(1, async |c| {
+        let folder = tempfile::tempdir()?;
+        let dir = folder.path();
+        assert_fails(c.apply(dir).await, &["holds no objects"]);
+        assert_fails(
+            c.apply(dir.join("absent")).await,
+            &["cannot read", "absent"],
+        );
+        assert_fails(c.apply(map("a", "a")).await, &["apply_yaml"]);
+        let second = map("b", "b");
+        for (document, cause, is_parsed) in [
+            ("a: [1".to_owned(), "line 8", false),
+            ("text".to_owned(), "expected an object", false),
+            (second.replace("kind", "knid"), "kind is missing", false),
+            (map("12", "b"), "metadata.name is 12", false),
+            (format!("{second}  key: c"), "key", false),
+            (
+                "{ kind: List, items: [{}] }".into(),
+                "item 1: apiVersion",
+                false,
+            ),
+            (second.replace("data:\n  k", "date:\n  k"), "date", true),
+            (map("B", "b"), "ConfigMap \"B\"", true),
+            (second.replace("v1", "a.b/v1"), "does not serve", true),
+            (second.replace("ConfigMap", "Map"), "does not serve", true),
+        ] {
+            write(dir, "bad.yaml", format!("{}---\n{document}", map("a", "a")))?;
+            assert_fails(c.apply(dir).await, &["bad.yaml, document 2", cause]);
+            assert!(is_parsed || value(&c, "a").await.is_err());
+        }
+        write(dir, "bad.yaml", b"a: \xe9")?;
+        assert_fails(c.apply(dir).await, &["bad.yaml", "UTF-8"]);
+        fs::rename(dir.join("bad.yaml"), dir.join("kustomization.yaml"))?;
+        assert_fails(c.apply(dir).await, &["kubectl kustomize"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn typed_objects_are_installed_applied_and_updated() {
+    TestCluster::builder().api_only().run(1, async |c| {
+        let list = AllowList::new(
+            "a",
+            AllowListSpec {
+                size: 1,
+                note: None,
+            },
+        );
+        assert_fails(c.apply_object(&list).await, &["CustomResourceDefinition"]);
+        c.install::<AllowList>().await?;
+        c.install::<AllowList>().await?;
+        let mut stored = c.apply_object(&list).await?;
+        stored.spec.size = 2;
+        let updated = c.apply_object(&stored).await?;
+        assert_eq!(
+            (updated.spec.size, updated.metadata.generation),
+            (2, Some(2))
+        );
+        assert_fails(
+            c.apply_object(&config_map("", 1)).await,
+            &["name is missing"],
+        );
+
+        let mut rival: CustomResourceDefinition = AllowList::crd();
+        rival.metadata.name = Some("rivals.example.com".into());
+        rival.spec.names.plural = "rivals".into();
+        assert_fails(c.apply_object(&rival).await, &["names are not accepted"]);
+        Ok(())
+    });
+}

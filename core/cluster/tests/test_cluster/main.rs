@@ -1,0 +1,12 @@
+//! Tests of `luthier::testing`, through its public API.
+
+mod admin;
+mod applying;
+mod building;
+mod faults;
+mod fixtures;
+mod hosts;
+mod kit;
+mod nodes;
+mod real_time;
+mod waiting;
