@@ -18,12 +18,14 @@
 //! | a kubelet changes only its own node's objects | `node` |
 //! | approving and signing certificates need permission for the signer | `certificate` |
 //! | pods meet the Pod Security Standard of their namespace | `security`, `standards` |
+//! | the rules of the embedding program | `hook` |
 //! | users cannot grant permissions that they lack | [`authorization`](crate::authorization) |
 
 mod account;
 mod certificate;
 mod claim_status;
 mod device;
+mod hook;
 mod limits;
 mod namespace;
 mod node;
@@ -34,6 +36,7 @@ mod security;
 mod standards;
 mod storage;
 
+pub use hook::{AdmissionHook, AdmissionRequest, Denial};
 pub(crate) use node::restrict_unmasked;
 pub use pod::DefaultTolerations;
 
@@ -50,13 +53,21 @@ use std::fmt::Display;
 /// # Errors
 /// The status of the first plugin that rejects the request.
 pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Result<()> {
+    mutate_builtin(server, write, new).await?;
+    // As in Kubernetes, the plugins see what a hook has added, such as a container.
+    if !server.admission.is_empty() && Box::pin(hook::mutate(server, write, new)).await? {
+        mutate_builtin(server, write, new).await?;
+    }
+    server.authorizer.check_grant(write.request, new, write.old)
+}
+
+async fn mutate_builtin(server: &Server, write: &Write<'_>, new: &mut Tree) -> Result<()> {
     namespace::check(server, write).await?;
     limits::fill(server, write, new)?;
     account::assign(server, write, new).await?;
     node::restrict(server, write, Some(new)).await?;
     pod::fill(server, write, new).await?;
-    storage::fill(server, write, new)?;
-    server.authorizer.check_grant(write.request, new, write.old)
+    storage::fill(server, write, new)
 }
 
 /// Runs the validating admission plugins. `new` is `None` for a deletion.
@@ -67,7 +78,8 @@ pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Re
     let Some(new) = new else {
         namespace::check(server, write).await?;
         pod::keep_system_class(write)?;
-        return node::restrict(server, write, None).await;
+        node::restrict(server, write, None).await?;
+        return validate_by_hooks(server, write, None).await;
     };
     limits::check(server, write, new)?;
     account::check(server, write, new).await?;
@@ -78,8 +90,17 @@ pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Re
     certificate::check(server, write, new)?;
     device::check(server, write, new).await?;
     claim_status::check(server, write, new)?;
+    validate_by_hooks(server, write, Some(new)).await?;
     // Quota runs last, so that a rejected request is not charged.
     quota::charge(server, write, new).await
+}
+
+async fn validate_by_hooks(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Result<()> {
+    match server.admission.is_empty() {
+        true => Ok(()),
+        // Boxed, so that the future of a write is no larger for a server without hooks.
+        false => Box::pin(hook::validate(server, write, new)).await,
+    }
 }
 
 /// Returns whether the write is to this resource of the core group, and not to a subresource.

@@ -2,7 +2,7 @@
 
 use crate::{
     Identity,
-    admission::DefaultTolerations,
+    admission::{AdmissionHook, AdmissionRequest, DefaultTolerations, Denial},
     authentication::Authenticator,
     cache,
     computed::{Computed, ComputedKind},
@@ -14,8 +14,10 @@ use crate::{
     server::{MetricsSource, Server},
 };
 use futures::{FutureExt, future::BoxFuture};
+use kube::Resource;
 use luthier_env::{Cancel, Env};
 use luthier_store::Store;
+use serde::{Serialize, de::DeserializeOwned};
 use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 
 /// The longest time that [`ApiServer::withdraw`] waits for the store.
@@ -23,7 +25,8 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A Kubernetes API server over a store.
 ///
-/// Clones share one server, which stops when the last clone is dropped.
+/// Clones share one server. It runs until [`stop`](Self::stop) is called, or until the last clone
+/// and the last of its [clients](Self::client) are dropped.
 ///
 /// ```
 /// use k8s_openapi::api::core::v1::Namespace;
@@ -50,14 +53,18 @@ pub struct ApiServer(Arc<Handle>);
 #[derive(Debug)]
 struct Handle {
     server: Arc<Server>,
-    cancel: Cancel,
+    running: Arc<CancelOnDrop>,
+    /// Ends with the handle, because in-process clients need no advertised address.
+    advertising: CancelOnDrop,
     advertiser: Option<Arc<Advertiser>>,
 }
 
-impl Drop for Handle {
+#[derive(Debug)]
+struct CancelOnDrop(Cancel);
+
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        self.cancel.cancel();
-        self.server.closing.cancel();
+        self.0.cancel();
     }
 }
 
@@ -102,6 +109,9 @@ pub struct Builder {
     advertised: Option<SocketAddr>,
     computed: Vec<Box<dyn Computed>>,
     metrics: Vec<Box<dyn MetricsSource>>,
+    admission: Vec<AdmissionHook>,
+    optional_accounts: bool,
+    pod_proxy: bool,
 }
 
 impl ApiServer {
@@ -121,13 +131,21 @@ impl ApiServer {
             advertised: None,
             computed: vec![],
             metrics: vec![],
+            admission: vec![],
+            optional_accounts: false,
+            pod_proxy: true,
         }
     }
 
     /// Returns a client that calls this server as `identity`, without a socket. Its requests are
-    /// authorized, admitted and validated like remote ones.
+    /// authorized, admitted and validated like remote ones. It keeps the server running.
     pub fn client(&self, identity: Identity) -> kube::Client {
-        crate::client::client(self.0.server.clone(), identity)
+        crate::client::client(self.0.server.clone(), identity, self.0.running.clone())
+    }
+
+    /// Stops the server for all clones and clients: watches end, and every new request gets 503.
+    pub fn stop(&self) {
+        self.0.server.closing.cancel();
     }
 
     /// Serves requests on `listener`, over TLS if `tls` is given, until `cancel` is cancelled.
@@ -174,7 +192,8 @@ impl ApiServer {
         );
     }
 
-    /// Returns the state that all requests share.
+    /// Returns the state that all requests share. It is internal; use [`client`](Self::client).
+    #[doc(hidden)]
     pub fn server(&self) -> &Arc<Server> {
         &self.0.server
     }
@@ -197,6 +216,51 @@ impl Builder {
     /// Serves a kind whose objects are computed on each request.
     pub fn with_computed(mut self, kind: impl Computed) -> Self {
         self.computed.push(Box::new(kind));
+        self
+    }
+
+    /// Adds an admission hook, which runs after those added before.
+    pub fn with_admission(mut self, hook: AdmissionHook) -> Self {
+        self.admission.push(hook);
+        self
+    }
+
+    /// Adds a rule that accepts or denies each create and update of the kind `K`. This is short for
+    /// [`AdmissionHook::validating`].
+    pub fn admit<K>(
+        self,
+        check: impl Fn(&AdmissionRequest<K>) -> Result<(), Denial> + Send + Sync + 'static,
+    ) -> Self
+    where
+        K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
+    {
+        self.with_admission(AdmissionHook::validating(check))
+    }
+
+    /// Adds a rule that may change each object of the kind `K` that is created or updated. See
+    /// [`AdmissionHook::mutating`] for one that needs the request.
+    pub fn mutate<K>(self, change: impl Fn(&mut K) + Send + Sync + 'static) -> Self
+    where
+        K: Resource<DynamicType = ()> + DeserializeOwned + Serialize + Send + 'static,
+    {
+        self.with_admission(AdmissionHook::mutating(move |request| {
+            change(&mut request.object);
+            Ok(())
+        }))
+    }
+
+    /// Sets whether a pod is accepted although its ServiceAccount does not exist; it then gets no
+    /// token. This is for a server without the controller that creates each namespace's `default`
+    /// account, as with envtest. The default is false.
+    pub fn with_optional_service_accounts(mut self, optional: bool) -> Self {
+        self.optional_accounts = optional;
+        self
+    }
+
+    /// Answers with 503 where the proxy of a pod, service or node would open a socket. This is for
+    /// a cluster of simulated nodes, whose addresses may belong to real machines.
+    pub fn without_pod_proxy(mut self) -> Self {
+        self.pod_proxy = false;
         self
     }
 
@@ -232,6 +296,11 @@ impl Builder {
     ) -> Self {
         self.ranges = ServiceRanges { addresses, ports };
         self
+    }
+
+    /// Returns the ranges of [`with_service_ranges`](Self::with_service_ranges).
+    pub fn service_ranges(&self) -> (ipnet::IpNet, RangeInclusive<u16>) {
+        (self.ranges.addresses, self.ranges.ports.clone())
     }
 
     /// Allows loopback addresses in endpoints, which Kubernetes rejects. This is for a cluster on
@@ -299,7 +368,8 @@ impl Builder {
     ///
     /// # Errors
     /// If the environment has stopped running tasks, the definition of a [`Computed`] kind is
-    /// invalid, or the advertised address is unspecified, multicast or has port 0.
+    /// invalid, an [`AdmissionHook`] selects an unknown resource or subresource, or the advertised
+    /// address is unspecified, multicast or has port 0.
     pub async fn build(self) -> Result<ApiServer, BuildError> {
         self.start_boxed().await
     }
@@ -324,7 +394,16 @@ impl Builder {
             advertised,
             computed,
             metrics,
+            admission,
+            optional_accounts,
+            pod_proxy,
         } = self;
+        for hook in &admission {
+            hook.check(&kinds).map_err(|why| {
+                let op = "add the admission hook";
+                BuildError::new(BuildErrorKind::InvalidConfig, op, hook.name()).with_detail(why)
+            })?;
+        }
         if let Some(address) = advertised
             && (address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
         {
@@ -366,8 +445,14 @@ impl Builder {
         server.loopback = loopback;
         server.computed = computed;
         server.other_metrics = metrics;
-        let server = Arc::new(server);
-        let cancel = Cancel::new();
+        server.admission = admission;
+        server.pod_proxy = pod_proxy;
+        server.optional_accounts = optional_accounts;
+        let server = Arc::new_cyclic(|this| {
+            server.this = this.clone();
+            server
+        });
+        let cancel = server.closing.clone();
         let maintenance = [
             registry::reconcile_definitions(server.clone()).boxed(),
             registry::reconcile_conditions(server.clone()).boxed(),
@@ -385,7 +470,8 @@ impl Builder {
         let advertiser = advertised.map(|at| Arc::new(Advertiser::new(server.clone(), at, port)));
         let api = ApiServer(Arc::new(Handle {
             server,
-            cancel,
+            advertising: CancelOnDrop(cancel.child()),
+            running: Arc::new(CancelOnDrop(cancel)),
             advertiser,
         }));
         let failed = |_| {
@@ -406,7 +492,7 @@ impl Builder {
         if let Some(advertiser) = api.0.advertiser.clone() {
             // A failure is logged, and the task below retries.
             advertiser.sync().await;
-            let over = api.0.cancel.cancelled();
+            let over = api.0.advertising.0.cancelled();
             let work = async move {
                 luthier_env::select! {
                     () = over => {}
@@ -429,6 +515,8 @@ mod definition_tests;
 mod endpoints_tests;
 #[cfg(test)]
 mod guard_tests;
+#[cfg(test)]
+mod hook_tests;
 #[cfg(test)]
 mod limit_tests;
 #[cfg(test)]

@@ -16,9 +16,14 @@ use std::{convert::Infallible, sync::Arc};
 const PIPE_BYTES: usize = 64 << 10;
 
 /// Returns a `kube::Client` that calls the server directly. It is always ready. Dropping the future
-/// of a write does not cancel the write.
-pub(crate) fn client(server: Arc<Server>, identity: Identity) -> kube::Client {
+/// of a write does not cancel the write. `guard` is dropped with the last clone of the client.
+pub(crate) fn client(
+    server: Arc<Server>,
+    identity: Identity,
+    guard: impl Send + 'static,
+) -> kube::Client {
     let service = tower::service_fn(move |request: Request<kube::client::Body>| {
+        let _guard = &guard;
         let (server, identity) = (server.clone(), identity.clone());
         async move {
             if request.headers().contains_key(header::UPGRADE) {

@@ -117,7 +117,7 @@ impl ComputedKind {
         namespace: &str,
         name: &str,
     ) -> Result<Tree> {
-        let client = crate::client::client(server.clone(), self.source.reader());
+        let client = crate::client::client(server.clone(), self.source.reader(), ());
         let found = self
             .source
             .get(client, namespace, name)

@@ -27,11 +27,23 @@
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 //!
+//! # Extending the server
+//! | To | Use |
+//! |---|---|
+//! | check or change writes | [`Builder::admit`], [`Builder::mutate`], [`AdmissionHook`] |
+//! | serve a kind that is not stored | [`Computed`] |
+//! | reach kubelets in your own way | [`nodes::NodeDialer`] |
+//! | sign tokens, encrypt Secrets | [`authentication::Authenticator`], [`encryption::Encryptor`] |
+//! | read and write objects | [`ApiServer::client`] |
+//!
+//! The modules that this page does not list are internal. They are public only so that programs
+//! which already use them keep compiling; new code should use the items above.
+//!
 //! # Request path
-//! [`http`] parses and authenticates a request, [`hooks`] lists its stages in order, and
-//! [`registry`] implements the verbs. An object in flight is a flat [`tree`] over its JSON text.
-//! Kinds are described by data, in [`kinds`] and [`schema`]. Lists and watches are served from a
-//! [`cache`] that watches the store, and a write returns once that cache contains it.
+//! `http` parses and authenticates a request, `hooks` lists its stages in order, and `registry`
+//! implements the verbs. An object in flight is a flat `tree` over its JSON text. Kinds are
+//! described by data, in `kinds` and `schema`. Lists and watches are served from a `cache` that
+//! watches the store, and a write returns once that cache contains it.
 //!
 //! # Wire formats
 //! | Format | Used for |
@@ -83,55 +95,82 @@
 //! | an HTML page through a proxy | 8 MiB | its links are not rewritten |
 //! | requests at a time on an HTTP/2 connection | 1000 | the client waits |
 //! | an idle connection | 90 s | it is closed |
+//! | one call of an admission hook | 10 s | 500 |
 //! | waiting for the store to reach a revision | 3 s | 504 |
 //!
 //! # Unsupported features
 //! Admission webhooks and policies, the CEL rules of custom resources, NetworkPolicy, priority and
 //! fairness, and aggregated APIs are stored but not enforced; each write of one returns a Warning.
 //! A request that needs a conversion webhook fails with 500. `docs/custom-resources.md` has the
-//! details. Authentication webhooks and audit are missing.
+//! details. An [`AdmissionHook`] can take the place of a webhook. Authentication webhooks and audit
+//! are missing.
 
+#[doc(hidden)]
 pub mod admission;
 mod api;
 pub mod authentication;
+#[doc(hidden)]
 pub mod authorization;
+#[doc(hidden)]
 pub mod body;
+#[doc(hidden)]
 pub mod cache;
 mod client;
 mod compat;
 mod computed;
 mod conversion;
+#[doc(hidden)]
 pub mod custom;
 mod descriptions;
 mod discovery;
 pub mod encryption;
 mod error;
+#[doc(hidden)]
 pub mod hooks;
+#[doc(hidden)]
 pub mod http;
 mod identity;
+#[doc(hidden)]
 pub mod initial;
+#[doc(hidden)]
 pub mod kinds;
 mod limits;
+#[doc(hidden)]
 pub mod managed_fields;
 pub mod nodes;
+#[doc(hidden)]
 pub mod openapi;
+#[doc(hidden)]
 pub mod patch;
 mod preparation;
+#[doc(hidden)]
 pub mod registry;
+#[doc(hidden)]
 pub mod request;
+#[doc(hidden)]
 pub mod schema;
+#[doc(hidden)]
 pub mod server;
+#[doc(hidden)]
 pub mod status;
+#[doc(hidden)]
 pub mod tables;
+#[doc(hidden)]
 pub mod tree;
 mod unenforced;
+#[doc(hidden)]
 pub mod validation;
+#[doc(hidden)]
 pub mod wire;
 
+#[doc(inline)]
+pub use admission::{AdmissionHook, AdmissionRequest, Denial};
 pub use api::{ApiServer, Builder};
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use compat::{owners, sealing};
 pub use computed::Computed;
 pub use error::{BuildError, BuildErrorKind};
+#[doc(inline)]
+pub use hooks::Operation;
 pub use identity::Identity;

@@ -5,6 +5,7 @@
 
 mod begin;
 mod commit;
+mod components;
 mod conditions;
 mod create;
 mod definitions;

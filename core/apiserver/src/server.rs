@@ -49,6 +49,13 @@ pub struct Server {
     pub(crate) redefined: tokio::sync::Notify,
     pub(crate) definitions: crate::custom::Catalog,
     pub(crate) computed: Vec<crate::computed::ComputedKind>,
+    pub(crate) admission: Vec<crate::AdmissionHook>,
+    /// Whether a pod may name a ServiceAccount that does not exist.
+    pub(crate) optional_accounts: bool,
+    /// Whether the proxies of pods, services and nodes may open sockets.
+    pub(crate) pod_proxy: bool,
+    /// This server, for the clients of admission hooks.
+    pub(crate) this: std::sync::Weak<Self>,
     /// The metrics of other components of this process.
     pub(crate) other_metrics: Vec<Box<dyn MetricsSource>>,
     pub(crate) encodings: crate::registry::Encodings,
@@ -104,6 +111,10 @@ impl Server {
             loopback: false,
             definitions: Default::default(),
             computed: vec![],
+            admission: vec![],
+            optional_accounts: false,
+            pod_proxy: true,
+            this: Default::default(),
             other_metrics: vec![],
             encodings: Default::default(),
             flow: Default::default(),

@@ -23,13 +23,21 @@ fn is_mirror(pod: &Tree) -> bool {
 }
 
 /// Finds the pod's service account. Waits briefly for the default one, which a controller creates
-/// in every new namespace.
-async fn account(server: &Server, write: &Write<'_>, pod: &Tree, name: &str) -> Result<Tree> {
+/// in every new namespace. Returns `None` for an absent one if accounts are optional.
+async fn account(
+    server: &Server,
+    write: &Write<'_>,
+    pod: &Tree,
+    name: &str,
+) -> Result<Option<Tree>> {
     let namespace = write.namespace;
     let end = server.env.now() + DEFAULT_ACCOUNT_TIMEOUT;
     loop {
         if let Some(found) = find(server, "", "serviceaccounts", namespace, name).await? {
-            return Ok(found);
+            return Ok(Some(found));
+        }
+        if server.optional_accounts {
+            return Ok(None);
         }
         if name != "default" || server.env.now() >= end {
             let why = format!(
@@ -65,7 +73,9 @@ pub(super) async fn assign(server: &Server, write: &Write<'_>, pod: &mut Tree) -
         &specified
     };
     set(pod, spec, name);
-    let account = account(server, write, pod, name).await?;
+    let Some(account) = account(server, write, pod, name).await? else {
+        return Ok(());
+    };
     let own = account.root();
     let flag = |tree: &Tree, at| {
         let flag = tree.get(at, "automountServiceAccountToken")?;
@@ -150,7 +160,9 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, pod: &Tree) -> Res
             false => refuse("a mirror pod may not reference service accounts".into()),
         };
     }
-    let account = account(server, write, pod, &name).await?;
+    let Some(account) = account(server, write, pod, &name).await? else {
+        return Ok(());
+    };
     let enforce = [
         "metadata",
         "annotations",

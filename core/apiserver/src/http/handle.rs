@@ -56,6 +56,10 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    if server.closing.is_cancelled() {
+        let status = Status::new(503, "ServiceUnavailable", "the API server has stopped");
+        return ApiResponse::status(status).into();
+    }
     let (mut parts, body) = request.into_parts();
     let headers = parts.headers.iter();
     let header_bytes: usize = headers

@@ -34,12 +34,14 @@ impl Call {
 
     /// Runs all stages for a new object, and returns it as stored.
     pub(super) async fn insert(&self, mut new: Tree) -> Result<Tree> {
-        let metadata = metadata(&mut new);
-        let name = text(&new, metadata, "name");
+        let at = metadata(&mut new);
+        let name = text(&new, at, "name");
         prepare::reset_new(self, &mut new);
         let write = self.write(Operation::Create, &name, None);
         hooks::own_fields(&self.server, &write, &mut new);
         hooks::mutate(&self.server, &write, &mut new).await?;
+        let metadata = metadata(&mut new);
+        let name = text(&new, metadata, "name");
         let base = text(&new, metadata, "generateName");
         if !name.is_empty() || base.is_empty() {
             return self.insert_named(new).await;

@@ -51,6 +51,11 @@ impl Call {
         }
         let (stream, address) = match target {
             Target::Agent(node) => (self.dial_node(&node).await?, node.name),
+            Target::Socket { .. } if !self.server.pod_proxy => {
+                let why = "pods of this cluster are simulated and cannot be proxied to; use \
+                           port-forward";
+                return Err(Status::new(503, "ServiceUnavailable", why));
+            }
             Target::Socket { address, tls } => {
                 (self.connect(address, tls).await?, address.to_string())
             }

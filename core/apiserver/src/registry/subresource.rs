@@ -42,7 +42,7 @@ impl Call {
             None if !sub.is_empty() => return Err(Status::no_such_resource()),
             None => match self.resource.as_str() {
                 "/bindings" => self.bind(body).await?,
-                "/componentstatuses" => self.component_status()?,
+                "/componentstatuses" => self.component_status().await?,
                 _ if self.kind.storage_hash.is_empty() && !self.kind.custom => {
                     self.review(body).await?
                 }
@@ -200,6 +200,8 @@ impl Call {
         let write = pod.write(Operation::Create, &name, None);
         hooks::mutate(&self.server, &write, &mut binding).await?;
         hooks::admit(&self.server, &write, Some(&binding)).await?;
+        // An admission hook may have chosen another node.
+        let node = binding.text(binding.root(), &["target", "name"]);
         let now = self.server.time();
         let refuse = |why: String| Err(Status::conflict("", "pods/binding", &name, why));
         let notes =
@@ -237,7 +239,7 @@ impl Call {
             {
                 return refuse(format!("pod {name} has non-empty .spec.schedulingGates"));
             }
-            tree.set(spec, "nodeName", &node);
+            tree.set(spec, "nodeName", &*node);
             if let Some(status) = tree.path(&["status"]) {
                 tree.remove(status, "nominatedNodeName");
             }
@@ -257,17 +259,6 @@ impl Call {
         })
         .await?;
         self.created()
-    }
-
-    fn component_status(&self) -> Result<ApiResponse> {
-        self.request
-            .warn("v1 ComponentStatus is deprecated in v1.19+");
-        let none = r#"{"kind":"ComponentStatusList","apiVersion":"v1","metadata":{},"items":[]}"#;
-        match self.name() {
-            "" => self.written(200, none.into()),
-            // Only here does Kubernetes name the kind instead of the resource.
-            name => Err(Status::not_found("", "componentstatus", name)),
-        }
     }
 }
 

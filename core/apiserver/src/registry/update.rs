@@ -292,6 +292,7 @@ impl Call {
         let write = self.write(Operation::Create, name, None);
         hooks::own_fields(&self.server, &write, &mut new);
         hooks::mutate(&self.server, &write, &mut new).await?;
+        let at = metadata(&mut new);
         new.set(at, "uid", &self.server.uid());
         new.set(at, "creationTimestamp", &self.server.time());
         new.remove(at, "resourceVersion");
