@@ -46,6 +46,7 @@
 mod attach;
 mod compat;
 mod error;
+mod forward;
 mod ipam;
 mod overlay;
 mod policy;
@@ -56,6 +57,7 @@ mod sync;
 pub mod testing;
 #[cfg(feature = "userspace")]
 mod userspace;
+mod wrapper;
 
 pub use attach::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Bandwidth, Capabilities, DnsSettings,
@@ -74,3 +76,4 @@ pub use service::{
 pub use simulated::{MemoryPolicies, MemoryServices, Simulated};
 #[cfg(feature = "userspace")]
 pub use userspace::UserspaceProxy;
+pub use wrapper::{NetworkWrapper, Wrapped};
