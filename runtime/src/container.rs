@@ -92,6 +92,19 @@ options! {
         labels / with_labels: BTreeMap<String, String>,
         /// Annotations, which are stored and returned in the container's status.
         annotations / with_annotations: BTreeMap<String, String>,
+        /// The name of the container's pod.
+        pod_name / with_pod_name: String,
+        /// The namespace of the container's pod.
+        pod_namespace / with_pod_namespace: String,
+        /// The labels of the container's pod. They are not stored.
+        pod_labels / with_pod_labels: BTreeMap<String, String>,
+        /// The annotations of the container's pod. They are not stored.
+        pod_annotations / with_pod_annotations: BTreeMap<String, String>,
+        /// Whether the container is expected to exit, as an init container or that of a Job is.
+        runs_to_completion / with_runs_to_completion: bool,
+        /// The commands of the container's lifecycle hooks. The agent runs them; a simulated
+        /// runtime needs the list to tell them from probes.
+        hook_commands / with_hook_commands: Vec<Vec<String>>,
         /// Runtime-specific options. The runtime rejects an unknown key.
         extensions / with_extensions: BTreeMap<String, String>,
     }

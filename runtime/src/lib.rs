@@ -34,7 +34,8 @@
 //! | `process` | [`ProcessRuntime`]: host programs, with a per-pod [`shim`] that outlives the agent |
 //!
 //! `luthier-runtime-oci` runs containers from images with the same shim. To test your own runtime,
-//! enable the `testing` feature and call [`testing::verify`].
+//! enable the `testing` feature and call [`testing::verify`]. To change a few operations of an
+//! existing one, implement [`RuntimeWrapper`].
 //!
 //! # Invariants
 //! - This crate never decides what a pod should do. Restarts, probes and start order belong to the
@@ -62,6 +63,7 @@ mod hints;
 mod image;
 #[cfg(feature = "process")]
 mod marker;
+mod memory_disk;
 mod options;
 #[cfg(feature = "process")]
 mod os;
@@ -80,6 +82,9 @@ mod stream;
 mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
+#[cfg(any(feature = "process", feature = "simulated"))]
+mod timestamp;
+mod wrapper;
 
 #[allow(deprecated)]
 pub use compat::root::*;
@@ -93,6 +98,7 @@ pub use hints::HintBroadcaster;
 pub use image::{
     Auth, FsUsage, Image, ImageReference, ImageService, OnProgress, Progress, PullRequest,
 };
+pub use memory_disk::MemoryDisk;
 #[cfg(feature = "process")]
 pub use process::{
     ContainerBackend, PrepareContext, PreparedContainer, ProcessOptions, ProcessRuntime,
@@ -109,3 +115,4 @@ pub use status::{
     ContainerStats, ContainerStatus, Exit, Hint, PodStats, PodStatus, SandboxStatus, State,
 };
 pub use stream::{Command, Input, Output, Outputs, Session, SessionPeer, StreamRequest};
+pub use wrapper::{RuntimeWrapper, Wrapped};

@@ -2,7 +2,7 @@
 
 use crate::{
     ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
-    PodStats, PodStatus, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session,
+    MemoryDisk, PodStats, PodStatus, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session,
     StreamRequest,
 };
 use async_trait::async_trait;
@@ -156,6 +156,12 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
     fn images(&self) -> Option<&dyn ImageService> {
         None
     }
+
+    /// Returns the file system in which a simulated runtime expects the host paths of mounts and
+    /// logs. The agent then keeps a pod's files there, and not on the machine's disk.
+    fn memory_disk(&self) -> Option<&MemoryDisk> {
+        None
+    }
 }
 
 /// The features that a runtime supports. The agent uses them to reject a pod at admission rather
@@ -201,6 +207,9 @@ pub struct Capabilities {
     pub features: BTreeMap<String, BTreeSet<Feature>>,
     /// Prefixes of image names that it rejects whatever `images` lists, each with the reason.
     pub refused_images: BTreeMap<String, String>,
+    /// Whether containers have no processes and no sockets. The agent then sends probes and hooks
+    /// through [`StreamRequest::PortForward`], and never to an address.
+    pub simulated: bool,
 }
 
 impl Capabilities {
@@ -222,6 +231,7 @@ impl Capabilities {
             user_namespaces: false,
             features: BTreeMap::new(),
             refused_images: BTreeMap::new(),
+            simulated: false,
         }
     }
 
@@ -337,7 +347,7 @@ impl RuntimeStatus {
     }
 }
 
-/// Convenience methods forevery [`ContainerRuntime`].
+/// Convenience methods for every [`ContainerRuntime`].
 #[async_trait]
 pub trait ContainerRuntimeExt: ContainerRuntime {
     /// Calls `f` with the pod's status after each hint, until it returns a value.
@@ -425,6 +435,9 @@ macro_rules! forward {
             }
             fn images(&self) -> Option<&dyn ImageService> {
                 (**self).images()
+            }
+            fn memory_disk(&self) -> Option<&MemoryDisk> {
+                (**self).memory_disk()
             }
         }
     )*};

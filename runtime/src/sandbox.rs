@@ -37,7 +37,7 @@ options! {
         hostname / with_hostname: String,
         /// Labels, which are stored and returned in the sandbox's status.
         labels / with_labels: BTreeMap<String, String>,
-        /// Annotations, which are stored and returned in the sandbox's status.
+        /// The pod's annotations, which are stored and returned in the sandbox's status.
         annotations / with_annotations: BTreeMap<String, String>,
         /// Whether the pod uses the node's network namespace.
         host_network / with_host_network: bool,

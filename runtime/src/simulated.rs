@@ -1,17 +1,22 @@
 //! An in-memory runtime for simulations and tests.
 
+mod exec;
 mod images;
+mod process;
 mod program;
 mod runtime_impl;
+mod script;
+mod shell;
 
 pub use program::Program;
 
 use crate::{
-    Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, ExecOutput,
-    Exit, Feature, HintBroadcaster, NetworkOwner, PodStatus, SandboxId, State, sync::lock,
+    Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, Exit, Feature,
+    HintBroadcaster, MemoryDisk, NetworkOwner, PodStatus, SandboxId, State, sync::lock,
 };
 use images::Images;
-use luthier_env::{Env, MonotonicTime, WallTime};
+use luthier_env::{Cancel, Env, MonotonicTime, WallTime};
+use process::{Place, Process};
 use std::{
     collections::BTreeMap,
     fmt::Debug,
@@ -27,7 +32,8 @@ use std::{
 /// `Env`, its containers outlive a killed agent.
 ///
 /// An exec succeeds once the container is ready. Three commands are interpreted: `exit 3`,
-/// `sleep 5`, and `say out err`, which prints one word to each of stdout and stderr.
+/// `sleep 5`, and `say out err`, which prints one word to each of stdout and stderr. For logs,
+/// volumes and real commands, see [`with_shell`](Self::with_shell).
 ///
 /// ```
 /// use luthier_env::Env;
@@ -54,7 +60,8 @@ pub struct Simulated {
     env: Env,
     capabilities: Capabilities,
     programs: Arc<dyn Fn(&ContainerConfig) -> Program + Send + Sync>,
-    images: Arc<Images>,
+    images: Images,
+    disk: Option<MemoryDisk>,
     inner: Arc<Inner>,
 }
 
@@ -71,6 +78,8 @@ struct Pods {
     changes: u64,
     pods: BTreeMap<String, PodStatus>,
     sandboxes: BTreeMap<SandboxId, String>,
+    /// The sandboxes of a runtime with a shell.
+    places: BTreeMap<SandboxId, Place>,
     containers: BTreeMap<ContainerId, SimulatedContainer>,
 }
 
@@ -80,6 +89,26 @@ struct SimulatedContainer {
     program: Program,
     started: Option<MonotonicTime>,
     stop_requested: Option<MonotonicTime>,
+    config: Arc<ContainerConfig>,
+    /// The files and streams, in a runtime with a shell.
+    process: Option<Arc<Process>>,
+    /// The exit code of the command, once it has ended.
+    command_exit: Option<i32>,
+    /// The entries of [`Program::logs`] that were written.
+    logged: Vec<(Duration, String)>,
+    /// Cancelled when the container exits or is removed.
+    ended: Cancel,
+    /// Cancelled then too, and when the program is replaced.
+    script: Cancel,
+}
+
+impl Drop for SimulatedContainer {
+    fn drop(&mut self) {
+        self.ended.cancel();
+        if let Some(process) = &self.process {
+            process.files.remove_root();
+        }
+    }
 }
 
 impl Debug for Simulated {
@@ -105,14 +134,17 @@ impl Simulated {
         capabilities.own_root = true;
         capabilities.limits = true;
         capabilities.adopts_after_restart = true;
+        capabilities.simulated = true;
         let images = Images {
             env: env.clone(),
-            present: Mutex::default(),
+            present: Arc::default(),
+            failure: Arc::new(|image| image.contains("missing").then(|| "simulated".to_owned())),
         };
         Self {
             env,
             capabilities,
-            images: Arc::new(images),
+            images,
+            disk: None,
             programs: Arc::new(|_| Program::new()),
             inner: Arc::default(),
         }
@@ -148,6 +180,65 @@ impl Simulated {
         self
     }
 
+    /// Sets the function that returns the message if an image cannot be pulled. It replaces the
+    /// rule that names with `missing` fail.
+    #[must_use]
+    pub fn with_pull_failures(
+        mut self,
+        failure: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.images.failure = Arc::new(failure);
+        self
+    }
+
+    /// Gives containers a [`MemoryDisk`] for their volumes and logs, and a small POSIX shell for
+    /// their commands.
+    ///
+    /// # Commands
+    /// A container's command runs in the shell until it needs something that the shell lacks. From
+    /// there on, or without a command, it stands for the image's program: it runs until it is
+    /// stopped, or exits with 0 after one second if it is
+    /// [expected to](ContainerConfig::runs_to_completion). A [`Program`] overrides the exit.
+    ///
+    /// An exec of an unknown program exits with 127. A probe that the shell cannot decide follows
+    /// [`Program::ready_after`], and such a hook succeeds. A container that is not ready by its
+    /// program is [reported so](ContainerStatus::unready), so its pod needs no probe to show it.
+    ///
+    /// | | the shell has |
+    /// |---|---|
+    /// | syntax | `;` `&&` `\|\|` `!` `\|` `<` `>` `>>` `>&`, `if`, `for`, `while`, `until`, `{ }`, `( )` |
+    /// | words | quotes, `$NAME`, `${NAME:-default}`, `$1`, `$?`, `$( )`, `$(( ))` |
+    /// | programs | `sh` `bash` `cat` `cp` `date` `echo` `env` `false` `hostname` `ls` `mkdir` `printenv` `printf` `pwd` `rm` `seq` `sleep` `tail -f /dev/null` `test` `touch` `true` |
+    /// | built-ins | `:` `break` `cd` `continue` `exec` `exit` `export` `read` `set -e` |
+    /// | files | the container's mounts and what it has written, but none of its image |
+    ///
+    /// The commands of a pipeline run one after the other. A pipe or a word holds 1 MiB. A script
+    /// that runs 1000 commands without a `sleep` is paused, so that virtual time moves.
+    ///
+    /// ```
+    /// use luthier_runtime::{
+    ///     ContainerConfig, ContainerRuntime, ContainerRuntimeExt, Mount, SandboxConfig, Simulated,
+    /// };
+    ///
+    /// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true)
+    /// #     .build().unwrap().block_on(async {
+    /// let runtime = Simulated::new(luthier_env::Env::simulated(1)).with_shell();
+    /// let job = ContainerConfig::new("main", "busybox")
+    ///     .with_command(["sh", "-c", "sleep 60; echo done > /data/result"].map(String::from))
+    ///     .with_mounts([Mount::new("/volume", "/data")]);
+    /// let sandbox = runtime.create_sandbox(&SandboxConfig::new("pod-1", 0u32)).await?;
+    /// let id = runtime.create(&sandbox.id, &job).await?;
+    /// runtime.start(&id).await?;
+    /// runtime.until("pod-1", |pod| pod.by_id(&id)?.state.exit().cloned()).await?;
+    /// assert_eq!(runtime.memory_disk().unwrap().read("/volume/result").unwrap(), b"done\n");
+    /// # luthier_runtime::Result::Ok(()) }).unwrap();
+    /// ```
+    #[must_use]
+    pub fn with_shell(mut self) -> Self {
+        self.disk.get_or_insert_default();
+        self
+    }
+
     /// Makes a running container exit now with `code`. Returns `false` if it is not running.
     pub fn exit(&self, id: &ContainerId, code: i32) -> bool {
         self.inner.end(id, self.env.wall(), |started, now| {
@@ -160,6 +251,7 @@ impl Simulated {
         if let Some(c) = self.inner.lock().containers.get_mut(id) {
             c.program = program;
         }
+        self.follow_readiness(id);
     }
 
     /// Schedules the container's exit for `at`, unless it exits earlier.
@@ -214,6 +306,9 @@ impl Inner {
         let pod = pods.pods.get_mut(&running.pod)?;
         let container = pod.containers.iter_mut().find(|c| c.id == *id)?;
         let changed = f(container, running);
+        if container.state.exit().is_some() {
+            running.ended.cancel();
+        }
         if changed {
             pods.changes += 1;
             pod.generation = pods.changes;
@@ -239,28 +334,13 @@ fn not_found(op: &'static str, id: &str) -> Error {
     Error::new(ErrorKind::NotFound, op, id)
 }
 
-/// Returns the duration and the output of a simulated exec.
-fn simulate_exec(command: &[String], ready: bool) -> (Duration, ExecOutput) {
-    let mut output = ExecOutput::default();
-    let mut duration = Duration::ZERO;
-    let words: Vec<_> = command.iter().map(String::as_str).collect();
-    match words[..] {
-        ["exit", code] => output.code = code.parse().unwrap_or(1),
-        ["sleep", seconds] => duration = Duration::from_secs(seconds.parse().unwrap_or(0)),
-        ["say", out, err] => {
-            output.stdout = format!("{out}\n").into();
-            output.stderr = format!("{err}\n").into();
-        }
-        _ => output.code = i32::from(!ready),
-    }
-    (duration, output)
-}
-
 /// Sleeps for 1 to 20 ms, drawn from the named random stream, so that a seed reproduces it.
 async fn latency(env: &Env, stream: &str) {
     let micros = 1000 + env.rng(stream).below(19_000);
     env.sleep(Duration::from_micros(micros)).await;
 }
 
+#[cfg(test)]
+mod shell_tests;
 #[cfg(test)]
 mod tests;

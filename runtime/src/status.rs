@@ -122,6 +122,9 @@ pub struct ContainerStatus {
     pub labels: BTreeMap<String, String>,
     /// The annotations from its configuration.
     pub annotations: BTreeMap<String, String>,
+    /// Whether the runtime knows that the container is not ready, so that no probe is needed. Only
+    /// a simulated runtime can know that.
+    pub unready: bool,
 }
 
 impl ContainerStatus {
@@ -144,6 +147,7 @@ impl ContainerStatus {
             state: State::Created,
             notices: Vec::new(),
             writable_layer: None,
+            unready: false,
             labels: BTreeMap::new(),
             annotations: BTreeMap::new(),
         }

@@ -88,6 +88,16 @@ impl Agent {
         watched.unwrap_or_else(|| lock(&self.last_node).clone())
     }
 
+    /// Returns whether there are no sockets to containers, in this runtime or in this environment.
+    pub(crate) fn is_simulated(&self) -> bool {
+        self.runtime.capabilities().simulated || self.env.is_simulated()
+    }
+
+    /// Returns whether pods have volumes and logs, on disk or in the runtime's memory.
+    pub(crate) fn has_files(&self) -> bool {
+        self.root.is_some() || self.runtime.memory_disk().is_some()
+    }
+
     /// Returns the pod's directory, which holds its volumes and the agent's files for it.
     pub(crate) fn pod_dir(&self, uid: &str) -> Option<PathBuf> {
         self.root.as_ref().map(|root| root.join("pods").join(uid))

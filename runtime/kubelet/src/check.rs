@@ -1,7 +1,7 @@
 //! The checks that probes and hooks make over the network: TCP, HTTP and gRPC health.
 //!
 //! Connections start in the pod's network namespace, so a probe reaches nothing that the pod could
-//! not. A simulation has no sockets: there they go through the runtime's port forwarding.
+//! not. Simulated containers have no sockets: they are reached by the runtime's port forwarding.
 
 mod grpc;
 mod http;
@@ -82,7 +82,7 @@ impl<'a> Origin<'a> {
 
     /// Connects to an address, or to a name, which the node resolves.
     async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
-        if self.agent.env.is_simulated() {
+        if self.agent.is_simulated() {
             return self.forward(port).await;
         }
         let addresses = lookup_host((host, port)).await;

@@ -19,6 +19,15 @@ pub(crate) fn post_start<'a>(pod_container: &'a PodContainer<'_>) -> Option<&'a 
         .as_ref()
 }
 
+/// Returns the commands of the container's exec hooks.
+pub(crate) fn commands(pod_container: &PodContainer<'_>) -> Vec<Vec<String>> {
+    let lifecycle = pod_container.container.lifecycle.iter();
+    let hooks = lifecycle.flat_map(|l| l.post_start.iter().chain(&l.pre_stop));
+    hooks
+        .filter_map(|hook| hook.exec.as_ref()?.command.clone())
+        .collect()
+}
+
 /// Runs a hook to completion.
 ///
 /// # Errors

@@ -85,12 +85,13 @@ impl Kubelet {
         let machine = env
             .is_simulated()
             .then(|| Machine::simulated(4000, 16 << 30, 110));
-        let resolv_conf = match env.is_simulated() {
+        let simulated = env.is_simulated() || runtime.capabilities().simulated;
+        let resolv_conf = match simulated {
             true => ResolvConf::Empty,
             false => ResolvConf::System,
         };
         Builder {
-            selinux: !env.is_simulated() && Path::new("/sys/fs/selinux/enforce").exists(),
+            selinux: !simulated && Path::new("/sys/fs/selinux/enforce").exists(),
             resolv_conf,
             env,
             client,
@@ -293,8 +294,8 @@ impl Builder {
 
     /// Sets the directory for volumes, logs and the agent's identity.
     ///
-    /// Without it nothing is written to disk, and pods have no volumes or logs, which suits
-    /// simulations.
+    /// Without it nothing is written to disk, which suits simulations. Pods then have volumes and
+    /// logs only if the runtime has a [memory disk](ContainerRuntime::memory_disk).
     pub fn root_dir(mut self, root: impl Into<PathBuf>) -> Self {
         self.root = Some(root.into());
         self

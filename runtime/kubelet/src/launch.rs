@@ -6,7 +6,7 @@ use crate::{
     admission::fields,
     agent::Agent,
     checkpoint::{self, Item},
-    environment::{Budget, ConfigError, References, environment},
+    environment::{Budget, ConfigError, References, environment, namespace},
     hooks, hosts, images,
     pod_containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
     qos, sandbox, security,
@@ -197,13 +197,19 @@ impl SandboxContext<'_> {
                 .with_tty(on(c.tty))
                 .with_pid_target(pid_target)
                 .with_resources(qos::resources(pod, c, memory.unwrap_or(0).max(0) as u64))
-                .with_log_path(if agent.root.is_some() {
+                .with_log_path(if agent.has_files() {
                     log
                 } else {
                     PathBuf::new()
                 })
                 .with_stop_signal(stop_signal(pod_container))
                 .with_annotations(annotations)
+                .with_pod_name(pod.metadata.name.clone().unwrap_or_default())
+                .with_pod_namespace(namespace(pod))
+                .with_pod_labels(pod.metadata.labels.clone().unwrap_or_default())
+                .with_pod_annotations(pod.metadata.annotations.clone().unwrap_or_default())
+                .with_runs_to_completion(pod_container.runs_to_completion(pod))
+                .with_hook_commands(hooks::commands(pod_container))
                 .with_env(env);
         security::apply(config, agent, pod, c, image)
     }

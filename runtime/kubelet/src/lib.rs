@@ -66,6 +66,13 @@
 //! Pods with `hostNetwork` or a `host:` program stay on the node's network and have its addresses.
 //! Probes and HTTP hooks connect from inside the pod.
 //!
+//! # Simulated containers
+//! With a simulated runtime, probes and hooks open no socket, also in real time, and a pod waits
+//! for the ConfigMaps and Secrets that it mounts. If the runtime has a
+//! [memory disk](luthier_runtime::ContainerRuntime::memory_disk), volumes, logs and termination
+//! messages are kept there. A volume that would need a driver is then an empty directory, a claim's
+//! files stay on the node that wrote them, and storage limits are not measured.
+//!
 //! # Guarantees
 //! - An agent that was killed at any point resumes from the runtime's state: nothing is started
 //!   twice, restart counts and back-offs continue, and ready pods stay ready.

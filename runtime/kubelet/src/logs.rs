@@ -7,13 +7,19 @@
 mod read;
 mod rotate;
 
-pub(crate) use read::{LogOptions, read};
+pub(crate) use read::{LogOptions, read, read_memory};
 pub(crate) use rotate::{MAX_FILE_BYTES, rotate_logs};
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+
+/// Returns the path of a container attempt's log on a runtime's memory disk.
+pub(crate) fn in_memory(uid: &str, container: &str, attempt: u32) -> PathBuf {
+    let directory = crate::volumes::simulated::log_dir(uid).join(container);
+    directory.join(format!("{attempt}.log"))
+}
 
 /// Returns the log files of one container attempt, oldest first. The current file is last.
 ///

@@ -131,6 +131,15 @@ impl PodContainer<'_> {
         self.policy(pod) != RestartPolicy::Never
     }
 
+    /// Returns whether the container is expected to exit. An ephemeral one waits for its user.
+    pub(crate) fn runs_to_completion(&self, pod: &Pod) -> bool {
+        match self.role {
+            ContainerRole::Init => true,
+            ContainerRole::Main => self.policy(pod) != RestartPolicy::Always,
+            ContainerRole::Sidecar | ContainerRole::Ephemeral => false,
+        }
+    }
+
     fn policy(&self, pod: &Pod) -> RestartPolicy {
         if self.role == ContainerRole::Ephemeral {
             return RestartPolicy::Never;

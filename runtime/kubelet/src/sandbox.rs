@@ -8,6 +8,7 @@ use crate::{
     hosts, id_ranges,
     pod_containers::{ContainerRole, PodContainer, pod_containers},
     qos::{self, qos_class},
+    volumes,
 };
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use luthier_runtime::{NetworkOwner, SandboxConfig};
@@ -76,18 +77,23 @@ pub(crate) async fn config(
         uses_host_network(pod) || (has_pod_networks(agent) && runs_host_programs(pod));
     let share_pids = is(pod, |s| s.share_process_namespace, true)
         && !pod_containers(pod).iter().all(is_host_program);
+    let logs = match agent.runtime.memory_disk() {
+        Some(_) => volumes::simulated::log_dir(&uid),
+        None => agent.pod_log_dir(pod).unwrap_or_default(),
+    };
     Ok(SandboxConfig::new(uid, attempt)
         .with_namespace(namespace(pod))
         .with_name(meta.name.clone().unwrap_or_default())
         .with_hostname(hostname(agent, pod))
         .with_labels(meta.labels.clone().unwrap_or_default())
+        .with_annotations(meta.annotations.clone().unwrap_or_default())
         .with_host_network(host_network)
         .with_host_pid(is(pod, |s| s.host_pid, true))
         .with_host_ipc(is(pod, |s| s.host_ipc, true))
         .with_share_pids(share_pids)
         .with_user_namespace(user_namespace)
         .with_privileged(privileged)
-        .with_log_directory(agent.pod_log_dir(pod).unwrap_or_default())
+        .with_log_directory(logs)
         .with_cgroup_parent(group)
         .with_resources(qos::pod_resources(pod))
         .with_sysctls(sysctls(pod))

@@ -4,11 +4,14 @@ use crate::{
     agent::Agent,
     pod_containers::{pod_container, pod_containers},
     tree::read_end,
-    volumes::termination_file,
+    volumes::{simulated, termination_file},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_runtime::{ContainerId, PodStatus, State};
-use std::{collections::BTreeMap, path::PathBuf};
+use luthier_runtime::{ContainerId, MemoryDisk, PodStatus, State};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 /// The maximum size of one container's termination message.
 const MAX_MESSAGE_BYTES: usize = 4096;
@@ -36,10 +39,13 @@ pub(crate) async fn add_termination_messages(
     view: &mut PodStatus,
     read: &mut BTreeMap<ContainerId, String>,
 ) {
-    let (Some(directory), Some(logs)) = (
-        agent.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()),
-        agent.pod_log_dir(pod),
-    ) else {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let disk = agent.runtime.memory_disk().cloned();
+    let directories = match disk {
+        Some(_) => Some((simulated::pod_dir(uid), simulated::log_dir(uid))),
+        None => agent.pod_dir(uid).zip(agent.pod_log_dir(pod)),
+    };
+    let Some((directory, logs)) = directories else {
         return;
     };
     let ended = view
@@ -62,7 +68,8 @@ pub(crate) async fn add_termination_messages(
         })
         .collect();
     if !new.is_empty() {
-        let work = move || new.into_iter().map(read_message).collect::<Vec<_>>();
+        let one = move |source| read_message(disk.as_ref(), source);
+        let work = move || new.into_iter().map(one).collect::<Vec<_>>();
         read.extend(agent.env.blocking(work).await.unwrap_or_default());
     }
     read.retain(|id, _| view.containers.iter().any(|c| c.id == *id));
@@ -75,12 +82,19 @@ pub(crate) async fn add_termination_messages(
     }
 }
 
-fn read_message(source: MessageSource) -> (ContainerId, String) {
-    let mut text = read_end(&source.file, source.max_bytes as u64).unwrap_or_default();
+fn read_message(disk: Option<&MemoryDisk>, source: MessageSource) -> (ContainerId, String) {
+    let end_of = |path: &Path, bytes: u64| match disk {
+        Some(disk) => {
+            let mut data = disk.read(path).unwrap_or_default();
+            data.split_off(data.len().saturating_sub(bytes as usize))
+        }
+        None => read_end(path, bytes).unwrap_or_default(),
+    };
+    let mut text = end_of(&source.file, source.max_bytes as u64);
     if text.is_empty()
         && let Some(log) = source.log
     {
-        text = tail(&read_end(&log, LOG_WINDOW_BYTES).unwrap_or_default()).into_bytes();
+        text = tail(&end_of(&log, LOG_WINDOW_BYTES)).into_bytes();
     }
     (source.id, String::from_utf8_lossy(&text).into_owned())
 }

@@ -18,6 +18,7 @@ mod host_path;
 mod mounts;
 mod ownership;
 mod payload;
+pub(crate) mod simulated;
 mod sub_path;
 mod tmpfs;
 mod unmount;
@@ -61,6 +62,9 @@ pub(crate) async fn prepare(
     refs: &References,
     all: bool,
 ) -> Result<Option<String>, String> {
+    if let Some(disk) = agent.runtime.memory_disk() {
+        return simulated::prepare(agent, disk, pod, (fetched, refs), all);
+    }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let Some(directory) = agent.pod_dir(uid) else {
         return Ok(None);
@@ -100,7 +104,8 @@ pub(crate) async fn prepare(
 /// Returns whether the agent mounts volumes. Simulated containers use no files, so their nodes
 /// leave no mounts behind.
 pub(crate) fn may_mount(agent: &Agent) -> bool {
-    geteuid().is_root() && agent.runtime.capabilities().name != "simulated"
+    let runtime = agent.runtime.capabilities();
+    geteuid().is_root() && !runtime.simulated && runtime.name != "simulated"
 }
 
 /// Creates `<root>/pods`, and closes it to the node's other users. Volumes have the modes that
@@ -137,6 +142,9 @@ pub(crate) async fn unmount(agent: &Agent, uid: &str) -> Result<(), String> {
 /// # Errors
 /// A mount could not be removed. Nothing is deleted in that case.
 pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> Result<(), String> {
+    if let Some(disk) = agent.runtime.memory_disk() {
+        disk.remove(simulated::pod_dir(uid));
+    }
     let work = move |directory: &Path| {
         unmount::below(directory)?;
         for directory in [directory].into_iter().chain(logs.as_deref()) {

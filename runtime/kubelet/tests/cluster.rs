@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[path = "cluster/simulated.rs"]
+mod simulated;
+
 use futures::future::join_all;
 use k8s_openapi::{
     api::{
@@ -45,7 +48,10 @@ struct Cluster {
 
 impl Cluster {
     async fn new() -> Self {
-        let env = Env::simulated(1);
+        Self::on(Env::simulated(1)).await
+    }
+
+    async fn on(env: Env) -> Self {
         let store = Arc::new(MemoryStore::new(&env));
         let api = ApiServer::builder(env.clone(), store)
             .build()

@@ -8,14 +8,25 @@ use async_trait::async_trait;
 use luthier_env::Env;
 use std::{
     collections::BTreeSet,
-    sync::{Mutex, MutexGuard},
+    fmt,
+    sync::{Arc, Mutex, MutexGuard},
 };
 
-/// An image service that can pull any image whose name does not contain `missing`.
-#[derive(Debug)]
+/// A function that returns the message if an image cannot be pulled.
+type PullFailure = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
+
+/// An image service that can pull any image that is not scripted to fail.
+#[derive(Clone)]
 pub(super) struct Images {
     pub(super) env: Env,
-    pub(super) present: Mutex<BTreeSet<String>>,
+    pub(super) present: Arc<Mutex<BTreeSet<String>>>,
+    pub(super) failure: PullFailure,
+}
+
+impl fmt::Debug for Images {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Images").finish_non_exhaustive()
+    }
 }
 
 impl Images {
@@ -28,8 +39,8 @@ impl Images {
 impl ImageService for Images {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
         latency(&self.env, &request.image).await;
-        if request.image.contains("missing") {
-            let kind = ErrorKind::Image(ImageFailure::NotFound, "simulated".into());
+        if let Some(message) = (self.failure)(&request.image) {
+            let kind = ErrorKind::Image(ImageFailure::NotFound, message);
             return Err(Error::new(kind, "pull", &request.image));
         }
         self.lock().insert(request.image.clone());

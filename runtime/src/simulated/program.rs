@@ -1,5 +1,6 @@
 //! The scripted behaviour of simulated containers.
 
+use crate::ExecOutput;
 use std::time::Duration;
 
 /// The behaviour of a simulated container.
@@ -15,7 +16,8 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Program {
-    /// The run time and the exit code, or `None` to run forever.
+    /// The run time and the exit code, or `None` to run forever. With a
+    /// [shell](crate::Simulated::with_shell), `None` leaves the exit to the command.
     pub exit: Option<(Duration, i32)>,
     /// Whether the exit is an OOM kill.
     pub oom: bool,
@@ -28,6 +30,12 @@ pub struct Program {
     pub cannot_run: Option<String>,
     /// The duration of the start. If `None`, it is drawn from 1 to 20 ms.
     pub start_takes: Option<Duration>,
+    /// Whether the container keeps running after its command has ended.
+    pub no_exit: bool,
+    /// The lines that the container writes to stdout, each with its time since the start.
+    pub logs: Vec<(Duration, String)>,
+    /// The results of commands that start with these words. The last match counts.
+    pub execs: Vec<(Vec<String>, ExecOutput)>,
 }
 
 impl Default for Program {
@@ -47,6 +55,9 @@ impl Program {
             stop: Some((Duration::from_millis(1), 0)),
             cannot_run: None,
             start_takes: None,
+            no_exit: false,
+            logs: Vec::new(),
+            execs: Vec::new(),
         }
     }
     /// Makes the container exit with `code` after running for `after`.
@@ -84,5 +95,36 @@ impl Program {
     pub fn with_start_takes(mut self, time: Duration) -> Self {
         self.start_takes = Some(time);
         self
+    }
+    /// Makes the container run until it is stopped, even as an init container or in a Job, and
+    /// whatever its command.
+    #[must_use]
+    pub fn with_no_exit(mut self) -> Self {
+        (self.exit, self.oom, self.no_exit) = (None, false, true);
+        self
+    }
+    /// Adds a line that the container logs `after` its start. Only a runtime with a
+    /// [shell](crate::Simulated::with_shell) has logs.
+    #[must_use]
+    pub fn with_log(mut self, after: Duration, line: impl Into<String>) -> Self {
+        self.logs.push((after, line.into()));
+        self
+    }
+    /// Sets the result of every exec, probe and hook whose command starts with these words.
+    #[must_use]
+    pub fn with_exec(
+        mut self,
+        command: impl IntoIterator<Item = impl Into<String>>,
+        output: ExecOutput,
+    ) -> Self {
+        let command = command.into_iter().map(Into::into).collect();
+        self.execs.push((command, output));
+        self
+    }
+
+    pub(super) fn exec(&self, command: &[String]) -> Option<&ExecOutput> {
+        let mut all = self.execs.iter();
+        let (_, output) = all.rfind(|(words, _)| command.starts_with(words))?;
+        Some(output)
     }
 }

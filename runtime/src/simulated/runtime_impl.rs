@@ -1,18 +1,19 @@
 //! The [`ContainerRuntime`] implementation of [`Simulated`].
 
 use super::{
-    Inner, Simulated, SimulatedContainer, exited, killed, latency, not_found, out_of_memory,
-    simulate_exec,
+    Inner, Simulated, SimulatedContainer, exited, killed, latency, not_found,
+    process::{Place, Process},
 };
 use crate::{
     Capabilities, Command, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats,
-    ContainerStatus, Error, ErrorKind, ExecOutput, Exit, Hint, ImageService, NetworkOwner, Output,
-    PodStats, PodStatus, Resources, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId,
-    SandboxNetwork, SandboxStatus, Session, State, StreamRequest,
+    ContainerStatus, Error, ErrorKind, ExecOutput, Exit, Hint, ImageService, MemoryDisk,
+    NetworkOwner, Output, PodStats, PodStatus, Resources, Result, RuntimeStatus, Sandbox,
+    SandboxConfig, SandboxId, SandboxNetwork, SandboxStatus, Session, State, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use std::time::Duration;
+use luthier_env::Cancel;
+use std::{sync::Arc, time::Duration};
 
 #[async_trait]
 impl ContainerRuntime for Simulated {
@@ -57,6 +58,9 @@ impl ContainerRuntime for Simulated {
         pods.changes += 1;
         pod.generation = pods.changes;
         pods.sandboxes.insert(id.clone(), config.pod_uid.clone());
+        if self.disk.is_some() {
+            pods.places.insert(id.clone(), Place::of(config));
+        }
         drop(guard);
         self.inner.hints.changed(&config.pod_uid);
         Ok(Sandbox { id, network })
@@ -100,6 +104,7 @@ impl ContainerRuntime for Simulated {
             let Some(uid) = pods.sandboxes.remove(id) else {
                 return Ok(());
             };
+            pods.places.remove(id);
             if let Some(pod) = pods.pods.get_mut(&uid) {
                 pod.sandboxes.retain(|s| s.id != *id);
                 pod.containers.retain(|c| {
@@ -165,11 +170,21 @@ impl ContainerRuntime for Simulated {
         pod.containers.push(view);
         pods.changes += 1;
         pod.generation = pods.changes;
+        let (config, ended) = (Arc::new(config.clone()), Cancel::new());
+        let process = self.disk.as_ref().zip(pods.places.get(sandbox));
+        let process =
+            process.map(|(disk, place)| Process::new(&self.env, disk, place, &id, &config));
         let running = SimulatedContainer {
             pod: uid.clone(),
-            program: (self.programs)(config),
+            program: (self.programs)(&config),
             started: None,
             stop_requested: None,
+            config,
+            process,
+            command_exit: None,
+            logged: Vec::new(),
+            script: ended.child(),
+            ended,
         };
         pods.containers.insert(id.clone(), running);
         drop(guard);
@@ -188,7 +203,7 @@ impl ContainerRuntime for Simulated {
             None => latency(&self.env, &id.0).await,
         }
         let (now, wall) = (self.env.now(), self.env.wall());
-        let mut program = None;
+        let mut started = false;
         let mut failed = None;
         self.inner
             .change(id, |c, r| {
@@ -202,7 +217,9 @@ impl ContainerRuntime for Simulated {
                     c.state = State::Exited(exit);
                 } else {
                     c.state = State::Running { started: wall };
-                    program = Some(r.program.clone());
+                    c.unready =
+                        r.process.is_some() && r.program.ready_after != Some(Duration::ZERO);
+                    started = true;
                 }
                 true
             })
@@ -210,9 +227,10 @@ impl ContainerRuntime for Simulated {
         if let Some(why) = failed {
             return Err(Error::new(ErrorKind::CannotRun(why), "start", &id.0));
         }
-        if let Some((p, (after, code))) = program.and_then(|p| p.exit.map(|e| (p, e))) {
-            let make_exit = if p.oom { out_of_memory } else { exited };
-            self.end_at(id, now + after, make_exit, code);
+        if started {
+            self.follow_program(id);
+            self.follow_readiness(id);
+            self.run_command(id);
         }
         Ok(())
     }
@@ -261,7 +279,7 @@ impl ContainerRuntime for Simulated {
                 pods.changes += 1;
                 pod.generation = pods.changes;
             }
-            running.pod
+            running.pod.clone()
         };
         self.inner.hints.changed(&uid);
         Ok(())
@@ -298,59 +316,18 @@ impl ContainerRuntime for Simulated {
         command: &[String],
         limit: Duration,
     ) -> Result<ExecOutput> {
-        let (duration, output) = simulate_exec(command, self.is_ready("exec", id)?);
-        self.env.sleep(duration.min(limit)).await;
-        match duration >= limit {
-            true => Err(Error::new(ErrorKind::Timeout, "exec", &id.0)),
-            false => Ok(output),
-        }
+        self.check(id, command, limit).await
     }
 
     async fn open(&self, request: StreamRequest) -> Result<Session> {
         match request {
             StreamRequest::Exec {
-                container, command, ..
-            } => {
-                let (duration, output) =
-                    simulate_exec(&command, self.is_ready("exec", &container)?);
-                let (session, peer) = Session::new();
-                let end = self.env.sleep(duration);
-                let work = async move {
-                    end.await;
-                    let outputs = [
-                        Output::Stdout(output.stdout.into()),
-                        Output::Stderr(output.stderr.into()),
-                        Output::End(Ok(output.code)),
-                    ];
-                    for output in outputs {
-                        let _ = peer.output.send(output).await;
-                    }
-                };
-                self.env
-                    .spawn(format!("exec in {container}"), work)
-                    .detach();
-                Ok(session)
-            }
-            StreamRequest::Attach { container, .. } => {
-                self.is_ready("attach", &container)?;
-                let (session, mut peer) = Session::new();
-                let (inner, hints, id) = (
-                    self.inner.clone(),
-                    self.inner.hints.subscribe(),
-                    container.clone(),
-                );
-                self.env
-                    .spawn(format!("attach {id}"), async move {
-                        let code = luthier_env::select! {
-                            code = inner.ended(&id, hints) => code,
-                            () = peer.output.closed() => return,
-                            () = async { while peer.input.recv().await.is_some() {} std::future::pending().await } => return,
-                        };
-                        let _ = peer.output.send(Output::End(Ok(code))).await;
-                    })
-                    .detach();
-                Ok(session)
-            }
+                container,
+                command,
+                stdin,
+                tty,
+            } => self.exec(&container, command, stdin, tty),
+            StreamRequest::Attach { container, stdin } => self.attach(&container, stdin),
             StreamRequest::PortForward { sandbox, port } => self.forward(&sandbox, port),
         }
     }
@@ -387,12 +364,16 @@ impl ContainerRuntime for Simulated {
     }
 
     fn images(&self) -> Option<&dyn ImageService> {
-        Some(&*self.images)
+        Some(&self.images)
+    }
+
+    fn memory_disk(&self) -> Option<&MemoryDisk> {
+        self.disk.as_ref()
     }
 }
 
 impl Simulated {
-    fn is_ready(&self, op: &'static str, id: &ContainerId) -> Result<bool> {
+    pub(super) fn is_ready(&self, op: &'static str, id: &ContainerId) -> Result<bool> {
         let pods = self.inner.lock();
         let container = pods
             .containers
@@ -446,7 +427,7 @@ impl Simulated {
 }
 
 impl Inner {
-    async fn ended(&self, id: &ContainerId, mut hints: BoxStream<'static, Hint>) -> i32 {
+    pub(super) async fn ended(&self, id: &ContainerId, mut hints: BoxStream<'static, Hint>) -> i32 {
         use futures::StreamExt;
         while hints.next().await.is_some() {
             let pods = self.lock();

@@ -21,7 +21,7 @@ pub(crate) async fn grpc(
     let port = u16::try_from(at.port).map_err(check_error)?;
     let call = async {
         let stream = origin.dial(&origin.host(None), port).await?;
-        if agent.env.is_simulated() {
+        if agent.is_simulated() {
             return Ok(()); // simulated servers have no HTTP/2, so connecting counts as success
         }
         let spawn = EnvExecutor(agent.env.clone());

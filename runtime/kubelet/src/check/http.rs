@@ -36,7 +36,7 @@ pub(crate) async fn http(
 ) -> Result<u16, CheckError> {
     let env = &origin.agent.env;
     let url = Url::new(
-        get.scheme.as_deref() == Some("HTTPS") && !env.is_simulated(),
+        get.scheme.as_deref() == Some("HTTPS") && !origin.agent.is_simulated(),
         origin.host(get.host.as_deref()),
         port(container, &get.port)?,
         get.path.as_deref().unwrap_or_default(),

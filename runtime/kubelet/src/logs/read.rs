@@ -3,9 +3,10 @@
 use super::files;
 use crate::tree::open_regular;
 use bytes::Bytes;
-use futures::{Stream, stream};
+use futures::{FutureExt, Stream, stream};
 use k8s_openapi::jiff::Timestamp;
 use luthier_env::Env;
+use luthier_runtime::MemoryDisk;
 use std::{
     collections::VecDeque,
     fs::{self, File},
@@ -71,6 +72,49 @@ pub(crate) async fn read(
         let chunk = state.next().await?;
         Some((chunk, state))
     }))
+}
+
+/// Returns a log on a runtime's memory disk, like [`read`]. A log that does not exist is empty.
+pub(crate) fn read_memory(
+    disk: MemoryDisk,
+    path: PathBuf,
+    options: LogOptions,
+    ended: impl Future<Output = ()> + Send + 'static,
+) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
+    let (data, end) = disk.read_from(&path, 0).unwrap_or_default();
+    let lines = data.split_inclusive(|byte| *byte == b'\n').rev();
+    let wanted = options.tail.and_then(|n| usize::try_from(n).ok());
+    let bytes: usize = lines
+        .take(wanted.unwrap_or(usize::MAX))
+        .map(<[u8]>::len)
+        .sum();
+    // `None` once the container has exited, so that the next end of the log is final.
+    let ended = options.follow.then(|| ended.boxed());
+    let filter = LineFilter {
+        left: options.limit.unwrap_or(u64::MAX),
+        rest: Vec::new(),
+        options,
+    };
+    let first = (end - bytes as u64, filter, ended);
+    stream::unfold(first, move |(mut offset, mut filter, mut ended)| {
+        let (disk, path) = (disk.clone(), path.clone());
+        async move {
+            while filter.left > 0 {
+                let data;
+                (data, offset) = disk.read_from(&path, offset).unwrap_or_default();
+                let text = filter.take(&data);
+                if !text.is_empty() {
+                    return Some((Ok(text), (offset, filter, ended)));
+                }
+                let exit = ended.as_mut()?;
+                luthier_env::select! {
+                    () = disk.grown(&path, offset) => {}
+                    () = exit => ended = None,
+                }
+            }
+            None
+        }
+    })
 }
 
 /// The state of a log stream.

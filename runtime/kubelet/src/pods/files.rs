@@ -121,7 +121,10 @@ async fn refresh(
     pod: &Pod,
     all: bool,
 ) -> Result<Option<String>, String> {
-    if agent.root.is_none() {
+    if !agent.has_files() {
+        if agent.is_simulated() {
+            volumes::simulated::check_sources(agent, pod).await?;
+        }
         return Ok(None);
     }
     let before = lock(state).refreshed.as_ref().map(|r| r.fetched.clone());

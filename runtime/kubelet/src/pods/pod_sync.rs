@@ -361,7 +361,7 @@ impl PodSync<'_> {
 
     fn follow_files(&self, pod: &Arc<Pod>) {
         let started = !self.view.containers.is_empty() || lock(&self.state).refreshed.is_some();
-        let has_files = self.agent.root.is_some() && volumes(pod).any(is_projected);
+        let has_files = self.agent.has_files() && volumes(pod).any(is_projected);
         if started && has_files && !self.cx.running("refresh") {
             let (agent, state, pod) = (self.agent.clone(), self.state.clone(), pod.clone());
             self.cx.child("refresh", async move {

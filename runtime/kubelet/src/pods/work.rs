@@ -58,6 +58,11 @@ async fn steps(
     for old in &actions.remove {
         if let Err(e) = agent.runtime.remove(&old.id).await {
             tracing::warn!(container = %old.id, "cannot remove the container: {e}");
+        } else if let Some(disk) = agent.runtime.memory_disk() {
+            let (uid, name) = (&view.pod_uid, &old.name);
+            disk.remove(crate::logs::in_memory(uid, name, old.attempt));
+            let directory = volumes::simulated::pod_dir(uid);
+            disk.remove(volumes::termination_file(&directory, name, old.attempt));
         } else if let Some(logs) = agent.pod_log_dir(pod) {
             let (name, attempt) = (old.name.clone(), old.attempt);
             let remove = move |directory: &Path| {
@@ -236,6 +241,9 @@ pub(super) async fn remove(
     if let Err(e) = volumes::remove(agent, &view.pod_uid, logs).await {
         lock(state).record(agent, "pod-teardown", Some(&e));
         return agent.env.sleep(TEARDOWN_RETRY).await;
+    }
+    if let Some(disk) = agent.runtime.memory_disk() {
+        disk.remove(volumes::simulated::log_dir(&view.pod_uid));
     }
     agent.id_ranges.release(&view.pod_uid);
     lock(state).clean = true;

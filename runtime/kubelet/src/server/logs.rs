@@ -3,7 +3,7 @@
 use super::{Body, HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query};
 use crate::{
     actions::api_status,
-    logs::{LogOptions, read},
+    logs::{LogOptions, in_memory, read, read_memory},
     pod_containers::pod_container,
 };
 use futures::StreamExt;
@@ -53,10 +53,7 @@ pub(super) async fn handle(
             ))
         })?;
     }
-    let directory = agent.pod_log_dir(pod).map(|l| l.join(container));
-    let directory = directory.ok_or_else(|| {
-        bad_request("this node stores no logs: its kubelet has no root directory")
-    })?;
+    let path = in_memory(&uid, container, attempt);
     let mut runs = view.containers.iter();
     let shown = runs.find(|c| c.name == container && c.attempt == attempt);
     let id = shown.unwrap_or(newest).id.clone();
@@ -69,9 +66,19 @@ pub(super) async fn handle(
         };
         let _ = runtime.until(&uid, over).await;
     };
-    let lines = read(&agent.env, directory, attempt, options, ended).await;
-    let lines = lines
-        .map_err(|e| http_error(StatusCode::NOT_FOUND, format!("cannot open the log: {e}")))?;
+    let lines = match (agent.runtime.memory_disk(), agent.pod_log_dir(pod)) {
+        (Some(disk), _) => read_memory(disk.clone(), path, options, ended).left_stream(),
+        (None, Some(logs)) => {
+            let lines = read(&agent.env, logs.join(container), attempt, options, ended).await;
+            let missing =
+                |e| http_error(StatusCode::NOT_FOUND, format!("cannot open the log: {e}"));
+            lines.map_err(missing)?.right_stream()
+        }
+        (None, None) => {
+            let why = "this node stores no logs: its kubelet has no root directory";
+            return Err(bad_request(why));
+        }
+    };
     let body = StreamBody::new(lines.map(|chunk| chunk.map(Frame::data)));
     let mut response = Response::new(Body::new(body));
     let text = header::HeaderValue::from_static("text/plain");

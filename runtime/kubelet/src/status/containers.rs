@@ -162,7 +162,8 @@ impl StatusBuilder<'_> {
                 .readiness
                 .unwrap_or_else(|| old.is_some_and(|o| o.ready));
         status.started = Some(started);
-        status.ready = started && ready && pod_container.role != ContainerRole::Init;
+        status.ready =
+            started && ready && !running.unready && pod_container.role != ContainerRole::Init;
     }
 
     fn ended(&self, c: &RuntimeContainerStatus) -> Option<ContainerState> {

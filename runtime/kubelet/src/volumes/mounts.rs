@@ -1,6 +1,6 @@
 //! The mounts of one container.
 
-use super::{atomic, host_path, sub_path};
+use super::{atomic, host_path, simulated, sub_path};
 use crate::{
     agent::Agent,
     environment::{Budget, ConfigError},
@@ -9,7 +9,7 @@ use crate::{
     tree,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
-use luthier_runtime::{Feature, Mount, Propagation};
+use luthier_runtime::{Feature, MemoryDisk, Mount, Propagation};
 use std::{
     cell::RefCell,
     fs, io,
@@ -41,7 +41,9 @@ pub(crate) async fn prepare_mounts(
     hosts: Option<String>,
 ) -> Result<Vec<Mount>, ConfigError> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let Some(directory) = agent.pod_dir(uid) else {
+    let disk = agent.runtime.memory_disk();
+    let in_memory = disk.map(|_| simulated::pod_dir(uid));
+    let Some(directory) = in_memory.or_else(|| agent.pod_dir(uid)) else {
         return Ok(Vec::new());
     };
     let c = &pod_container.container;
@@ -61,6 +63,9 @@ pub(crate) async fn prepare_mounts(
         directory,
         hosts,
     };
+    if let Some(disk) = disk {
+        return Ok(work.apply_in_memory(disk, pod));
+    }
     let guard = agent.pod_directory_locks.acquire(uid).await;
     let work = move || {
         let _guard = guard;
@@ -202,6 +207,29 @@ impl MountPlan {
         }
         mounts.sort_by_key(|mount| mount.container_path.components().count());
         Ok(mounts)
+    }
+
+    fn apply_in_memory(&self, disk: &MemoryDisk, pod: &Pod) -> Vec<Mount> {
+        let mount = |(index, wanted): (usize, &MountSpec)| {
+            let volume = volumes(pod).find(|volume| volume.name == wanted.volume)?;
+            let mut source = simulated::location(pod, volume, disk);
+            if let Some(sub_path) = &wanted.sub_path {
+                source.push(sub_path);
+                disk.create_directory(&source);
+                // Like a bind mount, it keeps its content when the volume's files are replaced.
+                if let Some(data) = disk.read(&source).filter(|_| wanted.projected) {
+                    let parts = self.directory.join("parts").join(&self.container);
+                    source = parts.join(index.to_string());
+                    disk.write(&source, data);
+                }
+            }
+            let mount = Mount::new(source, &wanted.path).with_read_only(wanted.read_only);
+            Some(mount.with_generated(wanted.projected))
+        };
+        let mut mounts = Vec::from_iter(self.wanted.iter().enumerate().filter_map(mount));
+        disk.write(&self.termination_file, []);
+        mounts.push(Mount::new(&self.termination_file, &self.message).with_generated(true));
+        mounts
     }
 
     fn volume(&self, wanted: &MountSpec) -> PathBuf {
