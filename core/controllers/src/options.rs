@@ -128,8 +128,8 @@ impl Options {
         Ok(())
     }
 
-    /// Returns whether the controller with this name is enabled.
-    pub(crate) fn is_enabled(&self, name: &str) -> bool {
+    /// Returns whether the controller with this name, one of [`names`](crate::names), is enabled.
+    pub fn is_enabled(&self, name: &str) -> bool {
         let entries = || self.controllers.iter();
         let off = entries()
             .filter_map(|e| e.strip_prefix('-'))

@@ -2,7 +2,7 @@
 
 use super::{
     disk,
-    task::{self, Outcome, Task},
+    task::{self, Outcome, Task, Work},
 };
 use crate::{
     error::{Error, Result},
@@ -63,6 +63,7 @@ pub struct LocalDirectories {
     node: ObjectKey,
     nodes: Objects<Node>,
     root: Arc<PathBuf>,
+    simulated: bool,
     writer: Writer,
     /// Finished tasks that are not yet written to the Node, by volume name.
     finished: Arc<Mutex<BTreeMap<String, Task>>>,
@@ -78,9 +79,18 @@ impl LocalDirectories {
             node: ObjectKey::new("", node),
             nodes: informers.fields(&format!("metadata.name={node}")),
             root: Arc::new(root.into()),
+            simulated: false,
             writer: Writer::new(informers.client().clone()),
             finished: Arc::default(),
             _informers: informers.clone(),
+        }
+    }
+
+    /// Creates the controller for a simulated node. It completes every task without using a disk.
+    pub fn simulated(informers: &Informers, node: &str) -> Self {
+        Self {
+            simulated: true,
+            ..Self::new(informers, node, "/simulated")
         }
     }
 }
@@ -114,6 +124,12 @@ impl ControlLoop for LocalDirectories {
         };
         if let Some(finished) = finished.filter(|finished| finished.work == task.work) {
             task::replace(&self.writer, &node, volume, Some(finished)).await?;
+            return Ok(Next::After(RETRY_INTERVAL));
+        }
+        if self.simulated {
+            let (Work::Create(name) | Work::Discard(name) | Work::Delete(name)) = &task.work;
+            let outcome = Some(Outcome::Done(self.root.join(name).display().to_string()));
+            task::replace(&self.writer, &node, volume, Some(Task { outcome, ..task })).await?;
             return Ok(Next::After(RETRY_INTERVAL));
         }
         // Use a child task, because removing a large volume can exceed the reconcile timeout.

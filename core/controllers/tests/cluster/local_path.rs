@@ -292,3 +292,20 @@ async fn class_is_created_only_on_request_and_does_not_overrule_the_user() {
     run_enabled_loops().await;
     assert_eq!(classes.get_opt("local-path").await.unwrap(), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn simulated_node_provisions_and_deletes_a_volume_without_a_disk() {
+    let c = Cluster::start().await;
+    let informers = Informers::new(c.w.env.clone(), c.w.client.clone());
+    let mut runner = Runner::new(c.w.env.clone());
+    let directories = LocalDirectories::simulated(&informers, "n0");
+    runner.add(directories, luthier_core::Options::default());
+    c.w.env.spawn("node", runner.run(Cancel::new())).detach();
+    let name = c.claim("data", json!({})).await;
+    let volume = json!(c.volumes.get(&name).await.unwrap());
+    assert_eq!(volume["status"]["phase"], "Bound");
+    let path = volume["spec"]["local"]["path"].as_str().unwrap();
+    assert!(!PathBuf::from(path).exists());
+    c.delete_claim().await;
+    assert_eq!(c.counts().await, [0, 0, 0]);
+}
