@@ -40,6 +40,8 @@ pub struct TcpTransport {
     listener: Mutex<Option<TcpListener>>,
     queues: Mutex<BTreeMap<String, mpsc::Sender<PeerMessage>>>,
     stop: Cancel,
+    /// Its one permit is held by the task that owns the listener.
+    accepting: Arc<tokio::sync::Semaphore>,
 }
 
 /// The TLS configuration with which members authenticate each other.
@@ -115,12 +117,20 @@ impl TcpTransport {
             listener: Mutex::new(Some(listener)),
             queues: Mutex::default(),
             stop: Cancel::new(),
+            accepting: Arc::new(tokio::sync::Semaphore::new(1)),
         }))
     }
 
     /// Returns the local listening address.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Stops receiving, and returns once the port is free again.
+    pub async fn close(&self) {
+        self.stop.cancel();
+        *self.listener.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        drop(self.accepting.acquire().await);
     }
 }
 
@@ -143,7 +153,9 @@ impl Transport for TcpTransport {
         let (env, tls, stop) = (self.env.clone(), self.tls.clone(), self.stop.clone());
         let accepting = env.check("accept", "the peer port", luthier_env::Impact::Advisory);
         let accepting = accepting.with_grace(Duration::ZERO);
+        let running = self.accepting.clone().try_acquire_owned();
         let accept = async move {
+            let (_running, listener) = (running, listener); // the listener is dropped first
             let mut newest = VecDeque::new();
             while !inbox.is_closed() {
                 let stream = luthier_env::select! {
