@@ -1,11 +1,15 @@
 //! Running the controllers or the scheduler, with optional leader election.
 
+use crate::election;
 use kube::Client;
+#[cfg(feature = "controllers")]
 use luthier_controllers::ControllerContext;
-use luthier_core::{Leadership, Metrics, Observer, Options, Runner, ShutdownReport, lead};
+use luthier_core::{Metrics, Observer, Runner, ShutdownReport};
 use luthier_env::{Cancel, Env};
-use luthier_kube::{Informers, LeaseElector, ObjectKey, fenced};
+use luthier_kube::{Informers, ObjectKey};
+#[cfg(feature = "controllers")]
 use luthier_pki::CertificateAuthority;
+#[cfg(feature = "scheduler")]
 use luthier_sched_kube::{Profiles, Scheduling};
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
@@ -14,11 +18,13 @@ use std::{fmt::Debug, sync::Arc, time::Duration};
 #[non_exhaustive]
 pub enum ControlPlaneComponent {
     /// The controllers that the options select, with an optional CA to sign node certificates.
+    #[cfg(feature = "controllers")]
     Controllers(
         luthier_controllers::Options,
         Option<Arc<CertificateAuthority>>,
     ),
     /// The scheduler, for pods whose `schedulerName` is one of these profiles.
+    #[cfg(feature = "scheduler")]
     Scheduler(Profiles),
 }
 
@@ -27,23 +33,27 @@ impl ControlPlaneComponent {
     /// `system:<name>`.
     pub fn name(&self) -> &'static str {
         match self {
+            #[cfg(feature = "controllers")]
             ControlPlaneComponent::Controllers(..) => "kube-controller-manager",
+            #[cfg(feature = "scheduler")]
             ControlPlaneComponent::Scheduler(_) => "kube-scheduler",
         }
     }
 
     fn add(&self, runner: &mut Runner, env: &Env, client: Client, informers: &Informers) {
         match self {
+            #[cfg(feature = "controllers")]
             ControlPlaneComponent::Controllers(options, authority) => {
                 let mut context = ControllerContext::new(env.clone(), client, informers.clone())
                     .with_options(options.clone());
                 context.authority.clone_from(authority);
                 luthier_controllers::register(runner, &context);
             }
+            #[cfg(feature = "scheduler")]
             ControlPlaneComponent::Scheduler(profiles) => {
                 let scheduling =
                     Scheduling::with_profiles(env, client, informers, profiles.clone());
-                runner.add(scheduling, Options::default());
+                runner.add(scheduling, luthier_core::Options::default());
             }
         }
     }
@@ -119,23 +129,13 @@ impl ComponentRunner {
 
     /// Runs the component until `cancel` is cancelled, then shuts down gracefully.
     pub async fn run(self, cancel: Cancel) -> ShutdownReport {
-        let Some((holder, term)) = self.election.clone() else {
-            return self.runner(None).run(cancel).await;
-        };
-        let lease = self.lease.clone();
-        let elector =
-            LeaseElector::new(self.env.clone(), self.client.clone(), lease, holder).with_term(term);
-        lead(self.env.clone(), elector, cancel, |term| {
-            self.runner(Some(term))
-        })
-        .await
+        let (env, client) = (self.env.clone(), self.client.clone());
+        let (lease, candidacy) = (self.lease.clone(), self.election.clone());
+        let runner = |client| self.runner(client);
+        election::run(env, client, lease, candidacy, cancel, runner).await
     }
 
-    fn runner(&self, term: Option<&Leadership>) -> Runner {
-        let client = term.map_or_else(
-            || self.client.clone(),
-            |term| fenced(self.client.clone(), term),
-        );
+    fn runner(&self, client: Client) -> Runner {
         let mut runner = Runner::new(self.env.clone());
         self.component
             .add(&mut runner, &self.env, client, &self.informers);

@@ -1,10 +1,11 @@
-//! The error returned when a part of a cluster fails to start.
+//! The error returned when a part of a cluster fails to start, or an operation on it fails.
 
+use luthier_env::error_chain;
 use std::{fmt, sync::Arc};
 
-/// An error that kept the API server or an agent from starting.
+/// An error that kept a part of a cluster from starting, or an operation on it from completing.
 ///
-/// `Display` omits the cause, which [`source`](std::error::Error::source) returns.
+/// `Display` omits the cause, if [`source`](std::error::Error::source) returns one.
 /// [`error_chain`](luthier_env::error_chain) formats both.
 ///
 /// ```
@@ -20,7 +21,9 @@ use std::{fmt, sync::Arc};
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
-    source: Arc<dyn std::error::Error + Send + Sync>,
+    op: &'static str,
+    message: Option<Message>,
+    source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
 /// The category of an [`Error`].
@@ -31,12 +34,81 @@ pub enum ErrorKind {
     ApiServer,
     /// A machine could not join the cluster, or could not obtain or renew a certificate.
     Join,
+    /// A builder was given an invalid value, an unknown name or conflicting settings.
+    Config,
+    /// The data directory is locked by another user, or a file cannot be read or written.
+    DataDir,
+    /// A port could not be opened.
+    Listen,
+    /// The store could not be opened or reached, or has stopped.
+    Store,
+    /// A setting, a key or the datastore differs from the one that the cluster has recorded.
+    Settings,
+    /// A key or a certificate could not be read or issued.
+    Certificate,
+    /// A request to the API failed.
+    Request,
+    /// The container runtime could not be started or cleaned up.
+    Runtime,
+    /// The pod network could not be set up or removed.
+    Network,
+    /// The node could not start or register.
+    Node,
+    /// A snapshot could not be saved, read or restored.
+    Snapshot,
+    /// A server could not be added to the cluster, promoted or removed.
+    Member,
 }
 
+/// The reader of a message, who knows a setting either as a builder's method or as a flag.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Wording {
+    #[default]
+    Library,
+    CommandLine,
+}
+
+#[allow(dead_code, reason = "which helpers are used depends on the features")]
+impl Wording {
+    /// Returns the one of two texts that is meant for this reader.
+    pub(crate) fn pick<T>(self, library: T, command_line: T) -> T {
+        match self {
+            Self::Library => library,
+            Self::CommandLine => command_line,
+        }
+    }
+}
+
+#[allow(dead_code, reason = "which helpers are used depends on the features")]
 impl Error {
+    /// Creates an error that displays as `text`.
+    pub(crate) fn message(kind: ErrorKind, text: impl Into<String>) -> Self {
+        let text = text.into();
+        Self::worded(kind, |_| text.clone())
+    }
+
+    /// Creates an error whose text names a setting, and so depends on the reader.
+    pub(crate) fn worded(kind: ErrorKind, text: impl Fn(Wording) -> String) -> Self {
+        let message = Message {
+            library: text(Wording::Library).into(),
+            command_line: text(Wording::CommandLine).into(),
+        };
+        Self {
+            kind,
+            op: "start",
+            message: Some(message),
+            source: None,
+        }
+    }
+
+    /// Creates an error that displays as `cause` with its sources.
+    pub(crate) fn caused(kind: ErrorKind, cause: &dyn std::error::Error) -> Self {
+        Self::message(kind, error_chain(cause))
+    }
+
     /// Creates an error whose cause is a plain message.
     pub(crate) fn from_message(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self::new(kind, Message(message.into()))
+        Self::new(kind, Self::message(kind, message))
     }
 
     pub(crate) fn new(
@@ -45,14 +117,42 @@ impl Error {
     ) -> Self {
         Self {
             kind,
-            source: Arc::new(source),
+            op: "start",
+            message: None,
+            source: Some(Arc::new(source)),
         }
     }
 
+    pub(crate) fn with_op(self, op: &'static str) -> Self {
+        Self { op, ..self }
+    }
+
+    /// Formats the error and its sources for `reader`.
+    pub(crate) fn text(&self, reader: Wording) -> String {
+        let own = match &self.message {
+            Some(message) => reader
+                .pick(&message.library, &message.command_line)
+                .to_string(),
+            None => self.to_string(),
+        };
+        let Some(source) = &self.source else {
+            return own;
+        };
+        match source.downcast_ref::<Self>() {
+            Some(source) => format!("{own}: {}", source.text(reader)),
+            None => format!("{own}: {}", error_chain(&**source)),
+        }
+    }
+}
+
+impl Error {
     /// Replaces the underlying cause.
     #[must_use]
     pub fn with_source(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
-        Self::new(self.kind, source)
+        Self {
+            source: Some(Arc::new(source)),
+            ..self
+        }
     }
 
     /// Returns the category of the error.
@@ -60,39 +160,76 @@ impl Error {
         self.kind
     }
 
-    /// Returns the operation that failed, which is always `start`.
+    /// Returns the operation that failed, such as `start`.
     pub fn op(&self) -> &'static str {
-        "start"
+        self.op
     }
 
-    /// Returns the part of the cluster that failed to start.
+    /// Returns the part of the cluster that failed.
     pub fn subject(&self) -> &str {
         match self.kind {
-            ErrorKind::ApiServer => "the API server",
+            ErrorKind::ApiServer | ErrorKind::Request => "the API server",
             ErrorKind::Join => "the agent",
+            ErrorKind::Config | ErrorKind::Settings => "the configuration",
+            ErrorKind::DataDir => "the data directory",
+            ErrorKind::Listen => "the listener",
+            ErrorKind::Store => "the store",
+            ErrorKind::Certificate => "the certificates",
+            ErrorKind::Runtime => "the container runtime",
+            ErrorKind::Network => "the network",
+            ErrorKind::Node => "the node",
+            ErrorKind::Snapshot => "the snapshot",
+            ErrorKind::Member => "the server",
         }
+    }
+
+    /// Formats the error and its sources for the `luthier` binary, with its flags in place of the
+    /// builders' methods.
+    #[doc(hidden)]
+    pub fn command_line_message(&self) -> String {
+        self.text(Wording::CommandLine)
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} did not start", self.subject())
+        match &self.message {
+            Some(message) => f.write_str(&message.library),
+            None => write!(f, "{} did not start", self.subject()),
+        }
     }
 }
 
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&*self.source)
+        self.source.as_deref().map(|source| source as _)
     }
 }
 
-#[derive(Debug)]
-struct Message(String);
+#[derive(Clone)]
+struct Message {
+    library: Arc<str>,
+    command_line: Arc<str>,
+}
 
-impl fmt::Display for Message {
+impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        self.library.fmt(f)
     }
 }
 
-impl std::error::Error for Message {}
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrapped_error_keeps_both_wordings() {
+        let inner = Error::worded(ErrorKind::DataDir, |w| w.pick("method", "flag").into());
+        let outer = Error::new(ErrorKind::Join, inner);
+        assert_eq!(error_chain(&outer), "the agent did not start: method");
+        assert_eq!(
+            outer.command_line_message(),
+            "the agent did not start: flag"
+        );
+    }
+}

@@ -1,8 +1,7 @@
 //! A Kubernetes-compatible cluster as a library.
 //!
-//! [`ControlPlane`] runs the API server over a store, with the controllers and the scheduler. The
-//! controllers and the scheduler can be disabled at run time, but this crate always compiles them.
-//! Each part is a separate crate, re-exported here; depend on those crates directly to build less.
+//! [`ControlPlane`] runs the API server over a store, with the controllers and the scheduler. By
+//! default all state is in memory and no port is opened:
 //!
 //! ```
 //! use k8s_openapi::api::core::v1::ConfigMap;
@@ -21,61 +20,159 @@
 //! # }).unwrap();
 //! ```
 //!
-//! - [`ControlPlane::worker`] creates a [`Kubelet`](kubelet::Kubelet) in this process, and [`Join`]
-//!   joins a remote machine to the cluster.
-//! - [`ComponentRunner`] runs the controllers or the scheduler against any API server, with or
-//!   without leader election.
-//! - [`connect`] creates a client for a remote API server that detects dead connections.
-//! - [`compact_periodically`] bounds the history of an external etcd.
+//! # Parts
+//! | to | use | feature |
+//! |---|---|---|
+//! | run a durable server on a port, alone or one of several | [`Builder::data_dir`], [`Builder::listen`]; see [`server`] | `server` |
+//! | run a real node | [`ControlPlane::local_worker`], or [`Worker`] on another machine | `worker` |
+//! | add your own store, scheduler, loops or admission | [`Builder`] | `api` |
+//! | manage tokens, servers and snapshots | [`admin`] | `server` |
+//! | test an operator, with simulated nodes and faults | [`testing::TestCluster`] | `testing` |
+//! | write an operator | [`kube::Operator`], [`kube::Controller`] | `operator` |
+//! | build an orchestrator without Kubernetes | [`orchestrator`] | none |
+//! | run the controllers or the scheduler against any API server | [`ComponentRunner`] | `controllers`, `scheduler` |
+//! | connect to a remote API server, and detect dead connections | [`connect`] | `client` |
+//!
+//! The five traits are [`store::Store`], [`core::ControlLoop`], [`sched::Scheduler`],
+//! [`runtime::ContainerRuntime`] and [`net::NetworkPlugin`]. Each part is a crate of its own,
+//! re-exported here. [`kube`] is Luthier's operator kit; the `kube` crate that Luthier uses is
+//! [`kube_rs`], beside [`k8s_openapi`]. The guide is in `docs/guide` of the repository.
 //!
 //! # Features
-//! - `simulated`: a simulated container runtime, and `sim`, which runs a cluster in virtual time.
+//! Without any feature, the crate has the five traits, the memory store and [`orchestrator`], and
+//! no Kubernetes types. A feature enables those that it needs.
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `api` (default) | the API server, and [`ControlPlane`] |
+//! | `controllers`, `scheduler` (default) | those parts of the control plane |
+//! | `kubelet` (default) | the kubelet, and [`ControlPlane::worker`] |
+//! | `client` | [`connect`], [`Join`], [`pki`], and the re-exports of kube and k8s-openapi |
+//! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
+//! | `testing` | [`testing`] |
+//! | `cluster` | all that real servers and workers need: `server`, `worker`, `controllers`, `scheduler`, `oci`, `net-linux` |
+//! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
+//! | `worker` | [`Worker`], with host programs and userspace Services |
+//! | `raft`, `etcd`, `journal` | stores: replicated on disk, the etcd protocol, on a database of your own |
+//! | `process`, `oci` | runtimes: host programs, containers |
+//! | `net-userspace`, `net-linux` | networks: a Service proxy; pod addresses, nftables and DNS |
+//! | `simulated` | the simulated runtime, and [`sim`], which runs code in virtual time |
+//! | `contracts` | the contract tests of the five traits |
+//! | `full` | all of the above |
+//! | `v1_36` | k8s-openapi's version, for a program that does not depend on that crate itself |
 //!
 //! # Guarantees
 //! - Every component is an API client with its own identity, and is authorized as if it connected
 //!   over the network.
-//! - The crate installs no signal handler, logger or panic hook, and reads neither environment
-//!   variables nor arguments.
+//! - A builder never discards an earlier call silently, and rejects unknown names.
+//! - The crate installs no signal handler, logger or crypto provider. Only [`run_if_asked`] reads
+//!   the program's arguments, and only a simulation installs a panic hook.
 //!
 //! # Caveats
-//! By default all state is in memory and no port is opened. For a real cluster, supply a durable
-//! store and [`serve`](apiserver::ApiServer::serve) the API on a socket. Secrets are stored
-//! unencrypted unless the API server is given an encryption key. The `luthier-cli` package shows
-//! how to assemble a complete cluster.
+//! Without [`Builder::data_dir`], Secrets are stored unencrypted, unless the API server is given an
+//! encryption key.
 
+#[cfg(feature = "server")]
+pub mod admin;
 mod compaction;
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
 mod compat;
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
 mod component;
+#[cfg(feature = "api")]
 mod control_plane;
+#[cfg(any(feature = "server", feature = "worker"))]
+mod data_dir;
+#[cfg(any(
+    feature = "controllers",
+    feature = "scheduler",
+    all(feature = "api", feature = "operator")
+))]
+mod election;
 mod error;
+#[cfg(all(feature = "api", feature = "scheduler"))]
 mod explanations;
+#[cfg(any(feature = "server", feature = "testing"))]
+mod https;
+#[cfg(feature = "client")]
 mod join;
+#[cfg(any(feature = "server", feature = "worker"))]
+pub mod machine;
+#[cfg(feature = "orchestrator")]
+pub mod orchestrator;
+#[cfg(any(feature = "server", feature = "worker"))]
+mod published;
+#[cfg(feature = "client")]
 mod remote;
+#[cfg(feature = "server")]
+pub mod server;
+mod shim;
+#[cfg(feature = "testing")]
+pub mod testing;
+#[cfg(feature = "worker")]
+pub mod worker;
 
 pub use compaction::compact_periodically;
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
 #[allow(deprecated)]
 pub use compat::{Leading, Role};
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
 pub use component::{ComponentRunner, ControlPlaneComponent};
+#[cfg(feature = "api")]
 pub use control_plane::{Builder, ControlPlane};
+#[cfg(any(feature = "server", feature = "worker"))]
+pub use data_dir::{DataDir, DataDirSource};
 pub use error::{Error, ErrorKind};
+#[cfg(feature = "client")]
 pub use join::{Join, Joined};
+#[cfg(feature = "client")]
 pub use remote::connect;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use server::private_file::write_private;
+pub use shim::run_if_asked;
+#[cfg(feature = "worker")]
+pub use worker::Worker;
 
+pub use async_trait::async_trait;
+#[cfg(feature = "kubernetes")]
+pub use {::k8s_openapi, ::kube as kube_rs};
+
+#[cfg(feature = "api")]
 pub use luthier_apiserver as apiserver;
+#[cfg(feature = "controllers")]
 pub use luthier_controllers as controllers;
 pub use luthier_core as core;
 pub use luthier_env as env;
+#[cfg(feature = "operator")]
 pub use luthier_kube as kube;
+#[cfg(feature = "kubelet")]
 pub use luthier_kubelet as kubelet;
+#[cfg(feature = "orchestrator")]
 pub use luthier_net as net;
+#[cfg(feature = "net-linux")]
+pub use luthier_net_dns as net_dns;
+#[cfg(feature = "kubelet")]
 pub use luthier_net_kube as net_kube;
+#[cfg(feature = "net-linux")]
+pub use luthier_net_linux as net_linux;
+#[cfg(feature = "kubernetes")]
 pub use luthier_pki as pki;
+#[cfg(feature = "orchestrator")]
 pub use luthier_runtime as runtime;
+#[cfg(feature = "oci")]
+pub use luthier_runtime_oci as runtime_oci;
+#[cfg(feature = "orchestrator")]
 pub use luthier_sched as sched;
+#[cfg(feature = "scheduler")]
 pub use luthier_sched_kube as sched_kube;
 #[cfg(feature = "simulated")]
 pub use luthier_sim as sim;
 pub use luthier_store as store;
+#[cfg(feature = "etcd")]
+pub use luthier_store_etcd as store_etcd;
+#[cfg(feature = "raft")]
+pub use luthier_store_raft as store_raft;
 
 /// Runs the examples of the README as doctests.
 #[cfg(doctest)]
@@ -86,3 +183,33 @@ struct Readme;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/health.md")]
 struct HealthPage;
+
+/// Runs the examples of the guide to testing as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/testing.md")]
+struct TestingGuide;
+
+/// Runs the examples of the guide to faults as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/faults.md")]
+struct FaultsGuide;
+
+/// Runs the examples of the guide to controllers as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/controllers.md")]
+struct ControllersGuide;
+
+/// Runs the examples of the guide to orchestrators as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/orchestrator.md")]
+struct OrchestratorGuide;
+
+/// Runs the examples of the guide to the five traits as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/traits.md")]
+struct TraitsGuide;
+
+/// Runs the examples of the guide to embedding as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/embedding.md")]
+struct EmbeddingGuide;

@@ -4,10 +4,13 @@
 
 #[cfg(test)]
 mod cli_page_tests;
+mod node;
 mod store;
+pub(crate) mod test_server;
 
 pub(crate) use crate::kubeconfig::Kubeconfig;
-pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Restore, Snapshot};
+pub(crate) use node::{Component, NetworkKind};
+pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Snapshot};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
@@ -37,6 +40,9 @@ pub(crate) enum Command {
     Server(Server),
     /// Run an agent: a node that joins an existing cluster
     Agent(Agent),
+    /// Run a test cluster with simulated nodes, without root or a data directory. It prints its
+    /// kubeconfig once it is ready, and then closes standard output
+    TestServer(test_server::TestServer),
     /// Run only the controllers, against any Kubernetes API server
     Controllers(Controllers),
     /// Run only the scheduler, against any Kubernetes API server
@@ -130,7 +136,7 @@ pub(crate) struct Server {
     /// Overwrite these saved settings with the values given now, comma-separated. Without this
     /// flag, a value that differs from the saved one is rejected
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
-    pub(crate) change_setting: Vec<crate::settings::Setting>,
+    pub(crate) change_setting: Vec<Setting>,
     /// Interval between compactions of an external etcd; 0 disables compaction
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
     pub(crate) etcd_compaction_interval: Duration,
@@ -139,7 +145,7 @@ pub(crate) struct Server {
     pub(crate) write_kubeconfig: Option<PathBuf>,
     /// Optional components to disable, comma-separated
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
-    pub(crate) disable: Vec<crate::storage::Component>,
+    pub(crate) disable: Vec<Component>,
     /// Do not run an agent in this process
     #[arg(long)]
     pub(crate) disable_agent: bool,
@@ -266,11 +272,11 @@ pub(crate) struct Node {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) allowed_unsafe_sysctls: Vec<String>,
     #[command(flatten)]
-    pub(crate) network: crate::network::NetworkArgs,
+    pub(crate) network: node::NetworkArgs,
     #[command(flatten)]
-    pub(crate) storage: crate::storage::StorageArgs,
+    pub(crate) storage: node::StorageArgs,
     #[command(flatten)]
-    pub(crate) registry: crate::registry::RegistryArgs,
+    pub(crate) registry: node::RegistryArgs,
 }
 
 #[derive(Args, Debug)]
@@ -464,6 +470,35 @@ pub(crate) struct Check {
     /// Data directory of the server
     #[arg(value_name = "DIR", default_value = "./luthier-data")]
     pub(crate) dir: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Setting {
+    /// Service IP ranges; existing Services keep their addresses
+    ServiceCidr,
+    /// NodePort range; existing Services keep their ports
+    ServiceNodePortRange,
+    /// Pod IP ranges; existing nodes keep their pod CIDRs
+    ClusterCidr,
+    /// Cluster DNS domain; running pods keep their search domains
+    ClusterDomain,
+    /// The keys in the `pki` directory; Secrets that they cannot decrypt are hidden from the API
+    Keys,
+    /// Storage backend; no data is copied
+    Datastore,
+}
+
+impl From<Setting> for luthier::server::Setting {
+    fn from(setting: Setting) -> Self {
+        match setting {
+            Setting::ServiceCidr => Self::ServiceCidr,
+            Setting::ServiceNodePortRange => Self::ServiceNodePortRange,
+            Setting::ClusterCidr => Self::ClusterCidr,
+            Setting::ClusterDomain => Self::ClusterDomain,
+            Setting::Keys => Self::Keys,
+            Setting::Datastore => Self::Datastore,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,38 +1,28 @@
 //! The `luthier` command, which runs a cluster or any of its components.
 
-mod admin_socket;
 mod agent;
 mod args;
 mod components;
-mod data_dir;
-mod datastore;
 mod down;
 mod etcd;
 mod explain;
+mod failure;
 mod image;
-mod keys;
 mod kubeconfig;
 mod machine;
 mod member;
-mod monitoring;
-mod network;
 mod node;
-mod peers;
 mod progress;
-mod registry;
 mod server;
-mod settings;
 mod snapshot;
-mod storage;
+mod test_server;
 mod token;
 mod up;
 
 use args::{Cli, Command};
 use clap::Parser;
+use failure::{Context, Outcome};
 use std::{io::IsTerminal, process::ExitCode};
-
-/// The result of a command. The error is a message for the user.
-type Outcome<T = ()> = Result<T, String>;
 
 /// The log filter used when `LUTHIER_LOG` is unset. Targets match by prefix, so `luthier` covers
 /// every Luthier crate. kube's client is silenced because it logs each failed request; the health
@@ -42,7 +32,7 @@ const DEFAULT_LOG_FILTER: &str =
 
 fn main() -> ExitCode {
     // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
-    luthier_runtime_oci::run_if_asked();
+    luthier::run_if_asked();
     let cli = Cli::parse();
     let filter = tracing_subscriber::EnvFilter::try_from_env("LUTHIER_LOG");
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
@@ -54,7 +44,7 @@ fn main() -> ExitCode {
     // Fails only if a provider is already installed.
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
     let workers = match cli.command {
-        Some(Command::Etcd(_)) => luthier_store_etcd::EtcdServer::worker_threads(),
+        Some(Command::Etcd(_)) => luthier::store_etcd::EtcdServer::worker_threads(),
         _ => 2,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -67,7 +57,7 @@ fn main() -> ExitCode {
             runtime.shutdown_background();
             result
         }
-        Err(e) => Err(format!("cannot start the async runtime: {e}")),
+        Err(e) => Err(format!("cannot start the async runtime: {e}").into()),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -80,10 +70,11 @@ fn main() -> ExitCode {
 
 async fn run(cli: Cli) -> Outcome {
     match cli.command {
-        None => up::run(Cli::parse_from(["luthier", "up"]).up()).await,
+        None => Box::pin(run(Cli::parse_from(["luthier", "up"]))).await,
         Some(Command::Up(args)) => up::run(args).await,
         Some(Command::Server(args)) => up::serve(args).await,
         Some(Command::Agent(args)) => agent::run(args).await,
+        Some(Command::TestServer(args)) => test_server::run(args).await,
         Some(Command::Controllers(args)) => components::controllers(args).await,
         Some(Command::Scheduler(args)) => components::scheduler(args).await,
         Some(Command::Explain(command)) => explain::explain(command).await,

@@ -16,10 +16,13 @@ use luthier_store::{MemoryStore, Store};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
+mod builder;
 mod devices;
 mod fencing;
 mod history;
 mod joining;
+mod orchestrator;
+mod server;
 mod thousand_nodes;
 
 /// Runs a cluster of `nodes` simulated nodes until a Deployment of `replicas` is available, and

@@ -1,5 +1,6 @@
 //! The data directory: its lock, its ID and its run directory for sockets.
 
+use crate::{Error, ErrorKind::DataDir as Kind};
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
@@ -11,30 +12,109 @@ use std::{
     io::{ErrorKind, Read, Seek, Write},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
-/// A data directory locked by this process.
-#[derive(Debug)]
-pub(crate) struct DataDir {
+/// A data directory that this process has locked: the store, the keys and a node's state.
+///
+/// Builders open a path themselves. Open it first to share one directory between a control plane
+/// and a worker. Clones share the lock, which is released when the last one is dropped.
+///
+/// ```
+/// use luthier::DataDir;
+///
+/// # let temp = tempfile::tempdir()?;
+/// # let path = temp.path();
+/// let data = DataDir::open(path)?;
+/// assert!(DataDir::open(path).is_err());
+/// drop(data);
+/// assert!(DataDir::open(path).is_ok());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct DataDir {
     path: PathBuf,
     id: String,
-    lock: Flock<File>,
+    _lock: Arc<Lock>,
+}
+
+/// The locked file, which holds the PID of this process.
+#[derive(Debug)]
+struct Lock(Flock<File>);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _ = self.0.set_len(0);
+    }
+}
+
+/// A builder's data directory: a path, or a [`DataDir`] that is already open.
+#[derive(Clone, Debug)]
+pub struct DataDirSource(Source);
+
+#[derive(Clone, Debug)]
+enum Source {
+    Path(PathBuf),
+    Open(DataDir),
+}
+
+impl<P: AsRef<Path>> From<P> for DataDirSource {
+    fn from(path: P) -> Self {
+        Self(Source::Path(path.as_ref().to_owned()))
+    }
+}
+
+impl From<DataDir> for DataDirSource {
+    fn from(data: DataDir) -> Self {
+        Self(Source::Open(data))
+    }
+}
+
+impl From<&DataDir> for DataDirSource {
+    fn from(data: &DataDir) -> Self {
+        data.clone().into()
+    }
+}
+
+impl PartialEq for DataDirSource {
+    fn eq(&self, other: &Self) -> bool {
+        self.path() == other.path()
+    }
+}
+
+impl DataDirSource {
+    pub(crate) fn path(&self) -> &Path {
+        match &self.0 {
+            Source::Path(path) => path,
+            Source::Open(data) => data.path(),
+        }
+    }
+
+    pub(crate) fn open(self) -> Result<DataDir, Error> {
+        match self.0 {
+            Source::Path(path) => DataDir::open(path),
+            Source::Open(data) => Ok(data),
+        }
+    }
 }
 
 /// Name of the file that records the cluster ID of the store.
+#[cfg(feature = "server")]
 pub(crate) const CLUSTER_ID_FILE: &str = "cluster";
 
 /// Reads the cluster ID from a [`CLUSTER_ID_FILE`].
+#[cfg(feature = "server")]
 pub(crate) fn recorded_cluster(file: &Path) -> Option<u64> {
     u64::from_str_radix(std::fs::read_to_string(file).ok()?.trim(), 16).ok()
 }
 
-/// An error message that names the path, the fault and, if current is one, the remedy.
-pub(crate) type Problem = String;
-
 impl DataDir {
     /// Creates the directory if it is missing, and locks it.
-    pub(crate) fn open(path: &Path) -> Result<Self, Problem> {
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be written, or is locked by this or another process.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path = path.as_ref();
         let describe = |e: std::io::Error| explain(path, &e);
         create_private_dir(path).map_err(describe)?;
         let path = path.canonicalize().map_err(describe)?;
@@ -46,29 +126,36 @@ impl DataDir {
             .mode(0o600)
             .open(path.join("lock"))
             .map_err(describe)?;
-        let mut lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(mut file, e)| match e {
-            Errno::EWOULDBLOCK => {
+        let mut lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => lock,
+            Err((mut file, Errno::EWOULDBLOCK)) => {
                 let mut pid = String::new();
                 let _ = file.read_to_string(&mut pid);
-                format!("{} is in use by process {}: stop it, or choose another directory with --data-dir", path.display(), pid.trim())
+                return Err(in_use(&path, pid.trim()));
             }
-            e => explain(&path, &e.into()),
-        })?;
+            Err((_, e)) => return Err(explain(&path, &e.into())),
+        };
         lock.set_len(0)
             .and_then(|()| lock.rewind())
             .and_then(|()| writeln!(lock, "{}", std::process::id()))
             .map_err(describe)?;
         let id = read_or_create_id(&path).map_err(describe)?;
-        Ok(Self { path, id, lock })
+        let _lock = Arc::new(Lock(lock));
+        Ok(Self { path, id, _lock })
+    }
+
+    /// Returns the directory's absolute path.
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns the directory's random ID: eight hex digits.
-    pub(crate) fn id(&self) -> &str {
+    pub fn id(&self) -> &str {
         &self.id
     }
 
     /// Returns the PID of the process that has locked the directory, if any.
-    pub(crate) fn lock_holder(path: &Path) -> Option<i32> {
+    pub fn lock_holder(path: &Path) -> Option<i32> {
         let mut file = File::open(path.join("lock")).ok()?;
         let mut pid = String::new();
         file.read_to_string(&mut pid).ok()?;
@@ -79,18 +166,19 @@ impl DataDir {
     }
 
     /// Returns the path of `name` inside the directory.
-    pub(crate) fn join(&self, name: &str) -> PathBuf {
+    pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         self.path.join(name)
     }
 
     /// Returns whether a Raft store has been initialized in the directory.
-    pub(crate) fn has_store(&self) -> bool {
+    pub fn has_store(&self) -> bool {
         self.join("store").join("identity").exists()
     }
 
     /// Creates and returns the directory for sockets, whose paths are limited to 108 bytes. It is
     /// named after the ID, because one machine may run several clusters.
-    pub(crate) fn run_dir(&self) -> Result<PathBuf, Problem> {
+    #[cfg_attr(not(feature = "worker"), allow(dead_code))]
+    pub(crate) fn run_dir(&self) -> Result<PathBuf, Error> {
         let user = geteuid();
         let dir = match std::env::var_os("XDG_RUNTIME_DIR") {
             _ if user.is_root() => Path::new("/run/luthier").join(&self.id),
@@ -100,16 +188,24 @@ impl DataDir {
         create_private_dir(&dir).map_err(|e| run_dir_error(&dir, user, &e))?;
         Ok(dir)
     }
+}
 
-    /// Clears the PID from the lock file and releases the lock.
-    pub(crate) fn release(mut self) {
-        let _ = self.lock.set_len(0);
-        let _ = self.lock.flush();
-    }
+fn in_use(path: &Path, pid: &str) -> Error {
+    let remedy = match pid == std::process::id().to_string() {
+        true => "it is this process, so stop its other user, or give both a clone of one `DataDir`",
+        false => "stop it, or choose another directory with `data_dir`",
+    };
+    Error::worded(Kind, |w| {
+        let remedy = w.pick(
+            remedy,
+            "stop it, or choose another directory with --data-dir",
+        );
+        format!("{} is in use by process {pid}: {remedy}", path.display())
+    })
 }
 
 /// Returns the run directory under `temp`, which all users share, and creates its parent.
-fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Problem> {
+fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Error> {
     let is_own = |dir: &Path| {
         fs::symlink_metadata(dir).is_ok_and(|found| found.is_dir() && found.uid() == user.as_raw())
     };
@@ -130,14 +226,15 @@ fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Problem>
     Ok(parent.join(id))
 }
 
-fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Problem {
+fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Error {
     let remedy = match user.is_root() {
         true => "",
         false => ": set XDG_RUNTIME_DIR to a writable directory that you own",
     };
-    format!(
-        "cannot use the run directory {}: {error}{remedy}",
-        dir.display()
+    let dir = dir.display();
+    Error::message(
+        Kind,
+        format!("cannot use the run directory {dir}: {error}{remedy}"),
     )
 }
 
@@ -169,28 +266,31 @@ fn read_or_create_id(path: &Path) -> std::io::Result<String> {
     Ok(id)
 }
 
-/// [Atomically replaces](luthier::env::replace_file) a small file, unless it already contains
+/// [Atomically replaces](luthier_env::replace_file) a small file, unless it already contains
 /// `text`.
-pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<(), Problem> {
+pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<(), Error> {
     if fs::read_to_string(path).is_ok_and(|current| current == text) {
         return Ok(()); // succeeds even on a full disk
     }
-    luthier::env::replace_file(path, text.as_bytes()).map_err(|e| explain(path, &e))
+    luthier_env::replace_file(path, text.as_bytes()).map_err(|e| explain(path, &e))
 }
 
-/// Formats an I/O error in the data directory, with a remedy if current is one.
-pub(crate) fn explain(path: &Path, e: &std::io::Error) -> Problem {
-    let hint = match e.kind() {
-        ErrorKind::PermissionDenied => {
-            ": choose a directory that you own with --data-dir, or run as root"
-        }
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            ": free some space, or choose another disk with --data-dir"
-        }
-        ErrorKind::ReadOnlyFilesystem => ": choose a writable directory with --data-dir",
-        _ => "",
-    };
-    format!("{}: {e}{hint}", path.display())
+/// Formats an I/O error in the data directory, with a remedy if there is one.
+pub(crate) fn explain(path: &Path, e: &std::io::Error) -> Error {
+    Error::worded(Kind, |w| {
+        let option = w.pick("`data_dir`", "--data-dir");
+        let hint = match e.kind() {
+            ErrorKind::PermissionDenied => {
+                format!(": choose a directory that you own with {option}, or run as root")
+            }
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                format!(": free some space, or choose another disk with {option}")
+            }
+            ErrorKind::ReadOnlyFilesystem => format!(": choose a writable directory with {option}"),
+            _ => String::new(),
+        };
+        format!("{}: {e}{hint}", path.display())
+    })
 }
 
 #[cfg(test)]
@@ -201,7 +301,7 @@ mod tests {
     fn data_dir_is_locked_exclusively_and_keeps_its_id() {
         let dir = tempfile::tempdir().unwrap();
         let first = DataDir::open(dir.path()).unwrap();
-        let refused = DataDir::open(dir.path()).unwrap_err();
+        let refused = DataDir::open(dir.path()).unwrap_err().to_string();
         assert!(
             refused.contains(&format!("in use by process {}", std::process::id())),
             "{refused}"
@@ -211,7 +311,10 @@ mod tests {
             Some(std::process::id() as i32)
         );
         let id = first.id.clone();
-        first.release();
+        let clone = first.clone();
+        drop(first);
+        assert!(DataDir::lock_holder(dir.path()).is_some());
+        drop(clone);
         assert_eq!(DataDir::lock_holder(dir.path()), None);
         assert_eq!(DataDir::open(dir.path()).unwrap().id, id);
     }
@@ -221,9 +324,12 @@ mod tests {
         let (temp, user) = (tempfile::tempdir().unwrap(), geteuid());
         let legacy = temp.path().join("luthier/00000001");
         fs::create_dir_all(&legacy).unwrap();
-        assert_eq!(run_dir_in_temp(temp.path(), user, "00000001"), Ok(legacy));
+        assert_eq!(
+            run_dir_in_temp(temp.path(), user, "00000001").unwrap(),
+            legacy
+        );
         let own = temp.path().join(format!("luthier-{user}/00000002"));
-        assert_eq!(run_dir_in_temp(temp.path(), user, "00000002"), Ok(own));
+        assert_eq!(run_dir_in_temp(temp.path(), user, "00000002").unwrap(), own);
     }
 
     #[test]
@@ -233,6 +339,7 @@ mod tests {
         // Everything that this process creates is foreign to `other`.
         let other = Uid::from_raw(geteuid().as_raw() + 1);
         let error = run_dir_in_temp(temp.path(), other, "00000001").unwrap_err();
+        let error = error.command_line_message();
         assert!(error.contains("XDG_RUNTIME_DIR"), "{error}");
         assert!(!error.contains("--data-dir"), "{error}");
     }

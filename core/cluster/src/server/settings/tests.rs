@@ -1,7 +1,5 @@
 use super::*;
-use crate::args::Cli;
-use clap::Parser;
-use luthier::store::MemoryStore;
+use luthier_store::MemoryStore;
 use tempfile::TempDir;
 
 const SECRET: &str = "/registry/core/secrets/default/a";
@@ -40,14 +38,14 @@ impl Cluster {
     }
 
     /// Starts the server whose keys are in the directory named `server`.
-    async fn start(&self, server: &str, flags: &str) -> Outcome<Settings> {
-        let args = Cli::parse_from(
-            ["luthier", "up"]
-                .into_iter()
-                .chain(flags.split_whitespace()),
-        );
+    async fn start(&self, server: &str, flags: &str) -> Result<Settings, String> {
+        let started = self.start_with(server, &options(flags)).await;
+        started.map_err(|error| error.command_line_message())
+    }
+
+    async fn start_with(&self, server: &str, options: &Options) -> Result<Settings, Error> {
         let pki_dir = self.dirs.path().join(server);
-        let mut request = Request::of(&args.up().server)?;
+        let mut request = Request::of(options)?;
         (request.missing_keys, request.has_peers) = (keys::missing(&pki_dir), true);
         let generated = keys::Generated::in_dir(&pki_dir);
         let pki = PkiDir::open(self.env.clone(), &pki_dir).unwrap();
@@ -58,6 +56,26 @@ impl Cluster {
         self.put("/registry/core/namespaces/default", "{}").await;
         Ok(settings)
     }
+}
+
+/// Returns the options that the binary's `flags` stand for.
+fn options(flags: &str) -> Options {
+    let mut options = Options::default();
+    for pair in Vec::from_iter(flags.split_whitespace()).chunks(2) {
+        let list = Vec::from_iter(pair[1].split(',').map(String::from));
+        match pair[0] {
+            "--service-cidr" => options.service_cidrs = list,
+            "--cluster-cidr" => options.cluster_cidrs = list,
+            "--cluster-domain" => options.domain = Some(pair[1].to_owned()),
+            "--service-node-port-range" => options.node_ports = node_ports(pair[1]).ok(),
+            "--change-setting" => {
+                let all = DEFAULTS.iter().map(|(s, _)| *s).chain([Setting::Keys]);
+                options.changes.extend(all.filter(|s| s.name() == pair[1]));
+            }
+            other => panic!("unknown flag {other}"),
+        }
+    }
+    options
 }
 
 #[tokio::test]

@@ -1,0 +1,282 @@
+//! The builder of a control plane: its store and its API server.
+
+use super::ControlPlane;
+#[cfg(feature = "operator")]
+use super::components::Components;
+use crate::{Error, ErrorKind};
+use kube::Resource;
+use luthier_apiserver::{AdmissionHook, AdmissionRequest, ApiServer, Denial};
+use luthier_core::Metrics;
+use luthier_env::{Cancel, Env};
+use luthier_pki::CertificateAuthority;
+use luthier_store::{MemoryStore, Store};
+use serde::{Serialize, de::DeserializeOwned};
+use std::{fmt, sync::Arc};
+
+type Configure = Box<dyn FnOnce(luthier_apiserver::Builder) -> luthier_apiserver::Builder + Send>;
+
+/// A builder for a [`ControlPlane`].
+///
+/// No call discards an earlier one. Calls either add up, as those of [`with_api`](Self::with_api)
+/// do, or [`start`](Self::start) rejects them as a conflict. The `without_` methods are the
+/// exception: they switch a part off, with its settings.
+///
+/// ```
+/// use luthier::{ControlPlane, env::Env};
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
+/// let builder = ControlPlane::builder(Env::simulated(1));
+/// let api_only = builder.without_controllers().without_scheduler().start().await.unwrap();
+/// assert!(api_only.metrics().snapshot().is_empty());
+/// # });
+/// ```
+#[must_use = "nothing runs before start()"]
+pub struct Builder {
+    pub(crate) env: Env,
+    pub(crate) store: Option<Arc<dyn Store>>,
+    pub(crate) authority: Option<Arc<CertificateAuthority>>,
+    configure: Vec<Configure>,
+    #[cfg(feature = "operator")]
+    pub(crate) components: Components,
+    #[cfg(feature = "server")]
+    pub(crate) server: crate::server::Options,
+    /// The first invalid or conflicting call.
+    problem: Option<Error>,
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut s = f.debug_struct("Builder");
+        s.field("store", &self.store);
+        #[cfg(feature = "operator")]
+        s.field("components", &self.components);
+        s.finish_non_exhaustive()
+    }
+}
+
+impl Builder {
+    pub(super) fn new(env: Env) -> Self {
+        Self {
+            env,
+            store: None,
+            authority: None,
+            configure: vec![],
+            #[cfg(feature = "operator")]
+            components: Components::default(),
+            #[cfg(feature = "server")]
+            server: crate::server::Options::default(),
+            problem: None,
+        }
+    }
+
+    /// Sets the store that holds the cluster's state. The caller keeps it open, and closes it after
+    /// the control plane has stopped.
+    ///
+    /// Secrets are stored unencrypted, unless `data_dir` or [`with_api`](Self::with_api) supplies a
+    /// key.
+    pub fn with_store(self, store: Arc<dyn Store>) -> Self {
+        self.set_by("with_store", |b| &mut b.store, store, Arc::ptr_eq)
+    }
+
+    /// Customizes the API server, such as its API groups, address ranges and authentication.
+    ///
+    /// Calls add up, and run in order, after the control plane has applied its own settings.
+    pub fn with_api(
+        mut self,
+        configure: impl FnOnce(luthier_apiserver::Builder) -> luthier_apiserver::Builder
+        + Send
+        + 'static,
+    ) -> Self {
+        self.configure.push(Box::new(configure));
+        self
+    }
+
+    /// Adds a rule that can reject the creation or update of a `K`, as a validating webhook does.
+    /// Give every server of a cluster the same rules.
+    ///
+    /// ```
+    /// use k8s_openapi::api::core::v1::ConfigMap;
+    /// use kube::{Api, ResourceExt};
+    /// use luthier::{ControlPlane, env::Env};
+    ///
+    /// # tokio::runtime::Builder::new_current_thread().enable_time()
+    /// #     .start_paused(true).build().unwrap().block_on(async {
+    /// let cluster = ControlPlane::builder(Env::simulated(1))
+    ///     .admit::<ConfigMap>(|request| match request.object.name_any().as_str() {
+    ///         "reserved" => Err("this name is reserved".into()),
+    ///         _ => Ok(()),
+    ///     })
+    ///     .start()
+    ///     .await?;
+    /// let maps = Api::<ConfigMap>::namespaced(cluster.admin(), "default");
+    /// let map = serde_json::from_str(r#"{ "metadata": { "name": "reserved" } }"#)?;
+    /// let denied = maps.create(&Default::default(), &map).await.unwrap_err();
+    /// assert!(denied.to_string().contains("this name is reserved"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # }).unwrap();
+    /// ```
+    pub fn admit<K>(
+        self,
+        rule: impl Fn(&AdmissionRequest<K>) -> Result<(), Denial> + Send + Sync + 'static,
+    ) -> Self
+    where
+        K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
+    {
+        self.with_api(|api| api.admit::<K>(rule))
+    }
+
+    /// Adds a rule that changes each `K` that is created or updated, before it is validated, as a
+    /// mutating webhook does. Give every server of a cluster the same rules.
+    pub fn mutate<K>(self, rule: impl Fn(&mut K) + Send + Sync + 'static) -> Self
+    where
+        K: Resource<DynamicType = ()> + DeserializeOwned + Serialize + Send + 'static,
+    {
+        self.with_api(|api| api.mutate::<K>(rule))
+    }
+
+    /// Adds an admission hook: the general form of [`admit`](Self::admit) and
+    /// [`mutate`](Self::mutate).
+    pub fn with_admission(self, hook: AdmissionHook) -> Self {
+        self.with_api(|api| api.with_admission(hook))
+    }
+
+    /// Sets the CA that signs the certificates of joining nodes. A data directory has its own, so
+    /// this conflicts with `data_dir`.
+    pub fn with_authority(self, authority: Arc<CertificateAuthority>) -> Self {
+        let is_same = |a: &Arc<CertificateAuthority>, b: &Arc<CertificateAuthority>| {
+            a.certificate() == b.certificate()
+        };
+        self.set_by("with_authority", |b| &mut b.authority, authority, is_same)
+    }
+
+    /// Disables the built-in controllers. Nothing creates ServiceAccounts then, so pods are
+    /// accepted without one. Loops from `with_loop` still run.
+    #[cfg_attr(not(feature = "controllers"), allow(unused_mut))]
+    pub fn without_controllers(mut self) -> Self {
+        #[cfg(feature = "controllers")]
+        self.components.disable_controllers();
+        self
+    }
+
+    /// Disables the scheduler and the `PodExplanation` resource.
+    #[cfg_attr(not(feature = "scheduler"), allow(unused_mut))]
+    pub fn without_scheduler(mut self) -> Self {
+        #[cfg(feature = "scheduler")]
+        self.components.disable_scheduler();
+        self
+    }
+
+    /// Starts the control plane, and returns once the API server is ready. A server of a cluster
+    /// with several waits here until a majority of them is running.
+    ///
+    /// If it fails, the ports, the store and the data directory are released when it returns. If
+    /// its future is dropped, they are released in the background.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Config`] for an invalid value, an unknown controller name or conflicting calls,
+    /// and [`ErrorKind::ApiServer`] if the API server cannot read the store. With `data_dir` or
+    /// `listen` also `DataDir`, `Listen`, `Store`, `Settings`, `Certificate`, `Join` and `Request`.
+    pub async fn start(mut self) -> Result<ControlPlane, Error> {
+        if let Some(problem) = self.problem.take() {
+            return Err(problem);
+        }
+        #[cfg(feature = "controllers")]
+        self.components.prepare_controllers()?;
+        #[cfg(feature = "server")]
+        if self.server.is_used() {
+            return Box::pin(crate::server::start(self)).await;
+        }
+        let store = match self.store.take() {
+            Some(store) => store,
+            None => Arc::new(MemoryStore::new(&self.env)),
+        };
+        let api = ApiServer::builder(self.env.clone(), store);
+        let api = self.configure_api(api);
+        self.launch(api, Cancel::new()).await
+    }
+
+    /// Applies what the components need, and then the calls of `with_api`.
+    pub(crate) fn configure_api(
+        &mut self,
+        api: luthier_apiserver::Builder,
+    ) -> luthier_apiserver::Builder {
+        #[cfg(feature = "operator")]
+        let api = self.components.configure_api(&self.env, api);
+        #[cfg(not(feature = "controllers"))]
+        let api = api.with_optional_service_accounts(true);
+        self.configure.drain(..).fold(api, |api, apply| apply(api))
+    }
+
+    /// Starts the API server, and the components, which run until `stop` is cancelled.
+    pub(crate) async fn launch(
+        self,
+        api: luthier_apiserver::Builder,
+        stop: Cancel,
+    ) -> Result<ControlPlane, Error> {
+        let metrics = Metrics::default();
+        let mut api = api.with_metrics(metrics.clone());
+        if let Some(authority) = &self.authority {
+            let trusting = api.with_node_authority(authority);
+            api = trusting.map_err(|e| Error::new(ErrorKind::ApiServer, e))?;
+        }
+        let api = api.build().await;
+        let api = api.map_err(|e| Error::new(ErrorKind::ApiServer, e))?;
+        #[cfg(feature = "operator")]
+        if self.components.elects_loops() {
+            super::components::check_leases(&api).await?;
+        }
+        #[cfg(feature = "operator")]
+        let (informers, tasks) =
+            (self.components).start(&self.env, &api, self.authority, &metrics, &stop);
+        #[cfg(not(feature = "operator"))]
+        let tasks = vec![];
+        Ok(ControlPlane {
+            api,
+            env: self.env,
+            #[cfg(feature = "operator")]
+            informers,
+            metrics,
+            stop,
+            tasks,
+            #[cfg(feature = "server")]
+            served: None,
+        })
+    }
+
+    /// Stores the value of a `method` that takes only one.
+    #[cfg(feature = "operator")]
+    pub(crate) fn set<T: PartialEq>(
+        self,
+        method: &str,
+        field: impl FnOnce(&mut Self) -> &mut Option<T>,
+        value: T,
+    ) -> Self {
+        self.set_by(method, field, value, T::eq)
+    }
+
+    pub(crate) fn set_by<T>(
+        mut self,
+        method: &str,
+        field: impl FnOnce(&mut Self) -> &mut Option<T>,
+        value: T,
+        is_same: impl FnOnce(&T, &T) -> bool,
+    ) -> Self {
+        let field = field(&mut self);
+        if field.as_ref().is_some_and(|old| !is_same(old, &value)) {
+            return self.reject(format!(
+                "`{method}` was called twice, and the second value would replace the first: call \
+                 it once"
+            ));
+        }
+        *field = Some(value);
+        self
+    }
+
+    /// Makes `start` fail.
+    pub(crate) fn reject(mut self, why: String) -> Self {
+        let error = Error::message(ErrorKind::Config, why);
+        self.problem.get_or_insert(error);
+        self
+    }
+}

@@ -1,0 +1,334 @@
+//! The elected parts of a control plane: the controllers, the scheduler and the embedder's loops.
+
+use super::Builder;
+use crate::election::{self, Candidacy};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList;
+use luthier_apiserver::{ApiServer, Identity};
+use luthier_core::{ControlLoop, Metrics, Observer, ReconcileEvent, Runner, ShutdownReport};
+use luthier_env::{Cancel, Env, Task};
+use luthier_kube::{ApiError, Informers, ObjectKey, Parts};
+use luthier_pki::CertificateAuthority;
+use std::{fmt, sync::Arc, time::Duration};
+
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
+use crate::{ComponentRunner, ControlPlaneComponent};
+#[cfg(feature = "controllers")]
+use luthier_controllers::Options;
+#[cfg(feature = "scheduler")]
+use luthier_sched_kube::Profiles;
+
+/// The name of the Lease of the embedder's loops. Their user is `system:<name>`.
+///
+/// They do not share the controllers' Lease, whose holder may be a process without these loops.
+const LOOPS: &str = "luthier-loops";
+
+type AddLoop = Box<dyn Fn(&Parts, &mut Runner) + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct Components {
+    #[cfg(feature = "controllers")]
+    pub(crate) controllers: Part<Options>,
+    #[cfg(feature = "controllers")]
+    adjustments: Vec<Box<dyn FnOnce(Options) -> Options + Send>>,
+    #[cfg(feature = "scheduler")]
+    scheduler: Part<Profiles>,
+    loops: Vec<AddLoop>,
+    pub(crate) election: Option<Candidacy>,
+    observers: Vec<Observer>,
+}
+
+/// A part that runs unless it is disabled, with default settings unless it is given some.
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
+#[derive(Debug, Default)]
+pub(crate) struct Part<T> {
+    pub(crate) given: Option<T>,
+    is_disabled: bool,
+}
+
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
+impl<T: Default> Part<T> {
+    /// Returns the settings, or `None` if the part is disabled.
+    pub(crate) fn settings(&mut self) -> Option<&mut T> {
+        (!self.is_disabled).then(|| self.given.get_or_insert_default())
+    }
+
+    fn enable(&mut self) -> &mut Option<T> {
+        self.is_disabled = false;
+        &mut self.given
+    }
+
+    fn disable(&mut self) {
+        (self.given, self.is_disabled) = (None, true);
+    }
+}
+
+impl fmt::Debug for Components {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut s = f.debug_struct("Components");
+        #[cfg(feature = "controllers")]
+        s.field("controllers", &self.controllers);
+        #[cfg(feature = "scheduler")]
+        s.field("scheduler", &self.scheduler);
+        s.field("election", &self.election).finish_non_exhaustive()
+    }
+}
+
+impl Builder {
+    /// Selects and configures the controllers. [`start`](Self::start) rejects an unknown name, and
+    /// lists the valid ones.
+    ///
+    /// With `data_dir` or `listen`, the root CA and the pod ranges are filled in. Local storage is
+    /// then on by default, but follows `options` if they are given.
+    #[cfg(feature = "controllers")]
+    pub fn with_controllers(self, options: Options) -> Self {
+        self.set_by(
+            "with_controllers",
+            |b| b.components.controllers.enable(),
+            options,
+            |_, _| false,
+        )
+    }
+
+    /// Changes the controllers' options, whether they are the given or the default ones.
+    #[cfg(feature = "controllers")]
+    #[allow(dead_code, reason = "only some features use it")]
+    pub(crate) fn adjust_controllers(
+        mut self,
+        adjust: impl FnOnce(Options) -> Options + Send + 'static,
+    ) -> Self {
+        self.components.adjustments.push(Box::new(adjust));
+        self
+    }
+
+    /// Sets the scheduler profiles, which can hold your own
+    /// [`Scheduler`](luthier_sched::Scheduler). If they support PodGroups, the API server serves
+    /// that resource.
+    ///
+    /// ```
+    /// use luthier::{ControlPlane, env::Env, sched::FirstFit, sched_kube::Profiles};
+    ///
+    /// # tokio::runtime::Builder::new_current_thread().enable_time()
+    /// #     .start_paused(true).build().unwrap().block_on(async {
+    /// // For pods with `schedulerName: first-fit`. The name `default-scheduler` would take all.
+    /// let profiles = Profiles::default().with("first-fit", || FirstFit);
+    /// let builder = ControlPlane::builder(Env::simulated(1)).with_scheduler(profiles);
+    /// builder.start().await.unwrap();
+    /// # });
+    /// ```
+    #[cfg(feature = "scheduler")]
+    pub fn with_scheduler(self, profiles: Profiles) -> Self {
+        self.set_by(
+            "with_scheduler",
+            |b| b.components.scheduler.enable(),
+            profiles,
+            |_, _| false,
+        )
+    }
+
+    /// Adds a control loop of your own. It has full permissions, appears in
+    /// [`metrics`](crate::ControlPlane::metrics), and stops with the control plane.
+    ///
+    /// With [`with_election`](Self::with_election) or `data_dir`, the loops run on one server at a
+    /// time: the holder of the Lease `luthier-loops` in `kube-system`. So give every server the
+    /// same loops. `make` is called for each term, with a client whose writes the API server
+    /// rejects once the term is over.
+    pub fn with_loop<L: ControlLoop>(
+        self,
+        make: impl Fn(&Parts) -> L + Send + Sync + 'static,
+    ) -> Self {
+        self.with_loop_options(luthier_core::Options::default(), make)
+    }
+
+    /// Adds a loop as [`with_loop`](Self::with_loop) does, with its own concurrency, timeout and
+    /// backoff.
+    pub fn with_loop_options<L: ControlLoop>(
+        mut self,
+        options: luthier_core::Options,
+        make: impl Fn(&Parts) -> L + Send + Sync + 'static,
+    ) -> Self {
+        self.components.loops.push(Box::new(move |parts, runner| {
+            runner.add(make(parts), options.clone());
+        }));
+        self
+    }
+
+    /// Enables leader election among several servers that share a store. `holder` identifies this
+    /// server and `term` is the lease duration.
+    ///
+    /// With `data_dir` it is always on, by default with a holder that is unique to the directory
+    /// and a term of 15 s.
+    pub fn with_election(self, holder: impl Into<String>, term: Duration) -> Self {
+        let holder = holder.into();
+        // The holder is sent in a header with each write, and an empty one marks a free Lease.
+        if holder.is_empty() || holder.contains(char::is_control) {
+            return self.reject(format!(
+                "invalid holder {holder:?} for `with_election`: expected a printable name"
+            ));
+        }
+        let candidacy = (holder, term);
+        self.set("with_election", |b| &mut b.components.election, candidacy)
+    }
+
+    /// Returns whether [`with_election`](Self::with_election) was called.
+    #[allow(dead_code, reason = "only some features use it")]
+    pub(crate) fn has_election(&self) -> bool {
+        self.components.election.is_some()
+    }
+
+    /// Calls `observer` after every reconcile. Calls add up.
+    pub fn with_observer(mut self, observer: Observer) -> Self {
+        self.components.observers.push(observer);
+        self
+    }
+}
+
+impl Components {
+    pub(super) fn elects_loops(&self) -> bool {
+        self.election.is_some() && !self.loops.is_empty()
+    }
+
+    #[cfg(feature = "controllers")]
+    pub(super) fn disable_controllers(&mut self) {
+        self.controllers.disable();
+    }
+
+    #[cfg(feature = "scheduler")]
+    pub(super) fn disable_scheduler(&mut self) {
+        self.scheduler.disable();
+    }
+
+    /// Applies the adjustments to the controllers' options, and checks the names in them.
+    #[cfg(feature = "controllers")]
+    pub(super) fn prepare_controllers(&mut self) -> Result<(), crate::Error> {
+        for adjust in self.adjustments.drain(..) {
+            if let Some(options) = self.controllers.settings() {
+                *options = adjust(options.clone());
+            }
+        }
+        let checked = self.controllers.given.as_ref().map(Options::validate);
+        let checked = checked.unwrap_or(Ok(()));
+        checked.map_err(|e| crate::Error::caused(crate::ErrorKind::Config, &e))
+    }
+
+    #[cfg_attr(not(feature = "scheduler"), allow(unused_variables, unused_mut))]
+    pub(super) fn configure_api(
+        &mut self,
+        env: &Env,
+        mut api: luthier_apiserver::Builder,
+    ) -> luthier_apiserver::Builder {
+        #[cfg(feature = "controllers")]
+        {
+            let creates_accounts = |o: &mut Options| o.is_enabled("serviceaccount-controller");
+            let creates_accounts = self.controllers.settings().is_some_and(creates_accounts);
+            api = api.with_optional_service_accounts(!creates_accounts);
+        }
+        #[cfg(feature = "scheduler")]
+        if let Some(profiles) = self.scheduler.settings() {
+            let explanations =
+                crate::explanations::Explanations::new(env.clone(), profiles.clone());
+            api = api
+                .with_computed(explanations)
+                .with_metrics(profiles.metrics().clone());
+            if profiles.pod_groups() {
+                api = api.with_pod_groups();
+            }
+        }
+        api
+    }
+
+    /// Starts the components. Returns the controllers' informers, and the tasks.
+    #[allow(unused_mut, reason = "only some features need it")]
+    #[cfg_attr(not(feature = "controllers"), allow(unused_variables))]
+    pub(super) fn start(
+        mut self,
+        env: &Env,
+        api: &ApiServer,
+        authority: Option<Arc<CertificateAuthority>>,
+        metrics: &Metrics,
+        stop: &Cancel,
+    ) -> (Informers, Vec<Task<ShutdownReport>>) {
+        // The controllers update and delete objects of every kind, including custom ones, so they
+        // get full permissions. The scheduler shares their informers.
+        let manager = Identity::new("system:kube-controller-manager").group("system:masters");
+        let informers = Informers::new(env.clone(), api.client(manager.clone()));
+        let observer = combine(self.observers);
+        let mut tasks = vec![];
+
+        #[cfg(any(feature = "controllers", feature = "scheduler"))]
+        let spawn = |component: ControlPlaneComponent, identity| {
+            let (name, client) = (component.name(), api.client(identity));
+            let mut runner =
+                ComponentRunner::new(env.clone(), component, client, informers.clone())
+                    .with_metrics(metrics.clone())
+                    .with_observer(observer.clone());
+            if let Some((holder, term)) = &self.election {
+                runner = runner.with_election(holder, *term);
+            }
+            env.spawn(name, runner.run(stop.clone()))
+        };
+        #[cfg(feature = "controllers")]
+        if let Some(options) = self.controllers.settings() {
+            let component = ControlPlaneComponent::Controllers(options.clone(), authority);
+            tasks.push(spawn(component, manager));
+        }
+        #[cfg(feature = "scheduler")]
+        if let Some(profiles) = self.scheduler.settings() {
+            let component = ControlPlaneComponent::Scheduler(profiles.clone());
+            tasks.push(spawn(component, Identity::new("system:kube-scheduler")));
+        }
+
+        if !self.loops.is_empty() {
+            let (node, metrics, loops) = (env.clone(), metrics.clone(), self.loops);
+            let runner = move |client| {
+                let (parts, mut runner) =
+                    (Parts::new(node.clone(), client), Runner::new(node.clone()));
+                loops.iter().for_each(|add| add(&parts, &mut runner));
+                runner.count_into(metrics.clone());
+                if let Some(observer) = &observer {
+                    runner.observe(observer.clone());
+                }
+                runner
+            };
+            let user = Identity::new(format!("system:{LOOPS}")).group("system:masters");
+            let (client, lease) = (api.client(user), ObjectKey::new("kube-system", LOOPS));
+            let run = election::run(
+                env.clone(),
+                client,
+                lease,
+                self.election,
+                stop.clone(),
+                runner,
+            );
+            tasks.push(env.spawn(LOOPS, run));
+        }
+        (informers, tasks)
+    }
+}
+
+/// Rejects an API on which no election can be held, and so no elected loop would ever run.
+pub(super) async fn check_leases(api: &ApiServer) -> Result<(), crate::Error> {
+    let client = api.client(Identity::admin());
+    let leases = client.list_api_group_resources("coordination.k8s.io/v1");
+    let served = [leases.await, client.list_core_api_resources("v1").await];
+    let is_absent = |found: &kube::Result<_>| match found {
+        Ok(APIResourceList { resources, .. }) => resources.is_empty(),
+        Err(error) => error.is_not_found(),
+    };
+    if !served.iter().any(is_absent) {
+        return Ok(());
+    }
+    Err(crate::Error::message(
+        crate::ErrorKind::Config,
+        "with `data_dir` or `with_election`, loops are elected through a Lease in kube-system: keep \
+         the groups \"\" and \"coordination.k8s.io\" in `with_groups`",
+    ))
+}
+
+fn combine(observers: Vec<Observer>) -> Option<Observer> {
+    if observers.is_empty() {
+        return None;
+    }
+    Some(Arc::new(move |event: &ReconcileEvent<'_>| {
+        observers.iter().for_each(|observer| observer(event));
+    }))
+}

@@ -1,0 +1,223 @@
+//! The API's port, its certificates and the administrator's kubeconfig.
+
+use crate::{Error, ErrorKind};
+use luthier_env::{Env, error_chain};
+use luthier_pki::{
+    self as pki, CertificateAuthority, CertificateTemplate, Credentials, PkiDir, ServerIdentity,
+};
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio_rustls::rustls::ServerConfig;
+
+/// The backlog of the API's listener.
+const MAX_PENDING_CONNECTIONS: u32 = 1024;
+
+/// The lifetime of certificates that are not renewed, because they end with the process.
+const EPHEMERAL_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// The names in every serving certificate of the API.
+const STANDARD_NAMES: [&str; 7] = [
+    "localhost",
+    "127.0.0.1",
+    "::1",
+    "kubernetes",
+    "kubernetes.default",
+    "kubernetes.default.svc",
+    "kubernetes.default.svc.cluster.local",
+];
+
+/// The issuer of a cluster's certificates, which stores them if it has a directory.
+#[derive(Clone, Debug)]
+pub(crate) struct Pki {
+    env: Env,
+    authority: Arc<CertificateAuthority>,
+    dir: Option<PkiDir>,
+}
+
+#[allow(dead_code, reason = "which methods are used depends on the features")]
+impl Pki {
+    /// Creates a CA that exists only in memory.
+    pub(crate) fn ephemeral(env: &Env) -> Result<Self, Error> {
+        let authority = CertificateAuthority::create(env, "luthier-ca");
+        let authority = authority.map_err(certificate_error)?;
+        Ok(Self::in_memory(env, Arc::new(authority)))
+    }
+
+    pub(crate) fn in_memory(env: &Env, authority: Arc<CertificateAuthority>) -> Self {
+        Self {
+            env: env.clone(),
+            authority,
+            dir: None,
+        }
+    }
+
+    pub(crate) fn on_disk(env: &Env, dir: PkiDir) -> Self {
+        Self {
+            env: env.clone(),
+            authority: dir.authority().clone(),
+            dir: Some(dir),
+        }
+    }
+
+    pub(crate) fn authority(&self) -> &Arc<CertificateAuthority> {
+        &self.authority
+    }
+
+    /// Returns the issuer of the kubelets' serving certificates.
+    pub(crate) fn for_nodes(&self) -> pki::Result<Self> {
+        Ok(match &self.dir {
+            Some(dir) => Self::on_disk(&self.env, dir.for_nodes()?),
+            None => Self::in_memory(&self.env, Arc::new(self.authority.for_nodes()?)),
+        })
+    }
+
+    /// Returns the TLS identity `name`, which stays valid for as long as the process runs.
+    pub(crate) fn identity(
+        &self,
+        name: &str,
+        template: &CertificateTemplate,
+    ) -> pki::Result<ServerIdentity> {
+        match &self.dir {
+            Some(dir) => dir.identity(name, template),
+            None => ServerIdentity::new(&self.credentials(name, template)?),
+        }
+    }
+
+    fn credentials(&self, name: &str, template: &CertificateTemplate) -> pki::Result<Credentials> {
+        match &self.dir {
+            Some(dir) => dir.credentials(name, template),
+            None => {
+                let template = template.clone().with_lifetime(EPHEMERAL_LIFETIME);
+                self.authority.issue(&self.env, &template)
+            }
+        }
+    }
+
+    /// Returns the API's TLS configuration, valid for `names` and the standard names.
+    pub(crate) fn serving(
+        &self,
+        names: impl IntoIterator<Item = String>,
+    ) -> Result<Arc<ServerConfig>, Error> {
+        let mut names = Vec::from_iter(names.into_iter().chain(STANDARD_NAMES.map(String::from)));
+        names.sort_unstable();
+        names.dedup();
+        let template = CertificateTemplate::server("kube-apiserver", names);
+        let identity = self.identity("kube-apiserver", &template);
+        let authority = self.authority.certificate_pem();
+        let config = identity.and_then(|own| pki::server_config(&self.env, &own, authority));
+        config.map_err(|e| {
+            Error::worded(ErrorKind::Certificate, |w| {
+                let (option, why) = (w.pick("`with_tls_san`", "--tls-san"), error_chain(&e));
+                format!("cannot issue the server's certificate (check {option}): {why}")
+            })
+        })
+    }
+
+    /// Returns a kubeconfig with full permissions for the API at `server`.
+    pub(crate) fn admin_kubeconfig(&self, server: SocketAddr) -> Result<String, Error> {
+        let template = CertificateTemplate::client("luthier-admin").with_group("system:masters");
+        let admin = self.credentials("admin", &template);
+        let admin = admin.map_err(certificate_error)?;
+        let (url, authority) = (
+            format!("https://{server}"),
+            self.authority.certificate_pem(),
+        );
+        Ok(pki::kubeconfig("luthier", &url, authority, &admin))
+    }
+}
+
+pub(crate) fn certificate_error(error: pki::Error) -> Error {
+    Error::caused(ErrorKind::Certificate, &error)
+}
+
+/// The API's port, bound but not listening. While the store waits for a quorum, connections are
+/// refused, so that clients try another server instead of waiting for this one.
+#[derive(Debug)]
+pub(crate) struct ReservedPort {
+    socket: TcpSocket,
+    address: SocketAddr,
+}
+
+#[allow(dead_code, reason = "which methods are used depends on the features")]
+impl ReservedPort {
+    /// Reserves `address`. Port 0 picks a free port.
+    pub(crate) fn bind(address: SocketAddr) -> Result<Self, Error> {
+        let bind = || {
+            let socket = match address {
+                SocketAddr::V4(_) => TcpSocket::new_v4()?,
+                SocketAddr::V6(_) => TcpSocket::new_v6()?,
+            };
+            socket.set_reuseaddr(true)?;
+            socket.bind(address)?;
+            let address = socket.local_addr()?;
+            Ok(Self { socket, address })
+        };
+        bind().map_err(|e| listen_error(address, &e))
+    }
+
+    /// Returns the bound address.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Returns the address to which clients on this machine connect.
+    pub(crate) fn local_address(&self) -> SocketAddr {
+        match self.address.ip().is_unspecified() {
+            true => (Ipv4Addr::LOCALHOST, self.address.port()).into(),
+            false => self.address,
+        }
+    }
+
+    /// Starts to accept connections. `SO_REUSEADDR` lets several sockets reserve one port, so this
+    /// can fail as [`bind`](Self::bind) does.
+    pub(crate) fn listen(self) -> Result<TcpListener, Error> {
+        let listener = self.socket.listen(MAX_PENDING_CONNECTIONS);
+        listener.map_err(|e| listen_error(self.address, &e))
+    }
+}
+
+fn listen_error(address: SocketAddr, error: &io::Error) -> Error {
+    let (ip, port) = (address.ip(), address.port());
+    Error::worded(ErrorKind::Listen, |w| {
+        let option = w.pick("`listen`", "--https-listen-port");
+        match error.kind() {
+            io::ErrorKind::AddrInUse => {
+                format!("port {port} is in use: choose another with {option}, or stop its listener")
+            }
+            io::ErrorKind::PermissionDenied => {
+                format!("port {port} requires root: choose one above 1023 with {option}")
+            }
+            io::ErrorKind::AddrNotAvailable => format!(
+                "{ip} is not an address of this machine: choose another with {}",
+                w.pick("`listen`", "--bind-address")
+            ),
+            _ => format!("cannot listen on {ip} port {port}: {error}"),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpStream;
+
+    #[tokio::test]
+    async fn reserved_port_refuses_connections_and_only_one_server_gets_it() {
+        let first = ReservedPort::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let address = first.address();
+        let refused = TcpStream::connect(address).await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        let early = ReservedPort::bind(address).unwrap();
+        let _listener = first.listen().unwrap();
+        TcpStream::connect(address).await.unwrap();
+        let late = ReservedPort::bind(address).unwrap_err();
+        for error in [early.listen().unwrap_err(), late] {
+            assert!(error.to_string().contains("is in use"), "{error}");
+        }
+    }
+}

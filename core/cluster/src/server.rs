@@ -1,0 +1,59 @@
+//! A control plane as a real server: durable, on a port, alone or one of several.
+//!
+//! [`data_dir`](crate::Builder::data_dir) and [`listen`](crate::Builder::listen) make the builder
+//! do what `luthier server` does.
+//!
+//! | calls | state | keys and CA | reachable |
+//! |---|---|---|---|
+//! | neither | in memory | none | in this process |
+//! | `data_dir` | Raft store on disk, Secrets encrypted | on disk | in this process |
+//! | `listen` | in memory | new at each start | over HTTPS |
+//! | both | Raft store on disk, Secrets encrypted | on disk | over HTTPS |
+//!
+//! ```
+//! use luthier::{ControlPlane, env::Env};
+//!
+//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let temp = tempfile::tempdir()?;
+//! # let dir = temp.path();
+//! let builder = ControlPlane::builder(Env::real()).data_dir(dir);
+//! # let builder = builder.with_node_ip([127, 0, 0, 1]);
+//! let cluster = builder.listen("127.0.0.1:0").start().await?;
+//! assert!(dir.join("kubeconfig").exists());
+//! cluster.stop().await;
+//! # Ok(()) }
+//! ```
+//!
+//! # Recorded settings
+//! At its first start with a data directory, a cluster records its address ranges, its DNS domain
+//! and the fingerprints of its keys in the store. A later start, or another server, adopts the ones
+//! that it is not given, and fails if it is given a different one, unless
+//! [`with_changed_setting`](crate::Builder::with_changed_setting) names that [`Setting`]. Likewise,
+//! a data directory records its [`Datastore`].
+//!
+//! # Several servers
+//! With the Raft store, [`invite_server`](crate::ControlPlane::invite_server) returns what another
+//! server passes to [`join`](crate::Builder::join) and [`with_token`](crate::Builder::with_token).
+//! Servers that share an external etcd, or a store of your own, instead need a copy of the first
+//! one's `pki` directory. Every server serves the API; the loops run on an elected one.
+
+mod bindings;
+pub(crate) mod datastore;
+pub(crate) mod etcd;
+mod keys;
+mod members;
+mod options;
+pub(crate) mod peers;
+pub(crate) mod private_file;
+mod served;
+mod settings;
+mod start;
+pub(crate) mod store;
+
+pub use datastore::Datastore;
+pub use etcd::ExternalEtcd;
+pub use settings::Setting;
+
+pub(crate) use options::Options;
+pub(crate) use served::Served;
+pub(crate) use start::start;

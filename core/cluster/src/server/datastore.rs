@@ -1,0 +1,219 @@
+//! A server's datastore, and the choice saved in its data directory.
+
+use super::{ExternalEtcd, Options, Setting, settings};
+use crate::{
+    DataDir, Error, ErrorKind,
+    data_dir::{CLUSTER_ID_FILE, explain, write_atomically},
+};
+use luthier_store::Store;
+use serde::{Deserialize, Serialize};
+use std::{fs, io, path::Path};
+
+#[cfg(feature = "etcd")]
+pub(crate) use super::etcd::connection::{credentials, read};
+
+/// The file in the data directory that holds the [`Choice`].
+const FILE: &str = "datastore";
+
+/// The built-in storage backends of a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Datastore {
+    /// A Raft log in the data directory, which further servers can replicate.
+    Raft,
+    /// Memory. The state is lost when the server stops.
+    Memory,
+    /// An external etcd.
+    #[cfg(feature = "etcd")]
+    Etcd(ExternalEtcd),
+}
+
+/// The storage backend of a server, as it is saved.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub(crate) enum Choice {
+    Memory,
+    Raft,
+    Etcd(ExternalEtcd),
+    /// The embedder's own store.
+    Custom,
+}
+
+impl Choice {
+    /// Returns the choice saved in the data directory `dir`, if any.
+    pub(crate) fn recorded(dir: &Path) -> Result<Option<Self>, Error> {
+        let file = dir.join(FILE);
+        match fs::read(&file) {
+            Ok(json) => serde_json::from_slice(&json).map_err(|e| {
+                let file = file.display();
+                let text = format!("{file} is corrupt or was written by a newer release: {e}");
+                Error::message(ErrorKind::DataDir, text)
+            }),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(explain(&file, &e)),
+        }
+    }
+
+    /// Returns the datastore that the builder selects, if any.
+    pub(super) fn requested(options: &Options, has_store: bool) -> Result<Option<Self>, Error> {
+        Ok(match &options.datastore {
+            _ if has_store => Some(Self::Custom),
+            #[cfg(feature = "etcd")]
+            Some(Datastore::Etcd(etcd)) => Some(Self::Etcd(etcd.checked()?)),
+            Some(Datastore::Memory) => Some(Self::Memory),
+            Some(Datastore::Raft) => Some(Self::Raft),
+            None => (options.join.is_some() || options.cluster_init).then_some(Self::Raft),
+        })
+    }
+
+    /// Returns the `requested` datastore, or else the saved one. Rejects a choice that would
+    /// abandon the cluster's state.
+    pub(super) fn of(
+        requested: Option<Self>,
+        options: &Options,
+        data: &DataDir,
+    ) -> Result<Self, Error> {
+        if options.changes.contains(&Setting::Datastore) {
+            return Ok(requested.unwrap_or(Self::Raft));
+        }
+        let refuse = |old: &str| {
+            Err(Error::worded(ErrorKind::Settings, |w| {
+                format!(
+                    "this server keeps its state in {old}, but {}; or to switch without copying \
+                     any data, {}",
+                    w.pick(
+                        "the builder selects another datastore. Remove that call",
+                        "the flags select another datastore. Remove them"
+                    ),
+                    Setting::Datastore.how_to_change(w)
+                )
+            }))
+        };
+        match (Self::recorded(data.path())?, requested) {
+            (Some(Self::Etcd(old)), None) => Ok(Self::Etcd(old)),
+            // Endpoints may change; `check_content` and the keys verify the cluster's identity.
+            (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_))) => Ok(new),
+            (Some(Self::Etcd(old)), Some(_)) => refuse(&old.to_string()),
+            (Some(Self::Custom), Some(Self::Custom)) => Ok(Self::Custom),
+            (Some(Self::Custom), _) => Err(Error::worded(ErrorKind::Settings, |w| {
+                format!(
+                    "this server keeps its state in a store of the program that embeds it: {}; or \
+                     to switch without copying any data, {}",
+                    w.pick("pass that store to `with_store`", "run that program"),
+                    Setting::Datastore.how_to_change(w)
+                )
+            })),
+            (Some(Self::Raft), Some(Self::Memory | Self::Etcd(_)))
+            | (Some(Self::Raft) | None, Some(Self::Custom))
+                if data.has_store() =>
+            {
+                refuse(&data.join("store").to_string_lossy())
+            }
+            // An earlier release ran a server here without opening a local store.
+            (None, None)
+                if data.join("kubeconfig").exists()
+                    && !data.has_store()
+                    && !data.join(CLUSTER_ID_FILE).exists() =>
+            {
+                Err(Error::worded(ErrorKind::Settings, |w| {
+                    format!(
+                        "this server previously used another datastore: {} to start an empty \
+                         cluster",
+                        w.pick(
+                            "pass it to `with_datastore`, or `Datastore::Raft`",
+                            "pass its --datastore-endpoint, or --store raft"
+                        )
+                    )
+                }))
+            }
+            (_, requested) => Ok(requested.unwrap_or(Self::Raft)),
+        }
+    }
+
+    /// Rejects an empty etcd if this server previously kept a cluster in etcd.
+    pub(super) async fn check_content(
+        &self,
+        options: &Options,
+        data: &DataDir,
+        store: &dyn Store,
+    ) -> Result<(), Error> {
+        if let Self::Etcd(new) = self
+            && !options.changes.contains(&Setting::Datastore)
+            && let Some(Self::Etcd(old)) = Self::recorded(data.path())?
+            && !settings::has_cluster(store).await?
+        {
+            return Err(Error::worded(ErrorKind::Settings, |w| {
+                format!(
+                    "{new} holds no cluster, but this server previously used {old}. Correct {} or \
+                     restore the etcd; or to start an empty cluster, {}",
+                    w.pick("the endpoints", "--datastore-endpoint"),
+                    Setting::Datastore.how_to_change(w)
+                )
+            }));
+        }
+        Ok(())
+    }
+
+    /// Saves the choice. Call it once the store holds a cluster.
+    pub(crate) fn record(&self, data: &DataDir) -> Result<(), Error> {
+        let json = serde_json::to_string(self);
+        let json = json.map_err(|e| Error::caused(ErrorKind::DataDir, &e))?;
+        write_atomically(&data.join(FILE), &(json + "\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_env::Env;
+    use luthier_store::MemoryStore;
+
+    fn etcd() -> Option<Choice> {
+        Some(Choice::Etcd(ExternalEtcd::new(["http://a:2379"])))
+    }
+
+    #[tokio::test]
+    async fn saved_etcd_is_reused_and_other_or_empty_datastore_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, mut options) = (DataDir::open(dir.path()).unwrap(), Options::default());
+        let etcd = Choice::of(etcd(), &options, &data).unwrap();
+        etcd.record(&data).unwrap();
+        assert_eq!(Choice::of(None, &options, &data).unwrap(), etcd);
+        for other in [Choice::Raft, Choice::Memory, Choice::Custom] {
+            let refusal = Choice::of(Some(other), &options, &data).unwrap_err();
+            assert!(refusal.to_string().contains("http://a:2379"), "{refusal}");
+        }
+        let empty = MemoryStore::new(&Env::real());
+        let refusal = etcd.check_content(&options, &data, &empty).await;
+        assert!(
+            refusal
+                .unwrap_err()
+                .to_string()
+                .contains("holds no cluster")
+        );
+        options.changes.push(Setting::Datastore);
+        assert_eq!(Choice::of(None, &options, &data).unwrap(), Choice::Raft);
+    }
+
+    #[test]
+    fn switch_away_from_local_store_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        let choose = |requested| Choice::of(requested, &Options::default(), &data);
+        fs::write(data.join("kubeconfig"), "").unwrap();
+        assert!(
+            choose(None).is_err(),
+            "an earlier release used another datastore"
+        );
+        fs::create_dir(data.join("store")).unwrap();
+        fs::write(data.join("store/identity"), "").unwrap();
+        assert!(
+            choose(etcd()).is_ok(),
+            "an earlier release may have used either"
+        );
+        choose(None).unwrap().record(&data).unwrap();
+        for other in [etcd(), Some(Choice::Memory), Some(Choice::Custom)] {
+            assert!(choose(other).is_err());
+        }
+    }
+}

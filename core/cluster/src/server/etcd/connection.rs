@@ -1,0 +1,95 @@
+//! Checking the settings of an external etcd, and connecting with them.
+
+use super::ExternalEtcd;
+use crate::{Error, ErrorKind, data_dir::explain};
+use luthier_env::{Env, error_chain};
+use luthier_pki::{self as pki, Credentials};
+use luthier_store_etcd::{ClientOptions, EtcdStore};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+impl ExternalEtcd {
+    /// Checks the settings, and returns them with absolute paths, so that they can be saved.
+    pub(crate) fn checked(&self) -> Result<Self, Error> {
+        let invalid = |text| Err(Error::message(ErrorKind::Config, text));
+        if self.endpoints.is_empty() {
+            return invalid("`ExternalEtcd::new` requires at least one endpoint");
+        }
+        if self.certfile.is_some() && self.cafile.is_none() {
+            return invalid(
+                "`with_client_certificate` requires `with_ca_file` and https endpoints",
+            );
+        }
+        let absolute = |path: &Option<PathBuf>| {
+            let absolute = |path| std::path::absolute(path).map_err(|e| explain(path, &e));
+            path.as_deref().map(absolute).transpose()
+        };
+        Ok(Self {
+            endpoints: self.endpoints.clone(),
+            cafile: absolute(&self.cafile)?,
+            certfile: absolute(&self.certfile)?,
+            keyfile: absolute(&self.keyfile)?,
+        })
+    }
+
+    /// Connects, as `user` if a name and a password are given.
+    pub(crate) async fn connect(
+        &self,
+        env: &Env,
+        user: Option<&(String, String)>,
+    ) -> Result<EtcdStore, Error> {
+        let mut options = ClientOptions::new(&self.endpoints);
+        if let Some(authority) = &self.cafile {
+            let files = self.certfile.as_ref().zip(self.keyfile.as_ref());
+            let (method, flag) = ("`with_client_certificate`", "--datastore-certfile");
+            let client =
+                files.map(|(certificate, key)| credentials(method, flag, certificate, key));
+            let client = client.transpose()?;
+            let tls = pki::client_config(env, &read(authority)?, client.as_ref());
+            let tls =
+                tls.map_err(|e| bad_file("`with_ca_file`", "--datastore-cafile", authority, &e))?;
+            options = options.with_tls(Arc::new(tls));
+        } else if self.endpoints.iter().any(|e| e.starts_with("https")) {
+            return Err(Error::worded(ErrorKind::Config, |w| {
+                let library = "an https endpoint of etcd requires `with_ca_file`";
+                let command_line = "--datastore-endpoint: https requires --datastore-cafile";
+                w.pick(library, command_line).into()
+            }));
+        }
+        if let Some((name, password)) = user {
+            options = options.with_user(name, password);
+        }
+        EtcdStore::connect(env, options).await.map_err(|e| {
+            Error::worded(ErrorKind::Store, |w| {
+                let subject = w.pick("cannot connect to etcd", "--datastore-endpoint");
+                format!("{subject}: {}", error_chain(&e))
+            })
+        })
+    }
+}
+
+/// Loads a certificate and its private key from the PEM files that a `method` or `flag` gave.
+pub(crate) fn credentials(
+    method: &str,
+    flag: &str,
+    certificate: &Path,
+    key: &Path,
+) -> Result<Credentials, Error> {
+    let loaded = Credentials::new(read(certificate)?, read(key)?);
+    loaded.map_err(|e| bad_file(method, flag, certificate, &e))
+}
+
+/// Reads a text file. The error names the path.
+pub(crate) fn read(path: &Path) -> Result<String, Error> {
+    fs::read_to_string(path).map_err(|e| explain(path, &e))
+}
+
+fn bad_file(method: &str, flag: &str, file: &Path, error: &pki::Error) -> Error {
+    Error::worded(ErrorKind::Certificate, |w| {
+        let (option, why) = (w.pick(method, flag), error_chain(error));
+        format!("{option}: {}: {why}", file.display())
+    })
+}

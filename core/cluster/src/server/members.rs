@@ -1,0 +1,115 @@
+//! The member list in the API: one ConfigMap for each member of the Raft store.
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{
+    Api, ResourceExt,
+    api::{DeleteParams, ListParams, Patch, PatchParams},
+};
+use luthier_env::{Cancel, Env};
+use luthier_store::Membership;
+use luthier_store_raft::{MemberStatus, RaftStore};
+use serde_json::json;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// The label on the ConfigMaps that represent members.
+pub(crate) const LABEL: &str = "luthier.dev/master";
+/// The finalizer that keeps a member's ConfigMap until the member has been removed.
+const FINALIZER: &str = "luthier.dev/member";
+/// The annotation that requests promotion of a learner.
+pub(crate) const PROMOTE: &str = "luthier.dev/promote";
+/// Interval between syncs of the ConfigMaps with the Raft membership.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maintains one ConfigMap per member and applies the changes requested through them: deleting one
+/// removes its member. Only the Raft leader acts.
+///
+/// Returns after the first sync, so that the list exists as soon as the API is up.
+pub(super) async fn start_sync(
+    env: &Env,
+    raft: Arc<RaftStore>,
+    maps: Api<ConfigMap>,
+    stop: Cancel,
+) {
+    sync_if_leader(&raft, &maps).await;
+    let clock = env.clone();
+    let resync = async move {
+        loop {
+            clock.sleep(SYNC_INTERVAL).await;
+            sync_if_leader(&raft, &maps).await;
+        }
+    };
+    let resync = async move {
+        luthier_env::select! {
+            () = stop.cancelled() => {}
+            () = resync => {}
+        }
+    };
+    env.spawn("masters", resync).detach();
+}
+
+async fn sync_if_leader(raft: &RaftStore, maps: &Api<ConfigMap>) {
+    let members = raft.members().await.unwrap_or_default();
+    if members.iter().any(|m| m.leads && m.id == raft.member())
+        && let Err(e) = sync(raft, &members, maps).await
+    {
+        tracing::warn!("cannot update the member list: {e}");
+    }
+}
+
+/// Returns the name of the ConfigMap that represents the member `id`.
+pub(crate) fn name(id: u64) -> String {
+    format!("master-{id:x}")
+}
+
+pub(super) async fn sync(
+    raft: &RaftStore,
+    members: &[MemberStatus],
+    maps: &Api<ConfigMap>,
+) -> kube::Result<()> {
+    let found = maps.list(&ListParams::default().labels(LABEL)).await?;
+    let mut found: BTreeMap<_, _> = found.into_iter().map(|m| (m.name_any(), m)).collect();
+    for member in members {
+        let name = name(member.id);
+        let map = found.remove(&name).unwrap_or_default();
+        if map.metadata.deletion_timestamp.is_some() {
+            match raft.remove_member(member.id).await {
+                Ok(()) => continue,
+                Err(e) => tracing::warn!("cannot remove a server yet: {e}"),
+            }
+        }
+        if map.annotations().contains_key(PROMOTE)
+            && !member.votes
+            && let Err(e) = raft.promote_member(member.id).await
+        {
+            tracing::warn!("cannot promote a server yet: {e}");
+        }
+        let data = json!({
+            "address": member.address,
+            "votes": member.votes.to_string(),
+            "leads": member.leads.to_string(),
+        });
+        if json!(map.data) != data {
+            let object = json!({
+                "apiVersion": "v1",
+                "kind": "ConfigMap",
+                "metadata": { "name": name, "labels": { LABEL: "" }, "finalizers": [FINALIZER] },
+                "data": data,
+            });
+            let apply = PatchParams::apply("luthier").force();
+            maps.patch(&name, &apply, &Patch::Apply(object)).await?;
+        }
+    }
+    for (name, map) in found {
+        let clear_finalizers = json!({ "metadata": { "finalizers": null } });
+        maps.patch(
+            &name,
+            &PatchParams::default(),
+            &Patch::Merge(clear_finalizers),
+        )
+        .await?;
+        if map.metadata.deletion_timestamp.is_none() {
+            maps.delete(&name, &DeleteParams::default()).await?;
+        }
+    }
+    Ok(())
+}

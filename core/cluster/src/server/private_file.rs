@@ -1,0 +1,58 @@
+//! Writing a file that holds credentials.
+
+use std::{
+    fs,
+    io::{self, Write},
+    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
+    path::Path,
+};
+use tempfile::NamedTempFile;
+
+/// Writes a file with mode 0600. It replaces the file instead of overwriting it, because another
+/// user may have the old one open.
+pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
+    let old = fs::metadata(path).ok();
+    if old.as_ref().is_some_and(|old| !old.is_file()) {
+        return fs::write(path, content); // a pipe or a terminal
+    }
+    let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+    let directory = path.parent().unwrap_or(&path);
+    let replace = || {
+        let mut new = NamedTempFile::new_in(directory)?;
+        new.write_all(content)?;
+        // Keep the owner when root writes a user's `~/.kube/config`, but not in a shared directory,
+        // where any user could have created the file.
+        let owner = fs::metadata(directory)?.uid();
+        if let Some(old) = old.as_ref().filter(|old| old.uid() == owner) {
+            fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
+        }
+        new.persist(&path).map(drop).map_err(|e| e.error)
+    };
+    match replace() {
+        // The file is a mount point, its directory is read-only, or the disk is full.
+        Err(_) if old.is_some() => {
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+            fs::write(&path, content)
+        }
+        replaced => replaced,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubeconfig_written_over_a_world_readable_file_is_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+        fs::write(&file, "old").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        let earlier_reader = fs::File::open(&file).unwrap();
+        write_private(&link, b"key").unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "key");
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(io::read_to_string(earlier_reader).unwrap(), "old");
+    }
+}

@@ -1,0 +1,460 @@
+//! The settings that all servers of a cluster must share. They are recorded in the store at the
+//! first start and checked at every later one.
+
+pub(super) mod publish;
+#[cfg(test)]
+mod tests;
+
+use super::{Options, keys};
+use crate::{
+    Error, ErrorKind,
+    error::Wording,
+    published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
+};
+use ipnet::IpNet;
+use luthier_apiserver::encryption::Encryptor;
+use luthier_env::Env;
+use luthier_pki::PkiDir;
+use luthier_store::{self as store, Revision, Store, StoreExt};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, path::Path};
+
+/// The key of the [`Record`]. It is outside `/registry/`, so the API cannot change it.
+const KEY: &str = "/luthier/settings";
+const VERSION: u32 = 1;
+
+/// The prefix lengths of the IPv4 and the IPv6 range that a node gets by default.
+const NODE_PREFIX_BITS: (u8, u8) = (24, 64);
+
+/// The settings that have a value, with their defaults.
+const DEFAULTS: [(Setting, &str); 4] = [
+    (Setting::ServiceCidr, "10.43.0.0/16"),
+    (Setting::ServiceNodePortRange, "30000-32767"),
+    (Setting::ClusterCidr, DEFAULT_CLUSTER_CIDR),
+    (Setting::ClusterDomain, DEFAULT_DOMAIN),
+];
+
+/// A recorded setting that [`with_changed_setting`](crate::Builder::with_changed_setting) can
+/// overwrite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Setting {
+    /// The Service IP ranges. Existing Services keep their addresses.
+    ServiceCidr,
+    /// The NodePort range. Existing Services keep their ports.
+    ServiceNodePortRange,
+    /// The pod IP ranges. Existing nodes keep their pod CIDRs.
+    ClusterCidr,
+    /// The cluster's DNS domain. Running pods keep their search domains.
+    ClusterDomain,
+    /// The keys in the `pki` directory. Secrets that they cannot decrypt are hidden from the API.
+    Keys,
+    /// The storage backend. No data is copied.
+    Datastore,
+}
+
+impl Setting {
+    /// Returns the name in the record, which is also that of the binary's flag.
+    fn name(self) -> &'static str {
+        match self {
+            Self::ServiceCidr => "service-cidr",
+            Self::ServiceNodePortRange => "service-node-port-range",
+            Self::ClusterCidr => published::CLUSTER_CIDR,
+            Self::ClusterDomain => published::CLUSTER_DOMAIN,
+            Self::Keys => "keys",
+            Self::Datastore => "datastore",
+        }
+    }
+
+    /// Returns the method or the flag that gives the value.
+    fn option(self, w: Wording) -> String {
+        let name = self.name();
+        w.pick(
+            format!("`with_{}`", name.replace('-', "_")),
+            format!("--{name}"),
+        )
+    }
+
+    /// Returns the call or the flag that overwrites the recorded value.
+    fn change(self, w: Wording) -> String {
+        w.pick(
+            format!("`with_changed_setting(Setting::{self:?})`"),
+            format!("--change-setting {}", self.name()),
+        )
+    }
+
+    pub(super) fn how_to_change(self, w: Wording) -> String {
+        format!("{} {}", w.pick("call", "pass"), self.change(w))
+    }
+}
+
+/// Setting values in canonical form, keyed by setting name or key file name.
+pub(crate) type Values = BTreeMap<String, String>;
+
+#[derive(Debug, Deserialize, Serialize)]
+struct Record {
+    version: u32,
+    settings: Values,
+}
+
+/// The settings requested by a starting server.
+#[derive(Debug)]
+pub(crate) struct Request {
+    /// The values that were given.
+    given: Values,
+    changes: Vec<Setting>,
+    node_prefix_bits: (u8, u8),
+    /// The key files that were missing and have been generated.
+    pub(crate) missing_keys: Vec<&'static str>,
+    /// Whether other servers may be running with values that this one was not given.
+    pub(crate) has_peers: bool,
+}
+
+/// The effective settings of a server.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) services: Vec<IpNet>,
+    pub(crate) node_ports: RangeInclusive<u16>,
+    pub(crate) pods: Vec<IpNet>,
+    pub(crate) domain: String,
+    recorded: Values,
+}
+
+/// Returns whether an API server has ever initialized `store`.
+pub(crate) async fn has_cluster(store: &dyn Store) -> Result<bool, Error> {
+    let namespace = store.get("/registry/core/namespaces/default").await;
+    Ok(namespace.map_err(read_error)?.is_some())
+}
+
+impl Request {
+    /// Parses and validates the settings in `options`.
+    pub(crate) fn of(options: &Options) -> Result<Self, Error> {
+        let ports = options.node_ports.as_ref();
+        let ports = ports.map(|range| format!("{}-{}", range.start(), range.end()));
+        ports.as_deref().map(node_ports).transpose()?;
+        let given = [
+            (
+                Setting::ServiceCidr,
+                canonical_cidrs(Setting::ServiceCidr, &options.service_cidrs)?,
+            ),
+            (Setting::ServiceNodePortRange, ports),
+            (
+                Setting::ClusterCidr,
+                canonical_cidrs(Setting::ClusterCidr, &options.cluster_cidrs)?,
+            ),
+            (Setting::ClusterDomain, options.domain.clone()),
+        ];
+        let given = given
+            .into_iter()
+            .filter_map(|(setting, value)| Some((setting.name().to_owned(), value?)));
+        Ok(Self {
+            given: given.collect(),
+            changes: options.changes.clone(),
+            node_prefix_bits: NODE_PREFIX_BITS,
+            missing_keys: vec![],
+            has_peers: false,
+        })
+    }
+
+    /// Takes over the pod ranges and the size of a node's range from the controllers' options.
+    #[cfg(feature = "controllers")]
+    pub(crate) fn adopt(&mut self, options: &luthier_controllers::Options) -> Result<(), Error> {
+        self.node_prefix_bits = (options.node_mask_v4, options.node_mask_v6);
+        let texts = Vec::from_iter(options.cluster_cidrs.iter().map(IpNet::to_string));
+        let Some(ranges) = canonical_cidrs(Setting::ClusterCidr, &texts)? else {
+            return Ok(());
+        };
+        let given = self.given.entry(Setting::ClusterCidr.name().to_owned());
+        match given.or_insert_with(|| ranges.clone()) {
+            given if *given == ranges => Ok(()),
+            given => Err(Error::message(
+                ErrorKind::Config,
+                format!(
+                    "`with_cluster_cidr` is {given}, but the options of `with_controllers` have \
+                     {ranges}: remove one of them"
+                ),
+            )),
+        }
+    }
+
+    /// Resolves the settings of a server without a data directory, which records nothing.
+    pub(crate) async fn without_record(&self, store: &dyn Store) -> Result<Settings, Error> {
+        let is_new = !has_cluster(store).await?;
+        if !load(store).await?.0.is_empty() {
+            return Err(Error::message(
+                ErrorKind::Settings,
+                "the store belongs to a cluster whose keys are in a data directory: pass that \
+                 directory to `data_dir`",
+            ));
+        }
+        let existing = ExistingCluster::read(store, is_new).await?;
+        self.resolve(Values::new(), existing.as_ref())
+    }
+
+    /// Checks the request against the record, and saves new settings and requested changes.
+    pub(crate) async fn reconcile(
+        &self,
+        env: &Env,
+        store: &dyn Store,
+        pki: &PkiDir,
+        pki_dir: &Path,
+    ) -> Result<Settings, Error> {
+        let encryptor = Encryptor::new(env.clone(), pki.sealing_key());
+        let changes_keys = self.changes.contains(&Setting::Keys);
+        loop {
+            // The order matters: a new cluster's first server writes the record before any object.
+            let is_new = !has_cluster(store).await?;
+            let (recorded, revision) = load(store).await?;
+            let mut values = recorded.clone();
+            let mut foreign = vec![];
+            for (file, fingerprint) in keys::fingerprints(env, pki) {
+                match values.insert(file.to_owned(), fingerprint.clone()) {
+                    Some(old) if old != fingerprint => foreign.push(file),
+                    None if !is_new && self.missing_keys.contains(&file) => foreign.push(file),
+                    _ => {}
+                }
+            }
+            if !changes_keys && !foreign.is_empty() {
+                return Err(keys::refusal(pki_dir, &foreign));
+            }
+            if !changes_keys && recorded.is_empty() {
+                keys::check_secrets(store, &encryptor, pki_dir).await?;
+            }
+            let existing = ExistingCluster::read(store, is_new).await?;
+            let settings = self.resolve(values, existing.as_ref())?;
+            if settings.recorded != recorded && !save(store, &settings.recorded, revision).await? {
+                continue; // another server wrote the record first
+            }
+            if changes_keys {
+                let sorted = keys::quarantine_secrets(store, &encryptor).await;
+                sorted
+                    .map_err(|e| store_error(format!("cannot move undecryptable Secrets: {e}")))?;
+            }
+            return Ok(settings);
+        }
+    }
+
+    /// Resolves each setting's effective value. `existing` is `None` for a new cluster.
+    fn resolve(
+        &self,
+        mut recorded: Values,
+        existing: Option<&ExistingCluster>,
+    ) -> Result<Settings, Error> {
+        let mut effective = Values::new();
+        for (setting, default) in DEFAULTS {
+            let name = setting.name();
+            let (given, is_change) = (self.given.get(name), self.changes.contains(&setting));
+            let (value, is_certain) = match (recorded.get(name), given, existing) {
+                (_, None, _) if is_change => {
+                    return Err(Error::worded(ErrorKind::Config, |w| {
+                        format!("{} requires {}", setting.change(w), setting.option(w))
+                    }));
+                }
+                (Some(old), Some(new), _) if old != new && !is_change => {
+                    return Err(mismatch(setting, old, new));
+                }
+                (Some(old), given, _) => (given.unwrap_or(old).clone(), true),
+                // Earlier releases recorded nothing. A wrong guess would lock out the right value.
+                (None, given, Some(existing)) if setting == Setting::ServiceCidr => {
+                    let value = given
+                        .or(existing.service_cidr.as_ref())
+                        .map_or(default, |v| v);
+                    (value.to_owned(), is_change || existing.is_in_use(value))
+                }
+                (None, Some(new), _) => (new.clone(), true),
+                (None, None, _) => (default.to_owned(), existing.is_none() || !self.has_peers),
+            };
+            if is_certain {
+                recorded.insert(name.to_owned(), value.clone());
+            }
+            effective.insert(name.to_owned(), value);
+        }
+        let value = |setting: Setting| effective[setting.name()].as_str();
+        let settings = Settings {
+            services: cidrs(Setting::ServiceCidr, value(Setting::ServiceCidr).split(','))?,
+            node_ports: node_ports(value(Setting::ServiceNodePortRange))?,
+            pods: cidrs(Setting::ClusterCidr, value(Setting::ClusterCidr).split(','))?,
+            domain: value(Setting::ClusterDomain).to_owned(),
+            recorded,
+        };
+        if let [used, _, ..] = &settings.services[..] {
+            tracing::warn!("service-cidr: Services get addresses from {used} only");
+        }
+        let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
+        if existing.is_none() || self.changes.iter().any(changes_ranges) {
+            settings.check_ranges(self.node_prefix_bits)?;
+        }
+        Ok(settings)
+    }
+}
+
+impl Settings {
+    fn check_ranges(&self, node_prefix_bits: (u8, u8)) -> Result<(), Error> {
+        for pods in &self.pods {
+            let bits = match pods {
+                IpNet::V4(_) => node_prefix_bits.0,
+                IpNet::V6(_) => node_prefix_bits.1,
+            };
+            if pods.prefix_len() > bits {
+                return Err(Error::worded(ErrorKind::Config, |w| {
+                    let option = Setting::ClusterCidr.option(w);
+                    format!("{option}: {pods} is smaller than the /{bits} that one node gets")
+                }));
+            }
+            let overlaps = |services: &&IpNet| pods.contains(*services) || services.contains(pods);
+            if let Some(services) = self.services.iter().find(overlaps) {
+                return Err(Error::worded(ErrorKind::Config, |w| {
+                    let options = [Setting::ClusterCidr, Setting::ServiceCidr].map(|s| s.option(w));
+                    format!("{} {pods} overlaps {} {services}", options[0], options[1])
+                }));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn mismatch(setting: Setting, old: &str, new: &str) -> Error {
+    Error::worded(ErrorKind::Settings, |w| {
+        format!(
+            "{} is {new}, but the cluster has recorded {old}. Remove the {}, or add {} to change \
+             the setting and then restart the other servers",
+            setting.option(w),
+            w.pick("call", "flag"),
+            setting.change(w)
+        )
+    })
+}
+
+/// The Service range of an existing cluster, as inferred from its objects.
+#[derive(Debug)]
+struct ExistingCluster {
+    /// From the ServiceCIDR `kubernetes`, if it agrees with `api_address`.
+    service_cidr: Option<String>,
+    /// The address of the Service `kubernetes`, which is the first of the range.
+    api_address: Option<IpAddr>,
+}
+
+impl ExistingCluster {
+    async fn read(store: &dyn Store, is_new: bool) -> Result<Option<Self>, Error> {
+        if is_new {
+            return Ok(None);
+        }
+        let service = "/registry/core/services/default/kubernetes";
+        let address = read_field(store, service, "/spec/clusterIP").await?;
+        let service_cidr = "/registry/networking.k8s.io/servicecidrs/kubernetes";
+        let range = read_field(store, service_cidr, "/spec/cidrs/0").await?;
+        let mut existing = Self {
+            service_cidr: None,
+            api_address: address.and_then(|address| address.parse().ok()),
+        };
+        existing.service_cidr = range.filter(|range| existing.is_in_use(range));
+        Ok(Some(existing))
+    }
+
+    fn is_in_use(&self, ranges: &str) -> bool {
+        let first = ranges
+            .split(',')
+            .next()
+            .and_then(|r| r.parse::<IpNet>().ok());
+        match (first, self.api_address) {
+            (Some(range), Some(address)) => first_address(range) == address,
+            _ => true,
+        }
+    }
+}
+
+async fn read_field(
+    store: &dyn Store,
+    key: &'static str,
+    pointer: &str,
+) -> Result<Option<String>, Error> {
+    let kv = store.get(key).await.map_err(read_error)?;
+    let object = kv.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
+    Ok(object.and_then(|o| Some(o.pointer(pointer)?.as_str()?.to_owned())))
+}
+
+/// Returns the address of the Service `kubernetes` in a service range.
+pub(crate) fn first_address(range: IpNet) -> IpAddr {
+    match range.network() {
+        IpAddr::V4(network) => IpAddr::V4(u32::from(network).saturating_add(1).into()),
+        IpAddr::V6(network) => IpAddr::V6(u128::from(network).saturating_add(1).into()),
+    }
+}
+
+async fn load(store: &dyn Store) -> Result<(Values, Revision), Error> {
+    let Some(kv) = store.get(KEY).await.map_err(read_error)? else {
+        return Ok(Default::default());
+    };
+    match serde_json::from_slice::<Record>(&kv.value) {
+        Ok(record) if record.version <= VERSION => Ok((record.settings, kv.modified)),
+        Ok(_) => Err(store_error(format!(
+            "{KEY} in the store was written by a newer release"
+        ))),
+        Err(e) => Err(store_error(format!("{KEY} in the store is corrupt: {e}"))),
+    }
+}
+
+/// Returns `false` if the record has changed since `revision`.
+async fn save(store: &dyn Store, settings: &Values, revision: Revision) -> Result<bool, Error> {
+    let record = Record {
+        version: VERSION,
+        settings: settings.clone(),
+    };
+    let json = serde_json::to_vec(&record).map_err(|e| store_error(e.to_string()))?;
+    match store.update(KEY, revision, json).await {
+        Ok(written) => Ok(written.is_some()),
+        // Not fatal: only a running server can free space.
+        Err(e) if *e.kind() == store::ErrorKind::NoSpace => {
+            tracing::warn!("the cluster's settings are not recorded until the next start: {e}");
+            Ok(true)
+        }
+        Err(e) => Err(store_error(format!(
+            "cannot record the cluster's settings: {e}"
+        ))),
+    }
+}
+
+fn read_error(error: store::Error) -> Error {
+    store_error(format!("cannot read the cluster's settings: {error}"))
+}
+
+fn store_error(text: String) -> Error {
+    Error::message(ErrorKind::Store, text)
+}
+
+/// Returns the ranges as they are recorded, or `None` if there are none.
+fn canonical_cidrs(setting: Setting, texts: &[String]) -> Result<Option<String>, Error> {
+    let ranges = cidrs(setting, texts.iter().map(String::as_str))?;
+    let texts = Vec::from_iter(ranges.iter().map(|range| range.trunc().to_string()));
+    Ok((!texts.is_empty()).then(|| texts.join(",")))
+}
+
+fn cidrs<'a>(setting: Setting, texts: impl Iterator<Item = &'a str>) -> Result<Vec<IpNet>, Error> {
+    let parse = |text: &str| {
+        let range = text.trim().parse();
+        range.map_err(|_| invalid(setting, text, "a CIDR, such as 10.42.0.0/16"))
+    };
+    texts.map(parse).collect()
+}
+
+fn node_ports(text: &str) -> Result<RangeInclusive<u16>, Error> {
+    let parts = text
+        .split_once('-')
+        .and_then(|(from, to)| Some((from.trim().parse().ok()?, to.trim().parse().ok()?)));
+    match parts {
+        Some((from, to)) if 0 < from && from <= to => Ok(from..=to),
+        _ => Err(invalid(
+            Setting::ServiceNodePortRange,
+            text,
+            "a port range, such as 30000-32767",
+        )),
+    }
+}
+
+fn invalid(setting: Setting, text: &str, expected: &str) -> Error {
+    Error::worded(ErrorKind::Config, |w| {
+        let option = setting.option(w);
+        format!("invalid value `{text}` for {option}: expected {expected}")
+    })
+}

@@ -1,0 +1,413 @@
+//! Starting a server: the store and the keys first, then the API, then the ports.
+
+use super::{
+    Options, Served, Setting, bindings,
+    datastore::Choice,
+    keys,
+    peers::{self, PeerPort},
+    private_file::write_private,
+    served::Resources,
+    settings::{self, Request, Settings, publish},
+    store,
+};
+use crate::{
+    Builder, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
+    data_dir::explain,
+    https::{Pki, ReservedPort, certificate_error},
+    machine,
+};
+use luthier_apiserver::{
+    ApiServer, authentication::Authenticator, encryption::Encryptor, nodes::TlsDialer,
+};
+use luthier_env::Env;
+use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
+use luthier_store::{MemoryStore, Store};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+/// Duration of the leader-election Leases.
+const LEASE_DURATION: Duration = Duration::from_secs(15);
+
+/// The user as which the API server calls kubelets. They accept no other.
+const KUBELET_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
+
+/// Starts the control plane of a builder on which `data_dir` or `listen` was called.
+pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
+    let mut options = std::mem::take(&mut builder.server);
+    options.check(builder.store.is_some(), builder.authority.is_some())?;
+    #[cfg_attr(not(feature = "controllers"), allow(unused_mut))]
+    let mut request = Request::of(&options)?;
+    #[cfg(feature = "controllers")]
+    if let Some(controllers) = &builder.components.controllers.given {
+        request.adopt(controllers)?;
+    }
+    let requested = Choice::requested(&options, builder.store.is_some())?;
+    let data = options.data.take().map(DataDirSource::open).transpose()?;
+    let mut starting = Starting {
+        env: builder.env.clone(),
+        name: options.node_name.clone().unwrap_or_else(machine::name),
+        ip: options.node_ip.unwrap_or_else(machine::address),
+        resources: Resources::new(&builder.env, data.clone()),
+        options,
+        data,
+    };
+    let (mut cluster, access) = match starting.run(builder, request, requested).await {
+        Ok(started) => started,
+        Err(error) => {
+            starting.resources.close().await;
+            return Err(error);
+        }
+    };
+    starting.resources.is_started = true;
+    cluster.served = Some(Box::new(Served {
+        pki: access.pki,
+        settings: access.settings,
+        address: access.address,
+        advertised: access.advertised,
+        kubeconfig: access.kubeconfig,
+        kubeconfig_path: access.kubeconfig_path,
+        node_name: starting.name,
+        node_address: starting.ip,
+        data: starting.data,
+        resources: starting.resources,
+    }));
+    Ok(cluster)
+}
+
+/// A server that is starting.
+struct Starting {
+    env: Env,
+    options: Options,
+    data: Option<DataDir>,
+    name: String,
+    ip: IpAddr,
+    resources: Resources,
+}
+
+/// A cluster's state, and the keys and settings that belong to it.
+struct State {
+    store: Arc<dyn Store>,
+    choice: Choice,
+    settings: Settings,
+    pki: Pki,
+    /// The keys, unless they end with this process.
+    keys: Option<PkiDir>,
+    peer_port: Option<PeerPort>,
+}
+
+/// The ways to reach a server that has started.
+struct Access {
+    pki: Pki,
+    settings: Settings,
+    address: Option<SocketAddr>,
+    advertised: Option<SocketAddr>,
+    kubeconfig: Option<String>,
+    kubeconfig_path: Option<PathBuf>,
+}
+
+impl Starting {
+    async fn run(
+        &mut self,
+        mut builder: Builder,
+        request: Request,
+        requested: Option<Choice>,
+    ) -> Result<(ControlPlane, Access), Error> {
+        let choose = |data| Choice::of(requested, &self.options, data);
+        let choice = self.data.as_ref().map(choose).transpose()?;
+        let port = self.options.listen.map(ReservedPort::bind).transpose()?;
+        let own = builder.store.take();
+        let mut state = match self.data.as_ref().zip(choice) {
+            Some((data, choice)) => self.open(data, choice, own, request).await?,
+            None => {
+                self.open_ephemeral(own, builder.authority.take(), request)
+                    .await?
+            }
+        };
+
+        let address = port.as_ref().map(ReservedPort::local_address);
+        let ip = self.options.advertise.or(self.options.bound_ip());
+        let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(self.ip), at.port()));
+        let https = match port {
+            Some(port) => Some((port.listen()?, state.pki.serving(self.names(&state))?)),
+            None => None,
+        };
+        self.configure_components(&mut builder, &state);
+        let api = builder.configure_api(self.api(&state, advertised)?);
+        check_ranges(&api, &state.settings)?;
+        let cluster = builder.launch(api, self.resources.serving.child()).await?;
+
+        self.record(&cluster, &state).await?;
+        let (raft, stop) = (self.resources.raft.get(), &self.resources.serving);
+        if let (Some(port), Some(raft), Some(data)) = (state.peer_port.take(), raft, &self.data) {
+            port.serve(data, raft.clone(), cluster.admin(), stop.clone())
+                .await;
+        }
+        if let Some((listener, tls)) = https {
+            let (api, stop) = (cluster.api().clone(), stop.clone());
+            let serving = async move { api.serve(listener, Some(tls), stop).await };
+            self.resources.listener = Some(self.env.spawn("https", serving));
+        }
+        let kubeconfig = address
+            .map(|at| state.pki.admin_kubeconfig(at))
+            .transpose()?;
+        let kubeconfig_path = match &kubeconfig {
+            Some(text) => self.write_kubeconfigs(text)?,
+            None => None,
+        };
+        bindings::apply(cluster.admin()).await?;
+        let access = Access {
+            pki: state.pki,
+            settings: state.settings,
+            address,
+            advertised,
+            kubeconfig,
+            kubeconfig_path,
+        };
+        Ok((cluster, access))
+    }
+
+    /// Opens the keys and the store of a data directory, and checks the shared settings.
+    async fn open(
+        &self,
+        data: &DataDir,
+        choice: Choice,
+        own: Option<Arc<dyn Store>>,
+        mut request: Request,
+    ) -> Result<State, Error> {
+        let (env, options) = (&self.env, &self.options);
+        let quota = options.quota.unwrap_or(Some(store::DEFAULT_QUOTA_BYTES));
+        if choice != Choice::Raft && options.quota.flatten().is_some() {
+            return Err(Error::worded(ErrorKind::Config, |w| {
+                let library = "`with_quota_bytes` requires the Raft store";
+                w.pick(library, "--quota-backend-bytes requires --store raft")
+                    .into()
+            }));
+        }
+        let join = peers::join(env, options, data).await?;
+        let pki_dir = data.join("pki");
+        request.missing_keys = keys::missing(&pki_dir);
+        let has_members = data.has_store() && peers::address(data.path()).is_some();
+        let is_shared = matches!(choice, Choice::Etcd(_) | Choice::Custom);
+        request.has_peers = has_members || !join.is_empty() || is_shared;
+        let keeps_keys = !options.changes.contains(&Setting::Keys);
+        if has_members && keeps_keys && !request.missing_keys.is_empty() {
+            // With newly generated keys, the other members would reject this one and the store
+            // would never open.
+            return Err(keys::refusal(&pki_dir, &request.missing_keys));
+        }
+        let generated = keys::Generated::in_dir(&pki_dir);
+        let keys = PkiDir::open(env.clone(), &pki_dir).map_err(certificate_error)?;
+
+        let mut peer_port = None;
+        let store: Arc<dyn Store> = match (own, &choice) {
+            (Some(own), _) => own,
+            (None, Choice::Raft) => {
+                let (node, slot) = ((&*self.name, self.ip), self.resources.transport.clone());
+                let port = peer_port.insert(PeerPort::new(env, options, data, &keys, node, slot));
+                let network = port.at_start(options, join).await?;
+                let limits = store::limits(quota, network.is_some());
+                let limits = luthier_store_raft::Options::default().with_limits(limits);
+                let raft = store::open(env, data, limits, network).await?;
+                self.resources.raft.get_or_init(|| raft).clone()
+            }
+            #[cfg(feature = "etcd")]
+            (None, Choice::Etcd(etcd)) => {
+                Arc::new(etcd.connect(env, options.etcd_user.as_ref()).await?)
+            }
+            #[cfg(not(feature = "etcd"))]
+            (None, Choice::Etcd(etcd)) => {
+                let text = format!("this server uses {etcd}: enable the feature `etcd` of luthier");
+                return Err(Error::message(ErrorKind::Settings, text));
+            }
+            (None, Choice::Memory | Choice::Custom) => Arc::new(MemoryStore::new(env)),
+        };
+        choice.check_content(options, data, &*store).await?;
+        let settings = request.reconcile(env, &*store, &keys, &pki_dir).await?;
+        generated.keep();
+        Ok(State {
+            store,
+            choice,
+            settings,
+            pki: Pki::on_disk(env, keys.clone()),
+            keys: Some(keys),
+            peer_port,
+        })
+    }
+
+    /// Creates the state of a server without a data directory. It does not encrypt Secrets, because
+    /// the embedder's store may outlive the key.
+    async fn open_ephemeral(
+        &self,
+        own: Option<Arc<dyn Store>>,
+        authority: Option<Arc<pki::CertificateAuthority>>,
+        request: Request,
+    ) -> Result<State, Error> {
+        let store = own.unwrap_or_else(|| Arc::new(MemoryStore::new(&self.env)));
+        Ok(State {
+            settings: request.without_record(&*store).await?,
+            store,
+            choice: Choice::Memory,
+            pki: match authority {
+                Some(authority) => Pki::in_memory(&self.env, authority),
+                None => Pki::ephemeral(&self.env)?,
+            },
+            keys: None,
+            peer_port: None,
+        })
+    }
+
+    /// Returns the names in the API's certificate, besides the standard ones.
+    fn names(&self, state: &State) -> Vec<String> {
+        let Settings {
+            domain, services, ..
+        } = &state.settings;
+        let ips = services.iter().map(|range| settings::first_address(*range));
+        let ips = ips
+            .chain([self.ip])
+            .chain(self.options.bound_ip())
+            .chain(self.options.advertise);
+        let mut names = vec![
+            self.name.clone(),
+            format!("kubernetes.default.svc.{domain}"),
+        ];
+        names.extend(ips.map(|ip| ip.to_string()));
+        names.extend(self.options.tls_sans.iter().cloned());
+        names
+    }
+
+    fn configure_components(&self, builder: &mut Builder, state: &State) {
+        let authority = state.pki.authority();
+        builder.authority = Some(authority.clone());
+        if let Some(data) = &self.data {
+            // The data directory is locked, so any earlier holder of the Lease with this identity
+            // has exited.
+            let holder = format!("{}_{}", self.name, data.id());
+            builder
+                .components
+                .election
+                .get_or_insert((holder, LEASE_DURATION));
+        }
+        #[cfg(feature = "controllers")]
+        {
+            let controllers = &mut builder.components.controllers;
+            let is_default = controllers.given.is_none();
+            if let Some(options) = controllers.settings() {
+                options.local_storage |= is_default;
+                options.cluster_cidrs.clone_from(&state.settings.pods);
+                let root_ca = || authority.certificate_pem().to_owned();
+                options.root_ca.get_or_insert_with(root_ca);
+            }
+        }
+    }
+
+    fn api(
+        &self,
+        state: &State,
+        advertised: Option<SocketAddr>,
+    ) -> Result<luthier_apiserver::Builder, Error> {
+        let token_key = match &state.keys {
+            Some(keys) => keys.token_key().clone(),
+            None => Arc::new(TokenKey::generate().map_err(certificate_error)?),
+        };
+        let authenticator = Authenticator::new(token_key)
+            .with_issuer("https://kubernetes.default.svc.cluster.local");
+        let settings = &state.settings;
+        let mut api = ApiServer::builder(self.env.clone(), state.store.clone())
+            .with_authenticator(authenticator)
+            .with_loopback_endpoints(self.ip.is_loopback())
+            .with_service_ranges(settings.services[0], settings.node_ports.clone())
+            .with_dialer(dialer(&self.env, &state.pki).map_err(certificate_error)?);
+        if let Some(keys) = &state.keys {
+            api = api.with_encryptor(Encryptor::new(self.env.clone(), keys.sealing_key()));
+        }
+        if let Some(address) = advertised {
+            api = api
+                .with_port(address.port())
+                .with_advertise_address(address);
+        }
+        Ok(api)
+    }
+
+    /// Saves the datastore for the next start, and publishes the settings.
+    async fn record(&self, cluster: &ControlPlane, state: &State) -> Result<(), Error> {
+        if let Some(Err(why)) = self.data.as_ref().map(|data| state.choice.record(data)) {
+            tracing::warn!("cannot save the datastore choice for the next start: {why}");
+        }
+        #[cfg(feature = "etcd")]
+        if matches!(state.choice, Choice::Etcd(_)) {
+            self.start_compaction(state.store.clone());
+        }
+        if let Err(error) = publish::publish(cluster.admin(), &state.settings).await {
+            tracing::warn!("cannot publish the cluster's settings for agents: {error}");
+        }
+        if self.options.changes.contains(&Setting::ServiceCidr) {
+            let retired = publish::retire_service_range(cluster.admin(), &state.settings).await;
+            retired.map_err(|e| {
+                let text = format!("cannot change the service range: {e}");
+                Error::message(ErrorKind::Request, text)
+            })?;
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "etcd")]
+    fn start_compaction(&self, store: Arc<dyn Store>) {
+        const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
+        let interval = self.options.etcd_compaction.unwrap_or(DEFAULT_INTERVAL);
+        if interval.is_zero() {
+            return;
+        }
+        let (env, stopped) = (self.env.clone(), self.resources.serving.cancelled());
+        let work = async move {
+            luthier_env::select! {
+                () = stopped => {}
+                _ = crate::compact_periodically(env, store, interval) => {}
+            }
+        };
+        self.env.spawn("compaction", work).detach();
+    }
+
+    /// Writes the kubeconfig to the data directory and to each given file. Returns the last path.
+    fn write_kubeconfigs(&self, text: &str) -> Result<Option<PathBuf>, Error> {
+        let own = self.data.as_ref().map(|data| data.join("kubeconfig"));
+        let mut last = None;
+        for file in own.iter().chain(&self.options.kubeconfigs) {
+            write_private(file, text.as_bytes()).map_err(|e| explain(file, &e))?;
+            last = Some(std::path::absolute(file).unwrap_or_else(|_| file.clone()));
+        }
+        Ok(last)
+    }
+}
+
+/// Rejects Service ranges from `with_api`: the certificate, the nodes and the other servers would
+/// still use the cluster's.
+fn check_ranges(api: &luthier_apiserver::Builder, settings: &Settings) -> Result<(), Error> {
+    if api.service_ranges() == (settings.services[0], settings.node_ports.clone()) {
+        return Ok(());
+    }
+    Err(Error::message(
+        ErrorKind::Config,
+        "`with_api` sets Service ranges that differ from the cluster's: with `data_dir` or \
+         `listen`, set them with `with_service_cidr` and `with_service_node_port_range`",
+    ))
+}
+
+/// Returns the TLS dialer with which the API server connects to kubelets.
+fn dialer(env: &Env, issuer: &Pki) -> pki::Result<TlsDialer> {
+    let mut config = pki::client_config(env, issuer.authority().certificate_pem(), None)?;
+    let template = CertificateTemplate::client(KUBELET_CLIENT_USER);
+    config.client_auth_cert_resolver = Arc::new(issuer.identity(KUBELET_CLIENT_USER, &template)?);
+    Ok(TlsDialer::new(config))
+}
+
+#[cfg(all(test, feature = "kubelet"))]
+mod tests {
+    #[test]
+    fn kubelets_accept_the_user_of_the_dialer() {
+        assert_eq!(super::KUBELET_CLIENT_USER, luthier_kubelet::API_SERVER_USER);
+    }
+}
