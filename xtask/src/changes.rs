@@ -1,4 +1,4 @@
-//! The crates that `cargo xtask test --quick` checks.
+//! The members of the workspace, and those that have changed.
 
 use luthier_lab::output;
 use serde_json::Value;
@@ -41,11 +41,32 @@ pub(crate) fn packages(root: &Path, base: Option<&str>) -> Result<Vec<String>, S
     Ok(owners(&members(root)?, files.split_terminator('\0')))
 }
 
-pub(crate) fn members(root: &Path) -> Result<Vec<Member>, String> {
+fn metadata(root: &Path) -> Result<Value, String> {
     let mut cargo = crate::cargo();
     cargo.args(["metadata", "--no-deps", "--format-version", "1"]);
     let json = output(cargo.current_dir(root)).map_err(|e| e.to_string())?;
-    let metadata: Value = serde_json::from_str(&json).map_err(|e| e.to_string())?;
+    serde_json::from_str(&json).map_err(|e| e.to_string())
+}
+
+/// Returns what `cargo metadata` reports for a member.
+pub(crate) fn package(root: &Path, name: &str) -> Result<Value, String> {
+    let metadata = metadata(root)?;
+    let mut packages = metadata["packages"].as_array().into_iter().flatten();
+    let found = packages.find(|package| package["name"] == name).cloned();
+    found.ok_or_else(|| format!("the workspace has no package {name}"))
+}
+
+/// Returns the names of the members that can be published.
+pub(crate) fn published(root: &Path) -> Result<Vec<String>, String> {
+    let metadata = metadata(root)?;
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let published = packages.filter(|package| package["publish"].is_null());
+    let names = published.filter_map(|package| package["name"].as_str());
+    Ok(names.map(str::to_owned).collect())
+}
+
+pub(crate) fn members(root: &Path) -> Result<Vec<Member>, String> {
+    let metadata = metadata(root)?;
     let member = |package: &Value| {
         let directory = Path::new(package["manifest_path"].as_str()?).parent()?;
         let directory = directory.strip_prefix(metadata["workspace_root"].as_str()?);

@@ -38,14 +38,10 @@ fn every_test_that_the_threat_model_cites_exists() {
 #[test]
 fn readme_links_every_page_and_no_link_is_broken() {
     let readme = fs::read_to_string(root().join("README.md")).unwrap();
-    let mut pages = vec![root().join("README.md")];
-    for entry in fs::read_dir(root().join("docs")).unwrap() {
-        let entry = entry.unwrap();
-        let link = format!("(docs/{})", entry.file_name().display());
-        assert!(readme.contains(&link), "the README lacks {link}");
-        pages.push(entry.path());
-    }
-    for page in pages {
+    for page in luthier_lab::manual::pages() {
+        let is_linked = page == "README.md" || readme.contains(&format!("({page})"));
+        assert!(is_linked, "the README lacks ({page})");
+        let page = root().join(page);
         let text = fs::read_to_string(&page).unwrap();
         let targets = text
             .split("](")

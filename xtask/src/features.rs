@@ -1,13 +1,27 @@
-//! Checks that `cargo test -p CRATE` builds each dependency with the features of the whole
-//! workspace, and so reuses its artifacts.
+//! Checks of Cargo features.
 
-use crate::{Outcome, changes};
+use crate::{Outcome, changes, process::succeed};
 use luthier_lab::output;
 use std::{collections::BTreeSet, path::Path};
 
 /// Members that are built without luthier-features, to start quickly or because they have no tests.
 const EXEMPT: &[&str] = &["xtask", "luthier-features", "luthier-fuzz", "luthier-lab"];
 
+/// The features that the workspace enables in the facade's dependencies.
+const MEMBER_FEATURES: &[(&str, &[&str])] = &[
+    ("luthier-apimachinery", &["version-check"]),
+    ("luthier-apiserver", &["default"]),
+    ("luthier-core", &["default", "testing"]),
+    ("luthier-net", &["default", "testing", "userspace"]),
+    ("luthier-runtime", &["process", "simulated", "testing"]),
+    ("luthier-sched", &["default", "testing"]),
+    ("luthier-sched-kube", &["default", "golden"]),
+    ("luthier-store", &["journal", "testing"]),
+    ("luthier-store-raft", &["tcp", "testing"]),
+];
+
+/// Checks that `cargo test -p CRATE` builds each dependency with the features of the whole
+/// workspace, and so reuses its artifacts.
 pub(crate) fn check(root: &Path) -> Outcome {
     let workspace = resolved(root, &["--workspace"])?;
     let mut differences = vec![];
@@ -35,4 +49,26 @@ fn resolved(root: &Path, scope: &[&str]) -> Result<BTreeSet<String>, String> {
     let tree = output(cargo.args(scope).current_dir(root)).map_err(|e| e.to_string())?;
     let packages = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     Ok(packages.map(str::to_owned).collect())
+}
+
+/// Checks that the facade compiles without warnings with each of its features alone.
+///
+/// The other crates keep the features of the workspace, so that only the facade is checked again.
+pub(crate) fn check_facade(root: &Path) -> Outcome {
+    let facade = changes::package(root, "luthier")?;
+    let features = facade["features"].as_object().into_iter().flatten();
+    let features = features.map(|(name, _)| format!("luthier/{name}"));
+    for feature in [String::new()].into_iter().chain(features) {
+        println!("--no-default-features --features '{feature}'");
+        let mut clippy = crate::cargo();
+        clippy.args(["clippy", "--quiet", "--no-default-features"]);
+        clippy.args(["--package=luthier", "--package=luthier-features"]);
+        for (package, features) in MEMBER_FEATURES {
+            clippy.args(["--package", package]);
+            clippy.args(features.iter().map(|f| format!("--features={package}/{f}")));
+        }
+        clippy.args(["--features", &feature, "--", "-D", "warnings"]);
+        succeed(clippy.current_dir(root))?;
+    }
+    Ok(())
 }

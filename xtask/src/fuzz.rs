@@ -3,11 +3,16 @@
 use crate::{Outcome, process::succeed, test::root};
 use std::{fs, path::Path, process::Command};
 
-const USAGE: &str = "usage: cargo xtask fuzz json|yaml|protobuf|patch|selector|spdy [SECONDS]";
+const USAGE: &str =
+    "usage: cargo xtask fuzz json|yaml|protobuf|patch|selector|spdy [SECONDS] [--keep-corpus]";
 /// libFuzzer flags that limit an input to 4 KiB, and fail one that takes 10 s or 1 GiB.
 const LIBFUZZER_LIMITS: [&str; 3] = ["-max_len=4096", "-timeout=10", "-rss_limit_mb=1024"];
 
 pub(crate) fn run(args: &[String]) -> Outcome {
+    let (args, keep_corpus) = match args {
+        [args @ .., flag] if flag == "--keep-corpus" => (args, true),
+        _ => (args, false),
+    };
     let (target, seconds) = match args {
         [target] => (target, 600),
         [target, seconds] => (target, seconds.parse::<u32>().map_err(|_| USAGE)?),
@@ -44,6 +49,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         command
     };
     succeed(cargo_fuzz("run").arg(format!("-max_total_time={seconds}")))?;
+    if keep_corpus {
+        return Ok(());
+    }
     succeed(cargo_fuzz("cmin").arg("-use_counters=0"))?;
     let reproducible = [
         "--sort=name",

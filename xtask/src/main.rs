@@ -10,8 +10,10 @@ mod features;
 mod fuzz;
 mod golden;
 mod kinds;
+mod manual;
 #[cfg(test)]
 mod manual_tests;
+mod outside;
 mod process;
 mod simulate;
 mod test;
@@ -28,6 +30,16 @@ const COMMANDS: &[Command] = &[
         "test",
         "check format, lints, tests, docs and replays; test --quick [COMMIT]: only the crates that changed",
         test::run,
+    ),
+    Command(
+        "outside",
+        "run the README's examples in a new project: outside [path | git | packages] [K8S_OPENAPI_FEATURE]",
+        outside::run,
+    ),
+    Command(
+        "manual",
+        "run the manual's cargo commands at a small size: manual [TEXT], only those that contain TEXT",
+        manual::run,
     ),
     Command(
         "golden",
@@ -51,7 +63,7 @@ const COMMANDS: &[Command] = &[
     ),
     Command(
         "fuzz",
-        "fuzz a request decoder with cargo-fuzz: fuzz TARGET [SECONDS]",
+        "fuzz a request decoder with cargo-fuzz: fuzz TARGET [SECONDS] [--keep-corpus]",
         fuzz::run,
     ),
     Command(

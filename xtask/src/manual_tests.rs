@@ -1,5 +1,5 @@
-//! Checks that a test takes every code block of the manual, and checks the cargo commands and
-//! manifests, which are too costly to run. `examples/cluster/tests/cluster/manual` runs the rest.
+//! Checks that a test takes every code block of the manual, and that the cargo commands name things
+//! that exist. `cargo xtask manual` runs those, and `examples/cluster/tests/cluster/manual` the rest.
 
 use crate::{COMMANDS, bench::STANDALONE, conformance, docs_tests::read_all, test::root};
 use luthier_lab::{

@@ -1,6 +1,6 @@
 //! `cargo xtask test`: runs every check that must pass before a change is merged.
 
-use crate::{Outcome, changes, features, tools};
+use crate::{Outcome, changes, features, outside, tools};
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
@@ -78,6 +78,8 @@ pub(crate) fn run(args: &[String]) -> Outcome {
             .env("RUST_BACKTRACE", "1");
         c
     };
+    // This build shares nothing with the others, and uses the time in which they leave a core idle.
+    let mut outside = changed.is_none().then(outside::Background::start);
     step("format", &mut |s| {
         run_command(&mut cargo(&["fmt", "--all", "--check"]), s)
     });
@@ -115,6 +117,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         check_lightweight(&root)
     });
     step("one set of features", &mut |_| features::check(&root));
+    step("each feature of the facade", &mut |_| {
+        features::check_facade(&root)
+    });
     step("docs", &mut |s| {
         run_command(
             cargo(&["doc", "--workspace", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings"),
@@ -158,6 +163,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         let mut replay = Command::new(root.join("target/debug/examples/golden"));
         replay.arg("--dir").arg(dir);
         run_command(replay.args(["--at-least", MIN_MATCHING_DECISIONS]), s)
+    });
+    step("the README's examples, from packaged crates", &mut |_| {
+        outside.take().map_or(Ok(()), |started| started?.wait())
     });
     summarize(skipped, &failed)
 }

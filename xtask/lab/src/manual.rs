@@ -2,7 +2,10 @@
 //!
 //! Every function reads the pages from the source tree, and panics if one cannot be read.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// A fenced code block. Its opening fence has a language and, optionally, a name: `sh backup`.
 #[derive(Clone, Debug)]
@@ -78,18 +81,29 @@ pub fn invocations(prefix: &str) -> Vec<Invocation> {
     .collect()
 }
 
+/// Returns the path in the repository of every page, sorted.
+pub fn pages() -> Vec<String> {
+    let mut pages = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned()];
+    for folder in ["docs", "docs/guide"] {
+        for entry in fs::read_dir(root().join(folder)).expect("the folder should exist") {
+            let name = entry.expect("the folder should be readable").file_name();
+            pages.push(format!("{folder}/{}", name.display()));
+        }
+    }
+    pages.retain(|page| page.ends_with(".md"));
+    pages.sort();
+    pages
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
 /// Returns the code blocks of all pages, and the text outside them.
 fn read_pages() -> (Vec<Block>, String) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut pages = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned()];
-    for entry in fs::read_dir(root.join("docs")).expect("docs/ should exist") {
-        let name = entry.expect("docs/ should be readable").file_name();
-        pages.push(format!("docs/{}", name.display()));
-    }
-    pages.sort();
     let (mut blocks, mut prose) = (vec![], String::new());
-    for page in pages {
-        let text = fs::read_to_string(root.join(&page)).expect("a page should be readable");
+    for page in pages() {
+        let text = fs::read_to_string(root().join(&page)).expect("a page should be readable");
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             let Some(fence) = line.trim_start().strip_prefix("```") else {
