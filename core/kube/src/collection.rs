@@ -13,7 +13,7 @@ pub(crate) struct Collection {
     /// The path of the resource in all namespaces.
     pub(crate) path: String,
     requests: Request,
-    pub(crate) metadata_only: bool,
+    metadata_only: bool,
     fields: Option<String>,
     labels: Option<String>,
 }

@@ -1,3 +1,85 @@
+//! The crate's error, and the classification of errors from the API.
+
+use std::{fmt, sync::Arc};
+
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// An error from starting an [`Operator`](crate::Operator) or installing a
+/// CustomResourceDefinition.
+///
+/// `Display` omits the source: print it with [`error_chain`](luthier_core::error_chain). `Debug`,
+/// which `main` and tests print, includes it.
+#[derive(Clone)]
+pub struct Error {
+    kind: ErrorKind,
+    op: &'static str,
+    subject: String,
+    source: Arc<dyn std::error::Error + Send + Sync>,
+}
+
+/// The category of an [`Error`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A setting is invalid, or conflicts with another.
+    Invalid,
+    /// The API server rejected a request or an object.
+    Rejected,
+    /// The awaited state was not reached in time.
+    Timeout,
+    /// A port could not be opened.
+    Listen,
+}
+
+impl Error {
+    pub(crate) fn new(
+        kind: ErrorKind,
+        op: &'static str,
+        subject: impl ToString,
+        source: impl Into<BoxError>,
+    ) -> Self {
+        Self {
+            kind,
+            op,
+            subject: subject.to_string(),
+            source: source.into().into(),
+        }
+    }
+
+    /// Returns the category.
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Returns the operation that failed, such as `install`.
+    pub fn op(&self) -> &'static str {
+        self.op
+    }
+
+    /// Returns the object, address or setting that the operation was about.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot {} {}", self.op, self.subject)
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.kind, luthier_core::error_chain(self))
+    }
+}
+
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&*self.source)
+    }
+}
+
 /// An extension trait that classifies errors from the Kubernetes API.
 ///
 /// ```

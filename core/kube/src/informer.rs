@@ -1,7 +1,7 @@
 //! Shared informers: caches that a watch keeps up to date.
 
 use crate::{
-    ObjectKey,
+    InformerBuilder, ObjectKey,
     collection::Collection,
     controller_of,
     reflector::Reflector,
@@ -11,14 +11,14 @@ use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, Resource, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache};
-use luthier_env::{Env, Impact, Task};
+use luthier_env::{Check, Env, Impact, Task};
 use serde::de::DeserializeOwned;
 use std::{
     any::Any,
     collections::BTreeMap,
     fmt::Debug,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -27,6 +27,8 @@ use std::{
 /// Timeout for [`Cache::observed`] after the server's version has gone backwards, because the
 /// awaited write may have been lost.
 const LOST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The start of the names of the informers from [`Informers::metadata`].
+const METADATA_PREFIX: &str = "metadata ";
 
 /// A cache of all objects of a kind, or of those that match selectors.
 ///
@@ -35,11 +37,15 @@ const LOST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - `owner`: the UID of each owner reference.
 /// - `orphan`: the namespace, for objects without a controller.
 /// - `node`: `spec.nodeName`, for Pods only.
+/// - Those added with [`InformerBuilder::index`].
+///
+/// An unknown index panics in a cache from [`Informers::of`]. In the others it yields no objects,
+/// is logged, and fails the health check `unknown-index`.
 ///
 /// [`Cache::observed`] takes a `resourceVersion`, such as that of an object just written.
 pub type Objects<K> = Arc<dyn Cache<ObjectKey, K>>;
 
-/// A shared informer factory, with one cache and watch per kind and set of selectors.
+/// A shared informer factory, with one cache and watch per Rust type and set of selectors.
 ///
 /// Clones share the caches. A watch ends when all clones, all its [`Objects`] and all subscriptions
 /// are dropped.
@@ -55,11 +61,14 @@ impl Debug for Informers {
 struct Inner {
     env: Env,
     client: Client,
-    started: Mutex<BTreeMap<String, Informer>>,
+    /// The shared informers by name, one for each Rust type.
+    started: Mutex<BTreeMap<String, Vec<Informer>>>,
+    /// All watches, including those of caches that are not shared.
+    watches: Mutex<Vec<Weak<Watch>>>,
 }
 
 struct Informer {
-    /// An `Arc<InformerCache<K>>`.
+    /// An `InformerCache<K>`.
     cache: Box<dyn Any + Send + Sync>,
     watch: Arc<Watch>,
 }
@@ -67,10 +76,15 @@ struct Informer {
 /// The task that fills a cache. It is aborted when this value is dropped.
 #[derive(Debug)]
 struct Watch {
+    /// The path and the selectors.
+    subject: String,
+    sink: Arc<dyn Sink>,
     task: Task<()>,
     optional: Arc<AtomicBool>,
     /// Non-zero while the server is behind a version that it had previously reached.
     lost_version: Arc<AtomicU64>,
+    /// The failed check, once an unknown index has been requested.
+    unknown_index: OnceLock<Check>,
 }
 
 impl Drop for Watch {
@@ -80,14 +94,35 @@ impl Drop for Watch {
 }
 
 /// A cache that keeps its watch running.
-#[derive(Debug)]
-struct InformerCache<K> {
+#[derive(Clone, Debug)]
+pub(crate) struct InformerCache<K> {
     env: Env,
     objects: Arc<MemoryCache<ObjectKey, K>>,
     watch: Arc<Watch>,
+    /// Whether an unknown index panics.
+    pub(crate) is_strict: bool,
 }
 
 impl<K: CachedResource> InformerCache<K> {
+    pub(crate) fn set_optional(&self) {
+        self.watch.optional.store(true, Relaxed);
+    }
+
+    fn check_index(&self, index: &str) {
+        if self.objects.has_index(index) {
+            return;
+        }
+        let subject = &self.watch.subject;
+        let fault = format!("no index {index:?}; add it with Informers::of and index");
+        assert!(!self.is_strict, "the cache of {subject} has {fault}");
+        self.watch.unknown_index.get_or_init(|| {
+            let check = self.env.check("unknown-index", subject, Impact::Unhealthy);
+            let check = check.with_grace(Duration::ZERO);
+            check.failed(fault);
+            check
+        });
+    }
+
     fn keep_watching(&self, deltas: BoxStream<'static, Delta<K>>) -> BoxStream<'static, Delta<K>> {
         let watch = self.watch.clone();
         deltas
@@ -108,6 +143,7 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
     }
 
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<K>> {
+        self.check_index(index);
         self.objects.by_index(index, value)
     }
 
@@ -116,6 +152,7 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
     }
 
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<K>> {
+        self.check_index(index);
         self.keep_watching(self.objects.subscribe_index(index, value))
     }
 
@@ -149,12 +186,18 @@ impl Informers {
             env,
             client,
             started: Mutex::default(),
+            watches: Mutex::default(),
         }))
     }
 
     /// Returns the client used for lists and watches.
     pub fn client(&self) -> &Client {
         &self.0.client
+    }
+
+    /// Returns a builder for a cache with a namespace, selectors or indexes of its own.
+    pub fn of<K: CachedResource<DynamicType = ()>>(&self) -> InformerBuilder<K> {
+        InformerBuilder::new(self.clone())
     }
 
     /// Returns the cache of all objects of a kind, in all namespaces.
@@ -165,19 +208,14 @@ impl Informers {
     /// Returns the cache of a kind that the server may not serve. While it is not served, the cache
     /// is empty and counts as synced.
     pub fn optional<K: CachedResource<DynamicType = ()>>(&self) -> Objects<K> {
-        let objects = self.all();
-        let started = self.started();
-        started[&name_of::<K>("", "")]
-            .watch
-            .optional
-            .store(true, Relaxed);
-        objects
+        let cache = self.shared(name_of::<K>("", ""), Collection::of::<K>(&(), "", ""));
+        cache.set_optional();
+        Arc::new(cache)
     }
 
     /// Returns the objects of a kind in one namespace. A Role there is enough to read them.
     ///
-    /// For more selectors, pass `metadata.namespace=NAME` among the fields of
-    /// [`selected`](Self::selected).
+    /// For more selectors, use [`of`](Self::of).
     pub fn namespaced<K>(&self, namespace: &str) -> Objects<K>
     where
         K: CachedResource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
@@ -204,49 +242,70 @@ impl Informers {
     /// Returns a metadata-only cache of a kind that is known only at run time. Stop its watch with
     /// [`forget`](Self::forget).
     pub fn metadata(&self, resource: &ApiResource) -> Objects<PartialObjectMeta> {
-        let name = format!("metadata {}/{}", resource.api_version, resource.plural);
+        let name = metadata_name(resource);
         self.start(name, Collection::of::<PartialObjectMeta>(resource, "", ""))
     }
 
     /// Stops the watch started by [`metadata`](Self::metadata), for a kind that is no longer
     /// served.
     pub fn forget(&self, resource: &ApiResource) {
-        let name = format!("metadata {}/{}", resource.api_version, resource.plural);
-        if let Some(started) = self.started().remove(&name) {
-            started.watch.task.abort();
+        let informers = self.started().remove(&metadata_name(resource));
+        for Informer { watch, .. } in informers.into_iter().flatten() {
+            watch.task.abort();
+            lock(&self.0.watches).retain(|other| other.as_ptr() != Arc::as_ptr(&watch));
         }
     }
 
-    fn started(&self) -> MutexGuard<'_, BTreeMap<String, Informer>> {
-        let started = self.0.started.lock();
-        started.unwrap_or_else(PoisonError::into_inner)
+    /// Returns the path and selectors of each cache that has not read its objects yet.
+    pub fn unsynced(&self) -> Vec<String> {
+        let watches = lock(&self.0.watches);
+        let running = watches.iter().filter_map(Weak::upgrade);
+        let unsynced = running.filter(|watch| !watch.sink.is_synced());
+        unsynced.map(|watch| watch.subject.clone()).collect()
     }
 
+    fn started(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Informer>>> {
+        lock(&self.0.started)
+    }
+
+    /// Returns the shared cache `name` of type `K`, and starts its watch if it is new.
     fn start<K: CachedResource>(&self, name: String, collection: Collection) -> Objects<K> {
+        Arc::new(self.shared(name, collection))
+    }
+
+    pub(crate) fn shared<K: CachedResource>(
+        &self,
+        name: String,
+        collection: Collection,
+    ) -> InformerCache<K> {
         let mut started = self.started();
-        if let Some(existing) = started.get(&name) {
-            let cache = existing
-                .cache
-                .downcast_ref::<Arc<InformerCache<K>>>()
-                .expect("the informer name should determine its type");
+        let informers = started.entry(name.clone()).or_default();
+        let mut caches = informers.iter();
+        if let Some(cache) = caches.find_map(|i| i.cache.downcast_ref::<InformerCache<K>>()) {
             return cache.clone();
         }
-        let objects = Arc::new(indexed::<K>());
-        let watch = self.spawn(&name, collection, objects.clone());
-        let cache = Arc::new(InformerCache {
-            env: self.0.env.clone(),
-            objects,
-            watch: watch.clone(),
+        let cache = self.unshared(&name, collection, indexed::<K>());
+        informers.push(Informer {
+            cache: Box::new(cache.clone()),
+            watch: cache.watch.clone(),
         });
-        let erased = Box::new(cache.clone());
-        started.insert(
-            name,
-            Informer {
-                cache: erased,
-                watch,
-            },
-        );
         cache
+    }
+
+    /// Starts a watch that fills `objects` for as long as the returned cache is in use.
+    pub(crate) fn unshared<K: CachedResource>(
+        &self,
+        name: &str,
+        collection: Collection,
+        objects: MemoryCache<ObjectKey, K>,
+    ) -> InformerCache<K> {
+        let objects = Arc::new(objects);
+        InformerCache {
+            env: self.0.env.clone(),
+            watch: self.spawn(name, collection, objects.clone()),
+            objects,
+            is_strict: false,
+        }
     }
 
     fn spawn(&self, name: &str, collection: Collection, sink: Arc<dyn Sink>) -> Arc<Watch> {
@@ -255,7 +314,7 @@ impl Informers {
         let subject = name.trim_end_matches(['?', '&']);
         // Metadata is watched for every served kind, and one faulty CRD can break its own watch, so
         // the check is advisory.
-        let check = match collection.metadata_only {
+        let check = match name.starts_with(METADATA_PREFIX) {
             true => env.check("metadata-watch", subject, Impact::Advisory),
             false => env.check("watch", format!("watch {subject}"), Impact::Unhealthy),
         };
@@ -263,24 +322,40 @@ impl Informers {
             env: env.clone(),
             client: self.0.client.clone(),
             collection,
-            cache: Writer::new(env, subject, sink, lost_version.clone()),
+            cache: Writer::new(env, subject, sink.clone(), lost_version.clone()),
             optional: optional.clone(),
             name: name.to_owned(),
             check,
         };
-        Arc::new(Watch {
+        let watch = Arc::new(Watch {
+            subject: subject.to_owned(),
+            sink,
             task: reflector.spawn(),
             optional,
             lost_version,
-        })
+            unknown_index: OnceLock::new(),
+        });
+        let mut watches = lock(&self.0.watches);
+        watches.retain(|watch| watch.strong_count() > 0);
+        watches.push(Arc::downgrade(&watch));
+        watch
     }
 }
 
-fn name_of<K: CachedResource<DynamicType = ()>>(fields: &str, labels: &str) -> String {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn metadata_name(resource: &ApiResource) -> String {
+    let (version, plural) = (&resource.api_version, &resource.plural);
+    format!("{METADATA_PREFIX}{version}/{plural}")
+}
+
+pub(crate) fn name_of<K: CachedResource<DynamicType = ()>>(fields: &str, labels: &str) -> String {
     format!("{}?{fields}&{labels}", K::url_path(&(), None))
 }
 
-fn indexed<K: CachedResource>() -> MemoryCache<ObjectKey, K> {
+pub(crate) fn indexed<K: CachedResource>() -> MemoryCache<ObjectKey, K> {
     let cache = MemoryCache::new()
         .with_index("namespace", |o: &K| {
             o.meta().namespace.iter().cloned().collect()

@@ -1,47 +1,51 @@
-//! Informers, leader election and events for control loops that use the Kubernetes API.
+//! A kit for operators: informers, controllers, finalizers, conditions, election and endpoints.
 //!
-//! [`Informers`] keeps one shared, indexed cache for each watched kind. [`KubeSources`] maps their
-//! changes to reconcile keys. [`Recorder`] writes events. [`LeaseElector`] elects a leader, and
-//! [`fenced`] tags the leader's writes with its term, so that a Luthier API server rejects writes
-//! from a stale leader.
+//! | task | item |
+//! |---|---|
+//! | run loops, with their definitions, election and endpoints | [`Operator`] |
+//! | make a loop from a function | [`Controller`] |
+//! | cache objects, by namespace, selector and index | [`Informers`], [`InformerBuilder`] |
+//! | select the changes that wake a loop | [`ObjectsExt::when`], [`KubeSources`] |
+//! | apply owned objects and statuses, keep a finalizer | [`Writer`] |
+//! | report | [`conditions`], [`Recorder`], [`Monitoring`] |
+//! | install CustomResourceDefinitions | [`install_crds`] |
+//! | elect a leader and reject the writes of a stale one | [`LeaseElector`], [`fenced`] |
+//!
+//! All of it works with any Kubernetes API server. Only fencing needs Luthier's.
 //!
 //! ```no_run
-//! use k8s_openapi::api::{apps::v1::{Deployment, ReplicaSet}, core::v1::ConfigMap};
-//! use luthier_core::{ControlLoop, Ctx, Next, Options, Runner, Sources};
-//! use luthier_env::{Cancel, Env};
-//! use luthier_kube::{Informers, KubeSources, ObjectKey, Objects};
+//! use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
+//! use luthier_core::Next;
+//! use luthier_env::Env;
+//! use luthier_kube::{Controller, ObjectKey, Operator, Parts, ReconcileResult, Writer};
+//! use std::sync::Arc;
 //!
-//! /// Prints the number of ReplicaSets of each Deployment.
-//! struct Count { deployments: Objects<Deployment>, sets: Objects<ReplicaSet> }
+//! /// Keeps the generation of each Deployment in a ConfigMap of the same name.
+//! fn generations(parts: &Parts) -> Controller<Deployment> {
+//!     Controller::new("generations", parts, &parts.informers.all(), publish)
+//!         .owns(&parts.informers.all::<ConfigMap>())
+//! }
 //!
-//! #[async_trait::async_trait]
-//! impl ControlLoop for Count {
-//!     type Key = ObjectKey;
-//!     type Error = kube::Error;
-//!     fn name(&self) -> &'static str { "count" }
-//!     fn sources(&self, s: &mut Sources<ObjectKey>) {
-//!         s.objects(&self.deployments).owned::<Deployment, _>(&self.sets);
-//!     }
-//!     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next, kube::Error> {
-//!         if let Some(uid) = self.deployments.get(key).and_then(|d| d.metadata.uid.clone()) {
-//!             println!("{key}: {}", self.sets.by_index("owner", &uid).len());
-//!         }
-//!         Ok(Next::Done)
-//!     }
+//! async fn publish(deployment: Arc<Deployment>, writer: Writer) -> ReconcileResult {
+//!     let generation = deployment.metadata.generation.unwrap_or(0).to_string();
+//!     let map = serde_json::json!({ "data": { "generation": generation } });
+//!     writer.apply_owned::<ConfigMap>(&*deployment, map).await?;
+//!     Ok(Next::Done)
 //! }
 //!
 //! # async fn start() -> Result<(), Box<dyn std::error::Error>> {
-//! let env = Env::real();
-//! let informers = Informers::new(env.clone(), kube::Client::try_default().await?);
-//! let mut runner = Runner::new(env);
-//! let count = Count { deployments: informers.all(), sets: informers.all() };
-//! runner.add(count, Options::default());
-//! runner.run(Cancel::new()).await;
+//! Operator::new(Env::real(), kube::Client::try_default().await?)
+//!     .with_loop(generations)
+//!     .with_election(ObjectKey::new("default", "generations"), "replica-1")
+//!     .listen(([0, 0, 0, 0], 8080))
+//!     .run_until(tokio::signal::ctrl_c())
+//!     .await?;
 //! # Ok(()) }
 //! ```
 //!
 //! # Invariants
-//! - An [`Informers`] runs one watch per kind and set of selectors, however many loops read it.
+//! - An [`Informers`] runs one watch per Rust type and set of selectors, however many loops read
+//!   it. A cache with indexes of its own has its own watch.
 //! - Objects deleted while a watch was down are delivered as deletions when it recovers.
 //! - A watch runs until its [`Informers`], all its [`Objects`] and all subscriptions are dropped.
 //! - After a failure an informer rereads all objects, with a list if the streamed initial events
@@ -59,43 +63,67 @@
 //! | back-off after failures | 16 s | |
 //! | one write of an event | 15 s | the event is dropped |
 //! | one attempt to take a Lease | two thirds of its term | a failure |
+//! | conflicts while changing a finalizer | 5 | the reconcile fails |
+//! | installing one CustomResourceDefinition | 60 s | an error |
+//! | connections to the monitoring port | 16, for 10 s each | further ones wait |
 //!
 //! # Health checks
 //! Persistent failures are logged at `warn` and fail a check of
-//! [`Env::health`](luthier_env::Env::health). `watch` and `election` fail `/healthz`;
-//! `metadata-watch`, `undecodable-object` and `events` are advisory.
+//! [`Env::health`](luthier_env::Env::health). `watch`, `election` and `unknown-index` fail
+//! `/healthz`; `metadata-watch`, `undecodable-object` and `events` are advisory.
 //!
 //! # Caveats
-//! An informer caches whole objects from all namespaces, unless it is [`Informers::namespaced`],
-//! and needs permission to list and watch them there. A loop starts only when all its caches have
-//! synced, so a kind that the server does not serve blocks it, unless it is
+//! An informer caches whole objects from all namespaces, unless it is given one by
+//! [`Informers::of`], and needs permission to list and watch them there. A loop starts only when
+//! all its caches have synced, so a kind that the server does not serve blocks it, unless it is
 //! [`Informers::optional`]. An object that has been undecodable since the informer started is
 //! missing from the cache; use `kube::core::DeserializeGuard` as the kind to see it.
 
 mod collection;
 mod compat;
+pub mod conditions;
+mod controller;
+mod crds;
 mod decoders;
 mod error;
 mod events;
 mod fence;
+mod finalizer;
 mod informer;
+mod informer_builder;
 #[cfg(test)]
 mod informer_tests;
 mod key;
 mod lease;
+mod monitoring;
+mod operator;
+mod pod_group;
+mod predicates;
 mod quantity;
 mod reflector;
 mod repair;
+mod requests;
 mod sink;
 mod sources;
+mod versions;
+mod writer;
 
 #[allow(deprecated)]
 pub use compat::Amount;
-pub use error::ApiError;
+pub use controller::{Controller, ReconcileResult};
+pub use crds::install_crds;
+pub use error::{ApiError, Error, ErrorKind};
 pub use events::Recorder;
 pub use fence::{LEADER_HEADER, fenced};
 pub use informer::{Informers, Objects};
+pub use informer_builder::InformerBuilder;
 pub use key::{ObjectKey, controller_of, key_of, owned_by, time, version_of};
 pub use lease::LeaseElector;
+pub use monitoring::{Monitoring, MonitoringServer};
+pub use operator::{Operator, Parts};
+pub use pod_group::PodGroup;
+pub use predicates::{ObjectsExt, annotations_changed, generation_changed, labels_changed};
 pub use quantity::ParsedQuantity;
 pub use sources::KubeSources;
+pub use versions::VersionedField;
+pub use writer::Writer;

@@ -6,6 +6,7 @@ use luthier_env::{Check, Env, Impact};
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -16,12 +17,13 @@ use std::{
 const CHECK_NAME: &str = "undecodable-object";
 
 /// A type-erased cache. `put` returns the object's key and version.
-pub(crate) trait Sink: Send + Sync {
+pub(crate) trait Sink: Debug + Send + Sync {
     fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)>;
     fn uid(&self, key: &ObjectKey) -> Option<String>;
     fn remove(&self, key: &ObjectKey);
     /// Drops every object but `keys`, and marks the cache as synced.
     fn complete(&self, keys: &BTreeSet<ObjectKey>);
+    fn is_synced(&self) -> bool;
     fn advance(&self, version: u64);
     fn rewind(&self, version: u64);
 }
@@ -50,6 +52,10 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
     fn complete(&self, keys: &BTreeSet<ObjectKey>) {
         self.retain(keys);
         self.set_synced();
+    }
+
+    fn is_synced(&self) -> bool {
+        MemoryCache::is_synced(self)
     }
 
     fn advance(&self, version: u64) {

@@ -1,0 +1,118 @@
+//! Installation of CustomResourceDefinitions.
+
+use crate::{
+    ApiError, Error, ErrorKind,
+    reflector::{describe, with_timeout},
+    requests::Target,
+};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::Client;
+use luthier_env::Env;
+use serde_json::Value;
+use std::time::Duration;
+
+const FIELD_MANAGER: &str = "luthier";
+/// Time limit for one definition.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Creates or updates CustomResourceDefinitions, and waits until each is established.
+///
+/// `K::crd()` of `kube::CustomResourceExt` returns the definition of a derived type. The client
+/// needs `create`, `patch` and `get` on `customresourcedefinitions`. Server errors and lost
+/// connections are retried, and a definition that is being deleted is created again afterwards.
+///
+/// # Errors
+/// Fails if the server rejects a definition, its names conflict with those of another, or it is not
+/// established within 60 s.
+pub async fn install_crds(
+    env: &Env,
+    client: &Client,
+    definitions: impl IntoIterator<Item = CustomResourceDefinition>,
+) -> Result<(), Error> {
+    for definition in Vec::from_iter(definitions) {
+        install(env, client, &serde_json::json!(definition)).await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn install(env: &Env, client: &Client, definition: &Value) -> Result<(), Error> {
+    let name = definition["metadata"]["name"].as_str().unwrap_or_default();
+    let fail = |kind, cause: String| {
+        let subject = format!("the CustomResourceDefinition {name:?}");
+        Err(Error::new(kind, "install", subject, cause))
+    };
+    if name.is_empty() {
+        return fail(ErrorKind::Invalid, "it has no metadata.name".to_owned());
+    }
+    let target = Target::new::<CustomResourceDefinition>(client, None, name);
+    let deadline = env.now() + INSTALL_TIMEOUT;
+    let (mut is_applied, mut interval) = (false, MIN_POLL_INTERVAL);
+    // Polling needs no permission to watch, and starts again by itself after any failure.
+    loop {
+        let request = async {
+            let text = match is_applied {
+                true => target.get().await?,
+                false => target.apply(FIELD_MANAGER, definition).await?,
+            };
+            serde_json::from_str(&text).map_err(kube::Error::SerdeError)
+        };
+        let cause = match with_timeout::<Value>(env, REQUEST_TIMEOUT, request).await {
+            Ok(stored) => {
+                let was_applied = std::mem::replace(&mut is_applied, true);
+                match state_of(&stored) {
+                    State::Established => return Ok(()),
+                    // The response to the apply has the conditions of the earlier definition.
+                    State::Conflict(why) if was_applied => return fail(ErrorKind::Rejected, why),
+                    State::Deleting => "it is being deleted".to_owned(),
+                    State::Conflict(_) | State::Pending => "it is not established".to_owned(),
+                }
+            }
+            Err(e) if is_applied && e.is_not_found() => {
+                is_applied = false;
+                "it was deleted".to_owned()
+            }
+            Err(e) if is_transient(&e) => describe(&e),
+            Err(e) => return fail(ErrorKind::Rejected, describe(&e)),
+        };
+        if env.now() >= deadline {
+            let cause = format!("after {INSTALL_TIMEOUT:?}: {cause}");
+            return fail(ErrorKind::Timeout, cause);
+        }
+        env.sleep(interval).await;
+        interval = (interval * 2).min(MAX_POLL_INTERVAL);
+    }
+}
+
+enum State {
+    Established,
+    Pending,
+    Deleting,
+    Conflict(String),
+}
+
+fn state_of(definition: &Value) -> State {
+    let condition = |type_: &str, status: &str| {
+        let mut all = definition["status"]["conditions"].as_array()?.iter();
+        all.find(|c| c["type"] == type_ && c["status"] == status)
+    };
+    if !definition["metadata"]["deletionTimestamp"].is_null() {
+        State::Deleting
+    } else if let Some(refusal) = condition("NamesAccepted", "False") {
+        let message = refusal["message"].as_str().unwrap_or_default();
+        State::Conflict(format!("its names are not accepted: {message}"))
+    } else if condition("Established", "True").is_some() {
+        State::Established
+    } else {
+        State::Pending
+    }
+}
+
+fn is_transient(error: &kube::Error) -> bool {
+    match error.status() {
+        Some(code) => matches!(code, 408 | 409 | 429 | 500..),
+        None => !matches!(error, kube::Error::BuildRequest(_)),
+    }
+}

@@ -1,0 +1,167 @@
+//! The builder of a cache with a namespace, selectors and indexes.
+
+use crate::{
+    Informers, ObjectKey, Objects,
+    collection::Collection,
+    informer::{CachedResource, indexed, name_of},
+    key_of,
+};
+use k8s_openapi::NamespaceResourceScope;
+use luthier_core::MemoryCache;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
+
+const MAX_NAMESPACE_BYTES: usize = 63;
+
+/// A builder for a cache, from [`Informers::of`].
+///
+/// ```
+/// use k8s_openapi::api::core::v1::Secret;
+/// use kube::ResourceExt;
+/// use luthier_kube::{Informers, Objects};
+///
+/// fn certificates(informers: &Informers) -> Objects<Secret> {
+///     let secrets = informers.of::<Secret>().namespace("shop").labels("tls=true");
+///     secrets.index("host", |s| s.annotations().get("host").cloned()).start()
+/// }
+/// ```
+///
+/// # Guarantees
+/// The cache keeps its watch running, also after the [`Informers`] is dropped. Asking it for an
+/// unknown index panics.
+///
+/// # Caveats
+/// Caches of one type with the same selectors share a watch, unless they have indexes of their
+/// own. To share such a cache, clone it.
+#[derive(Debug)]
+#[must_use = "nothing is watched before start()"]
+pub struct InformerBuilder<K> {
+    informers: Informers,
+    namespace: Option<String>,
+    fields: Vec<String>,
+    labels: Vec<String>,
+    /// The cache, once it has an index of its own.
+    indexed: Option<MemoryCache<ObjectKey, K>>,
+    is_optional: bool,
+}
+
+impl<K: CachedResource<DynamicType = ()>> InformerBuilder<K> {
+    pub(crate) fn new(informers: Informers) -> Self {
+        Self {
+            informers,
+            namespace: None,
+            fields: vec![],
+            labels: vec![],
+            indexed: None,
+            is_optional: false,
+        }
+    }
+
+    /// Watches one namespace only. A Role there is enough to read the objects.
+    ///
+    /// # Panics
+    /// Panics if `namespace` is not a valid name, or another namespace is already set.
+    #[track_caller]
+    pub fn namespace(mut self, namespace: impl Into<String>) -> Self
+    where
+        K: CachedResource<Scope = NamespaceResourceScope>,
+    {
+        let namespace = namespace.into();
+        assert!(
+            is_namespace_name(&namespace),
+            "{namespace:?} is not the name of a namespace; to watch all, do not call namespace()"
+        );
+        if let Some(other) = self.namespace.replace(namespace.clone()) {
+            assert!(
+                other == namespace,
+                "a cache cannot watch both {other:?} and {namespace:?}; start one for each"
+            );
+        }
+        self
+    }
+
+    /// Adds a label selector, such as `app=web,tier!=test`. An object must match all selectors.
+    pub fn labels(mut self, selector: impl ToString) -> Self {
+        self.labels.push(selector.to_string());
+        self
+    }
+
+    /// Adds a field selector, such as `spec.nodeName=node-1`. An object must match all selectors.
+    pub fn fields(mut self, selector: impl ToString) -> Self {
+        self.fields.push(selector.to_string());
+        self
+    }
+
+    /// Adds the index `name`, for [`by_index`](luthier_core::Cache::by_index). `values` returns the
+    /// values under which an object is found, and must depend on the object alone. An object for
+    /// which it panics is left out of the index.
+    ///
+    /// # Panics
+    /// Panics if the cache already has an index `name`. [`Objects`] lists the built-in ones.
+    #[track_caller]
+    pub fn index<I: IntoIterator<Item = String>>(
+        mut self,
+        name: &'static str,
+        values: impl Fn(&K) -> I + Send + Sync + 'static,
+    ) -> Self {
+        let cache = self.indexed.take().unwrap_or_else(indexed);
+        assert!(
+            !cache.has_index(name),
+            "the cache of {} already has an index {name:?}",
+            K::plural(&())
+        );
+        // A panic would end the watch, and one object would stop its whole kind.
+        self.indexed = Some(cache.with_index(name, move |object| {
+            let values = AssertUnwindSafe(|| values(object).into_iter().collect());
+            catch_unwind(values).unwrap_or_else(|_| {
+                tracing::error!(index = name, key = %key_of(object), "the index function panicked");
+                vec![]
+            })
+        }));
+        self
+    }
+
+    /// Allows a kind that the server may not serve. While it is not served, the cache is empty and
+    /// counts as synced.
+    pub fn optional(mut self) -> Self {
+        self.is_optional = true;
+        self
+    }
+
+    /// Starts the watch, and returns the cache at once. It is empty until it has synced: a loop
+    /// waits for that by itself, and other callers await [`ready`](luthier_core::Cache::ready).
+    ///
+    /// A watch that the server refuses, for a selector or a permission, is logged at `warn`, fails
+    /// the health check `watch`, and is retried.
+    pub fn start(self) -> Objects<K> {
+        let namespace = self.namespace.map(|n| format!("metadata.namespace={n}"));
+        let fields = join(namespace.into_iter().chain(self.fields));
+        let labels = join(self.labels.into_iter());
+        let name = name_of::<K>(&fields, &labels);
+        let collection = Collection::of::<K>(&(), &fields, &labels);
+        let mut cache = match self.indexed {
+            Some(objects) => self.informers.unshared(&name, collection, objects),
+            None => self.informers.shared(name, collection),
+        };
+        if self.is_optional {
+            cache.set_optional();
+        }
+        cache.is_strict = true;
+        Arc::new(cache)
+    }
+}
+
+fn join(selectors: impl Iterator<Item = String>) -> String {
+    let selectors: Vec<_> = selectors.filter(|s| !s.trim().is_empty()).collect();
+    selectors.join(",")
+}
+
+/// Returns whether `name` is an RFC 1123 label.
+pub(crate) fn is_namespace_name(name: &str) -> bool {
+    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    (1..=MAX_NAMESPACE_BYTES).contains(&name.len())
+        && name.bytes().all(is_allowed)
+        && name.trim_matches('-') == name
+}
