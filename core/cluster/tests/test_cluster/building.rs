@@ -3,6 +3,8 @@
 use crate::fixtures::{assert_fails, at, config_map, has, pod};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, ServiceAccount};
 use luthier::{
+    sched::FirstFit,
+    sched_kube::Profiles,
     store::MemoryStore,
     testing::{NodeOptions, TestCluster, is_node_ready, is_pod_ready, secs},
 };
@@ -145,4 +147,26 @@ fn service_account_has_only_the_permissions_of_its_bindings() {
         assert_fails(created, &["forbidden"]);
         Ok(())
     });
+}
+
+#[test]
+fn seed_gives_one_history_with_an_own_scheduler_and_faults() {
+    let profiles = || Profiles::default().with("first-fit", || FirstFit);
+    let builder = TestCluster::builder()
+        .with_masters(2)
+        .with_nodes(2)
+        .with_control_plane(move |master| master.with_scheduler(profiles()));
+    let history = |seed| {
+        builder.clone().run(seed, async |c| {
+            c.apply_object(&pod("a", "a", json!({ "schedulerName": "first-fit" })))
+                .await?;
+            c.leader().await?.restart().await?;
+            c.node("node-2").restart().await?;
+            c.until::<Pod>("a", is_pod_ready).await?;
+            let pods = c.api::<Pod>().list(&Default::default()).await?;
+            let nodes = c.api::<Node>().list(&Default::default()).await?;
+            Ok((json!([pods, nodes]), c.env().now()))
+        })
+    };
+    assert_eq!(history(1), history(1));
 }
