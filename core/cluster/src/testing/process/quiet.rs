@@ -42,7 +42,8 @@ impl TestCluster {
         counts: fn(&Write) -> bool,
     ) -> Result {
         let (env, name, ledger) = (self.env(), process.name(), &process.0.ledger);
-        let (started, earlier, starts) = (env.now(), lock(ledger).sent, process.starts());
+        let (started, starts) = (env.now(), process.starts());
+        let earlier = lock(ledger).sent;
         let mut found = BTreeMap::new();
         loop {
             let is_up = {

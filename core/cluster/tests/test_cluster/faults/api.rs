@@ -4,9 +4,12 @@ use super::*;
 use crate::fixtures::config_map;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Api;
+use kube::{Api, api::WatchEvent};
 use luthier::testing::secs;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    future::ready,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
 fn statuses(c: &TestCluster, verb: &str, resource: &str) -> Vec<Option<u16>> {
     let requests = c.requests().into_iter();
@@ -80,7 +83,8 @@ fn lag_applies_to_an_open_watch_and_does_not_add_up_over_events() {
         for name in ["a", "b", "c"] {
             c.apply_object(&config_map(name, 1)).await?;
         }
-        let seconds = watch.take(3).map(|_| (c.env().now() - started).as_secs());
+        let added = watch.filter(|event| ready(matches!(event, Ok(WatchEvent::Added(_)))));
+        let seconds = added.take(3).map(|_| (c.env().now() - started).as_secs());
         assert_eq!(seconds.collect::<Vec<_>>().await, [9, 9, 9]);
         Ok(())
     });

@@ -99,7 +99,7 @@ fn start_time_is_the_time_of_new_objects() {
 }
 
 #[test]
-fn seeds_reports_the_first_failure_and_that_seed_replays_it() {
+fn first_failing_seed_is_reported_and_replays_the_failure() {
     let scenario = async |c: TestCluster| {
         let drawn = c.env().rng("dice").below(3);
         if drawn == 0 {
