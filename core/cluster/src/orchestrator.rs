@@ -9,8 +9,8 @@
 //! | [`FencedStore`] | rejects the writes of a master whose term has ended |
 //! | [`SchedulingLoop`] | binds each [`Workload`] to a [`Host`] |
 //!
-//! The module needs no feature of this crate. `docs/guide/orchestrator.md` combines the parts, and
-//! `examples/batch` is a whole orchestrator in one file.
+//! The feature `orchestrator` builds neither kube nor k8s-openapi. `docs/guide/orchestrator.md`
+//! combines the parts, and `examples/batch` is a whole orchestrator in one file.
 //!
 //! # Health checks
 //!
