@@ -1,30 +1,20 @@
 //! Runs the controller against the cluster in the kubeconfig until Ctrl-C.
 
-use kube::Client;
-use luthier_core::{Options, Runner};
-use luthier_env::{Cancel, Env};
-use luthier_example_controller::{WebApps, define, plain};
-use luthier_kube::Informers;
+use kube::{Client, CustomResourceExt};
+use luthier::{env::Env, kube::install_crds};
+use luthier_example_controller::{WebApp, operator, plain};
 use std::error::Error;
+use tokio::signal::ctrl_c;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let (env, client) = (Env::real(), Client::try_default().await?);
-    define(&client).await?;
-
-    let stop = Cancel::new();
-    let running = if std::env::args().nth(1).as_deref() == Some("plain") {
-        env.spawn("plain", plain::run(client, stop.cancelled()))
-    } else {
-        let mut runner = Runner::new(env.clone());
-        let informers = Informers::new(env.clone(), client);
-        runner.add(WebApps::new(&informers), Options::default());
-        let run = runner.run(stop.clone());
-        env.spawn("loops", async { drop(run.await) })
-    };
     println!("reconciling WebApps; press Ctrl-C to stop");
-    tokio::signal::ctrl_c().await?;
-    stop.cancel();
-    running.await?;
+    if std::env::args().nth(1).as_deref() == Some("plain") {
+        install_crds(&env, &client, [WebApp::crd()]).await?;
+        plain::run(client, async { drop(ctrl_c().await) }).await;
+    } else {
+        operator(env, client).run_until(ctrl_c()).await?;
+    }
     Ok(())
 }

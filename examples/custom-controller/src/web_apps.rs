@@ -1,48 +1,76 @@
-//! The controller as a Luthier control loop.
+//! The custom resource and its controller.
 
-use crate::{WebApp, serve};
-use async_trait::async_trait;
-use k8s_openapi::api::apps::v1::Deployment;
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{Informers, KubeSources, ObjectKey, Objects};
+use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
+use kube::{Api, CustomResource, ResourceExt};
+use luthier::core::Next;
+use luthier::kube::{ApiError, Controller, Parts, ReconcileResult, Writer};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::sync::Arc;
 
-/// A control loop that reconciles each `WebApp` when it or its Deployment changes.
-#[derive(Debug)]
-pub struct WebApps {
-    informers: Informers,
-    apps: Objects<WebApp>,
-    deployments: Objects<Deployment>,
+/// The desired state of a `WebApp`.
+#[derive(CustomResource, Clone, Debug, Deserialize, Serialize, schemars::JsonSchema)]
+#[kube(group = "example.luthier.dev", version = "v1", kind = "WebApp")]
+#[kube(namespaced, status = "WebAppStatus")]
+pub struct WebAppSpec {
+    /// The container image to run.
+    pub image: String,
+    /// The command to run, in place of the image's.
+    pub command: Option<Vec<String>>,
+    /// The desired number of pods.
+    pub replicas: i32,
 }
 
-impl WebApps {
-    /// Creates the loop. It reads from `informers`, which other loops may share, and writes with
-    /// their client.
-    pub fn new(informers: &Informers) -> Self {
-        Self {
-            apps: informers.all(),
-            deployments: informers.all(),
-            informers: informers.clone(),
-        }
+/// The observed state of a `WebApp`.
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize, schemars::JsonSchema)]
+pub struct WebAppStatus {
+    /// The number of ready pods.
+    pub serving: i32,
+}
+
+/// Returns a controller that runs a Deployment for each `WebApp`, and lists it in `kube-public`.
+pub fn web_apps(parts: &Parts) -> Controller<WebApp> {
+    Controller::new("webapps", parts, &parts.informers.all(), apply)
+        .owns(&parts.informers.all::<Deployment>())
+        .with_finalizer("example.luthier.dev/listing", unlist)
+}
+
+async fn apply(app: Arc<WebApp>, writer: Writer) -> ReconcileResult {
+    let deployment: Deployment = writer.apply_owned(&*app, app.deployment()).await?;
+    writer.apply::<ConfigMap>(app.listing()).await?;
+    let ready = deployment.status.and_then(|status| status.ready_replicas);
+    let serving = ready.unwrap_or(0);
+    writer.apply_status(&*app, WebAppStatus { serving }).await?;
+    Ok(Next::Done)
+}
+
+/// Deletes the listing. It is in another namespace, where the `WebApp` cannot own it.
+async fn unlist(app: Arc<WebApp>, writer: Writer) -> ReconcileResult {
+    let listings = Api::<ConfigMap>::namespaced(writer.client(), "kube-public");
+    let name = app.listing_name();
+    match listings.delete(&name, &Default::default()).await {
+        Err(error) if !error.is_not_found() => Err(error.into()),
+        _ => Ok(Next::Done),
     }
 }
 
-#[async_trait]
-impl ControlLoop for WebApps {
-    type Key = ObjectKey;
-    type Error = kube::Error;
-
-    fn name(&self) -> &'static str {
-        "webapps"
+impl WebApp {
+    pub(crate) fn deployment(&self) -> serde_json::Value {
+        let (spec, labels) = (&self.spec, json!({ "webapp": self.name_any() }));
+        let container = json!({ "name": "web", "image": spec.image, "command": spec.command });
+        let pod =
+            json!({ "metadata": { "labels": labels }, "spec": { "containers": [container] } });
+        let selector = json!({ "matchLabels": labels });
+        json!({ "spec": { "replicas": spec.replicas, "selector": selector, "template": pod } })
     }
 
-    fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.apps).owned::<WebApp, _>(&self.deployments);
+    pub(crate) fn listing(&self) -> serde_json::Value {
+        let metadata = json!({ "namespace": "kube-public", "name": self.listing_name() });
+        json!({ "metadata": metadata, "data": { "image": self.spec.image } })
     }
 
-    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next, kube::Error> {
-        if let Some(app) = self.apps.get(key) {
-            serve(self.informers.client(), &app).await?;
-        }
-        Ok(Next::Done)
+    pub(crate) fn listing_name(&self) -> String {
+        let namespace = self.namespace().unwrap_or_default();
+        format!("{namespace}.{}", self.name_any())
     }
 }

@@ -1,7 +1,7 @@
 //! A Kubernetes-style API that serves only one custom resource, `Reminder`.
 //!
-//! From the type [`ReminderSpec`] and one control loop, it gets validation, watches, server-side
-//! apply, RBAC, and support in every Kubernetes client. It has no pods, nodes or namespaces.
+//! From the type [`ReminderSpec`] and one controller, it gets validation, watches, server-side
+//! apply, admission, and support in every Kubernetes client. It has no pods, nodes or namespaces.
 //!
 //! ```text
 //! $ cargo run -p luthier-example-own-api
@@ -10,25 +10,19 @@
 //! $ kubectl get reminders --watch
 //! ```
 
-use async_trait::async_trait;
-use kube::{
-    Api, Client, CustomResource, CustomResourceExt,
-    api::{Patch, PatchParams, PostParams},
-    runtime::{conditions::is_crd_established, wait::await_condition},
-};
+use kube::{CustomResource, CustomResourceExt, ResourceExt};
 use luthier::{
-    ControlPlane,
-    core::{ControlLoop, Ctx, Next, Options, Runner, Sources},
-    env::{Cancel, Env},
-    kube::{Informers, KubeSources, ObjectKey, Objects, time},
+    Builder, ControlPlane,
+    core::Next,
+    env::Env,
+    kube::{Controller, ReconcileResult, Writer, install_crds, time},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
-use std::{error::Error, time::Duration};
+use std::{error::Error, sync::Arc, time::Duration};
 
 /// The desired state of a `Reminder`: a text to print after a delay.
-#[derive(CustomResource, Clone, Debug, Deserialize, Serialize, JsonSchema)]
+#[derive(CustomResource, Clone, Debug, PartialEq, Deserialize, Serialize, JsonSchema)]
 #[kube(
     group = "example.luthier.dev",
     version = "v1",
@@ -52,81 +46,45 @@ pub struct ReminderStatus {
     pub rung: bool,
 }
 
-/// A control loop that prints each reminder when it is due.
-#[derive(Debug)]
-struct ReminderLoop {
-    informers: Informers,
-    reminders: Objects<Reminder>,
-}
-
-#[async_trait]
-impl ControlLoop for ReminderLoop {
-    type Key = ObjectKey;
-    type Error = kube::Error;
-
-    fn name(&self) -> &'static str {
-        "reminders"
-    }
-
-    fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.reminders);
-    }
-
-    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next, kube::Error> {
-        let is_pending = |r: &Reminder| r.status.is_none();
-        let Some(reminder) = self.reminders.get(key).filter(|r| is_pending(r)) else {
-            return Ok(Next::Done);
-        };
-        let now = time(cx.env.wall());
-        let created = reminder
-            .metadata
-            .creation_timestamp
-            .as_ref()
-            .unwrap_or(&now);
-        let age = Duration::try_from(now.0.duration_since(created.0)).unwrap_or_default();
-        let due = Duration::from_secs(reminder.spec.seconds.into());
-        if age < due {
-            return Ok(Next::After(due - age));
-        }
-        println!("{key}: {}", reminder.spec.text);
-        let status = Patch::Merge(json!({ "status": ReminderStatus { rung: true } }));
-        Api::<Reminder>::all(self.informers.client().clone())
-            .patch_status(&key.name, &PatchParams::default(), &status)
-            .await?;
-        Ok(Next::Done)
-    }
-}
-
-/// Starts an API server with the `Reminder` resource, and a control loop that runs until `stop` is
-/// cancelled.
+/// Starts an API server with the `Reminder` resource and its controller. `builder` may have a port.
 ///
 /// # Errors
-/// If the control plane does not start, or the CustomResourceDefinition cannot be created.
-pub async fn start(env: &Env, stop: Cancel) -> Result<ControlPlane, Box<dyn Error + Send + Sync>> {
-    let api = ControlPlane::builder(env.clone())
+/// If the control plane does not start, or the CustomResourceDefinition cannot be installed.
+pub async fn start(
+    env: &Env,
+    builder: Builder,
+) -> Result<ControlPlane, Box<dyn Error + Send + Sync>> {
+    let api = builder
         .with_api(|api| api.with_groups(|group| group == "apiextensions.k8s.io"))
         .without_controllers()
         .without_scheduler()
+        .admit::<Reminder>(|request| match &request.old_object {
+            Some(old) if old.status.is_some() && old.spec != request.object.spec => {
+                Err("a reminder that has rung cannot be changed".into())
+            }
+            _ => Ok(()),
+        })
+        .with_loop(|parts| Controller::new("reminders", parts, &parts.informers.all(), ring))
         .start()
         .await?;
-    let client: Client = api.admin();
-    let definitions = Api::all(client.clone());
-    let (definition, name) = (Reminder::crd(), Reminder::crd_name());
-    definitions
-        .create(&PostParams::default(), &definition)
-        .await?;
-    await_condition(definitions, name, is_crd_established()).await?;
-
-    let informers = Informers::new(env.clone(), client);
-    let reminders = informers.all();
-    let mut runner = Runner::new(env.clone());
-    runner.add(
-        ReminderLoop {
-            informers,
-            reminders,
-        },
-        Options::default(),
-    );
-    env.spawn("loops", runner.run(stop)).detach();
+    install_crds(env, &api.admin(), [Reminder::crd()]).await?;
     Ok(api)
+}
+
+/// Prints a reminder when it is due.
+async fn ring(reminder: Arc<Reminder>, writer: Writer) -> ReconcileResult {
+    if reminder.status.is_some() {
+        return Ok(Next::Done);
+    }
+    let now = time(writer.env().wall()).0;
+    let created = reminder.creation_timestamp().map_or(now, |time| time.0);
+    let age = Duration::try_from(now.duration_since(created)).unwrap_or_default();
+    let due = Duration::from_secs(reminder.spec.seconds.into());
+    if age < due {
+        return Ok(Next::After(due - age));
+    }
+    println!("{}: {}", reminder.name_any(), reminder.spec.text);
+    let status = ReminderStatus { rung: true };
+    writer.apply_status(&*reminder, status).await?;
+    Ok(Next::Done)
 }

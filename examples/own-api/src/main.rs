@@ -1,34 +1,18 @@
-//! Serves the API on a loopback port, and writes a kubeconfig for it.
+//! Serves the API on a loopback port until Ctrl-C, and writes a kubeconfig for it.
 
-use luthier::{
-    env::{Cancel, Env},
-    pki::{CertificateTemplate, PkiDir, ServerIdentity, kubeconfig, server_config},
-};
-use std::{error::Error, fs};
-use tokio::net::TcpListener;
+use luthier::{ControlPlane, env::Env};
+use std::error::Error;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
-    let (env, stop) = (Env::real(), Cancel::new());
-    let reminders = luthier_example_own_api::start(&env, stop.clone()).await?;
-
-    // Clients authenticate with a certificate from the CA in this directory.
-    let pki = PkiDir::open(env.clone(), "own-api-data")?;
-    let authority = pki.authority().certificate_pem();
-    let server = pki.credentials(
-        "server",
-        &CertificateTemplate::server("own-api", ["127.0.0.1"]),
-    )?;
-    let user = CertificateTemplate::client("me").with_group("system:masters");
-    let user = pki.credentials("me", &user)?;
-
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let url = format!("https://{}", listener.local_addr()?);
-    let config = kubeconfig("own-api", &url, authority, &user);
-    fs::write("own-api-data/kubeconfig", config)?;
-    println!("serving at {url}; run: export KUBECONFIG=own-api-data/kubeconfig");
-
-    let tls = server_config(&env, &ServerIdentity::new(&server)?, authority)?;
-    reminders.api().serve(listener, Some(tls), stop).await;
+    std::fs::create_dir_all("own-api-data")?;
+    let env = Env::real();
+    let builder = ControlPlane::builder(env.clone())
+        .listen("127.0.0.1:0")
+        .with_kubeconfig("own-api-data/kubeconfig");
+    let api = luthier_example_own_api::start(&env, builder).await?;
+    println!("serving; run: export KUBECONFIG=own-api-data/kubeconfig");
+    tokio::signal::ctrl_c().await?;
+    api.stop().await;
     Ok(())
 }

@@ -1,10 +1,12 @@
-//! Tests of the reminder API in virtual time.
+//! Tests of the reminder API in virtual time, and on a port.
 
+use k8s_openapi::api::core::v1::Pod;
 use kube::{
-    Api,
+    Api, Config,
     api::{ListParams, PostParams},
+    config::Kubeconfig,
 };
-use luthier::{env::Cancel, sim};
+use luthier::{ControlPlane, env::Env, sim};
 use luthier_example_own_api::{Reminder, ReminderSpec, start};
 use std::{error::Error, time::Duration};
 
@@ -13,8 +15,8 @@ type TestResult = Result<(), Box<dyn Error + Send + Sync>>;
 #[test]
 fn reminder_fires_when_due_and_not_before() -> TestResult {
     sim::run(1, async |simulation| {
-        let (env, stop) = (simulation.env, Cancel::new());
-        let api = start(&env, stop.clone()).await?;
+        let env = simulation.env;
+        let api = start(&env, ControlPlane::builder(env.clone())).await?;
         let reminders = Api::<Reminder>::all(api.admin());
         for (name, minutes) in [("soon", 10), ("later", 50)] {
             let (text, seconds) = (name.to_owned(), minutes * 60);
@@ -26,7 +28,13 @@ fn reminder_fires_when_due_and_not_before() -> TestResult {
             let all = reminders.list(&ListParams::default()).await?;
             assert_eq!(all.iter().filter(|r| r.status.is_some()).count(), rung);
         }
-        stop.cancel();
+        let mut rung = reminders.get("soon").await?;
+        rung.spec.seconds += 1;
+        let changed = reminders
+            .replace("soon", &PostParams::default(), &rung)
+            .await;
+        let message = changed.expect_err("admission should deny it").to_string();
+        assert!(message.contains("has rung"), "{message}");
         api.stop().await;
         Ok(())
     })
@@ -35,7 +43,8 @@ fn reminder_fires_when_due_and_not_before() -> TestResult {
 #[test]
 fn reminder_with_zero_seconds_is_rejected() -> TestResult {
     sim::run(1, async |simulation| {
-        let api = start(&simulation.env, Cancel::new()).await?;
+        let env = simulation.env;
+        let api = start(&env, ControlPlane::builder(env.clone())).await?;
         let spec = ReminderSpec {
             text: "yesterday".into(),
             seconds: 0,
@@ -50,4 +59,20 @@ fn reminder_with_zero_seconds_is_rejected() -> TestResult {
         assert!(message.contains("spec.seconds"), "{message}");
         Ok(())
     })
+}
+
+#[tokio::test]
+async fn api_on_a_port_serves_reminders_and_no_pods() -> TestResult {
+    let env = Env::real();
+    let builder = ControlPlane::builder(env.clone()).listen("127.0.0.1:0");
+    let api = start(&env, builder).await?;
+    let kubeconfig = Kubeconfig::from_yaml(api.kubeconfig().ok_or("no kubeconfig")?)?;
+    let config = Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
+    let (client, all) = (luthier::connect(&env, config)?, ListParams::default());
+    let reminders = Api::<Reminder>::all(client.clone()).list(&all).await?;
+    assert!(reminders.items.is_empty());
+    let pods = Api::<Pod>::all(client).list(&all).await;
+    assert!(matches!(pods, Err(kube::Error::Api(status)) if status.code == 404));
+    api.stop().await;
+    Ok(())
 }
