@@ -47,7 +47,7 @@ pub(crate) mod socket;
 mod tokens;
 
 #[cfg(feature = "controllers")]
-pub use controllers::{report_denials, standalone_controllers};
+pub use controllers::{report_denials, signing_authority, standalone_controllers};
 #[cfg(feature = "etcd")]
 pub use etcd::{BoundEtcdMember, EtcdBuilder, EtcdMember, EtcdPeers};
 #[cfg(feature = "oci")]

@@ -28,10 +28,12 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
             )
         })?);
     }
+    let signing = args.signing_data_dir.as_deref();
+    // A mistyped flag is reported before a missing kubeconfig.
+    signing.map(admin::signing_authority).transpose()?;
     let client = args.api.client(&env)?;
     // As kube-controller-manager does without --root-ca-file.
     options.root_ca = admin::authority_pem(&args.api.read()?).ok();
-    let signing = args.signing_data_dir.as_deref();
     let role = admin::standalone_controllers(&client, options, signing).await?;
     let lease = ObjectKey::new("kube-system", role.name());
     run(env, role, Some(lease), client, &args.component).await

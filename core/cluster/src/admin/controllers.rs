@@ -89,7 +89,10 @@ fn pod_ranges(
 }
 
 /// Reads the CA from a server's data directory. Never generates one.
-fn signing_authority(dir: &Path) -> Result<Arc<CertificateAuthority>, Error> {
+///
+/// # Errors
+/// Fails if `dir` has no readable CA.
+pub fn signing_authority(dir: &Path) -> Result<Arc<CertificateAuthority>, Error> {
     let file = dir.join("pki").join(published::AUTHORITY);
     let invalid = |error: &dyn std::error::Error| {
         let (file, why) = (file.display(), error_chain(error));
