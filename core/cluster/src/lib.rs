@@ -29,7 +29,7 @@
 //! | manage tokens, servers and snapshots | [`admin`] | `server` |
 //! | test an operator, with simulated nodes and faults | [`testing::TestCluster`] | `testing` |
 //! | write an operator | [`kube::Operator`], [`kube::Controller`] | `operator` |
-//! | build an orchestrator without Kubernetes | [`orchestrator`] | none |
+//! | build an orchestrator without Kubernetes | [`orchestrator`] | `orchestrator` |
 //! | run the controllers or the scheduler against any API server | [`ComponentRunner`] | `controllers`, `scheduler` |
 //! | connect to a remote API server, and detect dead connections | [`connect`] | `client` |
 //!
@@ -39,16 +39,19 @@
 //! [`kube_rs`], beside [`k8s_openapi`]. The guide is in `docs/guide` of the repository.
 //!
 //! # Features
-//! Without any feature, the crate has the five traits, the memory store and [`orchestrator`], and
-//! no Kubernetes types. A feature enables those that it needs.
+//! Without any feature, the crate has only [`mod@env`], [`core`] and [`store`], and no Kubernetes
+//! types. A feature enables those that it needs.
 //!
 //! | feature | adds |
 //! |---|---|
 //! | `api` (default) | the API server, and [`ControlPlane`] |
 //! | `controllers`, `scheduler` (default) | those parts of the control plane |
 //! | `kubelet` (default) | the kubelet, and [`ControlPlane::worker`] |
-//! | `client` | [`connect`], [`Join`], [`pki`], and the re-exports of kube and k8s-openapi |
+//! | `descriptions` (default) | the texts of `kubectl explain` |
+//! | `kubernetes` | [`pki`], and the re-exports of kube and k8s-openapi |
+//! | `client` | [`connect`] and [`Join`] |
 //! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
+//! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
 //! | `testing` | [`testing`] |
 //! | `cluster` | all that real servers and workers need: `server`, `worker`, `controllers`, `scheduler`, `oci`, `net-linux` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
