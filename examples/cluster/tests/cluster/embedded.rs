@@ -25,6 +25,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(60);
 fn example_runs_a_container_with_an_address_and_keeps_its_state_over_a_restart() {
     let source = include_str!("../../../../core/cluster/examples/real-cluster.rs");
     assert!(source.lines().count() <= 20);
+    assert_eq!(luthier_lab::manual::block("real-cluster").text, source);
     let program = Path::new(env!("CARGO_BIN_EXE_luthier")).with_file_name("examples/real-cluster");
     if !program.exists() {
         return eprintln!("SKIPPED the example real-cluster: the package luthier was not built");
