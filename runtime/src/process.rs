@@ -121,7 +121,8 @@ impl ProcessRuntime {
     /// Opens the runtime and adopts the pods that a previous agent left.
     ///
     /// # Errors
-    /// The run directory cannot be used, or the program cannot serve as [its shim](Shim::check).
+    /// The run directory cannot be used. If the program cannot serve as [its shim](Shim::check),
+    /// each `create_sandbox` fails.
     pub async fn open(env: Env, options: ProcessOptions) -> Result<Self> {
         Self::open_with(env, options, Vec::new()).await
     }
@@ -143,7 +144,6 @@ impl ProcessRuntime {
             let why = "the run directory must be an absolute path of at most 87 bytes".into();
             return Err(Error::new(ErrorKind::InvalidConfig(why), "open", subject));
         }
-        options.shim.check()?;
         private_dir(&dir).map_err(|e| Error::failed("open", &subject, e))?;
         let mut capabilities = Capabilities::new("luthier", NetworkOwner::Host);
         capabilities.exec = true;

@@ -6,8 +6,8 @@
 //! a restart.
 //!
 //! A program that embeds a runtime serves as its own shim by calling [`run_if_asked`] at the start
-//! of `main`. A runtime refuses to open in a program that has not, because each pod would run that
-//! program's `main` again.
+//! of `main`. A runtime creates no sandbox in a program that has not, because each pod would run
+//! that program's `main` again.
 
 mod connection;
 mod container;

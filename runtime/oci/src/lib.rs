@@ -99,7 +99,7 @@ pub use store::ImageStore;
 
 use luthier_env::Env;
 use luthier_runtime::{
-    ContainerRuntime, Error, ErrorKind, ProcessOptions, ProcessRuntime, Result, Shim, shim,
+    ContainerRuntime, Error, ProcessOptions, ProcessRuntime, Result, Shim, shim,
 };
 use std::{
     path::PathBuf,
@@ -179,8 +179,8 @@ pub fn run_if_asked() {
 /// and its status reports the reason.
 ///
 /// # Errors
-/// A directory cannot be used, or the program is its own shim and `main` has not called
-/// [`run_if_asked`].
+/// A directory cannot be used. If the program is its own shim and `main` has not called
+/// [`run_if_asked`], each `create_sandbox` fails.
 pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
     let mut process = options.process;
     if let Err(why) = may_run() {
@@ -188,13 +188,13 @@ pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
         process.limitations.push(text);
         return ProcessRuntime::open(env, process).await;
     }
-    process.shim.check()?;
-    if process.shim == Shim::Reexec && !SHIM_RUNS_IMAGES.load(Ordering::Relaxed) {
-        let why = "`main` calls the `run_if_asked` of luthier-runtime, whose shim runs only host \
-                   programs: call `luthier_runtime_oci::run_if_asked()` instead, or \
-                   `luthier::run_if_asked()` with the feature `oci`";
-        let kind = ErrorKind::InvalidConfig(why.into());
-        return Err(Error::new(kind, "use", "the shim"));
+    let is_own_shim = process.shim == Shim::Reexec && process.shim.check().is_ok();
+    if is_own_shim && !SHIM_RUNS_IMAGES.load(Ordering::Relaxed) {
+        let text = "only host programs (host:/bin/sh) can run, no images: `main` calls the \
+                    `run_if_asked` of luthier-runtime; call that of luthier-runtime-oci instead, \
+                    or `luthier::run_if_asked()` with the feature `oci`";
+        process.limitations.push(text.to_owned());
+        return ProcessRuntime::open(env, process).await;
     }
     let mut images = Images::open(env.clone(), options.data_dir, options.archives)?;
     if let Some(registries) = options.registries {

@@ -27,6 +27,7 @@ use std::{
 /// Starts the shims of one runtime.
 #[derive(Debug)]
 pub(crate) struct ShimProgram {
+    shim: Shim,
     path: PathBuf,
     /// Whether to protect the file. False without the privilege to isolate, because programs then
     /// have access to the node's files anyway.
@@ -42,11 +43,17 @@ impl ShimProgram {
             Shim::Path(path) => path.clone(),
         };
         let sealed = Mutex::default();
-        Self { path, seal, sealed }
+        Self {
+            shim: shim.clone(),
+            path,
+            seal,
+            sealed,
+        }
     }
 
     /// Starts a daemonized shim that serves `listener` for the pod in `dir`.
     pub(crate) fn start(&self, dir: &Path, listener: OwnedFd) -> io::Result<()> {
+        (self.shim.check()).map_err(|e| io::Error::other(e.kind.to_string()))?;
         let name = self.path.display();
         let program = self.executable();
         let program =

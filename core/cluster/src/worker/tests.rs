@@ -62,10 +62,16 @@ async fn mistake_is_named_at_start_and_leaves_no_data_directory() {
 }
 
 #[tokio::test]
-async fn runtime_does_not_open_in_a_program_without_the_shim_entry_point() {
+async fn runtime_creates_no_sandbox_in_a_program_without_the_shim_entry_point() {
     let folder = tempfile::tempdir().unwrap();
     let opened = ProcessRuntime::open(Env::real(), ProcessOptions::new(folder.path())).await;
-    assert!(opened.unwrap_err().to_string().contains("run_if_asked"));
+    let (runtime, pod) = (
+        opened.unwrap(),
+        luthier_runtime::SandboxConfig::new("a", 0u32),
+    );
+    let created = luthier_runtime::ContainerRuntime::create_sandbox(&runtime, &pod).await;
+    let error = luthier_env::error_chain(&created.unwrap_err());
+    assert!(error.contains("run_if_asked"), "{error}");
 }
 
 #[test]
