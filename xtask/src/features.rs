@@ -16,6 +16,7 @@ const MEMBER_FEATURES: &[(&str, &[&str])] = &[
     ("luthier-runtime", &["process", "simulated", "testing"]),
     ("luthier-sched", &["default", "testing"]),
     ("luthier-sched-kube", &["default", "golden"]),
+    ("luthier-sim", &["default"]),
     ("luthier-store", &["journal", "testing"]),
     ("luthier-store-raft", &["tcp", "testing"]),
 ];

@@ -23,6 +23,8 @@ fn every_code_block_is_claimed_by_a_test() {
     let doctests = read("core/cluster/src/lib.rs");
     let is_claimed = |block: &Block| match (block.language.as_str(), block.name.as_str()) {
         ("rust", "") => doctests.contains(&format!("include_str!(\"../../../{}\")", block.page)),
+        // It needs root, and a test of real clusters runs the example.
+        ("rust,no_run", "") => block.text == read("core/cluster/examples/real-cluster.rs"),
         ("sh", "") => {
             let commands = block.invocations();
             let mut programs = commands.iter().map(|command| command.words.first());
