@@ -12,13 +12,14 @@ use std::{
     io::{ErrorKind, Read, Seek, Write},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 /// A data directory that this process has locked: the store, the keys and a node's state.
 ///
 /// Builders open a path themselves. Open it first to share one directory between a control plane
-/// and a worker. Clones share the lock, which is released when the last one is dropped.
+/// and a worker, at most one of each. Clones share the lock, which is released when the last one is
+/// dropped.
 ///
 /// ```
 /// use luthier::DataDir;
@@ -35,16 +36,40 @@ use std::{
 pub struct DataDir {
     path: PathBuf,
     id: String,
-    _lock: Arc<Lock>,
+    lock: Arc<Lock>,
 }
 
-/// The locked file, which holds the PID of this process.
 #[derive(Debug)]
-struct Lock(Flock<File>);
+struct Lock {
+    /// The locked file, which holds the PID of this process.
+    file: Flock<File>,
+    /// The roles that have a [`Claim`].
+    roles: Mutex<Vec<&'static str>>,
+}
+
+impl Lock {
+    fn roles(&self) -> MutexGuard<'_, Vec<&'static str>> {
+        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        let _ = self.0.set_len(0);
+        let _ = self.file.set_len(0);
+    }
+}
+
+/// The sole right to use a directory in one role. The lock does not give it, because a process
+/// shares the lock among all its parts. It keeps the directory locked.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    lock: Arc<Lock>,
+    role: &'static str,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.lock.roles().retain(|role| *role != self.role);
     }
 }
 
@@ -140,8 +165,24 @@ impl DataDir {
             .and_then(|()| writeln!(lock, "{}", std::process::id()))
             .map_err(describe)?;
         let id = read_or_create_id(&path).map_err(describe)?;
-        let _lock = Arc::new(Lock(lock));
-        Ok(Self { path, id, _lock })
+        let (file, roles) = (lock, Mutex::default());
+        let lock = Arc::new(Lock { file, roles });
+        Ok(Self { path, id, lock })
+    }
+
+    /// Claims the directory for `role`, such as `worker`. Fails if another part has that role.
+    pub(crate) fn claim(&self, role: &'static str) -> Result<Claim, Error> {
+        let mut roles = self.lock.roles();
+        if roles.contains(&role) {
+            let text = format!(
+                "{} is in use by a {role}: stop it, or choose another directory with `data_dir`",
+                self.path.display()
+            );
+            return Err(Error::message(Kind, text));
+        }
+        roles.push(role);
+        let lock = self.lock.clone();
+        Ok(Claim { lock, role })
     }
 
     /// Returns the directory's absolute path.
@@ -192,7 +233,10 @@ impl DataDir {
 
 fn in_use(path: &Path, pid: &str) -> Error {
     let remedy = match pid == std::process::id().to_string() {
-        true => "it is this process, so stop its other user, or give both a clone of one `DataDir`",
+        true => {
+            "it is this process, so stop its other user, or give a control plane and a worker \
+             clones of one `DataDir`"
+        }
         false => "stop it, or choose another directory with `data_dir`",
     };
     Error::worded(Kind, |w| {
@@ -238,7 +282,7 @@ fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Error {
     )
 }
 
-fn create_private_dir(path: &Path) -> std::io::Result<()> {
+pub(crate) fn create_private_dir(path: &Path) -> std::io::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)

@@ -15,7 +15,7 @@ mod tests;
 pub use builder::Builder;
 pub use settings::{Event, NetworkKind, RuntimeKind};
 
-use crate::{DataDir, DataDirSource, Error, ErrorKind};
+use crate::{DataDir, DataDirSource, Error, ErrorKind, data_dir::Claim};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, runtime::wait::await_condition};
@@ -26,7 +26,6 @@ use luthier_kubelet::Kubelet;
 use luthier_pki::ServerIdentity;
 use luthier_runtime::ContainerRuntime;
 use network::Network;
-use purge::Claim;
 use settings::Settings;
 use std::{
     fmt,
@@ -40,6 +39,8 @@ use tokio::net::TcpListener;
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Subdirectory of the data directory that holds the kubelet's state.
 const KUBELET_DIR: &str = "agent";
+/// The role in which a worker claims its data directory.
+const ROLE: &str = "worker";
 
 /// A running node, as `luthier agent` runs it: a container runtime, the kubelet, the pod network,
 /// Services, cluster DNS and the volumes of the StorageClass `local-path`.
@@ -190,7 +191,7 @@ impl Worker {
                 return Err(Error::message(ErrorKind::DataDir, message));
             }
             let data = source.open()?;
-            let _claim = Claim::take(&data)?;
+            let _claim = data.claim(ROLE)?;
             purge::purge(env, &data, None).await
         };
         purged.await.map_err(|e| e.with_op("purge"))

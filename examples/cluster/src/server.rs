@@ -94,6 +94,15 @@ fn datastore(mut b: Builder, args: &Server) -> Outcome<Builder> {
         Some(StoreKind::Raft) => b.with_datastore(Datastore::Raft),
         None => b,
     };
+    if args.quota.quota_backend_bytes != 0 {
+        b = b.with_quota_bytes(args.quota.limits().quota);
+    }
+    if args.store != Some(StoreKind::Memory) && flags.datastore_endpoint.is_empty() {
+        b = b.with_peer_port(args.clustering.peer_port);
+    }
+    if args.store.is_some() {
+        return Ok(b); // the flags for etcd have no effect
+    }
     if let Some(user) = flags
         .datastore_user
         .as_ref()
@@ -103,14 +112,10 @@ fn datastore(mut b: Builder, args: &Server) -> Outcome<Builder> {
         let (name, password) = user.split_once(':').ok_or(invalid)?;
         b = b.with_etcd_user(name, password);
     }
-    if args.quota.quota_backend_bytes != 0 {
-        b = b.with_quota_bytes(args.quota.limits().quota);
-    }
     Ok(b.with_etcd_compaction_interval(args.etcd_compaction_interval))
 }
 
 fn join(mut b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {
-    b = b.with_peer_port(args.peer_port);
     let Some(server) = &args.server else {
         if args.token.token.is_some() || args.token.token_file.is_some() {
             tracing::warn!(

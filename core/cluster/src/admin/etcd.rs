@@ -10,7 +10,7 @@ use listener::{Listener, Purpose};
 use luthier_env::{Cancel, Env, Task, error_chain};
 use luthier_store::Limits;
 use luthier_store_etcd::{EtcdServer, Member, ServerOptions};
-use luthier_store_raft::{Network, Options, RaftStore};
+use luthier_store_raft::{Network, Options, RaftStore, TcpTransport};
 use std::{fmt, path::PathBuf, sync::Arc};
 
 /// A Raft store on disk that serves etcd's clients, alone or as one member of a cluster.
@@ -67,6 +67,7 @@ pub struct BoundEtcdMember {
     data: DataDir,
     listeners: Vec<Listener>,
     network: Option<Network>,
+    transport: Option<Arc<TcpTransport>>,
     limits: Limits,
     options: ServerOptions,
 }
@@ -111,7 +112,7 @@ impl EtcdMember {
         Error::message(ErrorKind::Store, format!("the store has stopped: {why}")).with_op("serve")
     }
 
-    /// Drains requests for up to 5 s, closes the store and releases the data directory.
+    /// Drains requests for up to 5 s, closes the store and its ports, and unlocks the directory.
     pub async fn stop(mut self) {
         self.stop.cancel();
         let _ = (&mut self.running).await;
@@ -223,9 +224,9 @@ impl EtcdBuilder {
         }
         let data = self.data_dir.open()?;
         let name = self.name.as_deref().unwrap_or("default");
-        let network = match &self.peers {
-            Some(peers) => Some(peers.bind(&self.env, name).await?),
-            None => None,
+        let (network, transport) = match &self.peers {
+            Some(peers) => Some(peers.bind(&self.env, name).await?).unzip(),
+            None => (None, None),
         };
         let (limits, options) = (
             self.limits.unwrap_or_default(),
@@ -236,6 +237,7 @@ impl EtcdBuilder {
             data,
             listeners,
             network: network.map(|n| n.with_client_urls(self.advertised_urls.clone())),
+            transport,
             limits: limits.with_txn(limits.txn.max(options.request)),
             options: options
                 .with_member(Member::new(0, name).with_client_urls(self.advertised_urls)),
@@ -273,12 +275,15 @@ impl BoundEtcdMember {
         let metrics_urls = listener::urls(&self.listeners, Purpose::Metrics);
         let serve = |listener: Listener| listener.serve(&env, server.clone(), stop.clone());
         let serving: Vec<_> = self.listeners.into_iter().map(serve).collect();
-        let closing = store.clone();
+        let (closing, transport) = (store.clone(), self.transport);
         let running = env.spawn("etcd/member", async move {
             for listener in serving {
                 let _ = listener.await;
             }
             closing.close().await;
+            if let Some(transport) = transport {
+                transport.close().await;
+            }
             drop(data);
         });
         Ok(EtcdMember {

@@ -1,10 +1,13 @@
 //! The container images in a node's data directory.
 
 use super::failed;
-use crate::{Error, ErrorKind, data_dir::explain};
+use crate::{
+    Error, ErrorKind,
+    data_dir::{create_private_dir, explain},
+};
 use luthier_runtime::Image;
 use luthier_runtime_oci::ImageStore;
-use std::{fs, io::Read, os::unix::fs::DirBuilderExt, path::Path};
+use std::{io::Read, path::Path};
 
 /// The images of a running or stopped node. All methods block, and need root.
 ///
@@ -45,11 +48,7 @@ impl Images {
     /// Fails like [`open`](Self::open).
     pub fn create(dir: impl AsRef<Path>) -> Result<Self, Error> {
         let dir = dir.as_ref();
-        let created = fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(dir);
-        created.map_err(|e| explain(dir, &e).with_op("open"))?;
+        create_private_dir(dir).map_err(|e| explain(dir, &e).with_op("open"))?;
         Self::open(dir)
     }
 

@@ -223,7 +223,7 @@ impl Builder {
         let api = api.build().await;
         let api = api.map_err(|e| Error::new(ErrorKind::ApiServer, e))?;
         #[cfg(feature = "operator")]
-        if self.components.elects_loops() {
+        if self.components.needs_leases() {
             super::components::check_leases(&api).await?;
         }
         #[cfg(feature = "operator")]

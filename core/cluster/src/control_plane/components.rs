@@ -34,6 +34,8 @@ pub(crate) struct Components {
     scheduler: Part<Profiles>,
     loops: Vec<AddLoop>,
     pub(crate) election: Option<Candidacy>,
+    /// Whether there is a data directory, which implies the election.
+    pub(crate) is_durable: bool,
     observers: Vec<Observer>,
 }
 
@@ -183,8 +185,16 @@ impl Builder {
 }
 
 impl Components {
-    pub(super) fn elects_loops(&self) -> bool {
-        self.election.is_some() && !self.loops.is_empty()
+    /// Returns whether `start` must make sure that an election can be held.
+    pub(super) fn needs_leases(&self) -> bool {
+        let built_in: &[bool] = &[
+            #[cfg(feature = "controllers")]
+            !self.controllers.is_disabled,
+            #[cfg(feature = "scheduler")]
+            !self.scheduler.is_disabled,
+        ];
+        self.election.is_some()
+            && (!self.loops.is_empty() || self.is_durable && built_in.contains(&true))
     }
 
     #[cfg(feature = "controllers")]
@@ -320,7 +330,8 @@ pub(super) async fn check_leases(api: &ApiServer) -> Result<(), crate::Error> {
     Err(crate::Error::message(
         crate::ErrorKind::Config,
         "with `data_dir` or `with_election`, loops are elected through a Lease in kube-system: keep \
-         the groups \"\" and \"coordination.k8s.io\" in `with_groups`",
+         the groups \"\" and \"coordination.k8s.io\" in `with_groups`, or run no loops: call \
+         `without_controllers` and `without_scheduler`, and not `with_loop`",
     ))
 }
 

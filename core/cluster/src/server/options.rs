@@ -48,6 +48,9 @@ enum Requirement {
     DataDirOrListen,
     /// A Raft store in a data directory, on a server that listens.
     Peers,
+    /// A data directory, and no other store than an external etcd.
+    #[cfg(feature = "etcd")]
+    Etcd,
     Join,
 }
 
@@ -83,8 +86,12 @@ impl Options {
             return conflict("`Datastore::Etcd` requires `data_dir`, which holds the keys");
         }
         let may_be_raft = !has_store && matches!(self.datastore, None | Some(Datastore::Raft));
+        #[cfg(feature = "etcd")]
+        let may_be_etcd = !has_store && matches!(self.datastore, None | Some(Datastore::Etcd(_)));
         for (method, requirement) in &self.requirements {
             let missing = match requirement {
+                #[cfg(feature = "etcd")]
+                Requirement::Etcd if !data || !may_be_etcd => "`data_dir` and `Datastore::Etcd`",
                 Requirement::DataDir | Requirement::Peers if !data => "`data_dir`",
                 Requirement::Listen | Requirement::Peers if !listens => "`listen`",
                 Requirement::DataDirOrListen if !data && !listens => "`data_dir` or `listen`",
@@ -115,7 +122,7 @@ impl Builder {
     ///
     /// The directory holds the Raft store, the CA, and the keys that sign tokens and encrypt
     /// Secrets. With [`with_store`](Self::with_store) or an external etcd, it holds only the keys.
-    /// This opens no port: see [`listen`](Self::listen).
+    /// This opens no port: see [`listen`](Self::listen). Both need `Env::real()`.
     pub fn data_dir(self, dir: impl Into<DataDirSource>) -> Self {
         self.set("data_dir", |b| &mut b.server.data, dir.into())
     }
@@ -125,7 +132,8 @@ impl Builder {
     /// [`kubeconfig`](crate::ControlPlane::kubeconfig) does.
     ///
     /// Without [`data_dir`](Self::data_dir), the CA and the keys are new at each start, and no file
-    /// is written.
+    /// is written. A CA from [`with_authority`](Self::with_authority) is kept, and the kubeconfig
+    /// that it signs is then valid for up to ten years, also after this server has stopped.
     pub fn listen(self, address: impl ToSocketAddrs) -> Self {
         let why = match address.to_socket_addrs().map(|mut all| all.next()) {
             Ok(Some(address)) => return self.set("listen", |b| &mut b.server.listen, address),
@@ -261,7 +269,7 @@ impl Builder {
     #[cfg(feature = "etcd")]
     pub fn with_etcd_user(self, name: impl Into<String>, password: impl Into<String>) -> Self {
         let user = (name.into(), password.into());
-        self.requires("with_etcd_user", Requirement::DataDir).set(
+        self.requires("with_etcd_user", Requirement::Etcd).set(
             "with_etcd_user",
             |b| &mut b.server.etcd_user,
             user,
@@ -273,7 +281,7 @@ impl Builder {
     #[cfg(feature = "etcd")]
     pub fn with_etcd_compaction_interval(self, interval: std::time::Duration) -> Self {
         let method = "with_etcd_compaction_interval";
-        self.requires(method, Requirement::DataDir).set(
+        self.requires(method, Requirement::Etcd).set(
             method,
             |b| &mut b.server.etcd_compaction,
             interval,
@@ -310,9 +318,11 @@ impl Builder {
     ///
     /// The port stays closed until this server joins a cluster or invites another.
     pub fn with_peer_port(self, port: u16) -> Self {
-        self.requires("with_peer_port", Requirement::DataDir)
-            .requires("with_peer_port", Requirement::Listen)
-            .set("with_peer_port", |b| &mut b.server.peer_port, port)
+        self.requires("with_peer_port", Requirement::Peers).set(
+            "with_peer_port",
+            |b| &mut b.server.peer_port,
+            port,
+        )
     }
 
     /// Opens the peer port at once, instead of when the first server is invited.

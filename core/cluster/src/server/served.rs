@@ -1,7 +1,7 @@
 //! A running server: its addresses, its credentials and its shutdown.
 
 use super::{peers::TransportSlot, settings::Settings};
-use crate::{ControlPlane, DataDir, Error, ErrorKind, https::Pki};
+use crate::{ControlPlane, DataDir, Error, ErrorKind, data_dir::Claim, https::Pki};
 use luthier_apiserver::ApiServer;
 use luthier_env::{Cancel, Env, Task};
 use luthier_store_raft::RaftStore;
@@ -65,7 +65,7 @@ pub(super) struct Resources {
 }
 
 impl Resources {
-    pub(super) fn new(env: &Env, data: Option<DataDir>) -> Self {
+    pub(super) fn new(env: &Env, claim: Option<Claim>) -> Self {
         let (closing, transport) = (Cancel::new(), TransportSlot::default());
         let raft = Arc::<OnceLock<Arc<RaftStore>>>::default();
         let (closed, store, peers) = (closing.cancelled(), raft.clone(), transport.clone());
@@ -78,7 +78,7 @@ impl Resources {
             if let Some(peers) = peers {
                 peers.close().await;
             }
-            drop(data);
+            drop(claim);
         };
         Self {
             serving: closing.child(),

@@ -279,7 +279,10 @@ impl Request {
             recorded,
         };
         if let [used, _, ..] = &settings.services[..] {
-            tracing::warn!("service-cidr: Services get addresses from {used} only");
+            tracing::warn!(
+                "--service-cidr: Services get addresses from {used} only (in a program: \
+                 `with_service_cidr`)"
+            );
         }
         let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
         if existing.is_none() || self.changes.iter().any(changes_ranges) {

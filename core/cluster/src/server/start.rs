@@ -37,6 +37,14 @@ const KUBELET_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
 
 /// Starts the control plane of a builder on which `data_dir` or `listen` was called.
 pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
+    if builder.env.is_simulated() {
+        // The seed would determine the encryption key and the join tokens.
+        return Err(Error::message(
+            ErrorKind::Config,
+            "`data_dir` and `listen` use real files, sockets and keys, so they need `Env::real()`: \
+             in a simulation use `with_store` or `TestCluster`",
+        ));
+    }
     let mut options = std::mem::take(&mut builder.server);
     options.check(builder.store.is_some(), builder.authority.is_some())?;
     #[cfg_attr(not(feature = "controllers"), allow(unused_mut))]
@@ -47,11 +55,12 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     }
     let requested = Choice::requested(&options, builder.store.is_some())?;
     let data = options.data.take().map(DataDirSource::open).transpose()?;
+    let claim = data.as_ref().map(|data| data.claim("control plane"));
     let mut starting = Starting {
         env: builder.env.clone(),
         name: options.node_name.clone().unwrap_or_else(machine::name),
         ip: options.node_ip.unwrap_or_else(machine::address),
-        resources: Resources::new(&builder.env, data.clone()),
+        resources: Resources::new(&builder.env, claim.transpose()?),
         options,
         data,
     };
@@ -283,13 +292,14 @@ impl Starting {
         let authority = state.pki.authority();
         builder.authority = Some(authority.clone());
         if let Some(data) = &self.data {
-            // The data directory is locked, so any earlier holder of the Lease with this identity
-            // has exited.
+            // The data directory is claimed, so any earlier holder of the Lease with this identity
+            // has stopped.
             let holder = format!("{}_{}", self.name, data.id());
             builder
                 .components
                 .election
                 .get_or_insert((holder, LEASE_DURATION));
+            builder.components.is_durable = true;
         }
         #[cfg(feature = "controllers")]
         {

@@ -1,9 +1,7 @@
 //! The builder of a [`Worker`].
 
 use super::{
-    Context, Event, NetworkKind, RuntimeKind, Worker, join, network,
-    purge::Claim,
-    runtime,
+    Context, Event, NetworkKind, ROLE, RuntimeKind, Worker, join, network, runtime,
     settings::{Choice, Settings, invalid},
 };
 use crate::{DataDirSource, Error, error::Wording, machine};
@@ -391,7 +389,7 @@ impl Builder {
         let attachment = runtime::check(&settings)?;
         network::check(&settings, attachment)?;
         let data = data.open()?;
-        let claim = Claim::take(&data)?;
+        let claim = data.claim(ROLE)?;
         let name = self.name.unwrap_or_else(machine::name);
         let access = match cluster {
             Cluster::Remote(server) => {

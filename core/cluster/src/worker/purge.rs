@@ -1,39 +1,9 @@
-//! Exclusive use of a data directory's node state, and its removal from the machine.
+//! The removal of a data directory's containers, mounts and network from the machine.
 
 use super::{KUBELET_DIR, network};
 use crate::{DataDir, Error, ErrorKind, data_dir::explain};
 use luthier_env::{Env, error_chain};
 use luthier_runtime::{ContainerRuntime, ProcessOptions};
-use nix::{
-    errno::Errno,
-    fcntl::{Flock, FlockArg},
-};
-use std::fs::File;
-
-/// The right to a data directory's pods. The directory's own lock does not give it, because a
-/// process shares that lock among all its parts.
-#[derive(Debug)]
-pub(super) struct Claim {
-    _lock: Flock<File>,
-}
-
-impl Claim {
-    pub(super) fn take(data: &DataDir) -> Result<Self, Error> {
-        let path = data.join("id");
-        let file = File::open(&path).map_err(|e| explain(&path, &e))?;
-        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => Ok(Self { _lock: lock }),
-            Err((_, Errno::EWOULDBLOCK)) => Err(Error::message(
-                ErrorKind::DataDir,
-                format!(
-                    "{} is in use by a worker: stop it, or choose another directory with `data_dir`",
-                    data.path().display()
-                ),
-            )),
-            Err((_, e)) => Err(explain(&path, &e.into())),
-        }
-    }
-}
 
 /// Kills every container, of `own` or else of the built-in runtime, and removes its files, mounts
 /// and built-in network.

@@ -153,6 +153,7 @@ async fn invalid_and_conflicting_calls_are_rejected_before_anything_is_written()
     let (env, temp) = (Env::real(), tempfile::tempdir().unwrap());
     let dir = temp.path().join("data");
     let new = || ControlPlane::builder(env.clone());
+    let simulated = || ControlPlane::builder(Env::simulated(1));
     let durable = || new().data_dir(&dir);
     let server = || durable().listen("127.0.0.1:0");
     let store = || Arc::new(MemoryStore::new(&env));
@@ -187,6 +188,11 @@ async fn invalid_and_conflicting_calls_are_rejected_before_anything_is_written()
         (durable().with_kubeconfig(temp.path().join("config")), "requires `listen`"),
         (durable().join("https://127.0.0.1:1"), "`join` requires `listen`"),
         (server().with_store(store()).with_cluster_init(), "requires the Raft store"),
+        (server().with_store(store()).with_peer_port(0), "`with_peer_port` requires the Raft store"),
+        (durable().with_store(store()).with_etcd_user("a", "b"), "and `Datastore::Etcd`"),
+        (durable().with_datastore(Datastore::Raft).with_etcd_compaction_interval(TERM), "and `Datastore::Etcd`"),
+        (simulated().data_dir(&dir), "need `Env::real()`"),
+        (simulated().listen("127.0.0.1:0"), "need `Env::real()`"),
         (server().with_token(token), "`with_token` requires `join`"),
         (server().with_learner(), "`with_learner` requires `join`"),
         (server().with_tls_san("a b"), "invalid value `a b`"),

@@ -144,6 +144,32 @@ async fn own_store_with_data_dir_is_encrypted_and_cannot_be_forgotten() {
 }
 
 #[tokio::test]
+async fn open_data_dir_serves_one_control_plane_at_a_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::open(dir.path()).unwrap();
+    // Two would compete for the Leases under one name, and so both lead.
+    let store = Arc::new(MemoryStore::new(&Env::real()));
+    let builder = || api_only().data_dir(&data).with_store(store.clone());
+    let first = builder().start().await.unwrap();
+    let refused = builder().start().await.unwrap_err().to_string();
+    assert!(refused.contains("in use by a control plane"), "{refused}");
+    first.stop().await;
+    builder().start().await.unwrap().stop().await;
+}
+
+#[tokio::test]
+async fn data_dir_rejects_built_in_loops_on_an_api_without_leases() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |builder: Builder| {
+        let builder = builder.with_api(|api| api.with_groups(str::is_empty));
+        builder.data_dir(dir.path()).start()
+    };
+    let refused = start(full()).await.unwrap_err().to_string();
+    assert!(refused.contains("`without_controllers`"), "{refused}");
+    start(api_only()).await.unwrap().stop().await;
+}
+
+#[tokio::test]
 async fn listen_alone_serves_https_publishes_its_ca_and_frees_the_port() {
     let cluster = full().listen(ANY_PORT).start().await.unwrap();
     let address = cluster.address().unwrap();

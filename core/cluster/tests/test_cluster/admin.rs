@@ -165,3 +165,26 @@ async fn etcd_member_rejects_bad_settings_by_their_method_and_unlocks_when_stopp
     valid().start().await?.stop().await;
     Ok(())
 }
+
+#[tokio::test]
+async fn stopped_etcd_member_has_freed_its_peer_port() -> Result {
+    let (env, dir) = (Env::real(), tempfile::tempdir()?);
+    let authority = luthier::pki::CertificateAuthority::create(&env, "peers")?;
+    let template = luthier::pki::CertificateTemplate::server("a", ["127.0.0.1"]);
+    let own = authority.issue(&env, &template)?;
+    let [certificate, key, ca] = ["crt", "key", "ca"].map(|name| dir.path().join(name));
+    std::fs::write(&certificate, &own.chain_pem)?;
+    std::fs::write(&key, &own.key_pem)?;
+    std::fs::write(&ca, authority.certificate_pem())?;
+
+    // A member's peer URL cannot have port 0, and the test needs to know the port.
+    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let peers = EtcdPeers::new(format!("https://{address}")).with_tls(certificate, key, ca);
+    let builder = EtcdMember::builder(env, dir.path().join("data")).with_peers(peers);
+    let member = builder.listen("http://127.0.0.1:0").start().await?;
+    let _held = member.store().clone();
+    assert!(std::net::TcpListener::bind(address).is_err());
+    member.stop().await;
+    std::net::TcpListener::bind(address)?;
+    Ok(())
+}

@@ -100,8 +100,12 @@ impl EtcdPeers {
         self
     }
 
-    /// Binds the peer port of the member `name`.
-    pub(super) async fn bind(&self, env: &Env, name: &str) -> Result<Network, Error> {
+    /// Binds the peer port of the member `name`. Returns the store's network, and its transport.
+    pub(super) async fn bind(
+        &self,
+        env: &Env,
+        name: &str,
+    ) -> Result<(Network, Arc<TcpTransport>), Error> {
         if let Some(method) = self.repeated {
             let text = format!("`EtcdPeers::{method}` was called twice: call it once");
             return Err(Error::message(ErrorKind::Config, text));
@@ -120,11 +124,13 @@ impl EtcdPeers {
         let at = at.ok_or_else(|| failed(&"the host has no address"))?;
         let tls = self.tls(env)?;
         let transport = TcpTransport::bind(env, at, tls).await;
-        let network = Network::new(transport.map_err(|e| failed(&e))?, own).with_name(name);
-        Ok(match self.joins {
+        let transport = transport.map_err(|e| failed(&e))?;
+        let network = Network::new(transport.clone(), own).with_name(name);
+        let network = match self.joins {
             true => network.with_join(all),
             false => network.with_initial_cluster(all),
-        })
+        };
+        Ok((network, transport))
     }
 
     /// Returns this member's peer address and the addresses of the initial cluster.
