@@ -53,7 +53,7 @@
 //! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
 //! | `testing` | [`testing`] |
-//! | `cluster` | all that real servers and workers need: `server`, `worker`, `controllers`, `scheduler`, `oci`, `net-linux` |
+//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `worker` | [`Worker`], with host programs and userspace Services |
 //! | `raft`, `etcd`, `journal` | stores: replicated on disk, the etcd protocol, on a database of your own |
