@@ -56,14 +56,15 @@ impl TestCluster {
     /// A file may hold several documents and `List`s. Namespaces and CustomResourceDefinitions go
     /// first, and the latter are awaited until they are established. Classes, accounts, roles,
     /// ConfigMaps and Secrets follow, and then the rest in the order of file names. An object
-    /// without a namespace goes to `default`. Hidden files and folders are skipped.
+    /// without a namespace goes to `default`. Hidden files and folders are skipped. A folder with a
+    /// `kustomization.yaml` stands for the `resources` that it lists.
     ///
     /// Each object is written by a forced server-side apply, so applying it again updates it.
     ///
     /// # Errors
     /// Fails, naming the file and the document, if a file cannot be parsed (then nothing is
     /// applied), or if an object is rejected, as for an unknown field. Also fails if there is no
-    /// object at all, or a kustomization.
+    /// object at all, or if a kustomization would change objects, as by `patches` or `namePrefix`.
     pub async fn apply(&self, path: impl AsRef<Path>) -> Result {
         let path = path.as_ref();
         let manifests = manifest::read(path).map_err(failure)?;
@@ -133,6 +134,10 @@ impl TestCluster {
     async fn write(&self, manifest: &Manifest, discovered: &mut Discovered) -> Result<Value> {
         let request = Request::new(self.collection_path(manifest, discovered).await?);
         let mut object = manifest.object.clone();
+        // A scaffolded sample has an empty `spec:`, which `kubectl apply` accepts.
+        if let Some(fields) = object.as_object_mut() {
+            fields.retain(|_, value| !value.is_null());
+        }
         if let Some(metadata) = object["metadata"].as_object_mut() {
             metadata.retain(|field, _| !SERVER_FIELDS.contains(&field.as_str()));
         }

@@ -88,7 +88,7 @@ impl TestCluster {
 
     /// Returns the identity of a ServiceAccount. It has exactly the permissions that the cluster's
     /// RoleBindings and ClusterRoleBindings give that account, so apply the operator's RBAC
-    /// manifests too.
+    /// manifests too. As in a pod, `namespace` is the default namespace of its clients.
     pub fn service_account(&self, namespace: &str, name: &str) -> Identity {
         Identity::new(format!("system:serviceaccount:{namespace}:{name}"))
             .group(format!("system:serviceaccounts:{namespace}"))

@@ -21,6 +21,8 @@ use std::{
 /// After the scenario, writes are crash points for this long. The state is read after as long
 /// again, which lets the last crash end and a Lease of 15 s change hands.
 const TAIL: Duration = Duration::from_secs(30);
+/// The time for which two runs that differ are continued, to see whether one was only slower.
+const LONG_TAIL: Duration = Duration::from_secs(660);
 /// A process that changes one object more often than this is taken to be in a loop.
 const MAX_REPEATED_CHANGES: usize = 100;
 
@@ -121,7 +123,11 @@ impl Builder {
     /// # Assumptions
     /// The scenario creates its mocks itself, so that each run starts afresh. It calls
     /// [`settle`](TestCluster::settle) before it returns their state, since the process may be
-    /// down when the last condition is met.
+    /// down when the last condition is met. If the process requeues unfinished work for over a
+    /// minute, it calls [`settle_for`](TestCluster::settle_for) with a longer time.
+    ///
+    /// Only the end is compared. A scenario that ends by deleting an owner also deletes a duplicate
+    /// child, so test creation in a scenario of its own.
     ///
     /// # Panics
     /// Panics if any run fails, if an end state differs, or if no process writes. The report names
@@ -143,19 +149,20 @@ impl Builder {
         scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
     ) -> Result<Vec<CrashPoint>, Failure> {
         let (seed, scenario) = (self.run.crash_seed.unwrap_or(0), Arc::new(scenario));
-        let attempt = |crash: Option<CrashPoint>| {
+        let attempt_for = |crash: Option<CrashPoint>, rest: Duration| {
             let (scenario, ignored) = (scenario.clone(), self.run.ignored_fields.clone());
             let is_clean = crash.is_none();
             let plan = Plan {
                 seed,
                 crash,
-                extra_time: TAIL * 3,
+                extra_time: TAIL * 2 + rest,
             };
             self.execute(plan, async move |c: TestCluster| {
                 let returned = scenario(c.clone()).await?;
-                conclude(&c, returned, is_clean, &ignored).await
+                conclude(&c, returned, is_clean, rest, &ignored).await
             })
         };
+        let attempt = |crash| attempt_for(crash, TAIL);
         let fail = |kind, message: String, trial: &Trial<T>| {
             add_history(Failure::new(seed, kind, message), &trial.history)
         };
@@ -174,9 +181,19 @@ impl Builder {
                     );
                     return Err(fail(kind, message, &clean));
                 }
-                let message = format!(
+                let mut message = format!(
                     "the end state differs (without a crash -> with the crash):\n{differences}"
                 );
+                // Still a failure: a duplicate that expires would also leave no trace in the end.
+                let later = |crash| attempt_for(crash, LONG_TAIL).ok();
+                if let Some((clean, trial)) = later(None).zip(later(Some(point.clone())))
+                    && clean.compare(&trial).is_none()
+                {
+                    message.push_str(&format!(
+                        "\nThe difference is gone {LONG_TAIL:?} later. If a run only waited for \
+                         a requeue, end the scenario with `settle_for` and a longer time."
+                    ));
+                }
                 return Err(fail(kind, message, &trial).with_crash_point(Some(point.clone())));
             }
             // A process that reads the system clock may write less often than in the first run.
@@ -198,6 +215,7 @@ async fn conclude<T>(
     cluster: &TestCluster,
     returned: T,
     is_clean: bool,
+    rest: Duration,
     ignored: &[(String, String)],
 ) -> Result<Trial<T>> {
     let ledgers = || cluster.faults().traffic().lock().processes.clone();
@@ -213,7 +231,7 @@ async fn conclude<T>(
         }
         points.extend(crash_points(process, ledger.writes.iter())?);
     }
-    cluster.env().sleep(TAIL).await;
+    cluster.env().sleep(rest).await;
     Ok(Trial {
         returned,
         state: EndState::read(cluster, ignored).await?,

@@ -158,6 +158,9 @@ impl Selection {
 
     /// Responds with the HTTP status `code`. The request does not reach the API.
     ///
+    /// The caller sees every such error. Unlike a client from a kubeconfig, those of a test cluster
+    /// do not retry 429, 503 and 504 themselves.
+    ///
     /// # Panics
     /// Panics unless `code` is from 400 to 599.
     #[track_caller]

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
@@ -24,52 +24,97 @@ impl Manifest {
     }
 }
 
-/// Reads a file, or the manifests of a folder and its subfolders in the order of their names.
+/// Reads a file, or the manifests of a folder and its subfolders in the order of their names. A
+/// folder with a kustomization stands for the resources that it lists.
 pub(super) fn read(path: &Path) -> Result<Vec<Manifest>, String> {
     let mut files = vec![];
-    match path.is_dir() {
-        true => list(path, &mut BTreeSet::new(), &mut files)?,
-        false => files.push(path.to_owned()),
-    }
+    collect(path, &mut BTreeSet::new(), &mut files)?;
     let mut manifests = vec![];
     for file in files {
-        let origin = file.display().to_string();
-        let stem = file.file_stem().unwrap_or_default();
-        if stem.eq_ignore_ascii_case("kustomization") {
-            let remedy = "apply the output of `kubectl kustomize`, or a folder of plain manifests";
-            return Err(format!("{origin}: kustomize is not supported; {remedy}"));
-        }
-        let bytes = fs::read(&file).map_err(|error| unreadable(&file, error))?;
-        let text = decode(&bytes)
-            .ok_or_else(|| format!("{origin}: expected UTF-8, or UTF-16 with a byte order mark"))?;
-        manifests.extend(parse(&origin, &text)?);
+        manifests.extend(parse(&file.display().to_string(), &read_text(&file)?)?);
     }
     Ok(manifests)
 }
 
-/// Collects a folder's files. `seen` holds the folders so far, because links can form a cycle.
-fn list(
-    folder: &Path,
+/// Collects the files that `path` stands for. `seen` holds the paths so far, because links and
+/// kustomizations can form a cycle.
+fn collect(
+    path: &Path,
     seen: &mut BTreeSet<PathBuf>,
     files: &mut Vec<PathBuf>,
 ) -> Result<(), String> {
-    let failed = |error| unreadable(folder, error);
-    if !seen.insert(folder.canonicalize().map_err(failed)?) {
+    let failed = |error| unreadable(path, error);
+    if !path.is_dir() && !is_kustomization(path) {
+        files.push(path.to_owned());
         return Ok(());
     }
-    let entries = fs::read_dir(folder).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let mut entries = entries.map_err(failed)?;
-    entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
-    entries.sort_by_key(fs::DirEntry::file_name);
-    for path in entries.iter().map(fs::DirEntry::path) {
-        let extension = path.extension().unwrap_or_default();
-        if path.is_dir() {
-            list(&path, seen, files)?;
-        } else if EXTENSIONS.iter().any(|e| extension.eq_ignore_ascii_case(e)) {
-            files.push(path);
+    if !seen.insert(path.canonicalize().map_err(failed)?) {
+        return Ok(());
+    }
+    let parts = if path.is_dir() {
+        let entries = fs::read_dir(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let mut entries = entries.map_err(failed)?;
+        entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+        entries.sort_by_key(fs::DirEntry::file_name);
+        let mut parts = Vec::from_iter(entries.iter().map(fs::DirEntry::path));
+        parts.retain(|part| part.is_dir() || has_manifest_extension(part));
+        match parts.iter().find(|part| is_kustomization(part)) {
+            Some(kustomization) => vec![kustomization.clone()],
+            None => parts,
+        }
+    } else {
+        resources(path).map_err(|why| {
+            let remedy = "apply the output of `kubectl kustomize`, or a folder of plain manifests";
+            format!("{why}; {remedy}")
+        })?
+    };
+    parts.iter().try_for_each(|part| collect(part, seen, files))
+}
+
+fn has_manifest_extension(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default();
+    EXTENSIONS.iter().any(|e| extension.eq_ignore_ascii_case(e))
+}
+
+fn is_kustomization(path: &Path) -> bool {
+    let stem = path.file_stem().unwrap_or_default();
+    stem.eq_ignore_ascii_case("kustomization") && !path.is_dir()
+}
+
+/// Returns the paths that a kustomization lists. Fails if it would also change their objects.
+fn resources(kustomization: &Path) -> Result<Vec<PathBuf>, String> {
+    let origin = kustomization.display();
+    let fields: BTreeMap<String, Value> = serde_saphyr::from_str(&read_text(kustomization)?)
+        .map_err(|error| format!("{origin}: {error}"))?;
+    let mut paths = vec![];
+    for (field, value) in fields {
+        match (&*field, value) {
+            // `configurations` only tells other kustomizations where to substitute names.
+            ("apiVersion" | "kind" | "configurations", _) | (_, Value::Null) => {}
+            (_, Value::Array(items)) if items.is_empty() => {}
+            ("resources", Value::Array(items)) => {
+                for item in items {
+                    let folder = kustomization.parent().zip(item.as_str());
+                    let path = folder.map(|(folder, item)| folder.join(item));
+                    let missing = || format!("{origin}: {item} is no local file or folder");
+                    paths.push(path.filter(|path| path.exists()).ok_or_else(missing)?);
+                }
+            }
+            _ => {
+                return Err(format!(
+                    "{origin}: kustomize's {field:?} is not supported, only a list of \"resources\""
+                ));
+            }
         }
     }
-    Ok(())
+    Ok(paths)
+}
+
+fn read_text(file: &Path) -> Result<String, String> {
+    let bytes = fs::read(file).map_err(|error| unreadable(file, error))?;
+    let origin = file.display();
+    decode(&bytes)
+        .ok_or_else(|| format!("{origin}: expected UTF-8, or UTF-16 with a byte order mark"))
 }
 
 fn unreadable(path: &Path, error: std::io::Error) -> String {

@@ -101,7 +101,8 @@ mod never {
 
 impl TestCluster {
     /// Starts `program` as the process `name`, with a client that acts as `identity`. Every restart
-    /// calls `program` again with a new client.
+    /// calls `program` again with a new client. The program must use that client:
+    /// `Client::try_default` does not lead to the test cluster.
     ///
     /// # Panics
     /// Panics if a process, node or master has that name.

@@ -7,6 +7,9 @@ use std::fmt;
 
 /// The number of events in the message of a timeout.
 const MAX_TIMEOUT_EVENTS: usize = 10;
+/// An event that claims to recur later than this after its creation was dated by the system clock,
+/// which does not follow virtual time.
+const MAX_EVENT_SECONDS: i64 = 24 * 3600;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// A message whose `Debug` is its text, because that is how the test harness prints an error.
@@ -86,12 +89,14 @@ impl TestCluster {
 
 /// Returns the Unix time of an event's last occurrence, and its text.
 fn event_line(event: Event) -> (u64, String) {
+    let created = event.metadata.creation_timestamp;
+    let created = created.map_or(0, |t| t.0.as_second());
     let times = [
         event.series.and_then(|s| s.last_observed_time).map(|t| t.0),
         event.last_timestamp.map(|t| t.0),
-        event.metadata.creation_timestamp.map(|t| t.0),
     ];
-    let second = times.into_iter().flatten().next().map(|t| t.as_second());
+    let mut seconds = times.into_iter().flatten().map(|t| t.as_second());
+    let second = seconds.find(|second| (0..MAX_EVENT_SECONDS).contains(&(second - created)));
     let object = event.involved_object;
     let namespace = object.namespace.filter(|namespace| !namespace.is_empty());
     let text = format!(
@@ -103,5 +108,5 @@ fn event_line(event: Event) -> (u64, String) {
         object.name.unwrap_or_default(),
         event.message.unwrap_or_default(),
     );
-    (second.unwrap_or(0).max(0) as u64, text)
+    (second.unwrap_or(created).max(0) as u64, text)
 }

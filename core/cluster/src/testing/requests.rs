@@ -91,6 +91,10 @@ impl Call {
         info.is_resource && modifies && stores && !is_renewal
     }
 
+    pub(super) fn generates_name(&self) -> bool {
+        self.info.name.is_empty() && !self.generate_name.is_empty()
+    }
+
     pub(super) fn is_event(&self) -> bool {
         self.info.resource == "events" && matches!(&*self.info.group, "" | "events.k8s.io")
     }
@@ -138,9 +142,7 @@ impl fmt::Display for Call {
         let name = match self.info.name.rsplit_once('.') {
             // The name of an Event ends in the time of the system clock.
             Some((object, _)) if self.is_event() => format!("{object}.*"),
-            _ if self.info.name.is_empty() && !self.generate_name.is_empty() => {
-                format!("{}*", self.generate_name)
-            }
+            _ if self.generates_name() => format!("{}*", self.generate_name),
             _ => self.info.name.clone(),
         };
         f.write_str(&summary(

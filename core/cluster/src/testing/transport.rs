@@ -45,6 +45,10 @@ impl Shared {
     /// Returns a client named `actor` on the network. It stays with one master for as long as that
     /// is alive and reachable.
     pub(super) fn client(self: &Arc<Self>, actor: &str, identity: Identity) -> Client {
+        // In a pod, a client defaults to the namespace of its ServiceAccount.
+        let account = identity.name.strip_prefix("system:serviceaccount:");
+        let namespace = account.and_then(|account| Some(account.split_once(':')?.0));
+        let namespace = namespace.unwrap_or("default").to_owned();
         let transport = Arc::new(Transport {
             preferred: self.add_actor(actor).saturating_sub(1),
             shared: self.clone(),
@@ -53,7 +57,15 @@ impl Shared {
             connection: Mutex::default(),
         });
         let service = tower::service_fn(move |request| transport.clone().send(request));
-        Client::new(service, "default")
+        Client::new(service, namespace)
+    }
+
+    /// Returns whether any running master would serve `actor`.
+    pub(super) fn reaches_a_master(&self, actor: &str) -> bool {
+        self.plan.masters.iter().any(|master| {
+            let serves = (self.state().boots.get(master)).is_some_and(|boot| boot.api.is_some());
+            serves && self.is_reachable(actor, master)
+        })
     }
 
     /// Returns whether a request of `actor` to `master` would get through to the store.

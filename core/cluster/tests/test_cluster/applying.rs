@@ -140,6 +140,39 @@ fn error_names_the_file_the_document_and_the_cause() {
 }
 
 #[test]
+fn kustomization_is_followed_unless_it_changes_objects() {
+    TestCluster::builder().api_only().run(1, async |c| {
+        let folder = tempfile::tempdir()?;
+        let dir = folder.path();
+        write(dir, "crd/bases/a.yaml", map("a", "listed"))?;
+        write(dir, "crd/patches/a.yaml", map("a", "unlisted"))?;
+        let scaffold = "resources:\n- bases/a.yaml\n- .\n\npatches:\n#- path: patches/a.yaml\n";
+        write(dir, "crd/kustomization.yaml", scaffold)?;
+        c.apply(dir).await?;
+        assert_eq!(value(&c, "a").await?, "listed");
+        for (text, cause) in [
+            ("{ namePrefix: p-, resources: [../crd] }", "\"namePrefix\""),
+            ("resources: [missing]", "no local file"),
+        ] {
+            write(dir, "default/kustomization.yaml", text)?;
+            assert_fails(c.apply(dir).await, &["default/kustomization.yaml", cause]);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn top_level_field_without_a_value_is_left_out() {
+    TestCluster::builder().api_only().run(1, async |c| {
+        let mut definition = serde_json::to_value(AllowList::crd())?;
+        definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["required"].take();
+        c.apply_yaml(&definition.to_string()).await?;
+        let sample = "apiVersion: example.com/v1\nkind: AllowList\nmetadata: { name: a }\nspec:\n";
+        c.apply_yaml(sample).await
+    });
+}
+
+#[test]
 fn typed_objects_are_installed_applied_and_updated() {
     TestCluster::builder().api_only().run(1, async |c| {
         let list = AllowList::new(

@@ -1,7 +1,7 @@
 //! The objects of a cluster, without what may differ between two correct runs.
 
 use super::masks::Masks;
-use crate::testing::{Result, TestCluster};
+use crate::testing::{Result, TestCluster, shared::lock};
 use k8s_openapi::ByteString;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,11 +89,15 @@ impl EndState {
                 all.push(object);
             }
         }
-        Ok(Self::new(all, ignored))
+        let ledgers = cluster.faults().traffic().lock().processes.clone();
+        let generated = ledgers
+            .values()
+            .flat_map(|l| lock(l).generated_names.clone());
+        Ok(Self::new(all, &Vec::from_iter(generated), ignored))
     }
 
-    fn new(all: Vec<Value>, ignored: &[(String, String)]) -> Self {
-        let (masks, mut objects) = (Masks::new(&all), Objects::new());
+    fn new(all: Vec<Value>, generated: &[String], ignored: &[(String, String)]) -> Self {
+        let (masks, mut objects) = (Masks::new(&all, generated), Objects::new());
         for mut object in all {
             let kind = object["kind"].as_str().unwrap_or_default().to_owned();
             let pointers = ignored.iter().filter(|(name, _)| *name == kind);
@@ -241,7 +245,7 @@ mod tests {
         right: Vec<Value>,
         ignored: &[(String, String)],
     ) -> Vec<String> {
-        let [left, right] = [left, right].map(|all| EndState::new(all, ignored).objects);
+        let [left, right] = [left, right].map(|all| EndState::new(all, &[], ignored).objects);
         diff::objects(&left, &right)
     }
 

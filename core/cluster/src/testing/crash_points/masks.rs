@@ -26,11 +26,18 @@ pub(super) struct Masks {
 }
 
 impl Masks {
-    pub(super) fn new(objects: &[Value]) -> Self {
+    /// `generated` holds generated names, whose objects may have been deleted since.
+    pub(super) fn new(objects: &[Value], generated: &[String]) -> Self {
         let (mut words, mut uids) = (BTreeSet::new(), BTreeSet::new());
         for object in objects {
             uids.extend(object["metadata"]["uid"].as_str().map(str::to_owned));
             words.extend(chosen_words(object));
+        }
+        let known: BTreeSet<_> = words.iter().map(|(word, _)| word.clone()).collect();
+        for name in generated.iter().filter(|name| !known.contains(*name)) {
+            if let Some(stem) = name.get(..name.len().saturating_sub(SUFFIX_CHARS)) {
+                words.insert((name.clone(), format!("{stem}<deleted>")));
+            }
         }
         let mut words: Vec<_> = words.into_iter().collect();
         words.sort_by_key(|(word, _)| Reverse(word.len()));

@@ -58,6 +58,7 @@ pub(in crate::testing) struct PendingWrite<'a> {
     instance: &'a Instance,
     number: usize,
     is_delete: bool,
+    generates_name: bool,
     /// The store's revision before the write.
     revision: Option<u64>,
 }
@@ -120,6 +121,7 @@ impl Supervisor {
             }
             ledger.epoch += 1;
             ledger.starts += 1;
+            ledger.started_at = cluster.env().now().0;
             let env = cluster.new_env(&format!("{} #{}", self.name, ledger.starts));
             let dead = Cancel::new();
             ledger.running = Some((env.clone(), dead.clone()));
@@ -156,7 +158,6 @@ impl Supervisor {
     }
 
     pub(super) fn set_partitioned(&self, is_partitioned: bool) {
-        lock(&self.ledger).is_partitioned = is_partitioned;
         match self.cluster.upgrade() {
             Some(cluster) if is_partitioned => cluster.partition(&self.name),
             Some(cluster) => cluster.heal(&self.name),
@@ -217,6 +218,7 @@ impl Instance {
             instance: self,
             number,
             is_delete: call.info.verb == "delete",
+            generates_name: call.generates_name(),
             revision: status.ok().map(|status| status.revision.0),
         }
     }
@@ -237,6 +239,11 @@ impl PendingWrite<'_> {
             return lock(ledger).set_outcome(self.number, Outcome::Rejected(status.as_u16()));
         }
         lock(ledger).accept(self.number, self.has_changed(object));
+        if let Some(name) = object["metadata"]["name"].as_str()
+            && self.generates_name
+        {
+            lock(ledger).add_generated_name(name);
+        }
         self.instance.crash_if_due(Moment::After).await;
     }
 

@@ -2,7 +2,7 @@
 
 use crate::testing::requests::Call;
 use luthier_env::{Cancel, Env};
-use std::{collections::VecDeque, fmt};
+use std::{collections::VecDeque, fmt, time::Duration};
 
 const MAX_RECORDED_WRITES: usize = 10_000;
 
@@ -13,13 +13,16 @@ pub(in crate::testing) struct Ledger {
     /// Changes at every start and kill, so that a restart that is overtaken does nothing.
     pub(super) epoch: u64,
     pub(super) starts: usize,
+    /// The time of the latest start, on the cluster's monotonic clock.
+    pub(super) started_at: Duration,
     pub(super) on_exit: OnExit,
-    pub(super) is_partitioned: bool,
     /// The number of writes that were sent, and the number that the API accepted.
     pub(in crate::testing) sent: usize,
     accepted: usize,
     /// The latest writes, in the order in which they were sent.
     pub(in crate::testing) writes: VecDeque<Write>,
+    /// The names that the API generated for the latest objects that the process created.
+    pub(in crate::testing) generated_names: VecDeque<String>,
     crashes: Vec<Crash>,
 }
 
@@ -96,6 +99,13 @@ impl Ledger {
         self.accepted += 1;
         let number = self.accepted;
         self.set_outcome(write, Outcome::Accepted { number, changed });
+    }
+
+    pub(super) fn add_generated_name(&mut self, name: &str) {
+        if self.generated_names.len() == MAX_RECORDED_WRITES {
+            self.generated_names.pop_front();
+        }
+        self.generated_names.push_back(name.to_owned());
     }
 
     pub(super) fn set_outcome(&mut self, number: usize, outcome: Outcome) {

@@ -1,7 +1,7 @@
 //! Assertions that a process has stopped writing.
 
 use super::{Outcome, Process, Write};
-use crate::testing::{Result, TestCluster, report::failure, shared::lock};
+use crate::testing::{Request, Result, TestCluster, report::failure, shared::lock};
 use std::{collections::BTreeMap, time::Duration};
 
 /// An assertion ends early once it has this many writes to report.
@@ -17,8 +17,8 @@ impl TestCluster {
     /// [`assert_no_changes`](Self::assert_no_changes).
     ///
     /// # Errors
-    /// Lists the writes by frequency. Also fails if the process is down or partitioned, or if it
-    /// restarts, since its silence would prove nothing.
+    /// Lists the writes by frequency. Also fails if the silence of the process would prove nothing:
+    /// if it is down, restarts, reaches no master, or is forbidden to list or watch a resource.
     pub async fn assert_no_writes(&self, process: &Process, duration: Duration) -> Result {
         self.assert_quiet(process, duration, |_| true).await
     }
@@ -46,7 +46,7 @@ impl TestCluster {
         let earlier = lock(ledger).sent;
         let mut found = BTreeMap::new();
         loop {
-            let is_up = {
+            let is_running = {
                 let ledger = lock(ledger);
                 let new = ledger
                     .writes
@@ -55,22 +55,45 @@ impl TestCluster {
                     .take_while(|w| w.number > earlier);
                 let counted = new.filter(|write| !write.is_event && counts(write));
                 found.extend(counted.map(|write| (write.number, write.clone())));
-                ledger.running.is_some() && !ledger.is_partitioned && ledger.starts == starts
+                ledger.running.is_some() && ledger.starts == starts
             };
+            let is_up = is_running && self.shared().reaches_a_master(name);
             let waited = env.now() - started;
             if is_up && waited < duration && found.len() < MAX_REPORTED_WRITES {
                 env.sleep(CHECK_INTERVAL.min(duration - waited)).await;
             } else if !found.is_empty() {
                 return Err(failure(report(name, waited, found.into_values().collect())));
-            } else if is_up {
-                return Ok(());
             } else {
-                let cause = "it is down, partitioned or was restarted";
+                let cause = match self.forbidden_read(process) {
+                    _ if !is_running => "it is down or was restarted".to_owned(),
+                    _ if !is_up => "it is partitioned, or no master is running".to_owned(),
+                    Some(request) => format!("it cannot see its objects:\n  {request}"),
+                    None => return Ok(()),
+                };
                 return Err(failure(format!(
                     "cannot tell whether {name:?} has settled: {cause}"
                 )));
             }
         }
+    }
+
+    /// Returns a forbidden list or watch that the running instance keeps trying. Its backoff may
+    /// outlast an assertion, so earlier attempts count too. A single one may be a probe.
+    fn forbidden_read(&self, process: &Process) -> Option<Request> {
+        let (name, since) = (process.name(), lock(&process.0.ledger).started_at);
+        let (traffic, mut refusals) = (self.faults().traffic().lock(), BTreeMap::new());
+        let is_read = |r: &&Request| {
+            r.actor == name && r.time >= since && matches!(&*r.verb, "list" | "watch")
+        };
+        for request in traffic.log.iter().filter(is_read) {
+            let key = (&request.verb, &request.resource, &request.namespace);
+            let earlier = refusals.remove(&key).map_or(0, |(count, _)| count);
+            if request.status == Some(403) {
+                refusals.insert(key, (earlier + 1, request));
+            }
+        }
+        let found = refusals.into_values().find(|(count, _)| *count > 1);
+        found.map(|(_, last)| last.clone())
     }
 }
 

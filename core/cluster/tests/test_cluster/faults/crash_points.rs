@@ -174,3 +174,48 @@ fn pods_and_services_end_in_the_same_state_after_a_crash() {
         });
     assert_eq!(points.len(), 2);
 }
+
+#[test]
+fn generated_name_of_a_deleted_object_makes_no_difference() {
+    async fn probe(client: Client) -> kube::Result<()> {
+        let maps = Api::<ConfigMap>::default_namespaced(client);
+        let mut map = config_map("", 1);
+        (map.metadata.name, map.metadata.generate_name) = (None, Some("probe-".into()));
+        let name = maps.create(&Default::default(), &map).await?.metadata.name;
+        maps.delete_collection(&Default::default(), &Default::default())
+            .await?;
+        let record = Patch::Apply(config_map("last", name.unwrap_or_default()));
+        maps.patch("last", &PatchParams::apply("op"), &record)
+            .await?;
+        pending().await
+    }
+    let points = api_only().each_crash_point(async |c| {
+        c.process("op", Identity::admin(), probe);
+        Ok(())
+    });
+    assert_eq!(points.len(), 6);
+}
+
+#[test]
+fn difference_that_a_requeue_would_remove_is_reported_with_the_remedy() {
+    async fn slow(client: Client, env: luthier::env::Env) -> kube::Result<()> {
+        let maps = Api::<ConfigMap>::default_namespaced(client);
+        for name in ["first", "second"] {
+            if maps.get_opt(name).await?.is_none() {
+                maps.create(&Default::default(), &config_map(name, 1))
+                    .await?;
+                env.sleep(secs(300)).await;
+            }
+        }
+        pending().await
+    }
+    let check = |quiet| {
+        api_only().try_each_crash_point(async move |c| {
+            c.process_with_env("op", Identity::admin(), |env, client| slow(client, env));
+            c.settle_for(quiet).await
+        })
+    };
+    let parts = ["default/second: absent -> exists", "settle_for"];
+    assert_failure(check(secs(60)), FailureKind::EndStateDiffers, &parts);
+    assert_eq!(check(secs(310)).unwrap().len(), 4);
+}

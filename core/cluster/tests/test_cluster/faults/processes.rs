@@ -137,3 +137,36 @@ fn luthier_control_loop_survives_each_crash_point_and_changes_nothing_afterwards
     // The write that creates the ConfigMap, and the first that changes nothing.
     assert_eq!(points.len(), 4, "{points:?}");
 }
+
+#[test]
+fn silence_of_a_process_that_cannot_see_the_cluster_proves_nothing() {
+    api_only().run(1, async |c| {
+        c.install::<Bucket>().await?;
+        let program = |client| operator::run(client, Cloud::default(), Mistake::None);
+        let op = c.process("op", c.service_account("ops", "unbound"), program);
+        c.settle().await?;
+        let silence = || c.assert_no_writes(&op, secs(1));
+        assert_fails(silence().await, &["cannot see its objects", "403"]);
+        c.partition("op");
+        assert_fails(silence().await, &["partitioned"]);
+        c.heal("op");
+        c.master().kill();
+        assert_fails(silence().await, &["no master"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn process_defaults_to_the_namespace_of_its_service_account() {
+    api_only().run(1, async |c| {
+        let (sender, mut namespaces) = tokio::sync::mpsc::channel(1);
+        c.process("op", c.service_account("ops", "op"), move |client| {
+            sender
+                .try_send(client.default_namespace().to_owned())
+                .unwrap();
+            pending::<()>()
+        });
+        assert_eq!(namespaces.recv().await.unwrap(), "ops");
+        Ok(())
+    });
+}

@@ -183,3 +183,17 @@ fn requests_of_one_instant_are_sent_in_the_same_order_whatever_their_order_in_th
     assert_eq!(forward.len(), 4);
     assert_eq!(forward, order(["d", "c", "b", "a"]));
 }
+
+#[test]
+fn event_dated_by_another_clock_is_reported_at_the_time_of_its_creation() {
+    let result = api_only().try_run(1, async |c| {
+        c.sleep(secs(7)).await;
+        c.apply_yaml(
+            "{ apiVersion: v1, kind: Event, metadata: { name: a }, type: Normal, reason: Late,
+               involvedObject: { namespace: default }, lastTimestamp: '2030-01-01T00:00:00Z' }",
+        )
+        .await?;
+        Result::<()>::Err("failed".into())
+    });
+    assert_failure(result, FailureKind::Error, &[" 7s Normal Late"]);
+}
