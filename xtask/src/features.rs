@@ -58,7 +58,8 @@ fn resolved(root: &Path, scope: &[&str]) -> Result<BTreeSet<String>, String> {
 pub(crate) fn check_facade(root: &Path) -> Outcome {
     let facade = changes::package(root, "luthier")?;
     let features = facade["features"].as_object().into_iter().flatten();
-    let features = features.map(|(name, _)| format!("luthier/{name}"));
+    // `luthier/NAME` would select the dev-dependency on itself, which has every feature.
+    let features = features.map(|(name, _)| name.clone());
     for feature in [String::new()].into_iter().chain(features) {
         println!("--no-default-features --features '{feature}'");
         let mut clippy = crate::cargo();

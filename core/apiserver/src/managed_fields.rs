@@ -1,6 +1,6 @@
 //! Field ownership: `metadata.managedFields` and server-side apply.
 //!
-//! Every writer is a manager and owns a [`Set`] of paths. [`update`] records an ordinary write,
+//! Every writer is a manager and owns a [`Set`] of paths. `update` records an ordinary write,
 //! which takes ownership of every field that it changes. [`apply`](fn@apply) merges a configuration
 //! into the object, removes the fields that the same manager applied before and now omits, and
 //! rejects changes to other managers' fields unless it is forced.

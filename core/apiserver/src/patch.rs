@@ -1,5 +1,5 @@
-//! The three patch types of Kubernetes, applied to a tree: [`json`] (RFC 6902), [`merge`] (RFC
-//! 7386) and [`strategic`], which takes list merge keys from the schema.
+//! The three patch types of Kubernetes, applied to a tree: `json` (RFC 6902), `merge` (RFC
+//! 7386) and `strategic`, which takes list merge keys from the schema.
 //!
 //! They reproduce Kubernetes' behaviour including its quirks, which each function lists. The result
 //! is not checked against the schema; [`decode`](crate::schema::decode) does that next.

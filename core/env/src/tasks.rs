@@ -461,7 +461,11 @@ mod tests {
 
     #[test]
     fn spawn_on_a_runtime_that_has_shut_down_fails_the_task() {
-        let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = || {
+            tokio::runtime::Builder::new_current_thread()
+                .build()
+                .unwrap()
+        };
         let stopped = runtime().handle().clone();
         let (env, task) = {
             let _inside = stopped.enter();

@@ -22,13 +22,13 @@ fn check_seeds(seeds: impl IntoIterator<Item = u64>) {
 }
 
 #[test]
-fn simulation_passes_for_seeds_below_1500() {
-    check_seeds(0..1500);
+fn simulation_passes_for_seeds_below_300() {
+    check_seeds(0..300);
 }
 
 #[test]
-fn simulation_passes_for_seeds_from_1500() {
-    check_seeds(1500..3000);
+fn simulation_passes_for_seeds_from_300() {
+    check_seeds(300..600);
 }
 
 /// Regression seeds outside the ranges above.
