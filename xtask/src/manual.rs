@@ -105,6 +105,11 @@ fn reduce(invocation: &Invocation) -> Reduced {
             match (name, STANDALONE.iter().find(|bench| bench.0 == name)) {
                 ("sched", Some(bench)) => with(example(bench.2), args, &["--nodes", "500"]),
                 (_, Some(bench)) => with(example(bench.2), args, &["--rounds", "1"]),
+                ("binding", _) => with(
+                    built("luthier-bench"),
+                    &words[3..],
+                    &["--workload", "basic"],
+                ),
                 (_, None) => {
                     let small = ["--kills", "1", "--keys", "2000", "--rate", "100"];
                     with(built("luthier-bench"), &words[3..], &small)
