@@ -18,7 +18,8 @@ const USAGE: &str = "usage: cargo xtask conformance --suite FILE --images DIR [O
 
   --suite FILE     e2e.test of Kubernetes 1.36; with ginkgo beside it or on the path, tests run in parallel
   --images DIR     the suite's images, as *.tar archives in the OCI layout
-  --focus REGEX    only the conformance tests that match
+  --labels FILTER  Ginkgo's filter for the tests to run, such as Feature:NetworkPolicy [Conformance]
+  --focus REGEX    only the tests that match
   --skip REGEX     not those that match
   --procs N        tests at once [16]
   --timeout TIME   limit for the parallel tests, and again for the serial ones [30m]
@@ -33,6 +34,7 @@ const NODES: usize = 2;
 pub(crate) struct Args {
     suite: PathBuf,
     images: PathBuf,
+    labels: String,
     focus: Option<String>,
     skip: Option<String>,
     procs: String,
@@ -54,6 +56,7 @@ impl Args {
     pub(crate) fn parse(words: &[String]) -> Result<Self, String> {
         let (mut suite, mut images, mut luthier, mut output) = (None, None, None, None);
         let (mut focus, mut skip, mut procs, mut timeout) = (None, None, None, None);
+        let mut labels = None;
         let mut words = words.iter();
         while let Some(word) = words.next() {
             let inline = word.split_once('=');
@@ -61,6 +64,7 @@ impl Args {
             let slot = match flag {
                 "--suite" => &mut suite,
                 "--images" => &mut images,
+                "--labels" => &mut labels,
                 "--focus" => &mut focus,
                 "--skip" => &mut skip,
                 "--procs" => &mut procs,
@@ -81,6 +85,7 @@ impl Args {
         Ok(Self {
             suite: existing("--suite", suite)?,
             images: existing("--images", images)?,
+            labels: labels.unwrap_or_else(|| "Conformance".to_owned()),
             focus,
             skip,
             procs: procs.unwrap_or_else(|| "16".to_owned()),
@@ -179,7 +184,7 @@ fn suite_command(
     kubeconfig: &Path,
 ) -> luthier_lab::Outcome<Command> {
     let mut flags = vec![
-        format!("label-filter=Conformance && {labels}"),
+        format!("label-filter=({}) && {labels}", args.labels),
         format!("timeout={}", args.timeout),
         format!("json-report={}", report.display()),
         "no-color".to_owned(),
