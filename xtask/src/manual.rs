@@ -104,6 +104,10 @@ fn reduce(invocation: &Invocation) -> Reduced {
         ["xtask", "bench", name, ref args @ ..] => {
             match (name, STANDALONE.iter().find(|bench| bench.0 == name)) {
                 ("sched", Some(bench)) => with(example(bench.2), args, &["--nodes", "500"]),
+                // Without the name of a row, all rows run, for many minutes.
+                (_, Some(bench)) if args.is_empty() => {
+                    with(example(bench.2), &["put, 1 client"], &["--rounds", "1"])
+                }
                 (_, Some(bench)) => with(example(bench.2), args, &["--rounds", "1"]),
                 ("binding", _) => with(
                     built("luthier-bench"),
