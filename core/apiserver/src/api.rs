@@ -102,6 +102,7 @@ pub struct Builder {
     authenticator: Option<Authenticator>,
     encryptor: Option<Encryptor>,
     ranges: ServiceRanges,
+    secondary_range: Option<ipnet::IpNet>,
     tolerations: DefaultTolerations,
     loopback: bool,
     dialer: Option<Arc<dyn NodeDialer>>,
@@ -124,6 +125,7 @@ impl ApiServer {
             authenticator: None,
             encryptor: None,
             ranges: ServiceRanges::default(),
+            secondary_range: None,
             tolerations: DefaultTolerations::default(),
             loopback: false,
             dialer: None,
@@ -303,6 +305,18 @@ impl Builder {
         (self.ranges.addresses, self.ranges.ports.clone())
     }
 
+    /// Adds a range of cluster IPs of the other IP family, which makes the cluster dual-stack. A
+    /// Service uses it if its `ipFamilies`, `ipFamilyPolicy` or `clusterIPs` ask for that.
+    pub fn with_secondary_service_range(mut self, addresses: ipnet::IpNet) -> Self {
+        self.secondary_range = Some(addresses);
+        self
+    }
+
+    /// Returns the range of [`with_secondary_service_range`](Self::with_secondary_service_range).
+    pub fn secondary_service_range(&self) -> Option<ipnet::IpNet> {
+        self.secondary_range
+    }
+
     /// Allows loopback addresses in endpoints, which Kubernetes rejects. This is for a cluster on
     /// one machine that has no other address.
     pub fn with_loopback_endpoints(mut self, allowed: bool) -> Self {
@@ -368,8 +382,8 @@ impl Builder {
     ///
     /// # Errors
     /// If the environment has stopped running tasks, the definition of a [`Computed`] kind is
-    /// invalid, an [`AdmissionHook`] selects an unknown resource or subresource, or the advertised
-    /// address is unspecified, multicast or has port 0.
+    /// invalid, an [`AdmissionHook`] selects an unknown resource or subresource, the advertised
+    /// address is unspecified, multicast or has port 0, or both service ranges are of one family.
     pub async fn build(self) -> Result<ApiServer, BuildError> {
         self.start_boxed().await
     }
@@ -387,6 +401,7 @@ impl Builder {
             authenticator,
             encryptor,
             ranges,
+            secondary_range,
             tolerations,
             loopback,
             dialer,
@@ -411,6 +426,13 @@ impl Builder {
             return Err(error.with_detail("expected a unicast address and a port"));
         }
         let range = ranges.addresses;
+        if let Some(second) = secondary_range
+            && second.addr().is_ipv4() == range.addr().is_ipv4()
+        {
+            let op = "add the service range";
+            let error = BuildError::new(BuildErrorKind::InvalidConfig, op, second);
+            return Err(error.with_detail(format!("expected another IP family than {range}")));
+        }
         let advertised = advertised.filter(|address| {
             let fits = address.is_ipv4() == range.addr().is_ipv4();
             if !fits {
@@ -442,6 +464,7 @@ impl Builder {
             dialer,
         );
         server.tolerations = tolerations;
+        server.secondary_range = secondary_range;
         server.loopback = loopback;
         server.computed = computed;
         server.other_metrics = metrics;
@@ -511,6 +534,8 @@ mod apply_null_tests;
 mod canonical_tests;
 #[cfg(test)]
 mod definition_tests;
+#[cfg(test)]
+mod dual_stack_tests;
 #[cfg(test)]
 mod endpoints_tests;
 #[cfg(test)]

@@ -95,6 +95,10 @@ pub fn impersonate(
 /// # Errors
 /// 403 if the request is denied.
 pub async fn authorize(server: &Server, request: &Request) -> Result<()> {
+    let view = crate::registry::network_view::attributes(&request.info);
+    if view.is_some_and(|view| server.authorizer.decide(&request.identity, &view).allowed) {
+        return Ok(());
+    }
     server.authorizer.check(&request.identity, &request.info)
 }
 

@@ -99,7 +99,7 @@
 //! | waiting for the store to reach a revision | 3 s | 504 |
 //!
 //! # Unsupported features
-//! Admission webhooks and policies, the CEL rules of custom resources, NetworkPolicy, priority and
+//! Admission webhooks and policies, the CEL rules of custom resources, priority and
 //! fairness, and aggregated APIs are stored but not enforced; each write of one returns a Warning.
 //! A request that needs a conversion webhook fails with 500. `docs/custom-resources.md` has the
 //! details. An [`AdmissionHook`] can take the place of a webhook. Authentication webhooks and audit

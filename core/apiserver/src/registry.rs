@@ -16,6 +16,7 @@ mod eviction;
 mod exchange;
 mod forward;
 mod list;
+pub(crate) mod network_view;
 mod options;
 mod prepare;
 mod proxy;
@@ -124,6 +125,11 @@ impl Call {
         &self.request.info.subresource
     }
 
+    /// Returns whether the response may hold only the [`network_view`] of pods.
+    pub(crate) fn is_network_view(&self) -> bool {
+        network_view::is_requested(&self.request.info)
+    }
+
     /// Describes a write to the later stages.
     pub(crate) fn write<'a>(
         &'a self,
@@ -153,6 +159,9 @@ impl Call {
     /// Converts a stored object to the requested version.
     pub(crate) async fn tree(&self, object: &Object) -> Result<Tree> {
         let mut tree = object.tree();
+        if self.is_network_view() {
+            network_view::reduce(&mut tree);
+        }
         if self.skips_conversion() {
             return Ok(tree);
         }

@@ -39,6 +39,8 @@ pub struct Server {
     pub dialer: Option<Arc<dyn NodeDialer>>,
     /// The ranges from which Services get cluster IPs and node ports.
     pub ranges: ServiceRanges,
+    /// The range of cluster IPs of the other IP family, on a dual-stack cluster.
+    pub(crate) secondary_range: Option<ipnet::IpNet>,
     /// The default time that pods stay on unavailable nodes.
     pub tolerations: DefaultTolerations,
     /// Whether endpoints may have loopback addresses.
@@ -107,6 +109,7 @@ impl Server {
             closing: Cancel::new(),
             redefined: tokio::sync::Notify::new(),
             ranges,
+            secondary_range: None,
             tolerations: DefaultTolerations::default(),
             loopback: false,
             definitions: Default::default(),

@@ -14,7 +14,7 @@ struct Unenforced {
     effect: &'static str,
 }
 
-const UNENFORCED: [Unenforced; 12] = [
+const UNENFORCED: [Unenforced; 11] = [
     Unenforced {
         resource: "validatingwebhookconfigurations.admissionregistration.k8s.io",
         applies: always,
@@ -64,12 +64,6 @@ const UNENFORCED: [Unenforced; 12] = [
         applies: custom::has_conversion_webhook,
         subject: "spec.conversion.webhook",
         effect: "the conversion webhook is never called, and requests that need a conversion fail",
-    },
-    Unenforced {
-        resource: "networkpolicies.networking.k8s.io",
-        applies: always,
-        subject: "NetworkPolicy",
-        effect: "Luthier's pod network allows all traffic to and from the selected pods",
     },
     Unenforced {
         resource: "flowschemas.flowcontrol.apiserver.k8s.io",

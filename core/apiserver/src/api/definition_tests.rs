@@ -491,15 +491,6 @@ async fn every_write_of_an_unenforced_restriction_returns_a_warning() {
             json!({"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}),
         ),
         (
-            POLICIES.into(),
-            of(
-                "networking.k8s.io/v1",
-                "NetworkPolicy",
-                "a",
-                json!({"podSelector": {}}),
-            ),
-        ),
-        (
             "/apis/apiregistration.k8s.io/v1/apiservices".into(),
             of(
                 "apiregistration.k8s.io/v1",

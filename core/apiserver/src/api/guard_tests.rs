@@ -2,6 +2,7 @@
 
 mod admission_tests;
 mod escalation_tests;
+mod network_view_tests;
 mod node_tests;
 mod pod_security_tests;
 mod resource_tests;

@@ -73,6 +73,7 @@ struct Key {
     object: Arc<str>,
     protobuf: bool,
     metadata: bool,
+    network_view: bool,
     defined: u64,
     /// The address of the kind: a changed definition makes new kinds.
     kind: usize,
@@ -129,6 +130,7 @@ impl Call {
             object: object.key().clone(),
             protobuf: self.format.media == Media::Protobuf,
             metadata: self.format.shape == Shape::Metadata,
+            network_view: self.is_network_view(),
             defined: self.defined,
             kind: Arc::as_ptr(&self.kind).addr(),
         };

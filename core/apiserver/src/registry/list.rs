@@ -285,6 +285,10 @@ impl Call {
     /// Parses the options of a list or watch, with field names converted to the storage version.
     pub(super) fn list_options(&self, watch: bool) -> Result<ListOptions> {
         let mut options = ListOptions::read(&self.request.query, watch)?;
+        if self.is_network_view() {
+            let labels = self.request.query.some("labelSelector");
+            options.selector = Selector::parse(labels.unwrap_or(""), "")?;
+        }
         if self.kind.group == "events.k8s.io" && !self.kind.custom {
             options.selector.rename_fields(event_field)?;
         }

@@ -93,7 +93,7 @@ impl Call {
 
     /// Returns whether stored bytes can be sent without parsing them.
     pub(super) fn sends_stored(&self) -> bool {
-        self.format.is_plain() && Arc::ptr_eq(&self.kind, &self.stored)
+        self.format.is_plain() && Arc::ptr_eq(&self.kind, &self.stored) && !self.is_network_view()
     }
 
     /// Encodes the object of a watch event in the requested version, shape and media type.

@@ -8,6 +8,7 @@ use crate::{
     status::{BadValue, FieldError, Result, Status},
     tree::{NodeId, Tree, Value, quote},
 };
+use ipnet::IpNet;
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
@@ -57,10 +58,12 @@ pub(super) fn claim(call: &Call, new: &mut Tree, old: Option<&Tree>) -> Result<C
     let (had, had_ports) =
         before.map_or_else(Default::default, |(t, s)| (addresses(t, s), ports(t, s)));
     let kind = text(new, spec, "type");
-    if kind != "ExternalName" {
+    if kind != "ExternalName" && !keeps_preferred_families(new, spec, before) {
         families(call, new, spec, before)?;
         if before.is_none_or(|(old, spec)| text(old, spec, "type") == "ExternalName") {
-            address(call, new, spec, &mut claims)?;
+            cluster_ips(call, new, spec, 0, &mut claims)?;
+        } else if !had.is_empty() {
+            cluster_ips(call, new, spec, had.len(), &mut claims)?;
         }
     }
     node_ports(call, new, spec, &had_ports, before.is_none(), &mut claims)?;
@@ -268,8 +271,19 @@ fn text_of(tree: &Tree, at: NodeId) -> String {
     tree.str(at).unwrap_or_default().into_owned()
 }
 
-/// Sets the IP families of a Service. There is one range, so a Service with a cluster IP has one
-/// family.
+/// Returns whether an update leaves the addresses of a `PreferDualStack` Service as they are. Such
+/// a Service does not gain or lose an address because the cluster's ranges have changed.
+fn keeps_preferred_families(new: &Tree, spec: NodeId, before: Option<(&Tree, NodeId)>) -> bool {
+    before.is_some_and(|(old, old_spec)| {
+        let same_text = |field: &&str| text(new, spec, field) == text(old, old_spec, field);
+        let same_list = |field: &&str| texts(new, spec, field) == texts(old, old_spec, field);
+        text(new, spec, "ipFamilyPolicy") == "PreferDualStack"
+            && ["type", "ipFamilyPolicy"].iter().all(same_text)
+            && ["clusterIPs", "ipFamilies"].iter().all(same_list)
+    })
+}
+
+/// Sets the IP families of a Service from its policy, its cluster IPs and the cluster's ranges.
 fn families(
     call: &Call,
     new: &mut Tree,
@@ -329,8 +343,8 @@ fn families(
     let mut families = texts(new, spec, "ipFamilies");
     for (i, ip) in given.iter().enumerate().skip(families.len()) {
         let Ok(ip) = ip.parse::<IpAddr>() else { break };
-        let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
-        if family == own {
+        let family = family_of(ip);
+        if range_of(call, family).is_some() {
             families.push(family.into());
         } else {
             let shown = new
@@ -344,27 +358,28 @@ fn families(
         }
     }
     refuse(std::mem::take(&mut errors))?;
-    if headless {
-        if families.is_empty() {
-            families.push(own.into());
-        }
-        if families.len() == 1 && policy != "SingleStack" {
-            families.push(if families[0] == own { other } else { own }.into());
-        }
-    } else {
-        if policy == "RequireDualStack" {
+    let is_dual = call.server.secondary_range.is_some();
+    if !headless {
+        if policy == "RequireDualStack" && !is_dual {
             let why = "this cluster is not configured for dual-stack services";
             errors.push(FieldError::invalid("spec.ipFamilyPolicy", &policy, why));
         }
-        for (i, family) in families.iter().enumerate().filter(|(_, f)| *f != own) {
+        for (i, family) in families
+            .iter()
+            .enumerate()
+            .filter(|(_, f)| range_of(call, f).is_none())
+        {
             let path = format!("spec.ipFamilies[{i}]");
             let why = "not configured on this cluster";
             errors.push(FieldError::invalid(path, family, why));
         }
         refuse(errors)?;
-        if families.is_empty() {
-            families.push(own.into());
-        }
+    }
+    if families.is_empty() {
+        families.push(own.into());
+    }
+    if families.len() == 1 && policy != "SingleStack" && (headless || is_dual) {
+        families.push(if families[0] == own { other } else { own }.into());
     }
     let all = new.set(spec, "ipFamilies", Value::Array);
     for family in &families {
@@ -373,51 +388,86 @@ fn families(
     Ok(())
 }
 
-/// Allocates the cluster IP that a Service requests, or a free one.
-fn address(call: &Call, new: &mut Tree, spec: NodeId, claims: &mut Claims) -> Result<()> {
-    let wanted = texts(new, spec, "clusterIPs").into_iter().next();
-    let wanted = wanted.unwrap_or_default();
-    if wanted == "None" {
+/// Returns the range of an IP family, if the cluster has one.
+fn range_of(call: &Call, family: &str) -> Option<IpNet> {
+    let server = &call.server;
+    let mut ranges = std::iter::once(server.ranges.addresses).chain(server.secondary_range);
+    ranges.find(|range| family_of(range.addr()) == family)
+}
+
+fn family_of(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "IPv4" } else { "IPv6" }
+}
+
+/// Allocates a cluster IP for each family of a Service but the first `kept`, which have theirs.
+fn cluster_ips(
+    call: &Call,
+    new: &mut Tree,
+    spec: NodeId,
+    kept: usize,
+    claims: &mut Claims,
+) -> Result<()> {
+    let mut ips = texts(new, spec, "clusterIPs");
+    let families = texts(new, spec, "ipFamilies");
+    // A headless Service has no address, and a malformed one is left for validation to reject.
+    let is_other = |ip: &String| !ip.is_empty() && ip.parse::<IpAddr>().is_err();
+    if families.len() <= kept || ips.iter().any(is_other) {
         return Ok(());
     }
-    let view = call.server.view();
-    let taken = view.collection(ADDRESSES);
-    let range = &call.server.ranges.addresses;
     let at = metadata(new);
     let name = text(new, at, "name");
-    let refuse = |why: String| {
-        let shown = BadValue::plain(format!("[\"{wanted}\"]"));
-        let error = FieldError::invalid("spec.clusterIPs", shown, why);
-        Err(Status::invalid("", "Service", &name, vec![error]))
-    };
-    let chosen = match wanted.parse::<IpAddr>() {
-        Ok(ip) if !range.contains(&ip) || ip == range.network() || ip == range.broadcast() => {
-            return refuse(format!(
-                "failed to allocate IP {ip}: the provided IP ({ip}) is not in the valid range. The range of valid IPs is {range}"
-            ));
-        }
-        Ok(ip) if taken.get("", &ip.to_string()).is_some() => {
-            return refuse(format!(
-                "failed to allocate IP {ip}: provided IP is already allocated"
-            ));
-        }
-        Ok(ip) => ip,
-        // A malformed address is left for validation to reject.
-        Err(_) if !wanted.is_empty() => return Ok(()),
-        Err(_) if call.request.dry_run() => range.network(),
-        Err(_) => match free_address(call, |ip| taken.get("", &ip.to_string()).is_some()) {
-            Some(ip) => ip,
-            None => return refuse("failed to allocate IP: range is full".into()),
-        },
-    };
-    let chosen = chosen.to_string();
-    new.set(spec, "clusterIP", &chosen);
+    ips.resize(ips.len().max(families.len()), String::new());
+    for (i, family) in families.iter().enumerate().skip(kept) {
+        let chosen = choose_address(call, family, ips[i].parse().ok()).map_err(|why| {
+            let shown = BadValue::plain(serde_json::json!(ips).to_string());
+            let error = FieldError::invalid("spec.clusterIPs", shown, why);
+            Status::invalid("", "Service", &name, vec![error])
+        })?;
+        take_address(call, &name, chosen, claims);
+        ips[i] = chosen.to_string();
+    }
+    if kept == 0 {
+        new.set(spec, "clusterIP", &ips[0]);
+    }
     let all = new.set(spec, "clusterIPs", Value::Array);
-    new.push(all, &chosen);
-    let family = if chosen.contains(':') { "IPv6" } else { "IPv4" };
+    for ip in &ips {
+        new.push(all, ip);
+    }
+    Ok(())
+}
+
+/// Chooses the requested cluster IP, or a free one of `family`.
+fn choose_address(
+    call: &Call,
+    family: &str,
+    wanted: Option<IpAddr>,
+) -> std::result::Result<IpAddr, String> {
+    let range = range_of(call, family);
+    let range = range.ok_or_else(|| format!("{family} is not configured on this cluster"))?;
+    let view = call.server.view();
+    let taken = view.collection(ADDRESSES);
+    let is_taken = |ip: IpAddr| taken.get("", &ip.to_string()).is_some();
+    let is_reserved = |ip: IpAddr| ip == range.network() || ip.is_ipv4() && ip == range.broadcast();
+    match wanted {
+        Some(ip) if !range.contains(&ip) || is_reserved(ip) => Err(format!(
+            "failed to allocate IP {ip}: the provided IP ({ip}) is not in the valid range. The range of valid IPs is {range}"
+        )),
+        Some(ip) if is_taken(ip) => Err(format!(
+            "failed to allocate IP {ip}: provided IP is already allocated"
+        )),
+        Some(ip) => Ok(ip),
+        None if call.request.dry_run() => Ok(range.network()),
+        None => free_address(call, range, is_taken)
+            .ok_or_else(|| "failed to allocate IP: range is full".to_owned()),
+    }
+}
+
+/// Claims the IPAddress object of a cluster IP for the Service `name`.
+fn take_address(call: &Call, name: &str, address: IpAddr, claims: &mut Claims) {
+    let (chosen, family) = (address.to_string(), family_of(address));
     let (uid, time) = (call.server.uid(), call.server.time());
     let mut parent = Vec::new();
-    quote(&name, &mut parent);
+    quote(name, &mut parent);
     let parent = String::from_utf8_lossy(&parent).into_owned();
     let object = format!(
         r#"{{"kind":"IPAddress","apiVersion":"networking.k8s.io/v1","metadata":{{"name":"{chosen}","uid":"{uid}","creationTimestamp":"{time}","labels":{{"ipaddress.kubernetes.io/ip-family":"{family}","ipaddress.kubernetes.io/managed-by":"ipallocator.k8s.io"}}}},"spec":{{"parentRef":{{"resource":"services","namespace":"{}","name":{parent}}}}}}}"#,
@@ -426,13 +476,11 @@ fn address(call: &Call, new: &mut Tree, spec: NodeId, claims: &mut Claims) -> Re
     claims
         .take
         .push((store_key(ADDRESSES, &chosen), object.into()));
-    Ok(())
 }
 
 /// Returns a free address from the upper part of the range. The lower part is left for explicit
 /// requests (KEP-3070).
-fn free_address(call: &Call, is_taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
-    let range = &call.server.ranges.addresses;
+fn free_address(call: &Call, range: IpNet, is_taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
     let bits = u32::from(range.max_prefix_len() - range.prefix_len()).min(31);
     // Excludes the network and broadcast addresses.
     let size = (1u64 << bits).saturating_sub(2);

@@ -1,4 +1,4 @@
-//! The ServiceCIDR `kubernetes`, which shows the range that services get their addresses from.
+//! The ServiceCIDR `kubernetes`, which shows the ranges that services get their addresses from.
 
 use super::{begin, definitions::write, update::Given};
 use crate::{initial::Initial, server::Server, status::Result, tree::Value};
@@ -21,14 +21,19 @@ pub(super) async fn restore(server: &Arc<Server>) -> Result<()> {
 pub(super) async fn ensure(server: &Arc<Server>) -> Result<()> {
     let (group, version, resource) = RESOURCE;
     let range = server.ranges.addresses.trunc().to_string();
+    let second = server.secondary_range.map(|r| r.trunc().to_string());
+    let cidrs: Vec<_> = [&range].into_iter().chain(&second).collect();
     let new = Initial {
         group,
         version,
         resource,
         namespace: String::new(),
-        object: json!({"metadata": {"name": NAME}, "spec": {"cidrs": [range]}}),
+        object: json!({"metadata": {"name": NAME}, "spec": {"cidrs": cidrs}}),
     };
     begin::ensure(server, &new).await?;
+    if let Some(second) = &second {
+        append(server, &range, second).await?;
+    }
     let Some(mut cidr) = server
         .view()
         .get(group, resource, "", NAME)
@@ -63,6 +68,28 @@ pub(super) async fn ensure(server: &Arc<Server>) -> Result<()> {
         cidr.set(ready, field, value);
     }
     match write(server, RESOURCE, NAME, "status", &Given::new(cidr, false)).await {
+        // Another server wrote it first.
+        Err(error) if matches!(error.code, 404 | 409) => Ok(()),
+        done => done.map(drop),
+    }
+}
+
+/// Adds the second range to the object of a cluster that was single-stack.
+async fn append(server: &Arc<Server>, first: &str, second: &str) -> Result<()> {
+    let (group, _, resource) = RESOURCE;
+    let stored = server
+        .view()
+        .get(group, resource, "", NAME)
+        .map(|o| o.tree());
+    let Some(mut cidr) = stored else {
+        return Ok(());
+    };
+    let is_single = |all: &_| cidr.items(*all).map(|at| cidr.text(at, &[])).eq([first]);
+    let Some(ranges) = cidr.path(&["spec", "cidrs"]).filter(is_single) else {
+        return Ok(());
+    };
+    cidr.push(ranges, second);
+    match write(server, RESOURCE, NAME, "", &Given::new(cidr, false)).await {
         // Another server wrote it first.
         Err(error) if matches!(error.code, 404 | 409) => Ok(()),
         done => done.map(drop),
