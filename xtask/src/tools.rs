@@ -13,6 +13,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("bind9-dnsutils", "dig"),
     ("busybox-static", "busybox"),
     ("conntrack", "conntrack"),
+    ("containernetworking-plugins", "/usr/lib/cni/bridge"),
     ("curl", "curl"),
     ("iproute2", "ip"),
     ("iptables", "iptables"),
@@ -30,10 +31,13 @@ const DEBIAN_SERVERS: &[(&str, &str)] = &[
 ];
 
 /// conda-forge packages, each with its programs and the names under which tests look for them.
+/// Paths are relative to the package's `bin`, and a directory of programs is linked as a whole.
 const CONDA: &[(&str, &[(&str, &str)])] = &[
+    ("cni-plugins=1.3", &[("../lib/cni", "cni")]),
     ("kubernetes-client=1.34", &[("kubectl", "kubectl")]),
     ("kubernetes-client=1.32", &[("kubectl", "kubectl-1.32")]),
     ("kubernetes-helm=4", &[("helm", "helm")]),
+    ("kubernetes-node=1.34", &[("kube-proxy", "kube-proxy")]),
     (
         "kubernetes-server=1.34",
         &[

@@ -1,11 +1,24 @@
 //! A cluster of `luthier` processes, each on its own host, that pulls from one registry.
 
-use crate::{Daemon, Network, Outcome, Registry, find_program, output};
+use crate::{Daemon, Network, Outcome, Registry, find_program, output, process::kill_all_in};
+use nix::mount::{MntFlags, umount2};
 use std::{
     fs,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     process::Command,
 };
+
+/// The IP families of the nodes' addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Families {
+    /// IPv4 only.
+    V4,
+    /// IPv6 only.
+    V6,
+    /// IPv4, then IPv6.
+    Dual,
+}
 
 /// A test cluster. Host 0 runs the server and the others run agents; host `n` is the node `node-n`.
 /// Dropping the cluster runs `luthier down` on each host.
@@ -15,6 +28,7 @@ pub struct Cluster {
     pub network: Network,
     /// The mirror of every registry, on the switch.
     pub registry: Registry,
+    families: Families,
     luthier: PathBuf,
     directory: PathBuf,
     nodes: Vec<Option<Daemon>>,
@@ -26,7 +40,15 @@ impl Cluster {
     /// # Errors
     /// As [`Network::enter`] and [`Registry::start`].
     pub fn new(luthier: &Path, directory: &Path, hosts: usize) -> Outcome<Self> {
-        let network = Network::enter(hosts)?;
+        Self::on(Network::enter(hosts)?, luthier, directory)
+    }
+
+    /// As [`Cluster::new`], on a network that the calling thread has entered.
+    ///
+    /// # Errors
+    /// As [`Registry::start`].
+    pub fn on(network: Network, luthier: &Path, directory: &Path) -> Outcome<Self> {
+        let hosts = network.hosts();
         let address = (network.switch(), 5000).into();
         let registry = Registry::start(&directory.join("registry"), address)?;
         fs::write(directory.join("registries.yaml"), registry.mirror_config())?;
@@ -35,10 +57,39 @@ impl Cluster {
         Ok(Self {
             network,
             registry,
+            families: Families::V4,
             luthier: luthier.to_owned(),
             directory: directory.to_owned(),
             nodes: (0..hosts).map(|_| None).collect(),
         })
+    }
+
+    /// Chooses the addresses of nodes that start afterwards; the default is IPv4. With
+    /// [`Families::V6`] the hosts lose their IPv4 addresses, and the registry moves to IPv6. The
+    /// ranges of pods and Services are left to the server's flags.
+    ///
+    /// # Errors
+    /// Fails for IPv6 unless the network comes from [`Network::enter_with`].
+    pub fn set_families(&mut self, families: Families) -> Outcome {
+        self.families = families;
+        if families == Families::V6 {
+            let address = (self.network.gateway(0).1, 5000).into();
+            self.registry = Registry::start(&self.directory.join("registry"), address)?;
+            let config = self.registry.mirror_config();
+            fs::write(self.directory.join("registries.yaml"), config)?;
+            (0..self.nodes.len()).try_for_each(|host| self.network.remove_ipv4(host))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses of a host's node.
+    pub fn addresses(&self, host: usize) -> Vec<IpAddr> {
+        let (ipv4, ipv6) = (self.network.ipv4(host), self.network.ipv6(host));
+        match self.families {
+            Families::V4 => vec![ipv4.into()],
+            Families::V6 => vec![ipv6.into()],
+            Families::Dual => vec![ipv4.into(), ipv6.into()],
+        }
     }
 
     /// Starts every node, passing `server_flags` to the server, and waits until all are Ready.
@@ -46,8 +97,24 @@ impl Cluster {
     /// # Errors
     /// Fails if a node exits or is not Ready within two minutes.
     pub fn start_all(&mut self, server_flags: &[&str]) -> Outcome {
+        self.start_all_with(server_flags, &[])
+    }
+
+    /// As [`Cluster::start_all`], passing `agent_flags` to each agent.
+    ///
+    /// # Errors
+    /// As [`Cluster::start_all`].
+    pub fn start_all_with(&mut self, server_flags: &[&str], agent_flags: &[&str]) -> Outcome {
         self.start(0, server_flags)?;
-        (1..self.nodes.len()).try_for_each(|host| self.start(host, &[]))?;
+        (1..self.nodes.len()).try_for_each(|host| self.start(host, agent_flags))?;
+        self.wait_until_ready()
+    }
+
+    /// Waits until the node of every host is Ready.
+    ///
+    /// # Errors
+    /// Fails if a node is not Ready within two minutes.
+    pub fn wait_until_ready(&self) -> Outcome {
         let kubectl = find_program("kubectl").ok_or("kubectl is not installed")?;
         for host in 0..self.nodes.len() {
             for state in ["create", "condition=Ready"] {
@@ -66,20 +133,22 @@ impl Cluster {
     /// # Errors
     /// Fails if the process exits while starting.
     pub fn start(&mut self, host: usize, flags: &[&str]) -> Outcome {
+        let api = SocketAddr::new(self.addresses(0)[0], 6443);
         let (mut command, ready) = if host == 0 {
             // The kubeconfig then names this address and not loopback.
-            let bind = format!("--bind-address={}", Network::address(0));
+            let bind = format!("--bind-address={}", api.ip());
             (self.luthier(0, &["server", &bind]), "administrator")
         } else {
             let mut create = Command::new(&self.luthier);
             create.args(["token", "create", "--kubeconfig"]);
             let token = output(create.arg(self.kubeconfig()))?;
-            let server = format!("https://{}:6443", Network::address(0));
+            let server = format!("https://{api}");
             let join = ["agent", "--server", &server, "--token", token.trim()];
             (self.luthier(host, &join), "pods can run here")
         };
         command.arg(format!("--node-name=node-{host}"));
-        command.arg(format!("--node-ip={}", Network::address(host)));
+        let addresses: Vec<_> = self.addresses(host).iter().map(IpAddr::to_string).collect();
+        command.arg(format!("--node-ip={}", addresses.join(",")));
         let file = |name: &str| self.directory.join(name);
         command
             .arg("--private-registry")
@@ -95,6 +164,29 @@ impl Cluster {
     /// Kills the server or agent of a host with SIGKILL. Its pods keep running.
     pub fn kill(&mut self, host: usize) {
         self.nodes[host] = None;
+    }
+
+    /// Cuts a host's power: its processes end, and its mounts, run directory and network state are
+    /// lost. Its data directory stays. The boot id is the machine's, so it does not change.
+    ///
+    /// # Errors
+    /// Fails if the host has never run a node or a mount cannot be removed, and as
+    /// [`Network::replace`].
+    pub fn power_cycle(&mut self, host: usize) -> Outcome {
+        let id = fs::read_to_string(self.data_dir(host).join("id"))?;
+        let run_dir = format!("/run/luthier/{:08x}", u32::from_str_radix(id.trim(), 16)?);
+        self.kill(host);
+        kill_all_in(Path::new(&self.network.path(host)))?;
+        let mounts = fs::read_to_string("/proc/self/mounts")?;
+        let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        for point in points.rev() {
+            let path = Path::new(point);
+            if path.starts_with(self.data_dir(host)) || path.starts_with(&run_dir) {
+                umount2(point, MntFlags::MNT_DETACH).map_err(|e| format!("{point}: {e}"))?;
+            }
+        }
+        fs::remove_dir_all(&run_dir).map_err(|e| format!("{run_dir}: {e}"))?;
+        self.network.replace(host)
     }
 
     /// Runs `luthier down` on a host.

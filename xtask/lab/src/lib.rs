@@ -12,9 +12,9 @@ pub mod oversized;
 mod process;
 mod registry;
 
-pub use cluster::Cluster;
+pub use cluster::{Cluster, Families};
 pub use image::Image;
-pub use network::{Network, isolate};
+pub use network::{Network, Topology, isolate, within};
 pub use process::{Daemon, find_program, output};
 pub use registry::Registry;
 

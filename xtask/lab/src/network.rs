@@ -1,8 +1,14 @@
 //! Anonymous network namespaces. Each is destroyed with its last process and file descriptor.
 
 use crate::{Outcome, find_program, output};
-use nix::sched::{CloneFlags, unshare};
-use std::{fs::File, net::Ipv4Addr, os::fd::AsRawFd, path::PathBuf, process::Command};
+use nix::sched::{CloneFlags, setns, unshare};
+use std::{
+    fs::File,
+    net::{Ipv4Addr, Ipv6Addr},
+    os::fd::AsRawFd,
+    path::PathBuf,
+    process::Command,
+};
 
 /// Moves the calling thread into a new network namespace that has only loopback. Threads and
 /// processes that it starts afterwards are in that namespace too.
@@ -18,51 +24,143 @@ fn ip() -> Outcome<PathBuf> {
     find_program("ip").ok_or_else(|| "ip is not installed: install iproute2".into())
 }
 
-/// Hosts on one link, numbered from 0, and a switch between them that has an address too.
+/// The links of a [`Network`]. Host 0 is always on link 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topology {
+    /// All hosts share one link.
+    Link,
+    /// Each host has a link of its own, and the switch routes between them.
+    Routed,
+    /// Hosts 0 and 1 share a link, and each other host has one of its own.
+    Mixed,
+}
+
+/// Hosts, numbered from 0, and a switch between them that has an address on every link.
+///
+/// Link `n` is `10.77.n.0/24` and `fd77:n::/64`. Addresses that end in 200 or more are never used.
 #[derive(Debug)]
 pub struct Network {
     /// The hosts' namespaces, then the switch's.
     namespaces: Vec<File>,
+    /// The last byte of each host's addresses, then of the switch's.
+    numbers: Vec<u8>,
+    /// `None` for one link without IPv6 and default routes.
+    topology: Option<Topology>,
 }
 
 impl Network {
-    /// Creates the hosts, and permanently moves the calling thread to the switch's namespace.
+    /// Creates hosts on one IPv4 link, without default routes, and permanently moves the calling
+    /// thread to the switch's namespace.
     ///
     /// # Errors
     /// As [`isolate`].
     pub fn enter(hosts: usize) -> Outcome<Self> {
-        let mut network = Self { namespaces: vec![] };
+        Self::create(hosts, None)
+    }
+
+    /// As [`Network::enter`], with IPv4 and IPv6. The switch is every host's default gateway, and
+    /// has routes only to its own links.
+    ///
+    /// # Errors
+    /// As [`isolate`].
+    pub fn enter_with(hosts: usize, topology: Topology) -> Outcome<Self> {
+        Self::create(hosts, Some(topology))
+    }
+
+    fn create(hosts: usize, topology: Option<Topology>) -> Outcome<Self> {
+        let mut network = Self {
+            namespaces: vec![],
+            numbers: (1..=u8::try_from(hosts + 1)?).collect(),
+            topology,
+        };
         for _ in 0..=hosts {
             isolate()?;
             let namespace = File::open("/proc/thread-self/ns/net")?;
             network.namespaces.push(namespace);
         }
-        let (switch, program) = (hosts, ip()?);
-        let ip =
-            |host, line: &str| output(network.command(host).arg(&program).args(line.split(' ')));
-        ip(switch, "link add name eth0 type bridge")?;
-        for host in 0..hosts {
-            let inside = network.path(host);
-            let veth = format!("link add name port{host} type veth peer name eth0 netns {inside}");
-            ip(switch, &veth)?;
-            ip(switch, &format!("link set port{host} master eth0 up"))?;
+        let last_link = (0..hosts).map(|host| network.link(host)).max();
+        for link in 0..=last_link.unwrap_or(0) {
+            network.ip(hosts, &format!("link add name eth{link} type bridge"))?;
+            network.configure(hosts, &format!("eth{link}"), link)?;
         }
-        for host in 0..=switch {
-            let address = Self::address(host);
-            ip(host, &format!("address add {address}/24 dev eth0"))?;
-            ip(host, "link set eth0 up")?;
+        if topology.is_some() {
+            network.sysctl(hosts, "ipv4/ip_forward", 1)?;
+            network.sysctl(hosts, "ipv6/conf/all/forwarding", 1)?;
         }
+        (0..hosts).try_for_each(|host| network.plug(host))?;
         Ok(network)
     }
 
-    /// Returns a host's address.
+    /// Returns the first IPv4 address of a host on link 0.
     pub fn address(host: usize) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, 1 + host as u8)
     }
 
-    /// Returns the switch's address.
+    /// Returns a host's current IPv4 address.
+    pub fn ipv4(&self, host: usize) -> Ipv4Addr {
+        addresses(self.link(host), self.numbers[host]).0
+    }
+
+    /// Returns a host's current IPv6 address, which it has after [`Network::enter_with`].
+    pub fn ipv6(&self, host: usize) -> Ipv6Addr {
+        addresses(self.link(host), self.numbers[host]).1
+    }
+
+    /// Returns the switch's address on link 0.
     pub fn switch(&self) -> Ipv4Addr {
-        Self::address(self.namespaces.len() - 1)
+        Self::address(self.hosts())
+    }
+
+    /// Returns the switch's addresses on a host's link.
+    pub fn gateway(&self, host: usize) -> (Ipv4Addr, Ipv6Addr) {
+        addresses(self.link(host), self.numbers[self.hosts()])
+    }
+
+    /// Returns the number of hosts, without the switch.
+    pub fn hosts(&self) -> usize {
+        self.namespaces.len() - 1
+    }
+
+    /// Gives a host addresses on its link that no host has had, in place of its own.
+    ///
+    /// # Errors
+    /// Fails if `ip` does, or if the link has no address left.
+    pub fn renumber(&mut self, host: usize) -> Outcome {
+        let next = self.numbers.iter().max().map(|last| last + 1);
+        self.numbers[host] = next.filter(|&n| n < 200).ok_or("no address is left")?;
+        self.ip(host, "address flush dev eth0 scope global")?;
+        self.configure(host, "eth0", self.link(host))
+    }
+
+    /// Removes a host's IPv4 address and routes.
+    ///
+    /// # Errors
+    /// Fails if `ip` does.
+    pub fn remove_ipv4(&self, host: usize) -> Outcome {
+        self.ip(host, "-4 address flush dev eth0")
+    }
+
+    /// Disconnects a host and replaces its namespace with a new one, which has nothing but its
+    /// addresses. Processes stay in the old namespace.
+    ///
+    /// # Errors
+    /// As [`isolate`].
+    pub fn replace(&mut self, host: usize) -> Outcome {
+        self.ip(self.hosts(), &format!("link delete port{host}"))?;
+        let create = || -> Outcome<File> {
+            isolate()?;
+            Ok(File::open("/proc/thread-self/ns/net")?)
+        };
+        self.namespaces[host] = self.within(host, create)??;
+        self.plug(host)
+    }
+
+    /// Runs `work` on a thread in a host's namespace.
+    ///
+    /// # Errors
+    /// Fails without root, or if `work` panics.
+    pub fn within<T: Send>(&self, host: usize, work: impl FnOnce() -> T + Send) -> Outcome<T> {
+        within(&self.namespaces[host], work)
     }
 
     /// Returns a command that runs its arguments on a host. The process is killed when the thread
@@ -79,4 +177,69 @@ impl Network {
         let descriptor = self.namespaces[host].as_raw_fd();
         format!("/proc/{}/fd/{descriptor}", std::process::id())
     }
+
+    fn link(&self, host: usize) -> u8 {
+        match self.topology {
+            _ if host == self.hosts() => 0,
+            None | Some(Topology::Link) => 0,
+            Some(Topology::Routed) => host as u8,
+            Some(Topology::Mixed) => host.saturating_sub(1) as u8,
+        }
+    }
+
+    /// Connects a host to its link.
+    fn plug(&self, host: usize) -> Outcome {
+        let (switch, inside, link) = (self.hosts(), self.path(host), self.link(host));
+        let veth = format!("link add name port{host} type veth peer name eth0 netns {inside}");
+        self.ip(switch, &veth)?;
+        self.ip(switch, &format!("link set port{host} master eth{link} up"))?;
+        self.configure(host, "eth0", link)
+    }
+
+    /// Brings a device up with its addresses and, on a host, the default routes.
+    fn configure(&self, host: usize, device: &str, link: u8) -> Outcome {
+        let (ipv4, ipv6) = addresses(link, self.numbers[host]);
+        self.ip(host, &format!("address add {ipv4}/24 dev {device}"))?;
+        if self.topology.is_some() {
+            // Duplicate address detection would keep the device silent for a second or two.
+            self.sysctl(host, &format!("ipv6/conf/{device}/accept_dad"), 0)?;
+            self.ip(host, &format!("address add {ipv6}/64 dev {device} nodad"))?;
+        }
+        if host == self.hosts() {
+            // Otherwise a bridge takes the lowest address of its ports, which `replace` changes.
+            let address = format!("02:77:00:00:{link:02x}:01");
+            self.ip(host, &format!("link set {device} address {address}"))?;
+        }
+        self.ip(host, &format!("link set {device} up"))?;
+        if self.topology.is_some() && host != self.hosts() {
+            let (ipv4, ipv6) = self.gateway(host);
+            self.ip(host, &format!("route replace default via {ipv4}"))?;
+            self.ip(host, &format!("-6 route replace default via {ipv6}"))?;
+        }
+        Ok(())
+    }
+
+    fn ip(&self, host: usize, line: &str) -> Outcome {
+        output(self.command(host).arg(ip()?).args(line.split(' '))).map(drop)
+    }
+
+    fn sysctl(&self, host: usize, name: &str, value: u8) -> Outcome {
+        let write = || std::fs::write(format!("/proc/sys/net/{name}"), value.to_string());
+        Ok((self.within(host, write)?).map_err(|e| format!("net/{name}: {e}"))?)
+    }
+}
+
+/// Runs `work` on a thread in a network namespace. Sockets that it opens stay in the namespace.
+///
+/// # Errors
+/// Fails without root, or if `work` panics.
+pub fn within<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> Outcome<T> {
+    let enter = || setns(namespace, CloneFlags::CLONE_NEWNET).map(|()| work());
+    let result = std::thread::scope(|scope| scope.spawn(enter).join());
+    Ok(result.map_err(|_| "a thread in a network namespace panicked")??)
+}
+
+fn addresses(link: u8, number: u8) -> (Ipv4Addr, Ipv6Addr) {
+    let ipv6 = Ipv6Addr::new(0xfd77, link.into(), 0, 0, 0, 0, 0, number.into());
+    (Ipv4Addr::new(10, 77, link, number), ipv6)
 }

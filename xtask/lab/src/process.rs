@@ -35,6 +35,36 @@ pub fn output(command: &mut Command) -> Outcome<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// Kills the processes in a network namespace and their descendants, parents first, so that none
+/// sees its child end.
+pub(crate) fn kill_all_in(namespace: &Path) -> Outcome {
+    let namespace = fs::read_link(namespace)?;
+    let (mut doomed, mut others) = (vec![], vec![]);
+    for entry in fs::read_dir("/proc")?.flatten() {
+        let status = fs::read_to_string(entry.path().join("status")).unwrap_or_default();
+        let field = |name: &str| {
+            let value = status.lines().find_map(|line| line.strip_prefix(name));
+            value?.trim().parse::<i32>().ok()
+        };
+        let (Some(pid), Some(parent)) = (field("Pid:"), field("PPid:")) else {
+            continue;
+        };
+        if fs::read_link(entry.path().join("ns/net")).is_ok_and(|own| own == namespace) {
+            doomed.push(pid);
+        } else {
+            others.push((pid, parent));
+        }
+    }
+    while let Some(at) = others.iter().position(|(_, of)| doomed.contains(of)) {
+        doomed.push(others.swap_remove(at).0);
+    }
+    for pid in doomed {
+        // A process may have ended with its parent.
+        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+    }
+    Ok(())
+}
+
 /// A server process with a log file. It is killed when dropped, and a panic prints its log.
 #[derive(Debug)]
 pub struct Daemon {
