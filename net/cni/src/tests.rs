@@ -1,0 +1,7 @@
+//! Tests of both ends.
+
+mod faults;
+mod lab;
+mod protocol;
+mod reference;
+mod serve;

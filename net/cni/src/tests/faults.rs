@@ -1,0 +1,172 @@
+//! Plugins that misbehave, damaged state, a full range and a reboot.
+
+use super::lab::{DEBIAN, Host, Node, isolated, names, ranges};
+use crate::Cni;
+use luthier_env::Env;
+use luthier_net::{ErrorKind, NetworkPlugin};
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, fs, time::Duration};
+
+/// Attaches through the bridge plugin and a script, and returns the error.
+async fn failed_attach(node: &Node, branches: &str) -> String {
+    let plugins = [node.main_plugin("bridge"), node.script("odd", branches)];
+    node.configure("1.0.0", &plugins);
+    let options = node.options().with_timeout(Duration::from_secs(3));
+    let (cni, host) = (node.open_with(options).await, Host::new());
+    let error = cni.attach(&host.request("a")).await.unwrap_err();
+    assert_eq!(node.reserved(), [""; 0], "{error}");
+    assert_eq!(names(&node.calls()).last(), Some(&"odd DEL"));
+    assert_eq!(cni.gc(&BTreeSet::new()).await.unwrap(), []);
+    error.to_string()
+}
+
+fn edit_record(node: &Node, change: impl FnOnce(&mut Value)) {
+    let path = node.path("state/pods:a:eth0.json");
+    let mut record = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    change(&mut record);
+    fs::write(path, record.to_string()).unwrap();
+}
+
+#[test]
+fn plugin_that_crashes_or_prints_nonsense_is_named_and_leaks_nothing() {
+    let cases = [
+        (
+            "echo oops >&2; kill -9 $$",
+            "odd (ADD): it crashed (signal: 9 (SIGKILL)): oops",
+        ),
+        ("echo hello", "odd (ADD): its output is not a CNI result"),
+        ("echo '[]'", "expected a JSON object"),
+        ("yes", "odd (ADD): it printed more than 1048576 bytes"),
+        ("echo '{}'", "eth0 has no address"),
+        (
+            r#"echo '{"ips":[{"address":"10.9.9.9/8"}]}'"#,
+            "lacks the address 10.9.9.9",
+        ),
+        (
+            r#"echo '{"ips":[{"address":"10.9.9.9/8","interface":4}]}'"#,
+            "unlisted interface",
+        ),
+        (
+            r#"echo '{"code":7,"msg":"bad","details":"mtu"}'; exit 1"#,
+            "bad mtu (code 7)",
+        ),
+    ];
+    isolated(DEBIAN.as_ref(), async |node| {
+        for (add, expected) in cases {
+            let error = failed_attach(&node, &format!("ADD) {add};;")).await;
+            assert!(error.contains(expected), "{add}: {error}");
+        }
+    });
+}
+
+#[test]
+fn plugin_that_hangs_is_killed_with_its_children() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        let pid = node.path("pid");
+        let hang = format!("ADD) sleep 600 & echo $! >{pid:?}; wait;;");
+        let error = failed_attach(&node, &hang).await;
+        assert!(error.contains("odd (ADD): no result after 3s"), "{error}");
+        let pid = fs::read_to_string(pid).unwrap();
+        let command = fs::read(format!("/proc/{}/cmdline", pid.trim()));
+        assert_eq!(command.unwrap_or_default(), b"");
+    });
+}
+
+#[test]
+fn failed_del_frees_the_address_and_is_repeated_until_the_plugin_is_removed() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        let odd = node.script("odd", "ADD|DEL) exit 3;;");
+        node.configure("1.0.0", &[node.main_plugin("bridge"), odd]);
+        let (cni, host) = (node.open().await, Host::new());
+        cni.attach(&host.request("a")).await.unwrap_err();
+        assert_eq!(node.reserved(), [""; 0]);
+        let error = cni.attach(&host.request("a")).await.unwrap_err();
+        assert!(error.to_string().contains("odd (DEL)"), "{error}");
+        assert_eq!(names(&node.calls()), ["odd ADD", "odd DEL", "odd DEL"]);
+        node.configure("1.0.0", &[node.main_plugin("bridge")]);
+        cni.attach(&host.request("a")).await.unwrap();
+        assert_eq!(node.reserved().len(), 1);
+    });
+}
+
+#[test]
+fn full_range_is_exhausted_until_a_pod_is_detached() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        node.configure("1.0.0", &[node.main_plugin("bridge")]);
+        let (cni, a, b) = (node.open().await, Host::new(), Host::new());
+        cni.configure(&ranges(&["10.42.0.0/30"])).await.unwrap();
+        let first = cni.attach(&a.request("a")).await.unwrap();
+        let error = cni.attach(&b.request("b")).await.unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Exhausted);
+        cni.detach(&first.key, None, None).await.unwrap();
+        cni.attach(&b.request("b")).await.unwrap();
+    });
+}
+
+#[test]
+fn lost_ipam_state_gives_no_address_twice() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        node.configure("1.0.0", &[node.main_plugin("bridge")]);
+        let (cni, a, b) = (node.open().await, Host::new(), Host::new());
+        let first = cni.attach(&a.request("a")).await.unwrap();
+        fs::remove_dir_all(node.path("ipam")).unwrap();
+        let error = cni.attach(&b.request("b")).await.unwrap_err();
+        assert!(
+            error.to_string().contains("also gave to pods/a/eth0"),
+            "{error}"
+        );
+        let second = cni.attach(&b.request("b")).await.unwrap();
+        assert_ne!(first.addresses, second.addresses);
+    });
+}
+
+#[test]
+fn gc_after_a_reboot_frees_addresses_and_torn_reservations() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        let plugins = [node.main_plugin("bridge"), node.script("spy", "")];
+        node.configure("1.0.0", &plugins);
+        let (cni, a, b) = (node.open().await, Host::new(), Host::new());
+        let old = cni.attach(&a.request("a")).await.unwrap();
+        let kept = cni.attach(&b.request("b")).await.unwrap();
+        drop((cni, node.calls()));
+        edit_record(&node, |record| record["netns"]["boot"] = json!("earlier"));
+        for torn in ["10.42.0.3", "10.42.0.9"] {
+            fs::write(node.path("ipam/pods").join(torn), "").unwrap();
+        }
+        let live = [old.key.clone(), kept.key].into();
+        assert_eq!(node.open().await.gc(&live).await.unwrap(), [old.key]);
+        assert_eq!(node.reserved(), ["10.42.0.3"]);
+        assert_eq!(node.calls()[0].netns, "", "the path may be another pod's");
+    });
+}
+
+#[test]
+fn add_that_a_crash_interrupted_is_deleted_before_the_next_add() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        let (copy, record) = (node.path("copy"), node.path("state/pods:a:eth0.json"));
+        let spy = node.script("spy", &format!("CHECK) cp {record:?} {copy:?};;"));
+        node.configure("1.0.0", &[node.main_plugin("bridge"), spy]);
+        let host = Host::new();
+        node.open().await.attach(&host.request("a")).await.unwrap();
+        fs::rename(copy, record).unwrap();
+        node.calls();
+        node.open().await.attach(&host.request("a")).await.unwrap();
+        assert_eq!(names(&node.calls()), ["spy DEL", "spy ADD", "spy CHECK"]);
+        assert_eq!(node.reserved().len(), 1);
+    });
+}
+
+#[test]
+fn damaged_record_is_purged_and_a_newer_one_is_rejected() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        node.configure("1.0.0", &[node.main_plugin("bridge")]);
+        let (env, host) = (Env::real(), Host::new());
+        node.open().await.attach(&host.request("a")).await.unwrap();
+        edit_record(&node, |record| record["format"] = json!(2));
+        let error = Cni::open(&env, node.options()).await.unwrap_err();
+        assert!(matches!(error.kind, ErrorKind::Corrupt(_)), "{error}");
+        fs::write(node.path("state/pods:a:eth0.json"), "{\"for").unwrap();
+        Cni::purge(&env, &node.options()).await.unwrap();
+        assert_eq!(node.reserved(), [""; 0]);
+    });
+}

@@ -1,0 +1,197 @@
+//! Test support: network namespaces, configuration directories and scripted plugins.
+
+use crate::{Cni, CniOptions};
+use luthier_env::Env;
+use luthier_net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin, NodeRanges};
+use nix::sched::{CloneFlags, setns, unshare};
+use serde_json::{Value, json};
+use std::{
+    fs::{self, File},
+    os::{fd::AsRawFd, unix::fs::PermissionsExt},
+    path::{Path, PathBuf},
+    process::Command,
+};
+use tempfile::TempDir;
+
+pub(super) const DEBIAN: &str = "/usr/lib/cni";
+
+/// Runs `test` in a new network namespace, if the reference plugins are in `plugins`.
+pub(super) fn isolated(plugins: &Path, test: impl AsyncFnOnce(Node) + Send) {
+    let has_tools = try_sh("ip -V; iptables -V").is_ok() && plugins.join("bridge").exists();
+    if !nix::unistd::geteuid().is_root() || !has_tools {
+        eprintln!("SKIPPED a CNI test: it needs root, ip, iptables and plugins in {plugins:?}");
+        return;
+    }
+    Host::new().enter(|| {
+        sh("ip link set lo up");
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().build().unwrap();
+        runtime.block_on(test(Node::new(plugins)));
+    });
+}
+
+fn try_sh(script: &str) -> Result<String, String> {
+    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
+    let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
+    match output.status.success() {
+        true => Ok(String::from_utf8(output.stdout).unwrap()),
+        false => Err(String::from_utf8_lossy(&output.stderr).into()),
+    }
+}
+
+/// Runs a script in the namespace of the calling thread, and returns its output.
+pub(super) fn sh(script: &str) -> String {
+    try_sh(script).unwrap_or_else(|e| panic!("{script}: {e}"))
+}
+
+pub(super) fn ranges(pods: &[&str]) -> NodeRanges {
+    NodeRanges::new(pods.iter().map(|range| range.parse().unwrap()).collect())
+}
+
+/// The directories of one runtime.
+#[derive(Debug)]
+pub(super) struct Node {
+    directory: TempDir,
+    plugins: PathBuf,
+}
+
+impl Node {
+    pub(super) fn new(plugins: &Path) -> Self {
+        // Scripts must be executable, which the system's temporary directory may forbid.
+        let beside_tests = std::env::current_exe().unwrap();
+        let directory = tempfile::tempdir_in(beside_tests.parent().unwrap()).unwrap();
+        for name in ["bin", "conf"] {
+            fs::create_dir(directory.path().join(name)).unwrap();
+        }
+        let plugins = plugins.into();
+        Self { directory, plugins }
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    pub(super) fn options(&self) -> CniOptions {
+        CniOptions::new(self.path("state"))
+            .with_conf_dir(self.path("conf"))
+            .with_bin_dirs([self.path("bin"), self.plugins.clone()])
+    }
+
+    pub(super) async fn open(&self) -> Cni {
+        self.open_with(self.options()).await
+    }
+
+    pub(super) async fn open_with(&self, options: CniOptions) -> Cni {
+        let cni = Cni::open(&Env::real(), options).await.unwrap();
+        cni.configure(&ranges(&["10.42.0.0/24"])).await.unwrap();
+        cni
+    }
+
+    pub(super) fn configure(&self, version: &str, plugins: &[Value]) {
+        let list = json!({"cniVersion": version, "name": "pods", "plugins": plugins});
+        fs::write(self.path("conf/10-pods.conflist"), list.to_string()).unwrap();
+    }
+
+    /// Returns the configuration of `program` with addresses from host-local.
+    pub(super) fn main_plugin(&self, program: &str) -> Value {
+        json!({
+            "type": program, "isGateway": true, "master": "uplink",
+            "capabilities": {"ipRanges": true, "ips": true},
+            "ipam": {"type": "host-local", "dataDir": self.path("ipam")},
+        })
+    }
+
+    /// Returns the addresses that host-local has reserved.
+    pub(super) fn reserved(&self) -> Vec<String> {
+        let files = fs::read_dir(self.path("ipam/pods")).unwrap();
+        let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+        let mut names = Vec::from_iter(names.filter(|name| !name.starts_with('l')));
+        names.sort();
+        names
+    }
+
+    /// Installs a plugin that logs its calls and has the `case` branches `branches`. Other commands
+    /// succeed; `ADD` prints the previous result.
+    pub(super) fn script(&self, name: &str, branches: &str) -> Value {
+        let log = self.path("calls");
+        let script = format!(
+            r#"#!/bin/sh
+input=$(cat)
+printf '%s\t%s\t%s\t%s\t%s\n' {name} $CNI_COMMAND "$CNI_NETNS" "$CNI_ARGS" "$input" >>{log:?}
+case $CNI_COMMAND in
+{branches}
+VERSION) echo '{{"supportedVersions":["0.3.1","0.4.0","1.0.0","1.1.0"]}}';;
+ADD) printf %s "$input" | sed 's/.*"prevResult"://; s/,"runtimeConfig".*/}}/; s/,"type".*/}}/; s/}}$//';;
+esac
+"#
+        );
+        let path = self.path("bin").join(name);
+        fs::write(&path, script).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        json!({"type": name})
+    }
+
+    /// Returns the calls of scripts other than `VERSION` since the last call of this method.
+    pub(super) fn calls(&self) -> Vec<Call> {
+        let log = fs::read_to_string(self.path("calls")).unwrap_or_default();
+        fs::write(self.path("calls"), "").unwrap();
+        let call = |line: &str| {
+            let fields = Vec::from_iter(line.split('\t'));
+            Call {
+                name: format!("{} {}", fields[0], fields[1]),
+                netns: fields[2].into(),
+                args: fields[3].into(),
+                input: serde_json::from_str(fields[4]).unwrap(),
+            }
+        };
+        let calls = log.lines().map(call);
+        calls.filter(|c| !c.name.ends_with("VERSION")).collect()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Call {
+    /// The plugin and the command.
+    pub(super) name: String,
+    pub(super) netns: String,
+    pub(super) args: String,
+    pub(super) input: Value,
+}
+
+pub(super) fn names(calls: &[Call]) -> Vec<&str> {
+    calls.iter().map(|call| call.name.as_str()).collect()
+}
+
+/// A network namespace.
+#[derive(Debug)]
+pub(super) struct Host(File);
+
+impl Host {
+    pub(super) fn new() -> Self {
+        on_thread(|| {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            Self(File::open("/proc/thread-self/ns/net").unwrap())
+        })
+    }
+
+    pub(super) fn place(&self) -> AttachTarget {
+        let path = format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd());
+        AttachTarget::Netns(path.into())
+    }
+
+    pub(super) fn request(&self, name: &str) -> AttachRequest {
+        AttachRequest::new(AttachKey::new("pods", name, "eth0"), self.place())
+    }
+
+    pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        on_thread(|| {
+            setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        })
+    }
+}
+
+fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let joined = std::thread::scope(|scope| scope.spawn(work).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
