@@ -2,7 +2,7 @@ use crate::{Result, sync::lock};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::{fmt, net::IpAddr, sync::Mutex};
+use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Mutex};
 
 /// A network that carries packets between pods on different nodes.
 ///
@@ -23,6 +23,19 @@ use std::{fmt, net::IpAddr, sync::Mutex};
 pub trait Overlay: fmt::Debug + Send + Sync + 'static {
     /// Returns the MTU of pods, given the MTU of the node network.
     fn mtu(&self, underlay: u32) -> u32;
+
+    /// Sets this node's own ranges and addresses for the next [`reconcile`](Self::reconcile), and
+    /// returns the annotations that its peers need in order to reach it. Idempotent.
+    ///
+    /// The caller publishes them, so that they appear in [`NodeRoute::annotations`] on the other
+    /// nodes. A value of `None` removes the annotation. The default returns none.
+    ///
+    /// # Errors
+    /// If the overlay cannot serve this node. Retry the call.
+    async fn configure(&self, own: &NodeRoute) -> Result<BTreeMap<String, Option<String>>> {
+        let _ = own;
+        Ok(BTreeMap::new())
+    }
 
     /// Replaces the routes to other nodes with `peers`. Idempotent.
     ///
@@ -49,6 +62,9 @@ pub struct NodeRoute {
     pub pods: Vec<IpNet>,
     /// The node's own addresses, used as next hops.
     pub via: Vec<IpAddr>,
+    /// The node's annotations, among them those from its [`Overlay::configure`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 impl NodeRoute {
@@ -58,7 +74,17 @@ impl NodeRoute {
             node: node.into(),
             pods,
             via,
+            annotations: BTreeMap::new(),
         }
+    }
+
+    /// Sets the annotations.
+    pub fn with_annotations(
+        mut self,
+        annotations: impl IntoIterator<Item = (String, String)>,
+    ) -> Self {
+        self.annotations = annotations.into_iter().collect();
+        self
     }
 }
 

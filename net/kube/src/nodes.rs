@@ -7,11 +7,19 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use ipnet::IpNet;
-use k8s_openapi::api::{core::v1::Node, networking::v1::ServiceCIDR};
+use k8s_openapi::{
+    api::{core::v1::Node, networking::v1::ServiceCIDR},
+    serde_json::json,
+};
+use kube::{
+    Api,
+    api::{Patch, PatchParams},
+};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
 use luthier_kube::{Informers, Objects};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NodeRanges, NodeRoute, Overlay};
 use std::{
+    collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex},
     time::Duration,
@@ -21,6 +29,9 @@ use std::{
 const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Bounds how long an unreachable API server delays the next repair of routes.
+const PATCH_TIMEOUT: Duration = Duration::from_secs(5);
+const UNREACHABLE_TAINT: &str = "node.kubernetes.io/unreachable";
 
 /// A control loop that configures a [`NetworkPlugin`] with the node's podCIDRs, the service CIDRs,
 /// and the podCIDRs and addresses of the other nodes.
@@ -126,7 +137,7 @@ impl ControlLoop for Ranges {
     }
 
     fn sources(&self, sources: &mut Sources<()>) {
-        watch_routes(sources, &self.nodes);
+        watch_nodes(sources, &self.nodes, route);
         sources.watch(&*self.service_cidrs, |_| vec![()]);
     }
 
@@ -159,22 +170,29 @@ impl ControlLoop for Ranges {
     }
 }
 
-/// A control loop that passes the podCIDRs and internal addresses of the other nodes to an
-/// [`Overlay`], on each change and every 10 seconds to repair its routes.
+/// A control loop that passes the podCIDRs, internal addresses and annotations of the other nodes
+/// to an [`Overlay`], on each change and every 10 seconds to repair its routes.
+///
+/// # Guarantees
+/// - The annotations from [`Overlay::configure`] are kept on the node's own Node object, which
+///   takes the permission to patch `nodes/status`. Routes do not wait for that.
+/// - A peer is left out once it is deleted or the control plane has given it up: its `Ready`
+///   condition is `Unknown`, and it has the taint `node.kubernetes.io/unreachable:NoExecute`.
+///   Until then its pods stay reachable, whether or not its agent runs.
 #[derive(Debug)]
 pub struct Routes {
     node: String,
     nodes: Objects<Node>,
     overlay: Arc<dyn Overlay>,
-    /// Keeps the cache alive.
-    _informers: Option<Informers>,
+    /// Keeps the cache alive, and has the client.
+    informers: Option<Informers>,
 }
 
 impl Routes {
     /// Creates the loop for the node called `node`.
     pub fn new(informers: &Informers, node: impl Into<String>, overlay: Arc<dyn Overlay>) -> Self {
         Self {
-            _informers: Some(informers.clone()),
+            informers: Some(informers.clone()),
             ..Self::over(informers.all(), node, overlay)
         }
     }
@@ -185,8 +203,25 @@ impl Routes {
             node: node.into(),
             nodes,
             overlay,
-            _informers: None,
+            informers: None,
         }
+    }
+
+    async fn publish(&self, cx: &Ctx, changes: Annotations) -> Result<(), Error> {
+        let Some(informers) = self.informers.as_ref().filter(|_| !changes.is_empty()) else {
+            return Ok(());
+        };
+        let api = Api::<Node>::all(informers.client().clone());
+        let patch = Patch::Merge(json!({ "metadata": { "annotations": changes } }));
+        let params = PatchParams::default();
+        let patched = api.patch_status(&self.node, &params, &patch);
+        let why = match cx.env.timeout(PATCH_TIMEOUT, patched).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(e)) => e.to_string(),
+            Err(_) => format!("no response from the API server after {PATCH_TIMEOUT:?}"),
+        };
+        let subject = format!("node {}", self.node);
+        Err(Error::new(ErrorKind::Failed(why), "annotate", subject))
     }
 }
 
@@ -200,12 +235,26 @@ impl ControlLoop for Routes {
     }
 
     fn sources(&self, sources: &mut Sources<()>) {
-        watch_routes(sources, &self.nodes);
+        watch_nodes(sources, &self.nodes, |node| {
+            (annotated_route(node), is_lost(node))
+        });
     }
 
-    async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next, Error> {
-        let (_, peers) = split(&self.nodes, &self.node);
-        self.overlay.reconcile(&peers).await?;
+    async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
+        let nodes = self.nodes.list();
+        let is_own = |node: &&Arc<Node>| node.metadata.name.as_ref() == Some(&self.node);
+        let peers = nodes.iter().filter(|node| !is_own(node) && !is_lost(node));
+        let peers = Vec::from_iter(peers.map(|node| annotated_route(node)));
+        let changes = match nodes.iter().find(is_own).map(|node| annotated_route(node)) {
+            Some(own) => {
+                let wanted = self.overlay.configure(&own).await;
+                wanted.map(|wanted| unpublished(&own, wanted))
+            }
+            None => Ok(Annotations::new()),
+        };
+        // One peer without a route must not keep the others from learning of this node.
+        let routed = self.overlay.reconcile(&peers).await;
+        routed.and(self.publish(cx, changes?).await)?;
         Ok(Next::After(RESYNC_INTERVAL))
     }
 
@@ -214,14 +263,37 @@ impl ControlLoop for Routes {
     }
 }
 
-/// Watches Nodes, without the status updates that change no route.
-fn watch_routes(sources: &mut Sources<()>, nodes: &Objects<Node>) {
-    let relevant = nodes.subscribe().filter(|delta| {
+/// Annotations to set, or to remove if `None`.
+type Annotations = BTreeMap<String, Option<String>>;
+
+/// Returns those of `wanted` that differ from what the node has.
+fn unpublished(own: &NodeRoute, mut wanted: Annotations) -> Annotations {
+    wanted.retain(|name, value| own.annotations.get(name) != value.as_ref());
+    wanted
+}
+
+/// Returns whether the control plane has given a node up. The condition alone is not enough: the
+/// taint is withheld when all nodes fall silent, which points to a fault of the control plane.
+fn is_lost(node: &Node) -> bool {
+    let status = node.status.iter();
+    let mut conditions = status.flat_map(|status| status.conditions.iter().flatten());
+    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
+    conditions.any(|c| c.type_ == "Ready" && c.status == "Unknown")
+        && taints.any(|t| t.key == UNREACHABLE_TAINT && t.effect == "NoExecute")
+}
+
+/// Watches Nodes, without the updates that leave `view` unchanged.
+fn watch_nodes<T: PartialEq + 'static>(
+    sources: &mut Sources<()>,
+    nodes: &Objects<Node>,
+    view: fn(&Node) -> T,
+) {
+    let relevant = nodes.subscribe().filter(move |delta| {
         ready(match delta {
             Delta::Upsert {
                 old: Some(old),
                 new,
-            } => route(old) != route(new),
+            } => view(old) != view(new),
             _ => true,
         })
     });
@@ -233,6 +305,10 @@ fn split(nodes: &Objects<Node>, name: &str) -> (Option<NodeRoute>, Vec<NodeRoute
     let mut routes = Vec::from_iter(nodes.list().iter().map(|node| route(node)));
     let own = routes.iter().position(|route| route.node == name);
     (own.map(|at| routes.remove(at)), routes)
+}
+
+fn annotated_route(node: &Node) -> NodeRoute {
+    route(node).with_annotations(node.metadata.annotations.clone().unwrap_or_default())
 }
 
 fn route(node: &Node) -> NodeRoute {

@@ -154,3 +154,38 @@ async fn overlay_gets_the_other_nodes_at_each_change_and_every_ten_seconds() {
     let want = [vec![], vec![peer.clone()], vec![peer], vec![]];
     assert_eq!(*harness.seen.peers.lock().unwrap(), want);
 }
+
+#[tokio::test(start_paused = true)]
+async fn peer_is_left_out_only_while_it_is_unknown_and_tainted_unreachable() {
+    let harness = Harness::start();
+    for (ready, effect, routed) in [
+        ("False", "NoSchedule", true),
+        ("Unknown", "NoSchedule", true),
+        ("Unknown", "NoExecute", false),
+        ("True", "NoExecute", true),
+    ] {
+        let node = json!({
+            "metadata": { "name": "b", "annotations": { "mac": "1" } },
+            "spec": { "taints": [{ "key": UNREACHABLE_TAINT, "effect": effect }] },
+            "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+        });
+        let node: Node = serde_json::from_value(node).unwrap();
+        harness.nodes.put(key_of(&node), node);
+        harness.env.sleep(Duration::from_millis(10)).await;
+        let peer = NodeRoute::new("b", vec![], vec![]);
+        let peer = peer.with_annotations([("mac".into(), "1".into())]);
+        let want = Vec::from_iter(routed.then_some(peer));
+        let peers = harness.seen.peers.lock().unwrap();
+        assert_eq!(peers.last(), Some(&want), "{ready}, {effect}");
+    }
+}
+
+#[test]
+fn only_annotations_that_differ_are_patched() {
+    let present = ["same", "changed", "removed", "foreign"].map(|name| (name.into(), "1".into()));
+    let own = NodeRoute::new("a", vec![], vec![]).with_annotations(present);
+    let wanted = json!({ "same": "1", "changed": "2", "removed": null, "new": "1", "none": null });
+    let changes = unpublished(&own, serde_json::from_value(wanted).unwrap());
+    let want = json!({ "changed": "2", "removed": null, "new": "1" });
+    assert_eq!(json!(changes), want);
+}
