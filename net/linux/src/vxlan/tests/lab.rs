@@ -1,0 +1,102 @@
+//! Test support: network namespaces that each run their own code. The test's thread enters none.
+
+use crate::Nft;
+use luthier_env::Env;
+use nix::sched::{CloneFlags, setns, unshare};
+use std::{
+    fs::File,
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
+    os::fd::AsRawFd,
+    process::Command,
+    time::Duration,
+};
+
+pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns whether namespaces can be made here, and prints why not.
+pub(crate) fn available() -> bool {
+    let has_ip = Command::new("ip").arg("-V").output().is_ok();
+    let available = nix::unistd::geteuid().is_root() && has_ip && Nft::find(&Env::real()).is_ok();
+    if !available {
+        eprintln!("SKIPPED a test between network namespaces: it needs root, ip and nft");
+    }
+    available
+}
+
+/// Runs a script in the namespace of the calling thread, and returns its output.
+pub(crate) fn sh(script: &str) -> String {
+    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
+    let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{script}: {stderr}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A network namespace that forwards both families, with a strict `rp_filter`.
+#[derive(Debug)]
+pub(crate) struct Host(File);
+
+impl Host {
+    pub(crate) fn new() -> Self {
+        on_thread(|| {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            sh("ip link set lo up; cd /proc/sys/net
+                echo 1 >ipv4/ip_forward; echo 1 >ipv4/conf/all/rp_filter
+                echo 0 >ipv4/conf/default/rp_filter
+                echo 1 >ipv6/conf/all/forwarding; echo 0 >ipv6/conf/default/accept_dad");
+            Self(File::open("/proc/thread-self/ns/net").unwrap())
+        })
+    }
+
+    /// Creates a host whose `eth0` leads to the interface `name` of this one.
+    pub(crate) fn connect(&self, name: &str) -> Self {
+        let host = Self::new();
+        let path = format!("/proc/{}/fd/{}", std::process::id(), host.0.as_raw_fd());
+        self.sh(&format!(
+            "ip link add name {name} up type veth peer name eth0 netns {path}"
+        ));
+        // Reading a link makes the kernel handle its carrier event at once.
+        host.sh("ip link set eth0 up; ip link show eth0");
+        self.sh(&format!("ip link show dev {name}"));
+        host
+    }
+
+    pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        on_thread(|| {
+            setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        })
+    }
+
+    /// Runs `work` on a runtime whose blocking threads inherit the namespace.
+    pub(crate) fn run<T: Send>(&self, work: impl AsyncFnOnce() -> T + Send) -> T {
+        self.enter(|| {
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            builder.enable_all().build().unwrap().block_on(work())
+        })
+    }
+
+    pub(crate) fn sh(&self, script: &str) -> String {
+        self.enter(|| sh(script))
+    }
+
+    /// Connects to `address` on `server`, and returns both ends.
+    pub(crate) fn dial(&self, server: &Self, address: &str) -> (TcpStream, TcpStream) {
+        let any_port = SocketAddr::new(address.parse().unwrap(), 0);
+        let listener = server.enter(|| TcpListener::bind(any_port).unwrap());
+        let address = listener.local_addr().unwrap();
+        let client = self.enter(|| TcpStream::connect_timeout(&address, DELIVERY_TIMEOUT));
+        let client = client.unwrap_or_else(|e| panic!("{address}: {e}"));
+        (client, listener.accept().unwrap().0)
+    }
+
+    /// Returns the source address that `server` sees in a connection to its `address`.
+    pub(crate) fn seen_by(&self, server: &Self, address: &str) -> IpAddr {
+        self.dial(server, address).1.peer_addr().unwrap().ip()
+    }
+}
+
+fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let joined = std::thread::scope(|scope| scope.spawn(work).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
