@@ -1,4 +1,4 @@
-use crate::{ErrorKind, Protocol, Result, service::check_generation};
+use crate::{Error, ErrorKind, Protocol, Result, service::check_generation};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use std::{collections::BTreeMap, fmt, net::IpAddr};
@@ -36,6 +36,25 @@ pub trait PolicyDataplane: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// If the rules cannot be installed. The old rules stay in force.
     async fn resync(&self, full: &PolicyState) -> Result<()>;
+
+    /// Checks that the last state is still in force. It must be cheap when nothing was lost.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`], the default, if the dataplane cannot read its state back; the
+    /// caller then resyncs on a slow timer. Any other error requests an immediate resync.
+    async fn verify(&self) -> Result<()> {
+        let kind = ErrorKind::Unsupported("this dataplane cannot read its state back".into());
+        Err(Error::new(kind, "verify", "policies"))
+    }
+
+    /// Removes everything that this dataplane, or an earlier run of it, has set up. The default
+    /// resyncs to the state that allows all traffic.
+    ///
+    /// # Errors
+    /// If something could not be removed.
+    async fn clear(&self) -> Result<()> {
+        self.resync(&PolicyState::default()).await
+    }
 }
 
 /// The network policies of a node at one generation.
@@ -161,14 +180,15 @@ impl PolicyState {
     }
 
     /// Returns whether `from` may open a connection to `port` of `to`. This is the reference
-    /// behaviour for every dataplane.
+    /// behaviour for every dataplane. A pod can always reach itself.
     pub fn allows(&self, from: IpAddr, to: IpAddr, protocol: Protocol, port: u16) -> bool {
         let any = |rules: Option<&Vec<AllowRule>>, peer| {
             rules.is_none_or(|r| r.iter().any(|a| self.matches(a, peer, protocol, port)))
         };
         let (sender, receiver) = (self.pods.get(&from), self.pods.get(&to));
-        any(sender.and_then(|p| p.egress.as_ref()), to)
-            && any(receiver.and_then(|p| p.ingress.as_ref()), from)
+        from == to
+            || (any(sender.and_then(|p| p.egress.as_ref()), to)
+                && any(receiver.and_then(|p| p.ingress.as_ref()), from))
     }
 
     fn matches(&self, allow: &AllowRule, peer: IpAddr, protocol: Protocol, port: u16) -> bool {
@@ -179,6 +199,27 @@ impl PolicyState {
         let open = |r: &PortRange| r.protocol == protocol && (r.first..=r.last).contains(&port);
         allow.peers.as_ref().is_none_or(in_set)
             && (allow.ports.is_empty() || allow.ports.iter().any(open))
+    }
+
+    /// Returns the delta that turns this state into `next`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use luthier_net::{PodPolicy, PolicyState};
+    ///
+    /// let mut state = PolicyState::new(1).with_peers("web", vec![]);
+    /// let next = PolicyState::new(2).with_pod([10, 42, 0, 2].into(), PodPolicy::default());
+    /// state.apply(&state.delta_to(&next)).unwrap();
+    /// assert_eq!(state, next);
+    /// ```
+    pub fn delta_to(&self, next: &Self) -> PolicyDelta {
+        PolicyDelta {
+            from: self.generation,
+            to: next.generation,
+            peers: difference(&self.peers, &next.peers),
+            pods: difference(&self.pods, &next.pods),
+        }
     }
 
     /// Applies a delta.
@@ -203,6 +244,16 @@ impl PolicyState {
         self.generation = delta.to;
         Ok(())
     }
+}
+
+fn difference<K: Ord + Clone, V: PartialEq + Clone>(
+    old: &BTreeMap<K, V>,
+    new: &BTreeMap<K, V>,
+) -> BTreeMap<K, Option<V>> {
+    let removed = old.keys().filter(|key| !new.contains_key(key));
+    let changed = new.iter().filter(|(key, v)| old.get(key) != Some(v));
+    let changed = changed.map(|(key, value)| (key.clone(), Some(value.clone())));
+    removed.map(|k| (k.clone(), None)).chain(changed).collect()
 }
 
 /// The difference between two generations of a [`PolicyState`].

@@ -1,0 +1,248 @@
+//! The state that the loop and the gate share, and the one place that writes to the dataplane.
+
+use super::{
+    compile::compile,
+    pods::{Member, Sandbox, members},
+};
+use crate::sync::lock;
+use futures::{StreamExt, stream};
+use k8s_openapi::api::{
+    core::v1::{Namespace, Pod},
+    networking::v1::NetworkPolicy,
+};
+use luthier_core::Delta;
+use luthier_env::{Env, MonotonicTime, Task};
+use luthier_kube::{Informers, Objects, key_of};
+use luthier_net::{AttachKey, Error, ErrorKind, PolicyDataplane, PolicyState, Result};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+use tokio::sync::Notify;
+
+/// Selects all pods, reduced to the fields that policies depend on. Nodes may read no more.
+const NETWORK_VIEW: &str = "luthier.view=network";
+const API_TIMEOUT: Duration = Duration::from_secs(20);
+/// The resync interval for a dataplane that cannot verify its state.
+const FALLBACK_RESYNC_PERIOD: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) struct Enforcer {
+    env: Env,
+    pub(super) informers: Informers,
+    node: String,
+    dataplane: Arc<dyn PolicyDataplane>,
+    pub(super) settings: Mutex<Settings>,
+    pub(super) policies: Objects<NetworkPolicy>,
+    pub(super) sandboxes: Mutex<BTreeMap<AttachKey, Sandbox>>,
+    pub(super) changes: Arc<Changes>,
+    /// `None` while the cluster has no policy.
+    peers: Mutex<Option<Arc<Peers>>>,
+    /// `None` until the dataplane is known to have a state.
+    applied: tokio::sync::Mutex<Option<Applied>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    pub(super) cluster_dns: Vec<IpAddr>,
+    pub(super) whole_pods: bool,
+}
+
+/// A flag that an input has changed since the policies were last compiled.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pending: AtomicBool,
+    wake: Notify,
+}
+
+/// The caches of pods and namespaces. Their watches end when it is dropped.
+#[derive(Debug)]
+pub(super) struct Peers {
+    pub(super) pods: Objects<Pod>,
+    namespaces: Objects<Namespace>,
+    follower: Task<()>,
+}
+
+#[derive(Debug)]
+struct Applied {
+    state: PolicyState,
+    resynced_at: MonotonicTime,
+}
+
+impl Changes {
+    pub(super) fn mark(&self) {
+        self.pending.store(true, SeqCst);
+        self.wake.notify_one();
+    }
+
+    pub(super) async fn next(&self) {
+        self.wake.notified().await;
+    }
+}
+
+impl Drop for Peers {
+    fn drop(&mut self) {
+        self.follower.abort();
+    }
+}
+
+impl Enforcer {
+    pub(super) fn new(
+        env: &Env,
+        informers: &Informers,
+        node: String,
+        dataplane: Arc<dyn PolicyDataplane>,
+    ) -> Self {
+        Self {
+            env: env.clone(),
+            informers: informers.clone(),
+            node,
+            dataplane,
+            settings: Mutex::default(),
+            policies: informers.all(),
+            sandboxes: Mutex::default(),
+            changes: Arc::default(),
+            peers: Mutex::default(),
+            applied: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Brings the dataplane up to every change that was marked before the call, and repairs it.
+    /// Returns whether a pod is isolated.
+    pub(super) async fn sync(&self) -> Result<bool> {
+        let mut slot = self.applied.lock().await;
+        // Taken, because the dataplane's state is unknown if this call fails or is dropped.
+        let applied = slot.take();
+        let changed = self.changes.pending.swap(false, SeqCst);
+        let applied = match applied {
+            Some(applied) if changed => self.update(applied).await?,
+            other => other,
+        };
+        let applied = match applied {
+            Some(applied) if self.is_intact(&applied).await => applied,
+            _ => {
+                let mut state = self.desired().await?;
+                state.generation = 1;
+                self.dataplane.resync(&state).await?;
+                let resynced_at = self.env.now();
+                Applied { state, resynced_at }
+            }
+        };
+        Ok(!slot.insert(applied).state.pods.is_empty())
+    }
+
+    /// Returns `None` if the dataplane needs a resync.
+    async fn update(&self, applied: Applied) -> Result<Option<Applied>> {
+        let mut state = self.desired().await?;
+        state.generation = applied.state.generation + 1;
+        let delta = applied.state.delta_to(&state);
+        if delta.pods.is_empty() && delta.peers.is_empty() {
+            return Ok(Some(applied));
+        }
+        if let Err(error) = self.dataplane.apply(&delta).await {
+            tracing::warn!("resyncing NetworkPolicies after a failed change: {error}");
+            return Ok(None);
+        }
+        Ok(Some(Applied { state, ..applied }))
+    }
+
+    async fn is_intact(&self, applied: &Applied) -> bool {
+        match self.dataplane.verify().await {
+            Ok(()) => true,
+            Err(error) if matches!(error.kind, ErrorKind::Unsupported(_)) => {
+                self.env.now() - applied.resynced_at < FALLBACK_RESYNC_PERIOD
+            }
+            Err(error) => {
+                tracing::warn!("resyncing NetworkPolicies: {error}");
+                false
+            }
+        }
+    }
+
+    async fn desired(&self) -> Result<PolicyState> {
+        self.wait("NetworkPolicies", self.policies.ready()).await?;
+        if self.policies.list().is_empty() {
+            *lock(&self.peers) = None;
+            return Ok(PolicyState::default());
+        }
+        let peers = self.peers();
+        self.wait("pods", peers.pods.ready()).await?;
+        self.wait("namespaces", peers.namespaces.ready()).await?;
+        let mut sandboxes = lock(&self.sandboxes);
+        for sandbox in sandboxes.values_mut() {
+            let pod = peers.pods.get(&sandbox.pod);
+            if let Some(pod) = pod.filter(|pod| sandbox.belongs_to(pod)) {
+                sandbox.last_seen = Some(pod);
+            }
+        }
+        let mut pods = members(&self.node, sandboxes.values(), peers.pods.list());
+        drop(sandboxes);
+        let dns = lock(&self.settings).cluster_dns.clone();
+        pods.push(Member::cluster_dns(dns));
+        let namespaces = peers.namespaces.list().into_iter().map(|namespace| {
+            let labels = namespace.metadata.labels.clone();
+            (key_of(&*namespace).name, labels.unwrap_or_default())
+        });
+        Ok(compile(&self.policies.list(), &namespaces.collect(), &pods))
+    }
+
+    /// Waits for something that depends on the API server.
+    pub(super) async fn wait<T>(&self, what: &str, future: impl Future<Output = T>) -> Result<T> {
+        self.env.timeout(API_TIMEOUT, future).await.map_err(|_| {
+            not_ready(format!(
+                "{what} could not be read from the API server within {API_TIMEOUT:?}"
+            ))
+        })
+    }
+
+    /// Returns the caches of pods and namespaces, and starts their watches if necessary.
+    pub(super) fn peers(&self) -> Arc<Peers> {
+        let mut peers = lock(&self.peers);
+        peers.get_or_insert_with(|| Arc::new(self.watch())).clone()
+    }
+
+    fn watch(&self) -> Peers {
+        let whole_pods = lock(&self.settings).whole_pods;
+        let fields = if whole_pods { "" } else { NETWORK_VIEW };
+        // A cache with an index of its own is not shared, so its watch ends with its last user.
+        let pods = self.informers.of::<Pod>().fields(fields);
+        let pods = pods.index("unshared", |_| None).start();
+        let namespaces = self.informers.of::<Namespace>();
+        let namespaces = namespaces.index("unshared", |_| None).start();
+        let node = self.node.clone();
+        let facts = move |pod: &Pod| {
+            let is_deleted = pod.metadata.deletion_timestamp.is_some();
+            (Member::of(pod, &node), pod.metadata.uid.clone(), is_deleted)
+        };
+        let of_pods = pods.subscribe().map(move |delta| match delta {
+            Delta::Upsert {
+                old: Some(old),
+                new,
+            } => facts(&old) != facts(&new),
+            _ => true,
+        });
+        let mut relevant = stream::select(of_pods, namespaces.subscribe().map(|_| true));
+        let changes = self.changes.clone();
+        let follower = self.env.spawn("network policy peers", async move {
+            while let Some(is_relevant) = relevant.next().await {
+                if is_relevant {
+                    changes.mark();
+                }
+            }
+        });
+        Peers {
+            pods,
+            namespaces,
+            follower,
+        }
+    }
+}
+
+pub(super) fn not_ready(why: String) -> Error {
+    Error::new(ErrorKind::NotReady(why), "enforce", "network policy")
+}

@@ -1,0 +1,135 @@
+//! The pods of the cluster as policies see them, and the owner of each address. It does no I/O.
+
+use k8s_openapi::api::core::v1::{ContainerPort, Pod};
+use luthier_kube::{ObjectKey, key_of};
+use luthier_net::Protocol;
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+
+pub(super) type Labels = BTreeMap<String, String>;
+
+/// A pod that has addresses of its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Member {
+    pub(super) namespace: String,
+    pub(super) labels: Labels,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) named_ports: Vec<(String, Protocol, u16)>,
+    pub(super) is_local: bool,
+}
+
+/// A sandbox that this process attached. The API learns its addresses later, and may forget the pod
+/// before it is detached.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sandbox {
+    pub(super) pod: ObjectKey,
+    pub(super) uid: Option<String>,
+    pub(super) addresses: Vec<IpAddr>,
+    /// The pod as the cache last had it.
+    pub(super) last_seen: Option<Arc<Pod>>,
+}
+
+impl Sandbox {
+    pub(super) fn belongs_to(&self, pod: &Pod) -> bool {
+        key_of(pod) == self.pod && (self.uid.is_none() || self.uid == pod.metadata.uid)
+    }
+}
+
+impl Member {
+    /// Returns what policies depend on. A pod that has ended or uses the host's network has no
+    /// addresses.
+    pub(super) fn of(pod: &Pod, node: &str) -> Self {
+        let spec = pod.spec.as_ref();
+        let host_network = spec.is_some_and(|spec| spec.host_network == Some(true));
+        let status = pod.status.iter().filter(|status| {
+            !host_network && !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
+        });
+        let addresses = status.flat_map(|status| {
+            let all = status.pod_ips.iter().flatten().map(|entry| &entry.ip);
+            all.chain(&status.pod_ip)
+        });
+        let mut addresses = Vec::from_iter(addresses.filter_map(|text| text.parse().ok()));
+        addresses.sort();
+        addresses.dedup();
+        let containers = spec.into_iter().flat_map(|spec| {
+            let init = spec.init_containers.iter().flatten();
+            let sidecars = init.filter(|c| c.restart_policy.as_deref() == Some("Always"));
+            spec.containers.iter().chain(sidecars)
+        });
+        let ports = containers.flat_map(|container| container.ports.iter().flatten());
+        Self {
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            labels: pod.metadata.labels.clone().unwrap_or_default(),
+            addresses,
+            named_ports: ports.filter_map(named_port).collect(),
+            is_local: spec.and_then(|spec| spec.node_name.as_deref()) == Some(node),
+        }
+    }
+
+    /// Returns the pod that stands for a cluster DNS at `addresses`.
+    pub(super) fn cluster_dns(addresses: Vec<IpAddr>) -> Self {
+        Self {
+            namespace: "kube-system".into(),
+            labels: [("k8s-app".into(), "kube-dns".into())].into(),
+            addresses,
+            named_ports: vec![
+                ("dns".into(), Protocol::Udp, 53),
+                ("dns-tcp".into(), Protocol::Tcp, 53),
+            ],
+            is_local: false,
+        }
+    }
+
+    /// Returns the numbers of the ports called `name`.
+    pub(super) fn ports(&self, name: &str, protocol: Protocol) -> impl Iterator<Item = u16> {
+        let ports = self.named_ports.iter();
+        ports.filter_map(move |(n, p, number)| (n == name && *p == protocol).then_some(*number))
+    }
+}
+
+/// Returns the pods that have an address, with each address given to one of them: to a sandbox of
+/// this node, else to a pod that is not being deleted, else to the newest.
+pub(super) fn members<'a>(
+    node: &str,
+    sandboxes: impl Iterator<Item = &'a Sandbox>,
+    mut pods: Vec<Arc<Pod>>,
+) -> Vec<Member> {
+    let attached = sandboxes.map(|sandbox| {
+        let seen = sandbox.last_seen.as_ref();
+        Member {
+            namespace: sandbox.pod.namespace.clone(),
+            addresses: sandbox.addresses.clone(),
+            is_local: true,
+            ..seen.map(|pod| Member::of(pod, node)).unwrap_or_default()
+        }
+    });
+    pods.sort_by_cached_key(|pod| {
+        let created = std::cmp::Reverse(pod.metadata.creation_timestamp.clone());
+        (pod.metadata.deletion_timestamp.is_some(), created)
+    });
+    let mut taken = std::collections::BTreeSet::new();
+    let all = attached.chain(pods.iter().map(|pod| Member::of(pod, node)));
+    let owners = all.filter_map(|mut member| {
+        member.addresses.retain(|address| taken.insert(*address));
+        (!member.addresses.is_empty()).then_some(member)
+    });
+    owners.collect()
+}
+
+/// Parses a protocol of the API, whose default is TCP.
+pub(super) fn protocol(name: Option<&str>) -> Option<Protocol> {
+    match name {
+        None | Some("TCP") => Some(Protocol::Tcp),
+        Some("UDP") => Some(Protocol::Udp),
+        Some("SCTP") => Some(Protocol::Sctp),
+        Some(_) => None,
+    }
+}
+
+fn named_port(port: &ContainerPort) -> Option<(String, Protocol, u16)> {
+    let number = port.container_port.try_into().ok()?;
+    Some((
+        port.name.clone()?,
+        protocol(port.protocol.as_deref())?,
+        number,
+    ))
+}
