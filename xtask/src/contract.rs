@@ -21,6 +21,7 @@ const PACKAGES: &[&str] = &[
     "luthier-runtime",
     "luthier-runtime-oci",
     "luthier-net",
+    "luthier-net-cni",
     "luthier-net-linux",
     "luthier-example-own-store",
     "luthier-example-redb-journal",

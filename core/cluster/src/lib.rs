@@ -53,12 +53,13 @@
 //! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
 //! | `testing` | [`testing`] |
-//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux` |
+//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `worker` | [`Worker`], with host programs and userspace Services |
 //! | `raft`, `etcd`, `journal` | stores: replicated on disk, the etcd protocol, on a database of your own |
 //! | `process`, `oci` | runtimes: host programs, containers |
-//! | `net-userspace`, `net-linux` | networks: a Service proxy; pod addresses, nftables and DNS |
+//! | `net-userspace`, `net-linux` | networks: a Service proxy; pod addresses, VXLAN, nftables, NetworkPolicy and DNS |
+//! | `net-cni` | CNI plugins as the pod network, and the built-in networks as a CNI plugin |
 //! | `simulated` | the simulated runtime, and [`sim`], which runs code in virtual time |
 //! | `contracts` | the contract tests of the five traits |
 //! | `full` | all of the above |
@@ -77,6 +78,10 @@
 
 #[cfg(feature = "server")]
 pub mod admin;
+#[cfg(any(feature = "server", feature = "worker"))]
+mod cluster_network;
+#[cfg(feature = "net-cni")]
+pub mod cni;
 mod compaction;
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 mod compat;
@@ -115,6 +120,8 @@ pub mod testing;
 #[cfg(feature = "worker")]
 pub mod worker;
 
+#[cfg(any(feature = "server", feature = "worker"))]
+pub use cluster_network::{ClusterNetwork, OverlayKind};
 pub use compaction::compact_periodically;
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 #[allow(deprecated)]
@@ -153,6 +160,8 @@ pub use luthier_kube as kube;
 pub use luthier_kubelet as kubelet;
 #[cfg(feature = "orchestrator")]
 pub use luthier_net as net;
+#[cfg(feature = "net-cni")]
+pub use luthier_net_cni as net_cni;
 #[cfg(feature = "net-linux")]
 pub use luthier_net_dns as net_dns;
 #[cfg(feature = "kubelet")]

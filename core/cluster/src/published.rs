@@ -16,6 +16,8 @@ pub(crate) const NAME: &str = "luthier-settings";
 pub(crate) const CLUSTER_DOMAIN: &str = "cluster-domain";
 /// The key of the pod ranges, which are comma-separated.
 pub(crate) const CLUSTER_CIDR: &str = "cluster-cidr";
+/// The key of the Service ranges, which are comma-separated.
+pub(crate) const SERVICE_CIDR: &str = "service-cidr";
 /// The key of the hash of the CA's public key, and the name of the CA's file.
 pub(crate) const AUTHORITY: &str = "authority.pem";
 

@@ -31,6 +31,9 @@
 //! [`with_changed_setting`](crate::Builder::with_changed_setting) names that [`Setting`]. Likewise,
 //! a data directory records its [`Datastore`].
 //!
+//! A setting of [`ClusterNetwork`](crate::ClusterNetwork) is recorded by the first start that gives
+//! it. [`Setting::Network`] replaces them all, and so also takes one back.
+//!
 //! # Several servers
 //! With the Raft store, [`invite_server`](crate::ControlPlane::invite_server) returns what another
 //! server passes to [`join`](crate::Builder::join) and [`with_token`](crate::Builder::with_token).

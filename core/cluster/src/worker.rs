@@ -1,5 +1,6 @@
 //! A real node: container runtime, kubelet, network and local storage. See [`Worker`].
 
+mod addresses;
 mod builder;
 mod join;
 #[cfg(feature = "server")]
@@ -15,7 +16,7 @@ mod tests;
 pub use builder::Builder;
 pub use settings::{Event, NetworkKind, RuntimeKind};
 
-use crate::{DataDir, DataDirSource, Error, ErrorKind, data_dir::Claim};
+use crate::{ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind, data_dir::Claim};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, runtime::wait::await_condition};
@@ -205,12 +206,13 @@ impl Worker {
         hooks: Vec<builder::Hook>,
     ) -> Result<Self, Error> {
         let Context { env, settings, .. } = &cx;
-        if std::net::UdpSocket::bind((cx.address, 0)).is_err() {
+        let is_foreign = |ip: &&IpAddr| std::net::UdpSocket::bind((**ip, 0)).is_err();
+        for address in cx.addresses.iter().filter(is_foreign) {
             tracing::warn!(
                 "{} {} is not an address of this machine: logs, exec and node ports work only if it \
                  is forwarded here",
                 settings.wording.pick("the node's address", "--node-ip"),
-                cx.address
+                address
             );
         }
         let mut runner = Runner::new(env.clone());
@@ -256,7 +258,11 @@ struct Context {
     env: Env,
     settings: Settings,
     name: String,
+    /// The first of `addresses`.
     address: IpAddr,
+    addresses: Vec<IpAddr>,
+    /// The cluster's network settings, with this node's overrides.
+    network: ClusterNetwork,
     data: DataDir,
     access: Access,
     informers: Informers,
@@ -274,16 +280,14 @@ struct Access {
     api: Option<SocketAddr>,
     /// The same for pods on another network without ClusterIPs.
     advertised_api: Option<SocketAddr>,
-    #[cfg_attr(not(feature = "net-linux"), expect(dead_code))]
     ranges: KnownRanges,
     /// The cluster DNS domain.
     domain: String,
+    network: ClusterNetwork,
 }
 
-/// The Service and pod CIDRs from a server's settings. Empty on a node that has joined, which reads
-/// them from the API.
+/// The Service and pod CIDRs from a server's settings. Empty if the API server publishes none.
 #[derive(Debug, Default)]
-#[cfg_attr(not(feature = "net-linux"), expect(dead_code))]
 struct KnownRanges {
     services: Vec<IpNet>,
     pods: Vec<IpNet>,
@@ -339,7 +343,7 @@ async fn kubelet_builder(
     let tls = tls.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
     let builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
         .node_name(&cx.name)
-        .addresses([cx.address])
+        .addresses(cx.addresses.clone())
         .root_dir(cx.data.join(KUBELET_DIR))
         .labels(settings.labels.clone())
         .taints(settings.taints.clone())

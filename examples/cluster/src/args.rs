@@ -69,6 +69,9 @@ pub(crate) enum Command {
     /// Import, list and remove the container images of a node
     #[command(subcommand)]
     Image(crate::image::Command),
+    /// Act as a CNI plugin, with the request in the CNI_* variables and on standard input. This is
+    /// also the default command if CNI_COMMAND is set
+    Cni,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -103,9 +106,9 @@ pub(crate) struct Down {
 pub(crate) struct Server {
     #[command(flatten)]
     pub(crate) data: DataDir,
-    /// IP address to listen on
-    #[arg(long, value_name = "IP", default_value = "0.0.0.0")]
-    pub(crate) bind_address: IpAddr,
+    /// IP address to listen on [default: 0.0.0.0, or :: if --node-ip or --service-cidr has IPv6]
+    #[arg(long, value_name = "IP")]
+    pub(crate) bind_address: Option<IpAddr>,
     /// IP address at which pods reach the API server [default: --bind-address if it is a specific
     /// address, otherwise the node's IP]
     #[arg(long, value_name = "IP")]
@@ -146,6 +149,10 @@ pub(crate) struct Server {
     /// Optional components to disable, comma-separated
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     pub(crate) disable: Vec<Component>,
+    /// Addresses for LoadBalancer Services, comma-separated, each a CIDR or FIRST-LAST. They are
+    /// announced on the nodes' link. Saved in the cluster [default: the addresses of the nodes]
+    #[arg(long, value_name = "RANGES", value_delimiter = ',')]
+    pub(crate) load_balancer_pool: Vec<String>,
     /// Do not run an agent in this process
     #[arg(long)]
     pub(crate) disable_agent: bool,
@@ -247,9 +254,10 @@ pub(crate) struct Node {
     /// Node name [default: the hostname]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// IP address of the node [default: the source address of the default route]
-    #[arg(short = 'i', long, value_name = "IP")]
-    pub(crate) node_ip: Option<IpAddr>,
+    /// IP addresses of the node, comma-separated, one per IP family [default: the source address of
+    /// the default route]
+    #[arg(short = 'i', long, value_name = "IP", value_delimiter = ',')]
+    pub(crate) node_ip: Vec<IpAddr>,
     /// Label to register the node with; repeatable
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) node_label: Vec<String>,
@@ -486,6 +494,9 @@ pub(crate) enum Setting {
     Keys,
     /// Storage backend; no data is copied
     Datastore,
+    /// All of --flannel-backend, --cluster-dns, --disable-kube-proxy, --disable-network-policy,
+    /// --disable servicelb and --load-balancer-pool; those not given return to their defaults
+    Network,
 }
 
 impl From<Setting> for luthier::server::Setting {
@@ -497,6 +508,7 @@ impl From<Setting> for luthier::server::Setting {
             Setting::ClusterDomain => Self::ClusterDomain,
             Setting::Keys => Self::Keys,
             Setting::Datastore => Self::Datastore,
+            Setting::Network => Self::Network,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod agent;
 mod args;
+mod cni;
 mod components;
 mod down;
 mod etcd;
@@ -33,7 +34,13 @@ const DEFAULT_LOG_FILTER: &str =
 fn main() -> ExitCode {
     // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
     luthier::run_if_asked();
+    if cni::is_requested() {
+        return cni::run();
+    }
     let cli = Cli::parse();
+    if matches!(cli.command, Some(Command::Cni)) {
+        return cni::run();
+    }
     let filter = tracing_subscriber::EnvFilter::try_from_env("LUTHIER_LOG");
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     tracing_subscriber::fmt()
@@ -84,6 +91,7 @@ async fn run(cli: Cli) -> Outcome {
         Some(Command::Member(command)) => member::run(command).await,
         Some(Command::Snapshot(command)) => snapshot::run(command).await,
         Some(Command::Image(command)) => image::run(command),
+        Some(Command::Cni) => unreachable!("`main` runs it, outside the async runtime"),
         Some(Command::Check(args)) => member::check(&args.dir).await,
         Some(Command::Down(args)) => down::run(&args.data.data_dir).await,
     }

@@ -19,8 +19,16 @@ pub(crate) fn name(args: &Node) -> String {
     args.node_name.clone().unwrap_or_else(machine::name)
 }
 
-pub(crate) fn address(args: &Node) -> IpAddr {
-    args.node_ip.unwrap_or_else(machine::address)
+/// Returns the primary and the secondary address of `--node-ip`.
+pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)> {
+    match args.node_ip[..] {
+        [] => Ok((None, None)),
+        [only] => Ok((Some(only), None)),
+        [first, second] if first.is_ipv6() != second.is_ipv6() => Ok((Some(first), Some(second))),
+        _ => Err(
+            "invalid value for --node-ip: expected at most one address of each IP family".into(),
+        ),
+    }
 }
 
 /// Starts a server's node and waits until it is ready. Returns `None` if its start is interrupted.
@@ -81,17 +89,26 @@ pub(crate) fn configure(
     let (net, progress) = (args.network.clone(), progress.clone());
     let network = net.network.map(|kind| match kind {
         NetworkKind::Ptp => worker::NetworkKind::Ptp,
+        NetworkKind::Bridge => worker::NetworkKind::Bridge,
+        NetworkKind::Macvlan => worker::NetworkKind::Macvlan,
+        NetworkKind::Cni => worker::NetworkKind::Cni,
         NetworkKind::None => worker::NetworkKind::Host,
     });
     let storage = args.storage.default_local_storage_path.clone();
     b = with(b, runtime, Builder::with_runtime_kind);
     b = with(b, network, Builder::with_network_kind);
-    b = with(b, net.cluster_dns, Builder::with_cluster_dns);
+    let (primary, secondary) = addresses(args)?;
+    b = with(b, primary, Builder::with_address);
+    b = with(b, secondary, Builder::with_secondary_address);
+    b = b.with_cluster_network(net.shared());
+    b = with(b, net.mtu, Builder::with_mtu);
+    b = with(b, net.cni_conf_dir, Builder::with_cni_conf_dir);
+    b = with(b, net.cni_timeout, Builder::with_cni_timeout);
+    b = net.cni_bin_dir.iter().fold(b, Builder::with_cni_bin_dir);
     b = with(b, net.cluster_domain, Builder::with_cluster_domain);
     b = with(b, net.resolv_conf, Builder::with_resolv_conf);
     b = with(b, storage, Builder::with_local_storage_path);
     Ok(b.for_command_line()
-        .with_address(address(args))
         .with_max_pods(args.max_pods)
         .with_kubelet_port(args.kubelet_port)
         .with_allowed_unsafe_sysctls(&args.allowed_unsafe_sysctls)

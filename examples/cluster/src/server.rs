@@ -3,14 +3,17 @@
 use crate::{
     Outcome, agent,
     args::{Clustering, Component, ControllerOptions, Server, StoreKind},
-    components,
+    components, node,
 };
 use luthier::{
-    Builder, ControlPlane, DataDir,
+    Builder, ClusterNetwork, ControlPlane, DataDir,
     env::Env,
     server::{Datastore, ExternalEtcd},
 };
-use std::ops::RangeInclusive;
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::RangeInclusive,
+};
 
 pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Builder> {
     let (_, profiles) = components::scheduler_config(args.scheduler_config.as_deref())?;
@@ -19,7 +22,8 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     let unreachable = args.default_unreachable_toleration_seconds;
     let mut b = ControlPlane::builder(env.clone())
         .data_dir(data)
-        .listen((args.bind_address, args.https_listen_port))
+        .listen((bind_address(args), args.https_listen_port))
+        .with_cluster_network(cluster_network(args))
         .with_controllers(controllers(&args.loops).with_local_storage(local_storage))
         .with_scheduler(profiles.with_pod_groups(args.enable_pod_groups))
         .with_api(move |api| api.with_default_toleration_seconds(not_ready, unreachable));
@@ -37,7 +41,7 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     let ports = args.service_node_port_range.as_deref().map(node_ports);
     let changes = args.change_setting.iter().map(|&setting| setting.into());
     b = each(b, &args.node.node_name, Builder::with_node_name);
-    b = each(b, args.node.node_ip, Builder::with_node_ip);
+    b = each(b, node::addresses(&args.node)?.0, Builder::with_node_ip);
     b = each(b, args.advertise_address, Builder::with_advertise_address);
     b = each(b, &args.tls_san, Builder::with_tls_san);
     b = each(b, &args.write_kubeconfig, Builder::with_kubeconfig);
@@ -54,6 +58,24 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         b = b.with_cluster_init();
     }
     join(datastore(b, args)?, &args.clustering, data)
+}
+
+fn bind_address(args: &Server) -> IpAddr {
+    let has_ipv6 = args.node.node_ip.iter().any(IpAddr::is_ipv6)
+        || args.service_cidr.iter().any(|range| range.contains(':'));
+    args.bind_address.unwrap_or(match has_ipv6 {
+        true => Ipv6Addr::UNSPECIFIED.into(),
+        false => Ipv4Addr::UNSPECIFIED.into(),
+    })
+}
+
+fn cluster_network(args: &Server) -> ClusterNetwork {
+    let (pool, shared) = (args.load_balancer_pool.iter(), args.node.network.shared());
+    let network = pool.fold(shared, ClusterNetwork::with_load_balancer_pool);
+    match args.disable.contains(&Component::Servicelb) {
+        true => network.without_load_balancers(),
+        false => network,
+    }
 }
 
 /// Returns the controller options, without the cluster's CIDRs.

@@ -22,7 +22,11 @@ use luthier_sched_kube::Profiles;
 /// They do not share the controllers' Lease, whose holder may be a process without these loops.
 const LOOPS: &str = "luthier-loops";
 
-type AddLoop = Box<dyn Fn(&Parts, &mut Runner) + Send + Sync>;
+/// The name of the Lease of the loop for LoadBalancer Services, which runs beside any controllers.
+#[cfg(feature = "server")]
+const LOAD_BALANCERS: &str = "luthier-load-balancers";
+
+pub(crate) type AddLoop = Box<dyn Fn(&Parts, &mut Runner) + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Components {
@@ -33,6 +37,9 @@ pub(crate) struct Components {
     #[cfg(feature = "scheduler")]
     scheduler: Part<Profiles>,
     loops: Vec<AddLoop>,
+    /// Adds the loop that gives LoadBalancer Services their addresses, if it runs.
+    #[cfg(feature = "server")]
+    pub(crate) load_balancers: Option<AddLoop>,
     pub(crate) election: Option<Candidacy>,
     /// Whether there is a data directory, which implies the election.
     pub(crate) is_durable: bool,
@@ -197,6 +204,14 @@ impl Components {
             && (!self.loops.is_empty() || self.is_durable && built_in.contains(&true))
     }
 
+    #[cfg(feature = "server")]
+    pub(crate) fn has_controllers(&self) -> bool {
+        #[cfg(feature = "controllers")]
+        return !self.controllers.is_disabled;
+        #[cfg(not(feature = "controllers"))]
+        false
+    }
+
     #[cfg(feature = "controllers")]
     pub(super) fn disable_controllers(&mut self) {
         self.controllers.disable();
@@ -287,11 +302,23 @@ impl Components {
             tasks.push(spawn(component, Identity::new("system:kube-scheduler")));
         }
 
-        if !self.loops.is_empty() {
-            let (node, metrics, loops) = (env.clone(), metrics.clone(), self.loops);
+        let groups = [
+            (LOOPS, self.loops, None::<Informers>),
+            #[cfg(feature = "server")]
+            (
+                LOAD_BALANCERS,
+                Vec::from_iter(self.load_balancers),
+                Some(informers.clone()),
+            ),
+        ];
+        for (name, loops, shared) in groups.into_iter().filter(|group| !group.1.is_empty()) {
+            let (node, metrics, observer) = (env.clone(), metrics.clone(), observer.clone());
             let runner = move |client| {
-                let (parts, mut runner) =
+                let (mut parts, mut runner) =
                     (Parts::new(node.clone(), client), Runner::new(node.clone()));
+                if let Some(shared) = &shared {
+                    parts.informers = shared.clone();
+                }
                 loops.iter().for_each(|add| add(&parts, &mut runner));
                 runner.count_into(metrics.clone());
                 if let Some(observer) = &observer {
@@ -299,17 +326,17 @@ impl Components {
                 }
                 runner
             };
-            let user = Identity::new(format!("system:{LOOPS}")).group("system:masters");
-            let (client, lease) = (api.client(user), ObjectKey::new("kube-system", LOOPS));
+            let user = Identity::new(format!("system:{name}")).group("system:masters");
+            let (client, lease) = (api.client(user), ObjectKey::new("kube-system", name));
             let run = election::run(
                 env.clone(),
                 client,
                 lease,
-                self.election,
+                self.election.clone(),
                 stop.clone(),
                 runner,
             );
-            tasks.push(env.spawn(LOOPS, run));
+            tasks.push(env.spawn(name, run));
         }
         (informers, tasks)
     }

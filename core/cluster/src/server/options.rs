@@ -1,7 +1,7 @@
 //! The builder's methods for a real server.
 
 use super::{Datastore, Setting};
-use crate::{Builder, DataDirSource, Error, ErrorKind};
+use crate::{Builder, ClusterNetwork, DataDirSource, Error, ErrorKind};
 use luthier_pki::JoinToken;
 use rustls::pki_types::ServerName;
 use std::{
@@ -24,6 +24,7 @@ pub(crate) struct Options {
     pub(super) cluster_cidrs: Vec<String>,
     pub(super) node_ports: Option<RangeInclusive<u16>>,
     pub(super) domain: Option<String>,
+    pub(super) network: Option<ClusterNetwork>,
     pub(super) changes: Vec<Setting>,
     pub(super) datastore: Option<Datastore>,
     pub(super) quota: Option<Option<u64>>,
@@ -194,8 +195,9 @@ impl Builder {
         self.requires("with_kubeconfig", Requirement::Listen)
     }
 
-    /// Adds a range of Service addresses. Services get theirs from the first. A new cluster's
-    /// default is `10.43.0.0/16`. The cluster [records](crate::server#recorded-settings) it.
+    /// Adds a range of Service addresses, one for each IP family. The first is of the default
+    /// family. A new cluster's default is `10.43.0.0/16`. The cluster
+    /// [records](crate::server#recorded-settings) it.
     pub fn with_service_cidr(mut self, cidr: impl ToString) -> Self {
         self.server.service_cidrs.push(cidr.to_string());
         self.requires("with_service_cidr", Requirement::DataDirOrListen)
@@ -235,6 +237,20 @@ impl Builder {
             method,
             |b| &mut b.server.domain,
             domain,
+        )
+    }
+
+    /// Sets the network settings of all nodes. The cluster
+    /// [records](crate::server#recorded-settings) them.
+    ///
+    /// LoadBalancer Services get their addresses from the server that holds the Lease
+    /// `luthier-load-balancers`. A server without controllers is a candidate only after this call.
+    pub fn with_cluster_network(self, network: ClusterNetwork) -> Self {
+        let method = "with_cluster_network";
+        self.requires(method, Requirement::DataDirOrListen).set(
+            method,
+            |b| &mut b.server.network,
+            network,
         )
     }
 

@@ -20,7 +20,7 @@ use std::{
 
 pub(crate) use super::members::{LABEL, PROMOTE, name};
 
-const DEFAULT_PORT: u16 = 2380;
+pub(super) const DEFAULT_PORT: u16 = 2380;
 /// The DNS name in peer certificates.
 const PEER_DNS_NAME: &str = "store.luthier";
 /// The group that a peer certificate must belong to.

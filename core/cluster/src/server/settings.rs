@@ -7,7 +7,7 @@ mod tests;
 
 use super::{Options, keys};
 use crate::{
-    Error, ErrorKind,
+    ClusterNetwork, Error, ErrorKind,
     error::Wording,
     published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
 };
@@ -52,18 +52,22 @@ pub enum Setting {
     Keys,
     /// The storage backend. No data is copied.
     Datastore,
+    /// All settings of [`ClusterNetwork`]. Those that are not given return to their defaults. A
+    /// node follows when it is restarted.
+    Network,
 }
 
 impl Setting {
     /// Returns the name in the record, which is also that of the binary's flag.
     fn name(self) -> &'static str {
         match self {
-            Self::ServiceCidr => "service-cidr",
+            Self::ServiceCidr => published::SERVICE_CIDR,
             Self::ServiceNodePortRange => "service-node-port-range",
             Self::ClusterCidr => published::CLUSTER_CIDR,
             Self::ClusterDomain => published::CLUSTER_DOMAIN,
             Self::Keys => "keys",
             Self::Datastore => "datastore",
+            Self::Network => "network",
         }
     }
 
@@ -118,6 +122,7 @@ pub(crate) struct Settings {
     pub(crate) node_ports: RangeInclusive<u16>,
     pub(crate) pods: Vec<IpNet>,
     pub(crate) domain: String,
+    pub(crate) network: ClusterNetwork,
     recorded: Values,
 }
 
@@ -148,8 +153,10 @@ impl Request {
         let given = given
             .into_iter()
             .filter_map(|(setting, value)| Some((setting.name().to_owned(), value?)));
+        let network = options.network.clone().unwrap_or_default();
+        network.check()?;
         Ok(Self {
-            given: given.collect(),
+            given: given.chain(network.values()).collect(),
             changes: options.changes.clone(),
             node_prefix_bits: NODE_PREFIX_BITS,
             missing_keys: vec![],
@@ -252,7 +259,7 @@ impl Request {
                     }));
                 }
                 (Some(old), Some(new), _) if old != new && !is_change => {
-                    return Err(mismatch(setting, old, new));
+                    return Err(mismatch(setting, |w| setting.option(w), old, new));
                 }
                 (Some(old), given, _) => (given.unwrap_or(old).clone(), true),
                 // Earlier releases recorded nothing. A wrong guess would lock out the right value.
@@ -270,29 +277,86 @@ impl Request {
             }
             effective.insert(name.to_owned(), value);
         }
+        let network = self.resolve_network(&mut recorded)?;
         let value = |setting: Setting| effective[setting.name()].as_str();
         let settings = Settings {
             services: cidrs(Setting::ServiceCidr, value(Setting::ServiceCidr).split(','))?,
             node_ports: node_ports(value(Setting::ServiceNodePortRange))?,
             pods: cidrs(Setting::ClusterCidr, value(Setting::ClusterCidr).split(','))?,
             domain: value(Setting::ClusterDomain).to_owned(),
+            network,
             recorded,
         };
-        if let [used, _, ..] = &settings.services[..] {
-            tracing::warn!(
-                "--service-cidr: Services get addresses from {used} only (in a program: \
-                 `with_service_cidr`)"
-            );
-        }
+        settings.warn_of_unused_ranges();
+        (settings.network).check_ranges(&settings.pods, &settings.services)?;
         let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
         if existing.is_none() || self.changes.iter().any(changes_ranges) {
             settings.check_ranges(self.node_prefix_bits)?;
         }
         Ok(settings)
     }
+
+    /// Adds the given network settings to `recorded`, and returns all that it then holds.
+    fn resolve_network(&self, recorded: &mut Values) -> Result<ClusterNetwork, Error> {
+        let is_change = self.changes.contains(&Setting::Network);
+        for key in ClusterNetwork::keys() {
+            match (recorded.get(key), self.given.get(key)) {
+                (Some(old), Some(new)) if old != new && !is_change => {
+                    let option = |w| ClusterNetwork::option(key, w);
+                    return Err(mismatch(Setting::Network, option, old, new));
+                }
+                (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
+                (Some(_), None) if is_change => drop(recorded.remove(key)),
+                // Whoever removes such a flag expects the component to run again.
+                (Some(old), None) if old == "true" => tracing::warn!(
+                    "the cluster has recorded {}, which stays in force until --change-setting \
+                     network (in a program: `Setting::Network`)",
+                    ClusterNetwork::option(key, Wording::CommandLine)
+                ),
+                (_, None) => {}
+            }
+        }
+        ClusterNetwork::from_values(recorded).map_err(|e| {
+            Error::worded(ErrorKind::Settings, |w| {
+                let how = Setting::Network.how_to_change(w);
+                format!(
+                    "{}. To replace what the cluster has recorded, {how}",
+                    e.text(w)
+                )
+            })
+        })
+    }
 }
 
 impl Settings {
+    /// Returns the Service range of the second IP family.
+    pub(crate) fn secondary_services(&self) -> Option<IpNet> {
+        let is_ipv6 = self.services.first()?.addr().is_ipv6();
+        let mut ranges = self.services.iter().copied();
+        ranges.find(|range| range.addr().is_ipv6() != is_ipv6)
+    }
+
+    fn warn_of_unused_ranges(&self) {
+        for range in &self.services {
+            let is_ipv6 = range.addr().is_ipv6();
+            if *range != self.services[0] && Some(*range) != self.secondary_services() {
+                tracing::warn!(
+                    "--service-cidr: Services get addresses from the first range of each IP family \
+                     only, not from {range} (in a program: `with_service_cidr`)"
+                );
+            } else if !self
+                .pods
+                .iter()
+                .any(|pods| pods.addr().is_ipv6() == is_ipv6)
+            {
+                tracing::warn!(
+                    "pods have no range of the IP family of {range}, so they can neither reach nor \
+                     back its Services: add one to --cluster-cidr (in a program: `with_cluster_cidr`)"
+                );
+            }
+        }
+    }
+
     fn check_ranges(&self, node_prefix_bits: (u8, u8)) -> Result<(), Error> {
         for pods in &self.pods {
             let bits = match pods {
@@ -317,12 +381,12 @@ impl Settings {
     }
 }
 
-fn mismatch(setting: Setting, old: &str, new: &str) -> Error {
+fn mismatch(setting: Setting, option: impl Fn(Wording) -> String, old: &str, new: &str) -> Error {
     Error::worded(ErrorKind::Settings, |w| {
         format!(
             "{} is {new}, but the cluster has recorded {old}. Remove the {}, or add {} to change \
              the setting and then restart the other servers",
-            setting.option(w),
+            option(w),
             w.pick("call", "flag"),
             setting.change(w)
         )

@@ -20,6 +20,8 @@ use luthier_apiserver::{
     ApiServer, authentication::Authenticator, encryption::Encryptor, nodes::TlsDialer,
 };
 use luthier_env::Env;
+use luthier_net::Protocol;
+use luthier_net_kube::LoadBalancers;
 use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
 use luthier_store::{MemoryStore, Store};
 use std::{
@@ -59,7 +61,7 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     let mut starting = Starting {
         env: builder.env.clone(),
         name: options.node_name.clone().unwrap_or_else(machine::name),
-        ip: options.node_ip.unwrap_or_else(machine::address),
+        ip: options.node_ip.unwrap_or_else(|| default_ip(&options)),
         resources: Resources::new(&builder.env, claim.transpose()?),
         options,
         data,
@@ -85,6 +87,15 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
         resources: starting.resources,
     }));
     Ok(cluster)
+}
+
+/// Returns this machine's address in the family of the first Service range that was given.
+fn default_ip(options: &Options) -> IpAddr {
+    let is_ipv6 = options
+        .service_cidrs
+        .first()
+        .is_some_and(|r| r.contains(':'));
+    machine::routed_address(is_ipv6).unwrap_or_else(machine::address)
 }
 
 /// A server that is starting.
@@ -137,14 +148,26 @@ impl Starting {
             }
         };
 
+        if self.options.node_ip.is_none() && state.settings.services[0].addr().is_ipv6() {
+            self.ip = machine::routed_address(true).unwrap_or(self.ip);
+        }
+
         let address = port.as_ref().map(ReservedPort::local_address);
         let ip = self.options.advertise.or(self.options.bound_ip());
         let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(self.ip), at.port()));
+        if self.ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
+            tracing::warn!(
+                "pods and agents cannot reach the API at {}, because it listens on IPv4 only: pass \
+                 --bind-address :: (in a program: `listen`)",
+                self.ip
+            );
+        }
         let https = match port {
             Some(port) => Some((port.listen()?, state.pki.serving(self.names(&state))?)),
             None => None,
         };
         self.configure_components(&mut builder, &state);
+        self.add_load_balancers(&mut builder, &state.settings, address)?;
         let api = builder.configure_api(self.api(&state, advertised)?);
         check_ranges(&api, &state.settings)?;
         let cluster = builder.launch(api, self.resources.serving.child()).await?;
@@ -314,6 +337,37 @@ impl Starting {
         }
     }
 
+    fn add_load_balancers(
+        &self,
+        builder: &mut Builder,
+        settings: &Settings,
+        api: Option<SocketAddr>,
+    ) -> Result<(), Error> {
+        let is_candidate = self.options.network.is_some() || builder.components.has_controllers();
+        if settings.network.no_load_balancers || !is_candidate {
+            return Ok(());
+        }
+        let pool = settings.network.pool()?;
+        // A Service at the nodes' addresses must not divert the cluster's own connections.
+        let ports = [
+            api.map(|at| at.port()),
+            self.options.peer_port,
+            Some(peers::DEFAULT_PORT),
+        ];
+        let ports = Vec::from_iter(
+            ports
+                .into_iter()
+                .flatten()
+                .map(|port| (Protocol::Tcp, port)),
+        );
+        builder.components.load_balancers = Some(Box::new(move |parts, runner| {
+            let assigner = LoadBalancers::new(parts).with_pool(pool.clone());
+            let assigner = assigner.with_reserved_ports(ports.clone());
+            runner.add(assigner, luthier_core::Options::default());
+        }));
+        Ok(())
+    }
+
     fn api(
         &self,
         state: &State,
@@ -331,6 +385,9 @@ impl Starting {
             .with_loopback_endpoints(self.ip.is_loopback())
             .with_service_ranges(settings.services[0], settings.node_ports.clone())
             .with_dialer(dialer(&self.env, &state.pki).map_err(certificate_error)?);
+        if let Some(range) = settings.secondary_services() {
+            api = api.with_secondary_service_range(range);
+        }
         if let Some(keys) = &state.keys {
             api = api.with_encryptor(Encryptor::new(self.env.clone(), keys.sealing_key()));
         }
@@ -396,7 +453,9 @@ impl Starting {
 /// Rejects Service ranges from `with_api`: the certificate, the nodes and the other servers would
 /// still use the cluster's.
 fn check_ranges(api: &luthier_apiserver::Builder, settings: &Settings) -> Result<(), Error> {
-    if api.service_ranges() == (settings.services[0], settings.node_ports.clone()) {
+    if api.service_ranges() == (settings.services[0], settings.node_ports.clone())
+        && api.secondary_service_range() == settings.secondary_services()
+    {
         return Ok(());
     }
     Err(Error::message(

@@ -1,17 +1,17 @@
 //! The builder of a [`Worker`].
 
 use super::{
-    Context, Event, NetworkKind, ROLE, RuntimeKind, Worker, join, network, runtime,
+    Context, Event, NetworkKind, ROLE, RuntimeKind, Worker, addresses, join, network, runtime,
     settings::{Choice, Settings, invalid},
 };
-use crate::{DataDirSource, Error, error::Wording, machine};
+use crate::{ClusterNetwork, DataDirSource, Error, error::Wording, machine};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_env::Env;
 use luthier_kube::Informers;
 use luthier_net::{NetworkPlugin, ServiceDataplane};
 use luthier_pki::JoinToken;
 use luthier_runtime::{ContainerRuntime, Shim};
-use std::{fmt, net::IpAddr, path::PathBuf, sync::Arc};
+use std::{fmt, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 pub(super) type Hook = Box<dyn FnOnce(luthier_kubelet::Builder) -> luthier_kubelet::Builder + Send>;
 
@@ -36,6 +36,7 @@ pub struct Builder {
     token: Option<JoinToken>,
     name: Option<String>,
     address: Option<IpAddr>,
+    secondary_address: Option<IpAddr>,
     settings: Settings,
     hooks: Vec<Hook>,
     /// The first mistake, which `start` reports.
@@ -85,6 +86,7 @@ impl Builder {
             token: None,
             name: None,
             address: None,
+            secondary_address: None,
             settings: Settings::default(),
             hooks: Vec::new(),
             mistake: Mistake::default(),
@@ -135,6 +137,14 @@ impl Builder {
     pub fn with_address(mut self, address: impl Into<IpAddr>) -> Self {
         self.mistake
             .set(&mut self.address, address.into(), "`with_address`");
+        self
+    }
+
+    /// Sets the node's address of the other IP family than [`with_address`](Self::with_address). In
+    /// a dual-stack cluster, the default is that of the family's default route.
+    pub fn with_secondary_address(mut self, address: impl Into<IpAddr>) -> Self {
+        let what = "`with_secondary_address`";
+        (self.mistake).set(&mut self.secondary_address, address.into(), what);
         self
     }
 
@@ -286,8 +296,42 @@ impl Builder {
         self
     }
 
-    /// Serves Services with a dataplane of your own. The default is nftables with
-    /// [`NetworkKind::Ptp`], and otherwise a userspace proxy for NodePorts.
+    /// Overrides, on this node, the settings that `network` gives. The others are the cluster's.
+    pub fn with_cluster_network(mut self, network: ClusterNetwork) -> Self {
+        let what = "`with_cluster_network`";
+        (self.mistake).set(&mut self.settings.cluster_network, network, what);
+        self
+    }
+
+    /// Sets the MTU of new pods, in bytes. The default is that of the node's link, less the
+    /// overlay's headers. CNI plugins take theirs from their configuration.
+    pub fn with_mtu(mut self, bytes: u32) -> Self {
+        (self.mistake).set(&mut self.settings.mtu, bytes, "`with_mtu`");
+        self
+    }
+
+    /// Sets the directory with the network configuration for [`NetworkKind::Cni`]. The default is
+    /// `/etc/cni/net.d`.
+    pub fn with_cni_conf_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        let what = "`with_cni_conf_dir`";
+        (self.mistake).set(&mut self.settings.cni_conf_dir, dir.into(), what);
+        self
+    }
+
+    /// Adds a directory in which [`NetworkKind::Cni`] looks for plugins, in place of the defaults.
+    pub fn with_cni_bin_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.settings.cni_bin_dirs.push(dir.into());
+        self
+    }
+
+    /// Sets the time after which [`NetworkKind::Cni`] kills a plugin. The default is 25 s.
+    pub fn with_cni_timeout(mut self, limit: Duration) -> Self {
+        (self.mistake).set(&mut self.settings.cni_timeout, limit, "`with_cni_timeout`");
+        self
+    }
+
+    /// Serves Services with a dataplane of your own. The default is nftables with a built-in pod
+    /// network, and otherwise a userspace proxy for NodePorts.
     pub fn with_service_dataplane(mut self, dataplane: impl ServiceDataplane) -> Self {
         self.mistake.set(
             &mut self.settings.dataplane,
@@ -297,8 +341,8 @@ impl Builder {
         self
     }
 
-    /// Sets the address of the cluster DNS. [`NetworkKind::Ptp`] serves it, by default at the tenth
-    /// address of the Service range. On other networks it is only passed on to pods.
+    /// Sets the address of the cluster DNS. A built-in pod network serves it, by default at the
+    /// tenth address of the Service range. On other networks it is only passed on to pods.
     pub fn with_cluster_dns(mut self, address: impl Into<IpAddr>) -> Self {
         self.mistake.set(
             &mut self.settings.cluster_dns,
@@ -374,7 +418,7 @@ impl Builder {
             invalid("the worker has no cluster: call `join`, or use `ControlPlane::local_worker`")
         })?;
         let (data, address) = match &cluster {
-            Cluster::Remote(_) => (self.data, self.address.unwrap_or_else(machine::address)),
+            Cluster::Remote(_) => (self.data, self.address),
             #[cfg(feature = "server")]
             Cluster::Local(_) if self.token.is_some() => {
                 return Err(invalid(
@@ -385,27 +429,30 @@ impl Builder {
             Cluster::Local(local) => local.complete(self.data, self.address),
         };
         let data = data.ok_or_else(|| invalid("the worker needs a directory: call `data_dir`"))?;
+        let given = addresses::Given::new(address, self.secondary_address)?;
         // Before joining, which takes the node's name for good.
         let attachment = runtime::check(&settings)?;
         network::check(&settings, attachment)?;
         let data = data.open()?;
         let claim = data.claim(ROLE)?;
         let name = self.name.unwrap_or_else(machine::name);
-        let access = match cluster {
+        let (access, addresses) = match cluster {
             Cluster::Remote(server) => {
-                let mut join = crate::Join::new(server, &name, vec![address], data.join("pki"));
+                let mut join = crate::Join::new(server, &name, vec![], data.join("pki"));
                 join.token = self.token;
-                join::access(&env, join, &data, &settings).await?
+                join::access(&env, join, given, &data, &settings).await?
             }
             #[cfg(feature = "server")]
-            Cluster::Local(local) => local.access(&name, address, &data, &settings)?,
+            Cluster::Local(local) => local.access(&name, given, &data, &settings)?,
         };
         let cx = Context {
             informers: Informers::new(env.clone(), access.client.clone()),
+            network: settings.own_network().or(&access.network)?,
             env,
             settings,
             name,
-            address,
+            address: addresses[0],
+            addresses,
             data,
             access,
         };

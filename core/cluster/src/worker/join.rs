@@ -1,16 +1,17 @@
-//! A worker that joins over the network: its credentials, their renewal, and the cluster's domain.
+//! A worker that joins over the network: its credentials, their renewal, and the cluster's settings.
 
-use super::{Access, Event, KnownRanges, settings::Settings};
+use super::{Access, Event, KnownRanges, addresses::Given, settings::Settings};
 use crate::{
-    DataDir, Error, ErrorKind, Join, Joined, data_dir::write_atomically, join::check_authority,
-    published,
+    ClusterNetwork, DataDir, Error, ErrorKind, Join, Joined, data_dir::write_atomically,
+    join::check_authority, published,
 };
 use kube::Client;
 use luthier_core::Runner;
 use luthier_env::{Cancel, Check, Env, Impact, error_chain};
 use luthier_pki::ServerIdentity;
 use std::{
-    net::{SocketAddr, ToSocketAddrs},
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
     time::Duration,
 };
 use tokio::net::TcpStream;
@@ -23,16 +24,21 @@ const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for reading the cluster's settings: a node must start its pods even if the API is
 /// down.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Name of the file that caches the cluster domain.
+/// The same for a node that has never read them, and so would run with the wrong ones.
+const FIRST_SETTINGS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Name of the file that caches the cluster's settings.
+const SETTINGS_FILE: &str = "cluster-settings.json";
+/// Name of the file that caches the cluster domain, in a data directory without the former.
 const DOMAIN_FILE: &str = "cluster-domain";
 
 /// Joins the cluster, or reconnects with the stored certificate.
 pub(super) async fn access(
     env: &Env,
-    join: Join,
+    mut join: Join,
+    given: Given,
     data: &DataDir,
     settings: &Settings,
-) -> Result<Access, Error> {
+) -> Result<(Access, Vec<IpAddr>), Error> {
     let server = join.server.clone();
     settings.report(Event::Joining {
         server: server.clone(),
@@ -54,16 +60,29 @@ pub(super) async fn access(
     let api = resolve(&server);
     let node = join.node.clone();
     settings.report(Event::Joined { server, node });
-    Ok(Access {
+    let recorded = recorded_settings(env, &joined.client, data).await?;
+    let cidrs = |key| {
+        let texts = recorded.get(key).into_iter().flat_map(|all| all.split(','));
+        texts.filter_map(|text| text.parse().ok()).collect()
+    };
+    let ranges = KnownRanges {
+        services: cidrs(published::SERVICE_CIDR),
+        pods: cidrs(published::CLUSTER_CIDR),
+    };
+    let addresses = given.complete(&ranges);
+    join.addresses.clone_from(&addresses);
+    let access = Access {
         client: joined.client.clone(),
         authority_pem: joined.authority_pem.clone(),
         serving: ServerIdentity::pending(),
         api,
         advertised_api: api,
-        ranges: KnownRanges::default(),
-        domain: domain(env, &joined.client, data, settings).await?,
+        ranges,
+        domain: domain(recorded.get(published::CLUSTER_DOMAIN), settings),
+        network: ClusterNetwork::from_values(&recorded)?,
         renewal: Some(Renewal { join, joined }),
-    })
+    };
+    Ok((access, addresses))
 }
 
 /// Waits until the server accepts connections. Returns immediately if `server` does not resolve;
@@ -102,32 +121,56 @@ fn resolve(server: &str) -> Option<SocketAddr> {
         .next()
 }
 
-/// Returns the node's cluster domain: its setting, or else the one that the cluster has recorded.
-async fn domain(
+/// Returns the settings that the cluster publishes, or the last known ones if the API is down.
+async fn recorded_settings(
     env: &Env,
     client: &Client,
     data: &DataDir,
-    settings: &Settings,
-) -> Result<String, Error> {
-    let file = data.join(DOMAIN_FILE);
-    let recorded = match env.timeout(SETTINGS_TIMEOUT, published::read(client)).await {
-        Ok(Ok(mut values)) => values.remove(published::CLUSTER_DOMAIN),
-        _ => std::fs::read_to_string(&file).ok(),
+) -> Result<BTreeMap<String, String>, Error> {
+    let file = data.join(SETTINGS_FILE);
+    let cached = std::fs::read(&file).ok();
+    let cached = cached
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .or_else(|| {
+            let domain = std::fs::read_to_string(data.join(DOMAIN_FILE)).ok()?;
+            Some(BTreeMap::from([(
+                published::CLUSTER_DOMAIN.to_owned(),
+                domain,
+            )]))
+        });
+    let limit = match cached {
+        Some(_) => SETTINGS_TIMEOUT,
+        None => FIRST_SETTINGS_TIMEOUT,
     };
-    if let Some(recorded) = &recorded {
-        write_atomically(&file, recorded)?;
-        if let Some(own) = settings.domain.as_ref().filter(|own| *own != recorded) {
+    let Ok(Ok(values)) = env.timeout(limit, published::read(client)).await else {
+        if cached.is_none() {
             tracing::warn!(
-                "{} is {own}, but the cluster has recorded {recorded}: pods on this node use a \
-                 different DNS domain from the rest of the cluster",
-                settings
-                    .wording
-                    .pick("`with_cluster_domain`", "--cluster-domain")
+                "cannot read the cluster's settings: this node uses the defaults until it is restarted"
             );
         }
+        return Ok(cached.unwrap_or_default());
+    };
+    write_atomically(&file, &serde_json::json!(values).to_string())?;
+    Ok(values)
+}
+
+/// Returns the node's cluster domain: its setting, or else the one that the cluster has recorded.
+fn domain(recorded: Option<&String>, settings: &Settings) -> String {
+    if let Some((own, recorded)) = settings.domain.as_ref().zip(recorded)
+        && own != recorded
+    {
+        tracing::warn!(
+            "{} is {own}, but the cluster has recorded {recorded}: pods on this node use a \
+             different DNS domain from the rest of the cluster",
+            settings
+                .wording
+                .pick("`with_cluster_domain`", "--cluster-domain")
+        );
     }
-    let domain = settings.domain.clone().or(recorded);
-    Ok(domain.unwrap_or_else(|| published::DEFAULT_DOMAIN.to_owned()))
+    let domain = settings.domain.as_ref().or(recorded);
+    domain
+        .map_or(published::DEFAULT_DOMAIN, |domain| domain)
+        .to_owned()
 }
 
 /// The means to renew a node's client and serving certificates.

@@ -1,8 +1,8 @@
 //! A worker in the process of its control plane.
 
-use super::{Access, Builder, KnownRanges, Worker, settings::Settings};
+use super::{Access, Builder, KnownRanges, Worker, addresses::Given, settings::Settings};
 use crate::{
-    ControlPlane, DataDir, DataDirSource, Error,
+    ClusterNetwork, ControlPlane, DataDir, DataDirSource, Error,
     https::{Pki, certificate_error},
 };
 use luthier_apiserver::{ApiServer, Identity};
@@ -32,6 +32,7 @@ impl ControlPlane {
                 pods: served.settings.pods.clone(),
             },
             domain: served.settings.domain.clone(),
+            network: served.settings.network.clone(),
         });
         let local = local.ok_or_else(|| {
             "`local_worker` needs a control plane with certificates: call `data_dir` or `listen` on \
@@ -53,6 +54,7 @@ pub(super) struct Local {
     data: Option<DataDir>,
     ranges: KnownRanges,
     domain: String,
+    network: ClusterNetwork,
 }
 
 impl Local {
@@ -61,7 +63,7 @@ impl Local {
         &self,
         data: Option<DataDirSource>,
         address: Option<IpAddr>,
-    ) -> (Option<DataDirSource>, IpAddr) {
+    ) -> (Option<DataDirSource>, Option<IpAddr>) {
         let is_shared = |source: &DataDirSource| {
             let path = source.path().canonicalize().ok();
             (self.data.as_ref()).is_some_and(|own| path.as_deref() == Some(own.path()))
@@ -69,26 +71,31 @@ impl Local {
         // Opening the control plane's directory again would fail on its lock.
         let data = data.filter(|source| !is_shared(source));
         let data = data.or_else(|| self.data.as_ref().map(Into::into));
-        (data, address.unwrap_or(self.node_address))
+        (data, address.or(Some(self.node_address)))
     }
 
     pub(super) fn access(
         self,
         name: &str,
-        address: IpAddr,
+        given: Given,
         data: &DataDir,
         settings: &Settings,
-    ) -> Result<Access, Error> {
+    ) -> Result<(Access, Vec<IpAddr>), Error> {
+        let addresses = given.complete(&self.ranges);
         if let Some(api) = self.advertised.map(|api| api.ip())
             && api.is_loopback()
-            && !address.is_loopback()
+            && !addresses[0].is_loopback()
         {
             tracing::warn!(
                 "pods cannot reach the API at {api}: listen on the node's address too, or pass {} {api}",
                 settings.wording.pick("`with_address`", "--node-ip")
             );
         }
-        let names = [name.to_owned(), address.to_string(), "127.0.0.1".to_owned()];
+        let ips = addresses.iter().map(IpAddr::to_string);
+        let names = [name.to_owned()]
+            .into_iter()
+            .chain(ips)
+            .chain(["127.0.0.1".to_owned()]);
         let template = CertificateTemplate::kubelet_server(name, names);
         // The certificates of all local workers are kept with the control plane's keys.
         let file = match self.data.is_some_and(|own| own.path() == data.path()) {
@@ -98,7 +105,7 @@ impl Local {
         let serving = self.pki.for_nodes();
         let serving = serving.and_then(|pki| pki.identity(&file, &template));
         let user = Identity::new(format!("system:node:{name}")).group("system:nodes");
-        Ok(Access {
+        let access = Access {
             client: self.api.client(user),
             authority_pem: self.pki.authority().certificate_pem().to_owned(),
             serving: serving.map_err(certificate_error)?,
@@ -107,6 +114,8 @@ impl Local {
             advertised_api: self.advertised,
             ranges: self.ranges,
             domain: settings.domain.clone().unwrap_or(self.domain),
-        })
+            network: self.network,
+        };
+        Ok((access, addresses))
     }
 }

@@ -1,11 +1,16 @@
 //! The choice of the network plugin and the Service dataplane, and their controllers.
 
 #[cfg(feature = "net-linux")]
+#[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
+mod cni;
+#[cfg(feature = "net-linux")]
 mod dns;
-#[cfg_attr(not(feature = "net-linux"), path = "network/without_ptp.rs")]
-mod ptp;
+#[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
+mod linux;
+#[cfg(feature = "net-linux")]
+mod overlay;
 
-pub(super) use ptp::purge;
+pub(super) use linux::purge;
 
 use super::{
     Context, Loops, NetworkKind,
@@ -15,14 +20,21 @@ use super::{
 use crate::{Error, ErrorKind, error::Wording};
 use luthier_core::{Options, Runner};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
-use luthier_net_kube::{Ranges, Services};
+use luthier_net_kube::{Ranges, Services, UnenforcedPolicies};
 use std::{
     net::{IpAddr, Ipv4Addr},
+    ops::RangeInclusive,
     sync::Arc,
 };
 
 /// Subdirectory of the data directory that holds the built-in pod network's state.
 const DIRECTORY: &str = "network";
+/// Subdirectory of the data directory that holds the records of CNI attachments.
+#[cfg(feature = "net-linux")]
+const CNI_DIRECTORY: &str = "cni";
+/// From the size that every IPv4 host accepts to the largest that a veth has.
+const MTU_BYTES: RangeInclusive<u32> = 576..=65_535;
+const MIN_IPV6_MTU_BYTES: u32 = 1280;
 const ATTACHABLE_RUNTIME: &str = "a runtime with `NetworkOwner::Agent`, or `RuntimeKind::Oci`";
 
 #[derive(Debug)]
@@ -39,7 +51,9 @@ struct PodNetwork {
     plugin: Arc<dyn NetworkPlugin>,
     /// The dataplane that comes with the plugin and serves its ClusterIPs.
     dataplane: Option<Arc<dyn ServiceDataplane>>,
-    dns: Option<IpAddr>,
+    dns: Vec<IpAddr>,
+    /// The reason why the node does not enforce NetworkPolicies.
+    unenforced: Option<&'static str>,
     is_built_in: bool,
     /// Whether this start has created it, so that no pod can be using it yet.
     is_new: bool,
@@ -47,11 +61,14 @@ struct PodNetwork {
 
 /// Checks that the chosen network fits the runtime and this process.
 pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), Error> {
+    check_options(settings)?;
     match (&settings.network, attachment) {
-        (Some(Choice::BuiltIn(NetworkKind::Ptp)), _) => match obstacle(settings, attachment) {
-            Some(why) => Err(ptp_error(ErrorKind::Config, &why)),
-            None => Ok(()),
-        },
+        (Some(Choice::BuiltIn(kind)), _) if *kind != NetworkKind::Host => {
+            let why = obstacle(settings, *kind, attachment);
+            why.map_or(Ok(()), |why| {
+                Err(kind_error(*kind, ErrorKind::Config, &why))
+            })
+        }
         (Some(Choice::Own(_)), Attachment::Impossible) => Err(invalid(format!(
             "`with_network` requires {ATTACHABLE_RUNTIME}, which needs root and the feature `oci`"
         ))),
@@ -63,11 +80,87 @@ pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), E
     }
 }
 
+/// Rejects settings that the chosen network would ignore.
+fn check_options(settings: &Settings) -> Result<(), Error> {
+    let kind = match &settings.network {
+        Some(Choice::BuiltIn(kind)) => Some(*kind),
+        Some(Choice::Own(_)) => None,
+        None => Some(NetworkKind::Ptp),
+    };
+    let refuse = |method: &str, flag: &str, why: &dyn Fn(Wording) -> String| {
+        Err(Error::worded(ErrorKind::Config, |w| {
+            format!("{} {}", w.pick(method, flag), why(w))
+        }))
+    };
+    for (is_given, method, flag) in [
+        (
+            settings.cni_conf_dir.is_some(),
+            "`with_cni_conf_dir`",
+            "--cni-conf-dir",
+        ),
+        (
+            !settings.cni_bin_dirs.is_empty(),
+            "`with_cni_bin_dir`",
+            "--cni-bin-dir",
+        ),
+        (
+            settings.cni_timeout.is_some(),
+            "`with_cni_timeout`",
+            "--cni-timeout",
+        ),
+    ] {
+        if is_given && kind != Some(NetworkKind::Cni) {
+            return refuse(method, flag, &|w| {
+                format!("requires {}", NetworkKind::Cni.option(w))
+            });
+        }
+    }
+    if settings.cni_timeout.is_some_and(|limit| limit.is_zero()) {
+        return Err(invalid("`with_cni_timeout`: expected more than zero"));
+    }
+    if settings.dataplane.is_some() && settings.own_network().no_proxy {
+        return Err(invalid(
+            "`with_service_dataplane` conflicts with `without_service_proxy`: remove one of them",
+        ));
+    }
+    let why = match (settings.mtu, kind) {
+        (Some(_), None | Some(NetworkKind::Host | NetworkKind::Cni)) => {
+            "applies to the networks ptp, bridge and macvlan only; a plugin has its own setting"
+                .into()
+        }
+        (Some(mtu), _) if !MTU_BYTES.contains(&mtu) => {
+            format!(
+                "is {mtu}: expected {} to {}",
+                MTU_BYTES.start(),
+                MTU_BYTES.end()
+            )
+        }
+        _ => return Ok(()),
+    };
+    refuse("`with_mtu`", "--mtu", &|_| why.clone())
+}
+
+/// Rejects an MTU that is too small for the cluster's IP families.
+fn check_mtu(cx: &Context) -> Result<(), Error> {
+    let has_ipv6 = cx.access.ranges.pods.iter().any(|r| r.addr().is_ipv6());
+    match cx.settings.mtu {
+        Some(mtu) if has_ipv6 && mtu < MIN_IPV6_MTU_BYTES => {
+            Err(Error::worded(ErrorKind::Config, |w| {
+                let option = w.pick("`with_mtu`", "--mtu");
+                format!("{option} is {mtu}: IPv6 requires at least {MIN_IPV6_MTU_BYTES}")
+            }))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns the reason, if any, why the build, the user or the runtime rule out the built-in pod
 /// network.
-fn obstacle(settings: &Settings, attachment: Attachment) -> Option<String> {
+fn obstacle(settings: &Settings, kind: NetworkKind, attachment: Attachment) -> Option<String> {
     let missing = if !cfg!(feature = "net-linux") {
         "the feature `net-linux` of luthier"
+    } else if kind == NetworkKind::Cni && !cfg!(feature = "net-cni") {
+        "the feature `net-cni` of luthier"
     } else if !nix::unistd::geteuid().is_root() {
         "root"
     } else if attachment == Attachment::Impossible {
@@ -78,9 +171,8 @@ fn obstacle(settings: &Settings, attachment: Attachment) -> Option<String> {
     Some(format!("a pod network requires {missing}"))
 }
 
-fn ptp_error(kind: ErrorKind, why: &dyn std::fmt::Display) -> Error {
-    let option = |w: Wording| w.pick("`NetworkKind::Ptp`", "--network ptp");
-    Error::worded(kind, |w| format!("{}: {why}", option(w)))
+fn kind_error(network: NetworkKind, kind: ErrorKind, why: &dyn std::fmt::Display) -> Error {
+    Error::worded(kind, |w| format!("{}: {why}", network.option(w)))
 }
 
 impl Network {
@@ -88,7 +180,8 @@ impl Network {
     /// kubelet.
     pub(super) async fn start(cx: &Context, attachment: Attachment) -> Result<Self, Error> {
         let Context { env, settings, .. } = cx;
-        let mut addresses = vec![cx.address];
+        check_mtu(cx)?;
+        let mut addresses = cx.addresses.clone();
         if !cx.address.is_loopback() {
             addresses.push(Ipv4Addr::LOCALHOST.into());
         }
@@ -101,17 +194,22 @@ impl Network {
                 Some(PodNetwork {
                     plugin: plugin.clone(),
                     dataplane: None,
-                    dns: settings.cluster_dns,
+                    dns: cx.network.dns.clone(),
+                    unenforced: Some("a custom plugin attaches its pods, and may enforce them"),
                     is_built_in: false,
                     is_new: false,
                 })
             }
             Some(Choice::BuiltIn(NetworkKind::Host)) => None,
             None if matches!(settings.runtime, Some(Choice::Own(_))) => None,
-            _ => {
-                let started = match obstacle(settings, attachment) {
+            choice => {
+                let kind = match choice {
+                    Some(Choice::BuiltIn(kind)) => *kind,
+                    _ => NetworkKind::Ptp,
+                };
+                let started = match obstacle(settings, kind, attachment) {
                     Some(why) => Err(why),
-                    None => ptp::start(cx, &addresses, &mut runner).await?,
+                    None => linux::start(cx, kind, &addresses, &mut runner).await?,
                 };
                 let note = |why: &String| {
                     settings.note(format!(
@@ -126,13 +224,24 @@ impl Network {
             remove_stale_network(cx).await;
         }
         let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
-        let dataplane = (settings.dataplane.clone().or(of_plugin))
-            .unwrap_or_else(|| Arc::new(UserspaceProxy::new(env, addresses.clone())));
-        let mut services = Services::new(&cx.informers, dataplane, addresses.clone());
-        if pods.is_some() {
-            services = services.on_node(&cx.name, addresses);
+        let userspace = || {
+            let is_wanted = !cx.network.no_proxy;
+            is_wanted.then(|| Arc::new(UserspaceProxy::new(env, addresses.clone())) as _)
+        };
+        if let Some(dataplane) = settings.dataplane.clone().or(of_plugin).or_else(userspace) {
+            let mut services = Services::new(&cx.informers, dataplane, addresses.clone());
+            if pods.is_some() {
+                services = (services.on_node(&cx.name, addresses))
+                    .with_topology(cx.informers.all())
+                    .with_health_checks();
+            }
+            runner.add(services, Options::default());
         }
-        runner.add(services, Options::default());
+        let on_host = Some("its pods share the machine's network");
+        if let Some(why) = pods.as_ref().map_or(on_host, |pods| pods.unenforced) {
+            let reporter = UnenforcedPolicies::new(env, &cx.informers, &cx.name, why);
+            runner.add(reporter, Options::default());
+        }
         Ok(Self {
             pods,
             own_dataplane: settings.dataplane.clone(),
@@ -161,11 +270,11 @@ impl Network {
             Some(pods) => {
                 kubelet = kubelet.network(pods.plugin.clone());
                 (
-                    pods.dns,
+                    pods.dns.clone(),
                     access.advertised_api.filter(|_| !pods.is_built_in),
                 )
             }
-            None => (settings.cluster_dns, access.api),
+            None => (cx.network.dns.clone(), access.api),
         };
         // Without ClusterIPs, pods cannot reach the Service `kubernetes`.
         if let Some(api) = api.filter(|_| self.own_dataplane.is_none()) {
@@ -206,6 +315,15 @@ impl Network {
             tracing::warn!("{error}");
         }
         remove_stale_network(cx).await;
+    }
+}
+
+/// Lets CNI plugins delete their attachments while the pods' namespaces still exist, without which
+/// some leave their firewall rules behind. [`purge`] tries again, and reports a failure.
+#[cfg(feature = "net-cni")]
+pub(super) async fn release_plugins(env: &luthier_env::Env, data: &crate::DataDir) {
+    if let Err(error) = cni::purge(env, data).await {
+        tracing::debug!("{error}");
     }
 }
 

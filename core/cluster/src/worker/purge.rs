@@ -16,6 +16,8 @@ pub(super) async fn purge(
         let message = format!("cannot {what}: {}", error_chain(error));
         Error::message(ErrorKind::Runtime, message)
     };
+    #[cfg(feature = "net-cni")]
+    network::release_plugins(env, data).await;
     let (containers, run_dir) = match own {
         Some(runtime) => (remove_sandboxes(runtime).await, None),
         None => {

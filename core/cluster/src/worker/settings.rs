@@ -1,10 +1,10 @@
 //! The settings of a worker, and the checks that need no cluster.
 
-use crate::{Error, ErrorKind, error::Wording};
+use crate::{ClusterNetwork, Error, ErrorKind, error::Wording};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_net::{NetworkPlugin, ServiceDataplane};
 use luthier_runtime::{ContainerRuntime, Shim};
-use std::{collections::BTreeMap, fmt, net::IpAddr, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, fmt, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 /// A built-in container runtime.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -20,12 +20,38 @@ pub enum RuntimeKind {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NetworkKind {
-    /// An IPv4 address for each pod, routes to other nodes, ClusterIPs and cluster DNS. Requires
-    /// root, the feature `net-linux` and a runtime that creates network namespaces.
+    /// A routed veth pair for each pod, routes to other nodes, ClusterIPs, cluster DNS and
+    /// NetworkPolicy. Requires root, the feature `net-linux` and a runtime that creates network
+    /// namespaces.
     Ptp,
     /// Pods use the host's network, and a userspace proxy serves NodePorts. The host's network
     /// configuration is not changed.
     Host,
+    /// As [`Ptp`](Self::Ptp), with the pods of a node on one Linux bridge.
+    Bridge,
+    /// As [`Ptp`](Self::Ptp), with a macvlan interface on the node's link for each pod.
+    /// NetworkPolicies are not enforced.
+    Macvlan,
+    /// As [`Ptp`](Self::Ptp), with pods attached by [CNI plugins](super::Builder::with_cni_conf_dir).
+    /// NetworkPolicies are left to them. Also requires the feature `net-cni`.
+    Cni,
+}
+
+impl NetworkKind {
+    /// Returns the variant or the flag that selects this network.
+    pub(super) fn option(self, w: Wording) -> String {
+        let flag = match self {
+            Self::Ptp => "ptp",
+            Self::Host => "none",
+            Self::Bridge => "bridge",
+            Self::Macvlan => "macvlan",
+            Self::Cni => "cni",
+        };
+        w.pick(
+            format!("`NetworkKind::{self:?}`"),
+            format!("--network {flag}"),
+        )
+    }
 }
 
 /// A step of a worker's start, for [`with_progress`](super::Builder::with_progress). It displays as
@@ -92,6 +118,11 @@ pub(super) struct Settings {
     pub(super) network: Option<Choice<NetworkKind, dyn NetworkPlugin>>,
     pub(super) dataplane: Option<Arc<dyn ServiceDataplane>>,
     pub(super) cluster_dns: Option<IpAddr>,
+    pub(super) cluster_network: Option<ClusterNetwork>,
+    pub(super) mtu: Option<u32>,
+    pub(super) cni_conf_dir: Option<PathBuf>,
+    pub(super) cni_bin_dirs: Vec<PathBuf>,
+    pub(super) cni_timeout: Option<Duration>,
     pub(super) domain: Option<String>,
     pub(super) resolv_conf: Option<PathBuf>,
     pub(super) storage_path: Option<PathBuf>,
@@ -114,6 +145,12 @@ impl Settings {
         self.report(Event::Note(text.into()));
     }
 
+    /// Returns the settings that this node uses instead of the cluster's.
+    pub(super) fn own_network(&self) -> ClusterNetwork {
+        let network = self.cluster_network.clone().unwrap_or_default();
+        (self.cluster_dns.into_iter()).fold(network, ClusterNetwork::with_dns)
+    }
+
     /// Rejects values that no node can use.
     pub(super) fn check(&self) -> Result<(), Error> {
         if self.max_pods == Some(0) {
@@ -126,6 +163,7 @@ impl Settings {
                 "`with_cluster_dns`: {dns} is not a unicast address"
             )));
         }
+        self.own_network().check()?;
         let is_label = |label: &str| {
             let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
             (1..=63).contains(&label.len()) && label.bytes().all(is_allowed)

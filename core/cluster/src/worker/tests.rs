@@ -48,6 +48,33 @@ async fn mistake_is_named_at_start_and_leaves_no_data_directory() {
             own(NetworkOwner::Host).with_network_kind(NetworkKind::Ptp),
             "a pod network requires",
         ),
+        (
+            base().with_secondary_address([10, 0, 0, 1]),
+            "same IP family",
+        ),
+        (
+            own(NetworkOwner::Host).with_mtu(100),
+            "expected 576 to 65535",
+        ),
+        (
+            own(NetworkOwner::Agent)
+                .with_network(plugin())
+                .with_mtu(1400),
+            "ptp, bridge and macvlan only",
+        ),
+        (
+            own(NetworkOwner::Host).with_cni_bin_dir("/opt"),
+            "requires `NetworkKind::Cni`",
+        ),
+        (
+            own(NetworkOwner::Host).with_network_kind(NetworkKind::Bridge),
+            "`NetworkKind::Bridge`: a pod network requires",
+        ),
+        (
+            (base().with_cluster_dns([10, 43, 0, 10]))
+                .with_cluster_network(ClusterNetwork::default().with_dns([10, 43, 0, 11])),
+            "one address of each IP family",
+        ),
         (own(NetworkOwner::Agent), "call `with_network`"),
         (Worker::builder(Env::simulated(1)), "`Env::real()`"),
     ];

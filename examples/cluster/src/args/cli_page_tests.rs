@@ -86,6 +86,9 @@ fn render_command(name: &str, command: &Command) -> String {
     for alias in command.get_visible_aliases() {
         text += &format!("Alias: `{alias}`.\n");
     }
+    if command.get_arguments().all(|arg| arg.get_id() == "help") {
+        return text;
+    }
     text += "\n| Argument | Default | Variable | Description |\n|---|---|---|---|\n";
     let args = command.get_arguments();
     text.extend(

@@ -1,16 +1,41 @@
 //! The flags of a node's network, storage and registries.
 
 use clap::{Args, ValueEnum};
-use std::{net::IpAddr, path::PathBuf};
+use luthier::{ClusterNetwork, OverlayKind};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct NetworkArgs {
     /// Pod network plugin [default: ptp as root with the oci runtime, otherwise none]
     #[arg(long, value_enum, env = "LUTHIER_NETWORK")]
     pub(crate) network: Option<NetworkKind>,
-    /// IP address of the cluster DNS [default: the tenth address of the Service range]
-    #[arg(long, value_name = "IP", value_parser = dns_address)]
-    pub(crate) cluster_dns: Option<IpAddr>,
+    /// Directory with the network configuration for --network cni [default: /etc/cni/net.d]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) cni_conf_dir: Option<PathBuf>,
+    /// Directories with the plugins for --network cni, comma-separated [default: /opt/cni/bin,
+    /// /usr/lib/cni, /usr/libexec/cni]
+    #[arg(long, value_name = "DIRS", value_delimiter = ',')]
+    pub(crate) cni_bin_dir: Vec<PathBuf>,
+    /// Time after which a plugin of --network cni is killed [default: 25s]
+    #[arg(long, value_name = "TIME", value_parser = super::positive_duration)]
+    pub(crate) cni_timeout: Option<Duration>,
+    /// MTU of new pods [default: that of the node's link, less the overlay's headers]
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) mtu: Option<u32>,
+    /// Transport of pod traffic between nodes. A server's value is saved in the cluster [default:
+    /// auto]
+    #[arg(long, value_name = "BACKEND", value_enum, alias = "overlay")]
+    flannel_backend: Option<Backend>,
+    /// Leave Services to another program, such as kube-proxy. On a server, saved in the cluster
+    #[arg(long)]
+    disable_kube_proxy: bool,
+    /// Leave NetworkPolicies to another program. On a server, saved in the cluster
+    #[arg(long)]
+    disable_network_policy: bool,
+    /// IP addresses of the cluster DNS, comma-separated, one per IP family. A server's value is
+    /// saved in the cluster [default: the tenth address of each Service range]
+    #[arg(long, value_name = "IP", value_parser = dns_address, value_delimiter = ',')]
+    cluster_dns: Vec<IpAddr>,
     /// Cluster DNS domain. Saved in the cluster [default for a new cluster: cluster.local]
     #[arg(long, value_name = "NAME", value_parser = domain)]
     pub(crate) cluster_domain: Option<String>,
@@ -19,10 +44,52 @@ pub(crate) struct NetworkArgs {
     pub(crate) resolv_conf: Option<PathBuf>,
 }
 
+impl NetworkArgs {
+    /// Returns the flags that a server gives to the whole cluster.
+    pub(crate) fn shared(&self) -> ClusterNetwork {
+        let dns = self.cluster_dns.iter().copied();
+        let mut network = dns.fold(ClusterNetwork::default(), ClusterNetwork::with_dns);
+        if let Some(backend) = self.flannel_backend {
+            network = network.with_overlay(match backend {
+                Backend::Auto => OverlayKind::Auto,
+                Backend::Vxlan => OverlayKind::Vxlan,
+                Backend::HostGw => OverlayKind::HostGateway,
+                Backend::None => OverlayKind::None,
+            });
+        }
+        if self.disable_kube_proxy {
+            network = network.without_service_proxy();
+        }
+        if self.disable_network_policy {
+            network = network.without_network_policy();
+        }
+        network
+    }
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
+enum Backend {
+    /// Plain routes to nodes on the same link, VXLAN to the others
+    Auto,
+    /// VXLAN to every node, on UDP port 8472
+    Vxlan,
+    /// Plain routes; all nodes must share a link
+    HostGw,
+    /// No routes; the node network or a CNI plugin carries pod traffic
+    None,
+}
+
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum NetworkKind {
-    /// Per-pod IP addresses, ClusterIPs and cluster DNS; requires root
+    /// A routed veth pair for each pod, with ClusterIPs, cluster DNS and NetworkPolicy; requires
+    /// root
     Ptp,
+    /// As ptp, with the pods of a node on one bridge
+    Bridge,
+    /// As ptp, with a macvlan interface on the node's link for each pod; no NetworkPolicy
+    Macvlan,
+    /// As ptp, with pods attached by CNI plugins, to which NetworkPolicy is left
+    Cni,
     /// Pods use the host network and a userspace proxy serves NodePorts; the host's network
     /// configuration is not changed
     None,
@@ -52,6 +119,8 @@ fn readable(text: &str) -> Result<PathBuf, String> {
 pub(crate) enum Component {
     /// The StorageClass local-path and its provisioner
     LocalStorage,
+    /// Addresses for LoadBalancer Services; saved in the cluster
+    Servicelb,
 }
 
 #[derive(Args, Clone, Debug)]

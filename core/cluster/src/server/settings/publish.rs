@@ -46,13 +46,14 @@ pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<
 /// API server recreates them.
 pub(crate) async fn retire_service_range(admin: Client, settings: &Settings) -> kube::Result<()> {
     let (range, params) = (settings.services[0], DeleteParams::default());
+    let served = [range].into_iter().chain(settings.secondary_services());
     let services = Api::<Service>::namespaced(admin.clone(), "default");
     let ranges = Api::<ServiceCIDR>::all(admin);
     if let Some(old) = ranges
         .get_opt("kubernetes")
         .await?
         .and_then(|r| r.spec?.cidrs)
-        && old.first() != Some(&range.to_string())
+        && old != Vec::from_iter(served.map(|range| range.to_string()))
     {
         ranges.delete("kubernetes", &params).await?;
         // The finalizer would block deletion while any Service has an address in the range.

@@ -68,8 +68,19 @@ fn options(flags: &str) -> Options {
             "--cluster-cidr" => options.cluster_cidrs = list,
             "--cluster-domain" => options.domain = Some(pair[1].to_owned()),
             "--service-node-port-range" => options.node_ports = node_ports(pair[1]).ok(),
+            "--load-balancer-pool" => {
+                let network = options.network.take().unwrap_or_default();
+                options.network = Some(network.with_load_balancer_pool(pair[1]));
+            }
+            "--disable" => {
+                let network = options.network.take().unwrap_or_default();
+                options.network = Some(network.without_load_balancers());
+            }
             "--change-setting" => {
-                let all = DEFAULTS.iter().map(|(s, _)| *s).chain([Setting::Keys]);
+                let all = DEFAULTS
+                    .iter()
+                    .map(|(s, _)| *s)
+                    .chain([Setting::Keys, Setting::Network]);
                 options.changes.extend(all.filter(|s| s.name() == pair[1]));
             }
             other => panic!("unknown flag {other}"),
@@ -101,6 +112,53 @@ async fn recorded_flag_is_adopted_if_unset_refused_if_different_and_changed_on_r
         assert_ne!(changed, initial);
         assert_eq!(start("").await.unwrap(), changed);
     }
+}
+
+#[tokio::test]
+async fn network_setting_is_kept_until_the_network_settings_are_replaced() {
+    let cluster = Cluster::new();
+    let start = async |flags: &str| cluster.start("a", flags).await.map(|s| s.network);
+    assert_eq!(start("").await.unwrap(), ClusterNetwork::default());
+    let pooled = start("--load-balancer-pool 192.0.2.0/28").await.unwrap();
+    assert!(!pooled.pool().unwrap().is_empty());
+    assert_eq!(start("").await.unwrap(), pooled);
+    for flags in ["--load-balancer-pool 192.0.2.16/28", "--disable servicelb"] {
+        let refusal = start(flags).await.unwrap_err();
+        assert!(refusal.contains("--change-setting network"), "{refusal}");
+    }
+    let disabled = start("--disable servicelb --change-setting network").await;
+    assert_eq!(
+        disabled.unwrap(),
+        ClusterNetwork::default().without_load_balancers()
+    );
+    assert_eq!(
+        start("--change-setting network").await,
+        Ok(ClusterNetwork::default())
+    );
+    assert_eq!(start("").await.unwrap(), ClusterNetwork::default());
+}
+
+#[tokio::test]
+async fn unusable_load_balancer_pool_is_refused_and_not_recorded() {
+    let cluster = Cluster::new();
+    for (pool, why) in [
+        ("nonsense", "--load-balancer-pool"),
+        ("10.42.3.0/28", "outside the cluster's range 10.42.0.0/16"),
+        (
+            "10.43.0.5-10.43.0.9",
+            "outside the cluster's range 10.43.0.0/16",
+        ),
+        (
+            "192.0.2.0/28 --disable servicelb",
+            "conflicts with --disable servicelb",
+        ),
+    ] {
+        let flags = format!("--load-balancer-pool {pool}");
+        let refusal = cluster.start("a", &flags).await.unwrap_err();
+        assert!(refusal.contains(why), "{refusal}");
+    }
+    let settings = cluster.start("a", "").await.unwrap();
+    assert_eq!(settings.network, ClusterNetwork::default());
 }
 
 #[tokio::test]

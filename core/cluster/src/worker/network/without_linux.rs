@@ -1,6 +1,6 @@
-//! The replacement of `ptp.rs` in a build without the feature `net-linux`.
+//! The replacement of `linux.rs` in a build without the feature `net-linux`.
 
-use super::{Context, DIRECTORY, PodNetwork};
+use super::{Context, DIRECTORY, NetworkKind, PodNetwork};
 use crate::{DataDir, Error, ErrorKind};
 use luthier_core::Runner;
 use luthier_env::Env;
@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 pub(super) async fn start(
     _: &Context,
+    _: NetworkKind,
     _: &[IpAddr],
     _: &mut Runner,
 ) -> Result<Result<PodNetwork, String>, Error> {

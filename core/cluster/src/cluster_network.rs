@@ -1,0 +1,267 @@
+//! The network settings that all nodes of a cluster share.
+
+#![cfg_attr(
+    not(all(feature = "server", feature = "worker", feature = "net-linux")),
+    allow(dead_code)
+)]
+
+use crate::{Error, ErrorKind, error::Wording};
+use ipnet::IpNet;
+use luthier_net_kube::AddressPool;
+use std::{collections::BTreeMap, net::IpAddr};
+
+const DNS: &str = "cluster-dns";
+const OVERLAY: &str = "flannel-backend";
+const NO_PROXY: &str = "disable-kube-proxy";
+const NO_POLICY: &str = "disable-network-policy";
+const NO_LOAD_BALANCERS: &str = "disable-servicelb";
+const POOL: &str = "load-balancer-pool";
+
+/// Each setting's key in the record, its method and its flag.
+const SETTINGS: [(&str, &str, &str); 6] = [
+    (DNS, "with_dns", "--cluster-dns"),
+    (OVERLAY, "with_overlay", "--flannel-backend"),
+    (NO_PROXY, "without_service_proxy", "--disable-kube-proxy"),
+    (
+        NO_POLICY,
+        "without_network_policy",
+        "--disable-network-policy",
+    ),
+    (
+        NO_LOAD_BALANCERS,
+        "without_load_balancers",
+        "--disable servicelb",
+    ),
+    (POOL, "with_load_balancer_pool", "--load-balancer-pool"),
+];
+
+/// The transport of pod traffic between nodes.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OverlayKind {
+    /// Plain routes to the nodes on the same link, and VXLAN to the others.
+    #[default]
+    Auto,
+    /// VXLAN to every node, compatible with flannel.
+    Vxlan,
+    /// Plain routes only. All nodes must share a link.
+    HostGateway,
+    /// No routes. The node network or another program carries pod traffic.
+    None,
+}
+
+impl OverlayKind {
+    const ALL: [Self; 4] = [Self::Auto, Self::Vxlan, Self::HostGateway, Self::None];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Vxlan => "vxlan",
+            Self::HostGateway => "host-gw",
+            Self::None => "none",
+        }
+    }
+}
+
+/// The network settings that all nodes of a cluster share.
+///
+/// A server records the ones that it is given, and each worker reads them when it starts. A worker
+/// that is given a setting itself uses that one instead.
+///
+/// ```
+/// use luthier::{ClusterNetwork, ControlPlane, OverlayKind, env::Env};
+///
+/// let network = ClusterNetwork::default()
+///     .with_overlay(OverlayKind::HostGateway)
+///     .with_load_balancer_pool("192.0.2.200-192.0.2.220");
+/// let builder = ControlPlane::builder(Env::real()).with_cluster_network(network);
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct ClusterNetwork {
+    pub(crate) dns: Vec<IpAddr>,
+    pub(crate) overlay: Option<OverlayKind>,
+    pub(crate) no_proxy: bool,
+    pub(crate) no_policy: bool,
+    pub(crate) no_load_balancers: bool,
+    pool: Vec<String>,
+}
+
+impl ClusterNetwork {
+    /// Adds an address of the cluster DNS, at most one for each IP family. The default is the tenth
+    /// address of each Service range.
+    pub fn with_dns(mut self, address: impl Into<IpAddr>) -> Self {
+        self.dns.push(address.into());
+        self
+    }
+
+    /// Selects the transport between nodes. The default is [`OverlayKind::Auto`]. CNI plugins
+    /// that route between nodes themselves need [`OverlayKind::None`].
+    pub fn with_overlay(mut self, kind: OverlayKind) -> Self {
+        self.overlay = Some(kind);
+        self
+    }
+
+    /// Leaves Services to another program, such as kube-proxy. Cluster DNS is still served.
+    pub fn without_service_proxy(mut self) -> Self {
+        self.no_proxy = true;
+        self
+    }
+
+    /// Leaves NetworkPolicies to another program. Without one, they have no effect.
+    pub fn without_network_policy(mut self) -> Self {
+        self.no_policy = true;
+        self
+    }
+
+    /// Leaves the addresses of LoadBalancer Services to another controller.
+    pub fn without_load_balancers(mut self) -> Self {
+        self.no_load_balancers = true;
+        self
+    }
+
+    /// Adds addresses for LoadBalancer Services, as a CIDR or as `FIRST-LAST`. One node announces
+    /// each on its link. Without a pool, such a Service gets the addresses of the nodes.
+    pub fn with_load_balancer_pool(mut self, range: impl ToString) -> Self {
+        self.pool.push(range.to_string().trim().to_owned());
+        self
+    }
+
+    /// Returns the keys under which the settings are recorded.
+    pub(crate) fn keys() -> impl Iterator<Item = &'static str> {
+        SETTINGS.iter().map(|(key, ..)| *key)
+    }
+
+    /// Returns the method or the flag that gives the setting `key`.
+    pub(crate) fn option(key: &str, w: Wording) -> String {
+        match SETTINGS.iter().find(|(own, ..)| *own == key) {
+            Some((_, method, flag)) => {
+                w.pick(format!("`ClusterNetwork::{method}`"), (*flag).into())
+            }
+            None => key.to_owned(),
+        }
+    }
+
+    /// Returns the settings that were given, as they are recorded.
+    pub(crate) fn values(&self) -> BTreeMap<String, String> {
+        let flag = |is_set: bool| if is_set { "true" } else { "" }.to_owned();
+        let dns = Vec::from_iter(self.dns.iter().map(IpAddr::to_string));
+        let values = [
+            (DNS, dns.join(",")),
+            (OVERLAY, self.overlay.map_or("", OverlayKind::name).into()),
+            (NO_PROXY, flag(self.no_proxy)),
+            (NO_POLICY, flag(self.no_policy)),
+            (NO_LOAD_BALANCERS, flag(self.no_load_balancers)),
+            (POOL, self.pool.join(",")),
+        ];
+        let given = values.into_iter().filter(|(_, value)| !value.is_empty());
+        given.map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+
+    /// Reads and checks recorded settings. Keys of other settings are skipped.
+    pub(crate) fn from_values(values: &BTreeMap<String, String>) -> Result<Self, Error> {
+        let list = |key| values.get(key).into_iter().flat_map(|all| all.split(','));
+        let flag = |key| values.get(key).is_some_and(|value| value == "true");
+        let address = |text: &str| {
+            text.parse()
+                .map_err(|_| invalid(DNS, text, "an IP address"))
+        };
+        let overlay = |text: &String| {
+            let kind = OverlayKind::ALL.into_iter().find(|k| k.name() == text);
+            kind.ok_or_else(|| invalid(OVERLAY, text, "auto, vxlan, host-gw or none"))
+        };
+        let network = Self {
+            dns: list(DNS).map(address).collect::<Result<_, _>>()?,
+            overlay: values.get(OVERLAY).map(overlay).transpose()?,
+            no_proxy: flag(NO_PROXY),
+            no_policy: flag(NO_POLICY),
+            no_load_balancers: flag(NO_LOAD_BALANCERS),
+            pool: list(POOL).map(str::to_owned).collect(),
+        };
+        network.check().map(|()| network)
+    }
+
+    /// Returns these settings, completed with those of `cluster` that they leave out.
+    pub(crate) fn or(&self, cluster: &Self) -> Result<Self, Error> {
+        let mut values = cluster.values();
+        values.extend(self.values());
+        if self.no_load_balancers {
+            values.remove(POOL);
+        }
+        Self::from_values(&values)
+    }
+
+    /// Rejects invalid values, and settings that contradict each other.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let is_group = |ip: &&IpAddr| ip.is_unspecified() || ip.is_multicast();
+        if let Some(address) = self.dns.iter().find(is_group) {
+            return Err(invalid(DNS, &address.to_string(), "a unicast address"));
+        }
+        if let Some(second) = repeated_family(&self.dns) {
+            let expected = "at most one address of each IP family";
+            return Err(invalid(DNS, &second.to_string(), expected));
+        }
+        if !self.pool()?.is_empty() && self.no_load_balancers {
+            return Err(Error::worded(ErrorKind::Config, |w| {
+                let [pool, off] = [POOL, NO_LOAD_BALANCERS].map(|key| Self::option(key, w));
+                format!("{pool} conflicts with {off}: remove one of them")
+            }));
+        }
+        Ok(())
+    }
+
+    /// Rejects a pool that has addresses of pods or Services.
+    pub(crate) fn check_ranges(&self, pods: &[IpNet], services: &[IpNet]) -> Result<(), Error> {
+        let pool = self.pool()?;
+        if let Some(range) = pods.iter().chain(services).find(|r| pool.overlaps(**r)) {
+            let expected = format!("addresses outside the cluster's range {range}");
+            return Err(invalid(POOL, &self.pool.join(","), &expected));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn pool(&self) -> Result<AddressPool, Error> {
+        if self.pool.is_empty() {
+            return Ok(AddressPool::default());
+        }
+        self.pool.join(",").parse().map_err(|e| {
+            Error::worded(ErrorKind::Config, |w| {
+                format!("{}: {e}", Self::option(POOL, w))
+            })
+        })
+    }
+}
+
+/// Returns the first address whose IP family an earlier one has too.
+fn repeated_family(addresses: &[IpAddr]) -> Option<IpAddr> {
+    let mut seen = [false; 2];
+    let mut addresses = addresses.iter().copied();
+    addresses.find(|ip| std::mem::replace(&mut seen[usize::from(ip.is_ipv6())], true))
+}
+
+fn invalid(key: &str, text: &str, expected: &str) -> Error {
+    Error::worded(ErrorKind::Config, |w| {
+        let option = ClusterNetwork::option(key, w);
+        format!("invalid value `{text}` for {option}: expected {expected}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_uses_its_own_settings_and_the_clusters_for_the_rest() {
+        let shared = (ClusterNetwork::default().without_service_proxy())
+            .with_dns([10, 43, 0, 53])
+            .with_load_balancer_pool("192.0.2.0/28");
+        let cluster = shared.clone().with_overlay(OverlayKind::Vxlan);
+        assert_eq!(
+            ClusterNetwork::from_values(&cluster.values()).unwrap(),
+            cluster
+        );
+        let change = |n: ClusterNetwork| n.with_overlay(OverlayKind::None).without_network_policy();
+        let own = change(ClusterNetwork::default());
+        assert_eq!(own.or(&cluster).unwrap(), change(shared));
+    }
+}

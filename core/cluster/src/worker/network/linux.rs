@@ -1,0 +1,271 @@
+//! The built-in pod networks: the attachment of pods, and the loops around it.
+
+use super::{Context, DIRECTORY, NetworkKind, PodNetwork, cni, dns, kind_error, overlay};
+use crate::{DataDir, Error, ErrorKind, data_dir::explain};
+use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use luthier_core::{Options, Runner};
+use luthier_env::Env;
+use luthier_net::{NetworkPlugin, NodeRanges, Overlay, ServiceDataplane, UserspaceProxy};
+use luthier_net_dns::Zone;
+use luthier_net_kube::{Announcements, DnsRecords, Policies, Ranges, Routes};
+use luthier_net_linux::{
+    LinkAnnouncer, Mode, Nft, NftPolicies, NftServices, NodeId, PodNetwork as Engine,
+    PodNetworkOptions, Vxlan,
+};
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The node's share of the network, before its loops run.
+#[derive(Clone, Debug)]
+pub(super) struct Opened {
+    pub(super) engine: Engine,
+    pub(super) nft: Option<Nft>,
+    pub(super) dns_addresses: Vec<IpAddr>,
+    id: NodeId,
+    overlay: Option<Arc<dyn Overlay>>,
+}
+
+/// Opens the pod network and adds its controllers to `runner`. `addresses` are those at which the
+/// node serves NodePorts.
+///
+/// The inner error is the reason to fall back to the host's network, if none was chosen.
+pub(super) async fn start(
+    cx: &Context,
+    kind: NetworkKind,
+    addresses: &[IpAddr],
+    runner: &mut Runner,
+) -> Result<Result<PodNetwork, String>, Error> {
+    let zone = Zone::new(&cx.access.domain).map_err(|e| Error::caused(ErrorKind::Config, &e))?;
+    let id = node_id(&cx.data)?;
+    // Whether an earlier process left the network behind, possibly with running pods.
+    let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
+    let opened = match open(cx, kind, id).await {
+        Ok(opened) => opened,
+        Err(e) if inherited || matches!(e.kind, luthier_net::ErrorKind::Corrupt(_)) => {
+            return Err(Error::worded(ErrorKind::Network, |w| {
+                format!(
+                    "{e}; `{}` removes the network",
+                    w.pick("Worker::purge", "luthier down")
+                )
+            }));
+        }
+        Err(e) if cx.settings.network.is_none() => {
+            return Ok(Err(e.to_string()));
+        }
+        Err(e) => {
+            purge(&cx.env, &cx.data).await?;
+            return Err(kind_error(kind, ErrorKind::Network, &e));
+        }
+    };
+    let mut network = match add_loops(cx, kind, &opened, addresses, runner).await {
+        Ok(network) => network,
+        Err(e) => {
+            if !inherited {
+                purge(&cx.env, &cx.data).await?;
+            }
+            return Err(kind_error(kind, ErrorKind::Network, &e));
+        }
+    };
+    network.is_new = !inherited;
+    let records = DnsRecords::new(&cx.informers, zone.clone());
+    runner.add(records, Options::default());
+    let (engine, resolv_conf) = (opened.engine.clone(), cx.settings.resolv_conf.clone());
+    runner.service(
+        "pod-network",
+        |_, stop| async move { engine.run(stop).await },
+    );
+    runner.service("dns", |env, stop| {
+        dns::serve(env, opened, zone, resolv_conf, stop)
+    });
+    Ok(Ok(network))
+}
+
+/// Adds the loops for ranges, routes, policies and announcements.
+async fn add_loops(
+    cx: &Context,
+    kind: NetworkKind,
+    opened: &Opened,
+    addresses: &[IpAddr],
+    runner: &mut Runner,
+) -> luthier_net::Result<PodNetwork> {
+    let (env, informers, name) = (&cx.env, &cx.informers, &cx.name);
+    let engine: Arc<dyn NetworkPlugin> = Arc::new(opened.engine.clone());
+    let mut plugin = match kind {
+        NetworkKind::Cni => cni::open(cx, engine).await?,
+        _ => cni::purge(env, &cx.data).await.map(|()| engine)?,
+    };
+    let mut ranges = Ranges::new(informers, name, plugin.clone());
+
+    let is_served_elsewhere = cx.settings.dataplane.is_some() || cx.network.no_proxy;
+    let dataplane: Option<Arc<dyn ServiceDataplane>> = match &opened.nft {
+        Some(nft) if is_served_elsewhere => {
+            NftServices::purge(nft, opened.id).await.map(|()| None)?
+        }
+        None if is_served_elsewhere => None,
+        Some(nft) => {
+            let kernel = NftServices::open(env, nft.clone(), opened.id, addresses.to_vec());
+            let kernel = Arc::new(kernel?);
+            set_ranges(kernel.clone(), opened.engine.ranges()).await?;
+            let consumer = kernel.clone();
+            ranges = ranges.with_consumer(move |ranges| set_ranges(consumer.clone(), ranges));
+            Some(kernel)
+        }
+        None => {
+            let proxy = UserspaceProxy::new(env, addresses.to_vec());
+            let services = opened.engine.ranges().services;
+            Some(Arc::new(proxy.with_local_ranges(services)))
+        }
+    };
+    runner.add(ranges, Options::default());
+    if let Some(overlay) = &opened.overlay {
+        let routes = Routes::new(informers, name, overlay.clone());
+        runner.add(routes, Options::default());
+    }
+    if !cx.network.no_load_balancers {
+        let announcer = Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
+        let announcements = Announcements::new(informers, name, announcer);
+        runner.add(announcements, Options::default());
+    }
+
+    let unenforced = match (&opened.nft, kind) {
+        _ if cx.network.no_policy => Some("the policy controller is disabled"),
+        (_, NetworkKind::Cni) => Some("CNI plugins attach its pods, and may enforce them"),
+        (None, _) => Some("it has no usable nft program"),
+        (_, NetworkKind::Macvlan) => Some("packets between macvlan pods bypass its firewall"),
+        _ if !plugin.capabilities().network_policy => Some("its pods' packets bypass its firewall"),
+        _ => None,
+    };
+    match (&opened.nft, unenforced) {
+        (Some(nft), None) => {
+            let kernel = Arc::new(NftPolicies::open(env, nft.clone(), opened.id)?);
+            let policies = Policies::new(env, informers, name, kernel)
+                .with_cluster_dns(opened.dns_addresses.clone());
+            plugin = policies.gate(plugin);
+            runner.add(policies, Options::default());
+        }
+        (Some(nft), Some(_)) => NftPolicies::purge(nft, opened.id).await?,
+        (None, _) => {}
+    }
+    Ok(PodNetwork {
+        plugin,
+        dataplane,
+        dns: opened.dns_addresses.clone(),
+        unenforced,
+        is_built_in: true,
+        is_new: false,
+    })
+}
+
+async fn set_ranges(dataplane: Arc<NftServices>, ranges: NodeRanges) -> luthier_net::Result<()> {
+    let of_peers = ranges.peers.into_iter().flat_map(|peer| peer.pods);
+    let pods = Vec::from_iter(of_peers.chain(ranges.pods));
+    dataplane.set_ranges(pods, ranges.services).await
+}
+
+async fn open(cx: &Context, kind: NetworkKind, id: NodeId) -> luthier_net::Result<Opened> {
+    let mut options = PodNetworkOptions::new(id, cx.data.join(DIRECTORY));
+    let services = service_ranges(cx, &options).await?;
+    let dns_addresses = dns::addresses(&cx.network.dns, &services).unwrap_or_else(|default| {
+        let note = format!("no ServiceCIDR is known yet; cluster DNS is {default}");
+        cx.settings.note(note);
+        vec![default]
+    });
+    let nft = usable_nft(&cx.env).await;
+    if let Ok(nft) = &nft {
+        options = options.with_nft(nft.clone());
+    }
+    let (overlay, mtu) = overlay::choose(cx, id, nft.as_ref().ok()).await?;
+    if let Some(mtu) = mtu {
+        options = options.with_mtu(mtu);
+    }
+    let mode = match kind {
+        NetworkKind::Ptp | NetworkKind::Host => Mode::Ptp,
+        NetworkKind::Bridge => Mode::Bridge,
+        NetworkKind::Macvlan => Mode::Macvlan,
+        NetworkKind::Cni => Mode::External,
+    };
+    let options = options
+        .with_mode(mode)
+        .with_cluster(cx.access.authority_pem.trim().as_bytes())
+        .with_node_addresses(cx.addresses.clone())
+        .with_service_ranges(services)
+        .with_dns_addresses(dns_addresses.clone());
+    let engine = Engine::open(&cx.env, options).await?;
+    if let Err(why) = &nft {
+        cx.settings.note(format!(
+            "without nft the userspace proxy serves Services, and pods have no host ports, no \
+             masquerading and no NetworkPolicy ({why})"
+        ));
+    }
+    Ok(Opened {
+        engine,
+        nft: nft.ok(),
+        dns_addresses,
+        id,
+        overlay,
+    })
+}
+
+/// Returns the Service ranges from the cluster's settings, an earlier run, or else the API.
+async fn service_ranges(
+    cx: &Context,
+    options: &PodNetworkOptions,
+) -> luthier_net::Result<Vec<IpNet>> {
+    let mut services = cx.access.ranges.services.clone();
+    if services.is_empty() {
+        services = Engine::saved_ranges(options)?.services;
+    }
+    if services.is_empty() {
+        let cidrs = cx.informers.optional::<ServiceCIDR>();
+        let _ = cx.env.timeout(SERVICE_CIDR_TIMEOUT, cidrs.ready()).await;
+        services = Ranges::of_services(&cidrs.list());
+    }
+    Ok(services)
+}
+
+/// Finds `nft` and checks that the kernel supports nftables.
+async fn usable_nft(env: &Env) -> luthier_net::Result<Nft> {
+    let nft = Nft::find(env)?;
+    nft.run("list tables\n").await?;
+    Ok(nft)
+}
+
+fn node_id(data: &DataDir) -> Result<NodeId, Error> {
+    let id = data.id().parse::<NodeId>();
+    id.map_err(|e| {
+        Error::message(
+            ErrorKind::DataDir,
+            format!("{}: {e}", data.join("id").display()),
+        )
+    })
+}
+
+/// Removes the node's interfaces, routes and tables, and restores the sysctls.
+pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
+    let directory = data.join(DIRECTORY);
+    let mut result = cni::purge(env, data).await;
+    if directory
+        .try_exists()
+        .map_err(|e| explain(&directory, &e))?
+    {
+        let id = node_id(data)?;
+        let mut options = PodNetworkOptions::new(id, directory);
+        let nft = usable_nft(env).await.ok();
+        if let Some(nft) = &nft {
+            result = result.and(NftServices::purge(nft, id).await);
+            options = options.with_nft(nft.clone());
+        }
+        result = result.and(Vxlan::purge(env, id, nft.as_ref()).await);
+        result = result.and(Engine::purge(env, &options).await);
+        // Last, so that no pod is ever reachable without its policy.
+        if let Some(nft) = &nft {
+            result = result.and(NftPolicies::purge(nft, id).await);
+        }
+    }
+    result.map_err(|e| {
+        let message = format!("cannot remove all of the pod network: {e}");
+        Error::message(ErrorKind::Network, message)
+    })
+}

@@ -1,0 +1,24 @@
+//! The replacement of `cni.rs` in a build without the feature `net-cni`.
+
+use super::{CNI_DIRECTORY, Context};
+use crate::DataDir;
+use luthier_env::Env;
+use luthier_net::{Error, ErrorKind, NetworkPlugin, Result};
+use std::sync::Arc;
+
+pub(super) async fn open(_: &Context, _: Arc<dyn NetworkPlugin>) -> Result<Arc<dyn NetworkPlugin>> {
+    Err(unsupported("run"))
+}
+
+/// Fails if another program has left attachments, which this one cannot delete.
+pub(super) async fn purge(_: &Env, data: &DataDir) -> Result<()> {
+    match data.join(CNI_DIRECTORY).exists() {
+        true => Err(unsupported("clean up after")),
+        false => Ok(()),
+    }
+}
+
+fn unsupported(op: &'static str) -> Error {
+    let why = "it requires the feature `net-cni` of luthier".into();
+    Error::new(ErrorKind::Unsupported(why), op, "CNI plugins")
+}
