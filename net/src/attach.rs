@@ -292,6 +292,9 @@ pub struct Capabilities {
     pub host_ports: bool,
     /// Whether [`AttachRequest::bandwidth`] is supported.
     pub bandwidth: bool,
+    /// Whether every packet from and to a workload passes the node's netfilter hooks, so that a
+    /// [`PolicyDataplane`](crate::PolicyDataplane) on the node can enforce policies.
+    pub network_policy: bool,
 }
 
 impl Capabilities {
@@ -304,6 +307,12 @@ impl Capabilities {
     /// Sets whether bandwidth limits are supported.
     pub fn with_bandwidth(mut self, supported: bool) -> Self {
         self.bandwidth = supported;
+        self
+    }
+
+    /// Sets whether network policies can be enforced.
+    pub fn with_network_policy(mut self, supported: bool) -> Self {
+        self.network_policy = supported;
         self
     }
 }

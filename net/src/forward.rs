@@ -6,7 +6,10 @@ use crate::{
     Result, ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 macro_rules! forward {
     ($($pointer:ty),*) => {$(
@@ -61,6 +64,9 @@ macro_rules! forward {
             fn mtu(&self, underlay: u32) -> u32 {
                 (**self).mtu(underlay)
             }
+            async fn configure(&self, own: &NodeRoute) -> Result<BTreeMap<String, Option<String>>> {
+                (**self).configure(own).await
+            }
             async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()> {
                 (**self).reconcile(peers).await
             }
@@ -92,6 +98,12 @@ macro_rules! forward {
             }
             async fn resync(&self, full: &PolicyState) -> Result<()> {
                 (**self).resync(full).await
+            }
+            async fn verify(&self) -> Result<()> {
+                (**self).verify().await
+            }
+            async fn clear(&self) -> Result<()> {
+                (**self).clear().await
             }
         }
     )*};

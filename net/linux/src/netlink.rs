@@ -4,6 +4,10 @@
 //! there, so these calls belong on a blocking thread. Of a response only the needed attributes are
 //! decoded: an attribute that a newer kernel adds or extends cannot fail a call.
 
+mod links;
+
+pub(crate) use links::LinkName;
+
 use crate::nfnetlink::{self, address as ip};
 use ipnet::IpNet;
 use luthier_env::Env;
@@ -15,12 +19,9 @@ use netlink_packet_core::{
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage as Request,
     address::{AddressAttribute, AddressFlags, AddressMessage},
-    link::{
-        InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo,
-        LinkMessage,
-    },
+    link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkMessage},
     neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState},
-    route::{RouteAttribute, RouteMessage, RouteScope, RouteType},
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType},
 };
 use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
 use nix::{
@@ -31,8 +32,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    net::{IpAddr, Ipv4Addr},
-    os::fd::AsRawFd,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 /// The `proto` of every route that this crate adds. `rtnetlink.h` does not assign it.
@@ -54,16 +54,12 @@ pub(crate) struct Link {
     pub(crate) mtu: u32,
     pub(crate) up: bool,
     pub(crate) loopback: bool,
-    /// The index of a veth's other end, in that end's namespace.
+    /// The index of a veth's other end or of a macvlan's parent, in that link's namespace.
     pub(crate) peer: Option<u32>,
+    /// The index of the bridge of which it is a port.
+    pub(crate) master: Option<u32>,
+    pub(crate) mac: Option<[u8; 6]>,
     pub(crate) alias: String,
-}
-
-/// One end of a new veth pair.
-#[derive(Copy, Clone, Debug)]
-pub(crate) struct VethEnd<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) mac: [u8; 6],
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +71,8 @@ pub(crate) struct Route {
     pub(crate) metric: u32,
     /// Whether the destination is delivered to this machine.
     pub(crate) local: bool,
+    /// Whether the gateway counts as a neighbour on `link` although no route says so.
+    pub(crate) onlink: bool,
 }
 
 impl Route {
@@ -86,6 +84,16 @@ impl Route {
             source: None,
             metric: 0,
             local: false,
+            onlink: false,
+        }
+    }
+
+    /// As [`on_link`](Self::on_link), but equal to what the kernel lists once it is added.
+    pub(crate) fn listed(destination: IpNet, link: u32) -> Self {
+        const DEFAULT_IPV6_METRIC: u32 = 1024;
+        Self {
+            metric: u32::from(destination.addr().is_ipv6()) * DEFAULT_IPV6_METRIC,
+            ..Self::on_link(destination, link)
         }
     }
 }
@@ -102,6 +110,24 @@ pub(crate) async fn with_netlink<T: Send + 'static>(
         .map_err(|e| Error::io(op, subject, e))
 }
 
+/// Runs `work` in another namespace, on a thread that ends at once: no pooled thread ever changes
+/// its namespace.
+pub(crate) fn in_namespace<T: Send>(
+    namespace: &File,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let enter = || {
+            let entered = setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
+            entered.map_err(during("enter the network namespace"))?;
+            work()
+        };
+        let thread = std::thread::Builder::new().spawn_scoped(scope, enter)?;
+        let joined = thread.join();
+        joined.unwrap_or_else(|_| Err(io::Error::other("the setns thread panicked")))
+    })
+}
+
 /// Prefixes an error with the step that failed, and keeps its kind.
 pub(crate) fn during(step: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
     move |e| io::Error::new(e.kind(), format!("cannot {step}: {e}"))
@@ -115,19 +141,9 @@ impl Netlink {
         Ok(Self(socket))
     }
 
-    /// Opens a socket in another namespace, from a thread that ends at once: no pooled thread
-    /// ever changes its namespace.
+    /// Opens a socket in another namespace.
     pub(crate) fn open_in(namespace: &File) -> io::Result<Self> {
-        std::thread::scope(|scope| {
-            let enter = || {
-                let entered = setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
-                entered.map_err(during("enter the network namespace"))?;
-                Self::open()
-            };
-            let thread = std::thread::Builder::new().spawn_scoped(scope, enter)?;
-            let joined = thread.join();
-            joined.unwrap_or_else(|_| Err(io::Error::other("the setns thread panicked")))
-        })
+        in_namespace(namespace, Self::open)
     }
 
     pub(crate) fn link(&self, name: &str) -> io::Result<Option<Link>> {
@@ -153,46 +169,6 @@ impl Netlink {
         Ok(all.iter().filter_map(|m| parse_link(m)).collect())
     }
 
-    pub(crate) fn add_bridge(&self, name: &str, mtu: u32) -> io::Result<()> {
-        let attributes = vec![
-            LinkAttribute::IfName(name.into()),
-            LinkAttribute::Mtu(mtu),
-            LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]),
-        ];
-        let request = Request::NewLink(link_message(0, attributes));
-        let added = self.change(request, NLM_F_CREATE | NLM_F_EXCL, &[]);
-        added.map_err(during(format!("create bridge {name}")))
-    }
-
-    /// Creates `far` directly in `namespace`: moving it there would take ten times as long.
-    pub(crate) fn add_veth(
-        &self,
-        near: VethEnd<'_>,
-        far: VethEnd<'_>,
-        namespace: &File,
-        mtu: u32,
-    ) -> io::Result<()> {
-        let end = |end: VethEnd<'_>, last| {
-            let attributes = vec![
-                LinkAttribute::IfName(end.name.into()),
-                LinkAttribute::Address(end.mac.to_vec()),
-                LinkAttribute::Mtu(mtu),
-                LinkAttribute::NumTxQueues(1),
-                LinkAttribute::NumRxQueues(1),
-                last,
-            ];
-            link_message(0, attributes)
-        };
-        let peer = end(far, LinkAttribute::NetNsFd(namespace.as_raw_fd()));
-        let info = LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
-        ]);
-        let request = Request::NewLink(end(near, info));
-        let added = self.change(request, NLM_F_CREATE | NLM_F_EXCL, &[]);
-        added.map_err(during(format!("create veth {}:{}", near.name, far.name)))
-    }
-
     pub(crate) fn set_up(&self, index: u32) -> io::Result<()> {
         let mut message = link_message(index, vec![]);
         message.header.flags = LinkFlags::Up;
@@ -214,26 +190,34 @@ impl Netlink {
         deleted.map_err(during(format!("delete interface {}", link.name)))
     }
 
-    /// Lists the IPv4 addresses, each with the index of its link.
+    /// Lists the addresses other than IPv6 link-local ones, each with the index of its link.
     pub(crate) fn addresses(&self) -> io::Result<Vec<(u32, IpNet)>> {
+        const IFA_ADDRESS: u16 = 1;
         const IFA_LOCAL: u16 = 2;
-        let mut message = AddressMessage::default();
-        message.header.family = AddressFamily::Inet;
-        let all = self.dump(Request::GetAddress(message));
+        let all = self.dump_families(|family| {
+            let mut message = AddressMessage::default();
+            message.header.family = family;
+            Request::GetAddress(message)
+        });
         let parse = |message: &Vec<u8>| {
             let (header, rest) = message.split_at_checked(8)?;
-            let address = ip(attributes(rest).get(&IFA_LOCAL)?)?;
+            let found = attributes(rest);
+            let address = ip(found.get(&IFA_LOCAL).or(found.get(&IFA_ADDRESS))?)?;
+            if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
+                return None;
+            }
             Some((number(&header[4..])?, IpNet::new(address, header[1]).ok()?))
         };
         let all = all.map_err(during("list addresses"))?;
         Ok(all.iter().filter_map(parse).collect())
     }
 
-    /// Adds an address, without a route to its network.
+    /// Adds an address, without a route to its network and without duplicate address detection.
     pub(crate) fn add_address(&self, index: u32, address: IpNet) -> io::Result<()> {
         let mut message = address_message(index, address);
-        let no_route = AddressAttribute::Flags(AddressFlags::Noprefixroute);
-        message.attributes.push(no_route);
+        let mut flags = AddressFlags::Noprefixroute;
+        flags.set(AddressFlags::Nodad, address.addr().is_ipv6());
+        message.attributes.push(AddressAttribute::Flags(flags));
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         let added = self.change(Request::NewAddress(message), flags, &[Errno::EEXIST]);
         added.map_err(during(format!("add address {address}")))
@@ -245,12 +229,14 @@ impl Netlink {
         deleted.map_err(during(format!("delete address {address}")))
     }
 
-    /// Lists the IPv4 routes that any node in this namespace added.
+    /// Lists the routes that any node in this namespace added.
     pub(crate) fn own_routes(&self) -> io::Result<Vec<Route>> {
-        let mut message = RouteMessage::default();
-        message.header.address_family = AddressFamily::Inet;
-        message.header.protocol = ROUTE_PROTOCOL.into();
-        let all = self.dump(Request::GetRoute(message));
+        let all = self.dump_families(|family| {
+            let mut message = RouteMessage::default();
+            message.header.address_family = family;
+            message.header.protocol = ROUTE_PROTOCOL.into();
+            Request::GetRoute(message)
+        });
         let all = all.map_err(during("list routes"))?;
         let own = all.iter().filter(|m| m.get(5) == Some(&ROUTE_PROTOCOL));
         Ok(own.filter_map(|m| parse_route(m)).collect())
@@ -268,6 +254,8 @@ impl Netlink {
             Errno::EHOSTUNREACH,
             Errno::EACCES,
             Errno::EINVAL,
+            // A kernel without IPv6.
+            Errno::EOPNOTSUPP,
         ];
         match self.call(Request::GetRoute(message), NLM_F_ACK) {
             Ok(found) => Ok(found.first().and_then(|m| parse_route(m))),
@@ -309,14 +297,41 @@ impl Netlink {
         set.map_err(during(format!("add neighbour {address}")))
     }
 
-    fn change(&self, request: Request, flags: u16, harmless: &[Errno]) -> io::Result<()> {
+    /// Succeeds if there is no such entry.
+    pub(crate) fn delete_neighbour(&self, index: u32, address: IpAddr) -> io::Result<()> {
+        let mut message = NeighbourMessage::default();
+        message.header.family = family(address);
+        message.header.ifindex = index;
+        message.attributes = vec![NeighbourAttribute::Destination(address.into())];
+        let gone = [Errno::ENOENT, Errno::ENODEV];
+        let deleted = self.change(Request::DelNeighbour(message), 0, &gone);
+        deleted.map_err(during(format!("delete neighbour {address}")))
+    }
+
+    /// Dumps IPv4, then IPv6.
+    fn dump_families(&self, request: fn(AddressFamily) -> Request) -> io::Result<Vec<Vec<u8>>> {
+        let mut all = vec![];
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            // For a family that it lacks, the kernel dumps all the others.
+            let is_of_family = |message: &Vec<u8>| message.first() == Some(&family.into());
+            all.extend(self.dump(request(family))?.into_iter().filter(is_of_family));
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn change(
+        &self,
+        request: Request,
+        flags: u16,
+        harmless: &[Errno],
+    ) -> io::Result<()> {
         match self.call(request, flags | NLM_F_ACK) {
             Err(e) if !harmless.iter().any(|errno| is(&e, *errno)) => Err(e),
             _ => Ok(()),
         }
     }
 
-    fn dump(&self, request: Request) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn dump(&self, request: Request) -> io::Result<Vec<Vec<u8>>> {
         for _ in 1..MAX_DUMP_ATTEMPTS {
             match self.call(request.clone(), NLM_F_DUMP) {
                 Err(e) if is(&e, Errno::EAGAIN) => {}
@@ -328,7 +343,7 @@ impl Netlink {
 
     /// Sends a request and returns the payloads before its acknowledgement or the end of its
     /// dump. An inconsistent dump is `EAGAIN`.
-    fn call(&self, request: Request, flags: u16) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn call(&self, request: Request, flags: u16) -> io::Result<Vec<Vec<u8>>> {
         let mut message = NetlinkMessage::from(request);
         message.header.flags = NLM_F_REQUEST | flags;
         message.finalize();
@@ -360,18 +375,18 @@ impl Netlink {
     }
 }
 
-fn is(error: &io::Error, errno: Errno) -> bool {
+pub(crate) fn is(error: &io::Error, errno: Errno) -> bool {
     error.raw_os_error() == Some(errno as i32)
 }
 
-fn family(address: IpAddr) -> AddressFamily {
+pub(crate) fn family(address: IpAddr) -> AddressFamily {
     match address {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
     }
 }
 
-fn link_message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
+pub(crate) fn link_message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.attributes = attributes;
@@ -396,6 +411,7 @@ fn route_message(route: &Route) -> RouteMessage {
     header.address_family = family(route.destination.addr());
     header.destination_prefix_length = route.destination.prefix_len();
     header.protocol = ROUTE_PROTOCOL.into();
+    header.flags.set(RouteFlags::Onlink, route.onlink);
     (header.table, header.kind, header.scope) = match (route.local, route.gateway) {
         (true, _) => (TABLE_LOCAL, RouteType::Local, RouteScope::Host),
         (false, None) => (TABLE_MAIN, RouteType::Unicast, RouteScope::Link),
@@ -415,10 +431,12 @@ fn route_message(route: &Route) -> RouteMessage {
 }
 
 /// Decodes `struct ifinfomsg` and its attributes.
-fn parse_link(message: &[u8]) -> Option<Link> {
+pub(crate) fn parse_link(message: &[u8]) -> Option<Link> {
+    const IFLA_ADDRESS: u16 = 1;
     const IFLA_IFNAME: u16 = 3;
     const IFLA_MTU: u16 = 4;
     const IFLA_LINK: u16 = 5;
+    const IFLA_MASTER: u16 = 10;
     const IFLA_IFALIAS: u16 = 20;
     let (header, rest) = message.split_at_checked(16)?;
     let flags = LinkFlags::from_bits_retain(number(&header[8..])?);
@@ -434,6 +452,8 @@ fn parse_link(message: &[u8]) -> Option<Link> {
         up: flags.contains(LinkFlags::Up),
         loopback: flags.contains(LinkFlags::Loopback),
         peer: attributes.get(&IFLA_LINK).and_then(|v| number(v)),
+        master: attributes.get(&IFLA_MASTER).and_then(|v| number(v)),
+        mac: (attributes.get(&IFLA_ADDRESS)).and_then(|v| (*v).try_into().ok()),
         alias: text(IFLA_IFALIAS).unwrap_or_default(),
     })
 }
@@ -449,7 +469,11 @@ fn parse_route(message: &[u8]) -> Option<Route> {
     let attributes = attributes(rest);
     let address = |kind| attributes.get(&kind).and_then(|v| ip(v));
     let integer = |kind| attributes.get(&kind).and_then(|v| number(v));
-    let destination = address(RTA_DST).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+    let any = match AddressFamily::from(header[0]) {
+        AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    };
+    let destination = address(RTA_DST).unwrap_or(any);
     Some(Route {
         destination: IpNet::new(destination, header[1]).ok()?,
         link: integer(RTA_OIF)?,
@@ -457,13 +481,14 @@ fn parse_route(message: &[u8]) -> Option<Route> {
         source: address(RTA_PREFSRC),
         metric: integer(RTA_PRIORITY).unwrap_or(0),
         local: RouteType::from(header[7]) == RouteType::Local,
+        onlink: RouteFlags::from_bits_retain(number(&header[8..])?).contains(RouteFlags::Onlink),
     })
 }
 
-fn attributes(bytes: &[u8]) -> BTreeMap<u16, &[u8]> {
+pub(crate) fn attributes(bytes: &[u8]) -> BTreeMap<u16, &[u8]> {
     nfnetlink::attributes(bytes).collect()
 }
 
-fn number(bytes: &[u8]) -> Option<u32> {
+pub(crate) fn number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_ne_bytes)
 }

@@ -2,7 +2,7 @@
 
 use crate::netlink::Link;
 use luthier_net::{Error, ErrorKind};
-use std::{fmt, net::Ipv4Addr, str::FromStr};
+use std::{fmt, net::IpAddr, str::FromStr};
 
 const DEVICE_PREFIX: &str = "luthier";
 
@@ -24,7 +24,7 @@ impl NodeId {
         Self(number)
     }
 
-    /// Returns the name of the bridge that holds the gateway address.
+    /// Returns the name of the device that holds the gateway address.
     pub fn device(self) -> String {
         format!("{DEVICE_PREFIX}{self}")
     }
@@ -35,8 +35,14 @@ impl NodeId {
     }
 
     /// Names a veth after its pod's address, so that two leases never share a name.
-    pub(crate) fn veth(self, pod: Ipv4Addr) -> String {
-        format!("l{self}{:06x}", u32::from(pod) & 0xff_ffff)
+    pub(crate) fn veth(self, pod: IpAddr) -> String {
+        format!("l{self}{:06x}", fold(pod) & 0xff_ffff)
+    }
+
+    /// Returns the Ethernet address of the device, where pods share a link with it.
+    pub(crate) fn device_mac(self) -> [u8; 6] {
+        let [a, b, c, d] = self.0.to_be_bytes();
+        [0x0a, 0x5a, a, b, c, d]
     }
 
     pub(crate) fn owns_veth(self, link: &Link) -> bool {
@@ -55,6 +61,17 @@ impl NodeId {
     /// Returns the node that a device belongs to.
     pub(crate) fn of_device(name: &str) -> Option<Self> {
         name.strip_prefix(DEVICE_PREFIX)?.parse().ok()
+    }
+}
+
+/// Reduces an address to 32 bits, of which the low 24 differ within an IPv4 /8 or an IPv6 /104.
+pub(crate) fn fold(address: IpAddr) -> u32 {
+    match address {
+        IpAddr::V4(address) => address.into(),
+        // Pod ranges differ only in their high bits.
+        IpAddr::V6(address) => {
+            crc32fast::hash(&address.octets()[..13]) ^ (u128::from(address) as u32 & 0xff_ffff)
+        }
     }
 }
 

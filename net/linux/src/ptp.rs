@@ -1,31 +1,39 @@
-//! The point-to-point pod network.
+//! The pod network: ptp, bridge or macvlan, or the node's share beside another plugin.
 
+mod converge;
 mod device;
 mod firewall;
+mod macvlan;
+mod mode;
 mod node;
 mod options;
 mod pods;
+mod port;
+mod ranges;
 mod rules;
 mod saved;
-mod sysctl;
+mod sources;
+pub(crate) mod sysctl;
 mod table;
 #[cfg(test)]
 mod tests;
 mod veth;
 
-pub use options::PtpOptions;
+pub use mode::Mode;
+pub use options::{PodNetworkOptions, PtpOptions};
 
+use crate::netlink::with_netlink;
 use async_trait::async_trait;
 use luthier_env::{Cancel, Env};
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind,
     NetworkPlugin, NodeRanges, Result,
 };
-use node::{Node, pod_range};
+use node::Node;
 use saved::Saved;
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
     sync::Arc,
     time::Duration,
 };
@@ -33,7 +41,11 @@ use std::{
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RESYNCS_PER_FIREWALL_CHECK: u64 = 6;
 
-/// A [`NetworkPlugin`] that gives each pod a veth pair and routes all its packets through the node.
+/// Another name of [`PodNetwork`], after its default mode.
+pub type Ptp = PodNetwork;
+
+/// A [`NetworkPlugin`] that gives each pod an interface of a [`Mode`], an address from each of the
+/// node's pod ranges, and the node as its router.
 ///
 /// # Expected flow
 /// [`open`](Self::open), then [`run`](Self::run) beside everything else. It is ready once
@@ -46,7 +58,9 @@ const RESYNCS_PER_FIREWALL_CHECK: u64 = 6;
 /// - An operation runs to completion on its own task, even if the call is dropped.
 /// - Pods see each other's addresses, and so do nodes on the same link. With `nft`, all else that
 ///   leaves the node is masqueraded.
-/// - A pod can neither forge its source address nor address the node's loopback.
+/// - A pod cannot address the node's loopback, nor forge its source unless it has a macvlan.
+/// - While the lease file is corrupt, running pods are left alone, and `status`, `attach` and
+///   `check` fail with an error that names the file and the remedy.
 /// - After the pod range changes, a pod keeps its old address, masqueraded towards other nodes,
 ///   until it is detached or attached again. `check` reports it.
 ///
@@ -55,38 +69,60 @@ const RESYNCS_PER_FIREWALL_CHECK: u64 = 6;
 /// namespace.
 ///
 /// # Bounds
-/// IPv4 only; a pod range from /8 to /30; 4,096 host ports for each pod.
+/// One pod range for each IP family, from /8 to /30 or /126; without IPv4, pods get addresses of
+/// the first /104. 4,096 host ports for each pod; 1,023 pods on a bridge.
 #[derive(Clone, Debug)]
-pub struct Ptp(Arc<Node>);
+pub struct PodNetwork(Arc<Node>);
 
-impl Ptp {
-    /// Reads the saved state, creates or repairs the node's device and table, and enables IPv4
+impl PodNetwork {
+    /// Reads the saved state, creates or repairs the node's device and table, and enables
     /// forwarding. Saved ranges that are taken meanwhile are forgotten, unless a pod is attached.
     ///
     /// # Errors
     /// [`ErrorKind::Taken`] if another cluster, an interface or the default gateway of this network
-    /// namespace uses one of the ranges or the DNS address. [`ErrorKind::Corrupt`] for damaged or
-    /// newer state. [`ErrorKind::NotReady`] if another process has the directory.
+    /// namespace uses one of the ranges or the DNS address. [`ErrorKind::Corrupt`] for a damaged or
+    /// newer state file. [`ErrorKind::Unsupported`] if the machine lacks what the mode needs, or if
+    /// pods are attached in another mode.
+    /// [`ErrorKind::NotReady`] if another process has the directory.
     /// [`ErrorKind::Denied`] without the capabilities.
-    pub async fn open(env: &Env, options: PtpOptions) -> Result<Self> {
-        let ptp = Self(Arc::new(Node::open(env, options).await?));
-        match ptp.resync().await {
+    pub async fn open(env: &Env, options: PodNetworkOptions) -> Result<Self> {
+        let network = Self(Arc::new(Node::open(env, options).await?));
+        match network.resync().await {
             // The ranges may have changed since they were saved, and no pod depends on them.
-            Err(e) if matches!(e.kind, ErrorKind::Taken(_)) && ptp.0.ipam.leases().is_empty() => {
-                ptp.0.forget_ranges().await?;
-                ptp.resync().await?;
+            Err(e)
+                if matches!(e.kind, ErrorKind::Taken(_))
+                    && network.0.damage.is_none()
+                    && network.0.ipam.leases().is_empty() =>
+            {
+                network.0.forget_ranges().await?;
+                network.resync().await?;
             }
             result => result?,
         }
-        Ok(ptp)
+        Ok(network)
     }
 
     /// Returns the ranges that an earlier process saved, without changing anything.
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`], or those of the file system.
-    pub fn saved_ranges(options: &PtpOptions) -> Result<NodeRanges> {
+    pub fn saved_ranges(options: &PodNetworkOptions) -> Result<NodeRanges> {
         Saved::read(&options.state_file()).map(|saved| saved.ranges)
+    }
+
+    /// Returns the MTU in bytes of the link that has `node_address`, else that of the default
+    /// route's link, else 1500. Pods get it unless [`PodNetworkOptions::with_mtu`] sets another.
+    ///
+    /// # Errors
+    /// If the interfaces cannot be listed.
+    pub async fn link_mtu(env: &Env, node_address: IpAddr) -> Result<u32> {
+        let read = move |netlink: &_| device::link_mtu(netlink, Some(node_address));
+        with_netlink(env, "read", "the MTU", read).await
+    }
+
+    /// Returns the MTU of new pods, in bytes.
+    pub fn mtu(&self) -> u32 {
+        self.0.mtu
     }
 
     /// Returns the ranges in force: the saved ones at first, then those of the last `configure`.
@@ -100,8 +136,8 @@ impl Ptp {
     ///
     /// # Errors
     /// If the cleanup is incomplete. Retry the call.
-    pub async fn purge(env: &Env, options: &PtpOptions) -> Result<()> {
-        node::purge(env, options, None).await
+    pub async fn purge(env: &Env, options: &PodNetworkOptions) -> Result<()> {
+        node::purge(env, options, Default::default()).await
     }
 
     /// Repairs the device, forwarding, the table and the routes to pods every 10 seconds until
@@ -142,30 +178,54 @@ impl Ptp {
         .await
     }
 
-    /// Waits until the node has a gateway address other than `known`, and returns it.
+    /// Waits until the node has an IPv4 gateway address other than `known`, and returns it.
     pub async fn next_gateway(&self, known: Option<Ipv4Addr>) -> Ipv4Addr {
+        let mut all = vec![];
         loop {
-            let converged = self.0.converged.notified();
-            let gateway = self.0.view().gateway.map(|gateway| gateway.addr());
-            match gateway {
-                Some(gateway) if Some(gateway) != known => return gateway,
-                _ => converged.await,
+            all = self.next_gateways(&all).await;
+            for gateway in &all {
+                match gateway {
+                    IpAddr::V4(gateway) if Some(*gateway) != known => return *gateway,
+                    _ => {}
+                }
             }
         }
     }
 
-    /// Translates UDP and TCP port 53 of the [DNS address](PtpOptions::with_dns_address) to
+    /// Waits until the addresses at which pods reach the node differ from `known`, and returns
+    /// them: one for each IP family, and at least one. In [`Mode::External`] they are the node's
+    /// addresses or, in a family without one, the DNS address.
+    pub async fn next_gateways(&self, known: &[IpAddr]) -> Vec<IpAddr> {
+        loop {
+            let converged = self.0.converged.notified();
+            let gateways = self.0.view().gateways.clone();
+            if !gateways.is_empty() && gateways != known {
+                return gateways;
+            }
+            converged.await;
+        }
+    }
+
+    /// Translates UDP and TCP port 53 of the [DNS address](PodNetworkOptions::with_dns_address) to
     /// `server`, for pods and for the node. Without `nft` it has no effect; a server can then bind
     /// the DNS address itself.
     ///
     /// # Errors
     /// When the table cannot be loaded; the next resync tries again.
     pub async fn redirect_dns(&self, server: SocketAddrV4) -> Result<()> {
+        self.redirect_dns_to(vec![server.into()]).await
+    }
+
+    /// As [`redirect_dns`](Self::redirect_dns), for each DNS address to the server of its family.
+    ///
+    /// # Errors
+    /// When a table cannot be loaded; the next resync tries again.
+    pub async fn redirect_dns_to(&self, servers: Vec<SocketAddr>) -> Result<()> {
         self.verb("redirect DNS", move |node| async move {
             let mut shared = node.shared.lock().await;
-            shared.dns_server = Some(server);
-            let gateway = node.view().gateway;
-            node.load_table(&mut shared, gateway, false).await
+            shared.dns_servers = servers;
+            let ranges = node.view().ranges.clone();
+            node.load_tables(&mut shared, &ranges, false).await
         })
         .await
     }
@@ -209,14 +269,20 @@ impl Ptp {
 }
 
 #[async_trait]
-impl NetworkPlugin for Ptp {
+impl NetworkPlugin for PodNetwork {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with_host_ports(self.0.options.nft.is_some())
+        let (mode, nft) = (self.0.options.mode, self.0.options.nft.is_some());
+        Capabilities::default()
+            .with_host_ports(nft && mode != Mode::External)
+            .with_bandwidth(mode.has_veths())
+            .with_network_policy(nft && mode.has_veths())
     }
 
     async fn status(&self) -> Result<()> {
         let error = |why| Error::new(ErrorKind::NotReady(why), "use", "pod network");
-        self.0.view().obstacle().map(error).map_or(Ok(()), Err)
+        let damage = self.0.damage.as_ref().map(Error::to_string);
+        let obstacle = damage.or_else(|| self.0.view().obstacle());
+        obstacle.map(error).map_or(Ok(()), Err)
     }
 
     async fn attach(&self, request: &AttachRequest) -> Result<Attachment> {
@@ -254,34 +320,32 @@ impl NetworkPlugin for Ptp {
     }
 
     async fn configure(&self, ranges: &NodeRanges) -> Result<()> {
-        let (mut next, usable) = (ranges.clone(), pod_range(ranges));
-        let range = usable.clone().ok();
+        let (mut next, (usable, fault)) = (ranges.clone(), ranges::usable(&ranges.pods));
         self.verb("configure", move |node| async move {
             let mut shared = node.shared.lock().await;
             let change = |saved: &mut Saved| {
                 if next.services.is_empty() {
                     next.services = std::mem::take(&mut saved.ranges.services);
                 }
-                if let Some((old, new)) = saved.pod_range.zip(range).filter(|(a, b)| a != b) {
-                    tracing::warn!(
-                        "the node's pod range changed from {old} to {new}: other nodes cannot \
-                         reach a running pod until it is attached again, with a new address"
-                    );
+                for old in saved.pod_ranges() {
+                    if !usable.is_empty() && !usable.contains(&old) {
+                        tracing::warn!(
+                            "{old} is no longer the node's pod range: other nodes cannot reach a \
+                             running pod until it is attached again, with a new address"
+                        );
+                    }
                 }
-                (saved.ranges, saved.pod_range) = (next, range.or(saved.pod_range));
+                if !usable.is_empty() {
+                    saved.set_pod_ranges(usable);
+                }
+                saved.ranges = next;
             };
             node.save(&mut shared, change).await?;
             node.converge(&mut shared).await
         })
         .await?;
-        let mut all = ranges.pods.iter().chain(&ranges.services);
-        let refused = match (usable, all.find(|range| range.addr().is_ipv6())) {
-            (Err(why), _) if !ranges.pods.is_empty() => why,
-            (_, Some(range)) => format!("the range {range} is IPv6; only IPv4 is served"),
-            (_, None) => return Ok(()),
-        };
-        let kind = ErrorKind::Unsupported(refused);
-        Err(Error::new(kind, "configure", "pod network"))
+        let error = |why| Error::new(ErrorKind::Unsupported(why), "configure", "pod network");
+        fault.map(error).map_or(Ok(()), Err)
     }
 
     async fn teardown(&self) -> Result<()> {

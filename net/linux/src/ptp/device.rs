@@ -1,16 +1,19 @@
-//! The node's own device: a bridge without ports that holds the gateway address and the routes to
-//! the service ranges.
+//! The node's own device: it holds the gateway addresses and the routes to the service ranges.
+//! It is a macvlan in that mode, and otherwise a bridge, which has ports only in the bridge mode.
 //!
 //! Its alias records the cluster and the sysctls from before forwarding was enabled. The record
 //! thereby has the lifetime and the scope of the sysctls themselves: it survives `kill -9`, ends
 //! with the network namespace, and other nodes in the namespace can read it.
 
-use super::sysctl::{self, BeforeForwarding};
+use super::{
+    Mode, ranges,
+    sysctl::{self, BeforeForwarding, BeforeIpv6Forwarding},
+};
 use crate::{
     NodeId,
-    netlink::{Link, Netlink, Route, during},
+    netlink::{Link, LinkName, Netlink, Route, during},
 };
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use luthier_env::Env;
 use luthier_net::{Error, ErrorKind};
 use nix::fcntl::{Flock, FlockArg};
@@ -19,12 +22,14 @@ use std::{
     collections::BTreeSet,
     fs::File,
     io,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     time::Duration,
 };
 
 pub(super) const OWN_NAMESPACE: &str = "/proc/thread-self/ns/net";
 const ETHERNET_MTU_BYTES: u32 = 1500;
+/// The devices of the VXLAN overlay, which hold the network address of the pod range.
+const TUNNEL_PREFIX: &str = "lvx";
 const MAX_ALIAS_BYTES: usize = 254;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -35,8 +40,14 @@ pub(super) struct Device {
     pub(super) id: NodeId,
     pub(super) cluster: u32,
     pub(super) mtu: u32,
-    /// The gateway address, with the prefix length of the node's pod range.
-    pub(super) gateway: Option<Ipv4Net>,
+    pub(super) mode: Mode,
+    pub(super) ipv6: bool,
+    pub(super) node_addresses: Vec<IpAddr>,
+    /// The pod ranges that are routed to it.
+    pub(super) ranges: Vec<IpNet>,
+    pub(super) addresses: Vec<IpNet>,
+    /// The addresses of pods outside the ranges.
+    pub(super) stale: Vec<IpAddr>,
     /// The service ranges, and the DNS address if it lies outside them.
     pub(super) services: Vec<IpNet>,
     /// Whether service addresses are delivered to sockets of the node rather than translated.
@@ -46,9 +57,29 @@ pub(super) struct Device {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Alias {
     cluster: u32,
-    /// `None`: forwarding was on before any node came.
+    /// The index of a macvlan's parent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    parent: Option<u32>,
+    #[serde(flatten)]
+    record: Record,
+}
+
+/// The sysctls to restore. `None`: that family was forwarded before any node came, or is not now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restore: Option<BeforeForwarding>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restore6: Option<BeforeIpv6Forwarding>,
+}
+
+impl Record {
+    fn or(self, other: Self) -> Self {
+        Self {
+            restore: self.restore.or(other.restore),
+            restore6: self.restore6.or(other.restore6),
+        }
+    }
 }
 
 /// Excludes the other nodes of this network namespace while devices and sysctls change.
@@ -77,7 +108,7 @@ impl Device {
             return Ok(());
         };
         for (index, address) in netlink.addresses()? {
-            if index == device.index && Some(address) != self.gateway.map(IpNet::V4) {
+            if index == device.index && !self.addresses.contains(&address) {
                 netlink.delete_address(index, address)?;
             }
         }
@@ -104,9 +135,8 @@ impl Device {
             }
         }
         for (index, address) in netlink.addresses()? {
-            if let Some(range) = self.gateway.map(|gateway| IpNet::V4(gateway.trunc()))
-                && range.contains(&address.addr())
-                && let Some(link) = foreign(index)
+            if let Some(range) = self.ranges.iter().find(|r| r.contains(&address.addr()))
+                && let Some(link) = foreign(index).filter(|l| !l.name.starts_with(TUNNEL_PREFIX))
             {
                 let what = format!("the pod range {range} (by {address} on {})", link.name);
                 return Ok(Some(ErrorKind::Taken(what)));
@@ -125,61 +155,58 @@ impl Device {
                 return Ok(Some(ErrorKind::Taken(what)));
             }
         }
-        if let Some(router) = default_route(netlink)?.and_then(|route| route.gateway)
-            && let Some(range) = self.services.iter().find(|range| range.contains(&router))
-        {
-            let what = format!("{} (by the default gateway {router})", describe(range));
-            return Ok(Some(ErrorKind::Taken(what)));
+        for router in default_routes(netlink)?.iter().filter_map(|r| r.gateway) {
+            if let Some(range) = self.services.iter().find(|range| range.contains(&router)) {
+                let what = format!("{} (by the default gateway {router})", describe(range));
+                return Ok(Some(ErrorKind::Taken(what)));
+            }
         }
         Ok(None)
     }
 
     /// Creates or repairs the device and enables forwarding. `record` keeps a copy of the sysctl
     /// record in case someone deletes the device.
-    pub(super) fn ensure(
-        &self,
-        netlink: &Netlink,
-        record: &mut Option<BeforeForwarding>,
-    ) -> io::Result<()> {
-        let name = self.id.device();
-        let links = netlink.links()?;
-        if !links.iter().any(|link| link.name == name) {
-            netlink.add_bridge(&name, self.mtu)?;
-        }
-        let device = netlink.existing_link(&name)?;
+    pub(super) fn ensure(&self, netlink: &Netlink, record: &mut Record) -> io::Result<()> {
+        let (links, addresses) = (netlink.links()?, netlink.addresses()?);
+        let recorded = links.iter().filter_map(alias).map(|alias| alias.record);
+        *record = recorded
+            .fold(Record::default(), Record::or)
+            .or(record.clone());
+        let parent = (self.mode == Mode::Macvlan).then(|| self.parent(&links, &addresses));
+        let parent = parent.transpose()?;
+        let device = self.ensure_link(netlink, parent)?;
 
         let forwarding = sysctl::is_forwarding()?;
-        let recorded = links.iter().find_map(|link| alias(link)?.restore);
-        *record = recorded.or(record.take());
-        if record.is_none() && !forwarding {
-            *record = Some(BeforeForwarding::read(&links)?);
+        if record.restore.is_none() && !forwarding {
+            record.restore = Some(BeforeForwarding::read(&links)?);
+        }
+        let mut before_ipv6 = None;
+        if self.ipv6 {
+            let ipv6 = addresses.iter().filter(|(_, a)| a.addr().is_ipv6());
+            let global = ipv6.filter(|(_, a)| !a.addr().is_loopback());
+            let addressed = Vec::from_iter(global.map(|(index, _)| *index));
+            before_ipv6 = BeforeIpv6Forwarding::read(&links, &addressed)?;
+            record.restore6 = record.restore6.take().or(before_ipv6.clone());
         }
         let wanted = Alias {
             cluster: self.cluster,
-            restore: record.clone(),
+            parent,
+            record: record.clone(),
         };
         set_alias(netlink, &device, &wanted)?;
         if !forwarding {
             sysctl::enable_forwarding()?;
         }
+        before_ipv6.map_or(Ok(()), |before| before.enable(&links))?;
+        if self.ipv6 || !device.up {
+            sysctl::set_ipv6(&device.name, self.ipv6)?;
+        }
         if !device.up {
-            sysctl::disable_ipv6(&name)?;
             netlink.set_up(device.index)?;
         }
+        (self.addresses.iter()).try_for_each(|a| netlink.add_address(device.index, *a))?;
 
-        let gateway = self.gateway.map(IpNet::V4);
-        if let Some(gateway) = gateway {
-            netlink.add_address(device.index, gateway)?;
-        }
-
-        let mut wanted = BTreeSet::from_iter(self.services.iter().map(|range| Route {
-            local: self.local_services,
-            // Without it, a local route makes the service address the client's address too.
-            source: gateway.map(|g| g.addr()).filter(|_| self.local_services),
-            ..Route::on_link(range.trunc(), device.index)
-        }));
-        // Packets for an address that no pod has end here, instead of leaving by the default route.
-        wanted.extend(gateway.map(|gateway| Route::on_link(gateway.trunc(), device.index)));
+        let wanted = self.routes(device.index, &addresses);
         let mut present = BTreeSet::from_iter(netlink.own_routes()?);
         present.retain(|route| route.link == device.index);
         let mut stale = present.difference(&wanted);
@@ -187,47 +214,115 @@ impl Device {
         let mut missing = wanted.difference(&present);
         missing.try_for_each(|route| netlink.add_route(route))
     }
+
+    /// Returns the index of the link that has the node's first address.
+    fn parent(&self, links: &[Link], addresses: &[(u32, IpNet)]) -> io::Result<u32> {
+        let own = self.node_addresses.first();
+        let holder = addresses.iter().find(|(_, a)| Some(&a.addr()) == own);
+        let holder = holder.and_then(|(index, _)| links.iter().find(|l| l.index == *index));
+        match holder {
+            Some(link) if !link.loopback && link.mtu >= self.mtu => Ok(link.index),
+            Some(link) if !link.loopback => Err(io::Error::other(format!(
+                "the MTU {} of a macvlan exceeds the {} of {}; choose a smaller one",
+                self.mtu, link.mtu, link.name
+            ))),
+            _ => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "macvlan needs a node address that is on an Ethernet link of this machine",
+            )),
+        }
+    }
+
+    fn ensure_link(&self, netlink: &Netlink, parent: Option<u32>) -> io::Result<Link> {
+        let (name, mac) = (&self.id.device(), self.id.device_mac());
+        let fits = |link: &Link| link.peer.map(|_| alias(link)?.parent) == parent.map(Some);
+        let existing = netlink.link(name)?;
+        if !existing.as_ref().is_some_and(fits) {
+            existing.map_or(Ok(()), |link| netlink.delete_link(&link))?;
+            match parent {
+                Some(parent) => netlink.add_macvlan(LinkName { name, mac }, parent, None, self.mtu),
+                None => netlink.add_bridge(name, self.mtu),
+            }?;
+        }
+        let device = netlink.existing_link(name)?;
+        match self.mode {
+            Mode::Bridge if device.mac != Some(mac) => {
+                netlink.filter_bridge(&device)?;
+                netlink.set_mac(&device, mac)?;
+            }
+            // It must not answer the link's requests for the node's own address.
+            Mode::Macvlan => sysctl::ensure(&format!("ipv4/conf/{name}/arp_ignore"), 1)?,
+            _ => {}
+        }
+        Ok(device)
+    }
+
+    /// Returns the wanted routes. `present` are the addresses of the machine.
+    fn routes(&self, index: u32, present: &[(u32, IpNet)]) -> BTreeSet<Route> {
+        let mut sources = self.addresses.clone();
+        let external = self.mode == Mode::External;
+        if external {
+            let own =
+                |a: &IpNet| !a.addr().is_loopback() && self.node_addresses.contains(&a.addr());
+            sources.extend(present.iter().map(|(_, address)| *address).filter(own));
+        }
+        let service = |range: &IpNet| Route {
+            local: self.local_services,
+            // Without it, a local route makes the service address the client's address too, and a
+            // device without an address leaves the choice to chance.
+            source: ranges::of_family(&sources, range.addr())
+                .map(|source| source.addr())
+                .filter(|_| self.local_services || external),
+            ..Route::listed(range.trunc(), index)
+        };
+        // Packets for an address that no pod has end here, instead of leaving by the default route.
+        let mut pods = self.ranges.clone();
+        if self.mode.shares_link() {
+            pods.extend(self.stale.iter().map(|address| IpNet::from(*address)));
+            pods.retain(|range| self.ipv6 || range.addr().is_ipv4());
+        }
+        let pods = pods.into_iter().map(|range| Route::listed(range, index));
+        self.services.iter().map(service).chain(pods).collect()
+    }
 }
 
 /// Deletes the device. The last node in the namespace restores the sysctls; any other passes the
 /// record on to those that stay.
-pub(super) fn remove(
-    netlink: &Netlink,
-    id: NodeId,
-    record: Option<BeforeForwarding>,
-) -> io::Result<()> {
+pub(super) fn remove(netlink: &Netlink, id: NodeId, record: Record) -> io::Result<()> {
     let links = netlink.links()?;
     let device = links.iter().find(|link| link.name == id.device());
-    if let Some(record) = device.and_then(alias).and_then(|a| a.restore).or(record) {
-        let others = links.iter().filter(|link| link.name != id.device());
-        let others = Vec::from_iter(others.filter_map(|link| Some((link, alias(link)?))));
-        if others.is_empty() {
-            record.restore(&links)?;
-        }
-        for (link, mut alias) in others {
-            alias.restore.get_or_insert_with(|| record.clone());
-            set_alias(netlink, link, &alias)?;
-        }
+    let record = device.and_then(alias).unwrap_or_default().record.or(record);
+    let others = links.iter().filter(|link| link.name != id.device());
+    let others = Vec::from_iter(others.filter_map(|link| Some((link, alias(link)?))));
+    if others.is_empty() {
+        (record.restore.iter()).try_for_each(|before| before.restore(&links))?;
+        (record.restore6.iter()).try_for_each(|before| before.restore(&links))?;
+    }
+    for (link, mut alias) in others {
+        alias.record = alias.record.or(record.clone());
+        set_alias(netlink, link, &alias)?;
     }
     device.map_or(Ok(()), |device| netlink.delete_link(device))
 }
 
 /// Returns the MTU of the link that holds `address`, else that of the default route's link, else
 /// Ethernet's MTU. Loopback does not count.
-pub(super) fn link_mtu(netlink: &Netlink, address: IpAddr) -> io::Result<u32> {
+pub(super) fn link_mtu(netlink: &Netlink, address: Option<IpAddr>) -> io::Result<u32> {
     let addresses = netlink.addresses()?;
-    let holder = addresses.iter().find(|(_, a)| a.addr() == address);
-    let default = default_route(netlink)?;
-    let candidates = [holder.map(|(index, _)| *index), default.map(|r| r.link)];
+    let holder = addresses.iter().find(|(_, a)| Some(a.addr()) == address);
+    let defaults = default_routes(netlink)?.into_iter().map(|route| route.link);
+    let mut candidates = holder.map(|(index, _)| *index).into_iter().chain(defaults);
     let links = netlink.links()?;
     let link = |index| links.iter().find(|l| l.index == index && !l.loopback);
-    let found = candidates.into_iter().flatten().find_map(link);
+    let found = candidates.find_map(link);
     Ok(found.map_or(ETHERNET_MTU_BYTES, |link| link.mtu))
 }
 
-fn default_route(netlink: &Netlink) -> io::Result<Option<Route>> {
-    // An address for documentation, which only a default route covers. Nothing is sent.
-    netlink.route_to(Ipv4Addr::new(203, 0, 113, 1).into())
+fn default_routes(netlink: &Netlink) -> io::Result<Vec<Route>> {
+    // Addresses for documentation, which only a default route covers. Nothing is sent.
+    let ipv4 = netlink.route_to(Ipv4Addr::new(203, 0, 113, 1).into())?;
+    let ipv6 = netlink.route_to(Ipv6Addr::new(0x3fff, 0xfff, 0, 0, 0, 0, 0, 1).into())?;
+    Ok(ipv4.into_iter().chain(ipv6).collect())
 }
 
 /// Names an element of [`Device::services`].
@@ -246,7 +341,7 @@ fn alias(link: &Link) -> Option<Alias> {
 fn set_alias(netlink: &Netlink, device: &Link, alias: &Alias) -> io::Result<()> {
     let text = serde_json::to_string(alias)?;
     if text.len() > MAX_ALIAS_BYTES {
-        let why = "too many interfaces forward already; set net.ipv4.ip_forward=1 yourself";
+        let why = "too many interfaces forward already; enable IP forwarding yourself";
         return Err(during("record the sysctls")(io::Error::other(why)));
     }
     if text == device.alias {

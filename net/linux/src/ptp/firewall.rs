@@ -9,14 +9,14 @@ use std::{collections::BTreeSet, process::Stdio, time::Duration};
 
 const IPTABLES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Describes each IPv4 chain on the forward or input hook whose policy is drop.
-pub(super) async fn dropping_chains(env: &Env, nft: &Nft) -> Result<BTreeSet<String>> {
-    let mut chains = in_nftables(&nft.run("list chains\n").await?);
+/// Describes each chain on the forward or input hook whose policy is drop.
+pub(super) async fn dropping_chains(env: &Env, nft: &Nft, ipv6: bool) -> Result<BTreeSet<String>> {
+    let mut chains = in_nftables(&nft.run("list chains\n").await?, ipv6);
     chains.extend(in_legacy_iptables(env).await);
     Ok(chains)
 }
 
-fn in_nftables(listing: &str) -> BTreeSet<String> {
+fn in_nftables(listing: &str, ipv6: bool) -> BTreeSet<String> {
     let (mut family, mut table, mut chain) = ("", "", "");
     let mut found = BTreeSet::new();
     for line in listing.lines() {
@@ -31,7 +31,7 @@ fn in_nftables(listing: &str) -> BTreeSet<String> {
                 ..,
                 "policy",
                 "drop;",
-            ] if matches!(family, "ip" | "inet") => {
+            ] if matches!(family, "ip" | "inet") || (ipv6 && family == "ip6") => {
                 found.insert(format!(
                     "chain {chain} of the nftables table {family} {table}"
                 ));
@@ -68,7 +68,7 @@ async fn in_legacy_iptables(env: &Env) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_ipv4_forward_and_input_chains_with_policy_drop_are_reported() {
+    fn only_forward_and_input_chains_with_policy_drop_of_served_families_are_reported() {
         let listing = "
             table ip filter {
                 chain FORWARD {
@@ -95,6 +95,7 @@ mod tests {
             "chain FORWARD of the nftables table ip filter",
             "chain in of the nftables table inet wall",
         ];
-        assert_eq!(Vec::from_iter(super::in_nftables(listing)), want);
+        assert_eq!(Vec::from_iter(super::in_nftables(listing, false)), want);
+        assert_eq!(super::in_nftables(listing, true).len(), 3);
     }
 }

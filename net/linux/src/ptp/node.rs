@@ -1,48 +1,49 @@
-//! The part of the network that all pods share, and its convergence to the saved state.
+//! The part of the network that all pods share: its state, and its start and end.
 
 use super::{
-    PtpOptions,
-    device::{self, Device},
-    firewall,
-    rules::Rules,
+    Mode, PodNetworkOptions,
+    device::{self, Record},
+    firewall, macvlan,
+    port::{HostSide, Port},
+    ranges,
     saved::Saved,
-    sysctl::{self, BeforeForwarding},
-    table::Table,
-    veth::{HostSide, Veth},
+    sources::Elements,
+    sysctl,
+    table::{Loaded, Table},
 };
 use crate::{
-    HostGateway,
-    host_gateway::{Reach, reach},
+    HostGateway, Nft, NodeId, bandwidth,
     netlink::{Netlink, with_netlink},
 };
-use ipnet::{IpNet, Ipv4Net};
-use luthier_env::{Env, RealDisk};
-use luthier_net::{AttachKey, DiskIpam, Error, ErrorKind, NodeRanges, Overlay, Result};
+use ipnet::IpNet;
+use luthier_env::{Env, MemoryDisk, RealDisk};
+use luthier_net::{AttachKey, DiskIpam, Error, ErrorKind, Overlay, Result};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock};
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// A smaller range has no address besides the network, gateway and broadcast addresses.
-const MAX_PREFIX_BITS: u8 = 30;
-/// Interface names hold the low 24 bits of an address.
-const MIN_PREFIX_BITS: u8 = 8;
+const MTU_BYTES: RangeInclusive<u32> = 68..=65_535;
 
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) env: Env,
-    pub(super) options: PtpOptions,
+    pub(super) options: PodNetworkOptions,
     pub(super) mtu: u32,
     pub(super) ipam: Arc<DiskIpam>,
+    /// The fault of a corrupt lease file. Nobody knows then which addresses are free, so no pod is
+    /// attached, and running pods and the tables are left as they are.
+    pub(super) damage: Option<Error>,
     /// Every operation holds the read lock while it runs; teardown writes `true`.
     pub(super) closed: RwLock<bool>,
     /// Serializes the operations on each key.
     pub(super) keys: Mutex<BTreeMap<AttachKey, Weak<AsyncMutex<()>>>>,
-    /// Serializes changes of the shared part. A pod without host ports never waits for it.
+    /// Serializes changes of the shared part. A ptp pod without host ports never waits for it.
     pub(super) shared: AsyncMutex<Shared>,
     view: Mutex<View>,
     pub(super) converged: Notify,
@@ -51,85 +52,130 @@ pub(super) struct Node {
 /// The part of the shared state that is installed in the kernel.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
-    table: Table,
-    sysctls: Option<BeforeForwarding>,
+    pub(super) ipv4: Table,
+    pub(super) ipv6: Table,
+    /// The bridge's table.
+    pub(super) sources: Loaded,
+    pub(super) elements: Elements,
+    pub(super) sysctls: Record,
     /// The addresses of the nodes that have a route back to our pods.
-    neighbours: Vec<IpAddr>,
+    pub(super) neighbours: Vec<IpAddr>,
     /// The settings that every veth has.
-    side: Option<HostSide>,
+    pub(super) side: Option<HostSide>,
     firewalls: BTreeSet<String>,
-    pub(super) dns_server: Option<SocketAddrV4>,
+    pub(super) dns_servers: Vec<SocketAddr>,
 }
 
 /// The state that operations read without waiting. It changes only under [`Node::shared`].
 #[derive(Debug, Default)]
 pub(super) struct View {
     pub(super) saved: Saved,
-    /// The gateway with its prefix length, once the device has it.
-    pub(super) gateway: Option<Ipv4Net>,
-    /// Whether the table was loaded.
-    guarded: bool,
+    /// The pod ranges, once the device has them.
+    pub(super) ranges: Vec<IpNet>,
+    /// The addresses at which pods reach the node, one for each family.
+    pub(super) gateways: Vec<IpAddr>,
+    /// Whether the tables were loaded.
+    pub(super) guarded: bool,
     /// The reason why the last convergence failed.
-    failure: Option<Error>,
+    pub(super) failure: Option<Error>,
 }
 
 impl View {
     pub(super) fn host_side(&self) -> Option<HostSide> {
-        self.gateway.map(|gateway| HostSide {
-            gateway: gateway.addr(),
+        (!self.ranges.is_empty()).then(|| HostSide {
+            ranges: self.ranges.clone(),
             route_localnet: self.guarded,
         })
     }
 
     /// Returns why no new pod can be attached, if that is so.
     pub(super) fn obstacle(&self) -> Option<String> {
-        match (&self.failure, pod_range(&self.saved.ranges)) {
+        let (usable, fault) = ranges::usable(&self.saved.ranges.pods);
+        match (&self.failure, usable.first()) {
             (Some(failure), _) => Some(failure.to_string()),
-            (None, Err(why)) => Some(why),
-            (None, Ok(range)) if self.gateway.map(|g| g.trunc()) != Some(range) => {
+            _ if self.saved.mode == Mode::External => None,
+            (None, None) => {
+                fault.or_else(|| Some("the node has no pod range (spec.podCIDR) yet".into()))
+            }
+            (None, Some(range)) if self.ranges != usable => {
                 Some(format!("the pod range {range} is being set up"))
             }
-            (None, Ok(_)) => None,
+            (None, Some(_)) => None,
         }
     }
 }
 
-/// Returns the IPv4 range that pods get their addresses from, or why there is none.
-pub(super) fn pod_range(ranges: &NodeRanges) -> std::result::Result<Ipv4Net, String> {
-    let v4 = ranges.pods.iter().find(|range| range.addr().is_ipv4());
-    match v4.or(ranges.pods.first()) {
-        None => Err("the node has no pod range (spec.podCIDR) yet".to_owned()),
-        Some(IpNet::V6(range)) => Err(format!(
-            "the pod range {range} is IPv6; only IPv4 is served"
-        )),
-        Some(IpNet::V4(range)) => match range.prefix_len() {
-            MIN_PREFIX_BITS..=MAX_PREFIX_BITS => Ok(range.trunc()),
-            _ => Err(format!(
-                "the pod range {range} must be between /{MIN_PREFIX_BITS} and /{MAX_PREFIX_BITS}"
-            )),
-        },
+/// Returns why this machine cannot have a network with these options, if that is so.
+fn refusal(options: &PodNetworkOptions) -> Option<String> {
+    let mode = options.mode;
+    if let Some(mtu) = options.mtu.filter(|mtu| !MTU_BYTES.contains(mtu)) {
+        let (least, most) = MTU_BYTES.into_inner();
+        Some(format!("the MTU {mtu} must be between {least} and {most}"))
+    } else if mode.shares_link() && options.nft.is_none() {
+        Some(format!("{mode} needs the program nft; install nftables"))
+    } else if mode == Mode::Bridge && !sysctl::has_bridge_netfilter() {
+        Some("bridge needs a kernel module for Services; run `modprobe br_netfilter`".into())
+    } else {
+        None
     }
 }
 
+/// Opens the leases. For a corrupt file it returns none, and the fault.
+fn open_leases(env: &Env, options: &PodNetworkOptions) -> Result<(DiskIpam, Option<Error>)> {
+    let directory = options.ipam_directory();
+    let subject = directory.display().to_string();
+    let boot = fs::read_to_string(BOOT_ID).map_err(|e| Error::io("open", BOOT_ID, e))?;
+    let disk = RealDisk::new(&directory).map_err(|e| Error::io("open", &subject, e))?;
+    let error = match DiskIpam::open(env, Arc::new(disk), [], boot.trim()) {
+        Ok(ipam) => return Ok((ipam, None)),
+        Err(error) => error,
+    };
+    let ErrorKind::Corrupt(why) = &error.kind else {
+        return Err(error);
+    };
+    let why = format!(
+        "{why}; remove that directory and restart the node, which gives its pods new addresses"
+    );
+    let damage = Error::new(ErrorKind::Corrupt(why), "read the leases in", subject);
+    tracing::error!("no pod can be attached: {damage}");
+    let none = DiskIpam::open(env, Arc::new(MemoryDisk::new()), [], boot.trim())?;
+    Ok((none, Some(damage)))
+}
+
 impl Node {
-    pub(super) async fn open(env: &Env, options: PtpOptions) -> Result<Self> {
-        let (address, directory) = (options.node_address, options.ipam_directory());
+    pub(super) async fn open(env: &Env, options: PodNetworkOptions) -> Result<Self> {
+        let refuse = |why| Error::new(ErrorKind::Unsupported(why), "open", "pod network");
+        refusal(&options).map(refuse).map_or(Ok(()), Err)?;
+        let address = options.node_addresses.first().copied();
         let mtu = move |netlink: &Netlink| device::link_mtu(netlink, address);
         let mtu = with_netlink(env, "open", "pod network", mtu).await?;
-        let boot = fs::read_to_string(BOOT_ID).map_err(|e| Error::io("open", BOOT_ID, e))?;
-        let disk = RealDisk::new(&directory);
-        let disk = disk.map_err(|e| Error::io("open", directory.display().to_string(), e))?;
-        let ipam = DiskIpam::open(env, Arc::new(disk), [], boot.trim())?;
+        let (ipam, damage) = open_leases(env, &options)?;
         let mut saved = Saved::read(&options.state_file())?;
-        saved
-            .host_ports
-            .retain(|(key, _)| ipam.lease(key).is_some());
+        if saved.mode != options.mode {
+            let (old, new) = (saved.mode, options.mode);
+            if damage.is_some() || !ipam.leases().is_empty() {
+                return Err(refuse(format!(
+                    "its pods are attached in the mode {old}; remove them before changing to {new}"
+                )));
+            }
+            if let Some(nft) = &options.nft {
+                delete_tables(nft, options.id).await?;
+            }
+            saved.mode = new;
+            let path = options.state_file();
+            let failed = |e| Error::io("write", path.display().to_string(), e);
+            saved.write(&path).map_err(failed)?;
+        }
+        let is_attached = |key: &AttachKey| damage.is_some() || ipam.lease(key).is_some();
+        saved.host_ports.retain(|(key, _)| is_attached(key));
         let further = saved.ranges.services.iter();
         let further = further.filter(|range| !options.services.contains(range));
         saved.ranges.services = options.services.iter().chain(further).copied().collect();
-        if options.nft.is_none() && sysctl::rp_filter_is_loose().unwrap_or(true) {
+        let unguarded = options.mode == Mode::Ptp && options.nft.is_none();
+        let ipv6 = options.services.iter().any(|range| range.addr().is_ipv6());
+        if unguarded && (ipv6 || sysctl::rp_filter_is_loose().unwrap_or(true)) {
             tracing::warn!(
-                "pods can forge their source address: install nftables, or set \
+                "pods can forge their source address: install nftables, or for IPv4 set \
                  net.ipv4.conf.all.rp_filter to 0 or 1"
             );
         }
@@ -138,6 +184,7 @@ impl Node {
             mtu: options.mtu.unwrap_or(mtu),
             options,
             ipam: Arc::new(ipam),
+            damage,
             closed: RwLock::default(),
             keys: Mutex::default(),
             shared: AsyncMutex::default(),
@@ -153,8 +200,13 @@ impl Node {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn veth(&self, key: &AttachKey) -> Option<Veth> {
-        Veth::of(self.options.id, key.clone(), self.ipam.lease(key)?)
+    pub(super) fn port(&self, key: &AttachKey) -> Option<Port> {
+        let (id, mode) = (self.options.id, self.options.mode);
+        Port::of(id, mode, key.clone(), self.ipam.lease(key)?)
+    }
+
+    pub(super) fn ports(&self) -> Vec<Port> {
+        ports(self.options.id, self.options.mode, &self.ipam)
     }
 
     /// Changes the saved state, on disk first. The argument proves that the lock is held.
@@ -172,141 +224,15 @@ impl Node {
         Ok(())
     }
 
-    /// Empties the saved state. Only the service ranges of the options stay in force.
+    /// Forgets the saved ranges. Only the service ranges of the options stay in force.
     pub(super) async fn forget_ranges(&self) -> Result<()> {
         let mut shared = self.shared.lock().await;
-        self.save(&mut shared, |saved| *saved = Saved::default())
-            .await?;
-        self.view().saved.ranges.services = self.options.services.clone();
-        Ok(())
-    }
-
-    /// Converges the device, the table and the host ends of all veths to the saved state.
-    pub(super) async fn converge(&self, shared: &mut Shared) -> Result<()> {
-        let result = async {
-            let gateway = self.converge_device(shared).await?;
-            let loaded = self.load_table(shared, gateway, true).await;
-            self.ipam.set_networks(gateway.map(|g| g.trunc().into()));
-            {
-                let mut view = self.view();
-                view.gateway = gateway;
-                view.guarded = self.options.nft.is_some() && loaded.is_ok();
-            }
-            loaded.and(self.converge_veths(shared).await)
-        };
-        let result = result.await;
-        self.view().failure = result.clone().err();
-        self.converged.notify_waiters();
-        result
-    }
-
-    async fn converge_device(&self, shared: &mut Shared) -> Result<Option<Ipv4Net>> {
-        let saved = self.view().saved.clone();
-        let gateway = saved.pod_range.map(|range| {
-            let first = Ipv4Addr::from(u32::from(range.network()) + 1);
-            Ipv4Net::new_assert(first, range.prefix_len())
-        });
-        let mut services = saved.ranges.services;
-        services.retain(|range| range.addr().is_ipv4());
-        if let Some(dns) = self.options.dns_address.map(IpAddr::V4)
-            && !services.iter().any(|range| range.contains(&dns))
-        {
-            services.push(dns.into());
-        }
-        let device = Device {
-            id: self.options.id,
-            cluster: self.options.cluster,
-            mtu: self.mtu,
-            gateway,
-            services,
-            local_services: self.options.nft.is_none(),
-        };
-        let (name, mut sysctls) = (device.id.device(), shared.sysctls.clone());
-        let _lock = device::lock_namespace(&self.env).await?;
-        let ensured = with_netlink(&self.env, "set up", &name, move |netlink| {
-            device.delete_stale_addresses(netlink)?;
-            if let Some(conflict) = device.conflict(netlink)? {
-                return Ok(Err(conflict));
-            }
-            device.ensure(netlink, &mut sysctls)?;
-            let mut neighbours = vec![];
-            for address in saved.ranges.peers.into_iter().flat_map(|peer| peer.via) {
-                if let Reach::OnLink(_) = reach(netlink, address)? {
-                    neighbours.push(address);
-                }
-            }
-            Ok(Ok((sysctls, neighbours)))
-        });
-        let ensured = ensured.await?;
-        (shared.sysctls, shared.neighbours) = ensured.map_err(|k| Error::new(k, "set up", name))?;
-        Ok(gateway)
-    }
-
-    pub(super) async fn load_table(
-        &self,
-        shared: &mut Shared,
-        gateway: Option<Ipv4Net>,
-        verify: bool,
-    ) -> Result<()> {
-        let Some(nft) = &self.options.nft else {
-            return Ok(());
-        };
-        let saved = self.view().saved.clone();
-        let pods = saved
-            .ranges
-            .peers
-            .iter()
-            .flat_map(|peer| &peer.pods)
-            .copied();
-        let nodes = shared
-            .neighbours
-            .iter()
-            .map(|address| IpNet::from(*address));
-        let addresses = veths(self.options.id, &self.ipam).map(|veth| veth.address.addr());
-        let with_pod = |(key, port)| Some((port, self.veth(&key)?.address.addr()));
-        let rules = Rules {
-            id: self.options.id,
-            gateway,
-            cluster: pods.chain(nodes).filter(|n| n.addr().is_ipv4()).collect(),
-            stale: addresses
-                .filter(|address| gateway.is_some_and(|range| !range.contains(address)))
-                .collect(),
-            host_ports: saved.host_ports.into_iter().filter_map(with_pod).collect(),
-            dns: self.options.dns_address.zip(shared.dns_server),
-        };
-        shared.table.load(&self.env, nft, &rules, verify).await
-    }
-
-    /// Repairs the host ends, and deletes those without a lease. Runs beside attach and detach.
-    async fn converge_veths(&self, shared: &mut Shared) -> Result<()> {
-        let Some(side) = self.view().host_side() else {
-            return Ok(());
-        };
-        let (id, ipam) = (self.options.id, self.ipam.clone());
-        let changed = shared.side != Some(side);
-        with_netlink(&self.env, "repair", "pod interfaces", move |netlink| {
-            // Links before leases: a lease exists for as long as its link does.
-            let links = netlink.links()?;
-            let leased = BTreeMap::from_iter(veths(id, &ipam).map(|v| (v.host_name.clone(), v)));
-            let routes = BTreeSet::from_iter(netlink.own_routes()?);
-            for link in links.iter().filter(|link| id.owns_veth(link)) {
-                match leased.get(&link.name) {
-                    None => netlink.delete_link(link)?,
-                    Some(veth) if changed || !routes.contains(&veth.host_route(link, side)) => {
-                        let repaired = veth.configure_host_end(netlink, link, side);
-                        // A detach may have deleted it meanwhile.
-                        let now = netlink.link(&link.name)?;
-                        if now.is_some_and(|now| now.index == link.index) {
-                            repaired?;
-                        }
-                    }
-                    Some(_) => {}
-                }
-            }
-            Ok(())
+        self.save(&mut shared, |saved| {
+            saved.ranges = Default::default();
+            saved.set_pod_ranges(vec![]);
         })
         .await?;
-        shared.side = Some(side);
+        self.view().saved.ranges.services = self.options.services.clone();
         Ok(())
     }
 
@@ -315,13 +241,18 @@ impl Node {
         let Some(nft) = &self.options.nft else {
             return Ok(());
         };
-        let chains = firewall::dropping_chains(&self.env, nft).await?;
+        let ipv6 = self.view().gateways.iter().any(IpAddr::is_ipv6);
+        let chains = firewall::dropping_chains(&self.env, nft, ipv6).await?;
+        let pods = match self.options.mode {
+            Mode::Ptp => format!("the interfaces {}*", self.options.id.veth_prefix()),
+            Mode::External => "the pod range".to_owned(),
+            _ => format!("the interface {}", self.options.id.device()),
+        };
         let mut shared = self.shared.lock().await;
         for chain in chains.difference(&shared.firewalls) {
             tracing::warn!(
                 "{chain} has policy drop and blocks pod traffic, unless it accepts packets from \
-                 and to the interfaces {}*; docs/network.md has the commands",
-                self.options.id.veth_prefix()
+                 and to {pods}; docs/networking.md has the commands"
             );
         }
         shared.firewalls = chains;
@@ -331,36 +262,49 @@ impl Node {
     pub(super) async fn teardown(&self) -> Result<()> {
         let mut closed = self.closed.write().await;
         if std::mem::replace(&mut *closed, true) {
-            return purge(&self.env, &self.options, None).await;
+            return purge(&self.env, &self.options, Record::default()).await;
         }
         let kind = ErrorKind::NotReady("it was torn down".into());
         self.view().failure = Some(Error::new(kind, "use", "pod network"));
-        let sysctls = self.shared.lock().await.sysctls.take();
+        let sysctls = std::mem::take(&mut self.shared.lock().await.sysctls);
         purge(&self.env, &self.options, sysctls).await
     }
 }
 
-fn veths(id: crate::NodeId, ipam: &DiskIpam) -> impl Iterator<Item = Veth> {
+pub(super) fn ports(id: NodeId, mode: Mode, ipam: &DiskIpam) -> Vec<Port> {
     let leases = ipam.leases().into_iter();
-    leases.filter_map(move |(key, lease)| Veth::of(id, key, lease))
+    Vec::from_iter(leases.filter_map(|(key, lease)| Port::of(id, mode, key, lease)))
+}
+
+/// Deletes only tables that exist, because a kernel may lack a family.
+async fn delete_tables(nft: &Nft, id: NodeId) -> Result<()> {
+    let (tables, name) = (nft.run("list tables\n").await?, id.table());
+    for family in ["ip", "ip6", "bridge"] {
+        if tables
+            .lines()
+            .any(|t| t == format!("table {family} {name}"))
+        {
+            nft.delete_table(family, &name).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes everything of a node by its names alone, so that damaged state is no obstacle.
-pub(super) async fn purge(
-    env: &Env,
-    options: &PtpOptions,
-    sysctls: Option<BeforeForwarding>,
-) -> Result<()> {
+pub(super) async fn purge(env: &Env, options: &PodNetworkOptions, sysctls: Record) -> Result<()> {
     let id = options.id;
-    // The veths go before the table, which guards them.
+    let macvlans = Saved::read(&options.state_file()).map_or(vec![], |saved| saved.macvlans);
+    // The interfaces go before the tables, which guard them.
     with_netlink(env, "tear down", "pod interfaces", move |netlink| {
         let links = netlink.links()?;
         let mut own = links.iter().filter(|link| id.owns_veth(link));
-        own.try_for_each(|link| netlink.delete_link(link))
+        own.try_for_each(|link| netlink.delete_link(link))?;
+        macvlans.iter().try_for_each(macvlan::delete)?;
+        bandwidth::sweep(netlink, id)
     })
     .await?;
     let table = match &options.nft {
-        Some(nft) => nft.delete_table("ip", &id.table()).await,
+        Some(nft) => delete_tables(nft, id).await,
         None => Ok(()),
     };
     let routes = HostGateway::new(env, id).teardown().await;

@@ -1,5 +1,6 @@
-//! The settings of the point-to-point network.
+//! The settings of the pod network.
 
+use super::Mode;
 use crate::{Nft, NodeId};
 use ipnet::IpNet;
 use std::{
@@ -7,20 +8,24 @@ use std::{
     path::PathBuf,
 };
 
-/// The settings of a [`Ptp`](crate::Ptp).
+/// Another name of [`PodNetworkOptions`].
+pub type PtpOptions = PodNetworkOptions;
+
+/// The settings of a [`PodNetwork`](crate::PodNetwork).
 #[derive(Clone, Debug)]
-pub struct PtpOptions {
+pub struct PodNetworkOptions {
     pub(super) id: NodeId,
     pub(super) directory: PathBuf,
     pub(super) nft: Option<Nft>,
     pub(super) cluster: u32,
-    pub(super) node_address: IpAddr,
+    pub(super) mode: Mode,
+    pub(super) node_addresses: Vec<IpAddr>,
     pub(super) mtu: Option<u32>,
     pub(super) services: Vec<IpNet>,
-    pub(super) dns_address: Option<Ipv4Addr>,
+    pub(super) dns_addresses: Vec<IpAddr>,
 }
 
-impl PtpOptions {
+impl PodNetworkOptions {
     /// Creates the settings of the node `id`, which keeps its state in `directory`.
     pub fn new(id: NodeId, directory: impl Into<PathBuf>) -> Self {
         Self {
@@ -28,11 +33,18 @@ impl PtpOptions {
             directory: directory.into(),
             nft: None,
             cluster: 0,
-            node_address: Ipv4Addr::LOCALHOST.into(),
+            mode: Mode::default(),
+            node_addresses: vec![],
             mtu: None,
             services: vec![],
-            dns_address: None,
+            dns_addresses: vec![],
         }
+    }
+
+    /// Sets the kind of interface that pods get. Default [`Mode::Ptp`].
+    pub fn with_mode(mut self, mode: Mode) -> Self {
+        self.mode = mode;
+        self
     }
 
     /// Enables host ports, masquerading and the DNS redirect.
@@ -54,8 +66,14 @@ impl PtpOptions {
     }
 
     /// Sets the node's address; pods get the MTU of its link. Default 127.0.0.1.
-    pub fn with_node_address(mut self, address: IpAddr) -> Self {
-        self.node_address = address;
+    pub fn with_node_address(self, address: IpAddr) -> Self {
+        self.with_node_addresses(vec![address])
+    }
+
+    /// Sets the node's addresses, at most one for each IP family. Pods get the MTU of the first
+    /// one's link, and in [`Mode::Macvlan`] they are on that link.
+    pub fn with_node_addresses(mut self, addresses: Vec<IpAddr>) -> Self {
+        self.node_addresses = addresses;
         self
     }
 
@@ -72,9 +90,14 @@ impl PtpOptions {
     }
 
     /// Sets the address at which pods expect the cluster's DNS. See
-    /// [`Ptp::redirect_dns`](crate::Ptp::redirect_dns).
-    pub fn with_dns_address(mut self, address: Ipv4Addr) -> Self {
-        self.dns_address = Some(address);
+    /// [`PodNetwork::redirect_dns`](crate::PodNetwork::redirect_dns).
+    pub fn with_dns_address(self, address: Ipv4Addr) -> Self {
+        self.with_dns_addresses(vec![address.into()])
+    }
+
+    /// Sets the addresses at which pods expect the cluster's DNS, at most one for each IP family.
+    pub fn with_dns_addresses(mut self, addresses: Vec<IpAddr>) -> Self {
+        self.dns_addresses = addresses;
         self
     }
 

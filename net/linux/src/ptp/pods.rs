@@ -1,13 +1,15 @@
 //! Attaches and detaches one pod.
 //!
-//! The order makes every crash harmless: the lease is on disk before its veth exists, the veth is
+//! The order makes every crash harmless: the lease is on disk before its link exists, the link is
 //! gone before the lease ends, and host ports lie inside both. Whatever a crash leaves therefore
 //! has a lease, by which the next `attach`, `detach` or `gc` finds it.
 
 use super::{
+    Mode, macvlan,
     node::Node,
+    port::{HostSide, Namespace, Port},
     rules::protocol_name,
-    veth::{HostSide, Namespace, Veth},
+    saved::Macvlan,
 };
 use crate::netlink::with_netlink;
 use luthier_net::{
@@ -28,14 +30,15 @@ impl Node {
         let key = &request.key;
         let error = |kind| Error::new(kind, "attach", key.to_string());
         let (path, ports) = self.validate(request).map_err(error)?;
+        self.damage.clone().map_or(Ok(()), Err)?;
         let _turn = self.lock_key(key).await;
-        let (side, range, obstacle) = {
+        let (side, obstacle) = {
             let view = self.view();
-            (view.host_side(), view.gateway, view.obstacle())
+            (view.host_side(), view.obstacle())
         };
-        let existing = self.veth(key);
-        let kept = existing.as_ref().zip(range);
-        let kept = kept.is_some_and(|(veth, range)| range.contains(&veth.address.addr()));
+        let existing = self.port(key);
+        let kept = existing.as_ref().zip(side.as_ref());
+        let kept = kept.is_some_and(|(port, side)| port.outside(&side.ranges).is_none());
         let side = match (side, obstacle) {
             (Some(side), None) => side,
             (Some(side), Some(_)) if kept => side,
@@ -57,17 +60,20 @@ impl Node {
     pub(super) async fn check(&self, attachment: &Attachment) -> Result<()> {
         let key = &attachment.key;
         let _turn = self.lock_key(key).await;
-        let range = self.view().gateway;
-        let veth = self.veth(key);
-        let fault = match veth.filter(|v| attachment.addresses.contains(&v.address.into())) {
-            None => Some("it has no lease".to_owned()),
-            Some(veth) if range.is_some_and(|range| !range.contains(&veth.address.addr())) => {
-                Some(format!("{} is no longer in the node's range", veth.address))
+        self.damage.clone().map_or(Ok(()), Err)?;
+        let ranges = self.view().ranges.clone();
+        let is_given = |address| attachment.addresses.iter().any(|a| a.addr() == address);
+        let port = self.port(key).filter(|port| port.addresses().all(is_given));
+        let outside = port.as_ref().and_then(|port| port.outside(&ranges));
+        let fault = match (port, outside) {
+            (None, _) => Some("it has no lease".to_owned()),
+            (_, Some(address)) if !ranges.is_empty() => {
+                Some(format!("{address} is no longer in the node's range"))
             }
-            Some(veth) => {
+            (Some(port), _) => {
                 let path = PathBuf::from(&attachment.notes);
                 with_netlink(&self.env, "check", key.to_string(), move |netlink| {
-                    veth.fault(netlink, &path)
+                    port.fault(netlink, &path)
                 })
                 .await?
             }
@@ -90,15 +96,31 @@ impl Node {
     ) -> Result<Attachment> {
         let key = &request.key;
         let wanted = AddressRequest::of(request.addresses.iter().copied());
-        let lease = self.ipam.allocate(key, &wanted).await?;
-        let veth = Veth::of(self.options.id, key.clone(), lease).ok_or_else(|| {
-            let kind = ErrorKind::NotReady("the node has no pod range".into());
-            Error::new(kind, "attach", key.to_string())
+        let lease = self.ipam.allocate(key, &wanted).await.map_err(|e| {
+            if e.kind != ErrorKind::Exhausted {
+                return e;
+            }
+            let ranges = Vec::from_iter(side.ranges.iter().map(ToString::to_string));
+            let subject = format!("{key} in the pod range {}", ranges.join(" and "));
+            Error::new(e.kind, "attach", subject)
         })?;
+        let error = |kind| Error::new(kind, "attach", key.to_string());
+        let port = Port::of(self.options.id, self.options.mode, key.clone(), lease);
+        let port =
+            port.ok_or_else(|| error(ErrorKind::NotReady("the node has no pod range".into())))?;
+        for address in ports.iter().filter_map(|port| port.address) {
+            if port.addresses().all(|a| a.is_ipv4() != address.is_ipv4()) {
+                return Err(error(ErrorKind::Unsupported(format!(
+                    "the pod has no address in the IP family of the host address {address}"
+                ))));
+            }
+        }
+        self.register(&port, path).await?;
         let (mtu, path) = (self.mtu, path.to_owned());
+        let limits = request.bandwidth.unwrap_or_default();
         let attachment = with_netlink(&self.env, "attach", key.to_string(), move |netlink| {
-            let mtu = veth.ensure(netlink, &Namespace::open(&path)?, side, mtu)?;
-            Ok(veth.attachment(mtu, &path))
+            let mtu = port.ensure(netlink, &Namespace::open(&path)?, &side, mtu, limits)?;
+            Ok(port.attachment(mtu, &path))
         });
         let attachment = attachment.await?;
         self.set_host_ports(key, ports).await?;
@@ -106,12 +128,71 @@ impl Node {
     }
 
     async fn remove(&self, key: &AttachKey) -> Result<()> {
+        if self.damage.is_some() {
+            // The interface ends with its sandbox, and no address is leased meanwhile.
+            return Ok(());
+        }
         self.set_host_ports(key, vec![]).await?;
-        if let Some(veth) = self.veth(key) {
-            let subject = key.to_string();
-            with_netlink(&self.env, "detach", subject, move |n| veth.delete(n)).await?;
+        if let Some(port) = self.port(key) {
+            let (subject, own) = (key.to_string(), port.clone());
+            with_netlink(&self.env, "detach", subject, move |n| own.delete(n)).await?;
+            self.unregister(port).await?;
         }
         self.ipam.release(key).await
+    }
+
+    /// Enters a port in what its mode shares, before its interface exists.
+    async fn register(&self, port: &Port, path: &Path) -> Result<()> {
+        match port.mode {
+            Mode::Bridge => {
+                let (mut shared, own) = (self.shared.lock().await, port.clone());
+                let elements = shared.elements.clone();
+                let admit = move |_: &_| elements.add(&own);
+                if with_netlink(&self.env, "attach", port.key.to_string(), admit).await? {
+                    return Ok(());
+                }
+                let ranges = self.view().ranges.clone();
+                self.load_tables(&mut shared, &ranges, true).await
+            }
+            Mode::Macvlan => {
+                let wanted = Macvlan {
+                    key: port.key.clone(),
+                    namespace: path.to_owned(),
+                    mac: port.pod_end().mac,
+                };
+                if self.view().saved.macvlans.contains(&wanted) {
+                    return Ok(());
+                }
+                // The key may have had another sandbox, which must not keep the address.
+                self.unregister(port.clone()).await?;
+                let mut shared = self.shared.lock().await;
+                self.save(&mut shared, |saved| saved.macvlans.push(wanted))
+                    .await
+            }
+            Mode::Ptp | Mode::External => Ok(()),
+        }
+    }
+
+    /// Reverts [`register`](Self::register), and deletes a macvlan.
+    async fn unregister(&self, port: Port) -> Result<()> {
+        let subject = port.key.to_string();
+        if port.mode == Mode::Bridge {
+            let shared = self.shared.lock().await;
+            let elements = shared.elements.clone();
+            let dismiss = move |_: &_| elements.remove(&port);
+            return with_netlink(&self.env, "detach", subject, dismiss).await;
+        }
+        let is_own = |macvlan: &Macvlan| macvlan.key == port.key;
+        let Some(own) = (self.view().saved.macvlans.iter())
+            .find(|m| is_own(m))
+            .cloned()
+        else {
+            return Ok(());
+        };
+        with_netlink(&self.env, "detach", subject, move |_| macvlan::delete(&own)).await?;
+        let mut shared = self.shared.lock().await;
+        self.save(&mut shared, |saved| saved.macvlans.retain(|m| !is_own(m)))
+            .await
     }
 
     async fn set_host_ports(&self, key: &AttachKey, ports: Vec<HostPort>) -> Result<()> {
@@ -119,9 +200,9 @@ impl Node {
             return Ok(());
         }
         let mut shared = self.shared.lock().await;
-        let (mut all, gateway) = {
+        let (mut all, ranges) = {
             let view = self.view();
-            (view.saved.host_ports.clone(), view.gateway)
+            (view.saved.host_ports.clone(), view.ranges.clone())
         };
         all.retain(|(owner, _)| owner != key);
         for port in &ports {
@@ -135,7 +216,7 @@ impl Node {
         all.sort();
         self.save(&mut shared, |saved| saved.host_ports = all)
             .await?;
-        self.load_table(&mut shared, gateway, false).await
+        self.load_tables(&mut shared, &ranges, false).await
     }
 
     /// Returns the namespace's path and the host ports, or why the request cannot be served.
@@ -144,14 +225,18 @@ impl Node {
         request: &'a AttachRequest,
     ) -> std::result::Result<(&'a Path, Vec<HostPort>), ErrorKind> {
         let refuse = |why: String| Err(ErrorKind::Unsupported(why));
+        let mode = self.options.mode;
+        if mode == Mode::External {
+            return refuse("another plugin attaches the pods of this node".into());
+        }
         let AttachTarget::Netns(path) = &request.place else {
-            return refuse("ptp attaches network namespaces only".into());
+            return refuse(format!("{mode} attaches network namespaces only"));
         };
-        if request
-            .bandwidth
-            .is_some_and(|b| b.ingress.or(b.egress).is_some())
-        {
-            return refuse("ptp does not limit bandwidth".into());
+        let limits = request.bandwidth.unwrap_or_default();
+        if limits.ingress.or(limits.egress).is_some() && !mode.has_veths() {
+            return refuse(format!(
+                "{mode} cannot enforce a bandwidth limit; use ptp or bridge"
+            ));
         }
         let name = &request.key.interface;
         let plain = |c: char| c.is_ascii_graphic() && !"/:%".contains(c);
@@ -159,11 +244,6 @@ impl Node {
             return refuse(format!(
                 "{name:?} is not an interface name of 1 to 15 characters"
             ));
-        }
-        let of_ports = request.host_ports.iter().filter_map(|port| port.address);
-        let mut addresses = request.addresses.iter().copied().chain(of_ports);
-        if let Some(address) = addresses.find(|a| a.is_ipv6() && !a.is_unspecified()) {
-            return refuse(format!("{address} is IPv6; only IPv4 is served"));
         }
         let mut ports = request.host_ports.clone();
         if ports.len() > MAX_HOST_PORTS {
@@ -178,7 +258,15 @@ impl Node {
             if port.host == 0 || port.workload == 0 || protocol_name(port.protocol).is_none() {
                 return refuse(format!("{port:?} needs TCP, UDP or SCTP and ports from 1"));
             }
-            port.address = port.address.filter(|address| !address.is_unspecified());
+            let address = port.address.map(|address| address.to_canonical());
+            port.address = address.filter(|address| !address.is_unspecified());
+            if let Some(address) = port.address.filter(|address| address.is_loopback())
+                && (address.is_ipv6() || mode == Mode::Macvlan)
+            {
+                return refuse(format!(
+                    "{mode} cannot forward a host port from {address}; use an address of the node"
+                ));
+            }
         }
         Ok((path, ports))
     }

@@ -1,27 +1,30 @@
-//! The nftables table of the pod network, as text: guards, host ports, DNS and masquerading.
+//! The nftables tables of the pod network, as text: guards, host ports, DNS and masquerading.
 
+use super::{Mode, ranges};
 use crate::NodeId;
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use luthier_net::{HostPort, Protocol};
 use std::{
     fmt,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
-/// Everything that the table depends on. Its `Display` is the script that replaces the table in
-/// one transaction.
+/// Everything that the table of one IP family depends on; all addresses are of that family. Its
+/// `Display` is the script that replaces the table in one transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Rules {
     pub(super) id: NodeId,
-    /// The gateway address, with the prefix length of the node's pod range.
-    pub(super) gateway: Option<Ipv4Net>,
+    pub(super) mode: Mode,
+    pub(super) ipv6: bool,
+    /// The node's pod range.
+    pub(super) range: Option<IpNet>,
     /// The destinations that see a pod's own address: pod ranges, and nodes with a route back.
     pub(super) cluster: Vec<IpNet>,
     /// Pods that have an address of an earlier range, to which no other node has a route.
-    pub(super) stale: Vec<Ipv4Addr>,
-    pub(super) host_ports: Vec<(HostPort, Ipv4Addr)>,
+    pub(super) stale: Vec<IpAddr>,
+    pub(super) host_ports: Vec<(HostPort, IpAddr)>,
     /// The cluster's DNS address, and this node's server.
-    pub(super) dns: Option<(Ipv4Addr, SocketAddrV4)>,
+    pub(super) dns: Option<(IpAddr, SocketAddr)>,
 }
 
 pub(super) fn protocol_name(protocol: Protocol) -> Option<&'static str> {
@@ -34,30 +37,75 @@ pub(super) fn protocol_name(protocol: Protocol) -> Option<&'static str> {
 }
 
 impl Rules {
-    fn pods(&self) -> String {
-        format!("\"{}*\"", self.id.veth_prefix())
+    /// Returns nft's name of the family.
+    pub(super) fn ip(&self) -> &'static str {
+        if self.ipv6 { "ip6" } else { "ip" }
+    }
+
+    /// Returns the pattern of the interfaces through which the node reaches its pods.
+    fn pods(&self) -> Option<String> {
+        match self.mode {
+            Mode::Ptp => Some(format!("\"{}*\"", self.id.veth_prefix())),
+            Mode::Bridge | Mode::Macvlan => Some(format!("\"{}\"", self.id.device())),
+            Mode::External => None,
+        }
     }
 
     /// Runs before NAT: a Service may lead a pod to loopback, the pod itself may not go there.
     /// The `fib` rule holds even where `rp_filter` is loose for all interfaces.
     fn guard(&self) -> Vec<String> {
-        let pods = self.pods();
+        let mut rules = vec!["type filter hook prerouting priority -300".to_owned()];
+        let forbidden = match self.ipv6 {
+            true => ["ip6 daddr ff00::/8", "ip6 saddr fe80::/10"],
+            false => ["ip daddr 127.0.0.0/8", "ip saddr 127.0.0.0/8"],
+        };
+        if let Some(pods) = self.pods() {
+            let all = forbidden.into_iter().chain(["fib saddr . iif oif missing"]);
+            rules.extend(all.map(|packet| format!("iifname {pods} {packet} drop")));
+        }
+        rules
+    }
+
+    /// A redirect would make a pod bypass the node, which translates the replies of Services.
+    fn redirects(&self) -> Vec<String> {
+        let Some(pods) = self.pods().filter(|_| self.mode.shares_link()) else {
+            return vec![];
+        };
+        let redirect = match self.ipv6 {
+            true => "icmpv6 type nd-redirect",
+            false => "icmp type redirect",
+        };
         vec![
-            "type filter hook prerouting priority -300".to_owned(),
-            format!("iifname {pods} ip daddr 127.0.0.0/8 drop"),
-            format!("iifname {pods} ip saddr 127.0.0.0/8 drop"),
-            format!("iifname {pods} fib saddr . iif oif missing drop"),
+            "type filter hook output priority 0".to_owned(),
+            format!("oifname {pods} {redirect} drop"),
+        ]
+    }
+
+    /// A server on the node's own address must not resolve names for the node's neighbours.
+    fn resolver(&self) -> Vec<String> {
+        let exposed = |(address, server): &(IpAddr, SocketAddr)| {
+            self.mode == Mode::External && *address != server.ip()
+        };
+        let Some((_, server)) = self.dns.filter(exposed) else {
+            return vec![];
+        };
+        let (ip, address, port) = (self.ip(), server.ip(), server.port());
+        vec![
+            "type filter hook input priority 0".to_owned(),
+            format!(
+                "iifname != \"lo\" {ip} daddr {address} meta l4proto {{ tcp, udp }} \
+                 th dport {port} ct direction original ct status & dnat == 0 drop"
+            ),
         ]
     }
 
     fn host_ports(&self) -> Vec<String> {
-        let rule = |(port, pod): &(HostPort, Ipv4Addr)| {
+        let rule = |(port, pod): &(HostPort, IpAddr)| {
             let protocol = protocol_name(port.protocol)?;
-            let address = port.address.map(|a| format!("ip daddr {a} "));
-            let (address, from, to) = (address.unwrap_or_default(), port.host, port.workload);
-            Some(format!(
-                "{address}{protocol} dport {from} dnat to {pod}:{to}"
-            ))
+            let address = port.address.map(|a| format!("{} daddr {a} ", self.ip()));
+            let (address, from) = (address.unwrap_or_default(), port.host);
+            let to = SocketAddr::new(*pod, port.workload);
+            Some(format!("{address}{protocol} dport {from} dnat to {to}"))
         };
         self.host_ports.iter().filter_map(rule).collect()
     }
@@ -65,13 +113,17 @@ impl Rules {
     /// Runs after the chains of Services, so a Service at the DNS address takes precedence.
     fn destination_nat(&self, hook: &str) -> Vec<String> {
         let mut rules = vec![format!("type nat hook {hook} priority -99")];
-        if hook == "prerouting" {
+        if self.ipv6 {
+            // The kernel routes no packet from ::1 to another interface.
+            rules.push("ip6 daddr ::1 return".to_owned());
+        } else if hook == "prerouting" || self.mode == Mode::Macvlan {
             // A neighbour on the link can address 127.0.0.1 too, and must not get its host ports.
             rules.push("ip daddr 127.0.0.0/8 return".to_owned());
         }
         if let Some((address, server)) = self.dns {
+            let ip = self.ip();
             let rule =
-                |protocol| format!("ip daddr {address} {protocol} dport 53 dnat to {server}");
+                |protocol| format!("{ip} daddr {address} {protocol} dport 53 dnat to {server}");
             rules.extend(["udp", "tcp"].map(rule));
         }
         if !self.host_ports.is_empty() {
@@ -82,28 +134,36 @@ impl Rules {
 
     fn source_nat(&self) -> Vec<String> {
         let mut rules = vec!["type nat hook postrouting priority 101".to_owned()];
-        let Some(gateway) = self.gateway else {
+        let Some(range) = self.range else {
             return rules;
         };
-        let (pods, range, gateway) = (self.pods(), gateway.trunc(), gateway.addr());
-        rules.push(format!(
-            "oifname {pods} ip saddr 127.0.0.0/8 snat to {gateway}"
-        ));
-        let mut owners = Vec::from_iter(self.host_ports.iter().map(|(_, pod)| *pod));
-        owners.dedup();
-        let hairpin = |pod| format!("ip saddr {pod} ip daddr {pod} snat to {gateway}");
-        rules.extend(owners.iter().map(hairpin));
-        rules.push(format!("oifname {pods} return"));
+        let (ip, gateway) = (self.ip(), ranges::gateway(&range));
+        if let Some(pods) = self.pods() {
+            if !self.ipv6 {
+                rules.push(format!(
+                    "oifname {pods} ip saddr 127.0.0.0/8 snat to {gateway}"
+                ));
+            }
+            let mut owners = Vec::from_iter(self.host_ports.iter().map(|(_, pod)| *pod));
+            owners.dedup();
+            let hairpin = |pod| format!("{ip} saddr {pod} {ip} daddr {pod} snat to {gateway}");
+            rules.extend(owners.iter().map(hairpin));
+            rules.push(format!("oifname {pods} return"));
+        } else {
+            // Multicast on the other plugin's bridge passes this hook too.
+            let multicast = if self.ipv6 { "ff00::/8" } else { "224.0.0.0/3" };
+            rules.push(format!("{ip} daddr {multicast} return"));
+        }
         rules.push("oifname \"lo\" return".to_owned());
         if !self.stale.is_empty() {
             let stale = list(&self.stale);
-            rules.push(format!("ip saddr {stale} masquerade fully-random"));
+            rules.push(format!("{ip} saddr {stale} masquerade fully-random"));
         }
         // nft rejects a set whose intervals overlap.
-        let cluster = [&self.cluster[..], &[range.into()]].concat();
+        let cluster = [&self.cluster[..], &[range]].concat();
         let cluster = list(&IpNet::aggregate(&cluster));
         rules.push(format!(
-            "ip saddr {range} ip daddr != {cluster} masquerade fully-random"
+            "{ip} saddr {range} {ip} daddr != {cluster} masquerade fully-random"
         ));
         rules
     }
@@ -111,20 +171,20 @@ impl Rules {
 
 impl fmt::Display for Rules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let table = format!("table ip {}", self.id.table());
+        let table = format!("table {} {}", self.ip(), self.id.table());
         writeln!(f, "add {table}\ndelete {table}\n{table} {{")?;
         for (name, rules) in [
             ("guard", self.guard()),
+            ("redirects", self.redirects()),
+            ("resolver", self.resolver()),
             ("hostports", self.host_ports()),
             ("prerouting", self.destination_nat("prerouting")),
             ("output", self.destination_nat("output")),
             ("postrouting", self.source_nat()),
         ] {
-            writeln!(f, "  chain {name} {{")?;
-            for rule in rules {
-                writeln!(f, "    {rule};")?;
+            if !rules.is_empty() {
+                writeln!(f, "  chain {name} {{\n    {};\n  }}", rules.join(";\n    "))?;
             }
-            writeln!(f, "  }}")?;
         }
         writeln!(f, "}}")
     }

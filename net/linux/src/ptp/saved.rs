@@ -1,9 +1,13 @@
-//! The state file beside the leases: the ranges, and the host ports of each attachment.
+//! The state file beside the leases: the mode, the ranges, host ports and macvlans.
 
-use ipnet::Ipv4Net;
+use super::Mode;
+use ipnet::{IpNet, Ipv4Net};
 use luthier_net::{AttachKey, Error, ErrorKind, HostPort, NodeRanges, Result};
 use serde::{Deserialize, Serialize};
-use std::{io, path::Path};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 const MAGIC: &str = "luthier-ptp";
 const VERSION: u32 = 1;
@@ -12,9 +16,24 @@ const VERSION: u32 = 1;
 pub(super) struct Saved {
     /// The ranges of the last `configure` call.
     pub(super) ranges: NodeRanges,
-    /// The last usable pod range. Running pods need its gateway while no range is assigned.
-    pub(super) pod_range: Option<Ipv4Net>,
+    /// The last usable pod range, if it is IPv4 alone. See [`Self::pod_ranges`].
+    pod_range: Option<Ipv4Net>,
+    /// The last usable pod ranges, if one is IPv6.
+    #[serde(default)]
+    with_ipv6: Vec<IpNet>,
     pub(super) host_ports: Vec<(AttachKey, HostPort)>,
+    #[serde(default)]
+    pub(super) mode: Mode,
+    #[serde(default)]
+    pub(super) macvlans: Vec<Macvlan>,
+}
+
+/// The place of a pod's macvlan, recorded before it is created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Macvlan {
+    pub(super) key: AttachKey,
+    pub(super) namespace: PathBuf,
+    pub(super) mac: [u8; 6],
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,6 +75,19 @@ impl Saved {
         luthier_env::replace_file(path, &serde_json::to_vec(&file)?)
     }
 
+    /// Returns the last usable pod ranges. Running pods need their gateways in any case.
+    pub(super) fn pod_ranges(&self) -> Vec<IpNet> {
+        let ipv4 = self.pod_range.map(IpNet::V4);
+        ipv4.map_or_else(|| self.with_ipv6.clone(), |range| vec![range])
+    }
+
+    pub(super) fn set_pod_ranges(&mut self, ranges: Vec<IpNet>) {
+        (self.pod_range, self.with_ipv6) = match ranges[..] {
+            [IpNet::V4(range)] => (Some(range), vec![]),
+            _ => (None, ranges),
+        };
+    }
+
     pub(super) fn ports_of(&self, key: &AttachKey) -> Vec<HostPort> {
         let own = self.host_ports.iter().filter(|(owner, _)| owner == key);
         own.map(|(_, port)| port.clone()).collect()
@@ -82,6 +114,8 @@ mod tests {
         };
         let saved = read(VERSION_1).unwrap();
         assert_eq!(saved.ranges.peers[0].node, "b");
+        assert_eq!(saved.pod_ranges(), saved.ranges.pods);
+        assert_eq!(saved.mode, Mode::Ptp);
         let port = HostPort::new(luthier_net::Protocol::Udp, 5353, 53);
         assert_eq!(saved.ports_of(&AttachKey::new("pods", "s", "eth0")), [port]);
         for (old, new) in [(r#""version":1"#, r#""version":2"#), ("[],", r#"["x"],"#)] {

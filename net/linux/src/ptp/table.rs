@@ -1,4 +1,4 @@
-//! Keeps the kernel's copy of the table equal to the rules, and drops the UDP flows that a change
+//! Keeps the kernel's copy of a table equal to the rules, and drops the UDP flows that a change
 //! leaves with a wrong translation.
 
 use super::rules::Rules;
@@ -14,10 +14,40 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+/// The script in force, and how nft listed its result. `None`: unknown.
+#[derive(Debug, Default)]
+pub(super) struct Loaded(Option<(String, String)>);
+
+impl Loaded {
+    /// Runs `script` unless it is in force. With `verify` it asks the kernel whether it is. `name`
+    /// is the family and the name of its table. Returns whether the kernel's copy had been lost.
+    pub(super) async fn load(
+        &mut self,
+        nft: &Nft,
+        name: &str,
+        script: String,
+        verify: bool,
+    ) -> Result<bool> {
+        let list = format!("list table {name}\n");
+        let mut lost = self.0.is_none();
+        if let Some((_, listing)) = self.0.as_ref().filter(|(old, _)| *old == script) {
+            if !verify || nft.run(&list).await.is_ok_and(|now| now == *listing) {
+                return Ok(false);
+            }
+            tracing::warn!("the nftables table {name} was changed or deleted; restoring it");
+            lost = true;
+        }
+        self.0 = None;
+        nft.run(&script).await?;
+        self.0 = Some((script, nft.run(&list).await?));
+        Ok(lost)
+    }
+}
+
+/// The table of one IP family.
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    /// The script in force, and how nft listed its result. `None`: unknown.
-    loaded: Option<(String, String)>,
+    loaded: Loaded,
     /// The UDP translations for which the flows were last cleaned.
     udp: BTreeSet<Translation>,
 }
@@ -31,6 +61,10 @@ struct Translation {
 }
 
 impl Table {
+    pub(super) fn is_loaded(&self) -> bool {
+        self.loaded.0.is_some()
+    }
+
     /// Loads `rules` unless they are in force. With `verify` it asks the kernel whether they are.
     pub(super) async fn load(
         &mut self,
@@ -39,30 +73,19 @@ impl Table {
         rules: &Rules,
         verify: bool,
     ) -> Result<()> {
-        let (script, name) = (rules.to_string(), rules.id.table());
-        let list = format!("list table ip {name}\n");
-        if verify
-            && let Some((_, listing)) = &self.loaded
-            && !nft.run(&list).await.is_ok_and(|now| now == *listing)
-        {
-            tracing::warn!("the nftables table {name} was changed or deleted; restoring it");
-            self.loaded = None;
-        }
-        let previous = self.loaded.take();
-        if previous.as_ref().is_some_and(|(old, _)| *old == script) {
-            self.loaded = previous;
-            return Ok(());
-        }
-        nft.run(&script).await?;
-        let listing = nft.run(&list).await?;
+        let (script, name) = (
+            rules.to_string(),
+            format!("{} {}", rules.ip(), rules.id.table()),
+        );
+        let lost = self.loaded.load(nft, &name, script, verify).await?;
         let udp = translations(rules);
         // The rules are in force either way, and a stale flow ends once its client is silent.
-        if (udp != self.udp || (previous.is_none() && !udp.is_empty()))
+        if (udp != self.udp || (lost && !udp.is_empty()))
             && let Err(e) = delete_stale_flows(env, self.udp.clone(), udp.clone()).await
         {
             tracing::warn!("UDP clients of host ports or DNS may get no response for a while: {e}");
         }
-        (self.loaded, self.udp) = (Some((script, listing)), udp);
+        self.udp = udp;
         Ok(())
     }
 }
@@ -76,9 +99,9 @@ fn translations(rules: &Rules) -> BTreeSet<Translation> {
         endpoint: (*pod, port.workload).into(),
     });
     let dns = rules.dns.map(|(address, server)| Translation {
-        address: Some(address.into()),
+        address: Some(address),
         port: 53,
-        endpoint: server.into(),
+        endpoint: server,
     });
     ports.chain(dns).collect()
 }
@@ -93,7 +116,8 @@ async fn delete_stale_flows(
         let to = flow.destination.ip();
         let local = || to.is_loopback() || own.iter().any(|(_, a)| a.addr() == to);
         let applies = |t: &&Translation| {
-            t.port == flow.destination.port() && t.address.map_or_else(local, |a| a == to)
+            (t.port, t.endpoint.is_ipv4()) == (flow.destination.port(), to.is_ipv4())
+                && t.address.map_or_else(local, |a| a == to)
         };
         match new.iter().find(applies) {
             Some(current) => current.endpoint != flow.endpoint,

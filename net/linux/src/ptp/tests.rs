@@ -3,4 +3,5 @@
 
 mod lab;
 mod lifecycle;
+mod modes;
 mod traffic;

@@ -47,7 +47,9 @@ pub(super) fn sh(script: &str) -> String {
 pub(super) fn machine_state() -> String {
     sh(
         "ip -br link; ip -4 -br address; ip -4 route show table all; nft list ruleset
-        grep -r . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf",
+        grep -r . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf
+        ip -6 route show table all proto 76; grep . /proc/sys/net/ipv6/conf/*/forwarding \
+        /proc/sys/net/ipv6/conf/*/accept_ra",
     )
 }
 

@@ -79,7 +79,7 @@ fn ptp_and_host_gateway_keep_their_contracts() {
 }
 
 #[test]
-fn plugin_is_not_ready_until_it_has_a_usable_ipv4_range() {
+fn plugin_is_not_ready_until_it_has_a_usable_range() {
     isolated(async || {
         sh("ip link add hotspot type bridge; ip address add 10.44.0.9/24 dev hotspot");
         let (dir, pod) = (tempfile::tempdir().unwrap(), Host::new());
@@ -89,7 +89,7 @@ fn plugin_is_not_ready_until_it_has_a_usable_ipv4_range() {
         let refused = ptp.attach(&pod.request("a")).await.unwrap_err().to_string();
         assert!(refused.contains("no pod range"), "{refused}");
         for (range, why) in [
-            ("fd00::/64", "only IPv4 is served"),
+            ("fd00::/127", "between /8 and /126"),
             ("10.42.0.0/31", "between /8 and /30"),
             ("10.44.0.0/24", "(by 10.44.0.9/24 on hotspot) is taken"),
         ] {
@@ -98,7 +98,7 @@ fn plugin_is_not_ready_until_it_has_a_usable_ipv4_range() {
             let status = ptp.status().await.unwrap_err().to_string();
             assert!(status.contains(why), "{status}");
         }
-        let dual = NodeRanges::new(vec![net("fd00::/64"), net("10.42.0.0/24")]);
+        let dual = NodeRanges::new(vec![net("fd00::/127"), net("10.42.0.0/24")]);
         let refused = ptp.configure(&dual).await.unwrap_err();
         assert!(
             matches!(refused.kind, ErrorKind::Unsupported(_)),
