@@ -6,6 +6,7 @@ mod mirroring;
 mod packing;
 mod slice_control;
 mod slices;
+mod topology;
 
 pub(crate) use legacy::EndpointsController;
 pub(crate) use mirroring::MirroringController;

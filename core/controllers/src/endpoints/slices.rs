@@ -7,6 +7,7 @@ use super::{
     },
     packing::{Group, Groups, pack, port_key},
     slice_control::SliceControl,
+    topology,
 };
 use crate::{
     error::{Error, Result},
@@ -31,6 +32,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The maximum number of endpoints in one slice.
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
+/// The interval at which topology-aware hints follow changes of the nodes.
+const HINT_PERIOD: Duration = Duration::from_secs(30);
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 
 /// The controller that publishes the pods of each Service in EndpointSlices.
@@ -69,7 +72,7 @@ impl ControlLoop for EndpointSliceController {
         let zone = |p: &Pod| {
             let name = node(p).unwrap_or("");
             let node = self.nodes.get(&ObjectKey::new("", name))?;
-            let zone = node.labels().get("topology.kubernetes.io/zone");
+            let zone = node.labels().get(topology::ZONE_LABEL);
             Some(zone.filter(|zone| !zone.is_empty()).cloned())
         };
         let publish_not_ready = service
@@ -87,6 +90,8 @@ impl ControlLoop for EndpointSliceController {
             families.contains(&s.address_type.as_str())
                 && controller_of(&**s).is_none_or(|o| Some(&o.uid) == service.metadata.uid.as_ref())
         });
+        let zones =
+            topology::is_requested(&service).then(|| topology::cpu_by_zone(&self.nodes.list()));
         let mut changes_by_family = vec![];
         for address_type in &families {
             let old: Vec<_> = existing
@@ -94,9 +99,13 @@ impl ControlLoop for EndpointSliceController {
                 .filter(|s| s.address_type == *address_type)
                 .cloned()
                 .collect();
+            let mut groups = group(&service, &placed, address_type);
+            if let Some(zones) = &zones {
+                topology::set_hints(&mut groups, zones);
+            }
             changes_by_family.push(pack(
                 &slice_template(&service, address_type),
-                group(&service, &placed, address_type),
+                groups,
                 &old,
                 MAX_ENDPOINTS_PER_SLICE,
             ));
@@ -117,7 +126,7 @@ impl ControlLoop for EndpointSliceController {
         // pod will be too.
         let all_placed = placed.len() == pods.len();
         Ok(if all_placed {
-            Next::Done
+            zones.map_or(Next::Done, |_| Next::After(HINT_PERIOD))
         } else {
             Next::After(Duration::from_secs(1))
         })
