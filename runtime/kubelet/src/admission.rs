@@ -19,7 +19,7 @@ mod table_tests;
 #[cfg(test)]
 mod tests;
 
-use crate::{agent::Agent, sandbox};
+use crate::{agent::Agent, network::bandwidth, sandbox};
 use k8s_openapi::api::{core::v1::Pod, node::v1::RuntimeClass};
 use kube::Api;
 
@@ -78,6 +78,7 @@ pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Reject
     if let Some(why) = sandbox::refusal(agent, pod) {
         return Err(Rejection::new(UNSUPPORTED, why));
     }
+    bandwidth::limits(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
     fields::check_pod(agent, pod)
 }
 

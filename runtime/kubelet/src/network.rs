@@ -4,6 +4,7 @@
 //! Attachments are kept in memory only. `attach` is idempotent, so a restarted agent calls it again
 //! for each ready sandbox and gets the same addresses. `gc` frees what belongs to no ready sandbox.
 
+pub(crate) mod bandwidth;
 #[cfg(test)]
 mod tests;
 
@@ -15,7 +16,7 @@ use crate::{
 };
 use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, error_chain};
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, HostPort, NetworkPlugin,
     Protocol,
@@ -56,6 +57,8 @@ pub(crate) struct PodNetwork {
     gc_lock: RwLock<()>,
     sandbox_locks: KeyedLocks,
     ready: AtomicBool,
+    /// The error of the last poll of `status`.
+    fault: Mutex<Option<String>>,
     became_ready: Notify,
     status_changed: Notify,
     /// The UIDs of pods whose attachment failed `check`.
@@ -92,6 +95,11 @@ impl PodNetwork {
     /// Returns whether `attach` can be called without waiting. Without a plugin it fails at once.
     pub(crate) fn is_ready(&self) -> bool {
         self.plugin.is_none() || self.ready.load(SeqCst)
+    }
+
+    /// Returns why the plugin was not ready when it was last polled.
+    pub(crate) fn fault(&self) -> Option<String> {
+        lock(&self.fault).clone()
     }
 
     pub(crate) async fn until_ready(&self) {
@@ -134,14 +142,16 @@ pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<Ip
     }
     let entries = lock(&agent.network.entries);
     let entry = entries.get(&sandbox.id).filter(|entry| entry.intact)?;
-    entry.attachment.as_ref().map(ips)
+    entry.attachment.as_ref().map(|made| ips(agent, made))
 }
 
-/// Attaches a sandbox unless it has its addresses already, and returns them.
+/// Attaches a sandbox unless it has its addresses already, and returns them. `is_in_use` is true if
+/// containers have run in it.
 pub(crate) async fn attach(
     agent: &Agent,
     pod: &Pod,
     sandbox: &SandboxStatus,
+    is_in_use: bool,
 ) -> Result<Vec<IpAddr>, String> {
     let known = addresses(agent, sandbox);
     let Some(target) = target(sandbox).filter(|_| known.is_none()) else {
@@ -155,7 +165,13 @@ pub(crate) async fn attach(
         .with_label("pod", pod.metadata.name.clone().unwrap_or_default())
         .with_label("uid", &pod_uid);
     let ports = host_ports(pod).into_iter();
-    let request = ports.fold(request, AttachRequest::with_host_port);
+    let mut request = ports.fold(request, AttachRequest::with_host_port);
+    match bandwidth::limits(agent, pod) {
+        Ok(limits) => request.bandwidth = limits,
+        // Annotations can change after admission, which must not break a running pod.
+        Err(why) if is_in_use => agent.record_event(pod, true, "BandwidthNotLimited", why),
+        Err(why) => return Err(why),
+    }
 
     let _sandbox = network.sandbox_locks.acquire(&sandbox.id.0).await;
     let _no_gc = network.gc_lock.read().await;
@@ -167,7 +183,7 @@ pub(crate) async fn attach(
             intact: false,
         });
     let attachment = call(&agent.env, "attach", plugin.attach(&request)).await?;
-    let addresses = ips(&attachment);
+    let addresses = ips(agent, &attachment);
     if let Some(entry) = lock(&network.entries).get_mut(&sandbox.id) {
         (entry.attachment, entry.intact) = (Some(attachment), true);
     }
@@ -218,6 +234,7 @@ async fn poll_status(agent: &Agent) {
     let (mut last, mut last_ready) = (None, env.now());
     loop {
         let status = network.status(env).await;
+        *lock(&network.fault) = status.clone().err();
         network.ready.store(status.is_ok(), SeqCst);
         let period = if status.is_ok() {
             network.became_ready.notify_waiters();
@@ -303,7 +320,7 @@ async fn call<T>(
     work: impl Future<Output = luthier_net::Result<T>>,
 ) -> Result<T, String> {
     match env.timeout(CALL_TIMEOUT, work).await {
-        Ok(result) => result.map_err(|e| e.to_string()),
+        Ok(result) => result.map_err(|e| error_chain(&e)),
         Err(_) => Err(format!(
             "the network plugin's {verb} timed out after {CALL_TIMEOUT:?}"
         )),
@@ -322,8 +339,13 @@ fn key(id: &SandboxId) -> AttachKey {
     AttachKey::new(NETWORK_NAME, &id.0, INTERFACE_NAME)
 }
 
-fn ips(attachment: &Attachment) -> Vec<IpAddr> {
-    attachment.addresses.iter().map(|net| net.addr()).collect()
+/// Returns the addresses with the node's primary family first, so that `podIP` and `hostIP` are of
+/// one family whatever the plugin's order.
+fn ips(agent: &Agent, attachment: &Attachment) -> Vec<IpAddr> {
+    let prefers_ipv6 = agent.addresses.first().is_some_and(IpAddr::is_ipv6);
+    let mut ips: Vec<_> = attachment.addresses.iter().map(|net| net.addr()).collect();
+    ips.sort_by_key(|ip| ip.is_ipv6() != prefers_ipv6);
+    ips
 }
 
 pub(crate) fn host_ports(pod: &Pod) -> BTreeSet<HostPort> {

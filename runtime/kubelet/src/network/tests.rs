@@ -4,8 +4,8 @@ use crate::test_node::TestNode;
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_net::{
-    AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind, HostPort,
-    MemoryIpam, NetworkPlugin, Protocol, Result, Simulated,
+    AttachKey, AttachRequest, AttachTarget, Attachment, Bandwidth, Capabilities, Error, ErrorKind,
+    HostPort, MemoryIpam, NetworkPlugin, Protocol, Result, Simulated,
 };
 use luthier_runtime::{ContainerRuntime, NetworkOwner, Program};
 use serde_json::{Value, json};
@@ -26,6 +26,9 @@ struct Plugin {
 #[derive(Debug, Default)]
 struct State {
     not_ready: bool,
+    /// The cause that `status` gives instead of the missing podCIDR.
+    cause: Option<&'static str>,
+    lacks_bandwidth: bool,
     gc_failures_left: u32,
     attached: BTreeMap<AttachKey, AttachRequest>,
     /// For each detach, whether it came with its attachment.
@@ -46,11 +49,12 @@ impl Plugin {
 #[async_trait]
 impl NetworkPlugin for Plugin {
     fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
+        let capabilities = self.inner.capabilities();
+        capabilities.with_bandwidth(!self.state().lacks_bandwidth)
     }
 
     async fn status(&self) -> Result<()> {
-        let waiting = ErrorKind::NotReady("no podCIDR".into());
+        let waiting = ErrorKind::NotReady(self.state().cause.unwrap_or("no podCIDR").into());
         match self.state().not_ready {
             true => Err(Error::new(waiting, "status", "pods")),
             false => Ok(()),
@@ -106,7 +110,11 @@ impl NetworkPlugin for Plugin {
 }
 
 fn test_node() -> (TestNode, Arc<Plugin>) {
-    let ipam = MemoryIpam::new(["10.42.0.0/24".parse().unwrap()]);
+    node_with_ranges(&["10.42.0.0/24"])
+}
+
+fn node_with_ranges(ranges: &[&str]) -> (TestNode, Arc<Plugin>) {
+    let ipam = MemoryIpam::new(ranges.iter().map(|range| range.parse().unwrap()));
     let plugin = Arc::new(Plugin {
         env: OnceLock::new(),
         inner: Simulated::new(Arc::new(ipam)),
@@ -276,4 +284,87 @@ async fn host_program_is_refused_in_a_pod_with_its_own_network_or_users() {
         events.contains("hostUsers: false cannot be applied"),
         "{events}"
     );
+}
+
+fn limited(name: &str, rate: &str, spec: Value) -> Value {
+    let mut pod = pod(name, "web", spec);
+    pod["metadata"]["annotations"] = json!({"kubernetes.io/egress-bandwidth": rate});
+    pod
+}
+
+#[tokio::test(start_paused = true)]
+async fn bandwidth_annotation_is_enforced_or_the_pod_is_refused() {
+    let (node, plugin) = test_node();
+    node.add(limited("a", "10M", json!({})));
+    node.add(limited("invalid", "fast", json!({})));
+    node.add(limited("small", "999", json!({})));
+    node.add(limited("shared", "10M", json!({"hostNetwork": true})));
+    node.after(1.0).await;
+    plugin.state().lacks_bandwidth = true;
+    node.add(limited("unsupported", "10M", json!({})));
+    node.after(1.0).await;
+    let limits = Vec::from_iter(plugin.state().attached.values().map(|r| r.bandwidth));
+    assert_eq!(limits, [Some(Bandwidth::new(None, Some(10_000_000)))]);
+    for name in ["invalid", "small", "shared", "unsupported"] {
+        let status = node.get(name).unwrap().status.clone().unwrap();
+        assert_eq!(status.phase.as_deref(), Some("Failed"), "{name}");
+        assert!(status.message.unwrap().contains("egress-bandwidth"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_pod_whose_limit_cannot_be_enforced_stays_up_with_a_warning() {
+    let (node, plugin) = test_node();
+    node.add(limited("a", "10M", json!({})));
+    node.after(1.0).await;
+    plugin.state().lacks_bandwidth = true;
+    plugin.state().attached.clear();
+    node.after(61.0).await;
+    assert_eq!(plugin.state().attached.len(), 1);
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    let events = node.events().join("\n");
+    assert!(events.contains("BandwidthNotLimited"), "{events}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn dual_stack_pod_has_the_nodes_primary_family_first() {
+    let (node, _) = node_with_ranges(&["fd42::/64", "10.42.0.0/24"]);
+    node.add(pod("a", "web", json!({})));
+    node.after(1.0).await;
+    let status = node.get("a").unwrap().status.clone().unwrap();
+    let is_ipv6 = status
+        .pod_ips
+        .iter()
+        .flatten()
+        .map(|ip| ip.ip.contains(':'));
+    assert_eq!(Vec::from_iter(is_ipv6), [false, true]);
+    assert!(status.pod_ip.unwrap().starts_with("10.42.0."));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_cause_of_an_unready_network_is_named_in_an_event() {
+    let (node, plugin) = test_node();
+    plugin.state().not_ready = true;
+    node.add(pod("a", "web", json!({})));
+    node.after(10.0).await;
+    plugin.state().cause = Some("corrupt leases");
+    node.after(10.0).await;
+    let events = node.events().join("\n");
+    for cause in ["no podCIDR", "corrupt leases"] {
+        assert!(events.contains(cause), "{events}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_range_is_named_in_an_event_and_the_pod_starts_when_an_address_is_free() {
+    let (node, _) = node_with_ranges(&["10.42.0.0/30"]);
+    node.add(pod("a", "web", json!({})));
+    node.after(1.0).await;
+    node.add(pod("b", "web", json!({})));
+    node.after(1.0).await;
+    let events = node.events().join("\n");
+    assert!(events.contains("no free IP address"), "{events}");
+    node.delete("a", 1);
+    node.after(120.0).await;
+    assert_eq!(node.summary("b"), "Running ready c#0:runs");
 }

@@ -100,6 +100,9 @@ async fn steps(
                 "Pod sandbox changed, it will be killed and re-created.",
             );
             network::detach(agent, old).await.map_err(fails)?;
+        } else if has_reported_containers(pod) {
+            let note = "Pod sandbox is gone, as after a reboot of the node. It will be re-created.";
+            agent.record_event(pod, false, "SandboxChanged", note);
         }
         let config = sandbox::config(agent, pod, attempt).await.map_err(fails)?;
         let made = agent.runtime.create_sandbox(&config).await;
@@ -113,7 +116,9 @@ async fn steps(
         wait_for_network(agent, pod).await;
         return Ok(()); // the pod may have changed meanwhile, so the next sync continues
     }
-    let addresses = network::attach(agent, pod, ready).await.map_err(|e| {
+    let is_in_use = view.containers.iter().any(|c| c.sandbox == ready.id);
+    let attached = network::attach(agent, pod, ready, is_in_use).await;
+    let addresses = attached.map_err(|e| {
         let note = format!("Failed to set up the pod's network: {e}");
         ("FailedCreatePodSandBox", note)
     })?;
@@ -122,7 +127,7 @@ async fn steps(
     }
     let history = if actions.start.iter().any(|s| has_run(view, &s.name)) {
         RunHistory::SameContainer
-    } else if view.containers.iter().any(|c| c.sandbox == ready.id) {
+    } else if is_in_use {
         RunHistory::OtherContainers
     } else {
         RunHistory::Nothing
@@ -171,22 +176,32 @@ async fn steps(
     Ok(())
 }
 
+/// Waits until the node's network is ready, and records an event for each new cause of the delay.
 async fn wait_for_network(agent: &Agent, pod: &Pod) {
     let Agent { env, network, .. } = agent;
-    let soon = env
+    let mut reported = None;
+    while env
         .timeout(NETWORK_EVENT_DELAY, network.until_ready())
-        .await;
-    if soon.is_err()
-        && let Err(e) = network.status(env).await
+        .await
+        .is_err()
     {
-        agent.record_event(
-            pod,
-            true,
-            "NetworkNotReady",
-            format!("network is not ready: {e}"),
-        );
+        let fault = network.fault();
+        let fault = fault.unwrap_or_else(|| "the network plugin has not responded".to_owned());
+        if reported.as_ref() != Some(&fault) {
+            let note = format!("network is not ready: {fault}");
+            agent.record_event(pod, true, "NetworkNotReady", note);
+            reported = Some(fault);
+        }
     }
-    network.until_ready().await;
+}
+
+/// Returns whether the pod's status shows a container that was created.
+fn has_reported_containers(pod: &Pod) -> bool {
+    let lists = pod
+        .status
+        .iter()
+        .flat_map(|s| [&s.init_container_statuses, &s.container_statuses]);
+    lists.flatten().flatten().any(|c| c.container_id.is_some())
 }
 
 /// Tears down a pod's network, mounts and sandbox. The containers' exit statuses remain. The
