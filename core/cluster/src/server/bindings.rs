@@ -1,17 +1,29 @@
 //! The permissions that nodes need to join and to run.
 
 use crate::{Error, ErrorKind};
-use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use kube::{
-    Api, Client,
+    Api, Client, Resource,
     api::{Patch, PatchParams},
 };
-use serde_json::json;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::fmt::Debug;
+
+/// The role, and its binding, with which nodes enforce NetworkPolicies.
+const NODE_NETWORK: &str = "luthier:node-network";
 
 /// Adds the ClusterRoleBindings that nodes need beyond the Kubernetes defaults: to request and
-/// renew their certificates, and to read Services and their endpoints.
+/// renew their certificates, to read Services and their endpoints, and to enforce NetworkPolicies.
 pub(super) async fn apply(admin: Client) -> Result<(), Error> {
-    let bindings = Api::<ClusterRoleBinding>::all(admin);
+    let read = ["get", "list", "watch"];
+    let role = json!({"rules": [
+        { "apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": read },
+        { "apiGroups": [""], "resources": ["namespaces"], "verbs": read },
+        // Labels, addresses and ports only: a node must not read the pods of other nodes.
+        { "apiGroups": [""], "resources": ["pods/network"], "verbs": ["list", "watch"] },
+    ]});
+    apply_object::<ClusterRole>(&admin, NODE_NETWORK, role).await?;
     for (name, group, role) in [
         (
             "luthier:join",
@@ -33,28 +45,36 @@ pub(super) async fn apply(admin: Client) -> Result<(), Error> {
             "system:nodes",
             "system:node-proxier",
         ),
+        (NODE_NETWORK, "system:nodes", NODE_NETWORK),
     ] {
         let binding = json!({
-            "apiVersion": "rbac.authorization.k8s.io/v1",
-            "kind": "ClusterRoleBinding",
-            "metadata": { "name": name },
             "subjects": [{ "kind": "Group", "apiGroup": "rbac.authorization.k8s.io", "name": group }],
             "roleRef": { "kind": "ClusterRole", "apiGroup": "rbac.authorization.k8s.io", "name": role },
         });
-        let applied = bindings
-            .patch(
-                name,
-                &PatchParams::apply("luthier").force(),
-                &Patch::Apply(binding),
-            )
-            .await;
-        if matches!(&applied, Err(kube::Error::Api(status)) if status.code == 404) {
-            return Ok(()); // an API without the RBAC group has no nodes to authorize
-        }
-        applied.map_err(|e| {
-            let text = format!("cannot apply the ClusterRoleBinding {name}: {e}");
-            Error::message(ErrorKind::Request, text)
-        })?;
+        apply_object::<ClusterRoleBinding>(&admin, name, binding).await?;
     }
     Ok(())
+}
+
+async fn apply_object<K>(admin: &Client, name: &str, mut object: Value) -> Result<(), Error>
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let kind = K::kind(&());
+    object["apiVersion"] = json!(K::api_version(&()));
+    object["kind"] = json!(kind);
+    object["metadata"] = json!({ "name": name });
+    let (api, params) = (
+        Api::<K>::all(admin.clone()),
+        PatchParams::apply("luthier").force(),
+    );
+    match api.patch(name, &params, &Patch::Apply(object)).await {
+        Ok(_) => Ok(()),
+        // An API without the RBAC group has no nodes to authorize.
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        Err(e) => {
+            let text = format!("cannot apply the {kind} {name}: {e}");
+            Err(Error::message(ErrorKind::Request, text))
+        }
+    }
 }
