@@ -74,7 +74,7 @@ const BENCHES: &[Bench] = &[
 
 const NET: (&str, &str) = (
     "net",
-    "pod start, Services beside kube-proxy, DNS beside CoreDNS (needs root)",
+    "pod networks, Services, policies and DNS, beside their peers (needs root)",
 );
 
 /// Run benchmarks on this machine. Set LUTHIER to measure another `luthier` binary

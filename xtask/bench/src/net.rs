@@ -1,8 +1,13 @@
-//! `cargo xtask bench net`: pod start, Services and DNS, each in a network namespace of its own.
+//! `cargo xtask bench net`: pods, throughput, Services, policies and DNS. Each part has a network
+//! namespace of its own.
 
+mod attach;
 mod dns;
+mod hosts;
 mod pods;
+mod scale;
 mod services;
+mod throughput;
 
 use crate::{Outcome, measurements::Measurements};
 use futures::future::{FutureExt, LocalBoxFuture};
@@ -10,7 +15,12 @@ use futures::future::{FutureExt, LocalBoxFuture};
 type Part = for<'a> fn(&'a mut Measurements) -> LocalBoxFuture<'a, Outcome>;
 
 const PARTS: &[(&str, Part)] = &[
-    ("attach", |f| pods::attach(f).boxed_local()),
+    // First, while the process has no freed memory that would hide their growth.
+    ("policies", |f| scale::many_policies(f).boxed_local()),
+    ("many-services", |f| scale::many_services(f).boxed_local()),
+    ("latency", |f| scale::latency(f).boxed_local()),
+    ("throughput", |f| throughput::run(f).boxed_local()),
+    ("attach", |f| attach::run(f).boxed_local()),
     ("start", |f| pods::start(f).boxed_local()),
     ("dns", |f| dns::run(f).boxed_local()),
     ("services", |f| services::run(f).boxed_local()),
@@ -20,7 +30,8 @@ const PARTS: &[(&str, Part)] = &[
 pub(crate) fn run(measurements: &mut Measurements, only: Option<&str>) -> Outcome {
     let chosen = |name: &str| only.is_none_or(|only| only == name);
     if !PARTS.iter().any(|(name, _)| chosen(name)) {
-        return Err("--workload takes attach, start, dns or services".into());
+        let names = Vec::from_iter(PARTS.iter().map(|(name, _)| *name));
+        return Err(format!("--workload takes one of {}", names.join(", ")).into());
     }
     let mut failures = vec![];
     for (name, part) in PARTS.iter().filter(|(name, _)| chosen(name)) {

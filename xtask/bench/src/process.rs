@@ -98,12 +98,7 @@ impl Up {
 
     /// Returns a `field` of `/proc/PID/status`, such as `VmRSS`, in megabytes (10^6 bytes).
     pub(crate) fn memory(&self, field: &str) -> Outcome<f64> {
-        let status = fs::read_to_string(self.proc("status"))?;
-        let line = status
-            .lines()
-            .find_map(|l| l.strip_prefix(field)?.strip_prefix(':'));
-        let kib = line.and_then(|l| l.trim().trim_end_matches(" kB").parse::<f64>().ok());
-        Ok(kib.ok_or_else(|| format!("no {field}"))? * 1024.0 / 1e6)
+        megabytes(&fs::read_to_string(self.proc("status"))?, field)
     }
 
     /// Returns the CPU time that the process has used.
@@ -139,4 +134,13 @@ impl Drop for Up {
             eprintln!("`luthier up` did not stop: {why}");
         }
     }
+}
+
+/// Returns a field of a file in /proc whose values are in kB.
+pub(crate) fn megabytes(status: &str, field: &str) -> Outcome<f64> {
+    let line = status
+        .lines()
+        .find_map(|l| l.strip_prefix(field)?.strip_prefix(':'));
+    let kib = line.and_then(|l| l.trim().trim_end_matches(" kB").parse::<f64>().ok());
+    Ok(kib.ok_or_else(|| format!("no {field}"))? * 1024.0 / 1e6)
 }

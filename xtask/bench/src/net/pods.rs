@@ -1,4 +1,4 @@
-//! The time to attach a pod, the time from apply to Ready, and an idle node's memory.
+//! The time from apply to Ready, and an idle node's memory.
 
 use crate::{
     Outcome,
@@ -12,48 +12,12 @@ use kube::{
     Api,
     api::{DeleteParams, PostParams},
 };
-use luthier::{
-    env::Env,
-    net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin, NodeRanges},
-};
+use luthier::env::Env;
 use luthier_lab::Image;
-use luthier_net_linux::{Nft, NodeId, Ptp, PtpOptions};
-use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
-use std::{fs::File, os::fd::AsRawFd, thread, time::Duration};
+use std::time::Duration;
 
-const ATTACHMENTS: usize = 100;
 const DEPLOYMENTS: usize = 21;
-
-/// Attaches empty network namespaces one after another, with the lease synced to disk.
-pub(super) async fn attach(measurements: &mut Measurements) -> Outcome {
-    let (env, directory) = (Env::real(), tempfile::tempdir()?);
-    let nft = Nft::find(&env)?;
-    let options = PtpOptions::new(NodeId::new(1), directory.path()).with_nft(nft);
-    let ptp = Ptp::open(&env, options).await?;
-    let ranges = NodeRanges::new(vec!["10.42.0.0/24".parse()?]);
-    ptp.configure(&ranges).await?;
-    let namespaces = (0..ATTACHMENTS).map(|_| new_namespace());
-    let namespaces = namespaces.collect::<Outcome<Vec<_>>>()?;
-    let mut times = vec![];
-    for (n, namespace) in namespaces.iter().enumerate() {
-        let place = AttachTarget::Netns(format!("/proc/self/fd/{}", namespace.as_raw_fd()).into());
-        let request = AttachRequest::new(AttachKey::new("pods", n.to_string(), "eth0"), place);
-        let started = env.now();
-        ptp.attach(&request).await?;
-        times.push(env.now() - started);
-    }
-    measurements.time("net: attach", median(times));
-    Ok(ptp.teardown().await?)
-}
-
-fn new_namespace() -> Outcome<File> {
-    let create = || {
-        unshare(CloneFlags::CLONE_NEWNET)?;
-        Ok(File::open("/proc/thread-self/ns/net")?)
-    };
-    thread::scope(|scope| scope.spawn(create).join()).map_err(|_| "the thread panicked")?
-}
 
 /// Creates Deployments of one pod from a cached image, and then lets the node idle.
 pub(super) async fn start(measurements: &mut Measurements) -> Outcome {
