@@ -105,7 +105,12 @@ impl Words {
     fn destination_chains(&self) -> String {
         let Self { v, ip, target, .. } = self;
         let frontend = [
-            format!("{target} @restricted{v} {target} . {ip} saddr != @allowed-sources{v} drop"),
+            // For `meta l4proto` in a key of an interval set, nft 1.0.6 emits a byte swap of one
+            // byte, which Linux 7.3 rejects.
+            format!(
+                "{target} @restricted{v} \
+                 {ip} daddr . ct protocol . th dport . {ip} saddr != @allowed-sources{v} drop"
+            ),
             format!("{target} @refused{v} goto refuse"),
             format!("dnat {ip} to {target} . {ip} saddr map @affinity{v}"),
             format!(
