@@ -1,6 +1,6 @@
 use crate::{
-    Error, ErrorKind, Frontend, IpFamily, Protocol, Result, Service, ServiceDataplane,
-    ServiceDelta, ServiceState,
+    Error, ErrorKind, Frontend, FrontendKind, IpFamily, Protocol, Result, Service,
+    ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
 use balancer::Balancer;
@@ -32,6 +32,10 @@ mod udp;
 /// The proxy never connects to one of its own listeners. If an endpoint has the address and port of
 /// its frontend, the port is left to that endpoint. Source ranges are enforced.
 ///
+/// A load balancer frontend on a node's address yields to the machine's other programs. If its port
+/// cannot be opened, that is logged and tried again by `verify`. Without local ranges, pods are
+/// taken to share the machine's ports, and a port that an endpoint also has is left free for them.
+///
 /// # Bounds
 /// - 16,384 TCP connections. Further ones wait in the kernel's accept queue.
 /// - 4,096 UDP flows per port. A new flow evicts the one that has been idle longest.
@@ -49,6 +53,8 @@ pub struct UserspaceProxy {
 struct Inner {
     state: ServiceState,
     ports: BTreeMap<(Protocol, SocketAddr), Port>,
+    /// The load balancer frontends that could not be opened, which has been logged.
+    blocked: BTreeSet<(Protocol, SocketAddr)>,
 }
 
 /// A listening port. Dropping it closes the listener but not the established TCP connections.
@@ -117,7 +123,10 @@ impl UserspaceProxy {
             // Forwarding to the other endpoints instead could loop between two nodes' proxies.
             let mut endpoints = service.endpoints.iter();
             let self_served = endpoints.any(|e| listeners.contains(&dialed(e.address)));
-            if !self_served && !service.endpoints.is_empty() {
+            let left_to_pods = service.kind == FrontendKind::LoadBalancer
+                && self.local_ranges.is_empty()
+                && (service.serving_endpoints()).any(|e| e.address.port() == frontend.port);
+            if !self_served && !left_to_pods && !service.endpoints.is_empty() {
                 let entry = |address| ((frontend.protocol, address), service.clone());
                 wanted.extend(listeners.into_iter().map(entry));
             }
@@ -142,6 +151,7 @@ impl UserspaceProxy {
             let _ = (&mut port.task).await; // Waits until the socket is closed.
         }
         let mut failures = vec![];
+        let logged = std::mem::take(&mut inner.blocked);
         for ((protocol, address), service) in wanted {
             if let Some(port) = inner.ports.get(&(protocol, address)) {
                 port.balancer.set(&service);
@@ -152,6 +162,13 @@ impl UserspaceProxy {
                 Ok(task) => {
                     let port = Port { balancer, task };
                     inner.ports.insert((protocol, address), port);
+                }
+                Err(e) if service.kind == FrontendKind::LoadBalancer => {
+                    if !logged.contains(&(protocol, address)) {
+                        let name = &service.name;
+                        tracing::warn!("cannot serve the load balancer {name} at {address}: {e}");
+                    }
+                    inner.blocked.insert((protocol, address));
                 }
                 Err(e) => failures.push((format!("{} at {address}", service.name), e)),
             }
@@ -219,9 +236,13 @@ impl ServiceDataplane for UserspaceProxy {
         self.sync_ports(&mut inner, "resync").await
     }
 
-    /// Always succeeds: no other process can remove the listeners.
+    /// Only opens the ports that were blocked: no other process can remove the listeners.
     async fn verify(&self) -> Result<()> {
-        Ok(())
+        let mut inner = self.inner.lock().await;
+        match inner.blocked.is_empty() {
+            true => Ok(()),
+            false => self.sync_ports(&mut inner, "verify").await,
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Translates a Service and its EndpointSlices into frontends, by kube-proxy's rules.
 
+use crate::{health::HealthCheck, load_balancer::status::granted_ports};
 use ipnet::IpNet;
 use k8s_openapi::api::{
     core::v1::{Service, ServicePort, ServiceSpec},
@@ -14,6 +15,7 @@ use std::{
 };
 
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 
 /// The identity of this node, which decides whether an endpoint is local.
@@ -21,6 +23,7 @@ const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 pub(crate) struct LocalNode {
     pub(crate) node: Option<String>,
     pub(crate) addresses: BTreeSet<IpAddr>,
+    pub(crate) zone: Option<String>,
 }
 
 /// Returns the frontends of a Service, each with its endpoints and settings.
@@ -30,15 +33,10 @@ pub(crate) fn frontends<'a>(
     local_node: &LocalNode,
 ) -> BTreeMap<Frontend, Target> {
     let mut all = BTreeMap::new();
-    let (Some(spec), meta) = (&service.spec, &service.metadata) else {
+    let (Some(spec), meta) = (proxied_spec(service), &service.metadata) else {
         return all;
     };
-    let labels = meta.labels.as_ref();
-    if labels.is_some_and(|labels| labels.contains_key(OTHER_PROXY_LABEL))
-        || spec.type_.as_deref() == Some("ExternalName")
-    {
-        return all;
-    }
+    let granted = granted_ports(service);
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     let name = meta.name.as_deref().unwrap_or_default();
     // A headless service has no address that parses.
@@ -55,10 +53,20 @@ pub(crate) fn frontends<'a>(
                 port => format!("{namespace}/{name}:{port}"),
             };
             let candidates = candidates(port, slices.clone(), family, local_node);
-            let target = |kind| target(&name, spec, kind, &candidates);
+            let target = |kind| {
+                let mut target = target(&name, spec, kind, &candidates);
+                if kind == FrontendKind::LoadBalancer {
+                    target.source_ranges = source_ranges(service);
+                }
+                target
+            };
             let protocol = protocol(port.protocol.as_deref());
             if let Some(number) = port_number(port.port) {
+                let is_granted = granted.iter().all(|g| g.contains(&(protocol, number)));
                 for (address, kind) in &addresses {
+                    if *kind == FrontendKind::LoadBalancer && !is_granted {
+                        continue;
+                    }
                     all.insert(Frontend::address(*address, protocol, number), target(*kind));
                 }
             }
@@ -72,6 +80,36 @@ pub(crate) fn frontends<'a>(
         }
     }
     all
+}
+
+/// Returns the health check that this node serves for a Service, if it has one.
+pub(crate) fn health_check<'a>(
+    service: &Service,
+    slices: impl Iterator<Item = &'a Arc<EndpointSlice>>,
+    local_node: &LocalNode,
+) -> Option<HealthCheck> {
+    let port = port_number(proxied_spec(service)?.health_check_node_port?)?;
+    let mut local = BTreeSet::new();
+    for endpoint in slices.flat_map(|slice| slice.endpoints.iter().flatten()) {
+        // A draining node fails its check, and serves until the load balancer has noticed.
+        let found = candidate(endpoint, port, local_node).filter(|found| found.ready);
+        let found = found.map(|found| found.endpoint);
+        local.extend(found.filter(|endpoint| endpoint.local && !endpoint.terminating));
+    }
+    // A dual-stack pod is an endpoint in each family.
+    let v4 = local.iter().filter(|e| e.address.is_ipv4()).count();
+    Some(HealthCheck {
+        port,
+        local_endpoints: v4.max(local.len() - v4),
+    })
+}
+
+/// Returns the spec of a Service, unless this proxy has nothing to do with it.
+fn proxied_spec(service: &Service) -> Option<&ServiceSpec> {
+    let mut labels = service.metadata.labels.iter();
+    let is_others = labels.any(|labels| labels.contains_key(OTHER_PROXY_LABEL));
+    let spec = service.spec.as_ref();
+    spec.filter(|spec| !is_others && spec.type_.as_deref() != Some("ExternalName"))
 }
 
 /// Returns the externalIPs and then the load balancer addresses. In this order, an equal externalIP
@@ -97,7 +135,7 @@ fn target(name: &str, spec: &ServiceSpec, kind: FrontendKind, all: &[Candidate])
         true => &spec.external_traffic_policy,
         false => &spec.internal_traffic_policy,
     };
-    target.endpoints = usable(all.iter());
+    target.endpoints = nearest(all).unwrap_or_else(|| usable(all.iter()));
     if policy.as_deref() == Some("Local") {
         let local = usable(all.iter().filter(|candidate| candidate.endpoint.local));
         let cluster = std::mem::replace(&mut target.endpoints, local);
@@ -109,10 +147,19 @@ fn target(name: &str, spec: &ServiceSpec, kind: FrontendKind, all: &[Candidate])
     let rest = all.iter().map(|candidate| candidate.endpoint);
     target.draining_endpoints = rest.filter(|e| !chosen.contains(&e.address)).collect();
     target.affinity = affinity(spec);
-    if kind == FrontendKind::LoadBalancer {
-        target.source_ranges = source_ranges(spec);
-    }
     target
+}
+
+/// Returns the ready endpoints that are hinted for this node, or else for its zone. Hints of a kind
+/// count only if every ready endpoint has some, because partial ones would overload a few.
+fn nearest(all: &[Candidate]) -> Option<Vec<Endpoint>> {
+    let ready = || all.iter().filter(|candidate| candidate.ready);
+    let hinted = |hint: fn(&Candidate) -> Option<bool>| {
+        let here = ready().filter(|candidate| hint(candidate) == Some(true));
+        let here = Vec::from_iter(here.map(|candidate| candidate.endpoint));
+        (!here.is_empty() && ready().all(|candidate| hint(candidate).is_some())).then_some(here)
+    };
+    hinted(|candidate| candidate.for_node).or_else(|| hinted(|candidate| candidate.for_zone))
 }
 
 /// Returns the ready endpoints, or if there is none those that serve while they terminate
@@ -132,10 +179,16 @@ fn affinity(spec: &ServiceSpec) -> Option<Duration> {
     })
 }
 
-/// Parses `loadBalancerSourceRanges`. An invalid range matches no client. API validation allows
-/// spaces around a range.
-fn source_ranges(spec: &ServiceSpec) -> Option<Vec<IpNet>> {
-    let ranges = spec.load_balancer_source_ranges.as_ref()?;
+/// Parses `loadBalancerSourceRanges`, or else the annotation that preceded it. An invalid range
+/// matches no client. API validation allows spaces around a range.
+fn source_ranges(service: &Service) -> Option<Vec<IpNet>> {
+    let field = service.spec.as_ref()?.load_balancer_source_ranges.iter();
+    let mut ranges = Vec::from_iter(field.flatten().map(String::as_str));
+    if ranges.is_empty() {
+        let annotations = service.metadata.annotations.as_ref()?;
+        let listed = annotations.get(SOURCE_RANGES_ANNOTATION)?.split(',');
+        ranges.extend(listed.filter(|range| !range.trim().is_empty()));
+    }
     let parsed = ranges.iter().filter_map(|range| range.trim().parse().ok());
     (!ranges.is_empty()).then(|| parsed.collect())
 }
@@ -145,6 +198,10 @@ fn source_ranges(spec: &ServiceSpec) -> Option<Vec<IpNet>> {
 struct Candidate {
     ready: bool,
     endpoint: Endpoint,
+    /// Whether its node hints name this node. `None` without such hints.
+    for_node: Option<bool>,
+    /// Whether its zone hints name this node's zone. `None` without such hints.
+    for_zone: Option<bool>,
 }
 
 /// Returns the endpoints of one port and family, ordered by address.
@@ -154,13 +211,9 @@ fn candidates<'a>(
     family: IpFamily,
     local_node: &LocalNode,
 ) -> Vec<Candidate> {
-    let address_type = match family {
-        IpFamily::V4 => "IPv4",
-        IpFamily::V6 => "IPv6",
-    };
     let port_name = port.name.as_deref().unwrap_or_default();
     let mut all = BTreeMap::<SocketAddr, Candidate>::new();
-    for slice in slices.filter(|slice| slice.address_type == address_type) {
+    for slice in slices.filter(|slice| slice.address_type == family_name(family)) {
         let slice_port = slice.ports.iter().flatten().find(|p| {
             p.name.as_deref().unwrap_or_default() == port_name
                 && protocol(p.protocol.as_deref()) == protocol(port.protocol.as_deref())
@@ -185,19 +238,40 @@ fn candidate(endpoint: &v1::Endpoint, port: u16, local_node: &LocalNode) -> Opti
         (Some(own), Some(node)) => own == node,
         _ => local_node.addresses.contains(&address),
     };
+    let hints = endpoint.hints.iter();
+    let nodes = hints.clone().flat_map(|h| h.for_nodes.iter().flatten());
+    let zones = hints.flat_map(|h| h.for_zones.iter().flatten());
+    let for_node = nodes
+        .map(|n| Some(&n.name) == local_node.node.as_ref())
+        .max();
+    let for_zone = zones
+        .map(|z| Some(&z.name) == local_node.zone.as_ref())
+        .max();
     let conditions = endpoint.conditions.clone().unwrap_or_default();
     let ready = conditions.ready != Some(false);
     let endpoint = Endpoint::new(SocketAddr::new(address, port))
         .with_local(local)
         .with_terminating(conditions.terminating == Some(true));
-    (ready || conditions.serving != Some(false)).then_some(Candidate { ready, endpoint })
+    (ready || conditions.serving != Some(false)).then_some(Candidate {
+        ready,
+        endpoint,
+        for_node,
+        for_zone,
+    })
 }
 
-fn port_number(number: i32) -> Option<u16> {
+pub(crate) fn family_name(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "IPv4",
+        IpFamily::V6 => "IPv6",
+    }
+}
+
+pub(crate) fn port_number(number: i32) -> Option<u16> {
     u16::try_from(number).ok().filter(|number| *number > 0)
 }
 
-fn protocol(name: Option<&str>) -> Protocol {
+pub(crate) fn protocol(name: Option<&str>) -> Protocol {
     match name {
         Some("UDP") => Protocol::Udp,
         Some("SCTP") => Protocol::Sctp,

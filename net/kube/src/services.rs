@@ -1,7 +1,10 @@
-use crate::{endpoints::LocalNode, sync::lock, tracker::ChangeTracker};
+use crate::{endpoints::LocalNode, health::HealthServer, sync::lock, tracker::ChangeTracker};
 use async_trait::async_trait;
 use futures::StreamExt;
-use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
+use k8s_openapi::api::{
+    core::v1::{Node, Service},
+    discovery::v1::EndpointSlice,
+};
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_env::MonotonicTime;
 use luthier_kube::{Informers, Objects};
@@ -23,8 +26,8 @@ pub struct SyncKey;
 /// A control loop that syncs Services to a [`ServiceDataplane`], like kube-proxy. It covers
 /// ClusterIPs, externalIPs, load balancer addresses and node ports.
 ///
-/// It honours the `Local` traffic policies and session affinity. It ignores Services with the label
-/// `service.kubernetes.io/service-proxy-name`.
+/// It honours the `Local` traffic policies, session affinity and the topology hints of
+/// EndpointSlices. It ignores Services with the label `service.kubernetes.io/service-proxy-name`.
 ///
 /// # Guarantees
 /// A change recomputes only the affected Service. Every 3 seconds the loop calls
@@ -57,6 +60,8 @@ pub struct Services {
     tracker: Arc<Mutex<ChangeTracker>>,
     /// `None` until the dataplane is known to have the table's state.
     sync_times: Mutex<Option<SyncTimes>>,
+    nodes: Option<Objects<Node>>,
+    health: Option<Mutex<HealthServer>>,
     /// Keeps the caches alive.
     _informers: Option<Informers>,
 }
@@ -89,6 +94,7 @@ impl Services {
     ) -> Self {
         let local_node = LocalNode {
             node: None,
+            zone: None,
             addresses: addresses.into_iter().collect(),
         };
         Self {
@@ -97,6 +103,8 @@ impl Services {
             dataplane,
             tracker: Arc::new(Mutex::new(ChangeTracker::new(local_node))),
             sync_times: Mutex::default(),
+            nodes: None,
+            health: None,
             _informers: None,
         }
     }
@@ -110,9 +118,24 @@ impl Services {
     ) -> Self {
         let local_node = LocalNode {
             node: Some(name.into()),
+            zone: None,
             addresses: addresses.into_iter().collect(),
         };
         lock(&self.tracker).local_node = local_node;
+        self
+    }
+
+    /// Follows zone hints, by the label `topology.kubernetes.io/zone` of the Node that
+    /// [`on_node`](Self::on_node) names. Without this, only node hints are followed.
+    pub fn with_topology(mut self, nodes: Objects<Node>) -> Self {
+        self.nodes = Some(nodes);
+        self
+    }
+
+    /// Serves each `healthCheckNodePort` over HTTP on the node's addresses: status 200 while the
+    /// Service has a ready endpoint on this node and the dataplane is in sync, otherwise 503.
+    pub fn with_health_checks(mut self) -> Self {
+        self.health = Some(Mutex::default());
         self
     }
 }
@@ -137,9 +160,31 @@ impl ControlLoop for Services {
             lock(&tracker).slice(delta);
             vec![SyncKey]
         }));
+        if let Some(nodes) = &self.nodes {
+            let tracker = self.tracker.clone();
+            let changed = move |delta| lock(&tracker).node(delta).then_some(SyncKey);
+            sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
+        }
     }
 
     async fn reconcile(&self, cx: &Ctx, _: &SyncKey) -> Result<Next, Error> {
+        let synced = self.sync(cx).await;
+        if let Some(health) = &self.health {
+            let tracker = lock(&self.tracker);
+            let (addresses, checks) = (&tracker.local_node.addresses, &tracker.health_checks);
+            lock(health).sync(&cx.env, addresses, checks, synced.is_ok());
+        }
+        synced
+    }
+
+    /// Retries at a fixed interval, so that a port in use does not delay the other Services.
+    fn on_error(&self, _: &SyncKey, _: &Error) -> Retry {
+        Retry::After(Duration::from_secs(5))
+    }
+}
+
+impl Services {
+    async fn sync(&self, cx: &Ctx) -> Result<Next, Error> {
         let delta = lock(&self.tracker).take_delta();
         // Taken, because the dataplane's state is unknown if this call is dropped.
         let mut sync_times = lock(&self.sync_times).take();
@@ -171,13 +216,6 @@ impl ControlLoop for Services {
         Ok(Next::After(times.verify_at - now))
     }
 
-    /// Retries at a fixed interval, so that a port in use does not delay the other Services.
-    fn on_error(&self, _: &SyncKey, _: &Error) -> Retry {
-        Retry::After(Duration::from_secs(5))
-    }
-}
-
-impl Services {
     /// Returns `None` if the dataplane needs a resync.
     async fn verify(&self, times: SyncTimes, now: MonotonicTime) -> Option<SyncTimes> {
         let intact = match self.dataplane.verify().await {

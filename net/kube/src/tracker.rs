@@ -1,5 +1,11 @@
-use crate::endpoints::{LocalNode, frontends};
-use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
+use crate::{
+    endpoints::{LocalNode, frontends, health_check},
+    health::HealthCheck,
+};
+use k8s_openapi::api::{
+    core::v1::{Node, Service},
+    discovery::v1::EndpointSlice,
+};
 use luthier_core::Delta;
 use luthier_kube::{ObjectKey, key_of};
 use luthier_net::{Frontend, Service as Target, ServiceDelta, ServiceState};
@@ -7,6 +13,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
+
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The Services and EndpointSlices of the cluster, and the dataplane state derived from them. It
 /// does no I/O.
@@ -24,6 +32,7 @@ pub(crate) struct ChangeTracker {
     claims: BTreeMap<Frontend, BTreeMap<ObjectKey, Target>>,
     claimed: BTreeMap<ObjectKey, BTreeSet<Frontend>>,
     desired: ServiceState,
+    pub(crate) health_checks: BTreeMap<ObjectKey, HealthCheck>,
 }
 
 impl ChangeTracker {
@@ -74,6 +83,21 @@ impl ChangeTracker {
         }
     }
 
+    /// Follows the zone of this node, and returns whether it changed.
+    pub(crate) fn node(&mut self, delta: Delta<Node>) -> bool {
+        let Delta::Upsert { new, .. } = delta else {
+            return false;
+        };
+        let labels = new.metadata.labels.as_ref();
+        let zone = labels.and_then(|labels| labels.get(ZONE_LABEL));
+        if new.metadata.name != self.local_node.node || zone == self.local_node.zone.as_ref() {
+            return false;
+        }
+        self.local_node.zone = zone.cloned();
+        self.changed.extend(self.services.keys().cloned());
+        true
+    }
+
     /// Applies the pending changes to the desired state, and returns their delta. Returns `None` if
     /// nothing changed or the caches have not synced.
     pub(crate) fn take_delta(&mut self) -> Option<ServiceDelta> {
@@ -84,6 +108,10 @@ impl ChangeTracker {
         for key in std::mem::take(&mut self.changed) {
             let slices = self.slices.get(&key).into_iter().flat_map(|s| s.values());
             let service = self.services.get(&key);
+            match service.and_then(|s| health_check(s, slices.clone(), &self.local_node)) {
+                Some(check) => self.health_checks.insert(key.clone(), check),
+                None => self.health_checks.remove(&key),
+            };
             let current = service
                 .map(|s| frontends(s, slices, &self.local_node))
                 .unwrap_or_default();
@@ -128,7 +156,7 @@ impl ChangeTracker {
 }
 
 /// Returns the key of the Service that owns a slice, and the slice's name.
-fn slice_key(slice: &EndpointSlice) -> Option<(ObjectKey, String)> {
+pub(crate) fn slice_key(slice: &EndpointSlice) -> Option<(ObjectKey, String)> {
     let labels = slice.metadata.labels.as_ref()?;
     let service = labels.get("kubernetes.io/service-name")?;
     let key = key_of(slice);

@@ -281,3 +281,30 @@ async fn client_outside_the_source_ranges_is_reset() {
         assert_eq!(answer.is_some(), admitted, "{range}");
     }
 }
+
+#[tokio::test]
+async fn load_balancer_port_in_use_is_no_error_and_opens_once_it_is_free() {
+    let (env, address) = (Env::real(), own_address());
+    let (endpoint, proxy) = (server(&env).await, UserspaceProxy::new(&env, [address]));
+    let service = Service::new("web", [endpoint]).with_kind(FrontendKind::LoadBalancer);
+    let frontend = Frontend::address(address, Protocol::Tcp, 8080);
+    let other_program = TcpListener::bind((address, 8080)).await.unwrap();
+    let state = ServiceState::new(1, [(frontend, service)]);
+    proxy.resync(&state).await.unwrap();
+    drop(other_program);
+    proxy.verify().await.unwrap();
+    let mut stream = TcpStream::connect((address, 8080)).await.unwrap();
+    assert_eq!(read_line(&mut stream).await, Some(endpoint.to_string()));
+}
+
+#[tokio::test]
+async fn load_balancer_leaves_the_port_of_its_endpoints_free_for_a_pod_on_this_node() {
+    let address = own_address();
+    let proxy = UserspaceProxy::new(&Env::real(), [address]);
+    let service = Service::new("web", [SocketAddr::new(own_address(), 8080)]);
+    let service = service.with_kind(FrontendKind::LoadBalancer);
+    let frontend = Frontend::address(address, Protocol::Tcp, 8080);
+    let state = ServiceState::new(1, [(frontend, service)]);
+    proxy.resync(&state).await.unwrap();
+    TcpListener::bind((address, 8080)).await.unwrap();
+}

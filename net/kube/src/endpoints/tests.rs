@@ -30,6 +30,7 @@ fn translate(changes: Value, endpoints: &[Value]) -> BTreeMap<Frontend, Target> 
     let slices: Vec<_> = slices.collect();
     let local_node = LocalNode {
         node: Some("here".into()),
+        zone: Some("east".into()),
         ..LocalNode::default()
     };
     let service = serde_json::from_value(service).unwrap();
@@ -119,4 +120,48 @@ fn dual_stack_service_has_a_node_port_for_each_family() {
     let second = &all[&Frontend::node_port_of(IpFamily::V6, Protocol::Tcp, 30080)];
     assert_eq!(addresses(&first.endpoints), ["10.42.0.2"]);
     assert_eq!(addresses(&second.endpoints), ["fd42::2"]);
+}
+
+fn hinted(address: &str, zone: &str, node: Option<&str>) -> Value {
+    let nodes = node.map(|name| json!([{ "name": name }]));
+    let hints = json!({ "forZones": [{ "name": zone }], "forNodes": nodes });
+    json!({ "addresses": [address], "nodeName": "there", "hints": hints })
+}
+
+#[test]
+fn hints_select_the_node_then_the_zone_unless_they_are_incomplete() {
+    let chosen = |endpoints: &[Value]| {
+        addresses(&translate(json!({}), endpoints)[&at(CLUSTER_IP)].endpoints)
+    };
+    let here = hinted("10.42.0.2", "east", Some("here"));
+    let east = hinted("10.42.1.2", "east", Some("there"));
+    let west = hinted("10.42.2.2", "west", Some("far"));
+    let all = [here.clone(), east.clone(), west.clone()];
+    assert_eq!(chosen(&all), ["10.42.0.2"]);
+    assert_eq!(chosen(&all[1..]), ["10.42.1.2"]);
+    assert_eq!(chosen(&all[2..]), ["10.42.2.2"]);
+    let without_node = [here, hinted("10.42.1.2", "east", None), west.clone()];
+    assert_eq!(chosen(&without_node), ["10.42.0.2", "10.42.1.2"]);
+    assert_eq!(chosen(&[east, west, ready("10.42.3.2", "x")]).len(), 3);
+}
+
+#[test]
+fn local_policy_ignores_hints() {
+    let mut local = hinted("10.42.0.2", "west", None);
+    local["nodeName"] = json!("here");
+    let endpoints = [local, hinted("10.42.1.2", "east", None)];
+    let all = translate(json!({ "internalTrafficPolicy": "Local" }), &endpoints);
+    assert_eq!(addresses(&all[&at(CLUSTER_IP)].endpoints), ["10.42.0.2"]);
+}
+
+#[test]
+fn source_range_annotation_applies_without_the_field() {
+    let annotations = json!({ SOURCE_RANGES_ANNOTATION: "10.1.0.0/16, 10.2.0.0/16" });
+    let count = |spec: Value| {
+        let service = json!({ "metadata": { "annotations": annotations }, "spec": spec });
+        source_ranges(&serde_json::from_value(service).unwrap()).map(|all| all.len())
+    };
+    assert_eq!(count(json!({})), Some(2));
+    let field = json!({ "loadBalancerSourceRanges": ["10.3.0.0/16"] });
+    assert_eq!(count(field), Some(1));
 }

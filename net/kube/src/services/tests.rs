@@ -21,8 +21,16 @@ const NODE: [u8; 4] = [192, 0, 2, 1];
 
 impl Harness {
     fn start(wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>) -> Self {
+        Self::start_with(Env::simulated(1), wrap, |services| services)
+    }
+
+    fn start_with(
+        env: Env,
+        wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>,
+        configure: impl FnOnce(Services) -> Services,
+    ) -> Self {
         let harness = Self {
-            env: Env::simulated(1),
+            env,
             services: Arc::new(MemoryCache::synced()),
             slices: Arc::new(MemoryCache::synced()),
             dataplane: Arc::default(),
@@ -31,7 +39,7 @@ impl Harness {
         let (services, slices) = (harness.services.clone(), harness.slices.clone());
         let control_loop = Services::over(services, slices, dataplane, [NODE.into()]);
         let mut runner = Runner::new(harness.env.clone());
-        runner.add(control_loop, Options::default());
+        runner.add(configure(control_loop), Options::default());
         harness
             .env
             .spawn("loops", runner.run(Cancel::new()))
@@ -55,13 +63,21 @@ impl Harness {
             let conditions = json!({ "ready": ready, "serving": true, "terminating": !ready });
             json!({ "addresses": [address], "conditions": conditions })
         });
+        self.put_slice(name, port, endpoints.collect());
+    }
+
+    fn endpoints(&self, endpoints: Value) {
+        self.put_slice("web-1", 80, endpoints);
+    }
+
+    fn put_slice(&self, name: &str, port: u16, endpoints: Value) {
         let slice: EndpointSlice = serde_json::from_value(json!({
             "metadata": {
                 "name": name, "namespace": "a", "labels": { "kubernetes.io/service-name": "web" },
             },
             "addressType": "IPv4",
             "ports": [{ "name": "http", "port": port, "protocol": "TCP" }],
-            "endpoints": endpoints.collect::<Vec<_>>(),
+            "endpoints": endpoints,
         }))
         .unwrap();
         self.slices.put(key_of(&slice), slice);
@@ -234,4 +250,84 @@ async fn dataplane_that_cannot_verify_is_resynced_on_a_timer() {
         .sleep(FALLBACK_RESYNC_PERIOD + VERIFY_PERIOD)
         .await;
     assert_eq!(harness.reached().await, set(["192.0.2.2:80"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_changes_its_zone_gets_that_zones_endpoints() {
+    let nodes = Arc::new(MemoryCache::<ObjectKey, Node>::synced());
+    let harness = Harness::start_with(
+        Env::simulated(1),
+        |dataplane| dataplane,
+        |services| services.on_node("here", []).with_topology(nodes.clone()),
+    );
+    harness.service(spec());
+    harness.endpoints(json!([
+        { "addresses": ["10.42.0.2"], "hints": { "forZones": [{ "name": "east" }] } },
+        { "addresses": ["10.42.1.2"], "hints": { "forZones": [{ "name": "west" }] } },
+    ]));
+    assert_eq!(harness.reached().await.len(), 2);
+    for (zone, endpoint) in [("east", "10.42.0.2:80"), ("west", "10.42.1.2:80")] {
+        let labels = json!({ "topology.kubernetes.io/zone": zone });
+        let node = json!({ "metadata": { "name": "here", "labels": labels } });
+        let node: Node = serde_json::from_value(node).unwrap();
+        nodes.put(key_of(&node), node);
+        assert_eq!(harness.reached().await, set([endpoint]));
+    }
+}
+
+#[tokio::test]
+async fn health_check_port_follows_ready_local_endpoints_and_closes_with_the_service() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    // An address of this process alone, so that a fixed port is free on it.
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    let address = SocketAddr::from(([127, 128 + high, middle, low], 31999));
+    let harness = Harness::start_with(
+        Env::real(),
+        |dataplane| dataplane,
+        |services| {
+            services
+                .on_node("here", [address.ip()])
+                .with_health_checks()
+        },
+    );
+    let get = async || {
+        let mut stream = tokio::net::TcpStream::connect(address).await?;
+        stream.write_all(b"GET /healthz HTTP/1.1\r\n\r\n").await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
+    };
+    let becomes = async |expected: &str| {
+        let wait = async {
+            loop {
+                match get().await.unwrap_or_else(|error| error.to_string()) {
+                    response if response.contains(expected) => return response,
+                    _ => harness.env.sleep(Duration::from_millis(5)).await,
+                }
+            }
+        };
+        let waited = harness.env.timeout(Duration::from_secs(10), wait).await;
+        waited.expect(expected)
+    };
+    let mut spec = spec();
+    spec["externalTrafficPolicy"] = json!("Local");
+    spec["healthCheckNodePort"] = json!(address.port());
+    harness.service(spec);
+    becomes("503 Service Unavailable").await;
+
+    let remote = json!({ "addresses": ["10.42.1.2"], "nodeName": "there" });
+    let mut local = json!({ "addresses": ["10.42.0.2"], "nodeName": "here" });
+    harness.endpoints(json!([local, remote]));
+    let response = becomes("200 OK").await;
+    let body: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let service = json!({ "namespace": "a", "name": "web" });
+    let expected = json!({ "service": service, "localEndpoints": 1, "serviceProxyHealthy": true });
+    assert_eq!(body, expected);
+
+    local["conditions"] = json!({ "ready": false, "serving": true, "terminating": true });
+    harness.endpoints(json!([local, remote]));
+    becomes("503 Service Unavailable").await;
+    assert_eq!(harness.reached().await, set(["10.42.0.2:80"]));
+    harness.services.remove(&ObjectKey::new("a", "web"));
+    becomes("refused").await;
 }

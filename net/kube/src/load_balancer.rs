@@ -1,0 +1,153 @@
+//! The loops behind Services of type LoadBalancer.
+
+mod announcements;
+mod cluster;
+mod plan;
+mod pool;
+pub(crate) mod status;
+#[cfg(test)]
+mod tests;
+
+pub use announcements::Announcements;
+pub use pool::AddressPool;
+
+use async_trait::async_trait;
+use cluster::Cluster;
+use k8s_openapi::api::core::v1::Service;
+use kube::{Api, Client, api::PostParams};
+use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
+use luthier_kube::{ApiError, Informers, Parts, Recorder, key_of, version_of};
+use luthier_net::{Error, ErrorKind, Protocol};
+use plan::{Outcome, Settings};
+use std::{fmt, time::Duration};
+
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A control loop that gives Services of type LoadBalancer their ingress addresses: those of the
+/// ready nodes, like the ServiceLB of k3s, or one of each family from an [`AddressPool`].
+///
+/// # Expected flow
+/// Run it on one elected process. Each node runs [`Services`](crate::Services) to serve the
+/// addresses, and [`Announcements`] to attract the traffic for those of a pool.
+///
+/// # Guarantees
+/// - A Service keeps its pool address, or its ports on the nodes' addresses, against all others.
+/// - The nodes' addresses are never given out with the port of a kubelet, of the API server, of
+///   SSH or VXLAN, with another Service's node port, or with a reserved port.
+/// - The condition `LoadBalancerAssigned` and an event report each outcome. The condition also
+///   marks the status as this loop's: an ingress that another program wrote is never changed.
+/// - The statuses are the only state, so a new leader continues where the last one stopped.
+///
+/// # Bounds
+/// A Service lists the addresses of at most 64 nodes.
+pub struct LoadBalancers {
+    cluster: Cluster,
+    client: Client,
+    recorder: Recorder,
+    settings: Settings,
+    /// Keeps the caches alive.
+    _informers: Informers,
+}
+
+impl fmt::Debug for LoadBalancers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LoadBalancers")
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
+    }
+}
+
+impl LoadBalancers {
+    /// Creates a loop that assigns the nodes' addresses to Services without a `loadBalancerClass`.
+    ///
+    /// The client must be allowed to watch Services, EndpointSlices and Nodes, to update the status
+    /// of Services, and to write events.
+    pub fn new(parts: &Parts) -> Self {
+        Self {
+            cluster: Cluster::new(&parts.informers),
+            client: parts.client.clone(),
+            recorder: Recorder::new(&parts.env, parts.client.clone(), "load-balancer", ""),
+            settings: Settings::default(),
+            _informers: parts.informers.clone(),
+        }
+    }
+
+    /// Assigns addresses of `pool` instead of the nodes', unless it is empty.
+    pub fn with_pool(mut self, pool: AddressPool) -> Self {
+        self.settings.pool = pool;
+        self
+    }
+
+    /// Refuses Services that need one of these ports on the nodes' addresses.
+    pub fn with_reserved_ports(mut self, ports: impl IntoIterator<Item = (Protocol, u16)>) -> Self {
+        self.settings.reserved.extend(ports);
+        self
+    }
+
+    /// Writes the status of `service`, unless it has `outcome` already.
+    async fn publish(&self, cx: &Ctx, service: &Service, outcome: &Outcome) -> Result<(), Error> {
+        let Some(updated) = status::updated(&cx.env, service, outcome) else {
+            return Ok(());
+        };
+        let key = key_of(service);
+        let api = Api::<Service>::namespaced(self.client.clone(), &key.namespace);
+        let write = async {
+            let params = PostParams::default();
+            let written = api.replace_status(&key.name, &params, &updated).await?;
+            match outcome {
+                Outcome::Assigned(_, addresses) => {
+                    let note = format!("Assigned {}", status::join(addresses));
+                    self.recorder.normal(service, "EnsuredLoadBalancer", note);
+                }
+                Outcome::Refused(reason, why) => self.recorder.warning(service, reason, why),
+                Outcome::Released => {}
+            }
+            // The next plan must see this address as taken.
+            self.cluster.services.observed(version_of(&written)).await;
+            Ok::<_, kube::Error>(())
+        };
+        let why = match cx.env.timeout(WRITE_TIMEOUT, write).await {
+            Ok(Ok(())) => return Ok(()),
+            // The change that the cache has yet to see wakes the loop again.
+            Ok(Err(error)) if error.is_conflict() || error.is_not_found() => return Ok(()),
+            Ok(Err(error)) => luthier_env::error_chain(&error),
+            Err(_) => format!("not confirmed within {WRITE_TIMEOUT:?}"),
+        };
+        let subject = format!("the status of Service {key}");
+        Err(Error::new(ErrorKind::Failed(why), "write", subject))
+    }
+}
+
+#[async_trait]
+impl ControlLoop for LoadBalancers {
+    /// One key, because Services compete for addresses and ports.
+    type Key = ();
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "load-balancers"
+    }
+
+    fn sources(&self, sources: &mut Sources<()>) {
+        self.cluster.watch(sources, |service| {
+            cluster::is_load_balancer(service)
+                || status::condition(service).is_some()
+                || cluster::node_ports(service).next().is_some()
+        });
+    }
+
+    async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
+        let mut result = Ok(Next::Done);
+        for (service, outcome) in plan::plan(&self.settings, &self.cluster) {
+            if let Err(error) = self.publish(cx, &service, &outcome).await {
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    fn on_error(&self, (): &(), _: &Error) -> Retry {
+        Retry::After(RETRY_INTERVAL)
+    }
+}

@@ -1,0 +1,123 @@
+use super::{
+    cluster::{self, Cluster, Host},
+    status::{self, Origin},
+};
+use async_trait::async_trait;
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Service;
+use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
+use luthier_kube::Informers;
+use luthier_net::{Announcer, Error, IpFamily};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A control loop that has an [`Announcer`] announce this node's share of the addresses that
+/// [`LoadBalancers`](crate::LoadBalancers) took from its pool.
+///
+/// # Guarantees
+/// Every node computes the same winner for an address, by rendezvous hashing over the ready nodes
+/// of its link. The loss of a node therefore moves only that node's addresses. Under
+/// `externalTrafficPolicy: Local`, nodes with a ready endpoint come first.
+///
+/// # Caveats
+/// An address moves when its Node stops being ready, not as soon as the machine fails. A node that
+/// cannot reach the API server keeps announcing what it has.
+#[derive(Debug)]
+pub struct Announcements {
+    node: String,
+    cluster: Cluster,
+    announcer: Arc<dyn Announcer>,
+    /// Keeps the caches alive.
+    _informers: Informers,
+}
+
+impl Announcements {
+    /// Creates the loop for the node called `node`.
+    pub fn new(
+        informers: &Informers,
+        node: impl Into<String>,
+        announcer: Arc<dyn Announcer>,
+    ) -> Self {
+        Self {
+            node: node.into(),
+            cluster: Cluster::new(informers),
+            announcer,
+            _informers: informers.clone(),
+        }
+    }
+}
+
+#[async_trait]
+impl ControlLoop for Announcements {
+    type Key = ();
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "announcements"
+    }
+
+    fn sources(&self, sources: &mut Sources<()>) {
+        self.cluster.watch(sources, is_pooled);
+    }
+
+    async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next, Error> {
+        let mut services = self.cluster.services.list();
+        services.retain(|service| is_pooled(service));
+        if services.is_empty() {
+            self.announcer.announce(&BTreeSet::new()).await?;
+            return Ok(Next::Done);
+        }
+        let subnets = self.announcer.subnets().await?;
+        let won = elect(&self.cluster, &services, &self.node, &subnets);
+        self.announcer.announce(&won).await?;
+        Ok(Next::After(REFRESH_INTERVAL))
+    }
+
+    fn on_error(&self, (): &(), _: &Error) -> Retry {
+        Retry::After(REFRESH_INTERVAL)
+    }
+}
+
+fn is_pooled(service: &Service) -> bool {
+    cluster::is_load_balancer(service) && status::origin(service) == Some(Origin::Pool)
+}
+
+/// Returns the addresses of `services` that `node` wins among the nodes in `subnets`.
+pub(super) fn elect(
+    cluster: &Cluster,
+    services: &[Arc<Service>],
+    node: &str,
+    subnets: &[IpNet],
+) -> BTreeSet<IpAddr> {
+    let (hosts, slices) = (cluster.hosts(), cluster.slices_of(services));
+    let on_link = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
+    let neighbors = hosts.iter().filter(|h| h.addresses.iter().any(on_link));
+    let neighbors = Vec::from_iter(neighbors);
+    let mut won = BTreeSet::new();
+    for service in services {
+        for address in status::addresses(service) {
+            let family = IpFamily::of(address);
+            let able = neighbors.iter().copied();
+            let able = able.filter(|host| host.address(family).is_some());
+            let candidates = slices.receivers(service, family, able).into_iter();
+            let winner = candidates.max_by_key(|host| weight(host, address));
+            let is_a_nodes = hosts.iter().any(|host| host.addresses.contains(&address));
+            if winner.is_some_and(|host| host.name == node) && !is_a_nodes {
+                won.insert(address);
+            }
+        }
+    }
+    won
+}
+
+/// Hashes with FNV-1a and the finalizer of SplitMix64. Nodes of different releases must agree on
+/// the result.
+fn weight(host: &Host, address: IpAddr) -> u64 {
+    let text = format!("{}/{address}", host.name);
+    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325, step);
+    let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
+}

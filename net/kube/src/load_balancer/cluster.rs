@@ -1,0 +1,193 @@
+//! The facts about Services, EndpointSlices and Nodes that load balancing depends on.
+
+use crate::{
+    endpoints::{family_name, port_number, protocol},
+    tracker::slice_key,
+};
+use futures::{StreamExt, future::ready};
+use k8s_openapi::api::{
+    core::v1::{Node, Service, ServicePort},
+    discovery::v1::EndpointSlice,
+};
+use luthier_core::{Delta, Sources};
+use luthier_kube::{Informers, ObjectKey, Objects, key_of};
+use luthier_net::{IpFamily, Protocol};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+pub(super) type Port = (Protocol, u16);
+
+/// The caches that both loops read.
+#[derive(Clone, Debug)]
+pub(super) struct Cluster {
+    pub(super) services: Objects<Service>,
+    pub(super) slices: Objects<EndpointSlice>,
+    pub(super) nodes: Objects<Node>,
+}
+
+impl Cluster {
+    pub(super) fn new(informers: &Informers) -> Self {
+        Self {
+            services: informers.all(),
+            slices: informers.all(),
+            nodes: informers.all(),
+        }
+    }
+
+    /// Wakes a loop for `relevant` Services, for the endpoints that matter, and for changes of a
+    /// [`Host`].
+    pub(super) fn watch(&self, sources: &mut Sources<()>, relevant: fn(&Service) -> bool) {
+        let wake = |wanted: bool| Vec::from_iter(wanted.then_some(()));
+        sources.watch(&*self.services, move |service| wake(relevant(service)));
+        let services = self.services.clone();
+        sources.watch(&*self.slices, move |slice| {
+            wake(slice_key(slice).is_some_and(|(key, _)| {
+                let service = services.get(&key);
+                key == api_service() || service.is_some_and(|s| relevant(&s) && is_local(&s))
+            }))
+        });
+        let nodes = self.nodes.subscribe().filter(|delta| {
+            ready(match delta {
+                Delta::Upsert {
+                    old: Some(old),
+                    new,
+                } => Host::of(old) != Host::of(new),
+                _ => true,
+            })
+        });
+        sources.deltas(nodes.boxed(), |_| vec![()]);
+    }
+
+    /// Returns all nodes, ordered by name.
+    pub(super) fn hosts(&self) -> Vec<Host> {
+        self.nodes.list().iter().map(|n| Host::of(n)).collect()
+    }
+
+    /// Returns the slices of the API server and of those `services` that have the external traffic
+    /// policy `Local`.
+    pub(super) fn slices_of(&self, services: &[Arc<Service>]) -> Slices {
+        let local = services.iter().filter(|service| is_local(service));
+        let keys = local.map(|s| key_of(&**s)).chain([api_service()]);
+        let mut all = BTreeMap::from_iter(keys.map(|key| (key, vec![])));
+        for slice in self.slices.list() {
+            if let Some(slices) = slice_key(&slice).and_then(|(key, _)| all.get_mut(&key)) {
+                slices.push(slice);
+            }
+        }
+        Slices(all)
+    }
+}
+
+/// EndpointSlices by Service.
+#[derive(Debug)]
+pub(super) struct Slices(BTreeMap<ObjectKey, Vec<Arc<EndpointSlice>>>);
+
+impl Slices {
+    fn of(&self, service: &ObjectKey) -> impl Iterator<Item = &Arc<EndpointSlice>> + use<'_> {
+        self.0.get(service).into_iter().flatten()
+    }
+
+    pub(super) fn api_ports(&self) -> Vec<Port> {
+        let ports = self.of(&api_service());
+        let ports = ports.flat_map(|slice| slice.ports.iter().flatten());
+        let numbers = ports.filter_map(|port| port_number(port.port?));
+        numbers.map(|number| (Protocol::Tcp, number)).collect()
+    }
+
+    /// Returns the `hosts` that should receive the outside traffic of `service`. Under the policy
+    /// `Local` they are those with a ready endpoint, or else with one that still serves, or else
+    /// all, so that a Service has an address before it has pods.
+    pub(super) fn receivers<'a>(
+        &self,
+        service: &Service,
+        family: IpFamily,
+        hosts: impl Iterator<Item = &'a Host>,
+    ) -> Vec<&'a Host> {
+        let slices = self.of(&key_of(service));
+        let slices = slices.filter(|slice| slice.address_type == family_name(family));
+        let mut ranks = BTreeMap::<&str, u8>::new();
+        for endpoint in slices.flat_map(|slice| slice.endpoints.iter().flatten()) {
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            let draining =
+                conditions.serving != Some(false) && conditions.terminating == Some(true);
+            let rank = match conditions.ready {
+                Some(false) => u8::from(draining),
+                _ => 2,
+            };
+            if let Some(node) = &endpoint.node_name {
+                let best = ranks.entry(node).or_default();
+                *best = rank.max(*best);
+            }
+        }
+        let rank = |host: &Host| ranks.get(host.name.as_str()).copied().unwrap_or(0);
+        let mut hosts = Vec::from_iter(hosts.filter(|host| host.eligible));
+        let best = hosts.iter().map(|host| rank(host)).max();
+        hosts.retain(|host| Some(rank(host)) == best);
+        hosts
+    }
+}
+
+/// The part of a Node that load balancing depends on.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) kubelet_port: Option<u16>,
+    /// Whether it is ready, not being deleted, and not excluded by its label.
+    eligible: bool,
+}
+
+impl Host {
+    fn of(node: &Node) -> Self {
+        let (meta, status) = (&node.metadata, node.status.as_ref());
+        let mut conditions = status.iter().flat_map(|s| s.conditions.iter().flatten());
+        let ready = conditions.any(|c| c.type_ == "Ready" && c.status == "True");
+        let excluded = (meta.labels.iter()).any(|labels| labels.contains_key(EXCLUDE_LABEL));
+        let addresses = status.iter().flat_map(|s| s.addresses.iter().flatten());
+        let internal = addresses.filter(|address| address.type_ == "InternalIP");
+        let kubelet = status.and_then(|s| s.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref());
+        Self {
+            name: meta.name.clone().unwrap_or_default(),
+            addresses: internal.filter_map(|a| a.address.parse().ok()).collect(),
+            kubelet_port: kubelet.and_then(|endpoint| port_number(endpoint.port)),
+            eligible: ready && !excluded && meta.deletion_timestamp.is_none(),
+        }
+    }
+
+    pub(super) fn address(&self, family: IpFamily) -> Option<IpAddr> {
+        let mut all = self.addresses.iter().copied();
+        all.find(|address| IpFamily::of(*address) == family)
+    }
+}
+
+fn api_service() -> ObjectKey {
+    ObjectKey::new("default", "kubernetes")
+}
+
+pub(super) fn is_load_balancer(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    spec.is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
+}
+
+fn is_local(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    spec.is_some_and(|spec| spec.external_traffic_policy.as_deref() == Some("Local"))
+}
+
+pub(super) fn service_ports(service: &Service) -> impl Iterator<Item = &ServicePort> {
+    service.spec.iter().flat_map(|s| s.ports.iter().flatten())
+}
+
+pub(super) fn ports(service: &Service) -> impl Iterator<Item = Port> {
+    let ports = service_ports(service);
+    ports.filter_map(|p| Some((protocol(p.protocol.as_deref()), port_number(p.port)?)))
+}
+
+/// Iterates over the node ports, that of the health check included.
+pub(super) fn node_ports(service: &Service) -> impl Iterator<Item = Port> {
+    let health = service.spec.as_ref().and_then(|s| s.health_check_node_port);
+    let ports = service_ports(service).map(|p| (protocol(p.protocol.as_deref()), p.node_port));
+    let all = ports.chain([(Protocol::Tcp, health)]);
+    all.filter_map(|(protocol, number)| Some((protocol, port_number(number?)?)))
+}
