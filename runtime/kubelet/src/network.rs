@@ -41,7 +41,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
 /// The bounds of the delay before `gc` is retried.
 const MIN_GC_RETRY: Duration = Duration::from_millis(100);
-const MAX_GC_RETRY: Duration = Duration::from_secs(10);
+const MAX_GC_RETRY: Duration = MAINTENANCE_PERIOD;
+/// A failed `gc` also waits this multiple of the time that it took, since it blocks every attach.
+const GC_PAUSE_FACTOR: u32 = 10;
 /// The bounds of the time between two calls of `status`.
 const MIN_STATUS_PERIOD: Duration = Duration::from_millis(2);
 const MAX_STATUS_PERIOD: Duration = Duration::from_secs(1);
@@ -213,9 +215,15 @@ pub(crate) async fn maintain(agent: Arc<Agent>, cancel: Cancel) {
     let Some(plugin) = agent.network.plugin.as_deref() else {
         return cancel.cancelled().await;
     };
-    let rounds = async {
+    let collections = async {
         loop {
             collect_until_done(&agent, plugin).await;
+            agent.env.sleep(MAINTENANCE_PERIOD).await;
+        }
+    };
+    // Apart from `gc`, so that a leftover that cannot be removed does not stop the checks.
+    let checks = async {
+        loop {
             agent.env.sleep(MAINTENANCE_PERIOD).await;
             check_all(&agent, plugin).await;
         }
@@ -223,7 +231,8 @@ pub(crate) async fn maintain(agent: Arc<Agent>, cancel: Cancel) {
     luthier_env::select! {
         () = cancel.cancelled() => {}
         () = poll_status(&agent) => {}
-        () = rounds => {}
+        () = collections => {}
+        () = checks => {}
     }
 }
 
@@ -263,13 +272,15 @@ async fn collect_until_done(agent: &Agent, plugin: &dyn NetworkPlugin) {
             agent.env.sleep(MIN_GC_RETRY).await;
             continue;
         };
+        let begun = agent.env.now();
         let collected = collect(agent, plugin).await;
         drop(exclusive);
         match collected {
             Ok(()) => return,
             Err(e) => tracing::warn!("cannot collect unused pod interfaces: {e}"),
         }
-        agent.env.sleep(delay).await;
+        let pause = (agent.env.now() - begun) * GC_PAUSE_FACTOR;
+        agent.env.sleep(delay.max(pause)).await;
         delay = (delay * 2).min(MAX_GC_RETRY);
     }
 }

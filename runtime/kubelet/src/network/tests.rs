@@ -217,7 +217,7 @@ async fn gc_at_start_is_retried_until_it_frees_what_no_sandbox_has() {
     plugin.attach(&leftover).await.unwrap();
     plugin.state().gc_failures_left = 3;
     node.restart_agent();
-    node.after(2.0).await;
+    node.after(3.0).await;
     let state = plugin.state();
     assert!(state.attached.len() == 1 && !state.attached.contains_key(&key));
 }
@@ -367,4 +367,15 @@ async fn full_range_is_named_in_an_event_and_the_pod_starts_when_an_address_is_f
     node.delete("a", 1);
     node.after(120.0).await;
     assert_eq!(node.summary("b"), "Running ready c#0:runs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_interface_is_attached_again_while_gc_keeps_failing() {
+    let (node, plugin) = test_node();
+    plugin.state().gc_failures_left = u32::MAX;
+    node.add(pod("a", "web", json!({})));
+    node.after(1.0).await;
+    plugin.state().attached.clear();
+    node.after(61.0).await;
+    assert_eq!(plugin.state().attached.len(), 1);
 }
