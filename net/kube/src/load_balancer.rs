@@ -13,10 +13,10 @@ pub use pool::AddressPool;
 
 use async_trait::async_trait;
 use cluster::Cluster;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, Client, api::PostParams};
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
-use luthier_kube::{ApiError, Informers, Parts, Recorder, key_of, version_of};
+use luthier_kube::{ApiError, Informers, Objects, Parts, Recorder, key_of, version_of};
 use luthier_net::{Error, ErrorKind, Protocol};
 use plan::{Outcome, Settings};
 use std::{fmt, time::Duration};
@@ -32,9 +32,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// addresses, and [`Announcements`] to attract the traffic for those of a pool.
 ///
 /// # Guarantees
-/// - A Service keeps its pool address, or its ports on the nodes' addresses, against all others.
+/// - A Service keeps its pool address, or its ports on the nodes' addresses, against all others, as
+///   long as it is not refused. A refused Service gives up everything that it had.
 /// - The nodes' addresses are never given out with the port of a kubelet, of the API server, of
-///   SSH or VXLAN, with another Service's node port, or with a reserved port.
+///   SSH, etcd or VXLAN, with another Service's node port, or with a reserved port. The `hostPort`
+///   of a pod is not granted to a Service of another namespace.
 /// - The condition `LoadBalancerAssigned` and an event report each outcome. The condition also
 ///   marks the status as this loop's: an ingress that another program wrote is never changed.
 /// - The statuses are the only state, so a new leader continues where the last one stopped.
@@ -43,6 +45,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A Service lists the addresses of at most 64 nodes.
 pub struct LoadBalancers {
     cluster: Cluster,
+    pods: Objects<Pod>,
     client: Client,
     recorder: Recorder,
     settings: Settings,
@@ -61,11 +64,12 @@ impl fmt::Debug for LoadBalancers {
 impl LoadBalancers {
     /// Creates a loop that assigns the nodes' addresses to Services without a `loadBalancerClass`.
     ///
-    /// The client must be allowed to watch Services, EndpointSlices and Nodes, to update the status
-    /// of Services, and to write events.
+    /// The client must be allowed to watch Services, EndpointSlices, Nodes and Pods, to update the
+    /// status of Services, and to write events.
     pub fn new(parts: &Parts) -> Self {
         Self {
             cluster: Cluster::new(&parts.informers),
+            pods: parts.informers.all(),
             client: parts.client.clone(),
             recorder: Recorder::new(&parts.env, parts.client.clone(), "load-balancer", ""),
             settings: Settings::default(),
@@ -82,6 +86,12 @@ impl LoadBalancers {
     /// Refuses Services that need one of these ports on the nodes' addresses.
     pub fn with_reserved_ports(mut self, ports: impl IntoIterator<Item = (Protocol, u16)>) -> Self {
         self.settings.reserved.extend(ports);
+        self
+    }
+
+    /// Assigns nothing, and withdraws the addresses that an earlier run assigned.
+    pub fn disabled(mut self) -> Self {
+        self.settings.disabled = true;
         self
     }
 
@@ -135,11 +145,14 @@ impl ControlLoop for LoadBalancers {
                 || status::condition(service).is_some()
                 || cluster::node_ports(service).next().is_some()
         });
+        sources.watch(&*self.pods, |pod| {
+            Vec::from_iter(cluster::host_ports(pod).next().map(drop))
+        });
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
         let mut result = Ok(Next::Done);
-        for (service, outcome) in plan::plan(&self.settings, &self.cluster) {
+        for (service, outcome) in plan::plan(&self.settings, &self.cluster, &self.pods) {
             if let Err(error) = self.publish(cx, &service, &outcome).await {
                 result = Err(error);
             }

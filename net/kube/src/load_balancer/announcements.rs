@@ -1,13 +1,21 @@
 use super::{
-    cluster::{self, Cluster, Host},
+    WRITE_TIMEOUT,
+    cluster::{self, ANNOUNCER_ANNOTATION, Cluster, Host},
     status::{self, Origin},
 };
 use async_trait::async_trait;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::{
+    api::core::v1::{Node, Service},
+    serde_json::json,
+};
+use kube::{
+    Api,
+    api::{Patch, PatchParams},
+};
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
-use luthier_kube::Informers;
-use luthier_net::{Announcer, Error, IpFamily};
+use luthier_kube::{Informers, ObjectKey};
+use luthier_net::{Announcer, Error, ErrorKind, IpFamily};
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
@@ -20,6 +28,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// of its link. The loss of a node therefore moves only that node's addresses. Under
 /// `externalTrafficPolicy: Local`, nodes with a ready endpoint come first.
 ///
+/// Only nodes that run this loop are elected. It marks its Node with the annotation
+/// `luthier/announces-load-balancers`, which takes the permission to patch `nodes/status`.
+///
 /// # Caveats
 /// An address moves when its Node stops being ready, not as soon as the machine fails. A node that
 /// cannot reach the API server keeps announcing what it has.
@@ -27,9 +38,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 pub struct Announcements {
     node: String,
     cluster: Cluster,
-    announcer: Arc<dyn Announcer>,
-    /// Keeps the caches alive.
-    _informers: Informers,
+    announcer: Option<Arc<dyn Announcer>>,
+    informers: Informers,
 }
 
 impl Announcements {
@@ -40,11 +50,54 @@ impl Announcements {
         announcer: Arc<dyn Announcer>,
     ) -> Self {
         Self {
+            announcer: Some(announcer),
+            ..Self::disabled(informers, node)
+        }
+    }
+
+    /// Creates the loop for a node that announces nothing. It removes the mark of an earlier run,
+    /// for which the other nodes would leave addresses to this one.
+    pub fn disabled(informers: &Informers, node: impl Into<String>) -> Self {
+        Self {
             node: node.into(),
             cluster: Cluster::new(informers),
-            announcer,
-            _informers: informers.clone(),
+            announcer: None,
+            informers: informers.clone(),
         }
+    }
+
+    async fn announce(&self, announcer: &dyn Announcer) -> Result<Next, Error> {
+        let mut services = self.cluster.services.list();
+        services.retain(|service| is_pooled(service));
+        if services.is_empty() {
+            announcer.announce(&BTreeSet::new()).await?;
+            return Ok(Next::Done);
+        }
+        let subnets = announcer.subnets().await?;
+        let won = elect(&self.cluster, &services, &self.node, &subnets);
+        announcer.announce(&won).await?;
+        Ok(Next::After(REFRESH_INTERVAL))
+    }
+
+    /// Sets or removes the annotation of this Node.
+    async fn mark(&self, cx: &Ctx) -> Result<(), Error> {
+        let wanted = self.announcer.is_some();
+        let node = self.cluster.nodes.get(&ObjectKey::new("", &self.node));
+        if node.is_none_or(|node| Host::of(&node).announces == wanted) {
+            return Ok(());
+        }
+        let annotations = json!({ ANNOUNCER_ANNOTATION: wanted.then_some("true") });
+        let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
+        let api = Api::<Node>::all(self.informers.client().clone());
+        let params = PatchParams::default();
+        let patched = api.patch_status(&self.node, &params, &patch);
+        let why = match cx.env.timeout(WRITE_TIMEOUT, patched).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) => luthier_env::error_chain(&error),
+            Err(_) => format!("no response from the API server after {WRITE_TIMEOUT:?}"),
+        };
+        let subject = format!("node {}", self.node);
+        Err(Error::new(ErrorKind::Failed(why), "annotate", subject))
     }
 }
 
@@ -61,17 +114,12 @@ impl ControlLoop for Announcements {
         self.cluster.watch(sources, is_pooled);
     }
 
-    async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next, Error> {
-        let mut services = self.cluster.services.list();
-        services.retain(|service| is_pooled(service));
-        if services.is_empty() {
-            self.announcer.announce(&BTreeSet::new()).await?;
-            return Ok(Next::Done);
-        }
-        let subnets = self.announcer.subnets().await?;
-        let won = elect(&self.cluster, &services, &self.node, &subnets);
-        self.announcer.announce(&won).await?;
-        Ok(Next::After(REFRESH_INTERVAL))
+    async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
+        let announced = match &self.announcer {
+            Some(announcer) => self.announce(&**announcer).await,
+            None => Ok(Next::Done),
+        };
+        self.mark(cx).await.and(announced)
     }
 
     fn on_error(&self, (): &(), _: &Error) -> Retry {
@@ -92,7 +140,9 @@ pub(super) fn elect(
 ) -> BTreeSet<IpAddr> {
     let (hosts, slices) = (cluster.hosts(), cluster.slices_of(services));
     let on_link = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
-    let neighbors = hosts.iter().filter(|h| h.addresses.iter().any(on_link));
+    let neighbors = hosts
+        .iter()
+        .filter(|h| h.announces && h.addresses.iter().any(on_link));
     let neighbors = Vec::from_iter(neighbors);
     let mut won = BTreeSet::new();
     for service in services {

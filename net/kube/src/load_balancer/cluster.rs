@@ -6,7 +6,7 @@ use crate::{
 };
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::{
-    core::v1::{Node, Service, ServicePort},
+    core::v1::{Node, Pod, Service, ServicePort},
     discovery::v1::EndpointSlice,
 };
 use luthier_core::{Delta, Sources};
@@ -15,6 +15,9 @@ use luthier_net::{IpFamily, Protocol};
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// Marks a Node that runs an announcer.
+pub(super) const ANNOUNCER_ANNOTATION: &str = "luthier/announces-load-balancers";
 
 pub(super) type Port = (Protocol, u16);
 
@@ -134,12 +137,13 @@ pub(super) struct Host {
     pub(super) name: String,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) kubelet_port: Option<u16>,
+    pub(super) announces: bool,
     /// Whether it is ready, not being deleted, and not excluded by its label.
     eligible: bool,
 }
 
 impl Host {
-    fn of(node: &Node) -> Self {
+    pub(super) fn of(node: &Node) -> Self {
         let (meta, status) = (&node.metadata, node.status.as_ref());
         let mut conditions = status.iter().flat_map(|s| s.conditions.iter().flatten());
         let ready = conditions.any(|c| c.type_ == "Ready" && c.status == "True");
@@ -151,6 +155,7 @@ impl Host {
             name: meta.name.clone().unwrap_or_default(),
             addresses: internal.filter_map(|a| a.address.parse().ok()).collect(),
             kubelet_port: kubelet.and_then(|endpoint| port_number(endpoint.port)),
+            announces: (meta.annotations.iter()).any(|all| all.contains_key(ANNOUNCER_ANNOTATION)),
             eligible: ready && !excluded && meta.deletion_timestamp.is_none(),
         }
     }
@@ -182,6 +187,19 @@ pub(super) fn service_ports(service: &Service) -> impl Iterator<Item = &ServiceP
 pub(super) fn ports(service: &Service) -> impl Iterator<Item = Port> {
     let ports = service_ports(service);
     ports.filter_map(|p| Some((protocol(p.protocol.as_deref()), port_number(p.port)?)))
+}
+
+/// Iterates over the ports that a pod has on its node.
+pub(super) fn host_ports(pod: &Pod) -> impl Iterator<Item = Port> {
+    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
+    let ended = matches!(phase, Some("Succeeded" | "Failed"));
+    let spec = pod
+        .spec
+        .iter()
+        .filter(move |s| s.node_name.is_some() && !ended);
+    let containers = spec.flat_map(|s| s.init_containers.iter().flatten().chain(&s.containers));
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    ports.filter_map(|p| Some((protocol(p.protocol.as_deref()), port_number(p.host_port?)?)))
 }
 
 /// Iterates over the node ports, that of the health check included.

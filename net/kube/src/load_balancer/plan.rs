@@ -6,8 +6,8 @@ use super::{
     status::{self, Origin},
 };
 use crate::endpoints::family_name;
-use k8s_openapi::api::core::v1::Service;
-use luthier_kube::{ObjectKey, key_of};
+use k8s_openapi::api::core::v1::{Pod, Service};
+use luthier_kube::{ObjectKey, Objects, key_of};
 use luthier_net::{IpFamily, Protocol};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,9 @@ use std::{
 /// Each listed address is a frontend on every node.
 const MAX_LISTED_NODES: usize = 64;
 /// Capturing these on every node would lock out the administrator, or cut the nodes apart.
-const ALWAYS_RESERVED: [(Port, &str); 2] = [
+const ALWAYS_RESERVED: [(Port, &str); 4] = [
+    ((Protocol::Tcp, 2379), "etcd"),
+    ((Protocol::Tcp, 2380), "etcd"),
     ((Protocol::Tcp, 22), "SSH"),
     ((Protocol::Udp, 8472), "VXLAN"),
 ];
@@ -27,6 +29,7 @@ const ALWAYS_RESERVED: [(Port, &str); 2] = [
 pub(super) struct Settings {
     pub(super) pool: AddressPool,
     pub(super) reserved: BTreeSet<Port>,
+    pub(super) disabled: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,9 +45,16 @@ type Refusal = (&'static str, String);
 
 /// Returns the outcome for each Service that is or was this loop's. Those that give up what they
 /// have come first, so that no two statuses list one address at a time.
-pub(super) fn plan(settings: &Settings, cluster: &Cluster) -> Vec<(Arc<Service>, Outcome)> {
+pub(super) fn plan(
+    settings: &Settings,
+    cluster: &Cluster,
+    pods: &Objects<Pod>,
+) -> Vec<(Arc<Service>, Outcome)> {
     let all = cluster.services.list();
-    let (mut own, others): (Vec<_>, Vec<_>) = all.iter().cloned().partition(|s| is_own(s));
+    let (mut own, others): (Vec<_>, Vec<_>) = all
+        .iter()
+        .cloned()
+        .partition(|s| !settings.disabled && is_own(s));
     let released = others.iter().filter(|s| status::condition(s).is_some());
     let mut outcomes = Vec::from_iter(released.map(|s| (s.clone(), Outcome::Released)));
     if own.is_empty() {
@@ -56,9 +66,18 @@ pub(super) fn plan(settings: &Settings, cluster: &Cluster) -> Vec<(Arc<Service>,
         hosts: cluster.hosts(),
         slices: cluster.slices_of(&own),
         ports: BTreeMap::new(),
+        host_ports: BTreeMap::new(),
         addresses: BTreeMap::new(),
         external_ips: all.iter().flat_map(|s| external_ips(s)).collect(),
     };
+    if settings.pool.is_empty() {
+        for pod in pods.list() {
+            for port in cluster::host_ports(&pod) {
+                let users = planner.host_ports.entry(port).or_default();
+                users.push(key_of(&*pod));
+            }
+        }
+    }
     planner.reserve(settings, &all, &others);
     own.iter().for_each(|service| planner.keep(service));
     // A Service that may take any address must not take the one that another requests.
@@ -102,6 +121,8 @@ struct Planner<'a> {
     slices: Slices,
     /// The ports in use on the nodes' addresses.
     ports: BTreeMap<(IpFamily, Port), Holder>,
+    /// Not granted anew to a Service of another namespace.
+    host_ports: BTreeMap<Port, Vec<ObjectKey>>,
     addresses: BTreeMap<IpAddr, Holder>,
     /// Not picked from the pool. They evict nothing, because any user can list any address.
     external_ips: BTreeSet<IpAddr>,
@@ -213,11 +234,20 @@ impl Planner<'_> {
         requested: Option<IpAddr>,
     ) -> Result<Vec<IpAddr>, Refusal> {
         let health = service.spec.as_ref().and_then(|s| s.health_check_node_port);
+        let granted = status::granted_ports(service).unwrap_or_default();
+        let namespace = key_of(service).namespace;
         for port @ (protocol, number) in cluster::ports(service) {
             let holder = self.ports.get(&(family, port));
             let own_check = protocol == Protocol::Tcp && health == Some(number.into());
             let own_check = own_check.then(|| "the Service's health check".to_owned());
-            if let Some(holder) = holder.and_then(|h| h.other_than(service)).or(own_check) {
+            let mut pods = self.host_ports.get(&port).into_iter().flatten();
+            let pod = pods.find(|pod| pod.namespace != namespace && !granted.contains(&port));
+            let pod = pod.map(|pod| format!("pod {pod}"));
+            if let Some(holder) = holder
+                .and_then(|h| h.other_than(service))
+                .or(own_check)
+                .or(pod)
+            {
                 let protocol = format!("{protocol:?}").to_uppercase();
                 let why = format!(
                     "port {number}/{protocol} of the nodes is used by {holder}; choose another \
@@ -237,7 +267,13 @@ impl Planner<'_> {
         }
         let hosts = self.hosts.iter().filter(|h| h.address(family).is_some());
         let hosts = self.slices.receivers(service, family, hosts).into_iter();
-        let addresses = BTreeSet::from_iter(hosts.filter_map(|host| host.address(family)));
+        let mut addresses = BTreeSet::from_iter(hosts.filter_map(|host| host.address(family)));
+        if addresses.is_empty() {
+            // The ingress is the record of the granted ports, and must outlast an outage.
+            let known = self.hosts.iter().filter_map(|host| host.address(family));
+            let listed = status::addresses(service);
+            addresses.extend(known.filter(|address| listed.contains(address)));
+        }
         Ok(addresses.into_iter().take(MAX_LISTED_NODES).collect())
     }
 

@@ -13,6 +13,7 @@ struct Harness {
     services: Arc<MemoryCache<ObjectKey, Service>>,
     slices: Arc<MemoryCache<ObjectKey, EndpointSlice>>,
     nodes: Arc<MemoryCache<ObjectKey, Node>>,
+    pods: Arc<MemoryCache<ObjectKey, Pod>>,
     settings: Settings,
 }
 
@@ -22,9 +23,11 @@ impl Harness {
             services: Arc::new(MemoryCache::synced()),
             slices: Arc::new(MemoryCache::synced()),
             nodes: Arc::new(MemoryCache::synced()),
+            pods: Arc::new(MemoryCache::synced()),
             settings: Settings {
+                disabled: false,
                 pool: pool.parse().unwrap(),
-                reserved: [(Protocol::Tcp, 2380)].into(),
+                reserved: [(Protocol::Tcp, 6444)].into(),
             },
         };
         (1..=3).for_each(|n| harness.node(n, "True"));
@@ -42,8 +45,9 @@ impl Harness {
 
     fn node(&self, n: u8, ready: &str) {
         let addresses = [format!("192.0.2.{n}"), format!("2001:db8::{n}")];
+        let annotations = json!({ cluster::ANNOUNCER_ANNOTATION: "true" });
         let node = json!({
-            "metadata": { "name": format!("n{n}") },
+            "metadata": { "name": format!("n{n}"), "annotations": annotations },
             "status": {
                 "addresses": addresses.map(|a| json!({ "type": "InternalIP", "address": a })),
                 "conditions": [{ "type": "Ready", "status": ready }],
@@ -86,8 +90,9 @@ impl Harness {
     /// Writes the statuses, and checks that a second pass writes none.
     fn settle(&self) {
         let env = Env::simulated(1);
+        let pods: Objects<Pod> = self.pods.clone();
         let pass = || {
-            let plan = plan::plan(&self.settings, &self.cluster()).into_iter();
+            let plan = plan::plan(&self.settings, &self.cluster(), &pods).into_iter();
             Vec::from_iter(plan.filter_map(|(s, outcome)| status::updated(&env, &s, &outcome)))
         };
         for service in pass() {
@@ -169,7 +174,7 @@ async fn ports_of_the_nodes_are_refused_and_not_served_before_the_refusal() {
     let harness = Harness::new("");
     let ports = json!([{ "port": 80, "nodePort": 30080 }]);
     harness.service("other", json!({ "type": "NodePort", "ports": ports }));
-    for port in [22, 2380, 6443, 10250, 30080] {
+    for port in [22, 2379, 6444, 6443, 10250, 30080] {
         harness.service("web", json!({}));
         assert_eq!(harness.outcome("web"), ALL_NODES);
         let ports = json!([{ "port": 80 }, { "port": port }]);
@@ -261,6 +266,60 @@ async fn announcer_under_local_policy_has_an_endpoint() {
         harness.slice("web", 80, json!([on_node(node, true)]));
         assert_eq!(harness.announced_by(node, "192.0.2.0/24").len(), 1);
     }
+}
+
+#[tokio::test]
+async fn node_without_an_announcer_is_not_elected() {
+    let harness = Harness::new("192.0.2.128/25");
+    (0..20).for_each(|n| harness.service(&format!("web-{n}"), json!({})));
+    harness.settle();
+    for node in &harness.nodes.list()[1..] {
+        let mut node = Node::clone(node);
+        node.metadata.annotations = None;
+        harness.nodes.put(key_of(&node), node);
+    }
+    assert_eq!(harness.announced_by("n1", "192.0.2.0/24").len(), 20);
+}
+
+#[tokio::test]
+async fn port_stays_with_its_holder_while_no_node_is_ready() {
+    let harness = Harness::new("");
+    harness.service("b", json!({}));
+    harness.settle();
+    harness.service("a", json!({ "loadBalancerIP": "192.0.2.1" }));
+    (1..=3).for_each(|n| harness.node(n, "Unknown"));
+    assert_eq!(harness.outcome("a"), "PortConflict");
+    assert_eq!(harness.outcome("b"), ALL_NODES);
+}
+
+#[tokio::test]
+async fn host_port_of_another_namespace_blocks_only_a_new_grant() {
+    let harness = Harness::new("");
+    let put_pod = |namespace: &str| {
+        let ports = json!([{ "containerPort": 8080, "hostPort": 80 }]);
+        let pod = json!({
+            "metadata": { "name": "proxy", "namespace": namespace },
+            "spec": { "nodeName": "n1", "containers": [{ "name": "c", "ports": ports }] },
+        });
+        let pod = serde_json::from_value(pod).unwrap();
+        harness.pods.put(key("proxy"), pod);
+    };
+    harness.service("web", json!({}));
+    put_pod("other");
+    assert_eq!(harness.outcome("web"), "PortConflict");
+    for namespace in ["default", "other"] {
+        put_pod(namespace);
+        assert_eq!(harness.outcome("web"), ALL_NODES);
+    }
+}
+
+#[tokio::test]
+async fn disabled_loop_withdraws_its_addresses() {
+    let mut harness = Harness::new("");
+    harness.service("web", json!({}));
+    harness.settle();
+    harness.settings.disabled = true;
+    assert_eq!(harness.outcome("web"), "");
 }
 
 #[test]
