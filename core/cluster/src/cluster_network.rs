@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use luthier_net_kube::AddressPool;
 use std::{collections::BTreeMap, net::IpAddr};
 
-const DNS: &str = "cluster-dns";
+pub(crate) const DNS: &str = "cluster-dns";
 const OVERLAY: &str = "flannel-backend";
 const NO_PROXY: &str = "disable-kube-proxy";
 const NO_POLICY: &str = "disable-network-policy";
@@ -114,7 +114,8 @@ impl ClusterNetwork {
         self
     }
 
-    /// Leaves the addresses of LoadBalancer Services to another controller.
+    /// Leaves the addresses of LoadBalancer Services to another controller, and withdraws those
+    /// that an earlier run assigned.
     pub fn without_load_balancers(mut self) -> Self {
         self.no_load_balancers = true;
         self

@@ -47,6 +47,17 @@ impl ExternalEtcd {
         (self.certfile, self.keyfile) = (Some(certificate.into()), Some(key.into()));
         self
     }
+
+    /// Returns the TCP port of each endpoint.
+    pub(super) fn ports(&self) -> impl Iterator<Item = u16> {
+        self.endpoints.iter().map(|url| {
+            let given = url.trim_end_matches('/').rsplit_once(':');
+            let default = if url.starts_with("https:") { 443 } else { 80 };
+            given
+                .and_then(|(_, port)| port.parse().ok())
+                .unwrap_or(default)
+        })
+    }
 }
 
 impl fmt::Display for ExternalEtcd {

@@ -7,7 +7,7 @@ mod tests;
 
 use super::{Options, keys};
 use crate::{
-    ClusterNetwork, Error, ErrorKind,
+    ClusterNetwork, Error, ErrorKind, cluster_network,
     error::Wording,
     published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
 };
@@ -277,7 +277,7 @@ impl Request {
             }
             effective.insert(name.to_owned(), value);
         }
-        let network = self.resolve_network(&mut recorded)?;
+        let network = self.resolve_network(&mut recorded, existing.is_none())?;
         let value = |setting: Setting| effective[setting.name()].as_str();
         let settings = Settings {
             services: cidrs(Setting::ServiceCidr, value(Setting::ServiceCidr).split(','))?,
@@ -296,14 +296,28 @@ impl Request {
         Ok(settings)
     }
 
-    /// Adds the given network settings to `recorded`, and returns all that it then holds.
-    fn resolve_network(&self, recorded: &mut Values) -> Result<ClusterNetwork, Error> {
+    /// Adds the given network settings to `recorded`, and returns those in force.
+    fn resolve_network(
+        &self,
+        recorded: &mut Values,
+        is_new: bool,
+    ) -> Result<ClusterNetwork, Error> {
         let is_change = self.changes.contains(&Setting::Network);
+        let mut unrecorded = Values::new();
         for key in ClusterNetwork::keys() {
             match (recorded.get(key), self.given.get(key)) {
                 (Some(old), Some(new)) if old != new && !is_change => {
                     let option = |w| ClusterNetwork::option(key, w);
                     return Err(mismatch(Setting::Network, option, old, new));
+                }
+                // The pods of other nodes would lose the address that their resolv.conf names.
+                (None, Some(new)) if key == cluster_network::DNS && !is_new && !is_change => {
+                    tracing::warn!(
+                        "--cluster-dns applies to this server's node only, because the cluster was \
+                         created without it. --change-setting network (in a program: \
+                         `Setting::Network`) gives it to all nodes"
+                    );
+                    unrecorded.insert(key.to_owned(), new.clone());
                 }
                 (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
                 (Some(_), None) if is_change => drop(recorded.remove(key)),
@@ -316,7 +330,8 @@ impl Request {
                 (_, None) => {}
             }
         }
-        ClusterNetwork::from_values(recorded).map_err(|e| {
+        unrecorded.extend(recorded.clone());
+        ClusterNetwork::from_values(&unrecorded).map_err(|e| {
             Error::worded(ErrorKind::Settings, |w| {
                 let how = Setting::Network.how_to_change(w);
                 format!(

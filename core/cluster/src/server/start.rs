@@ -34,6 +34,8 @@ use std::{
 /// Duration of the leader-election Leases.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 
+const ETCD_CLIENT_PORT: u16 = 2379;
+
 /// The user as which the API server calls kubelets. They accept no other.
 const KUBELET_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
 
@@ -156,18 +158,20 @@ impl Starting {
         let ip = self.options.advertise.or(self.options.bound_ip());
         let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(self.ip), at.port()));
         if self.ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
-            tracing::warn!(
-                "pods and agents cannot reach the API at {}, because it listens on IPv4 only: pass \
-                 --bind-address :: (in a program: `listen`)",
-                self.ip
-            );
+            return Err(Error::worded(ErrorKind::Config, |w| {
+                format!(
+                    "pods and agents would use the API at {}, but it listens on IPv4 only: {}",
+                    self.ip,
+                    w.pick("`listen` on `[::]`", "pass --bind-address ::")
+                )
+            }));
         }
         let https = match port {
             Some(port) => Some((port.listen()?, state.pki.serving(self.names(&state))?)),
             None => None,
         };
         self.configure_components(&mut builder, &state);
-        self.add_load_balancers(&mut builder, &state.settings, address)?;
+        self.add_load_balancers(&mut builder, &state, address)?;
         let api = builder.configure_api(self.api(&state, advertised)?);
         check_ranges(&api, &state.settings)?;
         let cluster = builder.launch(api, self.resources.serving.child()).await?;
@@ -340,29 +344,33 @@ impl Starting {
     fn add_load_balancers(
         &self,
         builder: &mut Builder,
-        settings: &Settings,
+        state: &State,
         api: Option<SocketAddr>,
     ) -> Result<(), Error> {
+        let settings = &state.settings;
         let is_candidate = self.options.network.is_some() || builder.components.has_controllers();
-        if settings.network.no_load_balancers || !is_candidate {
+        if !is_candidate {
             return Ok(());
         }
-        let pool = settings.network.pool()?;
+        let (pool, is_disabled) = (settings.network.pool()?, settings.network.no_load_balancers);
         // A Service at the nodes' addresses must not divert the cluster's own connections.
-        let ports = [
-            api.map(|at| at.port()),
-            self.options.peer_port,
-            Some(peers::DEFAULT_PORT),
-        ];
-        let ports = Vec::from_iter(
-            ports
+        let mut ports = vec![ETCD_CLIENT_PORT, peers::DEFAULT_PORT];
+        ports.extend(
+            api.map(|at| at.port())
                 .into_iter()
-                .flatten()
-                .map(|port| (Protocol::Tcp, port)),
+                .chain(self.options.peer_port),
         );
+        if let Choice::Etcd(etcd) = &state.choice {
+            ports.extend(etcd.ports());
+        }
+        let ports = Vec::from_iter(ports.into_iter().map(|port| (Protocol::Tcp, port)));
         builder.components.load_balancers = Some(Box::new(move |parts, runner| {
             let assigner = LoadBalancers::new(parts).with_pool(pool.clone());
-            let assigner = assigner.with_reserved_ports(ports.clone());
+            let mut assigner = assigner.with_reserved_ports(ports.clone());
+            if is_disabled {
+                // Nodes serve the addresses of an earlier run until they are withdrawn.
+                assigner = assigner.disabled();
+            }
             runner.add(assigner, luthier_core::Options::default());
         }));
         Ok(())

@@ -332,6 +332,9 @@ impl Builder {
 
     /// Serves Services with a dataplane of your own. The default is nftables with a built-in pod
     /// network, and otherwise a userspace proxy for NodePorts.
+    ///
+    /// NetworkPolicies always admit a pod's own node. So a dataplane that opens connections itself,
+    /// as a proxy does, lets every client of a Service past its pods' ingress rules.
     pub fn with_service_dataplane(mut self, dataplane: impl ServiceDataplane) -> Self {
         self.mistake.set(
             &mut self.settings.dataplane,

@@ -20,7 +20,7 @@ use super::{
 use crate::{Error, ErrorKind, error::Wording};
 use luthier_core::{Options, Runner};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
-use luthier_net_kube::{Ranges, Services, UnenforcedPolicies};
+use luthier_net_kube::{Announcements, Ranges, Services, UnenforcedPolicies};
 use std::{
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -231,11 +231,14 @@ impl Network {
         if let Some(dataplane) = settings.dataplane.clone().or(of_plugin).or_else(userspace) {
             let mut services = Services::new(&cx.informers, dataplane, addresses.clone());
             if pods.is_some() {
-                services = (services.on_node(&cx.name, addresses))
-                    .with_topology(cx.informers.all())
-                    .with_health_checks();
+                services =
+                    (services.on_node(&cx.name, addresses)).with_topology(cx.informers.all());
             }
-            runner.add(services, Options::default());
+            runner.add(services.with_health_checks(), Options::default());
+        }
+        if cx.network.no_load_balancers || !pods.as_ref().is_some_and(|pods| pods.is_built_in) {
+            let silent = Announcements::disabled(&cx.informers, &cx.name);
+            runner.add(silent, Options::default());
         }
         let on_host = Some("its pods share the machine's network");
         if let Some(why) = pods.as_ref().map_or(on_host, |pods| pods.unenforced) {

@@ -72,6 +72,10 @@ fn options(flags: &str) -> Options {
                 let network = options.network.take().unwrap_or_default();
                 options.network = Some(network.with_load_balancer_pool(pair[1]));
             }
+            "--cluster-dns" => {
+                let (network, ip) = (options.network.take(), pair[1].parse::<IpAddr>());
+                options.network = Some(network.unwrap_or_default().with_dns(ip.unwrap()));
+            }
             "--disable" => {
                 let network = options.network.take().unwrap_or_default();
                 options.network = Some(network.without_load_balancers());
@@ -136,6 +140,17 @@ async fn network_setting_is_kept_until_the_network_settings_are_replaced() {
         Ok(ClusterNetwork::default())
     );
     assert_eq!(start("").await.unwrap(), ClusterNetwork::default());
+}
+
+#[tokio::test]
+async fn dns_address_given_to_an_existing_cluster_is_recorded_only_on_request() {
+    let cluster = Cluster::of_earlier_release("10.43.0.1").await;
+    let start = async |flags: &str| cluster.start("a", flags).await.unwrap().network.dns;
+    let address = [IpAddr::from([10, 43, 0, 53])];
+    assert_eq!(start("--cluster-dns 10.43.0.53").await, address);
+    assert!(start("").await.is_empty());
+    start("--cluster-dns 10.43.0.53 --change-setting network").await;
+    assert_eq!(start("").await, address);
 }
 
 #[tokio::test]
