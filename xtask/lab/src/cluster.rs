@@ -176,7 +176,7 @@ impl Cluster {
         let id = fs::read_to_string(self.data_dir(host).join("id"))?;
         let run_dir = format!("/run/luthier/{:08x}", u32::from_str_radix(id.trim(), 16)?);
         self.kill(host);
-        kill_all_in(Path::new(&self.network.path(host)))?;
+        kill_all_in(Path::new(&self.network.path(host)), &run_dir)?;
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         for point in points.rev() {

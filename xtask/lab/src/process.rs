@@ -35,9 +35,9 @@ pub fn output(command: &mut Command) -> Outcome<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Kills the processes in a network namespace and their descendants, parents first, so that none
-/// sees its child end.
-pub(crate) fn kill_all_in(namespace: &Path) -> Outcome {
+/// Kills the processes in a network namespace, the shims that serve `run_dir`, and the descendants
+/// of both. Parents go first, so that none sees its child end.
+pub(crate) fn kill_all_in(namespace: &Path, run_dir: &str) -> Outcome {
     let namespace = fs::read_link(namespace)?;
     let (mut doomed, mut others) = (vec![], vec![]);
     for entry in fs::read_dir("/proc")?.flatten() {
@@ -49,7 +49,9 @@ pub(crate) fn kill_all_in(namespace: &Path) -> Outcome {
         let (Some(pid), Some(parent)) = (field("Pid:"), field("PPid:")) else {
             continue;
         };
-        if fs::read_link(entry.path().join("ns/net")).is_ok_and(|own| own == namespace) {
+        let command = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
+        let is_shim = command.starts_with(&format!("luthier-shim\0{run_dir}/"));
+        if is_shim || fs::read_link(entry.path().join("ns/net")).is_ok_and(|own| own == namespace) {
             doomed.push(pid);
         } else {
             others.push((pid, parent));

@@ -5,6 +5,7 @@
 
 mod agent_crashes;
 mod applications;
+mod cni_binary;
 mod components;
 mod containers;
 mod crash;
@@ -16,6 +17,7 @@ mod images;
 mod kubectl;
 mod limits;
 mod manual;
+mod networks;
 mod sandbox;
 mod scheduling;
 mod servers;

@@ -1,7 +1,7 @@
 //! Clusters with a pod network: each node in its own network namespace, plus an image registry.
 
 use crate::sandbox::Sandbox;
-use luthier_lab::{Cluster, Image, find_program};
+use luthier_lab::{Cluster, Image, Network, Outcome, Topology, find_program};
 use std::{ops::Deref, os::unix::fs::symlink, path::Path};
 
 /// A cluster, and a sandbox whose scripts run on the network that connects its nodes. The registry
@@ -15,6 +15,15 @@ pub(crate) struct Testbed {
 impl Testbed {
     /// Starts no node. Returns `None`, and reports the skip, without root or one of `programs`.
     pub(crate) fn new(hosts: usize, programs: &[&str]) -> Option<Self> {
+        Self::on(|| Network::enter(hosts), programs)
+    }
+
+    /// As [`Testbed::new`], with both IP families and a router.
+    pub(crate) fn with(hosts: usize, topology: Topology, programs: &[&str]) -> Option<Self> {
+        Self::on(|| Network::enter_with(hosts, topology), programs)
+    }
+
+    fn on(enter: impl FnOnce() -> Outcome<Network>, programs: &[&str]) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             eprintln!("SKIPPED tests of pod networks: they need root");
             return None;
@@ -26,7 +35,7 @@ impl Testbed {
         }
         let sandbox = Sandbox::new()?;
         let luthier = Path::new(env!("CARGO_BIN_EXE_luthier"));
-        let cluster = Cluster::new(luthier, sandbox.path(), hosts).unwrap();
+        let cluster = Cluster::on(enter().unwrap(), luthier, sandbox.path()).unwrap();
         symlink(cluster.data_dir(0), sandbox.data()).unwrap();
         let testbed = Self { cluster, sandbox };
         testbed.push("busybox:latest", &Image::busybox().unwrap());

@@ -1,0 +1,12 @@
+//! Pod networks across hosts: attachments, overlays, Services, policies and failures.
+//!
+//! The test's thread is on the switch, which has no route to pods or ClusterIPs. It is the client
+//! outside the cluster.
+
+mod cni_failures;
+mod host_failures;
+mod kube_proxy;
+mod modes;
+mod policy;
+mod probe;
+mod web;
