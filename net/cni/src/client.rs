@@ -1,6 +1,7 @@
 //! The runtime end: CNI plugins as a [`NetworkPlugin`].
 
 mod attachment;
+mod bridge_filter;
 mod cache;
 mod chain;
 mod config;
@@ -37,6 +38,8 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const RANGES_FILE: &str = "ranges";
 /// The time for which a successful `STATUS` is reused.
 const STATUS_LIFETIME: Duration = Duration::from_secs(5);
+/// The number of attachments that `gc` and `teardown` detach at a time.
+const DETACH_BATCH: usize = 8;
 
 /// A [`NetworkPlugin`] that runs the CNI plugins of a configuration directory.
 ///
@@ -54,6 +57,7 @@ const STATUS_LIFETIME: Duration = Duration::from_secs(5);
 ///   [`ErrorKind::Unsupported`] unless a plugin declares their capability.
 ///
 /// # Caveats
+/// An intact attachment keeps the bandwidth limits of its `ADD`; other limits only log a warning.
 /// A broken attachment is repaired by `DEL` and `ADD`, which may change its address. The labels
 /// `namespace`, `pod` and `uid` become `K8S_POD_NAMESPACE`, `K8S_POD_NAME` and `K8S_POD_UID`.
 ///
@@ -75,6 +79,8 @@ struct Runtime {
     configuring: AsyncMutex<()>,
     /// The last successful `STATUS`.
     ready: Mutex<Option<(Chain, MonotonicTime)>>,
+    /// The bridge sysctls of the last warning.
+    unset_sysctls: Mutex<Vec<&'static str>>,
     /// Serializes the operations on each key.
     keys: Mutex<BTreeMap<AttachKey, Weak<AsyncMutex<()>>>>,
     /// Exclusive for `GC`, beside which the specification allows no `ADD` or `DEL`.
@@ -82,15 +88,22 @@ struct Runtime {
 }
 
 impl Cni {
-    /// Locks the state directory and reads the result cache. Runs no plugin.
+    /// Locks the state directory, reads the result cache and saves the options for
+    /// [`purge`](Self::purge). Runs no plugin.
     ///
     /// # Errors
     /// [`ErrorKind::NotReady`] if another process has the directory, [`ErrorKind::Corrupt`] if a
     /// newer release wrote it, or an error of the file system.
-    pub async fn open(env: &Env, mut options: CniOptions) -> Result<Self> {
-        for directory in &mut options.bin_dirs {
+    pub async fn open(env: &Env, options: CniOptions) -> Result<Self> {
+        let cni = Self::load(env, options)?;
+        cni.0.options.save(env).await?;
+        Ok(cni)
+    }
+
+    fn load(env: &Env, mut options: CniOptions) -> Result<Self> {
+        for directory in options.bin_dirs.iter_mut().chain([&mut options.conf_dir]) {
             *directory = std::path::absolute(&directory)
-                .map_err(|e| Error::io("open", format!("plugin directory {directory:?}"), e))?;
+                .map_err(|e| Error::io("open", format!("CNI directory {directory:?}"), e))?;
         }
         let boot = fs::read_to_string(BOOT_ID).map_err(|e| Error::io("open", BOOT_ID, e))?;
         let cache = Cache::open(env, &options.state_dir)?;
@@ -105,13 +118,15 @@ impl Cni {
             ranges: Mutex::new(serde_json::from_slice(&ranges).unwrap_or_default()),
             configuring: AsyncMutex::default(),
             ready: Mutex::default(),
+            unset_sysctls: Mutex::default(),
             keys: Mutex::default(),
             gc_lock: RwLock::default(),
         })))
     }
 
     /// Detaches every attachment of a node that is not running. What the plugins share between
-    /// attachments, such as a bridge, stays: CNI has no operation to remove it.
+    /// attachments, such as a bridge, stays: CNI has no operation to remove it. Options
+    /// that have their default take the value of the last [`open`](Self::open).
     ///
     /// # Errors
     /// As [`open`](Self::open), or if a plugin fails. Retry the call.
@@ -119,7 +134,9 @@ impl Cni {
         if !options.state_dir.exists() {
             return Ok(());
         }
-        Self::open(env, options.clone()).await?.teardown().await
+        Self::load(env, options.clone().or_saved())?
+            .teardown()
+            .await
     }
 
     /// Runs `work` to completion on a task, after earlier work on the same key.
@@ -156,13 +173,29 @@ impl Cni {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let done = self.0.env.spawn(op, work).await;
-        done.map_err(|e| Error::new(ErrorKind::Failed(e.to_string()), op, "CNI network"))?
+        done.map_err(|e| aborted(op, &e))?
     }
 
+    /// Stops at a batch that takes a whole timeout and detaches nothing: a plugin hangs then, and
+    /// would cost as much for each further batch.
     async fn detach_all(&self, keys: &[AttachKey]) -> Result<()> {
+        let env = &self.0.env;
         let mut result = Ok(());
-        for key in keys {
-            result = result.and(self.detach(key, None, None).await);
+        for batch in keys.chunks(DETACH_BATCH) {
+            let (start, mut tasks, mut progressed) = (env.now(), vec![], false);
+            for key in batch {
+                let (cni, key) = (self.clone(), key.clone());
+                let work = async move { cni.detach(&key, None, None).await };
+                tasks.push(env.spawn("detach", work));
+            }
+            for task in tasks {
+                let done = task.await.unwrap_or_else(|e| Err(aborted("detach", &e)));
+                progressed |= done.is_ok();
+                result = result.and(done);
+            }
+            if !progressed && env.now() - start >= self.0.options.timeout {
+                break;
+            }
         }
         result
     }
@@ -253,6 +286,7 @@ impl Runtime {
     async fn status(&self) -> Result<()> {
         let chain = self.chain().await?;
         self.ranges_for(&chain)?;
+        self.warn_of_unfiltered_bridge(&chain.list);
         let (now, last) = (self.env.now(), lock(&self.ready).clone());
         let fresh = last.is_some_and(|(known, at)| known == chain && now - at < STATUS_LIFETIME);
         if fresh || chain.version < Version::GC {
@@ -266,6 +300,20 @@ impl Runtime {
         }
         *lock(&self.ready) = Some((chain, now));
         Ok(())
+    }
+
+    /// Only warns, since the node's Services may not depend on connection tracking.
+    fn warn_of_unfiltered_bridge(&self, list: &ConfigList) {
+        let unset = bridge_filter::unset(list, &self.pod_ranges(), bridge_filter::SYSCTLS.as_ref());
+        let mut known = lock(&self.unset_sysctls);
+        for name in unset.iter().filter(|name| !known.contains(name)) {
+            tracing::warn!(
+                "pods of the CNI network {} cannot reach a Service's endpoints on their own \
+                 bridge; run `modprobe br_netfilter` and `sysctl net.bridge.{name}=1`",
+                list.name
+            );
+        }
+        *known = unset;
     }
 
     /// Frees what the plugins hold for attachments that have no record.
@@ -333,6 +381,10 @@ impl Runtime {
             timeout: self.options.timeout,
         }
     }
+}
+
+fn aborted(op: &'static str, why: &impl ToString) -> Error {
+    Error::new(ErrorKind::Failed(why.to_string()), op, "CNI network")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

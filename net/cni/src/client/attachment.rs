@@ -35,14 +35,21 @@ impl Runtime {
             return Err(error(ErrorKind::Unsupported(why.into())));
         };
         if let Some(Entry::Intact(record)) = self.cache.get(key)
-            && record.request == *request
+            && same_but_for_bandwidth(&record.request, request)
             && let Some(attachment) = &record.attachment
         {
             match self.verify(&record).await {
-                Ok(()) => return Ok(attachment.clone()),
                 Err(e) if matches!(e.kind, ErrorKind::NotAttached(_)) => {}
-                Err(e) => {
-                    tracing::warn!("{key} is kept although it cannot be checked: {e}");
+                verified => {
+                    if let Err(e) = verified {
+                        tracing::warn!("{key} is kept although it cannot be checked: {e}");
+                    }
+                    if record.request.bandwidth != request.bandwidth {
+                        tracing::warn!(
+                            "{key} keeps its bandwidth limits, which CNI cannot change; recreate \
+                             the pod to apply the new ones"
+                        );
+                    }
                     return Ok(attachment.clone());
                 }
             }
@@ -315,6 +322,13 @@ impl Runtime {
 fn variables(key: &AttachKey, netns: &Path, args: &str) -> Variables {
     let (sandbox, interface) = (&key.sandbox, &key.interface);
     [sandbox.into(), netns.into(), interface.into(), args.into()]
+}
+
+/// A running pod's limits can be edited, and applying them would cost it its address.
+fn same_but_for_bandwidth(old: &AttachRequest, new: &AttachRequest) -> bool {
+    let mut new = new.clone();
+    new.bandwidth = old.bandwidth;
+    *old == new
 }
 
 fn can_check(chain: &Chain) -> bool {

@@ -1,11 +1,16 @@
 //! The settings of the CNI runtime.
 
-use std::{path::PathBuf, time::Duration};
+use crate::state_file;
+use luthier_env::Env;
+use luthier_net::Result;
+use serde::{Deserialize, Serialize};
+use std::{fs, path::PathBuf, time::Duration};
 
 const DEFAULT_CONF_DIR: &str = "/etc/cni/net.d";
 const DEFAULT_BIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 /// An `ADD` and the `DEL` that undoes it both fit into the minute that the kubelet waits.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(25);
+const SAVED_FILE: &str = "options";
 
 /// The settings of a [`Cni`](crate::Cni).
 #[derive(Clone, Debug)]
@@ -14,6 +19,14 @@ pub struct CniOptions {
     pub(super) conf_dir: PathBuf,
     pub(super) bin_dirs: Vec<PathBuf>,
     pub(super) timeout: Duration,
+}
+
+/// The options of the last `open`, in the state directory.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Saved {
+    conf_dir: PathBuf,
+    bin_dirs: Vec<PathBuf>,
+    timeout: Duration,
 }
 
 impl CniOptions {
@@ -48,5 +61,39 @@ impl CniOptions {
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
+    }
+
+    pub(super) async fn save(&self, env: &Env) -> Result<()> {
+        let current = Saved {
+            conf_dir: self.conf_dir.clone(),
+            bin_dirs: self.bin_dirs.clone(),
+            timeout: self.timeout,
+        };
+        if self.saved().as_ref() == Some(&current) {
+            return Ok(());
+        }
+        state_file::write(env, self.state_dir.join(SAVED_FILE), &current).await
+    }
+
+    /// Replaces each default by the saved value, if there is one.
+    pub(super) fn or_saved(mut self) -> Self {
+        let Some(saved) = self.saved() else {
+            return self;
+        };
+        let defaults = Self::new(&self.state_dir);
+        if self.conf_dir == defaults.conf_dir {
+            self.conf_dir = saved.conf_dir;
+        }
+        if self.bin_dirs == defaults.bin_dirs {
+            self.bin_dirs = saved.bin_dirs;
+        }
+        if self.timeout == defaults.timeout {
+            self.timeout = saved.timeout;
+        }
+        self
+    }
+
+    fn saved(&self) -> Option<Saved> {
+        serde_json::from_slice(&fs::read(self.state_dir.join(SAVED_FILE)).ok()?).ok()
     }
 }

@@ -1,9 +1,9 @@
 //! Plugins that misbehave, damaged state, a full range and a reboot.
 
 use super::lab::{DEBIAN, Host, Node, isolated, names, ranges};
-use crate::Cni;
+use crate::{Cni, CniOptions};
 use luthier_env::Env;
-use luthier_net::{ErrorKind, NetworkPlugin};
+use luthier_net::{Bandwidth, ErrorKind, NetworkPlugin};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -166,7 +166,45 @@ fn damaged_record_is_purged_and_a_newer_one_is_rejected() {
         let error = Cni::open(&env, node.options()).await.unwrap_err();
         assert!(matches!(error.kind, ErrorKind::Corrupt(_)), "{error}");
         fs::write(node.path("state/pods:a:eth0.json"), "{\"for").unwrap();
-        Cni::purge(&env, &node.options()).await.unwrap();
+        let state_only = CniOptions::new(node.path("state"));
+        Cni::purge(&env, &state_only).await.unwrap();
         assert_eq!(node.reserved(), [""; 0]);
+    });
+}
+
+#[test]
+fn purge_stops_after_one_batch_if_del_hangs_and_can_be_repeated() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        node.configure("1.0.0", &[node.script("odd", "DEL) sleep 600;;")]);
+        let options = node.options().with_timeout(Duration::from_secs(3));
+        drop(node.open_with(options).await);
+        for pod in 0..10 {
+            fs::write(node.path(&format!("state/pods:p{pod}:eth0.json")), "").unwrap();
+        }
+        let (env, state_only) = (Env::real(), CniOptions::new(node.path("state")));
+        let error = Cni::purge(&env, &state_only).await.unwrap_err();
+        assert!(error.to_string().contains("no result after 3s"), "{error}");
+        assert!(node.calls().len() <= 8);
+        node.script("odd", "");
+        Cni::purge(&env, &node.options().with_timeout(Duration::from_secs(30)))
+            .await
+            .unwrap();
+        assert_eq!(names(&node.calls()), ["odd DEL"; 10]);
+    });
+}
+
+#[test]
+fn new_bandwidth_limit_leaves_an_intact_attachment_alone() {
+    isolated(DEBIAN.as_ref(), async |node| {
+        node.configure("1.0.0", &[node.main_plugin("bridge")]);
+        let (cni, host) = (node.open().await, Host::new());
+        let first = cni.attach(&host.request("a")).await.unwrap();
+        let limited = host
+            .request("a")
+            .with_bandwidth(Bandwidth::new(Some(8_000_000), None));
+        assert_eq!(cni.attach(&limited).await.unwrap(), first);
+        cni.detach(&first.key, None, None).await.unwrap();
+        let error = cni.attach(&limited).await.unwrap_err();
+        assert!(matches!(error.kind, ErrorKind::Unsupported(_)), "{error}");
     });
 }
