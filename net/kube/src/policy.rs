@@ -4,6 +4,7 @@ mod compile;
 mod enforcer;
 mod gate;
 mod pods;
+mod saved;
 mod unenforced;
 
 pub use unenforced::UnenforcedPolicies;
@@ -16,7 +17,7 @@ use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_env::Env;
 use luthier_kube::Informers;
 use luthier_net::{Error, NetworkPlugin, PolicyDataplane, Wrapped};
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 use unenforced::Condition;
 
 const VERIFY_PERIOD: Duration = Duration::from_secs(2);
@@ -39,7 +40,8 @@ pub enum PolicyKey {
 ///
 /// # Guarantees
 /// - Pods and namespaces are watched only while the cluster has a NetworkPolicy.
-/// - The dataplane is not touched before the caches have synced, so a restart opens nothing.
+/// - The dataplane is not touched before the caches have synced. With
+///   [`with_state_dir`](Self::with_state_dir), a restart opens nothing.
 /// - While a pod is isolated, the loop calls [`verify`](PolicyDataplane::verify) every 2 seconds,
 ///   and resyncs if that fails. A dataplane that cannot verify is resynced every 30 seconds.
 /// - It removes the node condition that [`UnenforcedPolicies`] sets.
@@ -81,9 +83,23 @@ impl Policies {
 
     /// Sets the addresses of a cluster DNS that is not made of pods. Policies see it as a pod in
     /// `kube-system` with the label `k8s-app=kube-dns`, so that the usual egress rule allows it.
+    /// The dataplane receives them as the set of peers `cluster-dns`.
     pub fn with_cluster_dns(self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         lock(&self.enforcer.settings).cluster_dns = addresses.into_iter().collect();
         self
+    }
+
+    /// Keeps the addresses and labels of the attached pods in a file in `directory`, which must
+    /// exist, while the cluster has a policy. Without it, a restart lifts the rules of a running pod
+    /// whose address the API does not have. The gate's `gc` drops the pods that are gone.
+    ///
+    /// # Errors
+    /// If the file of an earlier run cannot be read, or is corrupt.
+    pub fn with_state_dir(self, directory: impl AsRef<Path>) -> Result<Self, Error> {
+        let (saved, sandboxes) = saved::Saved::open(directory.as_ref())?;
+        lock(&self.enforcer.sandboxes).extend(sandboxes);
+        lock(&self.enforcer.settings).saved = Some(Arc::new(saved));
+        Ok(self)
     }
 
     /// Watches whole pods, for an API server that lacks the field selector `luthier.view=network`.

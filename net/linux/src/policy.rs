@@ -32,7 +32,10 @@ const NFTA_GEN_ID: u16 = 1;
 /// - A change or a resync is one transaction. It ends the connections that are no longer allowed,
 ///   and no others.
 /// - Rules see a destination after DNAT, and a source before this node's SNAT. A connection to port
-///   53 that is redirected to the node itself also matches by the address that the pod used.
+///   53 of an address in the set [`CLUSTER_DNS`](Self::CLUSTER_DNS) that is redirected to the node
+///   itself also matches by that address.
+/// - A pod is denied everything in a direction, with a warning in the log, if that needs more than
+///   1,000 nftables rules or 10,000 port ranges after merging.
 /// - The node reaches its pods whatever their rules. A pod's egress rules apply to the node too.
 /// - While the table exists, pods cannot use IPv6 link-local addresses except for neighbour
 ///   discovery, and the node's bridge passes no IP multicast or broadcast between them.
@@ -81,6 +84,9 @@ struct Loaded {
 }
 
 impl NftPolicies {
+    /// The name of the set in [`PolicyState::peers`] with the addresses of a DNS that the node serves.
+    pub const CLUSTER_DNS: &str = "cluster-dns";
+
     /// Prepares the dataplane of the node `id` in the network namespace of the calling thread.
     /// Nothing changes before the first resync.
     ///

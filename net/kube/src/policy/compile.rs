@@ -232,18 +232,22 @@ fn named_port(port: &NetworkPolicyPort) -> Option<(&str, Protocol)> {
 }
 
 /// Returns the networks that make up a block without its exceptions.
-fn block(block: &IPBlock) -> Option<Vec<IpNet>> {
+pub(super) fn block(block: &IPBlock) -> Option<Vec<IpNet>> {
     let parse = |text: &String| text.parse::<IpNet>().ok().map(|net| net.trunc());
     let holes = block.except.iter().flatten().map(parse);
     let holes = holes.collect::<Option<Vec<_>>>()?;
-    let (mut pending, mut whole) = (vec![parse(&block.cidr)?], vec![]);
-    while let Some(net) = pending.pop() {
+    // Each half takes only the holes that overlap it, which keeps the work linear in the holes.
+    let (mut pending, mut whole) = (vec![(parse(&block.cidr)?, holes)], vec![]);
+    while let Some((net, mut holes)) = pending.pop() {
         if holes.iter().any(|hole| hole.contains(&net)) {
             continue;
         }
-        match holes.iter().any(|hole| net.contains(hole)) {
-            true => pending.extend(net.subnets(net.prefix_len() + 1).ok()?),
-            false => whole.push(net),
+        holes.retain(|hole| net.contains(hole));
+        if holes.is_empty() {
+            whole.push(net);
+        } else {
+            let halves = net.subnets(net.prefix_len() + 1).ok()?;
+            pending.extend(halves.map(|half| (half, holes.clone())));
         }
     }
     Some(whole)

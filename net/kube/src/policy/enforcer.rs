@@ -2,7 +2,8 @@
 
 use super::{
     compile::compile,
-    pods::{Member, Sandbox, members},
+    pods::{Member, members},
+    saved::{Sandboxes, Saved},
 };
 use crate::sync::lock;
 use futures::{StreamExt, stream};
@@ -13,9 +14,8 @@ use k8s_openapi::api::{
 use luthier_core::Delta;
 use luthier_env::{Env, MonotonicTime, Task};
 use luthier_kube::{Informers, Objects, key_of};
-use luthier_net::{AttachKey, Error, ErrorKind, PolicyDataplane, PolicyState, Result};
+use luthier_net::{Error, ErrorKind, PolicyDataplane, PolicyState, Result};
 use std::{
-    collections::BTreeMap,
     net::IpAddr,
     sync::{
         Arc, Mutex,
@@ -27,6 +27,8 @@ use tokio::sync::Notify;
 
 /// Selects all pods, reduced to the fields that policies depend on. Nodes may read no more.
 const NETWORK_VIEW: &str = "luthier.view=network";
+/// The set of peers that tells a dataplane the addresses of the cluster DNS.
+pub(super) const CLUSTER_DNS: &str = "cluster-dns";
 const API_TIMEOUT: Duration = Duration::from_secs(20);
 /// The resync interval for a dataplane that cannot verify its state.
 const FALLBACK_RESYNC_PERIOD: Duration = Duration::from_secs(30);
@@ -39,7 +41,7 @@ pub(super) struct Enforcer {
     dataplane: Arc<dyn PolicyDataplane>,
     pub(super) settings: Mutex<Settings>,
     pub(super) policies: Objects<NetworkPolicy>,
-    pub(super) sandboxes: Mutex<BTreeMap<AttachKey, Sandbox>>,
+    pub(super) sandboxes: Mutex<Sandboxes>,
     pub(super) changes: Arc<Changes>,
     /// `None` while the cluster has no policy.
     peers: Mutex<Option<Arc<Peers>>>,
@@ -51,6 +53,7 @@ pub(super) struct Enforcer {
 pub(super) struct Settings {
     pub(super) cluster_dns: Vec<IpAddr>,
     pub(super) whole_pods: bool,
+    pub(super) saved: Option<Arc<Saved>>,
 }
 
 /// A flag that an input has changed since the policies were last compiled.
@@ -168,27 +171,37 @@ impl Enforcer {
         self.wait("NetworkPolicies", self.policies.ready()).await?;
         if self.policies.list().is_empty() {
             *lock(&self.peers) = None;
+            self.save(Sandboxes::new()).await;
             return Ok(PolicyState::default());
         }
         let peers = self.peers();
         self.wait("pods", peers.pods.ready()).await?;
         self.wait("namespaces", peers.namespaces.ready()).await?;
-        let mut sandboxes = lock(&self.sandboxes);
-        for sandbox in sandboxes.values_mut() {
-            let pod = peers.pods.get(&sandbox.pod);
-            if let Some(pod) = pod.filter(|pod| sandbox.belongs_to(pod)) {
-                sandbox.last_seen = Some(pod);
+        let sandboxes = {
+            let mut sandboxes = lock(&self.sandboxes);
+            for sandbox in sandboxes.values_mut() {
+                sandbox.learn(peers.pods.get(&sandbox.pod));
             }
-        }
+            sandboxes.clone()
+        };
         let mut pods = members(&self.node, sandboxes.values(), peers.pods.list());
-        drop(sandboxes);
+        self.save(sandboxes).await;
         let dns = lock(&self.settings).cluster_dns.clone();
+        let dns_set = dns.iter().map(|address| (*address).into()).collect();
         pods.push(Member::cluster_dns(dns));
         let namespaces = peers.namespaces.list().into_iter().map(|namespace| {
             let labels = namespace.metadata.labels.clone();
             (key_of(&*namespace).name, labels.unwrap_or_default())
         });
-        Ok(compile(&self.policies.list(), &namespaces.collect(), &pods))
+        let state = compile(&self.policies.list(), &namespaces.collect(), &pods);
+        Ok(state.with_peers(CLUSTER_DNS, dns_set))
+    }
+
+    async fn save(&self, sandboxes: Sandboxes) {
+        let saved = lock(&self.settings).saved.clone();
+        if let Some(saved) = saved {
+            saved.save(&self.env, sandboxes).await;
+        }
     }
 
     /// Waits for something that depends on the API server.

@@ -46,13 +46,17 @@ impl Gate {
             let is_gone = || !cache.get(&key).is_some_and(|policy| is_deleted(&policy));
             enforcer.wait(&what, until(cache, is_gone)).await?;
         }
-        if newest.is_some() {
+        // A policy of any namespace may select the pod as a peer, even by a label that it lacks.
+        enforcer.wait(&what, cache.ready()).await?;
+        if newest.is_some() || !cache.list().is_empty() {
             let peers = enforcer.peers();
             let find = || peers.pods.get(&sandbox.pod);
             let is_cached = || find().is_some_and(|pod| sandbox.belongs_to(&pod));
             let what = format!("pod {}", sandbox.pod);
             enforcer.wait(&what, until(&peers.pods, is_cached)).await?;
-            sandbox.last_seen = find().filter(|pod| sandbox.belongs_to(pod));
+            if !sandbox.learn(find()) {
+                return Err(not_ready(format!("{what} has been deleted")));
+            }
         }
         Ok(())
     }

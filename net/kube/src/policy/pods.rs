@@ -17,18 +17,29 @@ pub(super) struct Member {
     pub(super) is_local: bool,
 }
 
-/// A sandbox that this process attached. The API learns its addresses later, and may forget the pod
+/// A sandbox that this node attached. The API learns its addresses later, and may forget the pod
 /// before it is detached.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sandbox {
     pub(super) pod: ObjectKey,
     pub(super) uid: Option<String>,
     pub(super) addresses: Vec<IpAddr>,
-    /// The pod as the cache last had it.
-    pub(super) last_seen: Option<Arc<Pod>>,
+    /// The labels and ports of the pod as the cache last had it.
+    pub(super) labels: Labels,
+    pub(super) named_ports: Vec<(String, Protocol, u16)>,
 }
 
 impl Sandbox {
+    /// Takes the labels and ports from `pod`. Returns false if that is not this sandbox's pod.
+    pub(super) fn learn(&mut self, pod: Option<Arc<Pod>>) -> bool {
+        let Some(pod) = pod.filter(|pod| self.belongs_to(pod)) else {
+            return false;
+        };
+        let member = Member::of(&pod, "");
+        (self.labels, self.named_ports) = (member.labels, member.named_ports);
+        true
+    }
+
     pub(super) fn belongs_to(&self, pod: &Pod) -> bool {
         key_of(pod) == self.pod && (self.uid.is_none() || self.uid == pod.metadata.uid)
     }
@@ -93,14 +104,12 @@ pub(super) fn members<'a>(
     sandboxes: impl Iterator<Item = &'a Sandbox>,
     mut pods: Vec<Arc<Pod>>,
 ) -> Vec<Member> {
-    let attached = sandboxes.map(|sandbox| {
-        let seen = sandbox.last_seen.as_ref();
-        Member {
-            namespace: sandbox.pod.namespace.clone(),
-            addresses: sandbox.addresses.clone(),
-            is_local: true,
-            ..seen.map(|pod| Member::of(pod, node)).unwrap_or_default()
-        }
+    let attached = sandboxes.map(|sandbox| Member {
+        namespace: sandbox.pod.namespace.clone(),
+        labels: sandbox.labels.clone(),
+        addresses: sandbox.addresses.clone(),
+        named_ports: sandbox.named_ports.clone(),
+        is_local: true,
     });
     pods.sort_by_cached_key(|pod| {
         let created = std::cmp::Reverse(pod.metadata.creation_timestamp.clone());

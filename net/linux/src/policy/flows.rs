@@ -2,7 +2,7 @@
 //!
 //! The numbers are those of `linux/netfilter/nfnetlink_conntrack.h`.
 
-use super::rules::DNS_PORT;
+use super::rules::{DNS_PORT, cluster_dns};
 use crate::nfnetlink::{Messages, NLM_F_ACK, NLM_F_DUMP, Socket, address, find};
 use luthier_net::{PolicyState, Protocol};
 use nix::libc::{AF_INET, AF_INET6, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
@@ -70,7 +70,9 @@ fn is_denied(entry: &[u8], state: &PolicyState, own: &BTreeSet<IpAddr>) -> Optio
         // Only a rule without ports allows another protocol, and no policy lists port 0.
         _ => (Protocol::Tcp, 0),
     };
-    let is_local_dns = called_port == DNS_PORT && (own.contains(&server) || server.is_loopback());
+    let is_local_dns = called_port == DNS_PORT
+        && cluster_dns(state).any(|dns| dns == called)
+        && (own.contains(&server) || server.is_loopback());
     let allowed = own.contains(&client)
         || state.allows(client, server, protocol, port)
         || (is_local_dns && state.allows(client, called, protocol, DNS_PORT));

@@ -4,7 +4,7 @@
 //! points the maps at them and deletes the unused ones. Pods with equal rules thus share a chain,
 //! and no name that a user chose reaches nft.
 
-use crate::NodeId;
+use crate::{NftPolicies, NodeId};
 use ipnet::IpNet;
 use luthier_net::{AllowRule, PolicyState, PortRange, Protocol};
 use std::{collections::BTreeMap, net::IpAddr};
@@ -15,6 +15,17 @@ const FAMILIES: [Family; 2] = [(4, "ip"), (6, "ip6")];
 /// Without this, a packet of the server would let conntrack pick a revoked connection up again, as
 /// one that the server opened.
 const MID_STREAM: &str = "tcp flags & (syn | ack) != syn";
+/// The limits of one chain. They keep one pod's policies from making the table too slow to load.
+const MAX_RULES: usize = 1_000;
+const MAX_RANGES: usize = 10_000;
+/// Up to this many port ranges get a rule each, because a set takes longer to load than a rule.
+const FEW_RANGES: usize = 8;
+const OVERSIZED: &str = "drop comment \"too many rules or ports\"\n";
+const PROTOCOLS: [(Protocol, &str); 3] = [
+    (Protocol::Tcp, "tcp"),
+    (Protocol::Udp, "udp"),
+    (Protocol::Sctp, "sctp"),
+];
 
 type Family = (u8, &'static str);
 
@@ -40,6 +51,11 @@ pub(super) fn table_name(id: NodeId) -> String {
     format!("luthier-{id}-policy")
 }
 
+pub(super) fn cluster_dns(state: &PolicyState) -> impl Iterator<Item = IpAddr> {
+    let set = state.peers.get(NftPolicies::CLUSTER_DNS);
+    set.into_iter().flatten().map(IpNet::addr)
+}
+
 impl Layout {
     /// Lays `state` out, with the numbers of `previous` for what has not changed.
     pub(super) fn of(state: &PolicyState, previous: Option<&Self>) -> Self {
@@ -49,6 +65,7 @@ impl Layout {
             state,
             previous,
             peers: BTreeMap::new(),
+            chains: vec![],
             layout: Self {
                 last_number: previous.last_number,
                 ..Self::default()
@@ -61,7 +78,16 @@ impl Layout {
             ] {
                 if let Some(rules) = rules {
                     let chain = builder.chain(family(address), direction, rules);
-                    builder.layout.pods.insert((*address, direction), chain);
+                    let pod = (*address, direction);
+                    builder.layout.pods.insert(pod, chain);
+                    if builder.layout.chains.get(OVERSIZED) == Some(&chain)
+                        && previous.pods.get(&pod) != Some(&chain)
+                    {
+                        tracing::warn!(
+                            "all {direction:?} of pod {address} is denied: its NetworkPolicies need \
+                             more than {MAX_RULES} rules or {MAX_RANGES} port ranges; shorten them"
+                        );
+                    }
                 }
             }
         }
@@ -121,42 +147,79 @@ struct Builder<'a> {
     previous: &'a Layout,
     /// The set of each name and family, or `None` if it would be empty.
     peers: BTreeMap<(&'a str, Family), Option<u64>>,
+    /// The chain of each list of rules that has been laid out.
+    chains: Vec<((Family, Direction, &'a [AllowRule]), u64)>,
     layout: Layout,
 }
 
 impl<'a> Builder<'a> {
     fn chain(&mut self, family: Family, direction: Direction, rules: &'a [AllowRule]) -> u64 {
-        let ((_, ip), mut lines) = (family, vec![]);
+        let key = (family, direction, rules);
+        if let Some((_, chain)) = self.chains.iter().find(|(known, _)| *known == key) {
+            return *chain;
+        }
+        let text = self.rules(family, direction, rules);
+        let text = text.unwrap_or_else(|| OVERSIZED.into());
+        let layout = &mut self.layout;
+        let last = &mut layout.last_number;
+        let chain = number(text, &mut layout.chains, &self.previous.chains, last);
+        self.chains.push((key, chain));
+        chain
+    }
+
+    /// Returns the text of a chain, or `None` if it exceeds a limit.
+    fn rules(
+        &mut self,
+        of: Family,
+        direction: Direction,
+        rules: &'a [AllowRule],
+    ) -> Option<String> {
+        let (state, (_, ip)) = (self.state, of);
+        let nets = |name: &str| state.peers.get(name).into_iter().flatten();
+        let mut by_peers: BTreeMap<Option<&'a str>, Vec<&AllowRule>> = BTreeMap::new();
         for rule in rules {
-            let set = match rule.peers.as_deref().map(|name| self.set(name, family)) {
-                Some(None) => continue,
-                set => set.flatten(),
-            };
-            let peer = |field: &str| set.map_or(String::new(), |n| format!("{field} @peers{n} "));
-            let address = peer(&match direction {
-                Direction::Egress => format!("{ip} daddr"),
-                Direction::Ingress => format!("{ip} saddr"),
-            });
-            if rule.ports.is_empty() {
-                lines.push(format!("{address}return\n"));
+            let peers = rule.peers.as_deref();
+            if peers.is_none_or(|name| nets(name).any(|net| family(&net.addr()) == of)) {
+                by_peers.entry(peers).or_default().push(rule);
             }
-            let ports = rule.ports.iter().filter_map(port_match);
-            lines.extend(ports.map(|ports| format!("{ports} {address}return\n")));
+        }
+        let (mut matches, mut ranges) = (vec![], 0);
+        for (peers, rules) in &by_peers {
+            let (ports, count) = port_matches(rules);
+            matches.extend(ports.into_iter().map(|ports| (*peers, ports)));
+            ranges += count;
+            if matches.len() > MAX_RULES || ranges > MAX_RANGES {
+                return None;
+            }
+        }
+        let field = match direction {
+            Direction::Egress => "daddr",
+            Direction::Ingress => "saddr",
+        };
+        let mut lines = vec![];
+        for (peers, ports) in matches {
+            match peers.map(|name| self.set(name, of)) {
+                None => lines.push(format!("{ports}return\n")),
+                Some(Some(n)) => lines.push(format!("{ports}{ip} {field} @peers{n} return\n")),
+                Some(None) => {}
+            }
+        }
+        for dns in cluster_dns(state).filter(|a| direction == Direction::Egress && family(a) == of)
+        {
+            let has_dns = |name: &str| nets(name).any(|net| net.contains(&dns));
             for (protocol, name) in [(Protocol::Tcp, "tcp"), (Protocol::Udp, "udp")] {
-                if direction == Direction::Egress && covers_dns(rule, protocol) {
-                    let original = peer(&format!("ct original {ip} daddr"));
+                let mut covering = rules.iter().filter(|rule| covers_dns(rule, protocol));
+                if covering.any(|rule| rule.peers.as_deref().is_none_or(has_dns)) {
                     lines.push(format!(
-                        "meta l4proto {name} ct original proto-dst {DNS_PORT} {original}\
-                         fib daddr type local return\n"
+                        "meta l4proto {name} ct original proto-dst {DNS_PORT} \
+                         ct original {ip} daddr {dns} fib daddr type local return\n"
                     ));
                 }
             }
         }
         lines.sort();
         lines.dedup();
-        let (layout, rules) = (&mut self.layout, lines.concat() + "drop\n");
-        let last = &mut layout.last_number;
-        number(rules, &mut layout.chains, &self.previous.chains, last)
+        Some(lines.concat() + "drop\n")
     }
 
     fn set(&mut self, name: &'a str, of: Family) -> Option<u64> {
@@ -203,20 +266,36 @@ fn family(address: &IpAddr) -> Family {
     FAMILIES[usize::from(address.is_ipv6())]
 }
 
-/// Returns `None` for a range that no packet matches.
-fn port_match(range: &PortRange) -> Option<String> {
-    let protocol = match range.protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-        _ => return None,
-    };
-    let ports = match (range.first, range.last) {
-        (first, last) if first > last => return None,
-        (first, last) if first == last => first.to_string(),
-        (first, last) => format!("{first}-{last}"),
-    };
-    Some(format!("meta l4proto {protocol} th dport {ports}"))
+/// Returns the matches that together cover the ports of `rules`, and the number of their ranges.
+fn port_matches(rules: &[&AllowRule]) -> (Vec<String>, usize) {
+    if rules.iter().any(|rule| rule.ports.is_empty()) {
+        return (vec![String::new()], 0);
+    }
+    let (mut matches, mut count) = (vec![], 0);
+    for (protocol, name) in PROTOCOLS {
+        let ranges = rules.iter().flat_map(|rule| &rule.ports);
+        let ranges = ranges.filter(|r| r.protocol == protocol && r.first <= r.last);
+        let mut ranges = Vec::from_iter(ranges.map(|r| (r.first, r.last)));
+        ranges.sort_unstable();
+        ranges.dedup_by(|next, kept| {
+            let touches = next.0 <= kept.1.saturating_add(1);
+            if touches {
+                kept.1 = kept.1.max(next.1);
+            }
+            touches
+        });
+        count += ranges.len();
+        let mut ports = Vec::from_iter(ranges.iter().map(|(first, last)| match first == last {
+            true => first.to_string(),
+            false => format!("{first}-{last}"),
+        }));
+        if ports.len() > FEW_RANGES {
+            ports = vec![format!("{{ {} }}", ports.join(", "))];
+        }
+        let text = |ports| format!("meta l4proto {name} th dport {ports} ");
+        matches.extend(ports.into_iter().map(text));
+    }
+    (matches, count)
 }
 
 fn covers_dns(rule: &AllowRule, protocol: Protocol) -> bool {
@@ -254,6 +333,13 @@ fn base(id: NodeId) -> String {
     });
     let resumed = each(&|v, ip| format!("{MID_STREAM} {ip} daddr @isolated{v} drop\n"));
     let to_pod = each(&|v, ip| format!("{ip} daddr vmap @ingress{v}\n"));
+    // IPVS sends other hosts' packets through the output hook instead of the forward hook.
+    let relayed = each(&|v, ip| {
+        format!(
+            "{ip} saddr . {ip} daddr @hairpin{v} accept
+             fib saddr type != local {ip} daddr vmap @ingress{v}\n"
+        )
+    });
     let (bridge, veths) = (id.device(), id.veth_prefix());
     // Routers forward no packet with a hop limit of 255, so these never leave the link.
     let start = format!(
@@ -276,6 +362,6 @@ fn base(id: NodeId) -> String {
          chain output {{
            type filter hook output priority -10;
            ct state != new accept
-           {resumed}}}\n"
+           {resumed}{relayed}}}\n"
     )
 }

@@ -141,6 +141,7 @@ async fn add_loops(
         (Some(nft), None) => {
             let kernel = Arc::new(NftPolicies::open(env, nft.clone(), opened.id)?);
             let policies = Policies::new(env, informers, name, kernel)
+                .with_state_dir(cx.data.join(DIRECTORY))?
                 .with_cluster_dns(opened.dns_addresses.clone());
             plugin = policies.gate(plugin);
             runner.add(policies, Options::default());

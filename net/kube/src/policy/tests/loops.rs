@@ -1,8 +1,9 @@
 //! The loops and the gate, in simulated time.
 
 use super::{api::Server, lab::ip};
-use crate::{Policies, UnenforcedPolicies};
+use crate::{Policies, UnenforcedPolicies, policy::compile::block};
 use futures::FutureExt;
+use k8s_openapi::api::networking::v1::IPBlock;
 use luthier_core::{Options, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;
@@ -11,7 +12,7 @@ use luthier_net::{
     PolicyDataplane, Protocol, Simulated,
 };
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::{net::Ipv6Addr, sync::Arc, time::Duration};
 
 const POLICIES: &str = "networkpolicies";
 const DB: &str = "10.42.0.2";
@@ -261,4 +262,55 @@ async fn node_that_cannot_enforce_sets_its_condition_and_warns_once_for_each_pol
     let warned = writes[1..].iter().map(|e| &e["involvedObject"]["name"]);
     assert_eq!(Vec::from_iter(warned), ["first", "second"]);
     assert_eq!(writes[1]["reason"], "NetworkPolicyUnenforced");
+}
+
+#[test]
+fn block_with_20_000_exceptions_is_split_in_linear_time() {
+    let holes = (0..20_000).map(|n| format!("{}/128", Ipv6Addr::from_bits(n << 8)));
+    let (cidr, except) = ("::/0".into(), Some(holes.collect()));
+    let nets = block(&IPBlock { cidr, except }).unwrap();
+    let size: u128 = nets.iter().map(|net| 1 << (128 - net.prefix_len())).sum();
+    assert_eq!(size, u128::MAX - 19_999);
+}
+
+#[tokio::test(start_paused = true)]
+async fn attach_waits_for_the_labels_of_a_pod_whose_namespace_has_no_policy() {
+    let h = Harness::start().await;
+    let mut elsewhere = web_to_db();
+    elsewhere["metadata"]["namespace"] = "kube-system".into();
+    h.write(POLICIES, "ADDED", elsewhere).await;
+    h.server.hold_watches(true);
+    h.write("pods", "ADDED", pod("web", "a", None)).await;
+    let request = request("web", WEB);
+    let mut attach = h.plugin.attach(&request);
+    let early = h.env.timeout(Duration::from_secs(5), &mut attach).await;
+    assert!(early.is_err());
+    h.server.hold_watches(false);
+    attach.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_the_api_has_lost_stays_isolated_across_a_restart() {
+    let h = Harness::start().await;
+    h.write(POLICIES, "ADDED", web_to_db()).await;
+    h.write("pods", "ADDED", pod("db", "a", None)).await;
+    let directory = std::env::temp_dir().join(format!("luthier-policy-{}", std::process::id()));
+    std::fs::create_dir_all(&directory).unwrap();
+    let start = || {
+        let informers = Informers::new(h.env.clone(), h.server.client());
+        let dataplane = Arc::<MemoryPolicies>::default();
+        let policies = Policies::new(&h.env, &informers, "a", dataplane.clone());
+        (policies.with_state_dir(&directory).unwrap(), dataplane)
+    };
+    let addresses = MemoryIpam::new(["10.42.0.0/24".parse().unwrap()]);
+    let plugin = Arc::new(Simulated::new(Arc::new(addresses)));
+    let gate = start().0.gate(plugin.clone());
+    gate.attach(&request("db", DB)).await.unwrap();
+    h.write("pods", "DELETED", pod("db", "a", None)).await;
+    let (policies, dataplane) = start();
+    policies.enforcer.sync().await.unwrap();
+    assert!(!dataplane.allows(ip(REMOTE), ip(DB), Protocol::Tcp, 80));
+    policies.gate(plugin).gc(&[].into()).await.unwrap();
+    assert!(!policies.enforcer.sync().await.unwrap());
+    std::fs::remove_dir(&directory).unwrap();
 }

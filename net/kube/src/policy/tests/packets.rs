@@ -4,6 +4,7 @@ use super::{
     lab::{ANSWER_TIMEOUT, GATEWAY, Lab, SILENCE, ip},
     random::{Cluster, HOSTS, Probe, probes},
 };
+use crate::policy::enforcer::CLUSTER_DNS;
 use async_trait::async_trait;
 use luthier_net::{
     AllowRule, PodPolicy, PolicyDataplane, PolicyState, PortRange,
@@ -143,7 +144,8 @@ async fn isolated_pod_is_reached_by_its_node_and_itself_and_reaches_only_allowed
     let dns = AllowRule::peers("dns").with_ports(PortRange::new(Udp, 53, 53));
     let closed = PodPolicy::new(Some(vec![]), Some(vec![]));
     let state = PolicyState::new(1)
-        .with_peers("dns", vec![ip("10.43.0.10").into()])
+        .with_peers(CLUSTER_DNS, vec![ip("10.43.0.10").into()])
+        .with_peers("dns", vec!["10.43.0.0/24".parse().unwrap()])
         .with_pod(ip(DB), closed.clone())
         .with_pod(ip(HOSTS[0][1]), closed)
         .with_pod(ip(WEB), PodPolicy::new(None, Some(vec![dns])));
@@ -161,6 +163,7 @@ async fn isolated_pod_is_reached_by_its_node_and_itself_and_reaches_only_allowed
         probe(DB, "10.43.0.10", Udp, 53),
         probe(WEB, "10.43.0.10", Tcp, 53),
         probe(WEB, GATEWAY[0], Udp, 82),
+        probe(WEB, "10.43.0.6", Udp, 53),
     ];
     let all = [&allowed[..], &denied[..]].concat();
     lab.expect(&all, |p| allowed.contains(&p)).await;
@@ -190,4 +193,29 @@ async fn changed_table_fails_verify_and_is_restored_and_clear_removes_it() {
     lab.expect(&probes, |p| p == probes[1]).await;
     dataplane.clear().await.unwrap();
     assert_eq!(lab.nft.run("list ruleset\n").await.unwrap(), "");
+}
+
+#[tokio::test]
+async fn many_ports_are_merged_and_too_many_close_only_their_pod() {
+    let Some(lab) = Lab::start().await else {
+        return;
+    };
+    let ports = |step, last: u16| {
+        let mut rule = AllowRule::all();
+        let ports = (80..last).step_by(step);
+        rule.ports = ports.map(|n| PortRange::new(Tcp, n, n)).collect();
+        PodPolicy::new(Some(vec![rule]), None)
+    };
+    let state = PolicyState::new(1)
+        .with_pod(ip(DB), ports(1, 30_000))
+        .with_pod(ip(WEB), ports(3, 6_000))
+        .with_pod(ip(OTHER), ports(2, 60_000));
+    lab.open().resync(&state).await.unwrap();
+    let probes = [
+        probe(OTHER, DB, Tcp, 82),
+        probe(OTHER, WEB, Tcp, 80),
+        probe(OTHER, WEB, Tcp, 82),
+        probe(WEB, OTHER, Tcp, 80),
+    ];
+    lab.expect(&probes, |p| probes[..2].contains(&p)).await;
 }
