@@ -202,7 +202,8 @@ async fn connect(
     node: &NodeAddress,
     config: Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the node names no address");
+    // The preferred address comes first, so its error is the one to report.
+    let mut first = None;
     for host in &node.hosts {
         match TcpStream::connect((host.as_str(), node.port)).await {
             Ok(stream) => {
@@ -210,10 +211,11 @@ async fn connect(
                 let _ = stream.set_nodelay(true);
                 return TlsConnector::from(config).connect(name, stream).await;
             }
-            Err(e) => last = e,
+            Err(e) => first = first.or(Some(e)),
         }
     }
-    Err(last)
+    let none = || io::Error::new(io::ErrorKind::NotFound, "the node names no address");
+    Err(first.unwrap_or_else(none))
 }
 
 fn is_unknown_issuer(error: &io::Error) -> bool {

@@ -300,7 +300,9 @@ impl<'a> Merge<'a> {
         let mut positions = self.positions(object, &current, Some(key))?;
         for item in &plain {
             let value = identity(patch, *item, Some(key)).ok_or_else(|| self.no_key(*item, key))?;
-            match current.get(*positions.entry(value).or_insert(current.len())) {
+            let there = current.get(*positions.entry(value).or_insert(current.len()));
+            // A replacement may repeat a key, as the addresses of a dual-stack node do.
+            match there.filter(|_| !replaces) {
                 Some(there) => self.map(object, *there, list.item, *item)?,
                 None => {
                     let new = object.push(at, ());

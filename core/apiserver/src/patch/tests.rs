@@ -170,3 +170,19 @@ fn strategic_patches_merge_lists_by_key() {
         Err("map: map[image:x] does not contain declared merge key: name".into())
     );
 }
+
+#[test]
+fn strategic_replacement_of_a_list_keeps_items_with_the_same_key() {
+    let table = Table::builtin();
+    let kind = table.resource("", "v1", "nodes").unwrap();
+    let old = tree(r#"{"status":{"addresses":[{"address":"10.0.0.9","type":"InternalIP"}]}}"#);
+    let both =
+        r#"{"address":"10.0.0.1","type":"InternalIP"},{"address":"fd00::1","type":"InternalIP"}"#;
+    let body = format!(r#"{{"status":{{"addresses":[{both},{{"$patch":"replace"}}]}}}}"#).into();
+    let strict = crate::body::Validation::Strict;
+    let new = patched(kind, &old, Patch::Strategic, &body, strict, &mut |_| {});
+    let new = new.unwrap().to_string();
+    for (address, kept) in [("10.0.0.1", true), ("fd00::1", true), ("10.0.0.9", false)] {
+        assert_eq!(new.contains(address), kept, "{new}");
+    }
+}
