@@ -1,4 +1,4 @@
-//! Pod networking as five small traits, which can be combined or replaced independently.
+//! Pod networking as six small traits, which can be combined or replaced independently.
 //!
 //! | trait | responsibility | methods |
 //! |---|---|---|
@@ -6,10 +6,11 @@
 //! | [`Ipam`] | IP address management | `allocate`, `release`, `retain` |
 //! | [`Overlay`] | routes to pods on other nodes | `reconcile`, `teardown` |
 //! | [`ServiceDataplane`] | service load balancing | `apply`, `resync`, `verify`, `clear` |
-//! | [`PolicyDataplane`] | network policy enforcement | `apply`, `resync` |
+//! | [`PolicyDataplane`] | network policy enforcement | `apply`, `resync`, `verify`, `clear` |
+//! | [`Announcer`] | load balancer addresses on the link | `subnets`, `announce` |
 //!
 //! The crate does not depend on Kubernetes, Linux or a container runtime: an [`AttachTarget`] can
-//! be a network namespace, a tap device or a simulated sandbox. Every trait has an in-memory
+//! be a network namespace, a tap device or a simulated sandbox. Most traits have an in-memory
 //! implementation that needs no privileges:
 //!
 //! ```
@@ -43,6 +44,7 @@
 //! - `userspace`: a service proxy in this process, which needs no privileges or kernel support.
 //! - `testing`: contract tests for implementations of the traits, run by `testing::verify`.
 
+mod announce;
 mod attach;
 mod compat;
 mod error;
@@ -59,6 +61,7 @@ pub mod testing;
 mod userspace;
 mod wrapper;
 
+pub use announce::Announcer;
 pub use attach::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Bandwidth, Capabilities, DnsSettings,
     HostPort, Interface, NetworkPlugin, NodeRanges, Protocol, Route,

@@ -2,7 +2,11 @@
 //!
 //! - [`Services`] syncs Services and EndpointSlices to a [`luthier_net::ServiceDataplane`], like
 //!   kube-proxy.
+//! - [`LoadBalancers`] gives Services of type LoadBalancer their addresses, and [`Announcements`]
+//!   elects the node that announces each of them.
 //! - [`DnsRecords`] fills a [`luthier_net_dns::Zone`] from the same objects.
+//! - [`Policies`] syncs NetworkPolicies to a [`luthier_net::PolicyDataplane`], and
+//!   [`UnenforcedPolicies`] reports a node that has none.
 //! - [`Ranges`] passes the node's podCIDRs and the service CIDRs to a
 //!   [`luthier_net::NetworkPlugin`].
 //! - [`Routes`] passes the other nodes to a [`luthier_net::Overlay`].
@@ -35,7 +39,10 @@
 mod compat;
 mod dns;
 mod endpoints;
+mod health;
+mod load_balancer;
 mod nodes;
+mod policy;
 mod services;
 mod sync;
 mod tracker;
@@ -43,5 +50,7 @@ mod tracker;
 #[allow(deprecated)]
 pub use compat::Feed;
 pub use dns::DnsRecords;
+pub use load_balancer::{AddressPool, Announcements, LoadBalancers};
 pub use nodes::{Ranges, Routes};
+pub use policy::{Policies, PolicyKey, UnenforcedPolicies};
 pub use services::{Services, SyncKey};

@@ -14,7 +14,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-const FILE: &str = "policy-sandboxes.json";
+const FILE: &str = "sandboxes.json";
+/// The file is a JSON array of this name, the version and the records.
+const MAGIC: &str = "luthier-policy-sandboxes";
+const VERSION: u32 = 1;
 
 pub(super) type Sandboxes = BTreeMap<AttachKey, Sandbox>;
 /// The key, namespace, name, uid, addresses, labels and named ports of a sandbox.
@@ -42,7 +45,7 @@ impl Saved {
         let path = directory.join(FILE);
         let subject = path.display().to_string();
         let records: Vec<Record> = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| {
+            Ok(bytes) => decode(&bytes).map_err(|e| {
                 let why = format!("{e}; delete the file to go by the pods' status alone");
                 Error::new(ErrorKind::Corrupt(why), "read", subject)
             })?,
@@ -75,13 +78,23 @@ impl Saved {
             return Ok(());
         }
         if !wanted.is_empty() {
-            replace_file(&self.path, &serde_json::to_vec(&wanted)?)?;
+            self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            replace_file(&self.path, &serde_json::to_vec(&(MAGIC, VERSION, &wanted))?)?;
         } else if self.path.try_exists()? {
             fs::remove_file(&self.path)?;
         }
         *written = wanted;
         Ok(())
     }
+}
+
+fn decode(bytes: &[u8]) -> std::result::Result<Vec<Record>, String> {
+    let (magic, version, records): (String, u32, serde_json::Value) =
+        serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
+    if magic != MAGIC || version != VERSION {
+        return Err(format!("it is not version {VERSION} of a {MAGIC} file"));
+    }
+    serde_json::from_value(records).map_err(|e| e.to_string())
 }
 
 fn to_record((key, s): (AttachKey, Sandbox)) -> Record {

@@ -16,6 +16,8 @@ use luthier_net_linux::{
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
+/// Subdirectory of [`DIRECTORY`] in which the policy loop records the running pods.
+const POLICY_DIRECTORY: &str = "policy";
 
 /// The node's share of the network, before its loops run.
 #[derive(Clone, Debug)]
@@ -141,7 +143,7 @@ async fn add_loops(
         (Some(nft), None) => {
             let kernel = Arc::new(NftPolicies::open(env, nft.clone(), opened.id)?);
             let policies = Policies::new(env, informers, name, kernel)
-                .with_state_dir(cx.data.join(DIRECTORY))?
+                .with_state_dir(cx.data.join(DIRECTORY).join(POLICY_DIRECTORY))?
                 .with_cluster_dns(opened.dns_addresses.clone());
             plugin = policies.gate(plugin);
             runner.add(policies, Options::default());
@@ -263,6 +265,10 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
         // Last, so that no pod is ever reachable without its policy.
         if let Some(nft) = &nft {
             result = result.and(NftPolicies::purge(nft, id).await);
+        }
+        let sandboxes = data.join(DIRECTORY).join(POLICY_DIRECTORY);
+        if result.is_ok() && sandboxes.exists() {
+            std::fs::remove_dir_all(&sandboxes).map_err(|e| explain(&sandboxes, &e))?;
         }
     }
     result.map_err(|e| {

@@ -140,6 +140,7 @@ fn run(case: Case) {
     cluster_ips_span_all_hosts(&testbed, &service, &pods);
     outside_reaches_node_ports_and_load_balancer(&testbed, &case, &service, &pods);
     local_traffic_policy_keeps_the_client_address(&testbed, &case);
+    source_ranges_admit_only_their_clients(&testbed, &case);
     unenforced_policy_is_reported(&testbed, &case);
 
     // The bridges and rules of CNI plugins are theirs, and stay.
@@ -311,6 +312,25 @@ fn local_traffic_policy_keeps_the_client_address(testbed: &Testbed, case: &Case)
                 }
             });
         }
+    }
+}
+
+fn source_ranges_admit_only_their_clients(testbed: &Testbed, case: &Case) {
+    // The rules are the same for every attachment, and each drop takes a second to observe.
+    if case.families != Families::Dual {
+        return;
+    }
+    let (ipv4, ipv6) = testbed.cluster.network.gateway(0);
+    let create = |ranges: [String; 2]| {
+        let spec = json!({ "type": "LoadBalancer", "loadBalancerSourceRanges": ranges });
+        Service::create(testbed, "guarded", spec).ingress(testbed, 2)
+    };
+    let outside = Client::outside(testbed);
+    for server in create([format!("{ipv4}/32"), format!("{ipv6}/128")]) {
+        outside.reach(server);
+    }
+    for server in create(["10.78.0.0/16", "fd78::/64"].map(str::to_owned)) {
+        outside.lose(server);
     }
 }
 
