@@ -81,6 +81,14 @@ fn macvlan_on_one_link_connects_pods_nodes_and_services() {
 }
 
 #[test]
+fn macvlan_over_vxlan_connects_pods_nodes_and_services() {
+    run(Case {
+        network: "macvlan",
+        ..VXLAN
+    });
+}
+
+#[test]
 fn cni_plugins_over_host_gw_connect_pods_nodes_and_services() {
     run(Case {
         network: "cni",
