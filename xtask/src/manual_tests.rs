@@ -1,5 +1,6 @@
 //! Checks that a test takes every code block of the manual, and that the cargo commands name things
-//! that exist. `cargo xtask manual` runs those, and `examples/cluster/tests/cluster/manual` the rest.
+//! that exist. `cargo xtask manual` runs those, and `examples/cluster/tests/cluster/manual` the
+//! rest.
 
 use crate::{COMMANDS, bench::STANDALONE, conformance, docs_tests::read_all, test::root};
 use luthier_lab::{

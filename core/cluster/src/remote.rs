@@ -12,7 +12,7 @@ use luthier_env::{Check, Env, Impact};
 use std::{sync::Arc, time::Duration};
 use tower::{BoxError, service_fn};
 
-/// API servers end a request after 60 s.
+/// Slightly longer than the API server's own request timeout of 60 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 const MAX_RETRIES: u32 = 5;
 const MAX_RETRY_AFTER_SECONDS: u64 = 10;

@@ -32,7 +32,7 @@
 //! a data directory records its [`Datastore`].
 //!
 //! A setting of [`ClusterNetwork`](crate::ClusterNetwork) is recorded by the first start that gives
-//! it. [`Setting::Network`] replaces them all, and so also takes one back.
+//! it. [`Setting::Network`] replaces them all, so it can also reset one to its default.
 //!
 //! # Several servers
 //! With the Raft store, [`invite_server`](crate::ControlPlane::invite_server) returns what another

@@ -150,7 +150,8 @@ impl Monitor {
 
 #[expect(clippy::disallowed_methods, reason = "reads the virtual clock")]
 fn now(runtime: &Handle) -> Instant {
-    // A panic hook must not enter: the code that panicked may have borrowed tokio's context.
+    // A panic hook must not enter the runtime: the code that panicked may have borrowed tokio's
+    // context.
     let is_in_hook = std::thread::panicking() && Handle::try_current().is_ok();
     let _inside = (!is_in_hook).then(|| runtime.enter());
     Instant::now()

@@ -11,7 +11,8 @@ use std::{
 };
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// The default limit grows with the number of tasks, since a large cluster does more at one instant.
+/// The default limit grows with the number of tasks, since a large cluster does more at one
+/// instant.
 const BASE_LIMIT: Duration = Duration::from_secs(20);
 const LIMIT_PER_TASK: Duration = Duration::from_millis(20);
 const MAX_DEFAULT_LIMIT: Duration = Duration::from_secs(600);

@@ -8,7 +8,7 @@ pub(crate) fn is_requested() -> bool {
     std::env::var_os("CNI_COMMAND").is_some() && std::env::args_os().len() <= 1
 }
 
-/// Runs the command of the environment. Must be called outside an async runtime.
+/// Runs the command in `CNI_COMMAND`. Must be called outside an async runtime.
 pub(crate) fn run() -> ExitCode {
     let invocation = Invocation::from_process();
     let mut builder = tokio::runtime::Builder::new_current_thread();

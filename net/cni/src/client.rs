@@ -157,7 +157,7 @@ impl Cni {
             keys.insert(key.clone(), Arc::downgrade(&mutex));
             mutex
         };
-        // Taken before the task starts, so that calls that are given up do not queue.
+        // Taken before the task starts, so that cancelled calls do not queue.
         let turn = mutex.lock_owned().await;
         let runtime = self.0.clone();
         self.detached(op, async move {

@@ -17,7 +17,8 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
 };
 
-/// For each listener. Further connections wait in the kernel's accept queue.
+/// Maximum concurrent connections per listener. Further connections wait in the kernel's accept
+/// queue.
 const MAX_CONNECTIONS: usize = 32;
 const MAX_REQUEST_BYTES: usize = 8192;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,7 +126,7 @@ async fn serve(
     let (env, responses) = (&env, &*responses);
     let handle = |accepted: io::Result<(TcpStream, SocketAddr)>| async move {
         match accepted {
-            // A client that is slow or gone concerns only itself.
+            // A slow or disconnected client is not an error of the listener.
             Ok((stream, _)) => {
                 let respond = respond(stream, port, responses);
                 drop(env.timeout(REQUEST_TIMEOUT, respond).await);

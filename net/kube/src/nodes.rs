@@ -175,16 +175,17 @@ impl ControlLoop for Ranges {
 ///
 /// # Guarantees
 /// - The annotations from [`Overlay::configure`] are kept on the node's own Node object, which
-///   takes the permission to patch `nodes/status`. Routes do not wait for that.
-/// - A peer is left out once it is deleted or the control plane has given it up: its `Ready`
-///   condition is `Unknown`, and it has the taint `node.kubernetes.io/unreachable:NoExecute`.
-///   Until then its pods stay reachable, whether or not its agent runs.
+///   requires permission to patch `nodes/status`. Routes do not wait for that.
+/// - A peer is left out once it is deleted or the control plane considers it unreachable: its
+///   `Ready` condition is `Unknown`, and it has the taint
+///   `node.kubernetes.io/unreachable:NoExecute`. Until then its pods stay reachable, whether or not
+///   its agent runs.
 #[derive(Debug)]
 pub struct Routes {
     node: String,
     nodes: Objects<Node>,
     overlay: Arc<dyn Overlay>,
-    /// Keeps the cache alive, and has the client.
+    /// Keeps the cache alive, and provides the API client.
     informers: Option<Informers>,
 }
 
@@ -266,14 +267,15 @@ impl ControlLoop for Routes {
 /// Annotations to set, or to remove if `None`.
 type Annotations = BTreeMap<String, Option<String>>;
 
-/// Returns those of `wanted` that differ from what the node has.
+/// Returns the annotations in `wanted` that differ from the node's.
 fn unpublished(own: &NodeRoute, mut wanted: Annotations) -> Annotations {
     wanted.retain(|name, value| own.annotations.get(name) != value.as_ref());
     wanted
 }
 
-/// Returns whether the control plane has given a node up. The condition alone is not enough: the
-/// taint is withheld when all nodes fall silent, which points to a fault of the control plane.
+/// Returns whether the control plane considers a node unreachable. The condition alone is not
+/// enough: the taint is withheld when all nodes stop sending heartbeats, which points to a fault of
+/// the control plane.
 fn is_lost(node: &Node) -> bool {
     let status = node.status.iter();
     let mut conditions = status.flat_map(|status| status.conditions.iter().flatten());

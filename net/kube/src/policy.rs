@@ -90,8 +90,8 @@ impl Policies {
     }
 
     /// Keeps the addresses and labels of the attached pods in a file in `directory`, which must
-    /// exist, while the cluster has a policy. Without it, a restart lifts the rules of a running pod
-    /// whose address the API does not have. The gate's `gc` drops the pods that are gone.
+    /// exist, while the cluster has a policy. Without it, a restart lifts the rules of a running
+    /// pod whose address the API does not have. The gate's `gc` drops the pods that are gone.
     ///
     /// # Errors
     /// If the file of an earlier run cannot be read, or is corrupt.

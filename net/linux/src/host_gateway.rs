@@ -75,7 +75,7 @@ impl Overlay for HostGateway {
 pub(crate) struct Warnings(BTreeSet<String>);
 
 impl Warnings {
-    /// Logs those that are new.
+    /// Replaces the warnings, and logs the new ones.
     pub(crate) fn replace(&mut self, warnings: BTreeSet<String>) {
         for warning in warnings.difference(&self.0) {
             tracing::warn!("{warning}");

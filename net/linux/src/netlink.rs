@@ -71,7 +71,7 @@ pub(crate) struct Route {
     pub(crate) metric: u32,
     /// Whether the destination is delivered to this machine.
     pub(crate) local: bool,
-    /// Whether the gateway counts as a neighbour on `link` although no route says so.
+    /// Whether the gateway counts as a neighbour on `link` even without a route to it.
     pub(crate) onlink: bool,
 }
 

@@ -84,7 +84,8 @@ struct Loaded {
 }
 
 impl NftPolicies {
-    /// The name of the set in [`PolicyState::peers`] with the addresses of a DNS that the node serves.
+    /// The name of the set in [`PolicyState::peers`] with the addresses of a DNS that the node
+    /// serves.
     pub const CLUSTER_DNS: &str = "cluster-dns";
 
     /// Prepares the dataplane of the node `id` in the network namespace of the calling thread.

@@ -1,4 +1,4 @@
-//! The pod network: ptp, bridge or macvlan, or the node's share beside another plugin.
+//! The pod network: ptp, bridge or macvlan, or only the node-level part beside another plugin.
 
 mod converge;
 mod device;

@@ -46,8 +46,8 @@ const IPV6_OVERHEAD_BYTES: u32 = 70;
 ///   otherwise one warning. The other peers are not affected.
 ///
 /// # Caveats
-/// - Packets are neither encrypted nor authenticated: whoever can forge a node's address can send
-///   into the pod network.
+/// - Packets are neither encrypted nor authenticated: any host that can forge a node's address can
+///   send into the pod network.
 /// - The node's own packets to remote pods come from the network address of its pod range.
 /// - A network namespace has one tunnel. The first node that needs it owns it, and it serves the
 ///   other nodes there that have the same cluster and address.

@@ -41,7 +41,7 @@ fn decode<K: DeserializeOwned>(json: &[u8]) -> serde_json::Result<()> {
     serde_json::from_slice::<K>(json).map(drop)
 }
 
-/// Reads a JSON body. What the parser accepts is written back in a form that it reads as equal.
+/// Reads a JSON body. Checks that accepted JSON is unchanged by a second round trip.
 pub fn json(input: &[u8]) -> bool {
     let text = Bytes::copy_from_slice(input.get(1..).unwrap_or_default());
     if let Ok(tree) = Tree::parse(text) {

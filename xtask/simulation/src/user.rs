@@ -194,7 +194,8 @@ impl User {
         self.send(Method::PATCH, &path_of(object), patch).await;
     }
 
-    /// Sends one request. Conflicts and faults are part of a history, but a malformed request is not.
+    /// Sends one request. Conflicts and faults are part of a history, but a malformed request is
+    /// not.
     async fn send(&mut self, method: Method, path: &str, body: Value) {
         lock(&self.model).trace(format_args!("USER {method} {path} {body}"));
         let content_type = match method {

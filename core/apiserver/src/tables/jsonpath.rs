@@ -17,7 +17,7 @@ enum Step {
 }
 
 impl JsonPath {
-    /// Reads a path; `None` if it has a form that is not known.
+    /// Parses a path. Returns `None` if its syntax is invalid or unsupported.
     pub(crate) fn parse(path: &str) -> Option<Self> {
         steps(path).map(Self)
     }

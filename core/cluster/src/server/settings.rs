@@ -321,7 +321,7 @@ impl Request {
                 }
                 (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
                 (Some(_), None) if is_change => drop(recorded.remove(key)),
-                // Whoever removes such a flag expects the component to run again.
+                // A user who removes such a flag expects the component to run again.
                 (Some(old), None) if old == "true" => tracing::warn!(
                     "the cluster has recorded {}, which stays in force until --change-setting \
                      network (in a program: `Setting::Network`)",

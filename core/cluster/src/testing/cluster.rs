@@ -71,7 +71,8 @@ impl TestCluster {
     }
 
     /// Returns the test's own client, an administrator. [`faults`](Self::faults) do not apply to
-    /// it, so give the code under test a [process](Self::process) or [`client_as`](Self::client_as).
+    /// it, so give the code under test a [process](Self::process) or
+    /// [`client_as`](Self::client_as).
     pub fn client(&self) -> Client {
         self.owner.admin.clone()
     }
@@ -123,8 +124,8 @@ impl TestCluster {
     /// Returns the network, to set the latency or loss of a link, or to cut a single one.
     ///
     /// Each node, process and actor has a link to each master. Each master has one to `store`,
-    /// which can only be cut. The test's own client is named `test`. There is no traffic between two
-    /// nodes or two masters.
+    /// which can only be cut. The test's own client is named `test`. There is no traffic between
+    /// two nodes or two masters.
     pub fn network(&self) -> &Network {
         &self.shared().network
     }

@@ -14,8 +14,8 @@ use std::{
 };
 use tokio::net::TcpListener;
 
-/// A [`TestCluster`] that is served over HTTPS. It keeps the cluster running, and dropping it closes
-/// the port.
+/// A [`TestCluster`] that is served over HTTPS. It keeps the cluster running, and dropping it
+/// closes the port.
 ///
 /// ```
 /// use kube::config::Kubeconfig;

@@ -16,8 +16,8 @@ const REAL_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::f
 impl TestCluster {
     /// Waits until the object `name` exists and satisfies `condition`, and returns it.
     ///
-    /// `name` is `NAMESPACE/NAME`, or a plain name in `default` or with cluster scope. The object is
-    /// watched, so brief states are seen too. The wait outlasts the loss of a master.
+    /// `name` is `NAMESPACE/NAME`, or a plain name in `default` or with cluster scope. The object
+    /// is watched, so brief states are seen too. The wait outlasts the loss of a master.
     ///
     /// # Errors
     /// Fails after the [timeout](Self::with_timeout), with the object's last state and the

@@ -228,8 +228,9 @@ impl Builder {
     /// Runs pods on a runtime of your own. The program then needs no
     /// [`run_if_asked`](crate::run_if_asked).
     ///
-    /// If the runtime leaves the network to the agent, also call [`with_network`](Self::with_network)
-    /// or choose [`NetworkKind::Ptp`]. Otherwise the host's network is left alone.
+    /// If the runtime leaves the network to the agent, also call
+    /// [`with_network`](Self::with_network) or choose [`NetworkKind::Ptp`]. Otherwise the host's
+    /// network is left alone.
     pub fn with_runtime(self, runtime: impl ContainerRuntime) -> Self {
         self.runtime(Choice::Own(Arc::new(runtime)))
     }

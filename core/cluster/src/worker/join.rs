@@ -1,4 +1,4 @@
-//! A worker that joins over the network: its credentials, their renewal, and the cluster's settings.
+//! A worker that joins over the network: credentials, their renewal, and the cluster's settings.
 
 use super::{Access, Event, KnownRanges, addresses::Given, settings::Settings};
 use crate::{
@@ -24,11 +24,11 @@ const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for reading the cluster's settings: a node must start its pods even if the API is
 /// down.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a node that has never read them, and so would run with the wrong ones.
+/// The timeout for a node that has never read the settings, and so would run with the wrong ones.
 const FIRST_SETTINGS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Name of the file that caches the cluster's settings.
 const SETTINGS_FILE: &str = "cluster-settings.json";
-/// Name of the file that caches the cluster domain, in a data directory without the former.
+/// Name of the file that caches the cluster domain, in a data directory without `SETTINGS_FILE`.
 const DOMAIN_FILE: &str = "cluster-domain";
 
 /// Joins the cluster, or reconnects with the stored certificate.

@@ -32,7 +32,7 @@ const DIRECTORY: &str = "network";
 /// Subdirectory of the data directory that holds the records of CNI attachments.
 #[cfg(feature = "net-linux")]
 const CNI_DIRECTORY: &str = "cni";
-/// From the size that every IPv4 host accepts to the largest that a veth has.
+/// The valid MTUs: from the size that every IPv4 host accepts to a veth's maximum.
 const MTU_BYTES: RangeInclusive<u32> = 576..=65_535;
 const MIN_IPV6_MTU_BYTES: u32 = 1280;
 const ATTACHABLE_RUNTIME: &str = "a runtime with `NetworkOwner::Agent`, or `RuntimeKind::Oci`";
@@ -291,7 +291,8 @@ impl Network {
         self.loops.stop().await;
     }
 
-    /// Stops the controllers, and lets the plugin and the embedder's dataplane revert their changes.
+    /// Stops the controllers, and lets the plugin and the embedder's dataplane revert their
+    /// changes.
     pub(super) async fn tear_down(self) -> Result<(), Error> {
         self.loops.stop().await;
         let mut result = Ok(());

@@ -32,8 +32,9 @@ pub enum NetworkKind {
     /// As [`Ptp`](Self::Ptp), with a macvlan interface on the node's link for each pod.
     /// NetworkPolicies are not enforced.
     Macvlan,
-    /// As [`Ptp`](Self::Ptp), with pods attached by [CNI plugins](super::Builder::with_cni_conf_dir).
-    /// NetworkPolicies are left to them. Also requires the feature `net-cni`.
+    /// As [`Ptp`](Self::Ptp), with pods attached by
+    /// [CNI plugins](super::Builder::with_cni_conf_dir). NetworkPolicies are left to them. Also
+    /// requires the feature `net-cni`.
     Cni,
 }
 

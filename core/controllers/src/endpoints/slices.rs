@@ -32,7 +32,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The maximum number of endpoints in one slice.
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
-/// The interval at which topology-aware hints follow changes of the nodes.
+/// The interval at which topology-aware hints are recomputed from the nodes.
 const HINT_PERIOD: Duration = Duration::from_secs(30);
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 

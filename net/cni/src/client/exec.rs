@@ -197,7 +197,7 @@ impl Executor<'_> {
 
     /// Kills the plugin with the plugins to which it delegates.
     async fn kill(&self, child: &mut Child) {
-        // Once the child is reaped it has no id, so the group cannot be a stranger's.
+        // Once the child is reaped it has no id, so an unrelated process group is never killed.
         let Some(id) = child.id().and_then(|id| i32::try_from(id).ok()) else {
             return;
         };
@@ -225,7 +225,7 @@ pub(super) fn error(program: &str, command: &str, kind: ErrorKind) -> Error {
     Error::new(kind, "run", format!("CNI plugin {program} ({command})"))
 }
 
-/// Returns the error for a plugin that succeeded and printed something else than a result.
+/// Returns the error for a plugin that succeeded and printed something other than a result.
 pub(super) fn malformed(program: &str, command: &str, why: &str, output: &[u8]) -> Error {
     let (why, output) = (excerpt(why.as_bytes()), excerpt(output));
     let why = format!("its output is not a CNI result ({why}): {output:?}");

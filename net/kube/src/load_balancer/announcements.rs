@@ -29,7 +29,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// `externalTrafficPolicy: Local`, nodes with a ready endpoint come first.
 ///
 /// Only nodes that run this loop are elected. It marks its Node with the annotation
-/// `luthier/announces-load-balancers`, which takes the permission to patch `nodes/status`.
+/// `luthier/announces-load-balancers`, which requires permission to patch `nodes/status`.
 ///
 /// # Caveats
 /// An address moves when its Node stops being ready, not as soon as the machine fails. A node that

@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
 };
 
-/// Each listed address is a frontend on every node.
+/// Limits the nodes in a status, because each listed address is a frontend on every node.
 const MAX_LISTED_NODES: usize = 64;
 /// Capturing these on every node would lock out the administrator, or cut the nodes apart.
 const ALWAYS_RESERVED: [(Port, &str); 4] = [

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 
 /// Selects all pods, reduced to the fields that policies depend on. Nodes may read no more.
 const NETWORK_VIEW: &str = "luthier.view=network";
-/// The set of peers that tells a dataplane the addresses of the cluster DNS.
+/// The name of the peer set that holds the addresses of the cluster DNS.
 pub(super) const CLUSTER_DNS: &str = "cluster-dns";
 const API_TIMEOUT: Duration = Duration::from_secs(20);
 /// The resync interval for a dataplane that cannot verify its state.

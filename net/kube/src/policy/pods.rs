@@ -17,8 +17,8 @@ pub(super) struct Member {
     pub(super) is_local: bool,
 }
 
-/// A sandbox that this node attached. The API learns its addresses later, and may forget the pod
-/// before it is detached.
+/// A sandbox that this node attached. Its addresses reach the pod's status later, and the pod may
+/// be deleted before the sandbox is detached.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sandbox {
     pub(super) pod: ObjectKey,
@@ -46,8 +46,8 @@ impl Sandbox {
 }
 
 impl Member {
-    /// Returns what policies depend on. A pod that has ended or uses the host's network has no
-    /// addresses.
+    /// Extracts the fields that policies depend on. A pod that has ended or uses the host's network
+    /// has no addresses.
     pub(super) fn of(pod: &Pod, node: &str) -> Self {
         let spec = pod.spec.as_ref();
         let host_network = spec.is_some_and(|spec| spec.host_network == Some(true));

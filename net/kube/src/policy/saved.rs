@@ -36,7 +36,7 @@ pub(super) struct Saved {
     path: PathBuf,
     /// Read by the writer, so that a write whose caller was dropped cannot undo a later one.
     wanted: Mutex<Vec<Record>>,
-    /// What the file has. Locked during a write.
+    /// The records in the file. Locked during a write.
     written: Mutex<Vec<Record>>,
 }
 

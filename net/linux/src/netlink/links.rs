@@ -84,7 +84,7 @@ impl Netlink {
         added.map_err(during(format!("create macvlan {}", link.name)))
     }
 
-    /// Passes the packets of this bridge through the IP hooks, whatever the sysctls say.
+    /// Passes the packets of this bridge through the IP hooks, regardless of the sysctls.
     pub(crate) fn filter_bridge(&self, bridge: &Link) -> io::Result<()> {
         let info = LinkAttribute::LinkInfo(vec![
             LinkInfo::Kind(InfoKind::Bridge),
@@ -98,8 +98,8 @@ impl Netlink {
         set.map_err(during(format!("enable netfilter on {}", bridge.name)))
     }
 
-    /// Makes `port` a port of `bridge` on which a frame may leave as it came, as one does that a
-    /// Service leads back to its sender.
+    /// Adds `port` to `bridge` in hairpin mode, so that a Service can send a frame back to its
+    /// sender.
     pub(crate) fn join_bridge(&self, port: &Link, bridge: &Link) -> io::Result<()> {
         let hairpin = LinkAttribute::LinkInfo(vec![
             LinkInfo::PortKind(InfoPortKind::Bridge),

@@ -99,7 +99,8 @@ impl Layout {
         self.pods.is_empty()
     }
 
-    /// Returns the transaction that leads here from `current`, or from anything if that is `None`.
+    /// Returns the transaction that turns `current` into this layout. With `None`, it replaces the
+    /// whole table.
     pub(super) fn script(&self, id: NodeId, current: Option<&Self>) -> String {
         let table = format!("inet {}", table_name(id));
         let reset = format!("add table {table}\ndelete table {table}\n");

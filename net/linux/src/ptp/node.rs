@@ -36,7 +36,7 @@ pub(super) struct Node {
     pub(super) options: PodNetworkOptions,
     pub(super) mtu: u32,
     pub(super) ipam: Arc<DiskIpam>,
-    /// The fault of a corrupt lease file. Nobody knows then which addresses are free, so no pod is
+    /// The error from a corrupt lease file. The free addresses are then unknown, so no pod is
     /// attached, and running pods and the tables are left as they are.
     pub(super) damage: Option<Error>,
     /// Every operation holds the read lock while it runs; teardown writes `true`.

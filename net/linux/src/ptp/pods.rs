@@ -141,7 +141,7 @@ impl Node {
         self.ipam.release(key).await
     }
 
-    /// Enters a port in what its mode shares, before its interface exists.
+    /// Adds a port to the bridge's table or the saved macvlans, before its interface exists.
     async fn register(&self, port: &Port, path: &Path) -> Result<()> {
         match port.mode {
             Mode::Bridge => {

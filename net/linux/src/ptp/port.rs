@@ -187,7 +187,7 @@ impl Port {
         Ok(None)
     }
 
-    /// Deletes all that the node has of it. A macvlan is not in the node's namespace.
+    /// Deletes the node's side of the port. A macvlan is not in the node's namespace.
     pub(super) fn delete(&self, host: &Netlink) -> io::Result<()> {
         if self.mode.has_veths() {
             let link = host.link(&self.host_name)?;
@@ -240,7 +240,8 @@ impl Port {
         }
     }
 
-    /// A locally administered address that ends in the end of the pod's IP address.
+    /// Returns a locally administered MAC address whose last four bytes derive from the pod's IP
+    /// address.
     fn veth_mac(&self, end: u8) -> [u8; 6] {
         let [a, b, c, d] = crate::node_id::fold(self.named_after).to_be_bytes();
         [0x0a, end, a, b, c, d]

@@ -28,7 +28,7 @@ pub(super) struct Saved {
     pub(super) macvlans: Vec<Macvlan>,
 }
 
-/// The place of a pod's macvlan, recorded before it is created.
+/// The namespace and MAC address of a pod's macvlan, recorded before it is created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Macvlan {
     pub(super) key: AttachKey,

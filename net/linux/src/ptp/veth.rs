@@ -42,7 +42,8 @@ impl Port {
             sysctl::set_ipv6(&link.name, false)?;
             host.join_bridge(link, &host.existing_link(&self.id.device())?)?;
             host.set_up(link.index)?;
-            // The port forwards once the kernel has handled its carrier event, as reading does.
+            // The port forwards once the kernel has handled its carrier event. Reading the link
+            // forces that.
             return host.link(&link.name).map(drop);
         }
         sysctl::set_ipv6(&link.name, self.addresses().any(|a| a.is_ipv6()))?;

@@ -1,7 +1,7 @@
 //! The nftables table that lets only nodes send into the tunnel.
 //!
-//! VXLAN has no authentication, and the inner packet may claim any source. Whoever can send to the
-//! port could therefore pose as any pod.
+//! VXLAN has no authentication, and the inner packet may claim any source. Any host that can send
+//! to the port could therefore pose as any pod.
 
 use super::{Family, PORT, VNI};
 use crate::{Nft, NodeId};

@@ -65,7 +65,7 @@ impl Paths {
                     false => Err("another node has the same VtepMAC".to_owned()),
                 }
             });
-            // Even a peer on our link may take us for remote, and send through the tunnel.
+            // Even a peer on our link may treat this node as remote, and send through the tunnel.
             families.extend(vtep.is_ok().then_some(family));
             let both_direct = settings.direct_routing && annotations::routes_directly(peer);
             match (vtep, direct) {

@@ -33,7 +33,7 @@ impl Origin {
 pub(super) fn parse(text: &str) -> Option<Uri> {
     let url: Uri = text.parse().ok()?;
     let (authority, host) = (url.authority()?.as_str(), url.host()?);
-    // `Uri` treats a malformed port as absent
+    // `Uri` treats a malformed port as absent.
     let plain = authority == host || url.port_u16().is_some() && !authority.contains('@');
     let http = matches!(url.scheme_str(), Some("http" | "https"));
     (http && plain && !host.is_empty()).then_some(url)

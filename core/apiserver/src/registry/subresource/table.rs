@@ -1,7 +1,7 @@
 //! Every subresource that is served, with its handler and its field mask.
 //!
-//! A subresource without a row is not served. Its validation is in `validation::subresource`,
-//! which rejects what it does not know in the same way.
+//! A subresource without a row is not served. Its validation is in `validation::subresource`, which
+//! likewise rejects unknown subresources.
 
 use crate::kinds::Kind;
 use Handler::{Binding, Eviction, Forward, Proxy, Scale, Token, Update};

@@ -1,8 +1,9 @@
 //! The client of one instance, which is cut when the instance dies.
 //!
 //! kube-runtime keeps running reconciles and cached objects in hash maps with random keys, so the
-//! order of the requests that it sends at one instant differs between runs. In virtual time they are
-//! therefore collected for one tick of the clock, and sent in an order that the seed determines.
+//! order of the requests that it sends at one instant differs between runs. In virtual time they
+//! are therefore collected for one tick of the clock, and sent in an order that the seed
+//! determines.
 
 use super::Instance;
 use crate::testing::{

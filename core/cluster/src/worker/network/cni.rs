@@ -1,4 +1,4 @@
-//! CNI plugins as the attachment of pods, beside the node's own share of the network.
+//! Attaches pods with CNI plugins, alongside the built-in node-level network.
 
 use super::{CNI_DIRECTORY, Context};
 use crate::DataDir;
@@ -7,8 +7,8 @@ use luthier_net::{NetworkPlugin, NetworkWrapper, NodeRanges, Result, Wrapped};
 use luthier_net_cni::{Cni, CniOptions};
 use std::sync::Arc;
 
-/// CNI plugins that are configured, ready and torn down together with the node's share: forwarding,
-/// masquerading and the routes to Services.
+/// CNI plugins that are configured, ready and torn down together with the node-level network:
+/// forwarding, masquerading and the routes to Services.
 #[derive(Debug)]
 struct BesideNode {
     plugins: Cni,

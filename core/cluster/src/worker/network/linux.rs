@@ -19,7 +19,7 @@ const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Subdirectory of [`DIRECTORY`] in which the policy loop records the running pods.
 const POLICY_DIRECTORY: &str = "policy";
 
-/// The node's share of the network, before its loops run.
+/// The node-level network, before its loops run.
 #[derive(Clone, Debug)]
 pub(super) struct Opened {
     pub(super) engine: Engine,

@@ -78,7 +78,8 @@ impl Lab {
                 lab.serve(SocketAddr::new(ip(address), port));
             }
         }
-        // Services in front of the first pod and of the node, and a cluster DNS that the node serves.
+        // Services in front of the first pod and of the node, and a cluster DNS that the node
+        // serves.
         let nat = "table ip nat { chain prerouting { type nat hook prerouting priority -100
             ip daddr 10.43.0.5 dnat to 10.42.0.2
             ip daddr 10.43.0.6 udp dport 53 dnat to 10.42.0.1:82

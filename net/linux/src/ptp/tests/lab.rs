@@ -28,7 +28,7 @@ pub(super) fn isolated(test: impl AsyncFnOnce() + Send) {
     Host::new().enter(|| runtime().block_on(test()));
 }
 
-/// Its blocking threads inherit the namespace of the calling thread.
+/// Builds a runtime whose blocking threads inherit the namespace of the calling thread.
 pub(super) fn runtime() -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().build().unwrap()
@@ -43,7 +43,7 @@ pub(super) fn sh(script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Everything that a node may change in its namespace.
+/// Returns a dump of everything that a node may change in its namespace.
 pub(super) fn machine_state() -> String {
     sh(
         "ip -br link; ip -4 -br address; ip -4 route show table all; nft list ruleset
