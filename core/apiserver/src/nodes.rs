@@ -214,7 +214,7 @@ async fn connect(
             Err(e) => first = first.or(Some(e)),
         }
     }
-    let none = || io::Error::new(io::ErrorKind::NotFound, "the node names no address");
+    let none = || io::Error::new(io::ErrorKind::NotFound, "the Node has no address");
     Err(first.unwrap_or_else(none))
 }
 

@@ -195,7 +195,9 @@ impl Table {
             generation = id.copied().map(u32::from_be_bytes);
         });
         result
-            .and_then(|()| generation.ok_or_else(|| io::Error::other("the kernel sent none")))
+            .and_then(|()| {
+                generation.ok_or_else(|| io::Error::other("the response has no generation"))
+            })
             .map_err(|e| Error::io("read", "the nftables generation", e))
     }
 }

@@ -60,7 +60,7 @@ const UNNUMBERED_KINDS: &[&str] = &[
 #[derive(Debug, PartialEq)]
 enum Part<'a> {
     Text(&'a str),
-    Place(&'a str),
+    Placeholder(&'a str),
 }
 
 /// Returns the length of the placeholder name at the start of `s`, the text after a `$`.
@@ -92,7 +92,7 @@ fn parts(mut s: &str) -> Vec<Part<'_>> {
         if at > 0 {
             found.push(Part::Text(&s[..at]));
         }
-        found.push(Part::Place(&s[at + 1..=at + length]));
+        found.push(Part::Placeholder(&s[at + 1..=at + length]));
         (s, from) = (&s[at + 1 + length..], 0);
     }
     if !s.is_empty() {
@@ -107,7 +107,7 @@ fn kind_of(name: &str) -> &str {
 
 /// Returns whether `s` starts with `shape`, in which `0` matches a decimal digit and `a` a
 /// lowercase hexadecimal one.
-fn shaped(s: &str, shape: &str) -> bool {
+fn has_shape(s: &str, shape: &str) -> bool {
     s.len() >= shape.len()
         && s.bytes().zip(shape.bytes()).all(|(c, want)| match want {
             b'0' => c.is_ascii_digit(),
@@ -127,11 +127,11 @@ fn ends(kind: &str, s: &str) -> Vec<usize> {
     let among = |more: &'static [u8]| move |c: u8| c.is_ascii_alphanumeric() || more.contains(&c);
     const SECONDS: &str = "0000-00-00T00:00:00";
     match kind {
-        "UID" => fixed(36, shaped(s, "aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa")),
+        "UID" => fixed(36, has_shape(s, "aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa")),
         "RV" | "LRV" | "NODEPORT" | "NUM" => run(&|c| c.is_ascii_digit()),
-        "TIME" => fixed(20, shaped(s, "0000-00-00T00:00:00Z")),
-        "MICROTIME" => fixed(27, shaped(s, "0000-00-00T00:00:00.000000Z")),
-        "NANOTIME" if shaped(s, SECONDS) => {
+        "TIME" => fixed(20, has_shape(s, "0000-00-00T00:00:00Z")),
+        "MICROTIME" => fixed(27, has_shape(s, "0000-00-00T00:00:00.000000Z")),
+        "NANOTIME" if has_shape(s, SECONDS) => {
             let rest = &s[SECONDS.len()..];
             let digits = rest
                 .strip_prefix('.')
@@ -139,7 +139,7 @@ fn ends(kind: &str, s: &str) -> Vec<usize> {
             let at = SECONDS.len() + if digits > 0 { digits + 1 } else { 0 };
             match &s[at..] {
                 zone if zone.starts_with('Z') => vec![at + 1],
-                zone if shaped(zone, "+00:00") || shaped(zone, "-00:00") => vec![at + 6],
+                zone if has_shape(zone, "+00:00") || has_shape(zone, "-00:00") => vec![at + 6],
                 _ => vec![],
             }
         }
@@ -198,7 +198,7 @@ impl Binding {
         for part in parts(s) {
             match part {
                 Part::Text(t) => out.push_str(t),
-                Part::Place(name) => match (self.values.get(name), name) {
+                Part::Placeholder(name) => match (self.values.get(name), name) {
                     (Some(value), _) => out.push_str(value),
                     (None, "TIME" | "MICROTIME") => out.push_str(&(self.now)(name)),
                     (None, _) => {
@@ -221,7 +221,7 @@ impl Binding {
             Value::String(s) => {
                 let text = self.fill_text(s)?;
                 match parts(s)[..] {
-                    [Part::Place(name)] if kind_of(name) == "NODEPORT" => {
+                    [Part::Placeholder(name)] if kind_of(name) == "NODEPORT" => {
                         text.parse::<u64>().map_or(Value::String(text), Value::from)
                     }
                     _ => Value::String(text),
@@ -284,32 +284,37 @@ impl Binding {
     }
 
     /// Matches `parts` against `s`, and appends the values of placeholders to `found`.
-    fn fit<'a>(&self, parts: &[Part<'a>], s: &str, found: &mut Vec<(&'a str, String)>) -> bool {
+    fn match_parts<'a>(
+        &self,
+        parts: &[Part<'a>],
+        s: &str,
+        found: &mut Vec<(&'a str, String)>,
+    ) -> bool {
         let Some((first, rest)) = parts.split_first() else {
             return s.is_empty();
         };
         let known = match first {
             Part::Text(t) => Some((*t).to_owned()),
-            Part::Place("NS") => self.values.get("NS").cloned(),
-            Part::Place(name) if NUMBERED_KINDS.contains(&kind_of(name)) => found
+            Part::Placeholder("NS") => self.values.get("NS").cloned(),
+            Part::Placeholder(name) if NUMBERED_KINDS.contains(&kind_of(name)) => found
                 .iter()
                 .find(|(n, _)| n == name)
                 .map(|(_, value)| value.clone()),
-            Part::Place(_) => None,
+            Part::Placeholder(_) => None,
         };
         if let Some(known) = known {
             return s
                 .strip_prefix(&known[..])
-                .is_some_and(|s| self.fit(rest, s, found));
+                .is_some_and(|s| self.match_parts(rest, s, found));
         }
-        let Part::Place(name) = first else {
+        let Part::Placeholder(name) = first else {
             return false;
         };
         let mark = found.len();
         ends(kind_of(name), s).into_iter().any(|end| {
             found.truncate(mark);
             found.push((name, s[..end].to_owned()));
-            self.fit(rest, &s[end..], found)
+            self.match_parts(rest, &s[end..], found)
         })
     }
 
@@ -324,7 +329,7 @@ impl Binding {
         match (want, got) {
             (Value::String(w), _) => {
                 let parts = parts(w);
-                if !parts.iter().any(|p| matches!(p, Part::Place(_))) {
+                if !parts.iter().any(|p| matches!(p, Part::Placeholder(_))) {
                     return if want == got { Ok(()) } else { differs() };
                 }
                 let text = match got {
@@ -337,7 +342,7 @@ impl Binding {
                     _ => return differs(),
                 };
                 let mut found = Vec::new();
-                if !self.fit(&parts, &text, &mut found) {
+                if !self.match_parts(&parts, &text, &mut found) {
                     return differs();
                 }
                 found

@@ -50,16 +50,16 @@ fn steps(path: &str) -> Option<Vec<Step>> {
         }
         let after = rest.strip_prefix('.').unwrap_or(rest);
         let mut name = String::new();
-        let mut letters = after.char_indices();
+        let mut chars = after.char_indices();
         let mut end = after.len();
-        while let Some((at, letter)) = letters.next() {
-            match letter {
-                '\\' => name.extend(letters.next().map(|(_, letter)| letter)),
+        while let Some((at, c)) = chars.next() {
+            match c {
+                '\\' => name.extend(chars.next().map(|(_, c)| c)),
                 '.' | '[' => {
                     end = at;
                     break;
                 }
-                _ => name.push(letter),
+                _ => name.push(c),
             }
         }
         rest = &after[end..];
@@ -77,11 +77,11 @@ fn steps(path: &str) -> Option<Vec<Step>> {
 /// Returns the offset of the closing bracket, ignoring quoted text.
 fn closing(text: &str) -> Option<usize> {
     let (mut quote, mut depth) = (None, 0);
-    for (at, letter) in text.char_indices() {
-        match (quote, letter) {
-            (Some(open), _) if letter == open => quote = None,
+    for (at, c) in text.char_indices() {
+        match (quote, c) {
+            (Some(open), _) if c == open => quote = None,
             (Some(_), _) => {}
-            (None, '\'' | '"') => quote = Some(letter),
+            (None, '\'' | '"') => quote = Some(c),
             (None, '[') => depth += 1,
             (None, ']') if depth == 0 => return Some(at),
             (None, ']') => depth -= 1,

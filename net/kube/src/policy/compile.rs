@@ -2,7 +2,7 @@
 //!
 //! Whatever cannot be parsed allows nothing.
 
-use super::pods::{Labels, Member, protocol};
+use super::pods::{Labels, PodFacts, protocol};
 use ipnet::IpNet;
 use k8s_openapi::{
     api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort},
@@ -20,7 +20,7 @@ use std::{
 pub(super) fn compile(
     policies: &[Arc<NetworkPolicy>],
     namespaces: &BTreeMap<String, Labels>,
-    pods: &[Member],
+    pods: &[PodFacts],
 ) -> PolicyState {
     let mut compiler = Compiler {
         namespaces,
@@ -39,7 +39,7 @@ pub(super) fn compile(
 struct Compiler<'a> {
     namespaces: &'a BTreeMap<String, Labels>,
     /// By namespace.
-    pods: BTreeMap<&'a str, Vec<&'a Member>>,
+    pods: BTreeMap<&'a str, Vec<&'a PodFacts>>,
     state: PolicyState,
 }
 
@@ -48,7 +48,7 @@ struct Rule<'a> {
     /// The name of its set of peers. `None` if it matches all peers.
     set: Option<String>,
     /// The pods that its selectors match.
-    pods: Vec<&'a Member>,
+    pods: Vec<&'a PodFacts>,
     blocks: Vec<IpNet>,
     /// `None` if it matches all ports.
     ranges: Option<Vec<PortRange>>,
@@ -132,7 +132,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the pods that a peer of a policy in `own` selects.
-    fn select(&self, own: &str, peer: &NetworkPolicyPeer) -> Vec<&'a Member> {
+    fn select(&self, own: &str, peer: &NetworkPolicyPeer) -> Vec<&'a PodFacts> {
         let (of_pods, of_namespaces) = (&peer.pod_selector, &peer.namespace_selector);
         let (Some(pods), Some(namespaces)) =
             (selector(of_pods.as_ref()), selector(of_namespaces.as_ref()))
@@ -187,7 +187,7 @@ impl<'a> Compiler<'a> {
 impl Rule<'_> {
     /// Returns the rule with its named ports as `server` numbers them, or without them. `None` if
     /// that leaves no port.
-    fn allow(&self, server: Option<&Member>) -> Option<AllowRule> {
+    fn allow(&self, server: Option<&PodFacts>) -> Option<AllowRule> {
         let mut rule = self.set.clone().map(AllowRule::peers).unwrap_or_default();
         let Some(ranges) = &self.ranges else {
             return Some(rule);
@@ -198,7 +198,7 @@ impl Rule<'_> {
         (!rule.ports.is_empty()).then_some(rule)
     }
 
-    fn ports_of(&self, pod: &Member) -> impl Iterator<Item = (Protocol, u16)> {
+    fn ports_of(&self, pod: &PodFacts) -> impl Iterator<Item = (Protocol, u16)> {
         let names = self.named_ports.iter();
         names.flat_map(move |&(name, protocol)| {
             pod.ports(name, protocol).map(move |n| (protocol, n))

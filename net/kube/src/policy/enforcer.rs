@@ -2,7 +2,7 @@
 
 use super::{
     compile::compile,
-    pods::{Member, members},
+    pods::{PodFacts, pod_facts},
     saved::{Sandboxes, Saved},
 };
 use crate::sync::lock;
@@ -180,15 +180,15 @@ impl Enforcer {
         let sandboxes = {
             let mut sandboxes = lock(&self.sandboxes);
             for sandbox in sandboxes.values_mut() {
-                sandbox.learn(peers.pods.get(&sandbox.pod));
+                sandbox.update_from(peers.pods.get(&sandbox.pod));
             }
             sandboxes.clone()
         };
-        let mut pods = members(&self.node, sandboxes.values(), peers.pods.list());
+        let mut pods = pod_facts(&self.node, sandboxes.values(), peers.pods.list());
         self.save(sandboxes).await;
         let dns = lock(&self.settings).cluster_dns.clone();
         let dns_set = dns.iter().map(|address| (*address).into()).collect();
-        pods.push(Member::cluster_dns(dns));
+        pods.push(PodFacts::cluster_dns(dns));
         let namespaces = peers.namespaces.list().into_iter().map(|namespace| {
             let labels = namespace.metadata.labels.clone();
             (key_of(&*namespace).name, labels.unwrap_or_default())
@@ -230,7 +230,11 @@ impl Enforcer {
         let node = self.node.clone();
         let facts = move |pod: &Pod| {
             let is_deleted = pod.metadata.deletion_timestamp.is_some();
-            (Member::of(pod, &node), pod.metadata.uid.clone(), is_deleted)
+            (
+                PodFacts::of(pod, &node),
+                pod.metadata.uid.clone(),
+                is_deleted,
+            )
         };
         let of_pods = pods.subscribe().map(move |delta| match delta {
             Delta::Upsert {

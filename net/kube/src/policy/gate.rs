@@ -54,7 +54,7 @@ impl Gate {
             let is_cached = || find().is_some_and(|pod| sandbox.belongs_to(&pod));
             let what = format!("pod {}", sandbox.pod);
             enforcer.wait(&what, until(&peers.pods, is_cached)).await?;
-            if !sandbox.learn(find()) {
+            if !sandbox.update_from(find()) {
                 return Err(not_ready(format!("{what} has been deleted")));
             }
         }

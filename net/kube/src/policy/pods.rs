@@ -9,7 +9,7 @@ pub(super) type Labels = BTreeMap<String, String>;
 
 /// A pod that has addresses of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Member {
+pub(super) struct PodFacts {
     pub(super) namespace: String,
     pub(super) labels: Labels,
     pub(super) addresses: Vec<IpAddr>,
@@ -31,12 +31,12 @@ pub(super) struct Sandbox {
 
 impl Sandbox {
     /// Takes the labels and ports from `pod`. Returns false if that is not this sandbox's pod.
-    pub(super) fn learn(&mut self, pod: Option<Arc<Pod>>) -> bool {
+    pub(super) fn update_from(&mut self, pod: Option<Arc<Pod>>) -> bool {
         let Some(pod) = pod.filter(|pod| self.belongs_to(pod)) else {
             return false;
         };
-        let member = Member::of(&pod, "");
-        (self.labels, self.named_ports) = (member.labels, member.named_ports);
+        let facts = PodFacts::of(&pod, "");
+        (self.labels, self.named_ports) = (facts.labels, facts.named_ports);
         true
     }
 
@@ -45,7 +45,7 @@ impl Sandbox {
     }
 }
 
-impl Member {
+impl PodFacts {
     /// Extracts the fields that policies depend on. A pod that has ended or uses the host's network
     /// has no addresses.
     pub(super) fn of(pod: &Pod, node: &str) -> Self {
@@ -99,12 +99,12 @@ impl Member {
 
 /// Returns the pods that have an address, with each address given to one of them: to a sandbox of
 /// this node, else to a pod that is not being deleted, else to the newest.
-pub(super) fn members<'a>(
+pub(super) fn pod_facts<'a>(
     node: &str,
     sandboxes: impl Iterator<Item = &'a Sandbox>,
     mut pods: Vec<Arc<Pod>>,
-) -> Vec<Member> {
-    let attached = sandboxes.map(|sandbox| Member {
+) -> Vec<PodFacts> {
+    let attached = sandboxes.map(|sandbox| PodFacts {
         namespace: sandbox.pod.namespace.clone(),
         labels: sandbox.labels.clone(),
         addresses: sandbox.addresses.clone(),
@@ -116,10 +116,10 @@ pub(super) fn members<'a>(
         (pod.metadata.deletion_timestamp.is_some(), created)
     });
     let mut taken = std::collections::BTreeSet::new();
-    let all = attached.chain(pods.iter().map(|pod| Member::of(pod, node)));
-    let owners = all.filter_map(|mut member| {
-        member.addresses.retain(|address| taken.insert(*address));
-        (!member.addresses.is_empty()).then_some(member)
+    let all = attached.chain(pods.iter().map(|pod| PodFacts::of(pod, node)));
+    let owners = all.filter_map(|mut facts| {
+        facts.addresses.retain(|address| taken.insert(*address));
+        (!facts.addresses.is_empty()).then_some(facts)
     });
     owners.collect()
 }

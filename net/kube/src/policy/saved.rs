@@ -46,7 +46,7 @@ impl Saved {
         let subject = path.display().to_string();
         let records: Vec<Record> = match fs::read(&path) {
             Ok(bytes) => decode(&bytes).map_err(|e| {
-                let why = format!("{e}; delete the file to go by the pods' status alone");
+                let why = format!("{e}; delete the file, and the pods' status is used instead");
                 Error::new(ErrorKind::Corrupt(why), "read", subject)
             })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => vec![],

@@ -104,7 +104,7 @@ impl Session {
         let claimed = (claimed.into_iter().flatten()).find(|d| ImageReference::is_digest(d));
         let digest = claimed.map_or_else(|| digest::sha256(&body), Into::into);
         let verified = digest::verify(&body, &digest).map_err(ImageError::from);
-        verified.map_err(|e| e.context(url::shown(&response.url)))?;
+        verified.map_err(|e| e.context(url::without_query(&response.url)))?;
         Ok((body, digest))
     }
 
@@ -188,9 +188,8 @@ impl Session {
         let local = registry.is_loopback() && origin.is_loopback();
         if credentials.is_some() && registry.tls && !origin.tls && !local {
             let why = "credentials for an HTTPS registry are not sent over plain HTTP";
-            return Err(
-                ImageError::new(ImageFailure::Unauthorized, why).context(url::shown(&service))
-            );
+            return Err(ImageError::new(ImageFailure::Unauthorized, why)
+                .context(url::without_query(&service)));
         }
         let (repository, accept) = (&self.endpoint.repository, "application/json");
         let mut response = if let Some(Auth::Identity(token)) = credentials {
@@ -285,7 +284,7 @@ fn redirect(
         Some(next) if leaves_tls(&next) && !may_leave_tls => "a redirect from HTTPS to plain HTTP",
         next => return Ok(next),
     };
-    Err(ImageError::registry(why).context(url::shown(&response.url)))
+    Err(ImageError::registry(why).context(url::without_query(&response.url)))
 }
 
 async fn successful(mut response: Response) -> ImageResult<Response> {
@@ -313,7 +312,7 @@ async fn refusal(response: &mut Response) -> ImageError {
         StatusCode::NOT_FOUND => ImageFailure::NotFound,
         _ => ImageFailure::Registry,
     };
-    let mut why = format!("{}: {}", url::shown(&response.url), response.status);
+    let mut why = format!("{}: {}", url::without_query(&response.url), response.status);
     // The status is the reason; a body that cannot be read only takes the detail away
     let body = response.bytes(MAX_ERROR_BYTES).await.unwrap_or_default();
     let errors = serde_json::from_slice(&body).map_or(Vec::new(), |e: Envelope| e.errors);

@@ -74,7 +74,7 @@ pub(super) async fn send(
 ) -> Result<Response, Failure> {
     let url = request.uri().clone();
     let failed = |why: String, no_tls: bool| Failure {
-        fault: ImageError::registry(format!("{}: {why}", url::shown(&url))),
+        fault: ImageError::registry(format!("{}: {why}", url::without_query(&url))),
         no_tls,
     };
     let limit = registries.idle_timeout;
@@ -221,7 +221,7 @@ impl Response {
                     self.idle_timeout
                 ),
             };
-            return Err(ImageError::registry(why).context(url::shown(&self.url)));
+            return Err(ImageError::registry(why).context(url::without_query(&self.url)));
         }
     }
 
@@ -231,7 +231,7 @@ impl Response {
         while let Some(chunk) = self.chunk().await? {
             if (all.len() + chunk.len()) as u64 > limit {
                 let why = format!("the response is over {limit} bytes");
-                return Err(ImageError::invalid(why).context(url::shown(&self.url)));
+                return Err(ImageError::invalid(why).context(url::without_query(&self.url)));
             }
             all.extend_from_slice(&chunk);
         }

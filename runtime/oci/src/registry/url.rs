@@ -68,7 +68,7 @@ pub(super) fn resolve(base: &Uri, location: &str) -> Option<Uri> {
 }
 
 /// Returns the URL for messages, without its query: signed URLs have secrets there.
-pub(super) fn shown(url: &Uri) -> String {
+pub(super) fn without_query(url: &Uri) -> String {
     let authority = url.authority().map_or("", |a| a.as_str());
     let scheme = url.scheme_str().unwrap_or_default();
     format!("{scheme}://{authority}{:.300}", url.path())

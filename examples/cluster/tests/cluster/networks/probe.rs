@@ -12,7 +12,7 @@ use std::{
 /// The time after which a connection counts as dropped.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limit for what must succeed. Only failing tests wait this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A network namespace from which requests are sent.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl Client {
     #[track_caller]
     pub(super) fn ask(&self, server: impl Into<SocketAddr>) -> Reply {
         let server = server.into();
-        match self.connect_within(server, PATIENCE).and_then(reply) {
+        match self.connect_within(server, WAIT_TIMEOUT).and_then(reply) {
             Ok(reply) => reply,
             Err(why) => panic!("{} to {server}: {why}", self.name),
         }
@@ -108,10 +108,10 @@ fn reply(stream: TcpStream) -> io::Result<Reply> {
     parse().ok_or_else(|| io::Error::other(format!("invalid body {body:?}")))
 }
 
-/// Polls until `attempt` succeeds. Panics with its last error after [`PATIENCE`].
+/// Polls until `attempt` succeeds. Panics with its last error after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(super) fn eventually<T, E: Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
-    within(PATIENCE, what, attempt)
+    within(WAIT_TIMEOUT, what, attempt)
 }
 
 /// Polls until `attempt` succeeds. Panics with its last error after `limit`.

@@ -1,6 +1,6 @@
 //! Random clusters, and an evaluation of their policies that shares no code with the compiler.
 
-use crate::policy::{compile::compile, pods::members};
+use crate::policy::{compile::compile, pods::pod_facts};
 use ipnet::IpNet;
 use k8s_openapi::api::{core::v1::Pod, networking::v1::NetworkPolicy};
 use luthier_env::Rng;
@@ -168,7 +168,7 @@ impl Cluster {
 
     pub(super) fn compile(&self, node: &str) -> PolicyState {
         let pods: Vec<Pod> = from_value(json!(self.pods)).unwrap();
-        let pods = members(node, [].iter(), pods.into_iter().map(Arc::new).collect());
+        let pods = pod_facts(node, [].iter(), pods.into_iter().map(Arc::new).collect());
         let policies: Vec<NetworkPolicy> = from_value(json!(self.policies)).unwrap();
         let policies = Vec::from_iter(policies.into_iter().map(Arc::new));
         let namespaces = NAMESPACES.iter().zip(&self.namespaces);
