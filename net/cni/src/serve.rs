@@ -50,7 +50,8 @@ enum Command {
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
 /// let config = serde_json::json!({"cniVersion": "1.1.0", "name": "pods", "dataDir": directory});
 /// let invocation = Invocation::new("STATUS", config.to_string());
-/// let response = serve(&luthier_env::Env::real(), &invocation, async |_| {
+/// let env = luthier_env::Env::real();
+/// let response = serve(&env, &invocation, async |_| {
 ///     let addresses = MemoryIpam::new(["10.42.0.0/24".parse().unwrap()]);
 ///     Ok(Arc::new(Simulated::new(Arc::new(addresses))) as Arc<dyn NetworkPlugin>)
 /// });
