@@ -14,7 +14,7 @@ pub(crate) async fn start(node: &Node, port: u16, settings: &[(&str, &str)]) -> 
         node.path("registry")
     );
     let log = node.path(&format!("registry-{port}.log"));
-    let mut child = Command::new("docker-registry")
+    let mut child = Command::new(luthier_lab::find_program("docker-registry").unwrap())
         .arg("serve")
         .arg(node.write(&format!("registry-{port}.yaml"), config))
         .current_dir(node.path(""))

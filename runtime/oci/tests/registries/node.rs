@@ -30,8 +30,7 @@ impl Node {
             std::io::stderr().write_all(note.as_bytes()).unwrap();
             None
         };
-        let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
-        let exists = |name: &str| std::env::split_paths(&path).any(|d| d.join(name).exists());
+        let exists = |name: &str| luthier_lab::find_program(name).is_some();
         if let Some(missing) = programs.iter().chain(&["ip"]).find(|name| !exists(name)) {
             return skip(missing);
         }
@@ -45,8 +44,8 @@ impl Node {
                 tmpfs(certificates, "1m");
             }
         }
-        let mut ip = Command::new("ip");
-        let up = ip.env("PATH", &path).args(["link", "set", "lo", "up"]);
+        let mut ip = Command::new(luthier_lab::find_program("ip").unwrap());
+        let up = ip.args(["link", "set", "lo", "up"]);
         assert!(up.status().unwrap().success());
         let dir = TempDir::new().unwrap();
         fs::create_dir(dir.path().join("archives")).unwrap();
