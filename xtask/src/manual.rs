@@ -129,7 +129,8 @@ fn reduce(invocation: &Invocation) -> Reduced {
                 let mut xtask = built("xtask");
                 xtask.current_dir(directory);
                 let luthier = root().join("target/debug/luthier").display().to_string();
-                let small = ["--focus", CONFORMANCE_TEST, "--luthier", &luthier];
+                let one_test = ["--labels", "Conformance", "--focus", CONFORMANCE_TEST];
+                let small = [&one_test[..], &["--luthier", &luthier]].concat();
                 with(xtask, &words[2..], &small)
             }
             None => Reduced::Skip(format!("{SUITE_ENV_VAR} is not set")),
