@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// | path | response |
 /// |---|---|
 /// | `/livez` | 200 while the process responds |
-/// | `/healthz` | 500 while a check of [`Env::health`] fails that is not advisory |
+/// | `/healthz` | 500 while a non-advisory check of [`Env::health`] fails |
 /// | `/readyz` | like `/healthz`; also 500, with their names, while caches have not synced |
 /// | `/metrics` | the given metrics and those of the checks, in Prometheus' text format |
 ///

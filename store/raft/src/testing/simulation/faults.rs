@@ -10,7 +10,7 @@ use std::{io, sync::Arc, time::Duration};
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Fault {
-    /// A member loses power for a while. Its disk keeps all synced data, and arbitrary sectors of
+    /// A member loses power temporarily. Its disk keeps all synced data, and arbitrary sectors of
     /// the rest.
     PowerCut,
     /// A member loses power just before one of its next disk operations, such as between a write
