@@ -26,7 +26,16 @@ const CTA_PROTO_NUM: u16 = 1;
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
 
-/// A tracked UDP flow.
+/// A tracked connection. Its ports are 0 if the protocol has none.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Connection {
+    /// The IP protocol number.
+    pub(crate) protocol: u8,
+    pub(crate) client: SocketAddr,
+    pub(crate) flow: Flow,
+}
+
+/// The target of a tracked connection, before and after translation.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Flow {
     /// The address that the client sends to.
@@ -57,10 +66,21 @@ pub(crate) fn delete_udp_flows_on(
     socket: &mut Socket,
     is_stale: impl Fn(&Flow) -> bool,
 ) -> io::Result<usize> {
+    delete_connections(socket, Some(IPPROTO_UDP as u8), |c| is_stale(&c.flow))
+}
+
+/// Deletes the connections of `protocol`, or of any, that `select` holds for. Returns their number.
+pub(crate) fn delete_connections(
+    socket: &mut Socket,
+    protocol: Option<u8>,
+    select: impl Fn(&Connection) -> bool,
+) -> io::Result<usize> {
+    // Kernels before 5.8 ignore the filter of the dump.
+    let select = |c: Connection| protocol.is_none_or(|p| p == c.protocol) && select(&c);
     let mut deletions = vec![];
     for family in [AF_INET as u8, AF_INET6 as u8] {
-        socket.request(&dump_request(family), |entry| {
-            if udp_flow(entry).is_some_and(|flow| is_stale(&flow)) {
+        socket.request(&dump_request(family, protocol), |entry| {
+            if connection(entry).is_some_and(select) {
                 deletions.extend(delete_request(family, entry));
             }
         })?;
@@ -74,12 +94,15 @@ pub(crate) fn delete_udp_flows_on(
     Ok(deletions.len())
 }
 
-fn dump_request(family: u8) -> Messages {
+fn dump_request(family: u8, protocol: Option<u8>) -> Messages {
     let mut request = Messages::default();
     request.message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, family, 0, |m| {
+        let Some(protocol) = protocol else {
+            return;
+        };
         m.nested(CTA_TUPLE_ORIG, |m| {
             m.nested(CTA_TUPLE_PROTO, |m| {
-                m.attribute(CTA_PROTO_NUM, &[IPPROTO_UDP as u8]);
+                m.attribute(CTA_PROTO_NUM, &[protocol]);
             });
         });
         m.nested(CTA_FILTER, |m| {
@@ -105,19 +128,21 @@ fn delete_request(family: u8, entry: &[u8]) -> Option<Messages> {
     Some(request)
 }
 
-fn udp_flow(entry: &[u8]) -> Option<Flow> {
-    // Kernels before 5.8 ignore the filter.
-    if find(entry, &[CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_PROTO_NUM])? != [IPPROTO_UDP as u8] {
-        return None;
-    }
-    Some(Flow {
-        destination: tuple_end(find(entry, &[CTA_TUPLE_ORIG])?, DESTINATION)?,
-        endpoint: tuple_end(find(entry, &[CTA_TUPLE_REPLY])?, SOURCE)?,
+fn connection(entry: &[u8]) -> Option<Connection> {
+    let original = find(entry, &[CTA_TUPLE_ORIG])?;
+    Some(Connection {
+        protocol: *find(original, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?.first()?,
+        client: tuple_end(original, SOURCE)?,
+        flow: Flow {
+            destination: tuple_end(original, DESTINATION)?,
+            endpoint: tuple_end(find(entry, &[CTA_TUPLE_REPLY])?, SOURCE)?,
+        },
     })
 }
 
 fn tuple_end(tuple: &[u8], [v4, v6, port]: [u16; 3]) -> Option<SocketAddr> {
     let ip = find(tuple, &[CTA_TUPLE_IP, v4]).or_else(|| find(tuple, &[CTA_TUPLE_IP, v6]))?;
-    let port = find(tuple, &[CTA_TUPLE_PROTO, port])?.first_chunk()?;
-    Some(SocketAddr::new(address(ip)?, u16::from_be_bytes(*port)))
+    let port = find(tuple, &[CTA_TUPLE_PROTO, port]).and_then(|port| port.first_chunk());
+    let port = port.copied().map_or(0, u16::from_be_bytes);
+    Some(SocketAddr::new(address(ip)?, port))
 }
