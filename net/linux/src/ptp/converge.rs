@@ -105,7 +105,7 @@ impl Node {
         let served = |address: &&IpAddr| !address.is_loopback() && (ipv6 || address.is_ipv4());
         let (mut held, mut gateways) = (vec![], Vec::<IpAddr>::new());
         let (own, dns) = (&self.options.node_addresses, &self.options.dns_addresses);
-        // Where the node has no address of a family, the DNS address stands in.
+        // Where the node has no address of a family, the DNS address is used instead.
         for address in own.iter().chain(dns).filter(served) {
             if gateways.iter().all(|a| a.is_ipv4() != address.is_ipv4()) {
                 gateways.push(*address);

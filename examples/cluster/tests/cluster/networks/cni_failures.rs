@@ -9,7 +9,7 @@ use luthier_lab::Topology;
 use serde_json::json;
 use std::{collections::BTreeSet, fs};
 
-/// The last plugin of the list. Until the file `mended` exists, it fails as the pod's name says.
+/// The last plugin of the list. Until the file `mended` exists, the pod's name selects its fault.
 const FAULTY: &str = r#"#!/bin/sh
 config=$(cat)
 [ "$CNI_COMMAND" != ADD ] || [ -e "${0%/*}/mended" ] || case "$CNI_ARGS" in
