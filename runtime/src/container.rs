@@ -280,6 +280,13 @@ pub struct Resources {
     pub pids_limit: Option<i64>,
     /// The OOM score adjustment, from -1000 (never OOM-killed) to 1000 (killed first).
     pub oom_score_adj: Option<i32>,
+    /// The bytes of swap that may be used in addition to `memory_limit`. `None` allows none to a
+    /// container with a memory limit, and leaves others unrestricted.
+    pub swap_limit: Option<u64>,
+    /// The limits on huge pages in bytes, by page size in bytes. Other sizes are not limited.
+    pub hugepage_limits: BTreeMap<u64, u64>,
+    /// Whether an OOM kill ends all of a container's processes. Only cgroup v2 can do that.
+    pub oom_group: bool,
 }
 
 impl Resources {

@@ -51,6 +51,11 @@ pub enum Feature {
     SharedPids,
     /// [`SandboxConfig::user_namespace`].
     UserNamespace,
+    /// Limits above zero in [`Resources::hugepage_limits`]. A limit of zero is set only by a
+    /// runtime with this feature.
+    HugepageLimits,
+    /// A [`Resources::swap_limit`] above zero.
+    Swap,
 }
 
 impl Feature {
@@ -76,6 +81,8 @@ impl Feature {
         Self::Devices,
         Self::SharedPids,
         Self::UserNamespace,
+        Self::HugepageLimits,
+        Self::Swap,
     ];
 
     /// Returns whether a runtime that declares no features is trusted with this one. Such a runtime
@@ -89,6 +96,8 @@ impl Feature {
                 | Self::SeLinux
                 | Self::UnmaskedProc
                 | Self::StrictGroups
+                | Self::HugepageLimits
+                | Self::Swap
         )
     }
 }
@@ -116,6 +125,8 @@ impl fmt::Display for Feature {
             Self::Devices => "devices",
             Self::SharedPids => "shareProcessNamespace or targetContainerName",
             Self::UserNamespace => "hostUsers: false",
+            Self::HugepageLimits => "resources.limits.hugepages",
+            Self::Swap => "swap",
         })
     }
 }
@@ -178,6 +189,11 @@ impl Resources {
             (Feature::MemoryLimit, self.memory_limit > Some(0)),
             (Feature::CpuLimit, self.cpu_quota > Some(0)),
             (Feature::PidsLimit, self.pids_limit > Some(0)),
+            (
+                Feature::HugepageLimits,
+                self.hugepage_limits.values().any(|bytes| *bytes > 0),
+            ),
+            (Feature::Swap, self.swap_limit > Some(0)),
         ])
     }
 }

@@ -4,9 +4,13 @@ mod reference;
 
 pub use reference::ImageReference;
 
-use crate::{Result, options::options};
+use crate::{Error, ErrorKind, Result, options::options};
 use async_trait::async_trait;
-use std::{fmt::Debug, path::PathBuf, sync::Arc};
+use std::{
+    fmt::Debug,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// A service that pulls and stores images, like CRI's `ImageService`.
 ///
@@ -30,7 +34,7 @@ pub trait ImageService: Debug + Send + Sync + 'static {
     /// Concurrent pulls of one image share the work. Dropping the future may or may not cancel it.
     ///
     /// # Errors
-    /// [`ErrorKind::Image`](crate::ErrorKind::Image).
+    /// [`ErrorKind::Image`].
     async fn pull(&self, request: &PullRequest) -> Result<String>;
 
     /// Returns the image with this name, digest or ID, if it is present.
@@ -46,6 +50,24 @@ pub trait ImageService: Debug + Send + Sync + 'static {
 
     /// Returns the usage of the file systems that store images.
     async fn usage(&self) -> Result<Vec<FsUsage>>;
+
+    /// Mounts the files of an image that is present at `target`, an empty directory on the host.
+    ///
+    /// The mount is read-only. Its files stay whole until the caller unmounts `target`, even if the
+    /// image is removed. Does nothing if `target` is already a mount point.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] unless [`can_mount`](Self::can_mount).
+    async fn mount(&self, image: &str, target: &Path) -> Result<()> {
+        let _ = target;
+        let kind = ErrorKind::Unsupported("image volumes".into());
+        Err(Error::new(kind, "mount", image))
+    }
+
+    /// Returns whether [`mount`](Self::mount) is supported.
+    fn can_mount(&self) -> bool {
+        false
+    }
 }
 
 options! {
@@ -149,6 +171,8 @@ options! {
         /// Another pod may then use it only after a pull with its own, which may be
         /// [`local_only`](PullRequest::local_only).
         needs_credentials / with_needs_credentials: bool,
+        /// Whether the image must not be garbage-collected, as the sandbox image must not.
+        pinned / with_pinned: bool,
     }
 }
 

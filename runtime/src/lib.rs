@@ -104,9 +104,9 @@ pub use process::{
     ContainerBackend, PrepareContext, PreparedContainer, ProcessOptions, ProcessRuntime,
 };
 pub use runtime::{
-    Capabilities, ContainerRuntime, ContainerRuntimeExt, NetworkOwner, RuntimeStatus,
+    Capabilities, ContainerRuntime, ContainerRuntimeExt, Handler, NetworkOwner, RuntimeStatus,
 };
-pub use sandbox::{Dns, IdRange, Sandbox, SandboxConfig, SandboxId, SandboxNetwork};
+pub use sandbox::{Dns, IdRange, PortMapping, Sandbox, SandboxConfig, SandboxId, SandboxNetwork};
 #[cfg(feature = "process")]
 pub use shim::Shim;
 #[cfg(feature = "simulated")]

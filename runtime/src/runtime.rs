@@ -103,6 +103,37 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
         ))
     }
 
+    /// Updates the limits and the weight of a sandbox in place. Fields that are `None` are left
+    /// unchanged. The caller raises them before its containers', and lowers them after.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] by default.
+    async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
+        let _ = resources;
+        let kind = ErrorKind::Unsupported("resize of a pod".into());
+        Err(Error::new(kind, "update", &id.0))
+    }
+
+    /// Sets the weight and the limits of a cgroup that holds pods, such as `burstable`. `parent` is
+    /// relative like [`SandboxConfig::cgroup_parent`], and empty for the group of all pods.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] by default.
+    async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
+        let _ = resources;
+        let kind = ErrorKind::Unsupported("cgroups above pods".into());
+        Err(Error::new(kind, "update", parent))
+    }
+
+    /// Returns the capabilities and the images of sandboxes with this
+    /// [`runtime_handler`](SandboxConfig::runtime_handler), or `None` if there is no such handler.
+    ///
+    /// By default the handlers are the empty name, `runc` and [`Capabilities::name`].
+    fn handler(&self, name: &str) -> Option<Handler<'_>> {
+        let known = ["", "runc", &self.capabilities().name].contains(&name);
+        known.then(|| Handler::new(self.capabilities(), self.images()))
+    }
+
     /// Returns the current status of a pod, which is empty for an unknown pod.
     #[doc(alias = "pod_status")]
     async fn view(&self, pod_uid: &str) -> Result<PodStatus>;
@@ -161,6 +192,26 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
     /// logs. The agent then keeps a pod's files there, and not on the machine's disk.
     fn memory_disk(&self) -> Option<&MemoryDisk> {
         None
+    }
+}
+
+/// The parts of a runtime that differ between the handlers of RuntimeClasses.
+#[derive(Copy, Clone, Debug)]
+#[non_exhaustive]
+pub struct Handler<'a> {
+    /// The capabilities of its sandboxes.
+    pub capabilities: &'a Capabilities,
+    /// The service that holds its containers' images.
+    pub images: Option<&'a dyn ImageService>,
+}
+
+impl<'a> Handler<'a> {
+    /// Creates a handler.
+    pub fn new(capabilities: &'a Capabilities, images: Option<&'a dyn ImageService>) -> Self {
+        Self {
+            capabilities,
+            images,
+        }
     }
 }
 
@@ -258,8 +309,9 @@ impl Capabilities {
     /// Returns whether containers of `image` can have `feature`.
     ///
     /// A runtime that declares no features is trusted to enforce or reject the basic settings
-    /// itself: all but `PodLimits`, `RecursiveReadOnly`, `AppArmor`, `SeLinux`, `UnmaskedProc` and
-    /// `StrictGroups`. `SharedPids` and `UserNamespace` always need their flags too.
+    /// itself: all but `PodLimits`, `RecursiveReadOnly`, `AppArmor`, `SeLinux`, `UnmaskedProc`,
+    /// `StrictGroups`, `HugepageLimits` and `Swap`. `SharedPids` and `UserNamespace` always need
+    /// their flags too.
     pub fn supports(&self, image: &str, feature: Feature) -> bool {
         let has_flag = match feature {
             Feature::SharedPids => self.shared_pids,
@@ -334,6 +386,11 @@ pub struct RuntimeStatus {
     pub version: String,
     /// The features that are clamped or unavailable on this machine, one sentence each.
     pub limitations: Vec<String>,
+    /// The reason why pods cannot get a network, from a runtime that sets it up itself. Pods on the
+    /// host's network can still start.
+    pub network_not_ready: Option<String>,
+    /// The names of the [handlers](ContainerRuntime::handler) that the runtime can list.
+    pub handlers: Vec<String>,
 }
 
 impl RuntimeStatus {
@@ -408,6 +465,15 @@ macro_rules! forward {
             }
             async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
                 (**self).update(id, resources).await
+            }
+            async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
+                (**self).update_sandbox(id, resources).await
+            }
+            async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
+                (**self).update_parent(parent, resources).await
+            }
+            fn handler(&self, name: &str) -> Option<Handler<'_>> {
+                (**self).handler(name)
             }
             async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
                 (**self).view(pod_uid).await

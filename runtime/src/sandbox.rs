@@ -66,6 +66,26 @@ options! {
         /// Limits for all containers together, and the pod's CPU weight among pods. Limits need
         /// [`Feature::PodLimits`](crate::Feature). `oom_score_adj` is not used.
         resources / with_resources: Resources,
+        /// The handler of the pod's RuntimeClass, or empty for the default. See
+        /// [`handler`](crate::ContainerRuntime::handler).
+        runtime_handler / with_runtime_handler: String,
+        /// The ports to publish on the node, for a runtime that sets up the network itself.
+        port_mappings / with_port_mappings: Vec<PortMapping>,
+    }
+}
+
+options! {
+    /// A pod's port that is published on the node (`hostPort`).
+    PortMapping(
+        /// `TCP`, `UDP` or `SCTP`.
+        protocol: String,
+        /// The port on the node.
+        host_port: u16,
+        /// The port in the pod.
+        container_port: u16,
+    ) {
+        /// The node's address to listen on, or `None` for all.
+        host_ip / with_host_ip: Option<IpAddr>,
     }
 }
 

@@ -287,6 +287,17 @@ pub struct ContainerStats {
     pub memory_working_set: u64,
     /// The number of processes and threads.
     pub pids: u64,
+    /// All memory in bytes, with the page cache.
+    pub memory_usage: Option<u64>,
+    /// The anonymous memory in bytes.
+    pub memory_rss: Option<u64>,
+    /// The swap in use in bytes.
+    pub swap_usage: Option<u64>,
+    /// The bytes in the writable layer, from a runtime that reports no
+    /// [`writable_layer`](ContainerStatus::writable_layer) for the caller to measure.
+    pub writable_layer_bytes: Option<u64>,
+    /// The inodes in the writable layer, reported like its bytes.
+    pub writable_layer_inodes: Option<u64>,
 }
 
 impl ContainerStats {
@@ -299,6 +310,11 @@ impl ContainerStats {
             cpu_usage: 0,
             memory_working_set: 0,
             pids: 0,
+            memory_usage: None,
+            memory_rss: None,
+            swap_usage: None,
+            writable_layer_bytes: None,
+            writable_layer_inodes: None,
         }
     }
 }

@@ -1,9 +1,9 @@
 //! [`RuntimeWrapper`], which changes some operations of a runtime and passes on the rest.
 
 use crate::{
-    Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ExecOutput, Hint, ImageService,
-    MemoryDisk, PodStats, PodStatus, Resources, Result, RuntimeStatus, Sandbox, SandboxConfig,
-    SandboxId, Session, StreamRequest,
+    Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ExecOutput, Handler, Hint,
+    ImageService, MemoryDisk, PodStats, PodStatus, Resources, Result, RuntimeStatus, Sandbox,
+    SandboxConfig, SandboxId, Session, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -103,6 +103,27 @@ pub trait RuntimeWrapper: Debug + Send + Sync + 'static {
         self.inner().update(id, resources).await
     }
 
+    /// See [`ContainerRuntime::update_sandbox`].
+    async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
+        self.inner().update_sandbox(id, resources).await
+    }
+
+    /// See [`ContainerRuntime::update_parent`].
+    async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
+        self.inner().update_parent(parent, resources).await
+    }
+
+    /// See [`ContainerRuntime::handler`]. A handler that has the inner runtime's own capabilities
+    /// gets this wrapper's capabilities and images.
+    fn handler(&self, name: &str) -> Option<Handler<'_>> {
+        let own = Handler::new(self.capabilities(), self.images());
+        match self.inner().handler(name) {
+            Some(inner) if inner.capabilities == self.inner().capabilities() => Some(own),
+            None if name == own.capabilities.name => Some(own),
+            other => other,
+        }
+    }
+
     /// See [`ContainerRuntime::view`].
     async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         self.inner().view(pod_uid).await
@@ -194,6 +215,15 @@ impl<W: RuntimeWrapper> ContainerRuntime for Wrapped<W> {
     }
     async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
         self.0.update(id, resources).await
+    }
+    async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
+        self.0.update_sandbox(id, resources).await
+    }
+    async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
+        self.0.update_parent(parent, resources).await
+    }
+    fn handler(&self, name: &str) -> Option<Handler<'_>> {
+        self.0.handler(name)
     }
     async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         self.0.view(pod_uid).await
