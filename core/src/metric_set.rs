@@ -1,9 +1,10 @@
-//! The export of counters and gauges whose values are read at each scrape.
+//! The export of metrics whose values are read at each scrape.
 
+use crate::Histogram;
 use luthier_env::Health;
 use prometheus_client::{
     collector::Collector,
-    encoding::{DescriptorEncoder, text::encode_registry},
+    encoding::{DescriptorEncoder, NoLabelSet, text::encode_registry},
     metrics::MetricType,
     registry::Registry,
 };
@@ -35,7 +36,7 @@ impl MetricSet {
         help: &str,
         samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], f64)>,
     ) -> Self {
-        self.with_family(MetricType::Counter, name, help, samples)
+        self.with_family(MetricType::Counter, name, help, samples, Sample::Number)
     }
 
     /// Adds a gauge, with the labels and the value of each sample. `help` has no final period.
@@ -45,7 +46,18 @@ impl MetricSet {
         help: &str,
         samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], f64)>,
     ) -> Self {
-        self.with_family(MetricType::Gauge, name, help, samples)
+        self.with_family(MetricType::Gauge, name, help, samples, Sample::Number)
+    }
+
+    /// Adds a histogram, with the labels and the buckets of each series. `help` has no final
+    /// period.
+    pub fn with_histogram<'a, const N: usize>(
+        self,
+        name: &str,
+        help: &str,
+        series: impl IntoIterator<Item = ([(&'static str, &'a str); N], Histogram)>,
+    ) -> Self {
+        self.with_family(MetricType::Histogram, name, help, series, Sample::Histogram)
     }
 
     /// Adds `luthier_check_failing` and `luthier_check_failures_total` for the checks of a node.
@@ -64,16 +76,17 @@ impl MetricSet {
         )
     }
 
-    fn with_family<'a, const N: usize>(
+    fn with_family<'a, T, const N: usize>(
         mut self,
         kind: MetricType,
         name: &str,
         help: &str,
-        samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], f64)>,
+        samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], T)>,
+        sample: fn(T) -> Sample,
     ) -> Self {
         let samples = samples.into_iter().map(|(labels, value)| {
             let labels = labels.map(|(key, value)| (key, value.to_owned()));
-            (Vec::from(labels), value)
+            (Vec::from(labels), sample(value))
         });
         self.0.register_collector(Box::new(Family {
             name: name.to_owned(),
@@ -99,7 +112,13 @@ struct Family {
     name: String,
     help: String,
     kind: MetricType,
-    samples: Vec<(Labels, f64)>,
+    samples: Vec<(Labels, Sample)>,
+}
+
+#[derive(Debug)]
+enum Sample {
+    Number(f64),
+    Histogram(Histogram),
 }
 
 impl Collector for Family {
@@ -109,11 +128,17 @@ impl Collector for Family {
             // `encode_counter` would append `_total` to the samples alone, as OpenMetrics does. In
             // the Prometheus format, a sample has a type only if its `TYPE` line has the same name.
             let mut sample = encoder.encode_family(labels)?;
-            let whole = *value as i64;
-            if whole as f64 == *value {
-                sample.encode_gauge(&whole)?;
-            } else {
-                sample.encode_gauge(value)?;
+            match value {
+                Sample::Number(n) if *n as i64 as f64 == *n => sample.encode_gauge(&(*n as i64))?,
+                Sample::Number(n) => sample.encode_gauge(n)?,
+                Sample::Histogram(h) => {
+                    sample.encode_histogram::<NoLabelSet>(
+                        h.sum(),
+                        h.count(),
+                        &h.buckets(),
+                        None,
+                    )?;
+                }
             }
         }
         Ok(())

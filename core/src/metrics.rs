@@ -2,6 +2,7 @@
 
 use crate::{
     MetricSet,
+    queue_metrics::QueueMetrics,
     runner::{ReconcileEvent, ReconcileOutcome},
     sync::lock,
 };
@@ -15,7 +16,10 @@ use std::{
 /// Metrics for all loops of a process. Clones share the counters. [`Display`] writes the Prometheus
 /// text format.
 #[derive(Clone, Debug, Default)]
-pub struct Metrics(Arc<Mutex<BTreeMap<&'static str, LoopMetrics>>>);
+pub struct Metrics {
+    loops: Arc<Mutex<BTreeMap<&'static str, LoopMetrics>>>,
+    pub(crate) queues: QueueMetrics,
+}
 
 /// The metrics of one loop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,11 +42,11 @@ pub struct LoopMetrics {
 impl Metrics {
     /// Returns the current metrics of each loop, by loop name.
     pub fn snapshot(&self) -> BTreeMap<&'static str, LoopMetrics> {
-        lock(&self.0).clone()
+        lock(&self.loops).clone()
     }
 
     pub(crate) fn record(&self, r: &ReconcileEvent<'_>, depth: usize) {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.loops);
         let m = all.entry(r.name).or_default();
         match r.outcome {
             ReconcileOutcome::Done => m.done += 1,
@@ -80,6 +84,6 @@ impl Display for Metrics {
                 "Number of keys that wait for a worker",
                 loops().map(|(labels, m)| (labels, m.depth as f64)),
             );
-        write!(f, "{set}")
+        write!(f, "{}", self.queues.export(set))
     }
 }

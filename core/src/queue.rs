@@ -16,11 +16,23 @@ pub(crate) struct Queue {
     delayed: BTreeSet<(MonotonicTime, u32)>,
     slots: BTreeMap<u32, Slot>,
     added: i64,
+    retries: u64,
+    /// The latest time that the caller has passed in.
+    now: MonotonicTime,
+}
+
+/// The totals of a queue, and its current number of ready slots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct QueueCounts {
+    pub(crate) adds: u64,
+    pub(crate) retries: u64,
+    pub(crate) depth: usize,
 }
 
 #[derive(Debug, Default)]
 struct Slot {
     rank: Option<i64>,
+    ready_since: MonotonicTime,
     due: Option<MonotonicTime>,
     /// The end of the backoff. Events do not make the slot ready before then.
     backoff_until: Option<MonotonicTime>,
@@ -56,7 +68,7 @@ impl Queue {
         } else if slot.backoff_until.is_none() && slot.rank.is_none() {
             self.added += 1;
             let rank = self.added - i64::from(slot.priority) * POSITIONS_PER_PRIORITY;
-            slot.rank = Some(rank);
+            (slot.rank, slot.ready_since) = (Some(rank), self.now);
             self.ready.insert((rank, id));
         }
     }
@@ -84,6 +96,7 @@ impl Queue {
         now: MonotonicTime,
         backoff: (Duration, Duration),
     ) -> bool {
+        self.set_time(now);
         let slot = self
             .slots
             .get_mut(&id)
@@ -112,6 +125,7 @@ impl Queue {
         };
         if let Some(at) = due {
             slot.due = Some(at);
+            self.retries += 1;
             self.delayed.insert((at, id));
         }
         if std::mem::take(&mut slot.dirty) {
@@ -127,6 +141,7 @@ impl Queue {
 
     /// Enqueues the slots whose delay has elapsed, and returns when the next one is due.
     pub(crate) fn due(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.set_time(now);
         while let Some(&(at, id)) = self.delayed.first() {
             if at > now {
                 return Some(at);
@@ -140,6 +155,24 @@ impl Queue {
             self.enqueue(id);
         }
         None
+    }
+
+    /// Sets the time from which slots that are enqueued next count as waiting.
+    pub(crate) fn set_time(&mut self, now: MonotonicTime) {
+        self.now = now;
+    }
+
+    /// Returns the time at which a running slot had become ready.
+    pub(crate) fn ready_since(&self, id: u32) -> MonotonicTime {
+        self.slots[&id].ready_since
+    }
+
+    pub(crate) fn counts(&self) -> QueueCounts {
+        QueueCounts {
+            adds: self.added as u64,
+            retries: self.retries,
+            depth: self.depth(),
+        }
     }
 
     /// Returns the number of ready slots.

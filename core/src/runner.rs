@@ -3,6 +3,7 @@
 use crate::{
     ControlLoop, Ctx, Metrics, Next, Retry, Sources, error_chain, panic_message,
     queue::{Queue, Requeue},
+    queue_metrics::QueueRecorder,
     sources::Trigger,
     sync::lock,
 };
@@ -352,6 +353,7 @@ struct LoopState<L: ControlLoop> {
     cancel: Cancel,
     instrumentation: Instrumentation,
     queue: Queue,
+    recorder: QueueRecorder,
     slots: HashMap<L::Key, u32>,
     keys: Vec<Option<L::Key>>,
     free: Vec<u32>,
@@ -407,7 +409,9 @@ async fn run<L: ControlLoop>(
     let mut unsynced = sources.unsynced;
     let mut triggers: SelectAll<_> = sources.streams.into_iter().collect();
     let (ended, mut children) = mpsc::channel(64);
+    let queues = &instrumentation.metrics.queues;
     let mut state = LoopState {
+        recorder: queues.recorder(control.name(), env.clock()),
         control: Arc::new(control),
         options,
         env,
@@ -433,6 +437,7 @@ async fn run<L: ControlLoop>(
             };
             jobs.push(state.job(slot, failures));
         }
+        state.recorder.update(state.queue.counts());
         let timer = async {
             match due {
                 Some(at) => state.env.sleep_until(at).await,
@@ -443,11 +448,15 @@ async fn run<L: ControlLoop>(
             () = state.cancel.cancelled() => break,
             Some(ended) = jobs.next(), if !jobs.is_empty() => state.end(ended),
             Some((slot, name, id)) = children.recv() => if state.children.end(slot, name, id) {
+                state.queue.set_time(state.env.now());
                 state.queue.enqueue(slot);
             },
             Some(trigger) = triggers.next(), if !triggers.is_empty() => match trigger {
                 Trigger::Synced => unsynced = unsynced.saturating_sub(1),
-                Trigger::Keys(keys) => keys.into_iter().for_each(|key| state.add(key)),
+                Trigger::Keys(keys) => {
+                    state.queue.set_time(state.env.now());
+                    keys.into_iter().for_each(|key| state.add(key));
+                }
             },
             () = timer => {}
         }
@@ -489,7 +498,10 @@ impl<L: ControlLoop> LoopState<L> {
         };
         let (control, limit, started_at) =
             (self.control.clone(), self.options.limit, self.env.now());
+        let waited = started_at - self.queue.ready_since(slot);
+        let measured = self.recorder.start(waited);
         async move {
+            let _measured = measured;
             let work = AssertUnwindSafe(control.reconcile(&cx, &key)).catch_unwind();
             let (end, outcome) = match cx.env.timeout(limit, work).await {
                 Ok(Ok(Ok(Next::Done))) => (Requeue::Done, ReconcileOutcome::Done),
@@ -761,6 +773,31 @@ mod tests {
         let expected = "bad: stopped by a panic: injected failure";
         assert_eq!(failure.as_deref(), Some(expected));
         assert_eq!(env.health().respond("/healthz", "", false).unwrap().0, 500);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn workqueue_metrics_follow_waiting_and_running_keys() {
+        let s = harness();
+        let assert_has = |name: &str, value: &str| {
+            let text = s.metrics.to_string();
+            let line = format!("workqueue_{name}{{name=\"actor\"}} {value}\n");
+            assert!(text.contains(&line), "{line} is not in {text}");
+        };
+        s.env.sleep(Duration::from_secs(60)).await;
+        for i in 0..10 {
+            s.commands.put(i.to_string(), "slow");
+        }
+        s.env.sleep(Duration::from_millis(1500)).await;
+        assert_has("adds_total", "10");
+        assert_has("depth", "2");
+        assert_has("queue_duration_seconds_sum", "4.0");
+        assert_has("work_duration_seconds_count", "4");
+        assert_has("unfinished_work_seconds", "2");
+        assert_has("longest_running_processor_seconds", "0.5");
+        s.end.abort();
+        s.env.sleep(Duration::from_millis(1)).await;
+        assert_has("depth", "0");
+        assert_has("unfinished_work_seconds", "0");
     }
 
     #[tokio::test(start_paused = true)]
