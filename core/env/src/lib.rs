@@ -45,6 +45,7 @@ mod panics;
 mod rng;
 mod sync;
 mod tasks;
+mod text;
 
 pub use cancel::Cancel;
 pub use clock::{Clock, MonotonicTime, SkewedClock, SystemClock, VirtualClock, WallTime};
@@ -57,6 +58,7 @@ pub use health::{Check, CheckMetrics, Health, Impact};
 pub use panics::{first_panic, observe_panics};
 pub use rng::Rng;
 pub use tasks::{Elapsed, Env, Task, TaskError};
+pub use text::decode_text;
 
 #[doc(hidden)]
 pub use tokio as __tokio;
