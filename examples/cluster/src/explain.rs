@@ -8,8 +8,7 @@ use crate::{
 };
 use luthier::{
     env::Env,
-    sched::{PodInfo, SimulatedChange, simulate},
-    sched_kube::{ClusterSnapshot, PodExplanation},
+    sched_kube::{ClusterSnapshot, DrainPlan, PodExplanation},
 };
 
 const UNREADABLE: &str = "cannot read the cluster's state";
@@ -47,34 +46,11 @@ pub(crate) async fn explain(command: Explain) -> Outcome {
 /// Runs `luthier simulate drain`.
 pub(crate) async fn simulate_drain(Simulate::Drain { nodes, query }: Simulate) -> Outcome {
     let (_, profiles) = scheduler_config(query.config.as_deref())?;
-    let client = query.api.client(&Env::real())?;
-    let snapshot = ClusterSnapshot::take(&client).await.context(UNREADABLE)?;
-    let cluster = snapshot.cluster();
-    if let Some(name) = nodes.iter().find(|name| cluster.node(name).is_none()) {
-        return Err(format!("node {name} not found").into());
+    let env = Env::real();
+    let client = query.api.client(&env)?;
+    match DrainPlan::read(&env, &client, &profiles, &nodes).await {
+        Err(kube::Error::Api(status)) => return Err(status.message.into()),
+        plan => print!("{}", plan.context(UNREADABLE)?),
     }
-    let drained = nodes
-        .iter()
-        .map(|name| SimulatedChange::Drained((&**name).into()));
-    let result = simulate(&mut snapshot.scheduler(&profiles), cluster, drained);
-    let name = |pod: &PodInfo| format!("{}/{}", pod.namespace, pod.name);
-    for (pod, node) in &result.placed {
-        println!("{} goes to {node}", name(pod));
-    }
-    for (pod, why) in &result.pending {
-        println!("{} has to wait: {why}", name(pod));
-    }
-    for (pod, node) in &result.preempted {
-        println!("{} on {node} would be preempted", name(pod));
-    }
-    for pod in &result.ended {
-        println!("{} would be terminated with its node", name(pod));
-    }
-    println!(
-        "{} would move, {} would wait, {} would end",
-        result.placed.len(),
-        result.pending.len(),
-        result.ended.len()
-    );
     Ok(())
 }

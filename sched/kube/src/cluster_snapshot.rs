@@ -60,7 +60,7 @@ pub(crate) struct Lists {
 }
 
 /// Lists all objects of a kind. The list is empty if the server does not serve the kind.
-async fn list<K>(client: &Client) -> Result<Vec<K>, kube::Error>
+pub(crate) async fn list<K>(client: &Client) -> Result<Vec<K>, kube::Error>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {
@@ -115,43 +115,10 @@ impl ClusterSnapshot {
     /// Boxes the future so that it is compiled only here, and not in each crate that awaits it.
     #[inline(never)]
     fn read_boxed(client: &Client) -> BoxFuture<'_, Result<Self, kube::Error>> {
-        Box::pin(Self::read(client))
-    }
-
-    async fn read(client: &Client) -> Result<Self, kube::Error> {
-        let (nodes, namespaces, pods, budgets) =
-            try_join!(list(client), list(client), list(client), list(client))?;
-        let (claims, volumes, classes, drivers) =
-            try_join!(list(client), list(client), list(client), list(client))?;
-        let (pools, attachments, node_drivers) =
-            try_join!(list(client), list(client), list(client))?;
-        let (services, controllers, replica_sets, stateful_sets) = try_join!(
-            list::<Service>(client),
-            list::<ReplicationController>(client),
-            list::<ReplicaSet>(client),
-            list::<StatefulSet>(client)
-        )?;
-        let workloads = Workloads {
-            services: cache(services),
-            controllers: cache(controllers),
-            replica_sets: cache(replica_sets),
-            stateful_sets: cache(stateful_sets),
-        };
-        let lists = Lists {
-            nodes,
-            namespaces,
-            pods,
-            budgets,
-            claims,
-            volumes,
-            classes,
-            drivers,
-            pools,
-            attachments,
-            node_drivers,
-            devices: try_join!(list(client), list(client), list(client))?,
-        };
-        Ok(lists.snapshot(|pod| pod_info(pod).with_peers(workloads.peers(pod))))
+        Box::pin(async move {
+            let (lists, workloads) = Lists::read(client).await?;
+            Ok(lists.snapshot(|pod| pod_info(pod).with_peers(workloads.peers(pod))))
+        })
     }
 
     /// Returns the scheduler's view of the nodes, pods, storage and devices.
@@ -192,6 +159,42 @@ impl ClusterSnapshot {
 }
 
 impl Lists {
+    pub(crate) async fn read(client: &Client) -> Result<(Self, Workloads), kube::Error> {
+        let (nodes, namespaces, pods, budgets) =
+            try_join!(list(client), list(client), list(client), list(client))?;
+        let (claims, volumes, classes, drivers) =
+            try_join!(list(client), list(client), list(client), list(client))?;
+        let (pools, attachments, node_drivers) =
+            try_join!(list(client), list(client), list(client))?;
+        let (services, controllers, replica_sets, stateful_sets) = try_join!(
+            list::<Service>(client),
+            list::<ReplicationController>(client),
+            list::<ReplicaSet>(client),
+            list::<StatefulSet>(client)
+        )?;
+        let workloads = Workloads {
+            services: cache(services),
+            controllers: cache(controllers),
+            replica_sets: cache(replica_sets),
+            stateful_sets: cache(stateful_sets),
+        };
+        let lists = Self {
+            nodes,
+            namespaces,
+            pods,
+            budgets,
+            claims,
+            volumes,
+            classes,
+            drivers,
+            pools,
+            attachments,
+            node_drivers,
+            devices: try_join!(list(client), list(client), list(client))?,
+        };
+        Ok((lists, workloads))
+    }
+
     /// Builds a snapshot, converting each pod with `info`.
     pub(crate) fn snapshot(&self, info: impl Fn(&Pod) -> PodInfo) -> ClusterSnapshot {
         let mut cluster = Snapshot::default();

@@ -126,6 +126,20 @@ impl Default for Configuration {
     }
 }
 
+/// Turns `2.0` into `2`, as Kubernetes does when it converts YAML to JSON.
+fn whole_floats_to_integers(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(whole_floats_to_integers),
+        Value::Object(fields) => fields.values_mut().for_each(whole_floats_to_integers),
+        Value::Number(number) if number.is_f64() => {
+            if let Some(whole) = number.as_f64().filter(|n| *n == (*n as i64) as f64) {
+                *value = (whole as i64).into();
+            }
+        }
+        _ => {}
+    }
+}
+
 impl Configuration {
     /// Parses and validates a configuration in YAML or JSON.
     ///
@@ -133,8 +147,16 @@ impl Configuration {
     /// All validation errors, if kube-scheduler would reject the configuration.
     pub fn parse(text: &str) -> Result<Self, ValidationErrors> {
         let mut errors = ValidationErrors::default();
-        match serde_saphyr::from_str::<Value>(text) {
-            Ok(value) => return Self::read(&value),
+        // Empty documents are skipped.
+        match serde_saphyr::from_multiple::<Value>(text) {
+            Ok(documents) if documents.len() > 1 => {
+                errors.push("expected one YAML document".to_owned());
+            }
+            Ok(mut documents) => {
+                let mut value = documents.pop().unwrap_or_default();
+                whole_floats_to_integers(&mut value);
+                return Self::read(&value);
+            }
             Err(e) => errors.push(e.to_string()),
         }
         Err(errors)

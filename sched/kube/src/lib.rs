@@ -35,8 +35,9 @@
 //!
 //! # Overview
 //! [`Profiles`] holds the schedulers of one loop, with their extenders, gang scheduling (PodGroup)
-//! and [`Metrics`]. [`PodExplanation`] explains decisions, and [`ClusterSnapshot`] is the input for
-//! simulations. `examples/second-scheduler.rs` is a standalone scheduler for any API server.
+//! and [`Metrics`]. [`PodExplanation`] explains decisions, [`DrainPlan`] previews a drain, and
+//! [`ClusterSnapshot`] is the input for other simulations. `examples/second-scheduler.rs` is a
+//! standalone scheduler for any API server.
 //!
 //! The default profile makes the same decisions as kube-scheduler's, and [`Configuration`] defines
 //! other profiles. `WaitForFirstConsumer` claims are bound or provisioned before their pod is
@@ -55,6 +56,7 @@ mod config;
 mod device_binding;
 mod devices;
 mod dispatcher;
+mod drain;
 mod explanation;
 mod extender;
 #[cfg(feature = "golden")]
@@ -76,6 +78,7 @@ pub use cluster_snapshot::ClusterSnapshot;
 #[allow(deprecated)]
 pub use compat::{Cycle, Mistakes, Picture};
 pub use config::{Configuration, Plugin, ValidationErrorKind, ValidationErrors};
+pub use drain::{DrainOutcome, DrainPlan, DrainedPod};
 pub use explanation::{NodeVerdict, PodExplanation, Shortage};
 pub use metrics::Metrics;
 pub use node::node_info;

@@ -26,6 +26,25 @@ impl Workloads {
         sources.watch(&*self.stateful_sets, |_| vec![]);
     }
 
+    /// Returns the `nodeName` in the template of the pod's controller.
+    pub(crate) fn template_node(&self, pod: &Pod) -> Option<String> {
+        let owner = controller_of(pod)?;
+        let key = ObjectKey::new(pod.metadata.namespace.as_deref()?, &*owner.name);
+        let template = match (&*owner.api_version, &*owner.kind) {
+            ("v1", "ReplicationController") => self.controllers.get(&key)?.spec.clone()?.template?,
+            ("apps/v1", "ReplicaSet") => {
+                let set = self.replica_sets.get(&key)?;
+                set.spec.optional()?.template.clone()?
+            }
+            ("apps/v1", "StatefulSet") => {
+                let set = self.stateful_sets.get(&key)?;
+                set.spec.optional()?.template.clone()
+            }
+            _ => return None,
+        };
+        template.spec?.node_name
+    }
+
     /// Returns the default spreading selector of `pod`: the combined selectors of its Services and
     /// its controller.
     pub(crate) fn peers(&self, pod: &Pod) -> PodSelector {

@@ -7,6 +7,12 @@ fn parse(rest: &str) -> Result<Configuration, ValidationErrors> {
 }
 
 #[test]
+fn whole_float_and_trailing_marker_are_accepted_but_a_fraction_is_not() {
+    parse("percentageOfNodesToScore: 2.0\n---\n").unwrap();
+    parse("percentageOfNodesToScore: 2.5\n").unwrap_err();
+}
+
+#[test]
 fn parse_reports_all_five_validation_errors() {
     let errors = parse(
         "
