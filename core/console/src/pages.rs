@@ -1,0 +1,180 @@
+//! The routes behind the login, and the loop that keeps a page current.
+
+mod actions;
+mod apply;
+mod drain;
+mod frame;
+mod list;
+mod logs;
+mod object;
+mod overview;
+mod owned;
+mod pod;
+mod shell;
+mod summary;
+
+use crate::{
+    context::Context,
+    error::{Error, Result},
+    request::header_text,
+    response::{self, Response},
+    stream::{self, Output},
+    view,
+};
+use futures::{FutureExt, future::BoxFuture};
+use maud::{Markup, html};
+use object::Object;
+use std::time::Duration;
+
+/// The shortest time between two renderings of a live page.
+const MIN_PAUSE: Duration = Duration::from_millis(250);
+/// A live page pauses for this multiple of the time that it took to render, which bounds its load.
+const PAUSE_FACTOR: u32 = 4;
+const MAX_PAUSE: Duration = Duration::from_secs(15);
+/// Ages and metrics change without a watch event.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The content of `<main>`.
+struct Page {
+    title: String,
+    content: Markup,
+    code: u16,
+    is_live: bool,
+}
+
+impl Page {
+    fn new(title: &str, content: Markup) -> Self {
+        Self {
+            title: title.into(),
+            content,
+            code: 200,
+            is_live: false,
+        }
+    }
+
+    fn live(self) -> Self {
+        Self {
+            is_live: true,
+            ..self
+        }
+    }
+
+    /// Presents an error, unless it calls for a new login.
+    fn failed(error: Error) -> Result<Self> {
+        if error.code == 401 {
+            return Err(Error::new(
+                401,
+                "The API no longer accepts the session's credentials.",
+            ));
+        }
+        let content =
+            html! { h1 { (error.title()) } p.notice.bad role="alert" { (error.message) } };
+        Ok(Self {
+            code: error.code,
+            ..Self::new(error.title(), content)
+        })
+    }
+}
+
+pub(crate) fn not_found() -> Error {
+    Error::new(404, "the console has no such page")
+}
+
+pub(crate) async fn respond(cx: Context) -> Result<Response> {
+    if header_text(&cx.request, "accept") == Some("application/x-ndjson") {
+        let session = cx.session.clone();
+        return stream::respond(session, |out| {
+            async move { produce(&cx, &out).await }.boxed()
+        });
+    }
+    let page = match (cx.is_post(), &route(&cx)[..]) {
+        (true, ["input"]) => return shell::input(&cx).await,
+        (true, ["r", _, _, _, action]) if *action != "edit" => {
+            match actions::perform(&cx, action).await {
+                Ok(next) => return Ok(response::redirect(&next)),
+                Err(error) => Err(error),
+            }
+        }
+        _ => render(&cx).await,
+    };
+    let page = page.or_else(Page::failed)?;
+    let document = view::document(&cx.request, &page.title, frame::around(&cx, &page).await);
+    Ok(response::html(page.code, document))
+}
+
+fn route(cx: &Context) -> Vec<&str> {
+    cx.segments.iter().map(String::as_str).collect()
+}
+
+fn render(cx: &Context) -> BoxFuture<'_, Result<Page>> {
+    match route(cx)[..] {
+        [""] => overview::page(cx).boxed(),
+        ["apply"] => apply::page(cx).boxed(),
+        ["kinds"] => list::kinds(cx).boxed(),
+        ["r", kind] => list::page(cx, kind).boxed(),
+        ["r", _, _, _] => tab(cx, "").boxed(),
+        ["r", _, _, _, name] => tab(cx, name).boxed(),
+        _ => async { Err(not_found()) }.boxed(),
+    }
+}
+
+async fn tab(cx: &Context, name: &str) -> Result<Page> {
+    let object = Object::read(cx).await?;
+    let mut code = 200;
+    let content = match (&*object.kind.id, name) {
+        (_, "") => summary::tab(&object).await,
+        (_, "yaml") => Ok(crate::yaml::highlighted(&crate::yaml::print(
+            &object.value,
+            &[],
+        ))),
+        (_, "owned") => owned::tab(&object).await,
+        (_, "delete") => Ok(actions::confirm_delete(&object)),
+        (_, "edit") => {
+            let editor = apply::edit(&object).await;
+            code = editor.code;
+            Ok(editor.content)
+        }
+        ("pods", "logs") => Ok(logs::tab(&object)),
+        ("pods", "shell") => Ok(shell::tab(&object)),
+        ("nodes", "drain") => drain::tab(&object).await,
+        _ => return Err(not_found()),
+    };
+    let content = content.unwrap_or_else(|error| {
+        code = error.code;
+        view::failure(&error)
+    });
+    let header = object.header(name, actions::buttons(&object).await);
+    Ok(Page {
+        code,
+        is_live: matches!(name, "" | "yaml" | "owned"),
+        ..Page::new(object.name, html! { (header) (content) })
+    })
+}
+
+async fn produce(cx: &Context, output: &Output) -> Result<String> {
+    match (cx.is_post(), &route(cx)[..]) {
+        (false, ["r", "pods", _, _, "logs"]) => {
+            logs::follow(&Object::read(cx).await?, output).await
+        }
+        (true, ["r", "pods", _, _, "shell"]) => shell::run(&Object::read(cx).await?, output).await,
+        (true, ["r", "nodes", _, _, "drain"]) => drain::run(&Object::read(cx).await?, output).await,
+        (false, _) => keep_current(cx, output).await,
+        (true, _) => Err(not_found()),
+    }
+}
+
+/// Sends the page whenever it differs from the last one sent.
+async fn keep_current(cx: &Context, output: &Output) -> Result<String> {
+    let (env, mut sent) = (&cx.api.env, String::new());
+    loop {
+        let started = env.now();
+        let page = render(cx).await.or_else(Page::failed)?;
+        let pause = ((env.now() - started) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        if page.content.0 != sent {
+            output.html(&page.content).await;
+            sent = page.content.0;
+        }
+        env.sleep(pause).await;
+        let _ = env.timeout(POLL_INTERVAL, cx.changed()).await;
+    }
+}

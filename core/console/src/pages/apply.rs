@@ -1,0 +1,284 @@
+//! The YAML editor, which writes only a text whose dry run the user has seen.
+//!
+//! "Apply YAML" is a server-side apply. "Edit" replaces one object, so that it can remove fields of
+//! other managers.
+
+use super::{Page, object::Object};
+use crate::{
+    api::{Fields, JSON},
+    context::Context,
+    discovery::{Kind, Kinds},
+    error::{Error, Result},
+    request::{check_name, url},
+    session::digest,
+    view, yaml,
+};
+use http::Method;
+use maud::{Markup, html};
+use serde_json::Value;
+use std::time::Duration;
+
+const APPLY: &str = "application/apply-patch+yaml";
+/// The wait for a kind whose definition was just applied: attempts, and the time between them.
+const DISCOVERY_RETRIES: (usize, Duration) = (25, Duration::from_millis(200));
+
+/// The outcome of a submitted form.
+#[derive(Default)]
+struct Report {
+    parts: Vec<Markup>,
+    /// The status code of the first failure.
+    failure: Option<u16>,
+    is_written: bool,
+}
+
+impl Report {
+    fn add(&mut self, title: &str, result: Result<Markup>) {
+        self.failure = self.failure.or(result.as_ref().err().map(|e| e.code));
+        self.parts.push(view::section(title, result));
+    }
+}
+
+pub(super) async fn page(cx: &Context) -> Result<Page> {
+    let namespace = match cx.params.get("namespace").trim() {
+        "" => "default",
+        given => given,
+    };
+    let mut report = Report {
+        is_written: is_confirmed(cx, ""),
+        ..Report::default()
+    };
+    if cx.is_post() {
+        match yaml::parse(cx.params.get("yaml")) {
+            Ok(objects) => apply_all(cx, &objects, namespace, &mut report).await,
+            Err(error) => report.add("Nothing was changed", Err(error)),
+        }
+    }
+    let options = html! {
+        label { "Default namespace" input name="namespace" value=(namespace); }
+        (view::checkbox("force", "Take over fields from other managers", cx.params.has("force")))
+    };
+    let text = if cx.is_post() {
+        cx.params.get("yaml")
+    } else {
+        ""
+    };
+    let mut page = editor(cx, text, "", options, &report);
+    page.content = html! { h1 { (page.title) } (page.content) };
+    Ok(page)
+}
+
+async fn apply_all(cx: &Context, objects: &[Value], namespace: &str, report: &mut Report) {
+    for (index, object) in objects.iter().enumerate() {
+        let namespace = match object.text("/metadata/namespace") {
+            "" => namespace,
+            own => own,
+        };
+        let earlier = &objects[..index];
+        let is_new_kind = earlier.iter().any(|other| defines(other, object));
+        let is_in_new_namespace = (earlier.iter())
+            .any(|other| other["kind"] == "Namespace" && other["metadata"]["name"] == namespace);
+        let is_dry = !report.is_written;
+        let result = match find_kind(cx, object, is_new_kind && !is_dry).await {
+            Ok(kind) => match apply(cx, &kind, namespace, object, is_dry).await {
+                Err(Error { code: 404, .. }) if is_dry && is_in_new_namespace => {
+                    Ok(unchecked(object, "namespace"))
+                }
+                result => result,
+            },
+            Err(Error { code: 404, .. }) if is_dry && is_new_kind => Ok(unchecked(object, "kind")),
+            Err(error) => Err(error),
+        };
+        report.add(
+            &format!("{} {}", object.text("/kind"), object.text("/metadata/name")),
+            result,
+        );
+    }
+}
+
+fn defines(definition: &Value, object: &Value) -> bool {
+    definition["kind"] == "CustomResourceDefinition"
+        && definition["spec"]["names"]["kind"] == object["kind"]
+        && object.text("/apiVersion").split('/').next() == definition["spec"]["group"].as_str()
+}
+
+fn unchecked(object: &Value, missing: &str) -> Markup {
+    html! {
+        p { (view::badge("warn", "Not checked")) " Its " (missing) " is created first." }
+        (yaml::diff("", &yaml::print(object, &[])))
+    }
+}
+
+async fn find_kind(cx: &Context, object: &Value, is_expected: bool) -> Result<Kind> {
+    let mut kind = cx.kinds().await?.of(object).cloned();
+    let (attempts, interval) = DISCOVERY_RETRIES;
+    for _ in 0..attempts {
+        if kind.is_ok() || !is_expected {
+            break;
+        }
+        cx.api.env.sleep(interval).await;
+        kind = Kinds::read(&cx.api).await?.of(object).cloned();
+    }
+    kind
+}
+
+async fn apply(
+    cx: &Context,
+    kind: &Kind,
+    namespace: &str,
+    object: &Value,
+    is_dry: bool,
+) -> Result<Markup> {
+    let name = object.text("/metadata/name");
+    check_name(name).and(check_name(namespace))?;
+    if name.is_empty() {
+        let url = write_url(&kind.collection(namespace), is_dry);
+        let written = cx.api.write(Method::POST, &url, JSON, object).await?;
+        return Ok(change(kind, None, &written, is_dry));
+    }
+    let path = kind.api_path(namespace, name);
+    let before = match cx.api.get(&path).await {
+        Err(Error { code: 404, .. }) => None,
+        found => Some(found?),
+    };
+    let url = url(
+        &write_url(&path, is_dry),
+        &[("force", &cx.params.has("force").to_string())],
+    );
+    let written = cx.api.write(Method::PATCH, &url, APPLY, object).await?;
+    Ok(change(kind, before.as_ref(), &written, is_dry))
+}
+
+pub(super) async fn edit(object: &Object<'_>) -> Page {
+    let (cx, mut report) = (object.cx, Report::default());
+    let mut text = editable(object.kind, &object.value);
+    // Unlike the resourceVersion, this digest survives updates of the status.
+    let mut base = digest(&text);
+    if cx.is_post() {
+        report.is_written = is_confirmed(cx, &base);
+        if cx.params.get("base") != base {
+            report.parts.push(html! { p.notice.warn role="alert" {
+                "The object has changed since you opened it. The diff compares your text with the "
+                "current object, so it includes the changes that you would undo."
+            } });
+        }
+        text = cx.params.get("yaml").into();
+        let is_dry = !report.is_written;
+        let written = replace(object, &text, is_dry).await;
+        match &written {
+            Ok(_) if is_dry => {}
+            Ok((stored, _)) => {
+                text = editable(object.kind, stored);
+                base = digest(&text);
+            }
+            Err(_) => base = cx.params.get("base").into(),
+        }
+        let change = written.map(|new| change(object.kind, Some(&object.value), &new, is_dry));
+        report.add("Changes", change);
+    }
+    editor(cx, &text, &base, view::hidden("base", &base), &report)
+}
+
+async fn replace(object: &Object<'_>, text: &str, is_dry: bool) -> Result<(Value, Vec<String>)> {
+    let Ok([mut edited]) = <[Value; 1]>::try_from(yaml::parse(text)?) else {
+        return Err(Error::invalid(
+            "expected one object: use Apply YAML for several",
+        ));
+    };
+    edited["metadata"]["resourceVersion"] = object.value["metadata"]["resourceVersion"].clone();
+    let url = write_url(&object.api_path(), is_dry);
+    object.cx.api.write(Method::PUT, &url, JSON, &edited).await
+}
+
+/// Prints an object without the fields that change by themselves.
+fn editable(kind: &Kind, object: &Value) -> String {
+    let mut object = object.clone();
+    if let Some(fields) = object
+        .as_object_mut()
+        .filter(|_| kind.has_subresource("status"))
+    {
+        fields.remove("status");
+    }
+    yaml::print(
+        &object,
+        &["resourceVersion", "generation", "creationTimestamp"],
+    )
+}
+
+fn write_url(path: &str, is_dry: bool) -> String {
+    let options = [
+        ("fieldManager", "luthier-console"),
+        ("fieldValidation", "Strict"),
+        ("dryRun", if is_dry { "All" } else { "" }),
+    ];
+    url(path, &options)
+}
+
+fn change(
+    kind: &Kind,
+    before: Option<&Value>,
+    (after, warnings): &(Value, Vec<String>),
+    is_dry: bool,
+) -> Markup {
+    let old = before.map(|old| editable(kind, old)).unwrap_or_default();
+    let new = editable(kind, after);
+    let (tone, label) = match (before, is_dry) {
+        _ if old == new => ("idle", "Unchanged"),
+        (None, true) => ("warn", "Would be created"),
+        (Some(_), true) => ("warn", "Would change"),
+        (None, false) => ("good", "Created"),
+        (Some(_), false) => ("good", "Changed"),
+    };
+    let name = after.text("/metadata/name");
+    html! {
+        p {
+            (view::badge(tone, label)) " "
+            @if !is_dry {
+                a href=(kind.page(after.text("/metadata/namespace"), name)) { "Open " (name) }
+            }
+        }
+        @for warning in warnings { p.notice.warn { (warning) } }
+        @if old != new { (yaml::diff(&old, &new)) }
+    }
+}
+
+/// Identifies all that a dry run depends on. The button "Apply" sends it back.
+fn fingerprint(cx: &Context, base: &str) -> String {
+    let inputs = ["yaml", "namespace", "force"].map(|name| cx.params.get(name));
+    digest(&format!("{base} {inputs:?}"))
+}
+
+fn is_confirmed(cx: &Context, base: &str) -> bool {
+    cx.is_post() && cx.params.get("reviewed") == fingerprint(cx, base)
+}
+
+fn editor(cx: &Context, text: &str, base: &str, options: Markup, report: &Report) -> Page {
+    let can_apply = cx.is_post() && !report.is_written && report.failure.is_none();
+    let content = html! {
+        form.editor method="post" action=(cx.path()) {
+            (cx.csrf_field())
+            div.toolbar {
+                button.primary[!can_apply] id="preview" { "Preview changes" }
+                @if can_apply {
+                    button.primary id="apply" name="reviewed" value=(fingerprint(cx, base)) {
+                        "Apply"
+                    }
+                }
+                (options)
+            }
+            // HTML drops a newline that directly follows the tag.
+            textarea.code name="yaml" aria-label="YAML"
+                placeholder="YAML or JSON, one or more objects"
+                spellcheck="false" autocapitalize="off" required { "\n" (text) }
+            div.report {
+                @if report.parts.is_empty() {
+                    (view::empty("The preview is a dry run on the server. Its diff appears here."))
+                }
+                @for part in &report.parts { (part) }
+            }
+        }
+    };
+    Page {
+        code: report.failure.unwrap_or(200),
+        ..Page::new("Apply YAML", content)
+    }
+}

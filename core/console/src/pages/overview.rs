@@ -1,0 +1,210 @@
+//! The first page: nodes with their usage and pods, servers, and warnings.
+
+use super::{Page, list};
+use crate::{
+    api::Fields,
+    context::Context,
+    discovery::{list_page, object_page},
+    error::{Error, Result},
+    request::url,
+    table::Cursor,
+    usage, view,
+};
+use maud::{Markup, html};
+use serde_json::Value;
+use std::{collections::BTreeMap, time::Duration};
+
+const PAGE_NODES: usize = 24;
+/// The number of pods that are drawn for each state on a node.
+const MAX_DRAWN_PODS: usize = 120;
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+const MEMBERS: &str = "/api/v1/namespaces/kube-system/configmaps?labelSelector=luthier.dev/master";
+/// The states of pods, by their CSS class.
+const STATES: [(&str, &str); 4] = [
+    ("good", "ready"),
+    ("warn", "waiting"),
+    ("bad", "failing"),
+    ("idle", "finished"),
+];
+
+/// The pods of each node, and under `""` those without one.
+type Placement = BTreeMap<String, Pods>;
+
+#[derive(Default)]
+struct Pods {
+    counts: BTreeMap<&'static str, usize>,
+    drawn: Vec<Markup>,
+}
+
+pub(super) async fn page(cx: &Context) -> Result<Page> {
+    cx.kinds().await?;
+    let nodes = cx.list("/api/v1/nodes").await;
+    let all = nodes.as_ref().map_or(&[][..], |list| list.items("/items"));
+    let shown = &all[list::offset(cx, PAGE_NODES).min(all.len())..];
+    let shown = &shown[..PAGE_NODES.min(shown.len())];
+    let (usage, pods, servers, warnings) = futures::join!(
+        in_time(cx, cx.shared.history.read(&cx.session)),
+        placement(cx, shown),
+        servers(cx),
+        list::events(cx, "", "type=Warning"),
+    );
+    let pods_on = |node: &str| pods.as_ref().ok().and_then(|all| all.get(node));
+    let cards = html! {
+        @if all.is_empty() { (view::empty("No node has joined this cluster.")) }
+        @else if let Err(error) = &usage {
+            p.notice { "CPU and memory are not available: " (error.message) }
+        }
+        div.nodes {
+            @for node in shown {
+                @let name = node.text("/metadata/name");
+                article.card data-key=(name) {
+                    h3 {
+                        a href=(object_page("nodes", "", name)) { (name) }
+                        @if node["spec"]["unschedulable"] == true {
+                            (view::badge("warn", "Cordoned"))
+                        }
+                        (view::status(if is_ready(node) { "Ready" } else { "NotReady" }))
+                    }
+                    (usage::gauges(node, usage.as_ref().ok().and_then(|all| all.get(name))))
+                    @if pods.is_ok() { (squares(name, pods_on(name).unwrap_or(&Pods::default()))) }
+                }
+            }
+            @if let Some(pods) = pods_on("") {
+                article.card.unscheduled {
+                    h3 { "Without a node" }
+                    p.muted { "Open a pod to see why it is pending, and what would help." }
+                    (squares("", pods))
+                }
+            }
+        }
+        @if shown.len() < all.len() { (list::pager(cx, PAGE_NODES, all.len())) }
+    };
+    let content = html! {
+        h1 { "Overview" }
+        div.tiles {
+            @if nodes.is_ok() {
+                p.card {
+                    b { (all.iter().filter(|node| is_ready(node)).count()) " / " (all.len()) }
+                    "nodes ready"
+                }
+            }
+            @if let Ok(pods) = &pods {
+                @for (tone, label) in STATES {
+                    @let count =
+                        pods.values().filter_map(|pods| pods.counts.get(tone)).sum::<usize>();
+                    p.card { b { (count) } span class={ "pod " (tone) } {} "pods " (label) }
+                }
+            }
+        }
+        @if let Err(error) = &pods { (view::failure(error)) }
+        (view::section("Nodes", nodes.as_ref().map(|_| cards).map_err(Error::clone)))
+        (view::section("Servers", servers))
+        (view::section("Recent warnings", warnings))
+    };
+    Ok(Page::new("Overview", content).live())
+}
+
+/// Keeps an unreachable node from delaying a page by its metrics.
+pub(super) async fn in_time<T>(
+    cx: &Context,
+    metrics: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let metrics = cx.api.env.timeout(METRICS_TIMEOUT, metrics).await;
+    metrics.map_err(|_| Error::new(504, "the metrics API is slow to respond"))?
+}
+
+fn is_ready(node: &Value) -> bool {
+    let mut conditions = node.items("/status/conditions").iter();
+    conditions.any(|c| c["type"] == "Ready" && c["status"] == "True")
+}
+
+async fn placement(cx: &Context, shown: &[Value]) -> Result<Placement> {
+    let shown = Vec::from_iter(shown.iter().map(|node| node.text("/metadata/name")));
+    let (mut placement, mut cursor) = (Placement::new(), Cursor::new("/api/v1/pods"));
+    while let Some(rows) = cursor.next(cx).await? {
+        for row in rows {
+            let [node, status, ready] =
+                ["Node", "Status", "Ready"].map(|c| row.named(&cursor.columns, c));
+            let node = node.trim_start_matches("<none>");
+            let is_ready = ready
+                .split_once('/')
+                .is_some_and(|(ready, all)| ready == all);
+            let tone = match view::tone(&status) {
+                "good" if !is_ready => "warn",
+                "idle" if !matches!(&*status, "Completed" | "Succeeded") => "bad",
+                tone => tone,
+            };
+            let pods = placement.entry(node.into()).or_default();
+            let count = pods.counts.entry(tone).or_default();
+            *count += 1;
+            if *count <= MAX_DRAWN_PODS && (node.is_empty() || shown.contains(&node)) {
+                let pod = row.metadata();
+                // The keyboard reaches these pods through the link beside them.
+                pods.drawn.push(html! {
+                    a class={ "pod " (tone) } tabindex="-1"
+                        href=(object_page("pods", &pod.namespace, &pod.name))
+                        title={ (pod.namespace) "/" (pod.name) ": " (status) " " (ready) } {}
+                });
+            }
+        }
+    }
+    cursor.watch(cx);
+    Ok(placement)
+}
+
+fn squares(node: &str, pods: &Pods) -> Markup {
+    let count: usize = pods.counts.values().sum();
+    let list = url(
+        &list_page("pods"),
+        &[("fields", &format!("spec.nodeName={node}"))],
+    );
+    html! {
+        div.pods {
+            @for pod in &pods.drawn { (pod) }
+            a.count href=(list) { (count) @if count == 1 { " pod" } @else { " pods" } }
+        }
+    }
+}
+
+async fn servers(cx: &Context) -> Result<Markup> {
+    let members = cx.list(MEMBERS).await?;
+    if members.items("/items").is_empty() {
+        return api_servers(cx).await;
+    }
+    let rows = html! {
+        @for member in members.items("/items") {
+            @let data = &member["data"];
+            @let name = data["name"].as_str().filter(|name| !name.is_empty());
+            tr {
+                td { (name.unwrap_or(member.text("/metadata/name"))) }
+                td { (data.text("/address")) }
+                td {
+                    @if data["leads"] == "true" { (view::badge("good", "Leader")) }
+                    @else if data["votes"] == "true" { (view::badge("idle", "Follower")) }
+                    @else { (view::badge("warn", "Learner")) }
+                    @if data["active"] == "false" { " " (view::badge("bad", "Unreachable")) }
+                }
+                td { (data["lag"].as_str().unwrap_or("unknown")) }
+            }
+        }
+    };
+    Ok(view::table(
+        &["Name", "Peer address", "Raft role", "Lag in log entries"],
+        rows,
+    ))
+}
+
+async fn api_servers(cx: &Context) -> Result<Markup> {
+    let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+    let slices = cx
+        .list(&url(path, &[("fieldSelector", "metadata.name=kubernetes")]))
+        .await?;
+    Ok(html! {
+        p.card {
+            @for endpoint in slices.items("/items/0/endpoints") {
+                (view::badge("good", endpoint.text("/addresses/0"))) " "
+            }
+            span.muted { "No Raft peers: the cluster has one server, or an external store." }
+        }
+    })
+}

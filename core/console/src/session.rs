@@ -1,0 +1,125 @@
+//! Sessions, and the bounded tables that find them by a secret.
+
+use crate::{
+    api::Api,
+    error::{Error, Result},
+    terminal::Input,
+};
+use luthier_env::{Cancel, Env, MonotonicTime};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::sync::{Semaphore, mpsc};
+
+pub(crate) const LINK_LIFETIME: Duration = Duration::from_secs(10 * 60);
+pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+const MAX_SESSIONS: usize = 1024;
+const MAX_SESSIONS_PER_USER: usize = 16;
+const MAX_STREAMS: usize = 32;
+
+/// A user's credentials, held for a browser or for a login link that is not used yet.
+pub(crate) struct Session {
+    pub(crate) api: Api,
+    pub(crate) user: String,
+    /// The secret that each `POST` must repeat.
+    pub(crate) csrf_token: String,
+    pub(crate) streams: Arc<Semaphore>,
+    pub(crate) shells: Mutex<BTreeMap<String, mpsc::Sender<Input>>>,
+    pub(crate) shell_ids: Secrets,
+    pub(crate) ended: Cancel,
+    expires: MonotonicTime,
+    last_used: Mutex<MonotonicTime>,
+}
+
+impl Session {
+    /// Creates a session if the API accepts the credentials.
+    pub(crate) async fn new(api: Api, lifetime: Duration, secrets: &Secrets) -> Result<Arc<Self>> {
+        let user = api.user().await?;
+        Ok(Arc::new(Self {
+            user,
+            csrf_token: secrets.next(&api.env),
+            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+            shells: Mutex::default(),
+            shell_ids: Secrets::default(),
+            ended: Cancel::new(),
+            expires: api.env.now() + lifetime,
+            last_used: Mutex::new(api.env.now()),
+            api,
+        }))
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        let deadline = self.expires.min(*lock(&self.last_used) + IDLE_TIMEOUT);
+        !self.ended.is_cancelled() && self.api.env.now() < deadline
+    }
+
+    pub(crate) fn touch(&self) {
+        *lock(&self.last_used) = self.api.env.now();
+    }
+}
+
+/// Sessions by the digest of their secret, so that the time of a lookup reveals nothing.
+#[derive(Default)]
+pub(crate) struct Sessions(Mutex<BTreeMap<String, Arc<Session>>>);
+
+impl Sessions {
+    pub(crate) fn insert(&self, secret: &str, session: Arc<Session>) -> Result {
+        let mut all = lock(&self.0);
+        let own = all
+            .values()
+            .filter(|s| s.user == session.user && s.is_valid());
+        if own.clone().count() >= MAX_SESSIONS_PER_USER
+            && let Some(stalest) = own.min_by_key(|s| *lock(&s.last_used))
+        {
+            stalest.ended.cancel();
+        }
+        all.retain(|_, session| session.is_valid());
+        if all.len() >= MAX_SESSIONS {
+            return Err(Error::new(429, "This server has too many logins."));
+        }
+        all.insert(digest(secret), session);
+        Ok(())
+    }
+
+    pub(crate) fn get(&self, secret: &str) -> Option<Arc<Session>> {
+        let found = lock(&self.0).get(&digest(secret)).cloned();
+        found.filter(|s| s.is_valid()).inspect(|s| s.touch())
+    }
+
+    pub(crate) fn take(&self, secret: &str) -> Option<Arc<Session>> {
+        lock(&self.0)
+            .remove(&digest(secret))
+            .filter(|s| s.is_valid())
+    }
+}
+
+/// A source of secrets, which differ from each other in a simulation too.
+#[derive(Default)]
+pub(crate) struct Secrets(AtomicU64);
+
+impl Secrets {
+    /// Returns 160 random bits.
+    pub(crate) fn next(&self, env: &Env) -> String {
+        let (mut bytes, number) = ([0; 20], self.0.fetch_add(1, Relaxed));
+        env.secret(&format!("console/{number}"), &mut bytes);
+        hex(&bytes)
+    }
+}
+
+pub(crate) fn digest(text: &str) -> String {
+    hex(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref())
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

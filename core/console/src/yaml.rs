@@ -1,0 +1,146 @@
+//! Objects as YAML: parsing, printing and diffs.
+
+use crate::{
+    api::Fields,
+    error::{Error, Result},
+};
+use maud::{Markup, html};
+use serde_json::Value;
+use similar::{ChangeTag, TextDiff};
+use std::time::Duration;
+
+const MAX_OBJECTS: usize = 500;
+const CONTEXT_LINES: usize = 3;
+/// After this time a diff is still correct, but no longer minimal.
+const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Parses YAML or JSON documents. Skips empty ones, and replaces a list by its items.
+pub(crate) fn parse(text: &str) -> Result<Vec<Value>> {
+    let text = text.trim_start_matches('\u{feff}');
+    let json: serde_json::Result<Vec<Value>> = serde_json::Deserializer::from_str(text)
+        .into_iter()
+        .collect();
+    // Kubernetes reads YAML 1.1, in which `defaultMode: 0644` is octal.
+    let options = serde_saphyr::options! { legacy_octal_numbers: true };
+    let documents = json.or_else(|_| {
+        let documents = serde_saphyr::from_str_multiple_with_options::<Value, _>(text, options);
+        documents.map_err(|error| Error::invalid(format!("invalid YAML: {error}")))
+    })?;
+    let mut objects = Vec::new();
+    for document in documents.into_iter().filter(|document| !document.is_null()) {
+        match document.text("/kind").ends_with("List") && document["items"].is_array() {
+            true => objects.extend_from_slice(document.items("/items")),
+            false => objects.push(document),
+        }
+    }
+    if !(1..=MAX_OBJECTS).contains(&objects.len()) {
+        let count = objects.len();
+        return Err(Error::invalid(format!(
+            "expected 1 to {MAX_OBJECTS} objects, found {count}"
+        )));
+    }
+    for (number, object) in (1..).zip(&objects) {
+        let has = |pointer| !object.text(pointer).is_empty();
+        let has_name = has("/metadata/name") || has("/metadata/generateName");
+        if !(has("/apiVersion") && has("/kind") && has_name) {
+            let why =
+                format!("object {number} needs apiVersion, kind and metadata.name as strings");
+            return Err(Error::invalid(why));
+        }
+    }
+    Ok(objects)
+}
+
+/// Prints an object without `managedFields` and the other given fields of its metadata.
+pub(crate) fn print(object: &Value, without: &[&str]) -> String {
+    let mut object = object.clone();
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        metadata.retain(|name, _| name != "managedFields" && !without.contains(&&**name));
+    }
+    serde_saphyr::to_string(&object).unwrap_or_else(|_| format!("{object:#}"))
+}
+
+pub(crate) fn highlighted(text: &str) -> Markup {
+    html! {
+        pre.code tabindex="0" {
+            @for line in text.split_inclusive('\n') {
+                @let end = line.find(": ").or(line.find(":\n")).unwrap_or(0);
+                @let (key, rest) = line.split_at(end);
+                span.key[!key.trim_start_matches([' ', '-']).contains(' ')] { (key) } (rest)
+            }
+        }
+    }
+}
+
+pub(crate) fn diff(before: &str, after: &str) -> Markup {
+    let diff = TextDiff::configure()
+        .timeout(DIFF_TIMEOUT)
+        .diff_lines(before, after);
+    html! {
+        pre.code.diff tabindex="0" {
+            @for hunk in diff.grouped_ops(CONTEXT_LINES) {
+                span.hunk {
+                    @for change in hunk.iter().flat_map(|op| diff.iter_changes(op)) {
+                        @match change.tag() {
+                            ChangeTag::Equal => { "  " (change.value()) }
+                            ChangeTag::Delete => { del { "- " (change.value()) } }
+                            ChangeTag::Insert => { ins { "+ " (change.value()) } }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn printed_object_survives_a_text_area() {
+        let long = "word  ".repeat(40);
+        for text in [
+            "",
+            "y",
+            "on",
+            "0644",
+            "1e3",
+            "1_000",
+            "null",
+            "~",
+            "<<",
+            " a\n b\n\n",
+            "a\r\nb\n",
+            "\n",
+            "a\0b",
+            "\tx\n",
+            "---\na",
+            "# b",
+            "ü\u{2028}\u{85}",
+            ".inf",
+            &long,
+        ] {
+            let spec = json!({ text: [text, 1, 0.5, {}, [], null, i64::MAX] });
+            let object = json!({
+                "apiVersion": "v1", "kind": "K", "metadata": { "name": "n" }, "spec": spec,
+            });
+            let submitted = print(&object, &[]).replace('\n', "\r\n");
+            assert_eq!(parse(&submitted).unwrap(), [object], "{submitted}");
+        }
+    }
+
+    #[test]
+    fn documents_are_read_as_kubectl_reads_them() {
+        let one = "{apiVersion: v1, kind: K, metadata: {name: a}, mode: 0644, flag: yes}";
+        let text = format!("\u{feff}---\n# none\n---\n{one}\n---\nkind: List\nitems: [{one}]\n---");
+        let objects = parse(&text).unwrap();
+        assert_eq!(objects.len(), 2);
+        assert_eq!(objects[1]["mode"], 0o644);
+        assert_eq!(objects[1]["flag"], true);
+        for invalid in ["", "text", "[1]", "a: [", "kind: K\nmetadata: 1"] {
+            assert_eq!(parse(invalid).unwrap_err().code, 400, "{invalid}");
+        }
+    }
+}
