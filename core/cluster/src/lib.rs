@@ -55,9 +55,10 @@
 //! | `testing` | [`testing`] |
 //! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
+//! | `console` | the web [`console`], which a server then serves |
 //! | `worker` | [`Worker`], with host programs and userspace Services |
 //! | `raft`, `etcd`, `journal` | stores: replicated on disk, the etcd protocol, on a database of your own |
-//! | `process`, `oci` | runtimes: host programs, containers |
+//! | `process`, `oci`, `cri`, `docker` | runtimes: host programs; containers without a daemon; containerd and CRI-O; Docker Engine |
 //! | `net-userspace`, `net-linux` | networks: a Service proxy; pod addresses, VXLAN, nftables, NetworkPolicy and DNS |
 //! | `net-cni` | CNI plugins as the pod network, and the built-in networks as a CNI plugin |
 //! | `simulated` | the simulated runtime, and [`sim`], which runs code in virtual time |
@@ -87,6 +88,8 @@ mod compaction;
 mod compat;
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 mod component;
+#[cfg(feature = "console")]
+mod console_mount;
 #[cfg(feature = "api")]
 mod control_plane;
 #[cfg(any(feature = "server", feature = "worker"))]
@@ -106,6 +109,8 @@ mod https;
 mod join;
 #[cfg(any(feature = "server", feature = "worker"))]
 pub mod machine;
+#[cfg(any(feature = "server", feature = "testing"))]
+pub mod manifests;
 #[cfg(feature = "orchestrator")]
 pub mod orchestrator;
 #[cfg(any(feature = "server", feature = "worker"))]
@@ -136,7 +141,7 @@ pub use error::{Error, ErrorKind};
 #[cfg(feature = "client")]
 pub use join::{Join, Joined};
 #[cfg(feature = "client")]
-pub use remote::connect;
+pub use remote::{Failover, connect};
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use server::private_file::write_private;
@@ -150,6 +155,8 @@ pub use {::k8s_openapi, ::kube as kube_rs};
 
 #[cfg(feature = "api")]
 pub use luthier_apiserver as apiserver;
+#[cfg(feature = "console")]
+pub use luthier_console as console;
 #[cfg(feature = "controllers")]
 pub use luthier_controllers as controllers;
 pub use luthier_core as core;
@@ -172,6 +179,10 @@ pub use luthier_net_linux as net_linux;
 pub use luthier_pki as pki;
 #[cfg(feature = "orchestrator")]
 pub use luthier_runtime as runtime;
+#[cfg(feature = "cri")]
+pub use luthier_runtime_cri as runtime_cri;
+#[cfg(feature = "docker")]
+pub use luthier_runtime_docker as runtime_docker;
 #[cfg(feature = "oci")]
 pub use luthier_runtime_oci as runtime_oci;
 #[cfg(feature = "orchestrator")]

@@ -14,9 +14,12 @@ mod storage;
 mod tests;
 
 pub use builder::Builder;
-pub use settings::{Event, NetworkKind, RuntimeKind};
+pub use runtime::{BuiltInRuntime, RuntimeKind};
+pub use settings::{Event, NetworkKind};
 
-use crate::{ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind, data_dir::Claim};
+use crate::{
+    ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind, data_dir::Claim, error::Wording,
+};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, runtime::wait::await_condition};
@@ -40,6 +43,7 @@ use tokio::net::TcpListener;
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Subdirectory of the data directory that holds the kubelet's state.
 const KUBELET_DIR: &str = "agent";
+const STANDARD_KUBELET_PORT: u16 = 10250;
 /// The role in which a worker claims its data directory.
 const ROLE: &str = "worker";
 
@@ -88,8 +92,7 @@ pub struct Worker {
     address: IpAddr,
     client: Client,
     kubelet: Kubelet,
-    /// The runtime, if it is the embedder's.
-    own_runtime: Option<Arc<dyn ContainerRuntime>>,
+    runtimes: purge::Runtimes,
     network: Network,
     loops: Loops,
     has_certificate: Cancel,
@@ -170,7 +173,7 @@ impl Worker {
         self.kubelet.drain(SHUTDOWN_GRACE_PERIOD).await;
         self.loops.stop().await;
         let network = self.network.tear_down().await;
-        let purged = purge::purge(&self.env, &self.data, self.own_runtime.as_deref()).await;
+        let purged = purge::purge(&self.env, &self.data, &self.runtimes).await;
         drop(self.claim);
         purged.and(network).map_err(|e| e.with_op("shut down"))
     }
@@ -193,7 +196,7 @@ impl Worker {
             }
             let data = source.open()?;
             let _claim = data.claim(ROLE)?;
-            purge::purge(env, &data, None).await
+            purge::purge(env, &data, &purge::Runtimes::BUILT_IN).await
         };
         purged.await.map_err(|e| e.with_op("purge"))
     }
@@ -220,7 +223,7 @@ impl Worker {
         let has_certificate = Cancel::new();
         let network = Network::start(&cx, attachment).await?;
         let kubelet = async {
-            let runtime = runtime::open(&cx, network.attaches_pods()).await?;
+            let runtime = runtime::open(&cx, &network).await?;
             let builder = network.configure(&cx, kubelet_builder(&cx, runtime).await?);
             let builder = hooks
                 .into_iter()
@@ -244,7 +247,7 @@ impl Worker {
             address: cx.address,
             client: cx.access.client,
             kubelet,
-            own_runtime: cx.settings.runtime.and_then(settings::Choice::into_own),
+            runtimes: purge::Runtimes::of(&cx.settings),
             network,
             has_certificate,
             claim,
@@ -330,15 +333,7 @@ async fn kubelet_builder(
     let Context {
         settings, access, ..
     } = cx;
-    let any: IpAddr = match cx.address {
-        IpAddr::V4(_) => [0; 4].into(),
-        IpAddr::V6(_) => [0; 16].into(),
-    };
-    let port = settings.kubelet_port.unwrap_or(0);
-    let listener = TcpListener::bind((any, port)).await.map_err(|e| {
-        let message = format!("cannot bind the kubelet's port {port}: {e}");
-        Error::message(ErrorKind::Listen, message)
-    })?;
+    let listener = kubelet_listener(cx).await?;
     let tls = luthier_pki::server_config(&cx.env, &access.serving, &access.authority_pem);
     let tls = tls.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
     let builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
@@ -352,6 +347,29 @@ async fn kubelet_builder(
     Ok(match settings.max_pods {
         Some(count) => builder.max_pods(count),
         None => builder,
+    })
+}
+
+async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
+    let settings = &cx.settings;
+    let any: IpAddr = match cx.address {
+        IpAddr::V4(_) => [0; 4].into(),
+        IpAddr::V6(_) => [0; 16].into(),
+    };
+    if settings.kubelet_port.is_none() && settings.wording == Wording::CommandLine {
+        match TcpListener::bind((any, STANDARD_KUBELET_PORT)).await {
+            Ok(listener) => return Ok(listener),
+            // Several nodes on one machine are normal.
+            Err(e) => settings.note(format!(
+                "the kubelet takes a free port in place of {STANDARD_KUBELET_PORT}, unless \
+                 --kubelet-port sets one: {e}"
+            )),
+        }
+    }
+    let port = settings.kubelet_port.unwrap_or(0);
+    TcpListener::bind((any, port)).await.map_err(|e| {
+        let message = format!("cannot bind the kubelet's port {port}: {e}");
+        Error::message(ErrorKind::Listen, message)
     })
 }
 

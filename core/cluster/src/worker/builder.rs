@@ -1,8 +1,9 @@
 //! The builder of a [`Worker`].
 
 use super::{
-    Context, Event, NetworkKind, ROLE, RuntimeKind, Worker, addresses, join, network, runtime,
-    settings::{Choice, Settings, invalid},
+    BuiltInRuntime, Context, Event, NetworkKind, ROLE, RuntimeKind, Worker, addresses, join,
+    network, runtime,
+    settings::{Choice, RuntimeChoice, Settings, invalid},
 };
 use crate::{ClusterNetwork, DataDirSource, Error, error::Wording, machine};
 use k8s_openapi::api::core::v1::Taint;
@@ -17,8 +18,8 @@ pub(super) type Hook = Box<dyn FnOnce(luthier_kubelet::Builder) -> luthier_kubel
 
 /// A builder for a [`Worker`].
 ///
-/// Labels, taints, sysctls and callbacks add up. Giving any other setting twice, or one that the
-/// chosen runtime would ignore, is an error at [`start`](Self::start).
+/// Labels, taints, sysctls, handlers and callbacks add up. Giving any other setting twice, or one
+/// that the chosen runtime would ignore, is an error at [`start`](Self::start).
 ///
 /// ```
 /// use luthier::{ErrorKind, Worker, env::Env};
@@ -110,7 +111,8 @@ impl Builder {
         self
     }
 
-    /// Joins the cluster of the server at `url`, as `https://host:port`.
+    /// Joins the cluster of the server at `url`, as `https://host:port`, or of several with commas
+    /// between them. The worker learns the other servers, and fails over to them.
     pub fn join(mut self, url: impl Into<String>) -> Self {
         let cluster = Cluster::Remote(url.into().trim_end_matches('/').to_owned());
         let what = "the cluster (`join` or `local_worker`)";
@@ -237,11 +239,41 @@ impl Builder {
 
     /// Requires a built-in runtime, in place of the [best one available](Worker#defaults).
     pub fn with_runtime_kind(self, kind: RuntimeKind) -> Self {
-        self.runtime(Choice::BuiltIn(kind))
+        self.with_built_in_runtime(kind.into())
     }
 
-    fn runtime(mut self, choice: Choice<RuntimeKind, dyn ContainerRuntime>) -> Self {
-        let what = "the runtime (`with_runtime` or `with_runtime_kind`)";
+    /// As [`with_runtime_kind`](Self::with_runtime_kind), also for containerd, CRI-O and Docker.
+    pub fn with_built_in_runtime(self, runtime: BuiltInRuntime) -> Self {
+        self.runtime(Choice::BuiltIn(runtime))
+    }
+
+    /// Adds a runtime of your own, for pods whose RuntimeClass has the handler `name`.
+    pub fn with_handler(self, name: impl Into<String>, runtime: impl ContainerRuntime) -> Self {
+        self.handler(name.into(), Choice::Own(Arc::new(runtime)))
+    }
+
+    /// Adds a built-in runtime, for pods whose RuntimeClass has the handler `name`.
+    pub fn with_built_in_handler(self, name: impl Into<String>, runtime: BuiltInRuntime) -> Self {
+        self.handler(name.into(), Choice::BuiltIn(runtime))
+    }
+
+    /// Sets the image of the container that holds each pod's namespaces in Docker.
+    pub fn with_pause_image(mut self, image: impl Into<String>) -> Self {
+        let what = "`with_pause_image`";
+        (self.mistake).set(&mut self.settings.pause_image, image.into(), what);
+        self
+    }
+
+    fn handler(mut self, name: String, choice: RuntimeChoice) -> Self {
+        let mistake = format!("the runtime handler `{name}` is given twice");
+        if self.settings.handlers.insert(name, choice).is_some() {
+            self.mistake.record(mistake);
+        }
+        self
+    }
+
+    fn runtime(mut self, choice: RuntimeChoice) -> Self {
+        let what = "the runtime (`with_runtime`, `with_runtime_kind` or `with_built_in_runtime`)";
         self.mistake.set(&mut self.settings.runtime, choice, what);
         self
     }
@@ -385,8 +417,9 @@ impl Builder {
         self
     }
 
-    /// Behaves as the `luthier` binary: notes and warnings name its flags, and the runtime's
-    /// settings are ignored where they cannot apply, as [`RuntimeKind::Oci`] without root.
+    /// Behaves as the `luthier` binary: notes and warnings name its flags, the kubelet prefers port
+    /// 10250, and the runtime's settings are ignored where they cannot apply, as
+    /// [`RuntimeKind::Oci`] without root.
     #[doc(hidden)]
     pub fn for_command_line(mut self) -> Self {
         self.settings.wording = Wording::CommandLine;
@@ -439,6 +472,7 @@ impl Builder {
         network::check(&settings, attachment)?;
         let data = data.open()?;
         let claim = data.claim(ROLE)?;
+        runtime::check_record(&settings, &data)?;
         let name = self.name.unwrap_or_else(machine::name);
         let (access, addresses) = match cluster {
             Cluster::Remote(server) => {

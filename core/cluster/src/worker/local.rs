@@ -20,6 +20,8 @@ impl ControlPlane {
     #[doc = include_str!("../../examples/real-cluster.rs")]
     /// ```
     pub fn local_worker(&self, name: impl Into<String>) -> Builder {
+        let name = name.into();
+        self.keep_role_label(name.clone());
         let local = self.served().map(|served| Local {
             api: self.api().clone(),
             pki: served.pki.clone(),

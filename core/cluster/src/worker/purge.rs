@@ -1,42 +1,46 @@
 //! The removal of a data directory's containers, mounts and network from the machine.
 
-use super::{KUBELET_DIR, network};
+use super::{KUBELET_DIR, network, runtime, settings::Settings};
 use crate::{DataDir, Error, ErrorKind, data_dir::explain};
 use luthier_env::{Env, error_chain};
 use luthier_runtime::{ContainerRuntime, ProcessOptions};
+use std::{path::Path, sync::Arc};
 
-/// Kills every container, of `own` or else of the built-in runtime, and removes its files, mounts
-/// and built-in network.
-pub(super) async fn purge(
-    env: &Env,
-    data: &DataDir,
-    own: Option<&dyn ContainerRuntime>,
-) -> Result<(), Error> {
-    let failed = |what, error: &dyn std::error::Error| {
-        let message = format!("cannot {what}: {}", error_chain(error));
-        Error::message(ErrorKind::Runtime, message)
+/// The runtimes whose containers are removed.
+pub(super) struct Runtimes {
+    own: Vec<Arc<dyn ContainerRuntime>>,
+    has_built_in: bool,
+}
+
+impl Runtimes {
+    pub(super) const BUILT_IN: Self = Self {
+        own: Vec::new(),
+        has_built_in: true,
     };
+
+    pub(super) fn of(settings: &Settings) -> Self {
+        Self {
+            own: settings.own_runtimes().cloned().collect(),
+            has_built_in: !runtime::built_ins(settings).is_empty(),
+        }
+    }
+}
+
+/// Kills every container, and removes its files, mounts and built-in network.
+pub(super) async fn purge(env: &Env, data: &DataDir, runtimes: &Runtimes) -> Result<(), Error> {
     #[cfg(feature = "net-cni")]
     network::release_plugins(env, data).await;
-    let (containers, run_dir) = match own {
-        Some(runtime) => (remove_sandboxes(runtime).await, None),
-        None => {
-            let run_dir = data.run_dir()?;
-            let process = ProcessOptions::new(&run_dir);
-            #[cfg(feature = "oci")]
-            let purged = {
-                let dir = data.join(super::runtime::CONTAINERS_DIR);
-                luthier_runtime_oci::purge(env, &luthier_runtime_oci::Options::new(dir, process))
-                    .await
-            };
-            #[cfg(not(feature = "oci"))]
-            let purged = luthier_runtime::ProcessRuntime::purge(env, &process).await;
-            (purged, Some(run_dir))
-        }
+    let run_dir = runtimes.has_built_in.then(|| data.run_dir()).transpose()?;
+    let mut containers = match &run_dir {
+        Some(run_dir) => purge_built_in(env, data, run_dir).await,
+        None => Ok(()),
     };
+    for own in &runtimes.own {
+        containers = containers.and(remove_sandboxes(&**own).await.map_err(containers_error));
+    }
     let volumes = luthier_kubelet::unmount_volumes(&data.join(KUBELET_DIR));
     let network = network::purge(env, data).await;
-    containers.map_err(|e| failed("remove all containers", &e))?;
+    containers?;
     volumes.map_err(|e| failed("unmount all volumes", &e))?;
     network?;
     if let Some(run_dir) = run_dir
@@ -46,6 +50,37 @@ pub(super) async fn purge(
         return Err(explain(&run_dir, &e));
     }
     Ok(())
+}
+
+async fn purge_built_in(env: &Env, data: &DataDir, run_dir: &Path) -> Result<(), Error> {
+    let process = ProcessOptions::new(run_dir);
+    #[cfg(feature = "oci")]
+    let result = {
+        let options =
+            luthier_runtime_oci::Options::new(data.join(runtime::CONTAINERS_DIR), process);
+        luthier_runtime_oci::purge(env, &options).await
+    };
+    #[cfg(not(feature = "oci"))]
+    let result = luthier_runtime::ProcessRuntime::purge(env, &process).await;
+    #[cfg(feature = "docker")]
+    let result = {
+        let directory = data.join(runtime::DOCKER_DIR);
+        result.and(luthier_runtime_docker::DockerRuntime::purge(env.clone(), &directory).await)
+    };
+    let result = result.map_err(containers_error);
+    #[cfg(feature = "cri")]
+    let result = result.and(network::purge_cri(env, data).await);
+    // Also after a failure, so that a node can give up a daemon that is gone for good.
+    result.and(runtime::record::remove(data))
+}
+
+fn containers_error(error: luthier_runtime::Error) -> Error {
+    failed("remove all containers", &error)
+}
+
+fn failed(what: &str, error: &dyn std::error::Error) -> Error {
+    let message = format!("cannot {what}: {}", error_chain(error));
+    Error::message(ErrorKind::Runtime, message)
 }
 
 async fn remove_sandboxes(runtime: &dyn ContainerRuntime) -> luthier_runtime::Result<()> {

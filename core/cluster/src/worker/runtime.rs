@@ -1,17 +1,29 @@
-//! The choice of the container runtime.
+//! The opening of a worker's container runtimes.
+
+mod checks;
+mod choice;
+pub(super) mod record;
+
+pub(super) use checks::check;
+pub use choice::{BuiltInRuntime, RuntimeKind};
 
 use super::{
-    Context, RuntimeKind,
-    settings::{Choice, Settings, invalid},
+    Context,
+    network::Network,
+    settings::{Choice, RuntimeChoice, Settings, invalid},
 };
-use crate::{Error, ErrorKind, error::Wording};
+use crate::{DataDir, Error, ErrorKind};
 use luthier_env::error_chain;
-use luthier_runtime::{ContainerRuntime, NetworkOwner, ProcessOptions, ProcessRuntime, Shim};
+use luthier_runtime::{ContainerRuntime, NetworkOwner, ProcessOptions, ProcessRuntime, Router};
 use std::sync::Arc;
 
 /// Subdirectory of the data directory that holds images and writable layers.
-#[cfg(feature = "oci")]
 pub(super) const CONTAINERS_DIR: &str = "containers";
+/// Subdirectory of the data directory that holds the state of the Docker runtime.
+#[cfg(feature = "docker")]
+pub(super) const DOCKER_DIR: &str = "docker";
+
+type Opened = Result<Arc<dyn ContainerRuntime>, Error>;
 
 /// Whether a runtime lets a network plugin attach its pods.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -21,88 +33,122 @@ pub(super) enum Attachment {
     Required,
 }
 
-/// Checks that the settings fit the runtime and this machine, and that the shim can start.
-pub(super) fn check(settings: &Settings) -> Result<Attachment, Error> {
-    let strict = settings.wording == Wording::Library;
-    #[cfg(feature = "oci")]
-    if strict
-        && settings.registries.is_some()
-        && matches!(
-            settings.runtime,
-            Some(Choice::Own(_) | Choice::BuiltIn(RuntimeKind::Process))
-        )
-    {
-        return Err(invalid(
-            "`with_registries` applies only to `RuntimeKind::Oci`",
-        ));
-    }
-    match &settings.runtime {
-        Some(Choice::Own(_)) if settings.shim.is_some() || settings.deny_host_programs => {
-            return Err(invalid(
-                "`with_shim` and `without_host_programs` apply only to the built-in runtimes, not \
-                 to `with_runtime`",
-            ));
-        }
-        Some(Choice::Own(own)) => {
-            return Ok(match own.capabilities().network {
-                NetworkOwner::Agent => Attachment::Required,
-                _ => Attachment::Impossible,
-            });
-        }
-        Some(Choice::BuiltIn(RuntimeKind::Oci)) if strict => {
-            let allowed = || luthier_runtime::shim::may_isolate().err();
-            let denied =
-                || allowed().map(|e| format!("namespaces, which are not allowed here ({e})"));
-            if let Some(missing) = missing_for_oci().map(str::to_owned).or_else(denied) {
-                return Err(invalid(format!("`RuntimeKind::Oci` requires {missing}")));
-            }
-        }
-        _ => {}
-    }
-    match settings.shim.clone().unwrap_or_default() {
-        Shim::Path(path) if !path.is_absolute() || !path.is_file() => {
-            let path = path.display();
-            return Err(invalid(format!(
-                "`with_shim`: {path} is not the absolute path of a file"
-            )));
-        }
-        shim => shim.check().map_err(|e| invalid(e.kind.to_string()))?,
-    }
-    Ok(match kind(settings) {
-        RuntimeKind::Oci => Attachment::Optional,
-        RuntimeKind::Process => Attachment::Impossible,
-    })
-}
-
-/// Returns what this process lacks to run OCI containers.
-fn missing_for_oci() -> Option<&'static str> {
-    if !cfg!(feature = "oci") {
-        Some("the feature `oci` of luthier")
-    } else {
-        (!nix::unistd::geteuid().is_root()).then_some("root")
+/// Returns what this process lacks to use `runtime`.
+fn missing_for(runtime: &BuiltInRuntime) -> Option<String> {
+    let (feature, is_built) = match runtime {
+        BuiltInRuntime::Local(RuntimeKind::Process) => return None,
+        BuiltInRuntime::Local(RuntimeKind::Oci) => ("oci", cfg!(feature = "oci")),
+        BuiltInRuntime::Cri(_) => ("cri", cfg!(feature = "cri")),
+        BuiltInRuntime::Docker(_) => ("docker", cfg!(feature = "docker")),
+    };
+    match is_built {
+        true => (!nix::unistd::geteuid().is_root()).then(|| "root".into()),
+        false => Some(format!("the feature `{feature}` of luthier")),
     }
 }
 
-/// Returns the built-in runtime to use if the embedder gives none.
-fn kind(settings: &Settings) -> RuntimeKind {
-    match settings.runtime {
-        Some(Choice::BuiltIn(kind)) => kind,
-        _ if missing_for_oci().is_none() => RuntimeKind::Oci,
-        _ => RuntimeKind::Process,
+/// Returns the runtime to use if the embedder names none.
+fn best_available() -> RuntimeKind {
+    match missing_for(&RuntimeKind::Oci.into()) {
+        None => RuntimeKind::Oci,
+        Some(_) => RuntimeKind::Process,
     }
 }
 
-/// Opens the runtime. `attached` is whether a plugin will attach its pods.
-pub(super) async fn open(cx: &Context, attached: bool) -> Result<Arc<dyn ContainerRuntime>, Error> {
+/// Returns the runtimes that the worker opens itself, the default first.
+pub(super) fn built_ins(settings: &Settings) -> Vec<BuiltInRuntime> {
+    let implied = settings.runtime.is_none().then(|| best_available().into());
+    let named = settings.runtimes().filter_map(|choice| match choice {
+        Choice::BuiltIn(runtime) => Some(runtime.clone()),
+        Choice::Own(_) => None,
+    });
+    implied.into_iter().chain(named).collect()
+}
+
+/// Fails if the settings leave out a runtime that may still hold pods of this data directory.
+pub(super) fn check_record(settings: &Settings, data: &DataDir) -> Result<(), Error> {
+    record::check(data, &built_ins(settings))
+}
+
+/// Opens the default runtime and those of the handlers, as one.
+pub(super) async fn open(cx: &Context, network: &Network) -> Opened {
+    let implied = Choice::BuiltIn(best_available().into());
+    let mut runtime = open_one(
+        cx,
+        network,
+        cx.settings.runtime.as_ref().unwrap_or(&implied),
+    )
+    .await?;
+    if !cx.settings.handlers.is_empty() {
+        let mut router = Router::new(runtime);
+        for (name, choice) in &cx.settings.handlers {
+            let added = router.with_handler(name, open_one(cx, network, choice).await?);
+            router = added.map_err(start_error)?;
+        }
+        runtime = Arc::new(router);
+    }
+    record::write(&cx.data, &built_ins(&cx.settings))?;
+    Ok(runtime)
+}
+
+async fn open_one(cx: &Context, network: &Network, choice: &RuntimeChoice) -> Opened {
+    let attached = network.attaches_pods();
+    match choice {
+        Choice::Own(own) => Ok(own.clone()),
+        Choice::BuiltIn(BuiltInRuntime::Local(kind)) => open_local(cx, *kind, attached).await,
+        #[cfg(feature = "cri")]
+        Choice::BuiltIn(BuiltInRuntime::Cri(endpoint)) => {
+            Ok(Arc::new(network.connect_cri(cx, endpoint).await?))
+        }
+        #[cfg(feature = "docker")]
+        Choice::BuiltIn(BuiltInRuntime::Docker(endpoint)) => {
+            open_docker(cx, endpoint, attached).await
+        }
+        #[cfg(not(all(feature = "cri", feature = "docker")))]
+        Choice::BuiltIn(other) => Err(invalid(format!(
+            "the runtime `{other}` is not in this build"
+        ))),
+    }
+}
+
+fn start_error(error: luthier_runtime::Error) -> Error {
+    let message = format!(
+        "cannot start the container runtime: {}",
+        error_chain(&error)
+    );
+    Error::message(ErrorKind::Runtime, message)
+}
+
+#[cfg(feature = "docker")]
+async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
+    use luthier_runtime_docker::{DockerOptions, DockerRuntime};
+    if !attached {
+        return Err(Error::worded(ErrorKind::Config, |w| {
+            format!(
+                "Docker requires a pod network, such as {}",
+                super::NetworkKind::Ptp.option(w)
+            )
+        }));
+    }
+    let mut options = DockerOptions::new(cx.data.id(), cx.data.join(DOCKER_DIR))
+        .with_endpoint(endpoint)
+        .with_pod_interfaces(format!("l{}", cx.data.id()))
+        .with_pod_interfaces(format!("luthier{}", cx.data.id()));
+    if let Some(image) = &cx.settings.pause_image {
+        options = options.with_pause_image(image);
+    }
+    let opened = DockerRuntime::open(cx.env.clone(), options).await;
+    Ok(Arc::new(opened.map_err(start_error)?))
+}
+
+/// Opens Luthier's own runtime. `attached` is whether a plugin will attach its pods.
+async fn open_local(cx: &Context, kind: RuntimeKind, attached: bool) -> Opened {
     let Context { env, settings, .. } = cx;
-    if let Some(Choice::Own(own)) = &settings.runtime {
-        return Ok(own.clone());
-    }
     let process = ProcessOptions::new(cx.data.run_dir()?)
         .with_shim(settings.shim.clone().unwrap_or_default())
         .with_pod_network(attached)
         .with_deny_host_programs(settings.deny_host_programs);
-    let opened = match kind(settings) {
+    let opened = match kind {
         #[cfg(feature = "oci")]
         RuntimeKind::Oci => {
             use luthier_runtime_oci::{Options, Registries};
@@ -115,11 +161,9 @@ pub(super) async fn open(cx: &Context, attached: bool) -> Result<Arc<dyn Contain
         }
         _ => ProcessRuntime::open(env.clone(), process).await,
     };
-    let opened = opened.map_err(|e| {
-        let message = format!("cannot start the container runtime: {}", error_chain(&e));
-        Error::message(ErrorKind::Runtime, message)
-    })?;
+    let opened = opened.map_err(start_error)?;
     if matches!(settings.network, Some(Choice::Own(_)))
+        && kind == RuntimeKind::Oci
         && opened.capabilities().network != NetworkOwner::Agent
     {
         return Err(invalid(

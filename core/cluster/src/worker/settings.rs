@@ -1,20 +1,11 @@
 //! The settings of a worker, and the checks that need no cluster.
 
+use super::BuiltInRuntime;
 use crate::{ClusterNetwork, Error, ErrorKind, error::Wording};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_net::{NetworkPlugin, ServiceDataplane};
 use luthier_runtime::{ContainerRuntime, Shim};
 use std::{collections::BTreeMap, fmt, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
-
-/// A built-in container runtime.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum RuntimeKind {
-    /// Host programs only (`image: host:/path`).
-    Process,
-    /// OCI containers and host programs. Requires root and the feature `oci`.
-    Oci,
-}
 
 /// A built-in pod network.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -94,14 +85,7 @@ pub(super) enum Choice<Kind, Own: ?Sized> {
     Own(Arc<Own>),
 }
 
-impl<Kind, Own: ?Sized> Choice<Kind, Own> {
-    pub(super) fn into_own(self) -> Option<Arc<Own>> {
-        match self {
-            Self::BuiltIn(_) => None,
-            Self::Own(own) => Some(own),
-        }
-    }
-}
+pub(super) type RuntimeChoice = Choice<BuiltInRuntime, dyn ContainerRuntime>;
 
 /// The settings of a builder. `None` stands for the default.
 #[derive(Default)]
@@ -111,7 +95,9 @@ pub(super) struct Settings {
     pub(super) max_pods: Option<u32>,
     pub(super) kubelet_port: Option<u16>,
     pub(super) unsafe_sysctls: Vec<String>,
-    pub(super) runtime: Option<Choice<RuntimeKind, dyn ContainerRuntime>>,
+    pub(super) runtime: Option<RuntimeChoice>,
+    pub(super) handlers: BTreeMap<String, RuntimeChoice>,
+    pub(super) pause_image: Option<String>,
     pub(super) shim: Option<Shim>,
     pub(super) deny_host_programs: bool,
     #[cfg(feature = "oci")]
@@ -144,6 +130,23 @@ impl Settings {
 
     pub(super) fn note(&self, text: impl Into<String>) {
         self.report(Event::Note(text.into()));
+    }
+
+    /// Returns the runtimes that were given, the default first.
+    pub(super) fn runtimes(&self) -> impl Iterator<Item = &RuntimeChoice> {
+        self.runtime.iter().chain(self.handlers.values())
+    }
+
+    pub(super) fn own_runtimes(&self) -> impl Iterator<Item = &Arc<dyn ContainerRuntime>> {
+        self.runtimes().filter_map(|choice| match choice {
+            Choice::Own(own) => Some(own),
+            Choice::BuiltIn(_) => None,
+        })
+    }
+
+    pub(super) fn uses_cri(&self) -> bool {
+        self.runtimes()
+            .any(|choice| matches!(choice, Choice::BuiltIn(BuiltInRuntime::Cri(_))))
     }
 
     /// Returns the settings that this node uses instead of the cluster's.

@@ -75,6 +75,15 @@ async fn mistake_is_named_at_start_and_leaves_no_data_directory() {
                 .with_cluster_network(ClusterNetwork::default().with_dns([10, 43, 0, 11])),
             "one address of each IP family",
         ),
+        (
+            base().with_built_in_handler("A", BuiltInRuntime::docker()),
+            "DNS label",
+        ),
+        (
+            base().with_built_in_handler("a", RuntimeKind::Process.into()),
+            "both the runtimes",
+        ),
+        (base().with_pause_image("pause"), "only to Docker"),
         (own(NetworkOwner::Agent), "call `with_network`"),
         (Worker::builder(Env::simulated(1)), "`Env::real()`"),
     ];

@@ -1,0 +1,108 @@
+//! The checks of a worker's runtime settings, before it touches the machine.
+
+use super::{Attachment, BuiltInRuntime, RuntimeKind, built_ins, missing_for};
+use crate::{
+    Error, ErrorKind,
+    error::Wording,
+    worker::settings::{Settings, invalid},
+};
+use luthier_runtime::{NetworkOwner, Shim};
+
+/// Checks that the settings fit the runtimes and this machine, and that the shim can start.
+pub(in crate::worker) fn check(settings: &Settings) -> Result<Attachment, Error> {
+    let chosen = built_ins(settings);
+    check_handlers(settings, &chosen)?;
+    check_options(settings, &chosen)?;
+    let mut attachment = Attachment::Impossible;
+    for runtime in &chosen {
+        check_machine(settings, runtime)?;
+        if *runtime != RuntimeKind::Process.into() {
+            attachment = Attachment::Optional;
+        }
+    }
+    let mut own = settings.own_runtimes();
+    Ok(
+        match own.any(|own| own.capabilities().network == NetworkOwner::Agent) {
+            true => Attachment::Required,
+            false => attachment,
+        },
+    )
+}
+
+fn check_handlers(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), Error> {
+    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    let is_label = |name: &str| {
+        (1..=63).contains(&name.len())
+            && name.bytes().all(is_allowed)
+            && name.trim_matches('-') == name
+    };
+    if let Some(name) = settings.handlers.keys().find(|name| !is_label(name)) {
+        return Err(invalid(format!(
+            "the runtime handler `{name}`: expected a DNS label, as in a RuntimeClass"
+        )));
+    }
+    for (index, later) in chosen.iter().enumerate() {
+        let shares_state = |earlier: &&BuiltInRuntime| match (earlier, later) {
+            (BuiltInRuntime::Docker(_), BuiltInRuntime::Docker(_)) => true,
+            _ => earlier.identity() == later.identity(),
+        };
+        if let Some(earlier) = chosen[..index].iter().find(shares_state) {
+            return Err(invalid(format!(
+                "a node cannot have both the runtimes `{earlier}` and `{later}`: remove a handler"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects options that none of the runtimes would use.
+fn check_options(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), Error> {
+    #[cfg(feature = "oci")]
+    if settings.wording == Wording::Library
+        && settings.registries.is_some()
+        && settings.runtime.is_some()
+        && !chosen.contains(&RuntimeKind::Oci.into())
+    {
+        return Err(invalid(
+            "`with_registries` applies only to `RuntimeKind::Oci`",
+        ));
+    }
+    if chosen.is_empty() && (settings.shim.is_some() || settings.deny_host_programs) {
+        return Err(invalid(
+            "`with_shim` and `without_host_programs` apply only to the built-in runtimes, not to \
+             `with_runtime`",
+        ));
+    }
+    let has_docker = chosen
+        .iter()
+        .any(|one| matches!(one, BuiltInRuntime::Docker(_)));
+    if settings.pause_image.is_some() && !has_docker {
+        return Err(Error::worded(ErrorKind::Config, |w| {
+            let option = w.pick("`with_pause_image`", "--pause-image");
+            format!("{option} applies only to Docker: a CRI runtime has its own setting")
+        }));
+    }
+    Ok(())
+}
+
+fn check_machine(settings: &Settings, runtime: &BuiltInRuntime) -> Result<(), Error> {
+    let BuiltInRuntime::Local(kind) = runtime else {
+        let error = |missing| invalid(format!("the runtime `{runtime}` requires {missing}"));
+        return missing_for(runtime).map(error).map_or(Ok(()), Err);
+    };
+    let is_strict = settings.wording == Wording::Library && settings.runtime.is_some();
+    if is_strict && *kind == RuntimeKind::Oci {
+        let allowed = || luthier_runtime::shim::may_isolate().err();
+        let denied = || allowed().map(|e| format!("namespaces, which are not allowed here ({e})"));
+        if let Some(missing) = missing_for(runtime).or_else(denied) {
+            return Err(invalid(format!("`RuntimeKind::Oci` requires {missing}")));
+        }
+    }
+    match settings.shim.clone().unwrap_or_default() {
+        Shim::Path(path) if !path.is_absolute() || !path.is_file() => Err(invalid(format!(
+            "`with_shim`: {} is not the absolute path of a file",
+            path.display()
+        ))),
+        shim => shim.check().map_err(|e| invalid(e.kind.to_string())),
+    }
+}
