@@ -6,7 +6,7 @@
 mod report;
 
 use crate::{Outcome, test::root, tools};
-use luthier_lab::{Cluster, find_program, output};
+use luthier_lab::{Cluster, Runtime, find_program, output};
 use report::Report;
 use std::{
     env, fs,
@@ -21,6 +21,7 @@ const USAGE: &str = "usage: cargo xtask conformance --suite FILE --images DIR [O
   --labels FILTER  Ginkgo's filter for the tests to run, such as Feature:NetworkPolicy [Conformance]
   --focus REGEX    only the tests that match
   --skip REGEX     not those that match
+  --runtime NAME   oci, containerd or docker [oci]
   --procs N        tests at once [16]
   --timeout TIME   limit for the parallel tests, and again for the serial ones [30m]
   --luthier FILE   the binary to test [a release build]
@@ -37,6 +38,7 @@ pub(crate) struct Args {
     labels: String,
     focus: Option<String>,
     skip: Option<String>,
+    runtime: Runtime,
     procs: String,
     timeout: String,
     luthier: Option<PathBuf>,
@@ -56,7 +58,7 @@ impl Args {
     pub(crate) fn parse(words: &[String]) -> Result<Self, String> {
         let (mut suite, mut images, mut luthier, mut output) = (None, None, None, None);
         let (mut focus, mut skip, mut procs, mut timeout) = (None, None, None, None);
-        let mut labels = None;
+        let (mut labels, mut runtime) = (None, None);
         let mut words = words.iter();
         while let Some(word) = words.next() {
             let inline = word.split_once('=');
@@ -67,6 +69,7 @@ impl Args {
                 "--labels" => &mut labels,
                 "--focus" => &mut focus,
                 "--skip" => &mut skip,
+                "--runtime" => &mut runtime,
                 "--procs" => &mut procs,
                 "--timeout" => &mut timeout,
                 "--luthier" => &mut luthier,
@@ -88,6 +91,12 @@ impl Args {
             labels: labels.unwrap_or_else(|| "Conformance".to_owned()),
             focus,
             skip,
+            runtime: match runtime.as_deref() {
+                None | Some("oci") => Runtime::Oci,
+                Some("containerd") => Runtime::Containerd,
+                Some("docker") => Runtime::Docker,
+                Some(other) => return Err(format!("unknown runtime {other}\n{USAGE}")),
+            },
             procs: procs.unwrap_or_else(|| "16".to_owned()),
             timeout: timeout.unwrap_or_else(|| "30m".to_owned()),
             luthier: luthier
@@ -156,6 +165,7 @@ fn run_suite(args: &Args, luthier: &Path) -> luthier_lab::Outcome {
             pushed.map_err(|e| format!("{}: {e}", path.display()))?;
         }
     }
+    cluster.set_runtime(args.runtime)?;
     cluster.start_all(&[])?;
     let mut report = Report::default();
     for (phase, labels) in [("parallel", "!Serial"), ("serial", "Serial")] {

@@ -15,9 +15,11 @@ mod manual;
 mod manual_tests;
 mod outside;
 mod process;
+mod scripts;
 mod simulate;
 mod test;
 mod tools;
+mod vm;
 
 use std::process::ExitCode;
 
@@ -30,6 +32,11 @@ const COMMANDS: &[Command] = &[
         "test",
         "check format, lints, tests, docs and replays; test --quick [COMMIT]: only the crates that changed",
         test::run,
+    ),
+    Command(
+        "test-vm",
+        "test the node under systemd and cgroup v2, in qemu: test-vm [--luthier FILE]",
+        vm::run,
     ),
     Command(
         "outside",

@@ -83,6 +83,7 @@ fn reduce(invocation: &Invocation) -> Reduced {
     };
     match words[1..] {
         ["xtask", "test", ..] => Reduced::Skip("this is the test suite".to_owned()),
+        ["xtask", "test-vm", ..] => Reduced::Skip("it has no smaller form".to_owned()),
         ["run", "--release"] => Reduced::Skip("the test suite runs it".to_owned()),
         ["run", "--release", "-p", _, "--example", name] => with(example(name), &[], &[]),
         ["test", ref args @ ..] => {
@@ -114,6 +115,19 @@ fn reduce(invocation: &Invocation) -> Reduced {
                     &words[3..],
                     &["--workload", "basic"],
                 ),
+                ("pods", _) => {
+                    let small = [
+                        "--pods",
+                        "1",
+                        "--idle-pods",
+                        "2",
+                        "--idle-seconds",
+                        "1",
+                        "--rounds",
+                        "1",
+                    ];
+                    with(built("luthier-bench"), &words[3..], &small)
+                }
                 (_, None) => {
                     let small = ["--kills", "1", "--keys", "2000", "--rate", "100"];
                     with(built("luthier-bench"), &words[3..], &small)

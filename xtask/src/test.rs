@@ -1,6 +1,6 @@
 //! `cargo xtask test`: runs every check that must pass before a change is merged.
 
-use crate::{Outcome, changes, features, outside, tools};
+use crate::{Outcome, changes, features, outside, scripts, tools};
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
@@ -75,6 +75,8 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         c.args(args).current_dir(&root);
         c.env("LUTHIER_TOOLS", &tools.dir)
             .env("LUTHIER_GOLDEN", &golden)
+            // Keeps the tests away from a cluster that is installed on this machine.
+            .env("LUTHIER_CONFIG_FILE", "/dev/null")
             .env("RUST_BACKTRACE", "1");
         c
     };
@@ -113,6 +115,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
             run_command(&mut test, s)
         });
     }
+    step("the console's script", &mut |s| scripts::check(&root, s));
     step("dependencies of the trait crates", &mut |_| {
         check_lightweight(&root)
     });

@@ -12,9 +12,13 @@ use std::{
 const DEBIAN: &[(&str, &str)] = &[
     ("bind9-dnsutils", "dig"),
     ("busybox-static", "busybox"),
+    ("chromium", "chromium"),
     ("conntrack", "conntrack"),
     ("containernetworking-plugins", "/usr/lib/cni/bridge"),
     ("curl", "curl"),
+    // For the device-mapper library, which dockerd links.
+    ("dmsetup", "dmsetup"),
+    ("faketime", "faketime"),
     ("iproute2", "ip"),
     ("iptables", "iptables"),
     ("nftables", "nft"),
@@ -23,11 +27,20 @@ const DEBIAN: &[(&str, &str)] = &[
     ("redis-tools", "redis-cli"),
 ];
 
-/// Debian packages of servers, with the path of the program. They are unpacked and not installed,
-/// because installing one starts it as a service.
-const DEBIAN_SERVERS: &[(&str, &str)] = &[
-    ("docker-registry", "usr/bin/docker-registry"),
-    ("nginx", "usr/sbin/nginx"),
+/// Debian packages of servers, with their programs. They are unpacked and not installed, because
+/// installing one starts it as a service.
+const DEBIAN_SERVERS: &[(&str, &[&str])] = &[
+    (
+        "containerd",
+        &["containerd", "containerd-shim-runc-v2", "ctr"],
+    ),
+    ("docker-registry", &["docker-registry"]),
+    (
+        "docker.io tini",
+        &["dockerd", "docker", "docker-init", "docker-proxy"],
+    ),
+    ("nginx", &["nginx"]),
+    ("runc", &["runc"]),
 ];
 
 /// conda-forge packages, each with its programs and the names under which tests look for them.
@@ -37,7 +50,10 @@ const CONDA: &[(&str, &[(&str, &str)])] = &[
     ("kubernetes-client=1.34", &[("kubectl", "kubectl")]),
     ("kubernetes-client=1.32", &[("kubectl", "kubectl-1.32")]),
     ("kubernetes-helm=4", &[("helm", "helm")]),
-    ("kubernetes-node=1.34", &[("kube-proxy", "kube-proxy")]),
+    (
+        "kubernetes-node=1.34",
+        &[("kube-proxy", "kube-proxy"), ("kubelet", "kubelet")],
+    ),
     (
         "kubernetes-server=1.34",
         &[
@@ -84,8 +100,8 @@ pub(crate) fn install(target: &Path) -> Tools {
     {
         tools.missing.push(format!("{}: {why}", wanted.join(", ")));
     }
-    for (package, program) in DEBIAN_SERVERS {
-        if let Err(why) = debian_server(package, program, &tools.dir) {
+    for (package, programs) in DEBIAN_SERVERS {
+        if let Err(why) = debian_server(package, programs, &tools.dir) {
             tools.missing.push(format!("{package}: {why}"));
         }
     }
@@ -146,17 +162,29 @@ fn apt(packages: &[&str]) -> Result<(), String> {
     apt(&[&["install", "-y", "--no-install-recommends"], packages].concat())
 }
 
-fn debian_server(package: &str, program: &str, into: &Path) -> Result<(), String> {
-    let name = program.rsplit('/').next().unwrap_or(program);
-    if on_path(name) || into.join(name).exists() {
+fn debian_server(package: &str, programs: &[&str], into: &Path) -> Result<(), String> {
+    if programs
+        .iter()
+        .all(|name| on_path(name) || into.join(name).exists())
+    {
         return Ok(());
     }
     in_temp_dir(into, |dir| {
         let download = format!("apt-get download {package}");
-        let script =
-            format!("({download} || (apt-get update && {download})) && dpkg-deb -x *.deb .");
+        let script = format!(
+            "({download} || (apt-get update && {download})) && for p in *.deb; do dpkg-deb -x $p .; done"
+        );
         run_quietly(Command::new("sh").args(["-c", &script]).current_dir(dir))?;
-        move_file(&dir.join(program), &into.join(name))
+        programs.iter().try_for_each(|name| {
+            let mut places = ["usr/bin", "usr/sbin"]
+                .iter()
+                .map(|bin| dir.join(bin).join(name));
+            let found = places.find_map(|path| path.canonicalize().ok());
+            move_file(
+                &found.ok_or(format!("the package has no {name}"))?,
+                &into.join(name),
+            )
+        })
     })
 }
 

@@ -1,6 +1,9 @@
 //! A cluster of `luthier` processes, each on its own host, that pulls from one registry.
 
-use crate::{Daemon, Network, Outcome, Registry, find_program, output, process::kill_all_in};
+use crate::{
+    Daemon, Network, Outcome, Registry, containerd::Containerd, dockerd::Dockerd, find_program,
+    output, process::kill_all_in,
+};
 use nix::mount::{MntFlags, umount2};
 use std::{
     fs,
@@ -20,6 +23,17 @@ pub enum Families {
     Dual,
 }
 
+/// The container runtime of the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Runtime {
+    /// Luthier's own.
+    Oci,
+    /// A containerd on each host.
+    Containerd,
+    /// A Docker Engine on each host.
+    Docker,
+}
+
 /// A test cluster. Host 0 runs the server and the others run agents; host `n` is the node `node-n`.
 /// Dropping the cluster runs `luthier down` on each host.
 #[derive(Debug)]
@@ -32,6 +46,9 @@ pub struct Cluster {
     luthier: PathBuf,
     directory: PathBuf,
     nodes: Vec<Option<Daemon>>,
+    runtime: Runtime,
+    containerds: Vec<Containerd>,
+    dockerds: Vec<Dockerd>,
 }
 
 impl Cluster {
@@ -61,6 +78,9 @@ impl Cluster {
             luthier: luthier.to_owned(),
             directory: directory.to_owned(),
             nodes: (0..hosts).map(|_| None).collect(),
+            runtime: Runtime::Oci,
+            containerds: Vec::new(),
+            dockerds: Vec::new(),
         })
     }
 
@@ -80,6 +100,41 @@ impl Cluster {
             (0..self.nodes.len()).try_for_each(|host| self.network.remove_ipv4(host))?;
         }
         Ok(())
+    }
+
+    /// Chooses the runtime of nodes that start afterwards, and starts its daemon on each host.
+    /// The daemons of an earlier choice keep running.
+    ///
+    /// # Errors
+    /// Fails if a daemon does not start.
+    pub fn set_runtime(&mut self, runtime: Runtime) -> Outcome {
+        self.runtime = runtime;
+        for host in 0..self.nodes.len() {
+            let directory = |name| self.directory.join(format!("{name}-{host}"));
+            let (namespace, mirror) = (self.network.path(host), self.registry.address());
+            match runtime {
+                Runtime::Containerd if self.containerds.len() == host => {
+                    let daemon = Containerd::start(&directory("cri"), namespace, mirror)?;
+                    self.containerds.push(daemon);
+                }
+                Runtime::Docker if self.dockerds.len() == host => {
+                    let daemon = Dockerd::start(&directory("docker"), namespace, mirror)?;
+                    self.dockerds.push(daemon);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a host's containerd. Panics unless [`Cluster::set_runtime`] has started it.
+    pub fn containerd(&mut self, host: usize) -> &mut Containerd {
+        &mut self.containerds[host]
+    }
+
+    /// Returns a host's Docker Engine. Panics unless [`Cluster::set_runtime`] has started it.
+    pub fn dockerd(&mut self, host: usize) -> &mut Dockerd {
+        &mut self.dockerds[host]
     }
 
     /// Returns the addresses of a host's node.
@@ -150,10 +205,13 @@ impl Cluster {
         let addresses: Vec<_> = self.addresses(host).iter().map(IpAddr::to_string).collect();
         command.arg(format!("--node-ip={}", addresses.join(",")));
         let file = |name: &str| self.directory.join(name);
-        command
-            .arg("--private-registry")
-            .arg(file("registries.yaml"));
-        command.arg("--disable-default-registry-endpoint");
+        match self.runtime {
+            Runtime::Oci => command
+                .args(["--disable-default-registry-endpoint", "--private-registry"])
+                .arg(file("registries.yaml")),
+            Runtime::Containerd => command.args(self.containerds[host].flags()),
+            Runtime::Docker => command.args(self.dockerds[host].flags()),
+        };
         command.arg("--resolv-conf").arg(file("resolv.conf"));
         command.args(flags);
         let log = file(&format!("node-{host}.log"));

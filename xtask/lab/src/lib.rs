@@ -5,6 +5,8 @@
 //! these. Nothing here has a route out of its namespaces, or changes the machine's own network.
 
 mod cluster;
+pub mod containerd;
+pub mod dockerd;
 mod image;
 pub mod manual;
 mod network;
@@ -12,7 +14,7 @@ pub mod oversized;
 mod process;
 mod registry;
 
-pub use cluster::{Cluster, Families};
+pub use cluster::{Cluster, Families, Runtime};
 pub use image::Image;
 pub use network::{Network, Topology, isolate, within};
 pub use process::{Daemon, find_program, output};

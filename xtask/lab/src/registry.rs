@@ -43,6 +43,11 @@ impl Registry {
         })
     }
 
+    /// Returns the address that it listens on.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Returns a `registries.yaml` that names this registry as the mirror of all.
     pub fn mirror_config(&self) -> String {
         let address = self.address;
