@@ -4,14 +4,20 @@
 
 #[cfg(test)]
 mod cli_page_tests;
+mod conflicts;
+mod controllers;
+mod kubelet;
 mod node;
+mod runtimes;
 mod store;
 pub(crate) mod test_server;
 
 pub(crate) use crate::kubeconfig::Kubeconfig;
+pub(crate) use controllers::ControllerOptions;
 pub(crate) use node::{Component, NetworkKind};
 pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Snapshot};
 
+use crate::{discovery::LOCAL_DATA_DIR, install::Install, logging::Logging};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -26,7 +32,9 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
-    pub(crate) command: Option<Command>,
+    pub(crate) command: Command,
+    #[command(flatten)]
+    pub(crate) logging: Logging,
 }
 
 #[derive(Debug, Subcommand)]
@@ -40,6 +48,10 @@ pub(crate) enum Command {
     Server(Server),
     /// Run an agent: a node that joins an existing cluster
     Agent(Agent),
+    /// Install a server or an agent as a systemd service
+    Install(Install),
+    /// Print a link that logs in to the web console once
+    Console(crate::console::Args),
     /// Run a test cluster with simulated nodes, without root or a data directory. It prints its
     /// kubeconfig once it is ready, and then closes standard output
     TestServer(test_server::TestServer),
@@ -61,6 +73,12 @@ pub(crate) enum Command {
     /// List, add and remove the servers of a cluster
     #[command(subcommand)]
     Member(Member),
+    /// Check and rotate this machine's certificates
+    #[command(subcommand)]
+    Certificate(crate::certificate::Certificate),
+    /// Show and rotate the key that encrypts Secrets
+    #[command(subcommand)]
+    SecretsEncrypt(crate::secrets_encrypt::SecretsEncrypt),
     /// Save, verify and restore snapshots of the store
     #[command(subcommand)]
     Snapshot(Snapshot),
@@ -72,6 +90,13 @@ pub(crate) enum Command {
     /// Act as a CNI plugin, with the request in the CNI_* variables and on standard input. This is
     /// also the default command if CNI_COMMAND is set
     Cni,
+    /// Print a shell's completion script
+    Completion {
+        /// One of bash, elvish, fish, powershell and zsh
+        shell: clap_complete::Shell,
+    },
+    /// Print the version, the commit and the version of the Kubernetes API
+    Version,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -81,7 +106,7 @@ pub(crate) struct DataDir {
         short,
         long,
         value_name = "DIR",
-        default_value = "./luthier-data",
+        default_value = LOCAL_DATA_DIR,
         env = "LUTHIER_DATA_DIR"
     )]
     pub(crate) data_dir: PathBuf,
@@ -146,6 +171,8 @@ pub(crate) struct Server {
     /// Also write the admin kubeconfig to this file
     #[arg(short = 'o', long, value_name = "FILE")]
     pub(crate) write_kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) files: crate::server_files::ServerFiles,
     /// Optional components to disable, comma-separated
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     pub(crate) disable: Vec<Component>,
@@ -187,12 +214,12 @@ pub(crate) struct Clustering {
     /// data directory
     #[arg(long, conflicts_with = "datastore_endpoint")]
     pub(crate) cluster_init: bool,
-    /// Join the cluster at this URL (https://host:port) as an additional server. Saved in the data
-    /// directory
+    /// Join the cluster at these URLs (https://host:port), comma-separated, as an additional
+    /// server. Saved in the data directory
     #[arg(
         short,
         long,
-        value_name = "URL",
+        value_name = "URLS",
         env = "LUTHIER_URL",
         conflicts_with = "datastore_endpoint"
     )]
@@ -239,18 +266,17 @@ pub(crate) struct Datastore {
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct ControllerOptions {
-    /// Pod IP ranges, comma-separated, one per IP family. Saved in the cluster [default for a new
-    /// cluster: 10.42.0.0/16]
-    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
-    pub(crate) cluster_cidr: Vec<String>,
-    /// Time without a heartbeat after which a node is marked unreachable
-    #[arg(long, value_name = "TIME", default_value = "50s", value_parser = positive_duration)]
-    pub(crate) node_monitor_grace_period: Duration,
-}
-
-#[derive(Args, Clone, Debug)]
 pub(crate) struct Node {
+    /// YAML file of flags, followed by the files in FILE.d. Flags and variables take precedence
+    /// [default: /etc/luthier/config.yaml, except for `luthier up`]
+    #[arg(
+        id = "config_file",
+        short = 'c',
+        long = "config",
+        value_name = "FILE",
+        env = "LUTHIER_CONFIG_FILE"
+    )]
+    _config_file: Option<PathBuf>,
     /// Node name [default: the hostname]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
@@ -267,12 +293,15 @@ pub(crate) struct Node {
     /// Container runtime [default: oci as root, otherwise process]
     #[arg(long, value_enum)]
     pub(crate) runtime: Option<RuntimeKind>,
+    #[command(flatten)]
+    pub(crate) runtimes: runtimes::RuntimeArgs,
     /// Allow pods to run host programs (`image: host:/path`)
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = true, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) host_programs: bool,
     /// Port of the kubelet API, which the API server calls for logs and exec; 0 picks a free port
-    #[arg(long, value_name = "PORT", default_value_t = 0)]
-    pub(crate) kubelet_port: u16,
+    /// [default: 10250, or a free port if that is taken]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) kubelet_port: Option<u16>,
     /// Maximum number of pods on this node
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max_pods: u32,
@@ -285,12 +314,15 @@ pub(crate) struct Node {
     pub(crate) storage: node::StorageArgs,
     #[command(flatten)]
     pub(crate) registry: node::RegistryArgs,
+    #[command(flatten)]
+    pub(crate) kubelet: kubelet::KubeletArgs,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Agent {
-    /// URL of a server to join (https://host:port)
-    #[arg(short, long, value_name = "URL", env = "LUTHIER_URL")]
+    /// URLs of servers to join (https://host:port), comma-separated. One is enough: the agent
+    /// learns the others
+    #[arg(short, long, value_name = "URLS", env = "LUTHIER_URL")]
     pub(crate) server: String,
     /// Serve /metrics, /livez, /readyz and /healthz at this address, over plain HTTP and without
     /// authentication
@@ -360,8 +392,10 @@ pub(crate) struct Scheduler {
     pub(crate) component: ComponentOptions,
 }
 
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Debug)]
 pub(crate) struct ComponentOptions {
+    #[command(flatten)]
+    pub(crate) connection: crate::components::Connection,
     /// Serve /metrics, /livez, /readyz and /healthz at this address, over plain HTTP and without
     /// authentication
     #[arg(long, value_name = "IP:PORT")]
@@ -463,6 +497,8 @@ pub(crate) enum Member {
         /// Member ID, as shown by `luthier member list`
         id: String,
     },
+    /// Change the address at which the other servers reach a server
+    Update(crate::member::Update),
     /// Make this stopped server the only member, after quorum is permanently lost
     Recover {
         /// Report what would be kept and lost, without changing anything
@@ -476,8 +512,11 @@ pub(crate) enum Member {
 #[derive(Args, Debug)]
 pub(crate) struct Check {
     /// Data directory of the server
-    #[arg(value_name = "DIR", default_value = "./luthier-data")]
+    #[arg(value_name = "DIR", default_value = LOCAL_DATA_DIR)]
     pub(crate) dir: PathBuf,
+    /// The same as DIR
+    #[arg(short, long, value_name = "DIR", conflicts_with = "dir")]
+    pub(crate) data_dir: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -530,7 +569,7 @@ pub(crate) enum RuntimeKind {
 }
 
 /// Parses a duration such as `7d`, `1h30m` or `500ms`. A number without a unit is in seconds.
-fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || "expected a duration, such as 90s, 5m or 24h".to_owned();
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
@@ -545,7 +584,7 @@ fn duration(text: &str) -> Result<Duration, String> {
     Ok(days + Duration::try_from(rest).map_err(|_| invalid())?)
 }
 
-fn positive_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     let time = Some(duration(text)?).filter(|time| !time.is_zero());
     time.ok_or_else(|| "expected a duration greater than zero".to_owned())
 }

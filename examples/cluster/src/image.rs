@@ -1,10 +1,10 @@
 //! `luthier image`: imports, lists and removes the images of a running or stopped node.
 
-use crate::{Outcome, args::DataDir, failure::Context};
+use crate::{Outcome, args::DataDir, failure::Context, output::print};
 use clap::Subcommand;
 use luthier::{admin::Images, runtime::Image};
 use std::{
-    io::{self, IsTerminal, Write},
+    io::{self, IsTerminal},
     path::{Path, PathBuf},
 };
 
@@ -90,13 +90,6 @@ fn table(images: &[Image]) -> String {
     let line =
         |[name, id, size]: [String; 3]| format!("{name:width$}   {id:SHORT_ID_DIGITS$}   {size}\n");
     rows.into_iter().map(line).collect()
-}
-
-fn print(text: &str) -> Outcome {
-    match io::stdout().write_all(text.as_bytes()) {
-        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(e).context("standard output"),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -1,18 +1,15 @@
 //! Loads the kubeconfig for client commands.
 
-use crate::{Context, Outcome};
+use crate::{Context, Outcome, discovery};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
 use luthier::env::Env;
-use std::{
-    env,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Kubeconfig {
-    /// Path to the kubeconfig file [default: the files in KUBECONFIG, otherwise the kubeconfig in
-    /// LUTHIER_DATA_DIR or ./luthier-data]
+    /// Path to the kubeconfig file [default: the files in KUBECONFIG, otherwise that of the cluster on
+    /// this machine]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Use the admin kubeconfig in this data directory
@@ -29,7 +26,7 @@ impl Kubeconfig {
     }
 
     /// Returns the files that are merged, as kubectl does. The first to set a value wins.
-    fn paths(&self) -> Vec<PathBuf> {
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
         let in_dir = |dir: &Path| dir.join("kubeconfig");
         if let Some(path) = self
             .kubeconfig
@@ -38,19 +35,7 @@ impl Kubeconfig {
         {
             return vec![path];
         }
-        let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
-        let Some(list) = variable("KUBECONFIG") else {
-            let dir = variable("LUTHIER_DATA_DIR").unwrap_or_else(|| "./luthier-data".into());
-            return vec![in_dir(dir.as_ref())];
-        };
-        let existing: Vec<_> = env::split_paths(&list)
-            .filter(|path| path.exists())
-            .collect();
-        if existing.is_empty() {
-            vec![list.into()]
-        } else {
-            existing
-        }
+        discovery::listed_kubeconfigs().unwrap_or_else(|| vec![in_dir(&discovery::data_dir())])
     }
 
     /// Prefixes the error message `why` with the kubeconfig paths.

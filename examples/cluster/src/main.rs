@@ -1,35 +1,41 @@
 //! The `luthier` command, which runs a cluster or any of its components.
 
+mod about;
 mod agent;
 mod args;
+mod certificate;
 mod cni;
 mod components;
+mod config;
+mod console;
+mod discovery;
 mod down;
 mod etcd;
 mod explain;
 mod failure;
 mod image;
+mod install;
+mod invocation;
 mod kubeconfig;
+mod logging;
 mod machine;
 mod member;
 mod node;
+mod output;
 mod progress;
+mod secrets_encrypt;
 mod server;
+mod server_files;
 mod snapshot;
+mod systemd;
 mod test_server;
 mod token;
 mod up;
 
-use args::{Cli, Command};
-use clap::Parser;
+use args::Command;
 use failure::{Context, Outcome};
-use std::{io::IsTerminal, process::ExitCode};
-
-/// The log filter used when `LUTHIER_LOG` is unset. Targets match by prefix, so `luthier` covers
-/// every Luthier crate. kube's client is silenced because it logs each failed request; the health
-/// checks report those failures with a rate limit.
-const DEFAULT_LOG_FILTER: &str =
-    "error,luthier=warn,luthier_env::health=info,kube_client::client=off";
+use invocation::Invocation;
+use std::process::ExitCode;
 
 fn main() -> ExitCode {
     // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
@@ -37,21 +43,15 @@ fn main() -> ExitCode {
     if cni::is_requested() {
         return cni::run();
     }
-    let cli = Cli::parse();
-    if matches!(cli.command, Some(Command::Cni)) {
+    let invocation = Invocation::parse(std::env::args_os().collect()).unwrap_or_else(|e| e.exit());
+    if matches!(invocation.cli.command, Command::Cni) {
         return cni::run();
     }
-    let filter = tracing_subscriber::EnvFilter::try_from_env("LUTHIER_LOG");
-    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    tracing_subscriber::fmt()
-        .with_ansi(std::io::stderr().is_terminal() && !no_color)
-        .with_env_filter(filter.unwrap_or_else(|_| DEFAULT_LOG_FILTER.into()))
-        .with_writer(std::io::stderr)
-        .init();
+    invocation.cli.logging.install();
     // Fails only if a provider is already installed.
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
-    let workers = match cli.command {
-        Some(Command::Etcd(_)) => luthier::store_etcd::EtcdServer::worker_threads(),
+    let workers = match invocation.cli.command {
+        Command::Etcd(_) => luthier::store_etcd::EtcdServer::worker_threads(),
         _ => 2,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
         .build();
     let result = match runtime {
         Ok(runtime) => {
-            let result = runtime.block_on(run(cli));
+            let result = runtime.block_on(run(invocation));
             runtime.shutdown_background();
             result
         }
@@ -69,30 +69,38 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            eprintln!("luthier: {why}");
+            match logging::is_structured() {
+                true => tracing::error!(target: logging::PROGRESS_TARGET, "{why}"),
+                false => eprintln!("luthier: {why}"),
+            }
             ExitCode::FAILURE
         }
     }
 }
 
-async fn run(cli: Cli) -> Outcome {
-    match cli.command {
-        None => Box::pin(run(Cli::parse_from(["luthier", "up"]))).await,
-        Some(Command::Up(args)) => up::run(args).await,
-        Some(Command::Server(args)) => up::serve(args).await,
-        Some(Command::Agent(args)) => agent::run(args).await,
-        Some(Command::TestServer(args)) => test_server::run(args).await,
-        Some(Command::Controllers(args)) => components::controllers(args).await,
-        Some(Command::Scheduler(args)) => components::scheduler(args).await,
-        Some(Command::Explain(command)) => explain::explain(command).await,
-        Some(Command::Simulate(command)) => explain::simulate_drain(command).await,
-        Some(Command::Etcd(args)) => etcd::run(args).await,
-        Some(Command::Token(command)) => token::run(command).await,
-        Some(Command::Member(command)) => member::run(command).await,
-        Some(Command::Snapshot(command)) => snapshot::run(command).await,
-        Some(Command::Image(command)) => image::run(command),
-        Some(Command::Cni) => unreachable!("`main` runs it, outside the async runtime"),
-        Some(Command::Check(args)) => member::check(&args.dir).await,
-        Some(Command::Down(args)) => down::run(&args.data.data_dir).await,
+async fn run(invocation: Invocation) -> Outcome {
+    match invocation.cli.command {
+        Command::Install(ref args) => install::run(args, &invocation),
+        Command::Completion { shell } => about::completion(shell),
+        Command::Version => about::version(),
+        Command::Up(args) => up::run(args).await,
+        Command::Server(args) => up::serve(args).await,
+        Command::Agent(args) => agent::run(args).await,
+        Command::TestServer(args) => test_server::run(args).await,
+        Command::Controllers(args) => components::controllers(args).await,
+        Command::Scheduler(args) => components::scheduler(args).await,
+        Command::Explain(command) => explain::explain(command).await,
+        Command::Simulate(command) => explain::simulate_drain(command).await,
+        Command::Etcd(args) => etcd::run(args).await,
+        Command::Token(command) => token::run(command).await,
+        Command::Member(command) => member::run(command).await,
+        Command::Certificate(command) => certificate::run(command).await,
+        Command::SecretsEncrypt(command) => secrets_encrypt::run(command).await,
+        Command::Console(args) => console::run(args).await,
+        Command::Snapshot(command) => snapshot::run(command).await,
+        Command::Image(command) => image::run(command),
+        Command::Cni => unreachable!("`main` runs it, outside the async runtime"),
+        Command::Check(args) => member::check(&args.data_dir.unwrap_or(args.dir)).await,
+        Command::Down(args) => down::run(&args.data.data_dir).await,
     }
 }

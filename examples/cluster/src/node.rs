@@ -31,6 +31,18 @@ pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)
     }
 }
 
+/// Rejects the values that [`configure`] would, before anything is created.
+pub(crate) fn check(args: &Node) -> Outcome {
+    addresses(args)?;
+    args.kubelet.options()?;
+    args.node_label
+        .iter()
+        .try_for_each(|text| label(text).map(drop))?;
+    args.node_taint
+        .iter()
+        .try_for_each(|text| taint(text).map(drop))
+}
+
 /// Starts a server's node and waits until it is ready. Returns `None` if its start is interrupted.
 pub(crate) async fn start_local(
     env: &Env,
@@ -79,6 +91,11 @@ pub(crate) fn configure(
     };
     let registries =
         registries?.with_default_endpoint(!args.registry.disable_default_registry_endpoint);
+    if args.registry.private_registry.is_some() && args.runtimes.daemon().is_some() {
+        progress.note(
+            "--private-registry applies only to the oci runtime: a daemon has its own settings",
+        );
+    }
     if !args.host_programs {
         b = b.without_host_programs();
     }
@@ -96,6 +113,16 @@ pub(crate) fn configure(
     });
     let storage = args.storage.default_local_storage_path.clone();
     b = with(b, runtime, Builder::with_runtime_kind);
+    b = with(b, args.runtimes.daemon(), Builder::with_built_in_runtime);
+    b = with(
+        b,
+        args.runtimes.pause_image.clone(),
+        Builder::with_pause_image,
+    );
+    for (name, runtime) in &args.runtimes.runtime_handler {
+        b = b.with_built_in_handler(name, runtime.clone());
+    }
+    b = with(b, args.kubelet_port, Builder::with_kubelet_port);
     b = with(b, network, Builder::with_network_kind);
     let (primary, secondary) = addresses(args)?;
     b = with(b, primary, Builder::with_address);
@@ -108,9 +135,10 @@ pub(crate) fn configure(
     b = with(b, net.cluster_domain, Builder::with_cluster_domain);
     b = with(b, net.resolv_conf, Builder::with_resolv_conf);
     b = with(b, storage, Builder::with_local_storage_path);
+    let options = args.kubelet.options()?;
     Ok(b.for_command_line()
         .with_max_pods(args.max_pods)
-        .with_kubelet_port(args.kubelet_port)
+        .with_kubelet(|kubelet| kubelet.options(options))
         .with_allowed_unsafe_sysctls(&args.allowed_unsafe_sysctls)
         .with_registries(registries.with_environment())
         .with_progress(move |event| progress.report(event)))

@@ -1,6 +1,7 @@
 //! Startup progress: one line per completed step with the elapsed time, and a spinner on a
 //! terminal.
 
+use crate::logging::{PROGRESS_TARGET, is_structured};
 use indicatif::{ProgressBar, ProgressStyle};
 use luthier::{
     env::{Env, MonotonicTime},
@@ -18,7 +19,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(env: &Env) -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
+        let bar = (std::io::stderr().is_terminal() && !is_structured()).then(|| {
             let bar = ProgressBar::new_spinner();
             bar.set_style(
                 ProgressStyle::with_template("{spinner} {msg}")
@@ -43,16 +44,13 @@ impl Progress {
 
     /// Prints a completed step with the time since startup.
     pub(crate) fn done(&self, message: &str) {
-        let line = format!(
-            "{:>7.3} s  {message}",
-            (self.env.now() - self.started).as_secs_f64()
-        );
-        self.print(&line);
+        let seconds = (self.env.now() - self.started).as_secs_f64();
+        self.print(&format!("{seconds:.3} s"), message);
     }
 
     /// Prints a note for the user.
     pub(crate) fn note(&self, message: &str) {
-        self.print(&format!("     note  {message}"));
+        self.print("note", message);
     }
 
     /// Shows or prints a step of a node's start.
@@ -64,8 +62,10 @@ impl Progress {
         }
     }
 
-    fn print(&self, line: &str) {
+    fn print(&self, label: &str, message: &str) {
+        let line = format!("{label:>9}  {message}");
         match &self.bar {
+            _ if is_structured() => tracing::info!(target: PROGRESS_TARGET, "{message}"),
             Some(bar) => bar.println(line),
             None => eprintln!("{line}"),
         }

@@ -35,6 +35,9 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         b = b.without_controllers();
         b = b.with_api(|api| api.with_optional_service_accounts(false));
     }
+    if args.disable.contains(&Component::MetricsServer) {
+        b = b.with_api(|api| api.with_resource_metrics(false));
+    }
     if args.disable_scheduler {
         b = b.without_scheduler();
     }
@@ -53,8 +56,9 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         &args.node.network.cluster_domain,
         Builder::with_cluster_domain,
     );
+    b = args.files.configure(b);
     b = each(b, changes, Builder::with_changed_setting);
-    if args.clustering.cluster_init && args.store != Some(StoreKind::Memory) {
+    if args.clustering.cluster_init {
         b = b.with_cluster_init();
     }
     join(datastore(b, args)?, &args.clustering, data)
@@ -80,8 +84,7 @@ fn cluster_network(args: &Server) -> ClusterNetwork {
 
 /// Returns the controller options, without the cluster's CIDRs.
 pub(crate) fn controllers(loops: &ControllerOptions) -> luthier::controllers::Options {
-    luthier::controllers::Options::default()
-        .with_node_monitor_grace_period(loops.node_monitor_grace_period)
+    loops.options()
 }
 
 fn each<T>(

@@ -3,6 +3,7 @@
 use crate::{
     Outcome,
     args::{Server, Up},
+    console,
     machine::shutdown_signal,
     node,
     progress::Progress,
@@ -11,6 +12,7 @@ use crate::{
 use luthier::{
     ControlPlane, DataDir, Worker,
     env::{Cancel, Env},
+    manifests::apply_continuously,
 };
 use std::path::Path;
 
@@ -29,6 +31,10 @@ pub(crate) async fn run(args: Up) -> Outcome {
     let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.server.data.data_dir)?;
     let (cluster, worker) = start(&env, &args.server, &data, &shutdown).await?;
+    match console::admin_link(&cluster).await {
+        Ok(link) => println!("\nThis link logs in to the web console, once:\n\n  {link}"),
+        Err(why) => tracing::warn!("{why}; `luthier console` tries again"),
+    }
     let config = kubeconfig_path(&cluster);
     println!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
@@ -67,8 +73,9 @@ pub(crate) async fn serve(args: Server) -> Outcome {
     ended
 }
 
-/// Waits for a shutdown signal. Fails if the store stops first.
+/// Reports readiness, and waits for a shutdown signal. Fails if the store stops first.
 async fn wait_for_shutdown(cluster: &ControlPlane, shutdown: &Cancel) -> Outcome {
+    crate::systemd::notify_ready();
     luthier::env::select! {
         () = shutdown.cancelled() => Ok(()),
         why = cluster.failed() => Err(why.into()),
@@ -93,6 +100,13 @@ async fn start(
     progress.done(&format!("the API server is listening at https://{address}"));
     let config = kubeconfig_path(&cluster);
     progress.done(&format!("the administrator's kubeconfig is {config}"));
+    let manifests = apply_continuously(
+        env.clone(),
+        cluster.admin(),
+        data.join("manifests"),
+        shutdown.clone(),
+    );
+    env.spawn("manifests", manifests).detach();
     if args.disable_agent {
         return Ok((cluster, None));
     }

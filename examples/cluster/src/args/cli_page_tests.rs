@@ -1,12 +1,13 @@
 //! Generates `docs/cli.md` from the clap definitions and checks that the page is up to date.
 
 use super::Cli;
-use crate::DEFAULT_LOG_FILTER;
+use crate::logging::DEFAULT_LOG_FILTER;
 use clap::{Arg, Command, CommandFactory, builder::StyledStr};
 use std::{env, fs, path::Path};
 
 const UPDATE_COMMAND: &str =
     "LUTHIER_UPDATE_DOCS=1 cargo test -p luthier-cli --bin luthier cli_page_matches_the_flags";
+const TABLE_HEAD: &str = "\n| Argument | Default | Variable | Description |\n|---|---|---|---|\n";
 
 #[test]
 fn cli_page_matches_the_flags() {
@@ -34,7 +35,8 @@ fn render_page() -> String {
 
 Without a command, `luthier` runs `luthier up`. Every command accepts `--help`, and
 `luthier --version` prints the version. A `TIME` is a duration such as `500ms`, `90s`, `1h30m` or
-`7d`; a number without a unit is in seconds.
+`7d`; a number without a unit is in seconds. [Operations](operations.md) describes `config.yaml`, and
+where a command looks for a cluster if `./luthier-data` does not exist.
 
 | Command | Description |
 |---|---|
@@ -63,8 +65,13 @@ they are in `luthier-UID` under `TMPDIR` or `/tmp`. Root uses `/run/luthier` |
 [Images](images.md) describes the variables for registry proxies and CA certificates.
 "
     );
+    let common = rows(&root);
+    page += &format!(
+        "\n## Flags of every command\n{TABLE_HEAD}{}",
+        common.concat()
+    );
     for (name, command) in commands {
-        page += &render_command(&name, command);
+        page += &render_command(&root, &name, command);
     }
     page
 }
@@ -81,21 +88,36 @@ fn leaf_commands<'a>(command: &'a Command, name: &str) -> Vec<(String, &'a Comma
         .collect()
 }
 
-fn render_command(name: &str, command: &Command) -> String {
+fn render_command(root: &Command, name: &str, command: &Command) -> String {
     let mut text = format!("\n## {name}\n\n{}.\n", markdown(command.get_about()));
     for alias in command.get_visible_aliases() {
         text += &format!("Alias: `{alias}`.\n");
     }
-    if command.get_arguments().all(|arg| arg.get_id() == "help") {
-        return text;
+    let mut inherited = rows(root);
+    let base = match name {
+        "luthier up" => Some("server"),
+        _ => name.strip_prefix("luthier install "),
+    };
+    if let Some(base) = base {
+        text += &format!("It takes the flags of [`luthier {base}`](#luthier-{base}) too.\n");
+        inherited.extend(rows(root.find_subcommand(base).unwrap()));
     }
-    text += "\n| Argument | Default | Variable | Description |\n|---|---|---|---|\n";
-    let args = command.get_arguments();
-    text.extend(
-        args.filter(|arg| arg.get_id() != "help" && !arg.is_hide_set())
-            .map(render_row),
-    );
-    text
+    let mut own = rows(command);
+    own.retain(|row| !inherited.contains(row));
+    match own.is_empty() {
+        true => text,
+        false => text + TABLE_HEAD + &own.concat(),
+    }
+}
+
+fn rows(command: &Command) -> Vec<String> {
+    let is_shown =
+        |arg: &&Arg| !matches!(arg.get_id().as_str(), "help" | "version") && !arg.is_hide_set();
+    command
+        .get_arguments()
+        .filter(is_shown)
+        .map(render_row)
+        .collect()
 }
 
 fn render_row(arg: &Arg) -> String {

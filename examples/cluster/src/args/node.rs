@@ -121,6 +121,8 @@ pub(crate) enum Component {
     LocalStorage,
     /// Addresses for LoadBalancer Services; saved in the cluster
     Servicelb,
+    /// The built-in metrics.k8s.io API
+    MetricsServer,
 }
 
 #[derive(Args, Clone, Debug)]

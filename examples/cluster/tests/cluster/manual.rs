@@ -5,6 +5,7 @@
 mod machines;
 mod one_node;
 mod operations;
+mod service;
 
 use luthier_lab::{manual::invocations, output};
 use std::{collections::BTreeMap, process::Command};

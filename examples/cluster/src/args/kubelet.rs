@@ -1,0 +1,86 @@
+//! The flags that a node shares with Kubernetes' kubelet. luthier-kubelet defines and parses them.
+
+use crate::{Outcome, config::is_given};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
+use luthier::kubelet::KubeletOptions;
+
+const GENERIC_FLAG: &str = "kubelet-arg";
+
+/// The names and values that were given.
+#[derive(Clone, Debug)]
+pub(crate) struct KubeletArgs(Vec<(String, String)>);
+
+impl KubeletArgs {
+    pub(crate) fn is_set(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    pub(crate) fn options(&self) -> Outcome<KubeletOptions> {
+        let mut options = KubeletOptions::default();
+        for (index, (name, value)) in self.0.iter().enumerate() {
+            if self.0[..index].iter().any(|(earlier, _)| earlier == name) {
+                return Err(format!("the kubelet's flag {name} is given twice").into());
+            }
+            options = options.with_flag(name, value)?;
+        }
+        options.validate()?;
+        Ok(options)
+    }
+}
+
+fn definitions() -> impl Iterator<Item = Arg> {
+    KubeletOptions::FLAGS.iter().map(|flag| {
+        let arg = Arg::new(flag.name)
+            .long(flag.name)
+            .value_name(flag.value_name);
+        let default = Some(flag.default).filter(|text| !text.is_empty());
+        arg.help(flag.help).default_values(default)
+    })
+}
+
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.trim_start_matches('-').to_owned(), value.to_owned()))
+}
+
+impl Args for KubeletArgs {
+    fn augment_args(command: Command) -> Command {
+        let generic = Arg::new(GENERIC_FLAG)
+            .long(GENERIC_FLAG)
+            .value_name("NAME=VALUE")
+            .help("One of the kubelet's flags above, in k3s's form; repeatable")
+            .action(ArgAction::Append)
+            .value_parser(pair);
+        command.args(
+            definitions()
+                .chain([generic])
+                .map(|arg| arg.help_heading("Kubelet")),
+        )
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for KubeletArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
+        let named = definitions()
+            .filter(|arg| is_given(matches, arg))
+            .filter_map(|arg| {
+                let name = arg.get_id().as_str();
+                Some((name.to_owned(), matches.get_one::<String>(name)?.clone()))
+            });
+        let generic = matches.get_many::<(String, String)>(GENERIC_FLAG);
+        Ok(Self(
+            named
+                .chain(generic.into_iter().flatten().cloned())
+                .collect(),
+        ))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}

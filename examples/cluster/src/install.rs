@@ -1,0 +1,210 @@
+//! `luthier install`: a systemd service for a server or an agent.
+
+use crate::{
+    Context, Outcome,
+    args::{Agent, Server},
+    config::{has_value_name, is_given},
+    discovery::INSTALLED_DATA_DIR,
+    invocation::Invocation,
+};
+use clap::{Args, Subcommand};
+use luthier::env::replace_file;
+use std::{
+    ffi::OsStr,
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{self, Path, PathBuf},
+    process::Command,
+};
+
+const UNIT: &str = "luthier.service";
+/// The first line of the unit. A unit without it is the administrator's, and is not replaced.
+const MARKER: &str = "# Written by `luthier install`. Change it with `systemctl edit luthier`.";
+/// The variables without a flag that the service inherits from this command.
+const INHERITED_VARIABLES: [&str; 10] = [
+    "DOCKER_HOST",
+    "LUTHIER_LOG",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+];
+
+#[derive(Args, Debug)]
+pub(crate) struct Install {
+    /// Directory for the unit and its environment file
+    #[arg(
+        long,
+        global = true,
+        value_name = "DIR",
+        default_value = "/etc/systemd/system"
+    )]
+    unit_dir: PathBuf,
+    /// Only write the files, and do not run systemctl
+    #[arg(long, global = true)]
+    no_start: bool,
+    #[command(subcommand)]
+    pub(crate) role: Role,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Role {
+    /// Install and start `luthier server` with these flags. The data directory defaults to
+    /// /var/lib/luthier
+    Server(Box<Server>),
+    /// Install and start `luthier agent` with these flags. The data directory defaults to
+    /// /var/lib/luthier
+    Agent(Box<Agent>),
+}
+
+/// The command line of the service, and its variables, which only root may read.
+#[derive(Debug, Default)]
+struct Service {
+    words: Vec<String>,
+    variables: Vec<(String, String)>,
+}
+
+pub(crate) fn run(args: &Install, invocation: &Invocation) -> Outcome {
+    if !args.no_start && !Path::new("/run/systemd/system").exists() {
+        return Err("systemd does not run this machine: --no-start only writes the unit".into());
+    }
+    let service = Service::of(invocation)?;
+    let unit = path::absolute(args.unit_dir.join(UNIT))?;
+    let variables = unit.with_added_extension("env");
+    if fs::read(&unit).is_ok_and(|old| !old.starts_with(MARKER.as_bytes())) {
+        return Err("not written by `luthier install`: move it away first").context(unit.display());
+    }
+    fs::create_dir_all(&args.unit_dir).context(args.unit_dir.display())?;
+    replace_file(&variables, service.environment_file().as_bytes()).context(variables.display())?;
+    replace_file(&unit, service.unit(text(variables.as_os_str())?).as_bytes())
+        .and_then(|()| fs::set_permissions(&unit, fs::Permissions::from_mode(0o644)))
+        .context(unit.display())?;
+    println!("wrote {}", unit.display());
+    if !args.no_start {
+        systemctl(&["enable", text(unit.as_os_str())?])?;
+        println!("starting the service; `journalctl -fu luthier` follows its log");
+        systemctl(&["restart", UNIT])?;
+        println!("{UNIT} is running");
+    }
+    Ok(())
+}
+
+impl Service {
+    /// Collects the flags that were given. Those of the configuration file stay in that file.
+    fn of(invocation: &Invocation) -> Outcome<Self> {
+        let Invocation {
+            command,
+            given,
+            config,
+            ..
+        } = invocation;
+        let mut service = Self::default();
+        let program = std::env::current_exe().context("cannot find this program")?;
+        service
+            .words
+            .extend([text(program.as_os_str())?, command.get_name()].map(Into::into));
+        for arg in command.get_arguments() {
+            let name = arg.get_long().unwrap_or_default();
+            if matches!(name, "unit-dir" | "no-start" | "help") || !is_given(given, arg) {
+                continue;
+            }
+            for value in given.get_raw(arg.get_id().as_str()).into_iter().flatten() {
+                let value = match has_value_name(arg, &["FILE", "DIR", "DIRS"]) {
+                    true => path::absolute(value)?.into_os_string(),
+                    false => value.to_owned(),
+                };
+                let value = text(&value).context(format!("--{name}"))?;
+                match arg.get_env().filter(|_| arg.is_hide_env_values_set()) {
+                    Some(secret) => service.variables.push((text(secret)?.into(), value.into())),
+                    None if arg.get_action().takes_values() => {
+                        service.words.push(format!("--{name}={value}"));
+                    }
+                    None => service.words.push(format!("--{name}")),
+                }
+            }
+        }
+        if !service
+            .words
+            .iter()
+            .any(|word| word.starts_with("--data-dir="))
+        {
+            match config.data_dir() {
+                None => service
+                    .words
+                    .push(format!("--data-dir={INSTALLED_DATA_DIR}")),
+                Some(dir) if dir.is_absolute() => {}
+                Some(_) => {
+                    return Err(
+                        "a service needs an absolute `data-dir` in its configuration file".into(),
+                    );
+                }
+            }
+        }
+        let inherited = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
+        service
+            .variables
+            .extend(INHERITED_VARIABLES.iter().filter_map(inherited));
+        Ok(service)
+    }
+
+    fn unit(&self, environment_file: &str) -> String {
+        // systemd expands specifiers and variables even inside quotes.
+        let literal = |word: &String| quoted(word).replace('%', "%%").replace('$', "$$");
+        let command = Vec::from_iter(self.words.iter().map(literal)).join(" \\\n    ");
+        let environment_file = environment_file.replace('%', "%%");
+        format!(
+            "{MARKER}
+[Unit]
+Description=Luthier
+Wants=network-online.target
+After=network-online.target containerd.service crio.service docker.service
+
+[Service]
+Type=notify
+EnvironmentFile=-{environment_file}
+ExecStart={command}
+Restart=on-failure
+RestartSec=5s
+# A server waits for its quorum, and an agent for a server.
+TimeoutStartSec=infinity
+# Pods outlive the service.
+KillMode=process
+Delegate=yes
+LimitNOFILE=1048576
+TasksMax=infinity
+OOMScoreAdjust=-999
+
+[Install]
+WantedBy=multi-user.target
+"
+        )
+    }
+
+    fn environment_file(&self) -> String {
+        let line = |(name, value): &(String, String)| format!("{name}={}\n", quoted(value));
+        self.variables.iter().map(line).collect()
+    }
+}
+
+fn quoted(word: &str) -> String {
+    format!("\"{}\"", word.replace('\\', "\\\\").replace('"', "\\\""))
+}
+
+fn text(value: &OsStr) -> Outcome<&str> {
+    let text = value
+        .to_str()
+        .filter(|text| !text.contains(char::is_control));
+    Ok(text.ok_or("a unit can only hold UTF-8 without control characters")?)
+}
+
+fn systemctl(args: &[&str]) -> Outcome {
+    let status = Command::new("systemctl").args(args).status();
+    match status.context("cannot run systemctl")? {
+        status if status.success() => Ok(()),
+        status => Err(format!("`systemctl {}` failed ({status})", args.join(" ")).into()),
+    }
+}
