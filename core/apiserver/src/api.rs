@@ -8,9 +8,10 @@ use crate::{
     computed::{Computed, ComputedKind},
     encryption::Encryptor,
     error::{BuildError, BuildErrorKind},
+    http::Mount,
     kinds::Table,
     nodes::NodeDialer,
-    registry::{self, Advertiser, ServiceRanges},
+    registry::{self, Advertiser, ServiceRanges, resource_metrics},
     server::{MetricsSource, Server},
 };
 use futures::{FutureExt, future::BoxFuture};
@@ -113,6 +114,7 @@ pub struct Builder {
     admission: Vec<AdmissionHook>,
     optional_accounts: bool,
     pod_proxy: bool,
+    serves_metrics: bool,
 }
 
 impl ApiServer {
@@ -136,6 +138,7 @@ impl ApiServer {
             admission: vec![],
             optional_accounts: false,
             pod_proxy: true,
+            serves_metrics: false,
         }
     }
 
@@ -143,6 +146,13 @@ impl ApiServer {
     /// authorized, admitted and validated like remote ones. It keeps the server running.
     pub fn client(&self, identity: Identity) -> kube::Client {
         crate::client::client(self.0.server.clone(), identity, self.0.running.clone())
+    }
+
+    /// Returns an in-process client without an identity. Each request is authenticated as a remote
+    /// one is: by `certificate` (DER), which a TLS handshake must have verified, or by its headers.
+    pub fn authenticating_client(&self, certificate: Option<bytes::Bytes>) -> kube::Client {
+        let (server, running) = (self.0.server.clone(), self.0.running.clone());
+        crate::client::client_with(server, None, certificate, running)
     }
 
     /// Stops the server for all clones and clients: watches end, and every new request gets 503.
@@ -161,17 +171,19 @@ impl ApiServer {
         tls: Option<Arc<rustls::ServerConfig>>,
         cancel: Cancel,
     ) {
-        self.serve_boxed(listener, tls, cancel).await;
+        self.serve_with(listener, tls, Vec::new(), cancel).await;
     }
 
+    /// Serves like [`serve`](Self::serve), but passes the requests for `mounts` to their handlers.
     // Boxed, because an `async fn` is compiled again in each crate that awaits it.
-    fn serve_boxed(
+    pub fn serve_with(
         &self,
         listener: tokio::net::TcpListener,
         tls: Option<Arc<rustls::ServerConfig>>,
+        mounts: Vec<Mount>,
         cancel: Cancel,
     ) -> BoxFuture<'static, ()> {
-        crate::http::serve(self.0.server.clone(), listener, tls, cancel).boxed()
+        crate::http::serve(self.0.server.clone(), listener, tls, mounts.into(), cancel).boxed()
     }
 
     /// Removes the [advertised address](Builder::with_advertise_address) from the endpoints of the
@@ -204,6 +216,7 @@ impl ApiServer {
 impl Builder {
     /// Serves only the API groups for which `keep` is true; the core group is `""`.
     pub fn with_groups(mut self, keep: impl Fn(&str) -> bool) -> Self {
+        self.serves_metrics &= keep(resource_metrics::GROUP);
         self.kinds = self.kinds.with_groups(keep);
         self
     }
@@ -212,6 +225,14 @@ impl Builder {
     /// `system:kube-scheduler` access to them.
     pub fn with_pod_groups(mut self) -> Self {
         self.kinds = self.kinds.with_pod_groups();
+        self
+    }
+
+    /// Sets whether `metrics.k8s.io/v1beta1` is served, for `kubectl top` and autoscalers. It is
+    /// read from kubelets on demand, so it is served only with a [dialer](Self::with_dialer). The
+    /// default is false. A [`Computed`] kind in that group replaces it.
+    pub fn with_resource_metrics(mut self, served: bool) -> Self {
+        self.serves_metrics = served;
         self
     }
 
@@ -412,6 +433,7 @@ impl Builder {
             admission,
             optional_accounts,
             pod_proxy,
+            serves_metrics,
         } = self;
         for hook in &admission {
             hook.check(&kinds).map_err(|why| {
@@ -440,7 +462,17 @@ impl Builder {
             }
             fits
         });
-        let computed: Result<Vec<_>, _> = computed.into_iter().map(ComputedKind::new).collect();
+        let mut computed = Vec::from_iter(computed.into_iter().map(ComputedKind::new));
+        let is_metrics = |c: &ComputedKind| c.kind.group == resource_metrics::GROUP;
+        let serves_metrics = serves_metrics && !computed.iter().flatten().any(is_metrics);
+        let scraper = dialer
+            .clone()
+            .filter(|_| serves_metrics)
+            .map(resource_metrics::Scraper::new);
+        if scraper.is_some() {
+            computed.extend(resource_metrics::kinds());
+        }
+        let computed: Result<Vec<_>, _> = computed.into_iter().collect();
         let computed = computed.map_err(|why: String| {
             BuildError::new(BuildErrorKind::InvalidConfig, "serve", "a computed kind")
                 .with_detail(why)
@@ -467,6 +499,7 @@ impl Builder {
         server.secondary_range = secondary_range;
         server.loopback = loopback;
         server.computed = computed;
+        server.scraper = scraper.map(Arc::new);
         server.other_metrics = metrics;
         server.admission = admission;
         server.pod_proxy = pod_proxy;
@@ -544,6 +577,8 @@ mod guard_tests;
 mod hook_tests;
 #[cfg(test)]
 mod limit_tests;
+#[cfg(test)]
+mod metrics_tests;
 #[cfg(test)]
 mod protocol_tests;
 #[cfg(test)]

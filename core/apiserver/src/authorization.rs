@@ -38,7 +38,7 @@ mod rbac;
 mod review;
 mod rule;
 
-pub(crate) use bootstrap::{for_pod_groups, objects as initial_objects};
+pub(crate) use bootstrap::{for_pod_groups, for_resource_metrics, objects as initial_objects};
 pub(crate) use node::{node_of, refers_to};
 pub use rule::Rule;
 

@@ -5,6 +5,7 @@ use crate::{
     http::{Body, handle},
     server::Server,
 };
+use bytes::Bytes;
 use futures::StreamExt;
 use http::{Request, Response, header};
 use http_body_util::BodyStream;
@@ -22,15 +23,26 @@ pub(crate) fn client(
     identity: Identity,
     guard: impl Send + 'static,
 ) -> kube::Client {
+    client_with(server, Some(identity), None, guard)
+}
+
+/// Returns a client like [`client`]. Without `identity`, its requests are authenticated.
+pub(crate) fn client_with(
+    server: Arc<Server>,
+    identity: Option<Identity>,
+    certificate: Option<Bytes>,
+    guard: impl Send + 'static,
+) -> kube::Client {
     let service = tower::service_fn(move |request: Request<kube::client::Body>| {
         let _guard = &guard;
         let (server, identity) = (server.clone(), identity.clone());
+        let certificate = certificate.clone();
         async move {
             if request.headers().contains_key(header::UPGRADE) {
-                return upgraded(server, identity, request).await;
+                return upgraded(server, identity, certificate, request).await;
             }
             let closing = server.closing.clone();
-            Ok(handle(server, request, Some(identity), None, closing).await)
+            Ok(handle(server, request, identity, certificate, closing).await)
         }
     });
     kube::Client::new(service, "default")
@@ -39,7 +51,8 @@ pub(crate) fn client(
 /// Sends a request that may upgrade its connection, over HTTP on an in-memory pipe.
 async fn upgraded(
     server: Arc<Server>,
-    identity: Identity,
+    identity: Option<Identity>,
+    certificate: Option<Bytes>,
     request: Request<kube::client::Body>,
 ) -> Result<Response<Body>, hyper::Error> {
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
@@ -47,9 +60,9 @@ async fn upgraded(
     let work = async move {
         let service = service_fn(move |request| {
             let (server, identity) = (server.clone(), identity.clone());
-            let closing = server.closing.clone();
+            let (certificate, closing) = (certificate.clone(), server.closing.clone());
             async move {
-                let answer = handle(server, request, Some(identity), None, closing).await;
+                let answer = handle(server, request, identity, certificate, closing).await;
                 Ok::<_, Infallible>(answer)
             }
         });

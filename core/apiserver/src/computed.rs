@@ -89,17 +89,22 @@ pub trait Computed: Debug + Send + Sync + 'static {
 pub(crate) struct ComputedKind {
     pub(crate) kind: Arc<Kind>,
     pub(crate) definition: Tree,
-    source: Box<dyn Computed>,
+    /// `None` for a kind that the registry handles itself.
+    source: Option<Box<dyn Computed>>,
 }
 
 impl ComputedKind {
     pub(crate) fn new(source: Box<dyn Computed>) -> std::result::Result<Self, String> {
-        let definition = Tree::parse(source.definition().to_owned().into());
-        let definition = definition.map_err(|e| format!("the definition of {source:?}: {e}"))?;
+        let defined = Self::without_source(source.definition().to_owned());
+        let mut defined = defined.map_err(|e| format!("the definition of {source:?}: {e}"))?;
+        defined.source = Some(source);
+        Ok(defined)
+    }
+
+    pub(crate) fn without_source(definition: String) -> std::result::Result<Self, String> {
+        let definition = Tree::parse(definition.into()).map_err(|e| e.to_string())?;
         let Ok([mut kind]) = <[Kind; 1]>::try_from(custom::kinds(&definition)) else {
-            return Err(format!(
-                "the definition of {source:?}: spec.versions must have one served version"
-            ));
+            return Err("spec.versions must have one served version".into());
         };
         kind.verbs = Verbs::new(["get"]);
         kind.subresources.clear();
@@ -107,7 +112,7 @@ impl ComputedKind {
         Ok(Self {
             kind: Arc::new(kind),
             definition,
-            source,
+            source: None,
         })
     }
 
@@ -117,19 +122,16 @@ impl ComputedKind {
         namespace: &str,
         name: &str,
     ) -> Result<Tree> {
-        let client = crate::client::client(server.clone(), self.source.reader(), ());
-        let found = self
-            .source
+        let source = self.source.as_ref().ok_or_else(Status::no_such_resource)?;
+        let client = crate::client::client(server.clone(), source.reader(), ());
+        let found = source
             .get(client, namespace, name)
             .await
             .map_err(Status::internal)?;
         let object =
             found.ok_or_else(|| Status::not_found(&self.kind.group, &self.kind.plural, name))?;
         let Value::Object(mut object) = object else {
-            return Err(Status::internal(format!(
-                "{:?} gave no object",
-                self.source
-            )));
+            return Err(Status::internal(format!("{source:?} gave no object")));
         };
         object.insert("apiVersion".into(), self.kind.api_version().into());
         object.insert("kind".into(), (*self.kind.kind).into());

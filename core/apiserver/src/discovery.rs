@@ -4,7 +4,7 @@ use crate::{
     hooks,
     http::{ApiResponse, Body, Format, Media, Offer},
     kinds::{Kind, Subresource, Table, Verbs},
-    openapi,
+    metrics, openapi,
     request::Request,
     server::Server,
     status::Status,
@@ -64,11 +64,8 @@ pub(crate) async fn answer(
         }
         ["version"] if !read => ApiResponse::status(Status::method_not_allowed()),
         ["version"] => document(server, request, version()),
-        ["metrics"] => ApiResponse::new(
-            200,
-            "text/plain; version=0.0.4; charset=utf-8",
-            Body::full(server.metrics()),
-        ),
+        ["metrics"] => exposition(Box::pin(metrics::render(server)).await),
+        ["metrics", "slis"] => exposition(server.metrics.probes.render()),
         ["openapi", ..] if read => openapi::answer(server, request),
         ["api"] => discover(server, request, true, || {
             let address = request.header(header::HOST).unwrap_or("");
@@ -104,6 +101,11 @@ pub(crate) async fn answer(
     }
 }
 
+fn exposition(text: String) -> ApiResponse {
+    let media = "text/plain; version=0.0.4; charset=utf-8";
+    ApiResponse::new(200, media, Body::full(text))
+}
+
 fn merge(into: &mut Value, from: Value) {
     if let (Value::Object(into), Value::Object(from)) = (into, from) {
         into.extend(from);
@@ -136,6 +138,11 @@ fn document(server: &Server, request: &Request, json: Value) -> ApiResponse {
 /// Handles the health endpoints. A server that cannot reach its store is live but not ready, which
 /// load balancers rely on.
 async fn health(server: &Server, request: &Request, parts: &[&str]) -> ApiResponse {
+    // `/livez` ignores the store, but its check can be requested by name, as in Kubernetes.
+    let parts = match parts {
+        ["livez", "etcd"] => &["readyz", "etcd"],
+        other => other,
+    };
     let store = server.env.check("etcd", "the store", Impact::Unready);
     let store = store.with_grace(Duration::ZERO);
     if matches!(
@@ -147,6 +154,9 @@ async fn health(server: &Server, request: &Request, parts: &[&str]) -> ApiRespon
             Ok(Err(status)) => store.failed(status),
             Err(_) => store.failed(format_args!("no response within {READYZ_TIMEOUT:?}")),
         }
+    }
+    if let [endpoint] = parts {
+        server.metrics.probes.record(server.env.health(), endpoint);
     }
     let excluded = request
         .query
@@ -189,6 +199,7 @@ fn root(table: &Table) -> Value {
         "/healthz",
         "/livez",
         "/metrics",
+        "/metrics/slis",
         "/openapi/v2",
         "/openapi/v3",
         "/readyz",

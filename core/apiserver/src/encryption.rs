@@ -28,16 +28,32 @@ use luthier_env::Env;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use std::{
     fmt,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 const PREFIX: &[u8] = b"luthier:aesgcm:";
+
+/// A source of AES-256 keys that change while the server runs.
+///
+/// Every server must be able to [`get`](Self::get) a key before any server encrypts with it.
+pub trait KeySource: Send + Sync + 'static {
+    /// Returns the ID, which has no colon, and the key that encrypt now. `None` selects the
+    /// encryptor's own key.
+    fn current(&self) -> Option<(String, [u8; 32])>;
+
+    /// Returns the key with this ID.
+    fn get(&self, id: &str) -> Option<[u8; 32]>;
+}
 
 /// A set of keys that encrypts and decrypts stored values. See the [module documentation](self).
 pub struct Encryptor {
     env: Env,
     /// The keys with their IDs. The first encrypts; all decrypt.
     keys: Vec<(String, LessSafeKey)>,
+    source: Option<Arc<dyn KeySource>>,
     encrypted_count: AtomicU64,
 }
 
@@ -53,8 +69,12 @@ impl fmt::Debug for Encryptor {
 fn key(secret: &[u8; 32]) -> (String, LessSafeKey) {
     let digest = ring::digest::digest(&ring::digest::SHA256, secret);
     let id = digest.as_ref()[..4].iter().map(|b| format!("{b:02x}"));
+    (id.collect(), cipher(secret))
+}
+
+fn cipher(secret: &[u8; 32]) -> LessSafeKey {
     let key = UnboundKey::new(&AES_256_GCM, secret).expect("an AES-256 key has 32 bytes");
-    (id.collect(), LessSafeKey::new(key))
+    LessSafeKey::new(key)
 }
 
 impl Encryptor {
@@ -63,6 +83,7 @@ impl Encryptor {
         Self {
             env,
             keys: vec![key(secret)],
+            source: None,
             encrypted_count: AtomicU64::new(0),
         }
     }
@@ -87,14 +108,31 @@ impl Encryptor {
         self
     }
 
-    /// Returns the ID of the encrypting key, which is part of each value's prefix.
+    /// Adds keys that change while the server runs. The source's current key encrypts, if it has
+    /// one; the encryptor's own keys still decrypt.
+    #[must_use]
+    pub fn with_key_source(mut self, source: Arc<dyn KeySource>) -> Self {
+        self.source = Some(source);
+        self
+    }
+
+    /// Returns the ID of the key that a stored value is encrypted with; `None` for plaintext.
+    pub fn key_id_of(value: &[u8]) -> Option<&str> {
+        let id = value.strip_prefix(PREFIX)?.split(|b| *b == b':').next()?;
+        Some(std::str::from_utf8(id).unwrap_or_default())
+    }
+
+    /// Returns the ID of the key given to [`new`](Self::new), which is part of the prefix of each
+    /// value that it encrypts.
     pub fn key_id(&self) -> &str {
         &self.keys[0].0
     }
 
     /// Encrypts `text` for storage under the store key `name`.
     pub fn seal(&self, name: &[u8], text: &[u8]) -> Bytes {
-        let (id, key) = &self.keys[0];
+        let current = self.source.as_ref().and_then(|source| source.current());
+        let current = current.map(|(id, secret)| (id, cipher(&secret)));
+        let (id, key) = current.as_ref().unwrap_or(&self.keys[0]);
         let mut nonce = [0; NONCE_LEN];
         // The nonce is random in production. In a simulation each draw needs a unique name.
         let count = self.encrypted_count.fetch_add(1, Relaxed);
@@ -117,15 +155,18 @@ impl Encryptor {
     /// # Errors
     /// If the key is unknown, or the value was modified or moved to another object.
     pub fn unseal(&self, name: &[u8], value: &Bytes) -> Result<Bytes, String> {
-        let Some(rest) = value.strip_prefix(PREFIX) else {
+        let Some(id) = Self::key_id_of(value) else {
             return Ok(value.clone());
         };
-        let end = rest.iter().position(|b| *b == b':').unwrap_or(rest.len());
-        let id = String::from_utf8_lossy(&rest[..end]);
-        let found = self.keys.iter().find(|(known, _)| *known == id);
-        let (_, key) = found.ok_or_else(|| format!("encrypted with the unknown key {id}"))?;
+        let key = match self.keys.iter().find(|(known, _)| known == id) {
+            Some((_, key)) => key,
+            None => {
+                let secret = self.source.as_ref().and_then(|source| source.get(id));
+                &cipher(&secret.ok_or_else(|| format!("encrypted with the unknown key {id}"))?)
+            }
+        };
         let changed = || "modified, or encrypted for another object".to_owned();
-        let rest = rest.get(end + 1..).unwrap_or_default();
+        let rest = value.get(PREFIX.len() + id.len() + 1..).unwrap_or_default();
         let (nonce, body) = rest.split_at_checked(NONCE_LEN).ok_or_else(changed)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| changed())?;
         let mut body = body.to_vec();
@@ -153,6 +194,26 @@ mod tests {
         let new = new.with_earlier_key(&[1; 32]);
         assert_eq!(new.unseal(b"k", &value).unwrap(), "text");
         assert_eq!(new.unseal(b"k", &Bytes::from("{}")).unwrap(), "{}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_source_encrypts_and_own_key_still_decrypts() {
+        struct Rotated;
+        impl KeySource for Rotated {
+            fn current(&self) -> Option<(String, [u8; 32])> {
+                Some(("r1".into(), [2; 32]))
+            }
+            fn get(&self, id: &str) -> Option<[u8; 32]> {
+                (id == "r1").then_some([2; 32])
+            }
+        }
+        let plain = || Encryptor::new(Env::simulated(1), &[1; 32]);
+        let rotated = plain().with_key_source(Arc::new(Rotated));
+        let (old, new) = (plain().seal(b"k", b"old"), rotated.seal(b"k", b"new"));
+        assert_eq!(Encryptor::key_id_of(&new), Some("r1"));
+        assert_eq!(rotated.unseal(b"k", &old).unwrap(), "old");
+        assert_eq!(rotated.unseal(b"k", &new).unwrap(), "new");
+        assert!(plain().unseal(b"k", &new).is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,12 +6,14 @@ mod connection;
 mod execute;
 mod flow;
 mod handle;
+mod mount;
 mod receive;
 mod response;
 mod serve;
 pub(crate) mod websocket;
 
 pub use accept::{Format, Media, Shape};
+pub use mount::Mount;
 pub use response::ApiResponse;
 
 #[allow(deprecated)]

@@ -32,6 +32,8 @@
 //! |---|---|
 //! | check or change writes | [`Builder::admit`], [`Builder::mutate`], [`AdmissionHook`] |
 //! | serve a kind that is not stored | [`Computed`] |
+//! | serve other paths on the same port | [`Mount`] |
+//! | serve `kubectl top` and autoscalers | [`Builder::with_resource_metrics`] |
 //! | reach kubelets in your own way | [`nodes::NodeDialer`] |
 //! | sign tokens, encrypt Secrets | [`authentication::Authenticator`], [`encryption::Encryptor`] |
 //! | read and write objects | [`ApiServer::client`] |
@@ -95,6 +97,7 @@
 //! | an HTML page through a proxy | 8 MiB | its links are not rewritten |
 //! | requests at a time on an HTTP/2 connection | 1000 | the client waits |
 //! | an idle connection | 90 s | it is closed |
+//! | reading resource metrics | 64 kubelets at a time, 4 MiB each; a request waits 3 s | the node is left out |
 //! | one call of an admission hook | 10 s | 500 |
 //! | waiting for the store to reach a revision | 3 s | 504 |
 //!
@@ -137,6 +140,7 @@ pub mod kinds;
 mod limits;
 #[doc(hidden)]
 pub mod managed_fields;
+mod metrics;
 pub mod nodes;
 #[doc(hidden)]
 pub mod openapi;
@@ -173,4 +177,6 @@ pub use computed::Computed;
 pub use error::{BuildError, BuildErrorKind};
 #[doc(inline)]
 pub use hooks::Operation;
+#[doc(inline)]
+pub use http::Mount;
 pub use identity::Identity;

@@ -22,6 +22,7 @@ mod prepare;
 mod proxy;
 mod read;
 mod render;
+pub(crate) mod resource_metrics;
 mod scale;
 mod selector;
 mod service;

@@ -11,7 +11,6 @@ use crate::{
     registry::ServiceRanges,
     status::{Result, Status},
 };
-use luthier_core::MetricSet;
 use luthier_env::{Cancel, Check, Env, Impact, Rng};
 use luthier_store::{KeyRange, LeaseId, RangeRequest, Store, StoreExt};
 use std::{
@@ -58,6 +57,9 @@ pub struct Server {
     pub(crate) pod_proxy: bool,
     /// This server, for the clients of admission hooks.
     pub(crate) this: std::sync::Weak<Self>,
+    /// The source of `metrics.k8s.io`, if that group is served.
+    pub(crate) scraper: Option<Arc<crate::registry::resource_metrics::Scraper>>,
+    pub(crate) metrics: crate::metrics::Metrics,
     /// The metrics of other components of this process.
     pub(crate) other_metrics: Vec<Box<dyn MetricsSource>>,
     pub(crate) encodings: crate::registry::Encodings,
@@ -118,6 +120,8 @@ impl Server {
             optional_accounts: false,
             pod_proxy: true,
             this: Default::default(),
+            scraper: None,
+            metrics: Default::default(),
             other_metrics: vec![],
             encodings: Default::default(),
             flow: Default::default(),
@@ -151,7 +155,8 @@ impl Server {
     /// 504 if the cache does not catch up within 3 s.
     pub async fn fresh(&self) -> Result<View> {
         let request = RangeRequest::new(KeyRange::one("/registry")).with_keys_only();
-        let newest = self.store.range(request).await.map_err(store_failed)?;
+        let newest = self.measured("getCurrentResourceVersion", "", self.store.range(request));
+        let newest = newest.await.map_err(store_failed)?;
         self.reached(newest.revision.0).await
     }
 
@@ -189,7 +194,8 @@ impl Server {
     pub async fn read(&self, kind: &Kind, namespace: &str, name: &str) -> Result<Option<Object>> {
         let (resource, key) = (resource_of(kind), key_of(namespace, name));
         let at = store_key(&resource, &key);
-        let Some(kv) = self.store.get(at).await.map_err(store_failed)? else {
+        let found = self.measured("get", &resource, self.store.get(at)).await;
+        let Some(kv) = found.map_err(store_failed)? else {
             return Ok(None);
         };
         crate::cache::object(self, &resource, &key, &kv)
@@ -222,36 +228,6 @@ impl Server {
     pub fn suffix(&self) -> String {
         let mut rng = self.suffixes.lock().unwrap_or_else(PoisonError::into_inner);
         rng.text("bcdfghjklmnpqrstvwxz2456789", 5)
-    }
-
-    /// Renders the metrics in the Prometheus text format.
-    pub(crate) fn metrics(&self) -> String {
-        let view = self.cache.view();
-        let objects = view.resources().map(|(resource, all)| {
-            let resource: &str = resource;
-            let (group, plural) = resource.split_once('/').unwrap_or(("", resource));
-            ([("group", group), ("resource", plural)], all.len() as f64)
-        });
-        let own = MetricSet::default()
-            .with_gauge(
-                "apiserver_storage_objects",
-                "Number of stored objects by resource",
-                objects,
-            )
-            .with_counter(
-                "luthier_apiserver_watch_encodings_total",
-                "Changes encoded for watchers that do not take the stored JSON",
-                [([], self.encodings.made() as f64)],
-            )
-            .with_gauge(
-                "luthier_apiserver_revision",
-                "Revision of the store that the cache has reached",
-                [([], view.revision() as f64)],
-            )
-            .with_health(self.env.health());
-        let mut out = own.to_string();
-        out.extend(self.other_metrics.iter().map(ToString::to_string));
-        out
     }
 
     /// Returns a random number below `n`.

@@ -24,6 +24,15 @@ binding * luthier:pod-group-scheduler luthier:pod-group-scheduler User=system:ku
     )
 }
 
+/// Returns the role that adds resource metrics to `view`, `edit` and `admin`. Its name is not that
+/// of metrics-server's role, so that installing or removing metrics-server leaves it alone.
+pub(crate) fn for_resource_metrics() -> Vec<Initial> {
+    read(
+        "role * luthier:metrics-reader to=view to=edit to=admin
+  get,list,watch metrics.k8s.io nodes,pods",
+    )
+}
+
 fn read(table: &'static str) -> Vec<Initial> {
     let mut found: Vec<Initial> = Vec::new();
     for line in table.lines().filter(|l| !l.starts_with('#')) {

@@ -1,5 +1,6 @@
 //! Response bodies: complete, generated in chunks while sending, or streamed.
 
+use crate::metrics::InFlight;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use http_body::{Frame, SizeHint};
@@ -11,7 +12,11 @@ use std::{
 };
 
 /// The body of a response.
-pub struct Body(Inner, Option<super::Charge>);
+pub struct Body {
+    inner: Inner,
+    charge: Option<super::Charge>,
+    request: Option<InFlight>,
+}
 
 enum Inner {
     Full(Bytes),
@@ -20,14 +25,22 @@ enum Inner {
 }
 
 impl Body {
+    fn new(inner: Inner) -> Self {
+        Self {
+            inner,
+            charge: None,
+            request: None,
+        }
+    }
+
     /// Creates a body from complete bytes.
     pub fn full(bytes: impl Into<Bytes>) -> Self {
-        Self(Inner::Full(bytes.into()), None)
+        Self::new(Inner::Full(bytes.into()))
     }
 
     /// Returns the bytes if the body is complete.
     pub(crate) fn whole(&self) -> Option<&Bytes> {
-        match &self.0 {
+        match &self.inner {
             Inner::Full(bytes) => Some(bytes),
             _ => None,
         }
@@ -35,17 +48,25 @@ impl Body {
 
     /// Creates a body whose next chunk is generated when the previous one has been sent.
     pub fn pieces(next: impl FnMut() -> Option<Bytes> + Send + 'static) -> Self {
-        Self(Inner::Pieces(Box::new(next)), None)
+        Self::new(Inner::Pieces(Box::new(next)))
     }
 
     /// Creates a body that sends each chunk of a stream as it arrives.
     pub fn stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self(Inner::Stream(Box::pin(pieces)), None)
+        Self::new(Inner::Stream(Box::pin(pieces)))
+    }
+
+    /// Ends the measurement of a request: now if the body is complete, or else when it is dropped.
+    pub(super) fn measure(&mut self, mut request: InFlight) {
+        match self.whole() {
+            Some(bytes) => request.add_sent(bytes.len()),
+            None => self.request = Some(request),
+        }
     }
 
     /// Keeps a charge until the body is dropped.
     pub(super) fn hold(&mut self, charge: super::Charge) {
-        self.1 = Some(charge);
+        self.charge = Some(charge);
     }
 }
 
@@ -57,7 +78,7 @@ impl http_body::Body for Body {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let next = match &mut self.0 {
+        let next = match &mut self.inner {
             Inner::Full(bytes) => Some(std::mem::take(bytes)).filter(|b| !b.is_empty()),
             Inner::Pieces(next) => next(),
             Inner::Stream(pieces) => match pieces.poll_next_unpin(cx) {
@@ -65,15 +86,18 @@ impl http_body::Body for Body {
                 Poll::Pending => return Poll::Pending,
             },
         };
+        if let (Some(request), Some(bytes)) = (&mut self.request, &next) {
+            request.add_sent(bytes.len());
+        }
         Poll::Ready(next.map(|bytes| Ok(Frame::data(bytes))))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.0, Inner::Full(bytes) if bytes.is_empty())
+        matches!(&self.inner, Inner::Full(bytes) if bytes.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.0 {
+        match &self.inner {
             Inner::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
             _ => SizeHint::default(),
         }
@@ -82,7 +106,7 @@ impl http_body::Body for Body {
 
 impl fmt::Debug for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
+        match &self.inner {
             Inner::Full(bytes) => f.debug_tuple("Full").field(bytes).finish(),
             _ => f.write_str("Stream"),
         }

@@ -212,7 +212,7 @@ async fn panic_is_reported_as_500() {
 
 async fn connect(server: &Arc<Server>, sent: &[u8]) -> (DuplexStream, Task<()>) {
     let (mut near, far) = tokio::io::duplex(16 << 10);
-    let work = converse(server.clone(), far, None, server.closing.clone());
+    let work = converse(server.clone(), far, None, [].into(), server.closing.clone());
     let task = server.env.spawn("connection", work);
     near.write_all(sent).await.unwrap();
     (near, task)

@@ -156,8 +156,11 @@ where
     {
         call.request.warn(warning);
     }
+    let mut measured = server.metrics.requests.start(&call);
     let done = execute::resource(&call, method, body, caller).await;
-    let answer = done.unwrap_or_else(ApiResponse::status);
+    let mut answer = done.unwrap_or_else(ApiResponse::status);
+    measured.code = answer.code;
+    answer.body.measure(measured);
     with_warnings(answer, call.request.warnings())
 }
 

@@ -1,6 +1,7 @@
 //! Serves a socket: TLS, HTTP/1.1 and HTTP/2, connection limits and graceful shutdown.
 
 use super::{
+    Mount,
     connection::{Activity, CloseReason},
     handle,
     handle::MAX_HEADER_BYTES,
@@ -55,6 +56,7 @@ pub(crate) async fn serve(
     server: Arc<Server>,
     listener: TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
+    mounts: Arc<[Mount]>,
     cancel: Cancel,
 ) {
     let env = server.env.clone();
@@ -93,11 +95,11 @@ pub(crate) async fn serve(
         }
         let _ = stream.set_nodelay(true);
         let (server, closing, alive) = (server.clone(), closing.clone(), alive.clone());
-        let acceptor = acceptor.clone();
+        let (acceptor, mounts) = (acceptor.clone(), mounts.clone());
         let work = async move {
             let _alive = alive;
             let Some(acceptor) = acceptor else {
-                return converse(server, stream, None, closing).await;
+                return converse(server, stream, None, mounts, closing).await;
             };
             let shaken = server
                 .env
@@ -107,7 +109,7 @@ pub(crate) async fn serve(
                 let shown = stream.get_ref().1.peer_certificates();
                 let first = shown.and_then(<[_]>::first);
                 let certificate = first.map(|c| Bytes::copy_from_slice(c));
-                converse(server, stream, certificate, closing).await;
+                converse(server, stream, certificate, mounts, closing).await;
             }
         };
         env.spawn("apiserver/connection", work).detach();
@@ -121,6 +123,7 @@ pub(super) async fn converse(
     server: Arc<Server>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     certificate: Option<Bytes>,
+    mounts: Arc<[Mount]>,
     closing: Cancel,
 ) {
     let env = server.env.clone();
@@ -151,12 +154,17 @@ pub(super) async fn converse(
         .keep_alive_timeout(Duration::from_secs(30));
     let (end, activity) = (closing.clone(), Arc::new(Activity::default()));
     let watchdog = activity.clone().watch(server.clone());
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
+        let path = request.uri().path();
+        let mount = mounts.iter().find(|mount| mount.serves(path)).cloned();
         let (server, closing) = (server.clone(), closing.clone());
         let certificate = certificate.clone();
         let exchange = activity.begin();
         async move {
-            let response = handle(server, request, None, certificate, closing).await;
+            let response = match mount {
+                Some(mount) => (mount.handler)(request, certificate).await,
+                None => handle(server, request, None, certificate, closing).await,
+            };
             Ok::<_, Infallible>(exchange.respond(response))
         }
     });

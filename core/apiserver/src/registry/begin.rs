@@ -28,6 +28,9 @@ pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
     {
         objects.extend(crate::authorization::for_pod_groups());
     }
+    if server.scraper.is_some() {
+        objects.extend(crate::authorization::for_resource_metrics());
+    }
     // Consecutive objects of one group are independent, so they can share commits.
     for group in objects.chunk_by(|a, b| a.group == b.group) {
         for together in group.chunks(MAX_CONCURRENT_CREATES) {

@@ -60,6 +60,11 @@ impl Call {
     ) -> Result<Committed> {
         let at = store_key(&self.resource, key);
         let value = new.map(|text| hooks::seal(&self.server, &self.resource, at.as_bytes(), text));
+        let operation = match (&value, expected) {
+            (None, _) => "delete",
+            (Some(_), 0) => "create",
+            (Some(_), _) => "update",
+        };
         let mut attempts = Attempts::default();
         loop {
             attempts.count()?;
@@ -86,7 +91,8 @@ impl Call {
             for (key, _) in &claims.take {
                 txn = txn.otherwise(RangeRequest::new(KeyRange::one(key.clone())));
             }
-            let done = self.server.store.txn(txn).await;
+            let done = self.server.store.txn(txn);
+            let done = self.server.measured(operation, &self.resource, done).await;
             let done = done.map_err(|error| self.write_failed(error))?;
             if done.succeeded {
                 // A full store still accepts deletions.

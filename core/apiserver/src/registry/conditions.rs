@@ -1,7 +1,7 @@
 //! Maintains the status conditions that the server itself owns: whether the backend of an
 //! APIService is reachable, and whether the priority level of a FlowSchema exists.
 
-use super::{Call, create::metadata, definitions::write, update::Change};
+use super::{Call, create::metadata, definitions::write, resource_metrics, update::Change};
 use crate::{
     cache::{Scope, View},
     server::Server,
@@ -55,12 +55,12 @@ struct Finding {
 }
 
 async fn look(server: &Arc<Server>, view: &View) -> Result<()> {
-    type Find = fn(&View, &Tree) -> Finding;
+    type Find = fn(&Server, &View, &Tree) -> Finding;
     let mut failed = None;
     for (of, find) in [(SERVICES, available as Find), (FLOWS, dangling)] {
         for object in view.resource(of.0, of.2).iter() {
             let tree = object.tree();
-            let finding = find(view, &tree);
+            let finding = find(server, view, &tree);
             if finding.is_in(&tree) {
                 continue;
             }
@@ -73,7 +73,7 @@ async fn look(server: &Arc<Server>, view: &View) -> Result<()> {
     failed.map_or(Ok(()), Err)
 }
 
-fn available(view: &View, object: &Tree) -> Finding {
+fn available(server: &Server, view: &View, object: &Tree) -> Finding {
     let finding = |status, reason, message| Finding {
         kind: "Available",
         status,
@@ -84,6 +84,11 @@ fn available(view: &View, object: &Tree) -> Finding {
         let message = "Local APIServices are always available";
         return finding("True", "Local", message.into());
     };
+    let served = ["group", "version"].map(|field| object.text(object.root(), &["spec", field]));
+    if server.scraper.is_some() && served == [resource_metrics::GROUP, resource_metrics::VERSION] {
+        let message = "The API server serves this API itself, and does not use the service";
+        return finding("True", "Local", message.into());
+    }
     let text = |field| object.text(service, &[field]);
     let (namespace, name) = (text("namespace"), text("name"));
     let called = format!("service/{name} in {}", crate::status::go_quote(&namespace));
@@ -100,7 +105,7 @@ fn available(view: &View, object: &Tree) -> Finding {
     }
 }
 
-fn dangling(view: &View, object: &Tree) -> Finding {
+fn dangling(_: &Server, view: &View, object: &Tree) -> Finding {
     let level = object.text(
         object.root(),
         &["spec", "priorityLevelConfiguration", "name"],

@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::{BodyStream, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use luthier_env::Env;
 
 /// Headers that concern one connection, and the client's credentials.
 const STRIPPED_HEADERS: [&str; 9] = [
@@ -33,17 +34,7 @@ impl Call {
         stream: NodeStream,
         request: Request<Full<Bytes>>,
     ) -> hyper::Result<Response<Incoming>> {
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let work = async move {
-            // A failure reaches the caller through the response or its body.
-            let _ = connection.with_upgrades().await;
-        };
-        self.server
-            .env
-            .spawn("apiserver/node connection", work)
-            .detach();
-        sender.send_request(request).await
+        send(&self.server.env, stream, request).await
     }
 
     /// Passes a response on to the client. After an upgrade both connections are joined, byte for
@@ -69,6 +60,22 @@ impl Call {
         self.server.env.spawn("apiserver/stream", work).detach();
         api_response(code, &headers, Body::full(""))
     }
+}
+
+/// Like [`Call::exchange`], for a request of the server itself.
+pub(super) async fn send(
+    env: &Env,
+    stream: NodeStream,
+    request: Request<Full<Bytes>>,
+) -> hyper::Result<Response<Incoming>> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let work = async move {
+        // A failure reaches the caller through the response or its body.
+        let _ = connection.with_upgrades().await;
+    };
+    env.spawn("apiserver/node connection", work).detach();
+    sender.send_request(request).await
 }
 
 pub(super) fn request(

@@ -362,7 +362,8 @@ impl Call {
         range.total = options.selector.is_empty();
         let mut objects = vec![];
         loop {
-            let found = self.server.store.range(range.clone()).await;
+            let found = self.server.store.range(range.clone());
+            let found = self.server.measured("list", &self.resource, found).await;
             let found = found.map_err(|e| match e.kind() {
                 ErrorKind::Compacted { .. } => self.too_old(options),
                 _ => store_failed(e),

@@ -126,9 +126,14 @@ impl Call {
         for object in objects {
             trees.push(self.tree(object).await?);
         }
+        Ok(self.list_of_trees(metadata, trees))
+    }
+
+    /// Returns a list of objects that are in the requested version already.
+    pub(super) fn list_of_trees(&self, metadata: &[u8], mut trees: Vec<Tree>) -> Vec<u8> {
         let mut out = Vec::with_capacity(1024);
         match self.format.shape {
-            Shape::Table => return Ok(self.table(metadata, &trees, true)),
+            Shape::Table => return self.table(metadata, &trees, true),
             Shape::Metadata => open_list(&mut out, "PartialObjectMetadataList", META, metadata),
             Shape::Whole => {
                 let version = self.kind.api_version();
@@ -141,7 +146,7 @@ impl Call {
                 _ => b"[]}",
             };
             out.extend_from_slice(none);
-            return Ok(out);
+            return out;
         }
         for (i, tree) in trees.iter_mut().enumerate() {
             out.push(if i == 0 { b'[' } else { b',' });
@@ -156,7 +161,7 @@ impl Call {
             tree.write(&mut out);
         }
         out.extend_from_slice(b"]}");
-        Ok(out)
+        out
     }
 
     /// Returns an object's metadata alone.

@@ -43,6 +43,10 @@ impl Call {
             None => match self.resource.as_str() {
                 "/bindings" => self.bind(body).await?,
                 "/componentstatuses" => self.component_status().await?,
+                "metrics.k8s.io/nodes" | "metrics.k8s.io/pods" => match &self.server.scraper {
+                    Some(scraper) => Box::pin(self.resource_metrics(scraper)).await?,
+                    None => return Ok(Err(body)),
+                },
                 _ if self.kind.storage_hash.is_empty() && !self.kind.custom => {
                     self.review(body).await?
                 }

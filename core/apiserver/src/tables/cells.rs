@@ -1,6 +1,7 @@
 //! The cells of a row.
 
 use jiff::Timestamp;
+use luthier_apimachinery::quantity;
 
 use super::age::{human, since};
 use super::jsonpath::text;
@@ -145,6 +146,12 @@ impl Row<'_> {
                     .join(","),
             ),
             "containers" => self.each(&below("containers"), &["name"]).join(","),
+            "container-usage" => {
+                let each = self.each(&["containers"], &["usage", argument]);
+                let each = each.iter().filter_map(|text| quantity::parse(text));
+                let sum = each.reduce(|a, b| a.with_nano(a.nano().saturating_add(b.nano())));
+                sum.map(|sum| sum.to_string()).unwrap_or_default()
+            }
             "images" => self.each(&below("containers"), &["image"]).join(","),
             "labels" => or_none(self.labels(path).join(",")),
             "selector" => self.selector(path),

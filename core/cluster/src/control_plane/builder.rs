@@ -201,6 +201,7 @@ impl Builder {
         &mut self,
         api: luthier_apiserver::Builder,
     ) -> luthier_apiserver::Builder {
+        let api = api.with_resource_metrics(true);
         #[cfg(feature = "operator")]
         let api = self.components.configure_api(&self.env, api);
         #[cfg(not(feature = "controllers"))]

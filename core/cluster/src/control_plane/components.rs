@@ -35,7 +35,7 @@ pub(crate) struct Components {
     #[cfg(feature = "controllers")]
     adjustments: Vec<Box<dyn FnOnce(Options) -> Options + Send>>,
     #[cfg(feature = "scheduler")]
-    scheduler: Part<Profiles>,
+    pub(crate) scheduler: Part<Profiles>,
     loops: Vec<AddLoop>,
     /// Adds the loop that gives LoadBalancer Services their addresses, if it runs.
     #[cfg(feature = "server")]

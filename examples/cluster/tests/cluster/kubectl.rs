@@ -168,8 +168,7 @@ fn check_output(sandbox: &Sandbox) {
     );
     prints("kubectl auth can-i create pods", "yes");
     prints("timeout 5 kubectl get pods -l app=web -w || true", "web-");
-    let why = sandbox.fails("kubectl top pods");
-    assert!(why.contains("Metrics API not available"), "{why}");
+    prints("kubectl top nodes", "CPU(cores)");
     let why = sandbox.fails("kubectl create -f - <<< '{\"apiVersion\":\"v1\",\"kind\":\"Pod\",\"metadata\":{\"name\":\"x\"},\"spec\":{\"kontainers\":[]}}'");
     assert!(why.contains("unknown field \"spec.kontainers\""), "{why}");
 }
