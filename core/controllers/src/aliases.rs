@@ -2,7 +2,6 @@
 
 /// Kubernetes controllers that Luthier does not implement. Disabling one is not an error.
 const ABSENT: &[&str] = &[
-    "horizontal-pod-autoscaler-controller",
     "kube-apiserver-serving-clustertrustbundle-publisher-controller",
     "persistentvolume-attach-detach-controller",
     "persistentvolume-expander-controller",

@@ -46,14 +46,16 @@
 //! - Before it deletes or evicts an object or removes a finalizer, a controller confirms the cached
 //!   state with the API server.
 //! - A cluster that has converged gets no writes. Discovery runs every 30 seconds. The only other
-//!   periodic requests come from quotas on objects other than pods and from blocked deletions.
+//!   periodic requests come from autoscalers, from quotas on objects other than pods and from
+//!   blocked deletions.
 //!
 //! # Caveats
-//! The horizontal pod autoscaler, the attach-detach controller and the volume expander are not
-//! implemented. `docs/controllers.md` gives the rules, periods and limits of garbage collection,
-//! eviction and volume binding, and where they differ from Kubernetes.
+//! The attach-detach controller and the volume expander are not implemented. `docs/controllers.md`
+//! gives the rules, periods and limits of garbage collection, eviction and volume binding, and
+//! where they differ from Kubernetes. `docs/metrics.md` does so for autoscaling.
 
 mod aliases;
+mod autoscaler;
 mod bootstrap_signer;
 mod certificates;
 mod compat;

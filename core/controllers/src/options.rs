@@ -48,6 +48,16 @@ pub struct Options {
     pub certificate_duration: Duration,
     /// Whether `*` includes `local-path-provisioner`. Off by default.
     pub local_storage: bool,
+    /// The interval at which each HorizontalPodAutoscaler is evaluated.
+    pub autoscaler_sync_period: Duration,
+    /// The time for which an autoscaler keeps its highest proposal, unless its `behavior` sets one.
+    pub autoscaler_downscale_stabilization: Duration,
+    /// The relative distance of a metric from its target within which nothing is scaled.
+    pub autoscaler_tolerance: f64,
+    /// The time from a pod's start in which its CPU usage counts only if measured while ready.
+    pub autoscaler_cpu_initialization_period: Duration,
+    /// The time from a pod's start in which becoming unready counts as never having been ready.
+    pub autoscaler_initial_readiness_delay: Duration,
 }
 
 impl Default for Options {
@@ -62,6 +72,11 @@ impl Default for Options {
             terminated_pods: 12_500,
             certificate_duration: Duration::from_secs(365 * 24 * 3600),
             local_storage: false,
+            autoscaler_sync_period: Duration::from_secs(15),
+            autoscaler_downscale_stabilization: Duration::from_secs(300),
+            autoscaler_tolerance: 0.1,
+            autoscaler_cpu_initialization_period: Duration::from_secs(300),
+            autoscaler_initial_readiness_delay: Duration::from_secs(30),
         }
     }
 }
@@ -104,8 +119,23 @@ impl Options {
     ///
     /// # Errors
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a name is unknown, or enables a
-    /// Kubernetes controller that Luthier does not implement.
+    /// Kubernetes controller that Luthier does not implement. Also if the autoscaler's period is
+    /// zero or its tolerance negative.
     pub fn validate(&self) -> Result<()> {
+        if self.autoscaler_sync_period.is_zero() {
+            return Err(Error::invalid(
+                "set the autoscaler's sync period to",
+                "0s",
+                "it must be positive",
+            ));
+        }
+        if !(0.0..f64::INFINITY).contains(&self.autoscaler_tolerance) {
+            return Err(Error::invalid(
+                "set the autoscaler's tolerance to",
+                self.autoscaler_tolerance,
+                "expected a number from 0, such as 0.1",
+            ));
+        }
         for entry in self.controllers.iter().filter(|entry| *entry != "*") {
             let word = entry.strip_prefix('-').unwrap_or(entry);
             let cause = if crate::names().any(|name| refers_to(word, name)) {

@@ -4,6 +4,8 @@ mod claims;
 mod reservations;
 mod usage;
 
+pub(crate) use usage::compute_usage;
+
 use crate::{
     discovery::{self, DiscoveryResult},
     error::{Error, Result},

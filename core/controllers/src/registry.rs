@@ -1,6 +1,7 @@
 //! The controller registry: each controller's name and constructor.
 
 use crate::{
+    autoscaler::AutoscalerController,
     bootstrap_signer::{BootstrapSigner, CLUSTER_INFO},
     certificates::{CsrApprover, CsrCleaner, CsrSigner},
     cron_job::CronJobController,
@@ -628,6 +629,16 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             writer: cx.writer(),
         };
         add(runner, protection);
+    }),
+    ("horizontal-pod-autoscaler-controller", |cx, runner, _| {
+        let autoscaler = AutoscalerController::new(
+            cx.env.clone(),
+            cx.informers.optional(),
+            cx.options.clone(),
+            cx.writer(),
+            cx.recorder("horizontal-pod-autoscaler"),
+        );
+        add(runner, autoscaler);
     }),
 ];
 

@@ -262,7 +262,7 @@ pub(crate) struct DeleteOptions {
     pub(crate) propagation_policy: Option<PropagationPolicy>,
 }
 
-fn post_params() -> PostParams {
+pub(crate) fn post_params() -> PostParams {
     PostParams {
         field_manager: Some(FIELD_MANAGER.into()),
         dry_run: false,

@@ -280,7 +280,7 @@ async fn run_pods(client: Client, env: Env, pods: Objects<Pod>, nodes: Objects<N
             Some(_) if status.phase.as_deref() == Some("Pending") => {
                 let ip = format!("10.1.{}.{}", turn / 250 % 250, turn % 250);
                 let ready = json!({ "type": "Ready", "status": "True", "lastTransitionTime": now });
-                let runs = json!({ "phase": "Running", "podIP": ip, "podIPs": [{ "ip": ip }], "conditions": [ready] });
+                let runs = json!({ "phase": "Running", "startTime": now, "podIP": ip, "podIPs": [{ "ip": ip }], "conditions": [ready] });
                 let _ = api.patch_status(&name, &merge, &set(runs)).await;
             }
             Some(_) if status.phase.as_deref() == Some("Running") => {
