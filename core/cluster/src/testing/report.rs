@@ -1,5 +1,7 @@
 //! The text of failures: errors that print well from a test, and the cluster's last events.
 
+pub(super) use crate::manifests::apply::described;
+
 use super::{Error, TestCluster};
 use k8s_openapi::api::core::v1::Event;
 use luthier_store::StoreExt;
@@ -31,23 +33,6 @@ impl std::error::Error for Message {}
 
 pub(super) fn failure(message: impl Into<String>) -> Error {
     Box::new(Message(message.into()))
-}
-
-/// Formats an error with its causes, and a refusal of the API as its message and code.
-pub(super) fn described(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = String::new();
-    for cause in std::iter::successors(Some(error), |error| error.source()) {
-        if let Some(kube::Error::Api(status)) = cause.downcast_ref() {
-            return format!("{} ({})", status.message, status.code);
-        }
-        // Many errors repeat their source.
-        let part = cause.to_string();
-        if !text.contains(&part) {
-            text.push_str(if text.is_empty() { "" } else { ": " });
-            text.push_str(&part);
-        }
-    }
-    text
 }
 
 impl TestCluster {

@@ -6,9 +6,13 @@ use k8s_openapi::{
     apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
 };
 use kube::{CustomResource, CustomResourceExt};
-use luthier::testing::{Result, TestCluster};
+use luthier::{
+    env::Cancel,
+    manifests::apply_continuously,
+    testing::{Result, TestCluster},
+};
 use serde::{Deserialize, Serialize};
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 #[derive(Clone, CustomResource, Debug, Deserialize, Serialize, schemars::JsonSchema)]
 #[kube(group = "example.com", version = "v1", kind = "AllowList", namespaced)]
@@ -201,6 +205,93 @@ fn typed_objects_are_installed_applied_and_updated() {
         rival.metadata.name = Some("rivals.example.com".into());
         rival.spec.names.plural = "rivals".into();
         assert_fails(c.apply_object(&rival).await, &["names are not accepted"]);
+        Ok(())
+    });
+}
+
+/// Starts to apply a folder, and returns a function that waits for some scans and returns the
+/// failure of the health check.
+fn watch_folder(c: &TestCluster, folder: &Path) -> impl AsyncFn() -> String + use<> {
+    let env = c.env().clone();
+    let work = apply_continuously(env.clone(), c.client(), folder.to_owned(), Cancel::new());
+    env.spawn("manifests", work).detach();
+    async move || {
+        env.sleep(Duration::from_secs(35)).await;
+        env.health().failure("manifests").unwrap_or_default()
+    }
+}
+
+#[test]
+fn watched_folder_applies_changes_honours_skip_and_deletes_nothing() {
+    TestCluster::builder().with_nodes(0).run(1, async |c| {
+        let folder = tempfile::tempdir()?;
+        let dir = &folder.path().join("absent");
+        let scanned = watch_folder(&c, dir);
+        assert_eq!(scanned().await, "");
+        let custom = "{ apiVersion: example.com/v1, kind: AllowList, metadata: { name: a }, spec: { size: 3 } }";
+        write(dir, "a.yaml", custom)?;
+        write(dir, "z/crd.json", serde_json::to_vec(&AllowList::crd())?)?;
+        write(dir, "m.yml", map("m", "first"))?;
+        write(dir, "empty.yaml", "# nothing\n")?;
+        write(dir, ".hidden.yaml", "{")?;
+        std::os::unix::fs::symlink(dir, dir.join("cycle"))?;
+        scanned().await;
+        assert_eq!(c.env().health().metrics()["manifests"].failures, 0);
+        assert_eq!(c.api::<AllowList>().get("a").await?.spec.size, 3);
+
+        write(dir, "m.yml", map("m", "second"))?;
+        scanned().await;
+        write(dir, "m.yml.skip", "")?;
+        write(dir, "m.yml", map("m", "last"))?;
+        fs::remove_file(dir.join("a.yaml"))?;
+        scanned().await;
+        assert_eq!(value(&c, "m").await?, "second");
+        fs::remove_file(dir.join("m.yml.skip"))?;
+        scanned().await;
+        assert_eq!(value(&c, "m").await?, "last");
+        c.api::<AllowList>().get("a").await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn watched_folder_reports_bad_files_applies_the_rest_and_retries() {
+    TestCluster::builder().with_nodes(0).run(1, async |c| {
+        let folder = tempfile::tempdir()?;
+        let dir = folder.path();
+        let scanned = watch_folder(&c, dir);
+        let object =
+            |metadata| format!("{{ apiVersion: v1, kind: ConfigMap, metadata: {{ {metadata} }} }}");
+        write(dir, "z.yaml", map("other", "applied"))?;
+        for (text, cause, applies_rest) in [
+            ("password: hunter2\nkind: [".to_owned(), "line", false),
+            (object("generateName: a-"), "set metadata.name", true),
+            (
+                object("name: a, namespace: late"),
+                "\"late\" not found",
+                true,
+            ),
+        ] {
+            write(
+                dir,
+                "bad.yaml",
+                format!("{text}\n---\n{}", map("rest", "applied")),
+            )?;
+            let failure = scanned().await;
+            assert!(
+                failure.contains("bad.yaml, document 1") && failure.contains(cause),
+                "{failure}"
+            );
+            assert!(!failure.contains("hunter2"), "{failure}");
+            assert_eq!(value(&c, "rest").await.is_ok(), applies_rest);
+            assert_eq!(value(&c, "other").await?, "applied");
+        }
+        c.apply_yaml("{ apiVersion: v1, kind: Namespace, metadata: { name: late } }")
+            .await?;
+        assert_eq!(scanned().await, "");
+        kube::Api::<ConfigMap>::namespaced(c.client(), "late")
+            .get("a")
+            .await?;
         Ok(())
     });
 }
