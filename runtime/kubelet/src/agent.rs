@@ -6,16 +6,21 @@ use crate::{
     environment::namespace,
     id_ranges::IdRanges,
     locks::{KeyedLocks, lock},
+    machine::Machine,
     network::PodNetwork,
+    node_state::NodeState,
+    options::KubeletOptions,
     pod_containers::{ContainerRole, PodContainer},
+    pods::PodManager,
     quantity::ResourceList,
+    stats::StatsCache,
     watches::Watches,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::Client;
-use luthier_env::Env;
+use luthier_env::{Env, WallTime, error_chain};
 use luthier_kube::{ObjectKey, Objects, Recorder};
-use luthier_runtime::ContainerRuntime;
+use luthier_runtime::{ContainerRuntime, ImageService};
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
@@ -45,6 +50,13 @@ pub(crate) struct Agent {
     pub(crate) root: Option<PathBuf>,
     /// The node's allocatable resources.
     pub(crate) allocatable: ResourceList,
+    pub(crate) machine: Machine,
+    pub(crate) options: KubeletOptions,
+    pub(crate) pods: Arc<PodManager>,
+    pub(crate) node_state: Arc<NodeState>,
+    pub(crate) stats: Arc<StatsCache>,
+    /// The agent's start time.
+    pub(crate) started: WallTime,
     pub(crate) policy: Policy,
     pub(crate) tracker: Arc<Mutex<ResourceTracker>>,
     pub(crate) nodes: Objects<Node>,
@@ -80,6 +92,38 @@ impl Agent {
             let why = format!("no response from the API within {REQUEST_TIMEOUT:?}");
             Err(kube::Error::Service(why.into()))
         })
+    }
+
+    /// Awaits a runtime operation with a timeout, since the runtime's daemon can hang.
+    pub(crate) async fn call_runtime<T>(
+        &self,
+        timeout: Duration,
+        operation: impl Future<Output = luthier_runtime::Result<T>>,
+    ) -> Result<T, String> {
+        match self.env.timeout(timeout, operation).await {
+            Ok(result) => result.map_err(|e| error_chain(&e)),
+            Err(_) => Err(format!("no response within {timeout:?}")),
+        }
+    }
+
+    /// Returns whether a loop polls the runtime's status. A simulated runtime has no daemon, and is
+    /// asked only when the Node's status is due.
+    pub(crate) fn monitors_runtime(&self) -> bool {
+        !self.runtime.capabilities().simulated
+    }
+
+    /// Returns the distinct image services of all runtime handlers, the default's first.
+    pub(crate) fn image_services(&self) -> Vec<&dyn ImageService> {
+        let handlers = self.node_state.runtime().status.handlers;
+        let mut all: Vec<&dyn ImageService> = Vec::new();
+        for name in [""].into_iter().chain(handlers.iter().map(String::as_str)) {
+            if let Some(service) = self.runtime.handler(name).and_then(|h| h.images)
+                && !all.iter().any(|known| std::ptr::addr_eq(*known, service))
+            {
+                all.push(service);
+            }
+        }
+        all
     }
 
     /// Returns the newest known version of this agent's Node.
@@ -119,6 +163,13 @@ impl Agent {
             meta.name.as_deref().unwrap_or_default(),
             meta.uid.as_deref().unwrap_or_default(),
         )
+    }
+
+    /// Records an event about the Node.
+    pub(crate) fn record_node_event(&self, warning: bool, reason: &str, note: impl Into<String>) {
+        if let Some(events) = &self.events {
+            events.about(&*self.node(), "", warning, reason, note);
+        }
     }
 
     /// Records an event about a pod.

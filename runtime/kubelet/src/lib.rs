@@ -40,6 +40,8 @@
 //! | `pods/<uid>/parts/<container>/<index>` | bind mounts of subPaths |
 //! | `pods/<uid>/userns` | the pod's range of 65,536 host IDs, with `hostUsers: false` |
 //! | `pods/<uid>/checkpoint` | the pod, its environment and pull secrets; as root a tmpfs if it holds Secrets |
+//! | `pods/<uid>/plugins/<volume>` | the plugin and source of a volume, until its teardown |
+//! | `pods/<uid>/static-pod` | a static pod's last valid manifest |
 //! | `seccomp/` | the profiles that `localhostProfile` names, put there by the administrator |
 //! | `logs/<namespace>_<name>_<uid>/<container>/<attempt>.log` | logs, five files of 10 MiB each |
 //! | `agent-id` | the identity that distinguishes this agent from another with the same node name |
@@ -54,11 +56,18 @@
 //! capacity. A rejected pod fails with Kubernetes' reason and a message that names the field.
 //! `docs/pod-fields.md` has the table, and the rules for resize and storage limits.
 //!
+//! # Node resources
+//! The agent evicts pods under memory, disk and PID pressure, removes unused images, and terminates
+//! pods before a [shutdown](Kubelet::shut_down_node), as its [`KubeletOptions`] say. Its server has
+//! `/stats/summary`, `/metrics/resource` and `/metrics`. `docs/node-pressure.md` has the rules.
+//!
 //! # Health
 //! The checks `registration`, `heartbeat` and `node-status` of the agent's
 //! [`Env`](luthier_env::Env) decide its server's `/readyz` and `/healthz`. `pod-setup`,
 //! `container-start`, `pod-status`, `pod-teardown`, `volume-refresh` and `volume-watch` are
-//! advisory, since one pod can fail them. Each logs its cause at `warn`.
+//! advisory, since one pod can fail them. So are `container-runtime`, `eviction`, `image-gc`,
+//! `node-shutdown`, `static-pods` and `qos-cgroups`, which a restart of the agent would not mend.
+//! Each logs its cause at `warn`.
 //!
 //! # Network
 //! With a runtime that leaves the network to the agent, each pod is attached through the
@@ -98,6 +107,12 @@
 //! | quantity | bound | when exceeded |
 //! |---|---|---|
 //! | a request to the API | 10 s; a watch of a mounted object 300 s | it fails and is retried |
+//! | a request for the runtime's status; for its stats | 8 s; 15 s | the node is NotReady; no pod is evicted |
+//! | a runtime call for a pod; one that only reads | 4 min; 8 s | it fails and is retried |
+//! | a static pod's manifest | 1 MiB | it is rejected |
+//! | the delay of a minor change to a pod's status | 2 s | |
+//! | cached token and access reviews | 1,024 each | the one that expires first is dropped |
+//! | reviews in flight | 8 | a request waits 5 s, and then gets 429 |
 //! | the age of a pod's disk usage | 10 s | |
 //! | a container's expanded variables; its expanded arguments | 6 MiB each | `CreateContainerConfigError` |
 //! | the files that a pod's volumes take from the API | 128 MiB, at 4 KiB a file or more | the volume is not mounted |
@@ -105,15 +120,14 @@
 //! | a call to the network plugin | 60 s | it fails and is retried |
 //! | the age of the plugin's status | 1 s | |
 //! | watches | one for each mounted ConfigMap and Secret | |
-//! | the age of mounted files when a watch fails | 60 s | |
+//! | the age of mounted files when a watch fails; when it goes silent | 60 s; 6 min | |
 //! | a pod's `resolv.conf` | 3 servers, 32 search domains in 2,048 bytes | truncated, with an event |
 //! | pods with a user namespace | 12,288 | the sandbox is not created |
 //! | an HTTP probe or hook | 10 requests; 64 KiB of headers and 10 KiB of body each | more redirects fail it; more bytes are not read |
 //! | directory depth for `fsGroup` | 256 | the volume is not mounted |
 //!
 //! # Not implemented
-//! Node-pressure eviction, preemption, image garbage collection, static pods, resize of pod-level
-//! resources, devices, CSI and image volumes.
+//! Devices, CSI, the CPU, memory and topology managers, and `/metrics/cadvisor`.
 
 mod actions;
 mod admission;
@@ -124,10 +138,12 @@ mod compat;
 mod dns;
 mod environment;
 mod error;
+mod eviction;
 mod fetch;
 mod hooks;
 mod hosts;
 mod id_ranges;
+mod image_gc;
 mod images;
 mod kubelet;
 mod launch;
@@ -136,7 +152,9 @@ mod logs;
 mod machine;
 mod network;
 mod node;
+mod node_state;
 mod offline;
+mod options;
 mod pod_containers;
 mod pods;
 mod probe;
@@ -145,6 +163,8 @@ mod quantity;
 mod sandbox;
 mod security;
 mod server;
+mod shutdown;
+mod stats;
 mod status;
 mod termination;
 mod termination_message;
@@ -167,8 +187,10 @@ pub use environment::{ConfigError, References, environment};
 pub use error::{Error, ErrorKind, Result};
 pub use kubelet::{API_SERVER_USER, Builder, Kubelet};
 pub use machine::Machine;
+pub use options::{KubeletFlag, KubeletOptions};
 pub use pod_containers::{
     BACK_OFF_ANNOTATION, ContainerRole, PodContainer, pod_container, pod_containers,
 };
+pub use pods::SwapBehavior;
 pub use status::{StatusContext, pod_status, set_transition_times};
-pub use volumes::unmount_volumes;
+pub use volumes::{VolumeContext, VolumePlugin, VolumeSource, unmount_volumes};

@@ -1,9 +1,15 @@
-//! The machine's capacity, system information and resource pressure.
+//! The machine's capacity and system information.
 
-use crate::quantity::ResourceList;
+use crate::{
+    error::Result,
+    eviction::Signal,
+    options::{KubeletOptions, invalid},
+    quantity::ResourceList,
+    stats::host,
+};
 use k8s_openapi::{api::core::v1::NodeSystemInfo, apimachinery::pkg::api::resource::Quantity};
 use nix::sys::{statvfs::statvfs, utsname::uname};
-use std::{fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 /// The capacity and system information that a Node reports.
 ///
@@ -31,11 +37,11 @@ pub struct Machine {
     /// The kernel version, operating system and machine IDs. The kubelet adds its own version and
     /// the runtime's.
     pub info: NodeSystemInfo,
+    /// The swap capacity in bytes.
+    pub swap: u64,
+    /// The bytes of memory that are set aside as huge pages, by page size in bytes.
+    pub hugepages: BTreeMap<u64, u64>,
 }
-
-/// The memory that is not allocatable to pods. With less than this available, the node reports
-/// `MemoryPressure`, since OOM kills are imminent.
-const RESERVED_MEMORY_BYTES: u64 = 100 << 20;
 
 impl Machine {
     /// Creates a simulated machine with `cpu` millicores, `memory` bytes and room for `pods` pods.
@@ -44,6 +50,8 @@ impl Machine {
             cpu,
             memory,
             storage: 100 << 30,
+            swap: 0,
+            hugepages: BTreeMap::new(),
             pods,
             extended: ResourceList::new(),
             info: NodeSystemInfo {
@@ -70,9 +78,12 @@ impl Machine {
             .lines()
             .find_map(|l| l.strip_prefix("PRETTY_NAME="))
             .map(|name| name.trim_matches('"').to_owned());
+        let memory = host::memory();
         Self {
             cpu: cpus as u64 * 1000,
-            memory: meminfo_bytes(&text("/proc/meminfo"), "MemTotal:"),
+            memory: memory.level.capacity,
+            swap: memory.swap.capacity,
+            hugepages: detect_hugepages(),
             storage: disk,
             pods: 110,
             extended: ResourceList::new(),
@@ -109,66 +120,87 @@ impl Machine {
         ] {
             all.insert(name.to_owned(), Quantity(amount));
         }
+        for (size, bytes) in &self.hugepages {
+            all.insert(
+                format!("hugepages-{}", format_bytes(*size)),
+                Quantity(format_bytes(*bytes)),
+            );
+        }
         all
     }
 
-    /// Returns the part of the capacity that pods can use.
-    pub(crate) fn allocatable(&self) -> ResourceList {
-        let memory = self.memory.saturating_sub(RESERVED_MEMORY_BYTES);
-        Self {
-            memory,
+    pub(crate) fn memory_without_hugepages(&self) -> u64 {
+        self.memory.saturating_sub(self.hugepages.values().sum())
+    }
+
+    /// Returns the capacity less the reservations and the hard eviction thresholds. A simulated
+    /// node's disk never fills, so it has no threshold.
+    ///
+    /// # Errors
+    /// The options withhold more than the machine has.
+    pub(crate) fn allocatable(
+        &self,
+        options: &KubeletOptions,
+        is_real: bool,
+    ) -> Result<ResourceList> {
+        let left = |resource: &str, capacity: u64, threshold: u64| {
+            let reserved = options.reserved(resource);
+            let withheld = reserved.saturating_add(threshold);
+            if reserved > 0 && withheld > capacity {
+                let unit = if resource == "cpu" { "m" } else { "" };
+                let why = format!(
+                    "they withhold {withheld}{unit} of {resource}, and the node has only \
+                     {capacity}{unit}"
+                );
+                return Err(invalid(
+                    "system-reserved, kube-reserved and eviction-hard",
+                    why,
+                ));
+            }
+            Ok(capacity.saturating_sub(withheld))
+        };
+        let memory = options.hard_threshold(Signal::Memory, self.memory);
+        let storage = match is_real {
+            true => options.hard_threshold(Signal::NodeFs, self.storage),
+            false => 0,
+        };
+        if is_real {
+            left("pid", host::pids().capacity, 0)?;
+        }
+        let for_pods = Self {
+            cpu: left("cpu", self.cpu, 0)?,
+            memory: left("memory", self.memory_without_hugepages(), memory)?,
+            storage: left("ephemeral-storage", self.storage, storage)?,
             ..self.clone()
-        }
-        .capacity()
+        };
+        Ok(for_pods.capacity())
     }
 }
 
-/// The node's pressure conditions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pressure {
-    pub(crate) memory: bool,
-    pub(crate) disk: bool,
-    pub(crate) pids: bool,
+/// Formats bytes as a quantity with the largest binary suffix that is exact.
+pub(crate) fn format_bytes(bytes: u64) -> String {
+    let power = if bytes == 0 {
+        0
+    } else {
+        bytes.trailing_zeros() / 10
+    };
+    let suffix = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][power as usize];
+    format!("{}{suffix}", bytes >> (10 * power))
 }
 
-impl Pressure {
-    /// Detects pressure: less than 100 MiB of memory, less than both 5 % and 1 GiB of the disk, or
-    /// less than 5 % of the PIDs are free.
-    pub(crate) fn detect(root: &Path) -> Self {
-        let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let number = |text: &str| text.trim().parse::<u64>().ok();
-        let disk = statvfs(root).is_ok_and(|s| {
-            let free = s.blocks_available() * s.fragment_size();
-            free < 1 << 30 && s.blocks_available() < s.blocks() / 20
-        });
-        let memory = text("/proc/meminfo");
-        let pid_max = number(&text("/proc/sys/kernel/pid_max"));
-        let load = text("/proc/loadavg");
-        let tasks = load.split_whitespace().nth(3);
-        let tasks = tasks.and_then(|t| number(t.split_once('/')?.1));
-        Self {
-            memory: memory.contains("MemAvailable:")
-                && meminfo_bytes(&memory, "MemAvailable:") < RESERVED_MEMORY_BYTES,
-            disk,
-            pids: tasks
-                .zip(pid_max)
-                .is_some_and(|(now, pid_max)| now > pid_max - pid_max / 20),
-        }
-    }
-}
-
-/// Returns a value of `/proc/meminfo` in bytes.
-fn meminfo_bytes(text: &str, name: &str) -> u64 {
-    text.lines()
-        .find_map(|l| {
-            l.strip_prefix(name)?
-                .split_whitespace()
-                .next()?
-                .parse::<u64>()
-                .ok()
-        })
-        .unwrap_or(0)
-        << 10
+fn detect_hugepages() -> BTreeMap<u64, u64> {
+    let pool = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        let kib: u64 = name
+            .strip_prefix("hugepages-")?
+            .strip_suffix("kB")?
+            .parse()
+            .ok()?;
+        let count = fs::read_to_string(entry.path().join("nr_hugepages")).ok()?;
+        Some((kib << 10, (kib << 10) * count.trim().parse::<u64>().ok()?))
+    };
+    let entries = fs::read_dir("/sys/kernel/mm/hugepages").into_iter();
+    entries.flatten().flatten().filter_map(pool).collect()
 }
 
 #[cfg(test)]
@@ -188,6 +220,22 @@ mod tests {
         let m = Machine::simulated(2500, 1 << 30, 10);
         assert_eq!(m.capacity()["cpu"].0, "2500m");
         assert_eq!(m.capacity()["memory"].0, "1048576Ki");
-        assert_eq!(m.allocatable()["memory"].0, "946176Ki");
+    }
+
+    #[test]
+    fn allocatable_excludes_reservations_hard_thresholds_and_hugepages() -> Result<()> {
+        let mut m = Machine::simulated(2500, 1 << 30, 10);
+        m.hugepages = [(2 << 20, 24 << 20), (1 << 30, 0)].into();
+        let options = KubeletOptions::default()
+            .with_flag("system-reserved", "cpu=1,memory=500Mi")?
+            .with_flag("kube-reserved", "memory=399Mi,ephemeral-storage=94Gi")?;
+        let expected = serde_json::json!({
+            "cpu": "1500m", "memory": "1024Ki", "ephemeral-storage": "1048576Ki", "pods": "10",
+            "hugepages-2Mi": "24Mi", "hugepages-1Gi": "0",
+        });
+        assert_eq!(serde_json::json!(m.allocatable(&options, true)?), expected);
+        let excessive = options.with_flag("kube-reserved", "memory=401Mi")?;
+        assert!(m.allocatable(&excessive, true).is_err());
+        Ok(())
     }
 }

@@ -1,20 +1,22 @@
 //! The Node object: registration, status updates and the Lease heartbeat.
 
+pub(crate) mod runtime_health;
+mod status;
+
+pub(crate) use runtime_health::RuntimeHealth;
+pub(crate) use status::{KUBELET_VERSION, find_condition};
+
 use crate::{
     agent::Agent,
     error::{Error, ErrorKind},
     locks::lock,
-    machine::{Machine, Pressure},
     status::time,
 };
+use futures::FutureExt;
 use k8s_openapi::{
     api::{
         coordination::v1::{Lease, LeaseSpec},
-        core::v1::{
-            ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
-            NodeFeatures, NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus,
-            Taint,
-        },
+        core::v1::{Node, NodeSpec, NodeStatus, Taint},
     },
     apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference},
 };
@@ -25,8 +27,8 @@ use kube::{
 use luthier_core::error_chain;
 use luthier_env::{Cancel, Check, Impact, MonotonicTime};
 use luthier_kube::ApiError;
-use luthier_runtime::Feature;
 use serde_json::json;
+use status::RUNTIME_LIMITED;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The namespace of node Leases.
@@ -44,18 +46,13 @@ const STATUS_REPORT_PERIOD: Duration = Duration::from_secs(300);
 /// starting returns those until it has loaded its rules.
 const MAX_DENIED_TIME: Duration = Duration::from_secs(30);
 
-/// The maximum number of images listed in the status.
-const MAX_STATUS_IMAGES: usize = 50;
 /// The annotation that holds the identity of the agent that owns the Node.
 const AGENT_ANNOTATION: &str = "luthier/agent";
-/// The reported kubelet version: the Kubernetes release that this agent behaves like.
-const KUBELET_VERSION: &str = concat!("v1.36.0+luthier.", env!("CARGO_PKG_VERSION"));
 
 /// The component that registers the Node and keeps its status and Lease current.
 #[derive(Debug)]
 pub(crate) struct NodeManager {
     pub(crate) agent: Arc<Agent>,
-    pub(crate) machine: Machine,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) taints: Vec<Taint>,
     /// The identity that distinguishes this agent from another with the same node name.
@@ -91,6 +88,7 @@ impl NodeManager {
                 }
             }
             self.agent.env.sleep(wait).await;
+            runtime_health::refresh(&self.agent).await;
             wait = (wait * 2).min(Duration::from_secs(5));
         }
     }
@@ -153,7 +151,7 @@ impl NodeManager {
                 .await
                 .map_err(fails)?;
         }
-        let status = self.status().await;
+        let status = status::compute(agent, self.port).await;
         self.write(&status, node.status.as_ref())
             .await
             .map_err(fails)?;
@@ -161,7 +159,7 @@ impl NodeManager {
         Ok((node, status))
     }
 
-    fn initial_node(&self) -> Node {
+    pub(crate) fn initial_node(&self) -> Node {
         Node {
             metadata: ObjectMeta {
                 name: Some(self.agent.name.clone()),
@@ -178,7 +176,7 @@ impl NodeManager {
     }
 
     fn all_labels(&self) -> BTreeMap<String, String> {
-        let info = &self.machine.info;
+        let info = &self.agent.machine.info;
         let mut labels: BTreeMap<String, String> = [
             ("kubernetes.io/hostname", &self.agent.name),
             ("kubernetes.io/os", &info.operating_system),
@@ -218,6 +216,7 @@ impl NodeManager {
                     luthier_env::select! {
                         () = self.agent.env.sleep_until(next) => break,
                         () = self.agent.network.status_changed() => {}
+                        () = self.agent.node_state.changed.notified() => {}
                     }
                 }
             }
@@ -233,7 +232,12 @@ impl NodeManager {
     ) -> Result<(), String> {
         let agent = &self.agent;
         let now = agent.env.now();
-        let status = self.status().await;
+        if !agent.monitors_runtime() {
+            runtime_health::refresh(agent).await;
+        }
+        // The status below includes every change so far.
+        agent.node_state.changed.notified().now_or_never();
+        let status = status::compute(agent, self.port).await;
         // After missed heartbeats the node controller sets Ready to Unknown. Only a status write
         // resets it, so read the Node to detect that.
         let api = Api::<Node>::all(agent.client.clone());
@@ -275,7 +279,9 @@ impl NodeManager {
         let done = self
             .write(&status, existing.as_ref().or(Some(written)))
             .await;
-        done.map_err(|e| error_chain(&e))?;
+        *lock(&agent.last_node) = Arc::new(done.map_err(|e| error_chain(&e))?);
+        agent.node_state.written.notify_waiters();
+        status::record_transitions(agent, written, &status);
         (*written, *at) = (status, now);
         Ok(())
     }
@@ -320,152 +326,13 @@ impl NodeManager {
         Some(Duration::from_secs(seconds as u64))
     }
 
-    /// Returns the status without condition timestamps, so that two statuses can be compared.
-    async fn status(&self) -> NodeStatus {
-        let agent = &self.agent;
-        let runtime = agent.runtime.status().await;
-        let (version, limits) = match &runtime {
-            Ok(s) => (s.version.clone(), s.limitations.join("; ")),
-            Err(_) => Default::default(),
-        };
-        let mut errors = match runtime {
-            Ok(s) if s.ready => Vec::new(),
-            Ok(s) => vec![format!("container runtime is not ready: {}", s.message)],
-            Err(e) => vec![format!("container runtime is down: {e}")],
-        };
-        if crate::sandbox::agent_manages_network(agent)
-            && let Err(e) = agent.network.status(&agent.env).await
-        {
-            errors.push(format!("container runtime network not ready: {e}"));
-        }
-        let mut info = self.machine.info.clone();
-        let runtime = &agent.runtime.capabilities().name;
-        info.container_runtime_version = format!("{runtime}://{version}");
-        info.kubelet_version = KUBELET_VERSION.to_owned();
-        let mut addresses: Vec<_> = agent
-            .addresses
-            .iter()
-            .map(|ip| address("InternalIP", ip.to_string()))
-            .collect();
-        addresses.push(address("Hostname", agent.name.clone()));
-        let supports = |feature| Some(agent.runtime.capabilities().supports("", feature));
-        NodeStatus {
-            features: Some(NodeFeatures {
-                supplemental_groups_policy: supports(Feature::StrictGroups),
-            }),
-            runtime_handlers: Some(vec![NodeRuntimeHandler {
-                name: Some(String::new()),
-                features: Some(NodeRuntimeHandlerFeatures {
-                    recursive_read_only_mounts: supports(Feature::RecursiveReadOnly),
-                    user_namespaces: supports(Feature::UserNamespace),
-                }),
-            }]),
-            addresses: Some(addresses),
-            allocatable: Some(self.machine.allocatable()),
-            capacity: Some(self.machine.capacity()),
-            conditions: Some(self.conditions(&errors, limits).await),
-            daemon_endpoints: self.port.map(|port| NodeDaemonEndpoints {
-                kubelet_endpoint: Some(DaemonEndpoint {
-                    port: i32::from(port),
-                }),
-            }),
-            declared_features: Some(vec!["ExtendWebSocketsToKubelet".to_owned()]),
-            images: self.images().await,
-            node_info: Some(info),
-            ..NodeStatus::default()
-        }
-    }
-
-    async fn conditions(&self, errors: &[String], limits: String) -> Vec<NodeCondition> {
-        let pressure = match self.agent.root.clone() {
-            Some(root) => {
-                let detect = self.agent.env.blocking(move || Pressure::detect(&root));
-                detect.await.unwrap_or_default()
-            }
-            None => Pressure::default(),
-        };
-        let condition = |type_: &str, status: bool, reason: &str, message: &str| NodeCondition {
-            type_: type_.to_owned(),
-            status: if status { "True" } else { "False" }.to_owned(),
-            reason: Some(reason.to_owned()),
-            message: Some(message.to_owned()),
-            ..NodeCondition::default()
-        };
-        let pressure_condition =
-            |type_: &str, is: bool, pressure_reason: &str, ok_reason: &str, what: &str| match is {
-                true => condition(
-                    type_,
-                    true,
-                    pressure_reason,
-                    &format!("kubelet has insufficient {what} available"),
-                ),
-                false => condition(
-                    type_,
-                    false,
-                    ok_reason,
-                    &format!("kubelet has enough {what}"),
-                ),
-            };
-        let mut all = vec![
-            pressure_condition(
-                "MemoryPressure",
-                pressure.memory,
-                "KubeletHasInsufficientMemory",
-                "KubeletHasSufficientMemory",
-                "memory",
-            ),
-            pressure_condition(
-                "DiskPressure",
-                pressure.disk,
-                "KubeletHasDiskPressure",
-                "KubeletHasNoDiskPressure",
-                "disk space",
-            ),
-            pressure_condition(
-                "PIDPressure",
-                pressure.pids,
-                "KubeletHasInsufficientPID",
-                "KubeletHasSufficientPID",
-                "process ids",
-            ),
-        ];
-        if !limits.is_empty() {
-            all.push(condition("RuntimeLimited", true, "MachineRefuses", &limits));
-        }
-        all.push(match errors {
-            [] => condition(
-                "Ready",
-                true,
-                "KubeletReady",
-                "kubelet is posting ready status",
-            ),
-            errors => condition("Ready", false, "KubeletNotReady", &errors.join(", ")),
-        });
-        all
-    }
-
-    /// Returns the largest images, which matter most to the scheduler's image locality score.
-    async fn images(&self) -> Option<Vec<ContainerImage>> {
-        let mut images = self.agent.runtime.images()?.list().await.ok()?;
-        images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
-        images.truncate(MAX_STATUS_IMAGES);
-        let images = images.into_iter().map(|i| ContainerImage {
-            names: Some([i.digests, i.tags].concat()),
-            size_bytes: Some(i.size as i64),
-        });
-        Some(images.collect())
-    }
-
     async fn write(
         &self,
         status: &NodeStatus,
         before: Option<&NodeStatus>,
     ) -> Result<Node, kube::Error> {
         let now = time(self.agent.env.wall());
-        let old = |type_: &str| {
-            let mut all = before?.conditions.iter().flatten();
-            all.find(|c| c.type_ == type_).map(|c| c.status.clone())
-        };
+        let old = |type_: &str| Some(find_condition(before, type_)?.status.clone());
         let mut new = json!(status);
         for c in new["conditions"].as_array_mut().into_iter().flatten() {
             c["lastHeartbeatTime"] = json!(now);
@@ -473,6 +340,16 @@ impl NodeManager {
             if old(type_) != c["status"].as_str().map(ToOwned::to_owned) {
                 c["lastTransitionTime"] = json!(now);
             }
+        }
+        if old(RUNTIME_LIMITED).is_some()
+            && find_condition(Some(status), RUNTIME_LIMITED).is_none()
+            && let Some(conditions) = new["conditions"].as_array_mut()
+        {
+            conditions.push(json!({"type": RUNTIME_LIMITED, "$patch": "delete"}));
+        }
+        let has_swap = |status: &NodeStatus| status.node_info.iter().any(|i| i.swap.is_some());
+        if before.is_some_and(has_swap) && !has_swap(status) {
+            new["nodeInfo"]["swap"] = json!(null);
         }
         // Addresses merge by type, which would collapse two of the same type, so replace the list.
         // The `$patch` directive is only valid if the list already exists.
@@ -496,11 +373,4 @@ enum RegisterError {
     /// The agent may not read its Node, which is permanent after [`MAX_DENIED_TIME`].
     Denied(Error),
     Transient(Error),
-}
-
-fn address(type_: &str, address: String) -> NodeAddress {
-    NodeAddress {
-        type_: type_.to_owned(),
-        address,
-    }
 }

@@ -1,30 +1,34 @@
 //! The kubelet API: logs, exec, attach, port-forward, the pod list, stats and metrics.
 //!
 //! Paths and parameters are those of Kubernetes' kubelet, so any API server can call it. Over the
-//! network only a client whose certificate names the API server is authorized. An in-process
-//! connection from [`Kubelet::connect`](crate::Kubelet::connect) needs no certificate.
+//! network, requests pass [`auth`]. An in-process connection from
+//! [`Kubelet::connect`](crate::Kubelet::connect) needs no credentials.
 
+mod auth;
 mod exec;
 mod logs;
 mod port_forward;
 mod query;
 mod spdy;
-mod stats;
 mod websocket;
 
 #[cfg(test)]
 mod tests;
 
-use crate::agent::Agent;
+pub(crate) use auth::{AccessPolicy, Peer};
+
+use crate::{
+    agent::Agent,
+    stats::{metrics, summary},
+};
+use auth::Reviewer;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
-use luthier_core::MetricSet;
 use luthier_env::Cancel;
-use luthier_kube::{ObjectKey, Objects};
 use luthier_pki::Subject;
 use query::Query;
 use rustls::ServerConfig;
@@ -64,30 +68,33 @@ fn full(content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
 #[derive(Clone, Debug)]
 pub(crate) struct KubeletServer {
     agent: Arc<Agent>,
-    pods: Objects<Pod>,
+    reviewer: Arc<Reviewer>,
 }
 
 /// The timeout of a TLS handshake, so that idle sockets cannot accumulate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl KubeletServer {
-    pub(crate) fn new(agent: Arc<Agent>, pods: Objects<Pod>) -> Self {
-        Self { agent, pods }
+    pub(crate) fn new(agent: Arc<Agent>) -> Self {
+        Self {
+            agent,
+            reviewer: Arc::new(Reviewer::new()),
+        }
     }
 
-    /// Accepts connections until cancelled. A client is authorized if its certificate names one of
-    /// `clients`.
+    /// Accepts connections until cancelled.
     pub(crate) async fn listen(
         self,
         listener: TcpListener,
         tls: Arc<ServerConfig>,
-        clients: Vec<String>,
+        access: AccessPolicy,
         cancel: Cancel,
     ) {
         let mut tls = (*tls).clone();
         tls.alpn_protocols = vec![b"http/1.1".to_vec()]; // upgrades need HTTP/1.1
         let acceptor = TlsAcceptor::from(Arc::new(tls));
-        let clients = Arc::new(clients);
+        let access = Arc::new(access);
         let env = self.agent.env.clone();
         loop {
             let accepted = luthier_env::select! {
@@ -98,7 +105,7 @@ impl KubeletServer {
                 env.sleep(Duration::from_millis(100)).await; // out of file descriptors
                 continue;
             };
-            let (api, acceptor, clients) = (self.clone(), acceptor.clone(), clients.clone());
+            let (api, acceptor, access) = (self.clone(), acceptor.clone(), access.clone());
             let (inner, cancel) = (env.clone(), cancel.clone());
             let work = async move {
                 let handshake = inner
@@ -109,9 +116,9 @@ impl KubeletServer {
                 };
                 let certificate = stream.get_ref().1.peer_certificates();
                 let subject = certificate.and_then(|c| Subject::of(c.first()?).ok());
-                let authorized = subject.is_some_and(|s| clients.contains(&s.user));
+                let peer = access.classify(subject);
                 luthier_env::select! {
-                    () = api.serve(stream, authorized) => {},
+                    () = api.serve(stream, peer) => {},
                     () = cancel.cancelled() => {},
                 }
             };
@@ -123,11 +130,11 @@ impl KubeletServer {
     pub(crate) async fn serve(
         self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        authorized: bool,
+        peer: Peer,
     ) {
         let service = service_fn(move |request| {
-            let api = self.clone();
-            async move { Ok::<_, Infallible>(api.handle(request, authorized).await) }
+            let (api, peer) = (self.clone(), peer.clone());
+            async move { Ok::<_, Infallible>(api.handle(request, &peer).await) }
         });
         let connection = http1::Builder::new()
             .serve_connection(TokioIo::new(stream), service)
@@ -137,18 +144,20 @@ impl KubeletServer {
         }
     }
 
-    async fn handle(&self, request: Request<Incoming>, authorized: bool) -> Response<Body> {
-        let (uri, health) = (request.uri(), self.agent.env.health());
+    async fn handle(&self, request: Request<Incoming>, peer: &Peer) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        let access = self.reviewer.check(&self.agent, peer, &head).await;
+        let (uri, health, authorized) = (&head.uri, self.agent.env.health(), access.is_ok());
         let checked = health.respond(uri.path(), uri.query().unwrap_or_default(), authorized);
         let response = if let Some((code, text)) = checked {
             match code {
                 200 => Ok(full("text/plain", text)),
                 _ => Err(http_error(StatusCode::INTERNAL_SERVER_ERROR, text)),
             }
-        } else if !authorized {
-            Err(http_error(StatusCode::UNAUTHORIZED, "Unauthorized"))
+        } else if let Err(rejection) = access {
+            Err(rejection)
         } else {
-            self.route(request).await
+            self.route(Request::from_parts(head, body)).await
         };
         response.unwrap_or_else(|HttpError(code, why)| {
             let mut response = full("text/plain", why);
@@ -159,16 +168,21 @@ impl KubeletServer {
 
     async fn route(&self, request: Request<Incoming>) -> HandlerResult {
         let path = request.uri().path().to_owned();
-        let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
+        let parts: Vec<&str> = path.trim_end_matches('/').split('/').skip(1).collect();
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let reads = request.method() == Method::GET;
         match *parts.as_slice() {
-            ["metrics"] if reads => {
-                let metrics = MetricSet::default().with_health(self.agent.env.health());
-                Ok(full("text/plain", metrics.to_string()))
+            ["metrics"] if reads => Ok(full(PROMETHEUS_TEXT, metrics::kubelet(&self.agent).await)),
+            ["metrics", "resource"] if reads => {
+                Ok(full(PROMETHEUS_TEXT, metrics::resource(&self.agent).await))
             }
             ["pods"] if reads => Ok(self.list()),
-            ["stats", "summary"] if reads => stats::summary(&self.agent).await,
+            ["stats", "summary"] if reads => {
+                match summary::get(&self.agent, query.flag(&["only_cpu_and_memory"])).await {
+                    Ok(summary) => Ok(full("application/json", summary.to_string())),
+                    Err(why) => Err(http_error(StatusCode::INTERNAL_SERVER_ERROR, why)),
+                }
+            }
             ["containerLogs", ns, pod, container] if reads => {
                 let pod = self.pod(ns, pod, None)?;
                 logs::handle(self, &pod, container, &query).await
@@ -202,7 +216,7 @@ impl KubeletServer {
     }
 
     fn list(&self) -> Response<Body> {
-        let pods = self.pods.by_index("node", &self.agent.name);
+        let pods = self.agent.pods.all();
         let items: Vec<&Pod> = pods.iter().map(|p| &**p).collect();
         let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
         full("application/json", list.to_string())
@@ -210,13 +224,7 @@ impl KubeletServer {
 
     /// Returns a pod that is bound to this node, or a 404 error.
     fn pod(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<Arc<Pod>, HttpError> {
-        let pod = self.pods.get(&ObjectKey::new(namespace, name));
-        let here = |p: &Arc<Pod>| {
-            let node = p.spec.as_ref().and_then(|s| s.node_name.as_deref());
-            node == Some(&self.agent.name)
-                && uid.is_none_or(|uid| p.metadata.uid.as_deref() == Some(uid))
-        };
-        pod.filter(here).ok_or_else(|| {
+        self.agent.pods.get(namespace, name, uid).ok_or_else(|| {
             let why =
                 format!("pod {name:?} does not exist in namespace {namespace:?} on this node");
             http_error(StatusCode::NOT_FOUND, why)

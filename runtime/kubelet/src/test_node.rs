@@ -7,7 +7,8 @@ use crate::{
     dns::{ClusterDns, ResolvConf},
     machine::Machine,
     network::{self, PodNetwork},
-    pods::PodWorkers,
+    options::KubeletOptions,
+    pods::{PodConfig, PodManager, PodWorkers},
 };
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -72,6 +73,8 @@ impl TestNode {
         let api = Arc::new(FakeApi::default());
         let client = client(env.clone(), api.clone(), pods.clone());
         let services: Objects<Service> = Arc::new(MemoryCache::synced());
+        let machine = Machine::simulated(4000, 16 << 30, 1000);
+        let options = KubeletOptions::default();
         let agent = Arc::new(Agent {
             env: env.clone(),
             client: client.clone(),
@@ -86,7 +89,13 @@ impl TestNode {
             name: "node".into(),
             addresses: vec![[192, 0, 2, 1].into()],
             root: None,
-            allocatable: Machine::simulated(4000, 16 << 30, 1000).allocatable(),
+            allocatable: machine.allocatable(&options, false).unwrap(),
+            pods: pod_manager(pods.clone(), &machine),
+            machine,
+            options,
+            node_state: Arc::default(),
+            stats: Arc::default(),
+            started: env.wall(),
             policy: Policy {
                 os: "linux".into(),
                 sysctls: AllowList::new("6.1", &["kernel.msg*".into()]).unwrap(),
@@ -118,6 +127,7 @@ impl TestNode {
         self.agent = Arc::new(Agent {
             env: self.env.node("again", None),
             events: None,
+            pods: pod_manager(self.pods.clone(), &self.agent.machine),
             tracker: Arc::default(),
             network: Arc::new(PodNetwork::new(self.plugin.clone())),
             ..(*self.agent).clone()
@@ -232,6 +242,15 @@ impl TestNode {
         let view = self.runtime.view(&format!("uid-{pod}")).await.unwrap();
         view.container(name).unwrap().clone()
     }
+}
+
+fn pod_manager(pods: Objects<Pod>, machine: &Machine) -> Arc<PodManager> {
+    Arc::new(PodManager::new(
+        "node",
+        pods,
+        PodConfig::default(),
+        machine.memory,
+    ))
 }
 
 impl FakeApi {

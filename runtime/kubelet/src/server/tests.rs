@@ -1,6 +1,6 @@
 //! Tests of the kubelet API with each client protocol, over in-memory connections in virtual time.
 
-use super::KubeletServer;
+use super::{KubeletServer, Peer};
 use crate::test_node::TestNode;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -26,7 +26,7 @@ async fn start_node() -> (TestNode, KubeletServer) {
     );
     node.after(1.0).await;
     assert_eq!(node.summary("a"), "Running ready c#0:runs");
-    let api = KubeletServer::new(node.agent.clone(), node.pods.clone());
+    let api = KubeletServer::new(node.agent.clone());
     (node, api)
 }
 
@@ -37,9 +37,13 @@ async fn send_get(
     path: &str,
     headers: &[(&str, &str)],
 ) -> Response<Incoming> {
+    let peer = match authorized {
+        true => Peer::Trusted,
+        false => Peer::Anonymous,
+    };
     let (near, far) = tokio::io::duplex(64 << 10);
     node.env
-        .spawn("server", api.clone().serve(far, authorized))
+        .spawn("server", api.clone().serve(far, peer))
         .detach();
     let io = TokioIo::new(near);
     let (mut send, connection) = hyper::client::conn::http1::handshake(io).await.unwrap();

@@ -1,0 +1,283 @@
+//! The settings of a kubelet.
+
+use super::API_SERVER_USER;
+use crate::{
+    dns::{ClusterDns, ResolvConf},
+    machine::Machine,
+    options::KubeletOptions,
+    pods::PodConfig,
+    server::AccessPolicy,
+};
+use k8s_openapi::api::core::v1::Taint;
+use kube::Client;
+use luthier_env::Env;
+use luthier_kube::Informers;
+use luthier_net::NetworkPlugin;
+use luthier_runtime::ContainerRuntime;
+use rustls::ServerConfig;
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use tokio::net::TcpListener;
+
+/// A builder for a node agent, returned by [`Kubelet::builder`](crate::Kubelet::builder).
+///
+/// # Examples
+/// ```
+/// # use k8s_openapi::api::core::v1::Node;
+/// # use luthier_apiserver::{ApiServer, Identity};
+/// # use luthier_env::Env;
+/// # use luthier_kubelet::{Kubelet, Machine};
+/// # use luthier_runtime::Simulated;
+/// # use luthier_store::MemoryStore;
+/// # use std::sync::Arc;
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let env = Env::simulated(1);
+/// # let store = Arc::new(MemoryStore::new(&env));
+/// # let api = ApiServer::builder(env.clone(), store).build().await.unwrap();
+/// # let client = api.client(Identity::new("system:node:n1").group("system:nodes"));
+/// # let runtime = Arc::new(Simulated::new(env.clone()));
+/// let _kubelet = Kubelet::builder(env.clone(), client, runtime)
+///     .node_name("n1")
+///     .machine(Machine::simulated(8000, 32 << 30, 110))
+///     .start()
+///     .await?;
+///
+/// let node = kube::Api::<Node>::all(api.client(Identity::admin())).get("n1").await?;
+/// assert_eq!(node.status.unwrap().capacity.unwrap()["cpu"].0, "8");
+/// # Ok(())
+/// # }
+/// ```
+#[must_use]
+pub struct Builder {
+    pub(super) env: Env,
+    pub(super) client: Client,
+    pub(super) runtime: Arc<dyn ContainerRuntime>,
+    pub(super) machine: Option<Machine>,
+    pub(super) name: String,
+    pub(super) root: Option<PathBuf>,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) taints: Vec<Taint>,
+    pub(super) identity: Option<String>,
+    pub(super) informers: Option<Informers>,
+    pub(super) network: Option<Arc<dyn NetworkPlugin>>,
+    pub(super) events: bool,
+    pub(super) dns: ClusterDns,
+    pub(super) resolv_conf: ResolvConf,
+    pub(super) api_address: Option<SocketAddr>,
+    pub(super) server: Option<Server>,
+    pub(super) access: AccessPolicy,
+    pub(super) options: KubeletOptions,
+    pub(crate) pod_config: PodConfig,
+    pub(super) unsafe_sysctls: Vec<String>,
+    pub(super) max_pods: Option<u32>,
+    pub(super) selinux: bool,
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("name", &self.name)
+            .field("runtime", &self.runtime)
+            .finish_non_exhaustive()
+    }
+}
+
+pub(super) struct Server {
+    pub(super) listener: TcpListener,
+    pub(super) tls: Arc<ServerConfig>,
+}
+
+impl Builder {
+    pub(super) fn new(env: Env, client: Client, runtime: Arc<dyn ContainerRuntime>) -> Self {
+        let machine = env
+            .is_simulated()
+            .then(|| Machine::simulated(4000, 16 << 30, 110));
+        let simulated = env.is_simulated() || runtime.capabilities().simulated;
+        let resolv_conf = match simulated {
+            true => ResolvConf::Empty,
+            false => ResolvConf::System,
+        };
+        Self {
+            selinux: !simulated && Path::new("/sys/fs/selinux/enforce").exists(),
+            resolv_conf,
+            env,
+            client,
+            runtime,
+            machine,
+            name: "localhost".to_owned(),
+            root: None,
+            addresses: vec![[127, 0, 0, 1].into()],
+            labels: BTreeMap::new(),
+            taints: Vec::new(),
+            identity: None,
+            informers: None,
+            network: None,
+            events: true,
+            dns: ClusterDns::default(),
+            api_address: None,
+            server: None,
+            access: AccessPolicy {
+                trusted: vec![API_SERVER_USER.to_owned()],
+                delegates: true,
+            },
+            options: KubeletOptions::default(),
+            pod_config: PodConfig::default(),
+            unsafe_sysctls: Vec::new(),
+            max_pods: None,
+        }
+    }
+
+    /// Sets the node's name. The default is `localhost`.
+    pub fn node_name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// Sets the directory for volumes, logs and the agent's identity.
+    ///
+    /// Without it nothing is written to disk, which suits simulations. Pods then have volumes and
+    /// logs only if the runtime has a [memory disk](ContainerRuntime::memory_disk).
+    pub fn root_dir(mut self, root: impl Into<PathBuf>) -> Self {
+        self.root = Some(root.into());
+        self
+    }
+
+    /// Sets the node's addresses, primary first. The default is 127.0.0.1. Pods on the host network
+    /// share them.
+    pub fn addresses(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
+        self.addresses = addresses.into_iter().collect();
+        self
+    }
+
+    /// Adds labels to the Node, besides those for its hostname, operating system and architecture.
+    pub fn labels(mut self, labels: impl IntoIterator<Item = (String, String)>) -> Self {
+        self.labels.extend(labels);
+        self
+    }
+
+    /// Adds taints that are set when the agent creates the Node.
+    pub fn taints(mut self, taints: impl IntoIterator<Item = Taint>) -> Self {
+        self.taints.extend(taints);
+        self
+    }
+
+    /// Sets the node's capacity and system information. The default is that of this machine, or in
+    /// a simulation 4 CPUs, 16 GiB and 110 pods.
+    pub fn machine(mut self, machine: Machine) -> Self {
+        self.machine = Some(machine);
+        self
+    }
+
+    /// Sets the maximum number of pods, overriding that of the [machine](Self::machine).
+    pub fn max_pods(mut self, count: u32) -> Self {
+        self.max_pods = Some(count);
+        self
+    }
+
+    /// Sets eviction thresholds, reservations and the other settings that Kubernetes' kubelet has
+    /// flags for. With the defaults, a simulated node neither evicts nor collects images.
+    pub fn options(mut self, options: KubeletOptions) -> Self {
+        self.options = options;
+        self
+    }
+
+    /// Allows pods to set these sysctls besides Kubernetes' safe ones. A pattern is a name, or a
+    /// prefix and `*`, in the network or IPC namespace: `net.core.somaxconn`, `kernel.msg*`.
+    pub fn allowed_unsafe_sysctls(mut self, patterns: impl IntoIterator<Item = String>) -> Self {
+        self.unsafe_sysctls.extend(patterns);
+        self
+    }
+
+    /// Sets the identity that distinguishes this agent from another with the same node name.
+    ///
+    /// The default is a UUID stored in the root directory, or the node's name if there is none.
+    pub fn identity(mut self, identity: impl Into<String>) -> Self {
+        self.identity = Some(identity.into());
+        self
+    }
+
+    /// Uses informers that are shared within this process and watch all Pods, Nodes and Services.
+    ///
+    /// Any number of nodes then needs only one watch per resource. By default the agent watches
+    /// only what a node is authorized to read.
+    pub fn informers(mut self, informers: Informers) -> Self {
+        self.informers = Some(informers);
+        self
+    }
+
+    /// Sets the plugin that attaches pods, for runtimes that leave that to the agent. The node is
+    /// Ready only while the plugin is. The agent calls its `gc`, so it must serve this node alone.
+    pub fn network(mut self, network: Arc<dyn NetworkPlugin>) -> Self {
+        self.network = Some(network);
+        self
+    }
+
+    /// Sets whether events are recorded. The default is true.
+    pub fn events(mut self, events: bool) -> Self {
+        self.events = events;
+        self
+    }
+
+    /// Sets the cluster's DNS servers and the cluster domain, such as `cluster.local`.
+    pub fn cluster_dns(
+        mut self,
+        servers: impl IntoIterator<Item = IpAddr>,
+        domain: impl Into<String>,
+    ) -> Self {
+        self.dns = ClusterDns {
+            servers: servers.into_iter().collect(),
+            domain: domain.into(),
+        };
+        self
+    }
+
+    /// Sets the node's resolver configuration, which pods with `dnsPolicy: Default` inherit. The
+    /// file is read for each new sandbox and must exist.
+    ///
+    /// The default is `/etc/resolv.conf`. Pods with their own network then get its servers without
+    /// those on loopback. If none is left, they get those of `/run/systemd/resolve/resolv.conf`,
+    /// or else the [cluster's](Self::cluster_dns).
+    pub fn resolv_conf(mut self, path: impl Into<PathBuf>) -> Self {
+        self.resolv_conf = ResolvConf::File(path.into());
+        self
+    }
+
+    /// Sets the API server address that pods get in `KUBERNETES_SERVICE_HOST` and
+    /// `KUBERNETES_SERVICE_PORT`.
+    ///
+    /// Use it if pods cannot reach the `kubernetes` Service, as on a node without a service
+    /// dataplane.
+    pub fn api_address(mut self, address: SocketAddr) -> Self {
+        self.api_address = Some(address);
+        self
+    }
+
+    /// Serves the kubelet API: logs, exec, attach, port-forward, stats and metrics.
+    ///
+    /// A certificate that names [`API_SERVER_USER`] is always authorized. For other certificates
+    /// and for bearer tokens the API server decides, by the rights to this Node's subresources.
+    ///
+    /// The port is published in the Node's status. `tls` must request client certificates, as the
+    /// result of `luthier_pki::server_config` does.
+    pub fn serve(mut self, listener: TcpListener, tls: Arc<ServerConfig>) -> Self {
+        self.server = Some(Server { listener, tls });
+        self
+    }
+
+    /// Restricts the [server](Self::serve) to the certificates of these users. Every other client
+    /// gets 401, whatever its rights in the API, and so does [`API_SERVER_USER`] unless listed.
+    pub fn serve_only(mut self, users: impl IntoIterator<Item = String>) -> Self {
+        self.access = AccessPolicy {
+            trusted: users.into_iter().collect(),
+            delegates: false,
+        };
+        self
+    }
+}

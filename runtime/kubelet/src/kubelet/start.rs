@@ -1,0 +1,259 @@
+//! The startup of a kubelet: its shared state, the Node's registration and its loops.
+
+use super::{Builder, Kubelet, builder::Server};
+use crate::{
+    admission::{Policy, sysctls::AllowList},
+    agent::Agent,
+    error::{Error, ErrorKind, Result},
+    eviction::{EvictionManager, Signal},
+    id_ranges::IdRanges,
+    image_gc,
+    locks::lock,
+    logs,
+    machine::Machine,
+    network::{self, PodNetwork},
+    node::{NodeManager, runtime_health},
+    offline,
+    options::KubeletOptions,
+    pods::{PodManager, PodWorkers, StaticPods, maintain_qos_groups},
+    server::KubeletServer,
+    shutdown::logind,
+    volumes,
+};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use luthier_core::{Options, Runner};
+use luthier_env::{Cancel, Env};
+use luthier_kube::{Informers, Recorder};
+use std::{fs, path::Path, sync::Arc, time::Duration};
+
+/// The interval between checks for log rotation.
+const LOG_ROTATION_PERIOD: Duration = Duration::from_secs(10);
+
+impl Builder {
+    /// Registers the Node and starts the agent.
+    ///
+    /// Retries for as long as the API server is unreachable, and meanwhile restarts the containers
+    /// of pods that an earlier agent left running. A 401 or 403 for reading the Node is retried for
+    /// 30 s. The future is safe to drop.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`],
+    /// [`ErrorKind::Server`], [`ErrorKind::InvalidConfig`].
+    pub async fn start(self) -> Result<Kubelet> {
+        self.options.validate()?;
+        if let Some(root) = &self.root {
+            volumes::protect_pods_directory(root).map_err(|e| {
+                Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
+            })?;
+        }
+        let identity = match (self.identity, &self.root) {
+            (Some(identity), _) => identity,
+            (None, Some(root)) => load_or_create_identity(&self.env, root).map_err(|e| {
+                Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
+            })?,
+            (None, None) => self.name.clone(),
+        };
+        let port = match &self.server {
+            Some(server) => {
+                let address = server.listener.local_addr();
+                let listen_error =
+                    |e| Error::new(ErrorKind::Server, "listen for", &self.name).with_source(e);
+                Some(address.map_err(listen_error)?.port())
+            }
+            None => None,
+        };
+        let mut machine = self
+            .machine
+            .unwrap_or_else(|| Machine::detect(self.root.as_deref().unwrap_or(Path::new("/"))));
+        machine.pods = self.max_pods.unwrap_or(machine.pods);
+        let simulated = self.env.is_simulated() || self.runtime.capabilities().simulated;
+        let allocatable = machine.allocatable(&self.options, !simulated)?;
+        let mut pod_config = self.pod_config;
+        self.options.configure_pods(&mut pod_config);
+        pod_config.eviction_memory_bytes =
+            self.options.hard_threshold(Signal::Memory, machine.memory);
+        let sysctls = AllowList::new(&machine.info.kernel_version, &self.unsafe_sysctls);
+        let policy = Policy {
+            os: match machine.info.operating_system.as_str() {
+                "" => std::env::consts::OS.to_owned(),
+                os => os.to_owned(),
+            },
+            sysctls: sysctls.map_err(|why| {
+                Error::new(
+                    ErrorKind::InvalidConfig,
+                    "allow the unsafe sysctls of",
+                    &self.name,
+                )
+                .with_source(std::io::Error::other(why))
+            })?,
+            selinux: self.selinux,
+        };
+        let (pods, nodes, informers) = match self.informers {
+            Some(shared) => (shared.all::<Pod>(), shared.all::<Node>(), shared),
+            None => {
+                let own = Informers::new(self.env.clone(), self.client.clone());
+                let pods = own.fields::<Pod>(&format!("spec.nodeName={}", self.name));
+                let nodes = own.fields::<Node>(&format!("metadata.name={}", self.name));
+                (pods, nodes, own)
+            }
+        };
+        let events = self
+            .events
+            .then(|| Recorder::new(&self.env, self.client.clone(), "kubelet", &self.name));
+        let agent = Arc::new(Agent {
+            started: self.env.wall(),
+            pods: Arc::new(PodManager::new(
+                &self.name,
+                pods.clone(),
+                pod_config,
+                machine.memory,
+            )),
+            env: self.env,
+            client: self.client,
+            runtime: self.runtime,
+            network: Arc::new(PodNetwork::new(self.network)),
+            resolv_conf: self.resolv_conf,
+            id_ranges: Arc::new(self.root.as_deref().map(IdRanges::load).unwrap_or_default()),
+            watches: Arc::default(),
+            pod_directory_locks: Arc::default(),
+            events,
+            services: informers.all(),
+            name: self.name,
+            addresses: self.addresses,
+            root: self.root,
+            allocatable,
+            machine,
+            options: self.options,
+            node_state: Arc::default(),
+            stats: Arc::default(),
+            policy,
+            tracker: Arc::default(),
+            nodes,
+            last_node: Arc::default(),
+            dns: self.dns,
+            api_address: self.api_address,
+        });
+        let node_state = agent.node_state.clone();
+        agent.pods.add_gate(move |pod| node_state.admit(pod));
+        let node_manager = NodeManager {
+            agent: agent.clone(),
+            labels: self.labels,
+            taints: self.taints,
+            identity,
+            port,
+        };
+        // Static pods are admitted by the Node's labels before the API is reachable.
+        *lock(&agent.last_node) = Arc::new(node_manager.initial_node());
+        let static_pods = StaticPods::start(&agent);
+        let connect = async {
+            runtime_health::refresh(&agent).await;
+            let eviction = match !simulated || agent.options != KubeletOptions::default() {
+                true => Some(EvictionManager::new(agent.clone()).await),
+                false => None,
+            };
+            let registered = node_manager.register().await?;
+            agent.services.ready().await; // needed for Service variables
+            Ok((registered, eviction))
+        };
+        let ((node, status), eviction) = luthier_env::select! {
+            registered = connect => registered?,
+            never = offline::restart_containers(&agent) => match never {},
+        };
+
+        let mut runner = Runner::new(agent.env.clone());
+        let options = Options::default()
+            .with_workers(16)
+            .with_limit(Duration::from_secs(10));
+        runner.add(PodWorkers::new(agent.clone(), pods), options);
+        runner.service("node", |_, cancel| node_manager.run(node, status, cancel));
+        runner.service("static pods", |_, cancel| static_pods.run(cancel));
+        if let Some(Server { listener, tls }) = self.server {
+            let (api, access) = (KubeletServer::new(agent.clone()), self.access);
+            runner.service("kubelet server", |_, cancel| {
+                api.listen(listener, tls, access, cancel)
+            });
+        }
+        add_maintenance(&mut runner, &agent, eviction);
+        let stop = Cancel::new();
+        let work = runner.run(stop.clone());
+        // The informers live as long as the loops that read them.
+        let runner = agent
+            .env
+            .spawn(format!("kubelet {}", agent.name), async move {
+                let report = work.await;
+                drop(informers);
+                report
+            });
+        Ok(Kubelet {
+            agent,
+            port,
+            stop,
+            runner,
+        })
+    }
+}
+
+/// Adds the loops that look after the node's resources.
+fn add_maintenance(runner: &mut Runner, agent: &Arc<Agent>, eviction: Option<EvictionManager>) {
+    let (of_network, of_groups) = (agent.clone(), agent.clone());
+    runner.service("pod network", |_, cancel| {
+        network::maintain(of_network, cancel)
+    });
+    runner.service("qos cgroups", |_, cancel| {
+        maintain_qos_groups(of_groups, cancel)
+    });
+    if let Some(eviction) = eviction {
+        add_loop(runner, "eviction", eviction.run());
+        let agent = agent.clone();
+        add_loop(
+            runner,
+            "image gc",
+            async move { image_gc::run(&agent).await },
+        );
+    }
+    if agent.monitors_runtime() {
+        let agent = agent.clone();
+        add_loop(runner, "runtime health", async move {
+            runtime_health::monitor(&agent).await;
+        });
+    }
+    if agent.options.shutdown.is_set() && !agent.is_simulated() {
+        let agent = agent.clone();
+        add_loop(runner, "logind", async move { logind::run(&agent).await });
+    }
+    if agent.root.is_some() {
+        let agent = agent.clone();
+        add_loop(runner, "logs", async move {
+            loop {
+                agent.env.sleep(LOG_ROTATION_PERIOD).await;
+                logs::rotate_logs(&agent, logs::MAX_FILE_BYTES).await;
+            }
+        });
+    }
+}
+
+/// Runs `work` until the runner stops.
+fn add_loop(
+    runner: &mut Runner,
+    name: &'static str,
+    work: impl Future<Output = ()> + Send + 'static,
+) {
+    runner.service(name, |_, cancel| async move {
+        luthier_env::select! { () = work => {}, () = cancel.cancelled() => {} }
+    });
+}
+
+/// Loads the agent's identity, or generates and stores it on the first start.
+fn load_or_create_identity(env: &Env, root: &Path) -> std::io::Result<String> {
+    let file = root.join("agent-id");
+    if let Ok(text) = fs::read_to_string(&file)
+        && !text.trim().is_empty()
+    {
+        return Ok(text.trim().to_owned());
+    }
+    let id = env.rng("agent identity").uuid();
+    let new = root.join("agent-id.new");
+    fs::write(&new, &id)?;
+    fs::rename(new, file)?;
+    Ok(id)
+}

@@ -1,0 +1,114 @@
+//! Polling of the container runtime, apart from the heartbeat, which a hung daemon must not delay.
+
+use crate::agent::Agent;
+use k8s_openapi::api::core::v1::ContainerImage;
+use luthier_env::Impact;
+use luthier_runtime::RuntimeStatus;
+use std::time::Duration;
+
+const POLL_PERIOD: Duration = Duration::from_secs(2);
+/// The delay after a failure. A fault that ends sooner, as in a daemon's restart, is not reported.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time without a response after which the runtime counts as hung.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+const IMAGE_LIST_PERIOD: Duration = Duration::from_secs(10);
+const MAX_STATUS_IMAGES: usize = 50;
+const MAX_NAMES_PER_IMAGE: usize = 5;
+
+/// The last known state of the runtime.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct RuntimeHealth {
+    /// The last status in which the runtime was ready.
+    pub(crate) status: RuntimeStatus,
+    /// The reason why it is not ready now.
+    pub(crate) fault: Option<String>,
+    pub(super) images: Option<Vec<ContainerImage>>,
+}
+
+/// Reads the runtime's status and images once.
+pub(crate) async fn refresh(agent: &Agent) {
+    publish(agent, status(agent).await);
+    refresh_images(agent).await;
+}
+
+/// Keeps the runtime's status and images current.
+pub(crate) async fn monitor(agent: &Agent) {
+    let env = &agent.env;
+    let check = env.check("container-runtime", &*agent.name, Impact::Advisory);
+    let statuses = async {
+        let mut failing_since = None;
+        loop {
+            env.sleep(failing_since.map_or(POLL_PERIOD, |_| RETRY_DELAY))
+                .await;
+            let begun = env.now();
+            let status = status(agent).await;
+            match &status {
+                Ok(_) => check.passed(),
+                Err(fault) => check.failed(fault),
+            }
+            failing_since = status.is_err().then_some(failing_since.unwrap_or(begun));
+            if failing_since.is_none_or(|since| env.now() - since >= RETRY_DELAY) {
+                publish(agent, status);
+            }
+        }
+    };
+    let images = async {
+        loop {
+            env.sleep(IMAGE_LIST_PERIOD).await;
+            refresh_images(agent).await;
+        }
+    };
+    luthier_env::select! { () = statuses => {}, () = images => {} }
+}
+
+async fn status(agent: &Agent) -> Result<RuntimeStatus, String> {
+    match agent
+        .call_runtime(STATUS_TIMEOUT, agent.runtime.status())
+        .await
+    {
+        Ok(status) if status.ready => Ok(status),
+        Ok(status) => Err(format!(
+            "container runtime is not ready: {}",
+            status.message
+        )),
+        Err(e) => Err(format!("container runtime is down: {e}")),
+    }
+}
+
+fn publish(agent: &Agent, status: Result<RuntimeStatus, String>) {
+    let mut health = agent.node_state.runtime();
+    match status {
+        Ok(status) => (health.status, health.fault) = (status, None),
+        Err(fault) => health.fault = Some(fault),
+    }
+    agent.node_state.set_runtime(health);
+}
+
+/// Publishes the largest images, which matter most to the scheduler's image locality score.
+async fn refresh_images(agent: &Agent) {
+    if agent.node_state.runtime().fault.is_some() {
+        return;
+    }
+    let mut images = Vec::new();
+    for service in agent.image_services() {
+        match agent.call_runtime(STATUS_TIMEOUT, service.list()).await {
+            Ok(listed) => images.extend(listed),
+            Err(e) => return tracing::debug!("cannot list images: {e}"),
+        }
+    }
+    images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
+    images.dedup();
+    let images = images.into_iter().take(MAX_STATUS_IMAGES).map(|mut image| {
+        // Some runtimes list names in a different order each time.
+        image.digests.sort();
+        image.tags.sort();
+        let names = image.digests.into_iter().chain(image.tags);
+        ContainerImage {
+            names: Some(names.take(MAX_NAMES_PER_IMAGE).collect()),
+            size_bytes: Some(image.size as i64),
+        }
+    });
+    let mut health = agent.node_state.runtime();
+    health.images = Some(images.collect());
+    agent.node_state.set_runtime(health);
+}

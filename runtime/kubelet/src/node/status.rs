@@ -1,0 +1,169 @@
+//! The content of the Node's status.
+
+use super::runtime_health::RuntimeHealth;
+use crate::{agent::Agent, eviction::Pressure, shutdown};
+use k8s_openapi::api::core::v1::{
+    DaemonEndpoint, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus,
+};
+use luthier_runtime::Feature;
+use std::collections::BTreeSet;
+
+/// The reported kubelet version: the Kubernetes release that this agent behaves like.
+pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+luthier.", env!("CARGO_PKG_VERSION"));
+/// The condition that lists the runtime's limitations. It is absent if there are none.
+pub(super) const RUNTIME_LIMITED: &str = "RuntimeLimited";
+
+/// The features that the control plane uses only on a node that declares them. Must be sorted.
+const DECLARED_FEATURES: [&str; 2] = [
+    "ExtendWebSocketsToKubelet",
+    "InPlacePodLevelResourcesVerticalScaling",
+];
+
+/// Returns the status without condition timestamps, so that two statuses can be compared.
+pub(super) async fn compute(agent: &Agent, port: Option<u16>) -> NodeStatus {
+    let runtime = agent.node_state.runtime();
+    let capabilities = agent.runtime.capabilities();
+    let mut info = agent.machine.info.clone();
+    info.container_runtime_version = format!("{}://{}", capabilities.name, runtime.status.version);
+    info.kubelet_version = KUBELET_VERSION.to_owned();
+    if agent.machine.swap > 0 {
+        info.swap = Some(NodeSwapStatus {
+            capacity: Some(agent.machine.swap as i64),
+        });
+    }
+    let ips = agent
+        .addresses
+        .iter()
+        .map(|ip| ("InternalIP", ip.to_string()));
+    let addresses = ips.chain([("Hostname", agent.name.clone())]);
+    let addresses = addresses.map(|(type_, address)| NodeAddress {
+        type_: type_.to_owned(),
+        address,
+    });
+    let addresses = addresses.collect();
+    NodeStatus {
+        features: Some(NodeFeatures {
+            supplemental_groups_policy: Some(capabilities.supports("", Feature::StrictGroups)),
+        }),
+        runtime_handlers: Some(handlers(agent, &runtime)),
+        addresses: Some(addresses),
+        allocatable: Some(agent.allocatable.clone()),
+        capacity: Some(agent.machine.capacity()),
+        conditions: Some(conditions(agent, &runtime).await),
+        daemon_endpoints: port.map(|port| NodeDaemonEndpoints {
+            kubelet_endpoint: Some(DaemonEndpoint {
+                port: i32::from(port),
+            }),
+        }),
+        declared_features: Some(DECLARED_FEATURES.map(str::to_owned).into()),
+        images: runtime.images,
+        node_info: Some(info),
+        ..NodeStatus::default()
+    }
+}
+
+pub(crate) fn find_condition<'a>(
+    status: Option<&'a NodeStatus>,
+    type_: &str,
+) -> Option<&'a NodeCondition> {
+    status?
+        .conditions
+        .iter()
+        .flatten()
+        .find(|c| c.type_ == type_)
+}
+
+/// Records an event for each condition that has flipped, such as `NodeHasDiskPressure`.
+pub(super) fn record_transitions(agent: &Agent, before: &NodeStatus, after: &NodeStatus) {
+    for new in after.conditions.iter().flatten() {
+        if find_condition(Some(before), &new.type_).is_some_and(|old| old.status != new.status)
+            && let Some(state) = new.reason.as_ref().and_then(|r| r.strip_prefix("Kubelet"))
+        {
+            let note = format!("Node {} status is now: Node{state}", agent.name);
+            agent.record_node_event(false, &format!("Node{state}"), note);
+        }
+    }
+}
+
+fn handlers(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeRuntimeHandler> {
+    let listed = runtime.status.handlers.iter().map(String::as_str);
+    let names: BTreeSet<_> = listed.chain([""]).collect();
+    let describe = |name: &str| {
+        let capabilities = agent.runtime.handler(name)?.capabilities;
+        let supports = |feature| Some(capabilities.supports("", feature));
+        Some(NodeRuntimeHandler {
+            name: Some(name.to_owned()),
+            features: Some(NodeRuntimeHandlerFeatures {
+                recursive_read_only_mounts: supports(Feature::RecursiveReadOnly),
+                user_namespaces: supports(Feature::UserNamespace),
+            }),
+        })
+    };
+    names.into_iter().filter_map(describe).collect()
+}
+
+async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition> {
+    let network = match crate::sandbox::agent_manages_network(agent) {
+        true => agent.network.status(&agent.env).await.err(),
+        false => None,
+    };
+    let network = network.or_else(|| agent.node_state.network_not_ready());
+    let errors = [
+        runtime.fault.clone(),
+        network.map(|e| format!("container runtime network not ready: {e}")),
+        agent
+            .node_state
+            .is_shutting_down()
+            .then(|| shutdown::NOT_READY_MESSAGE.to_owned()),
+    ];
+    let errors: Vec<_> = errors.into_iter().flatten().collect();
+    let present = agent.node_state.pressure();
+    let pressures = [Pressure::Memory, Pressure::Disk, Pressure::Pids];
+    let mut all = Vec::from(pressures.map(|p| pressure_condition(p, present.contains(&p))));
+    let limitations = runtime.status.limitations.join("; ");
+    if !limitations.is_empty() {
+        all.push(condition(
+            RUNTIME_LIMITED,
+            true,
+            "MachineRefuses",
+            &limitations,
+        ));
+    }
+    all.push(match errors.is_empty() {
+        true => condition(
+            "Ready",
+            true,
+            "KubeletReady",
+            "kubelet is posting ready status",
+        ),
+        false => condition("Ready", false, "KubeletNotReady", &errors.join(", ")),
+    });
+    all
+}
+
+fn pressure_condition(pressure: Pressure, is_present: bool) -> NodeCondition {
+    let (reason, message) = match (pressure, is_present) {
+        (Pressure::Memory, true) => ("InsufficientMemory", "insufficient memory available"),
+        (Pressure::Memory, false) => ("SufficientMemory", "sufficient memory available"),
+        (Pressure::Disk, true) => ("DiskPressure", "disk pressure"),
+        (Pressure::Disk, false) => ("NoDiskPressure", "no disk pressure"),
+        (Pressure::Pids, true) => ("InsufficientPID", "insufficient PID available"),
+        (Pressure::Pids, false) => ("SufficientPID", "sufficient PID available"),
+    };
+    let (reason, message) = (
+        format!("KubeletHas{reason}"),
+        format!("kubelet has {message}"),
+    );
+    condition(pressure.condition_type(), is_present, &reason, &message)
+}
+
+fn condition(type_: &str, status: bool, reason: &str, message: &str) -> NodeCondition {
+    NodeCondition {
+        type_: type_.to_owned(),
+        status: if status { "True" } else { "False" }.to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        ..NodeCondition::default()
+    }
+}

@@ -1,0 +1,120 @@
+//! [`KubeletOptions`]: the node's resource policy, set by the flags of Kubernetes' kubelet.
+
+mod flags;
+
+#[cfg(test)]
+mod tests;
+
+pub use flags::KubeletFlag;
+
+use crate::{
+    error::{Error, ErrorKind, Result},
+    eviction::{Amount, EvictionPolicy, Signal},
+    image_gc::ImageGcPolicy,
+    pods::{PodConfig, SwapBehavior},
+    shutdown::ShutdownPolicy,
+};
+use std::{collections::BTreeMap, io, path::PathBuf};
+
+/// The settings for eviction, reservations, image collection, node shutdown and pods, by the names
+/// and in the syntax of the kubelet's [flags](Self::FLAGS).
+///
+/// # Examples
+/// ```
+/// let options = luthier_kubelet::KubeletOptions::default()
+///     .with_flag("eviction-hard", "memory.available<500Mi,nodefs.available<10%")?
+///     .with_flag("system-reserved", "cpu=500m,memory=1Gi")?;
+/// options.validate()?;
+/// # Ok::<(), luthier_kubelet::Error>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct KubeletOptions {
+    pub(crate) eviction: EvictionPolicy,
+    pub(crate) image_gc: ImageGcPolicy,
+    pub(crate) shutdown: ShutdownPolicy,
+    system_reserved: BTreeMap<String, u64>,
+    kube_reserved: BTreeMap<String, u64>,
+    static_pod_path: Option<PathBuf>,
+    pod_max_pids: Option<u64>,
+    swap_behavior: SwapBehavior,
+}
+
+impl KubeletOptions {
+    /// The flags that [`with_flag`](Self::with_flag) accepts.
+    pub const FLAGS: &[KubeletFlag] = flags::ALL;
+
+    /// Sets a flag, replacing its earlier value. `name` has no leading dashes.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidConfig`] if the flag is unknown or the value is malformed.
+    pub fn with_flag(mut self, name: &str, value: &str) -> Result<Self> {
+        let Some(flag) = Self::FLAGS.iter().find(|flag| flag.name == name) else {
+            let known: Vec<_> = Self::FLAGS.iter().map(|flag| flag.name).collect();
+            let why = format!("unknown flag; expected one of {}", known.join(", "));
+            return Err(invalid(name, why));
+        };
+        (flag.set)(&mut self, value).map_err(|why| invalid(name, why))?;
+        Ok(self)
+    }
+
+    /// Checks the flags against each other, as [`Builder::start`](crate::Builder::start) does.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidConfig`].
+    pub fn validate(&self) -> Result<()> {
+        let (eviction, images, shutdown) = (&self.eviction, &self.image_gc, &self.shutdown);
+        let mut soft = eviction.soft.keys();
+        if let Some(signal) = soft.find(|signal| !eviction.soft_grace.contains_key(signal)) {
+            let why = format!("{} needs an eviction-soft-grace-period", signal.name());
+            return Err(invalid("eviction-soft", why));
+        }
+        if images.low_percent >= images.high_percent {
+            let why = format!(
+                "{} must be less than image-gc-high-threshold, {}",
+                images.low_percent, images.high_percent
+            );
+            return Err(invalid("image-gc-low-threshold", why));
+        }
+        if !images.max_age.is_zero() && images.max_age <= images.min_age {
+            let why = "must be 0 or longer than minimum-image-ttl-duration";
+            return Err(invalid("image-maximum-gc-age", why));
+        }
+        if shutdown.critical > shutdown.total {
+            let why = "must not exceed shutdown-grace-period, which includes it";
+            return Err(invalid("shutdown-grace-period-critical-pods", why));
+        }
+        if !shutdown.by_priority.is_empty() && !shutdown.total.is_zero() {
+            let why = "cannot be combined with shutdown-grace-period";
+            return Err(invalid("shutdown-grace-period-by-pod-priority", why));
+        }
+        Ok(())
+    }
+
+    /// Returns the sum of both reservations: millicores of `cpu`, and units of other resources.
+    pub(crate) fn reserved(&self, resource: &str) -> u64 {
+        let both = [&self.system_reserved, &self.kube_reserved];
+        both.iter().filter_map(|list| list.get(resource)).sum()
+    }
+
+    /// Returns the signal's hard eviction threshold, or 0 if it has none.
+    pub(crate) fn hard_threshold(&self, signal: Signal, capacity: u64) -> u64 {
+        let amount = self.eviction.hard.get(&signal);
+        amount.map_or(0, |amount: &Amount| amount.of(capacity))
+    }
+
+    /// Copies the settings for pods that differ from their defaults.
+    pub(crate) fn configure_pods(&self, config: &mut PodConfig) {
+        if self.static_pod_path.is_some() {
+            config.static_pod_path.clone_from(&self.static_pod_path);
+        }
+        config.pod_max_pids = self.pod_max_pids.or(config.pod_max_pids);
+        if self.swap_behavior != SwapBehavior::default() {
+            config.swap_behavior = self.swap_behavior;
+        }
+    }
+}
+
+pub(crate) fn invalid(flag: &str, why: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidConfig, "set", flag).with_source(io::Error::other(why.into()))
+}

@@ -1,0 +1,283 @@
+//! Authentication and authorization of requests, delegated to the API server (Kubernetes:
+//! pkg/kubelet/server/auth.go).
+
+use super::{HttpError, http_error};
+use crate::{agent::Agent, locks::lock};
+use http::{Method, StatusCode, header, request::Parts};
+use k8s_openapi::api::{
+    authentication::v1::{TokenReview, TokenReviewSpec, UserInfo},
+    authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
+};
+use kube::{Api, api::PostParams};
+use luthier_core::error_chain;
+use luthier_env::MonotonicTime;
+use luthier_pki::Subject;
+use ring::digest::{SHA256, digest};
+use serde_json::json;
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+const VALID_TOKEN_TTL: Duration = Duration::from_secs(120);
+const INVALID_TOKEN_TTL: Duration = Duration::from_secs(10);
+const ALLOWED_TTL: Duration = Duration::from_secs(300);
+const DENIED_TTL: Duration = Duration::from_secs(30);
+const MAX_CACHE_ENTRIES: usize = 1024;
+const MAX_TOKEN_BYTES: usize = 16 << 10;
+const MAX_REVIEWS_IN_FLIGHT: usize = 8;
+const MAX_QUEUE_TIME: Duration = Duration::from_secs(5);
+
+/// The client of a connection.
+#[derive(Clone, Debug)]
+pub(crate) enum Peer {
+    /// A client that is authorized without a review, also while the API is unreachable.
+    Trusted,
+    /// A client that no credentials can authorize.
+    Excluded,
+    /// A client with a verified certificate.
+    Certified(Subject),
+    /// A client whose requests need a bearer token.
+    Anonymous,
+}
+
+/// The clients that the server authorizes.
+#[derive(Debug)]
+pub(crate) struct AccessPolicy {
+    /// The users whose certificates need no review.
+    pub(crate) trusted: Vec<String>,
+    /// Whether the API server decides about other clients. Otherwise they are rejected.
+    pub(crate) delegates: bool,
+}
+
+impl AccessPolicy {
+    pub(super) fn classify(&self, certificate: Option<Subject>) -> Peer {
+        match certificate.filter(|subject| !subject.user.is_empty()) {
+            Some(subject) if self.trusted.contains(&subject.user) => Peer::Trusted,
+            _ if !self.delegates => Peer::Excluded,
+            Some(subject) => Peer::Certified(subject),
+            None => Peer::Anonymous,
+        }
+    }
+}
+
+/// A client of the TokenReview and SubjectAccessReview APIs, with their recent results.
+#[derive(Debug)]
+pub(super) struct Reviewer {
+    users: Cache<Option<UserInfo>>,
+    decisions: Cache<bool>,
+    in_flight: Semaphore,
+}
+
+impl Reviewer {
+    pub(super) fn new() -> Self {
+        Self {
+            users: Cache::default(),
+            decisions: Cache::default(),
+            in_flight: Semaphore::new(MAX_REVIEWS_IN_FLIGHT),
+        }
+    }
+
+    /// Authorizes a request, or returns the response that rejects it.
+    pub(super) async fn check(
+        &self,
+        agent: &Agent,
+        peer: &Peer,
+        request: &Parts,
+    ) -> Result<(), HttpError> {
+        let user = match (peer, bearer_token(request)) {
+            (Peer::Trusted, _) => return Ok(()),
+            (Peer::Certified(subject), _) => Some(UserInfo {
+                username: Some(subject.user.clone()),
+                groups: Some([&subject.groups[..], &["system:authenticated".to_owned()]].concat()),
+                ..UserInfo::default()
+            }),
+            (Peer::Anonymous, Some(token)) => self.authenticate(agent, token).await?,
+            (Peer::Anonymous, None) | (Peer::Excluded, _) => None,
+        };
+        let user = user.ok_or_else(unauthorized)?;
+        let verb = match request.method {
+            Method::GET => "get",
+            Method::POST => "create",
+            Method::PUT => "update",
+            Method::PATCH => "patch",
+            Method::DELETE => "delete",
+            _ => "",
+        };
+        let subresources = subresources(request.uri.path());
+        for subresource in subresources {
+            if self.authorize(agent, &user, verb, subresource).await? {
+                return Ok(());
+            }
+        }
+        let why = format!(
+            "Forbidden (user={}, verb={verb}, resource=nodes, subresource(s)=[{}])\n",
+            user.username.unwrap_or_default(),
+            subresources.join(" ")
+        );
+        Err(http_error(StatusCode::FORBIDDEN, why))
+    }
+
+    async fn authenticate(
+        &self,
+        agent: &Agent,
+        token: &str,
+    ) -> Result<Option<UserInfo>, HttpError> {
+        if let Some(user) = self.users.get(token, agent.env.now()) {
+            return Ok(user);
+        }
+        let review = TokenReview {
+            spec: TokenReviewSpec {
+                token: token.to_owned(),
+                ..TokenReviewSpec::default()
+            },
+            ..TokenReview::default()
+        };
+        let _permit = self.permit(agent).await?;
+        let api = Api::all(agent.client.clone());
+        let review = agent
+            .call(api.create(&PostParams::default(), &review))
+            .await;
+        let review = review.map_err(|e| {
+            tracing::warn!("cannot review a client's token: {}", error_chain(&e));
+            unauthorized()
+        })?;
+        let status = review.status.unwrap_or_default();
+        let user = status.user.filter(|_| status.authenticated == Some(true));
+        let ttl = user.as_ref().map_or(INVALID_TOKEN_TTL, |_| VALID_TOKEN_TTL);
+        self.users
+            .insert(token, user.clone(), agent.env.now() + ttl);
+        Ok(user)
+    }
+
+    async fn authorize(
+        &self,
+        agent: &Agent,
+        user: &UserInfo,
+        verb: &str,
+        subresource: &str,
+    ) -> Result<bool, HttpError> {
+        let key = json!([user, verb, subresource]).to_string();
+        if let Some(allowed) = self.decisions.get(&key, agent.env.now()) {
+            return Ok(allowed);
+        }
+        let spec = SubjectAccessReviewSpec {
+            user: user.username.clone(),
+            uid: user.uid.clone(),
+            groups: user.groups.clone(),
+            extra: user.extra.clone(),
+            resource_attributes: Some(ResourceAttributes {
+                verb: Some(verb.to_owned()),
+                version: Some("v1".to_owned()),
+                resource: Some("nodes".to_owned()),
+                subresource: Some(subresource.to_owned()),
+                name: Some(agent.name.clone()),
+                ..ResourceAttributes::default()
+            }),
+            ..SubjectAccessReviewSpec::default()
+        };
+        let review = SubjectAccessReview {
+            spec,
+            ..SubjectAccessReview::default()
+        };
+        let _permit = self.permit(agent).await?;
+        let api = Api::all(agent.client.clone());
+        let review = agent
+            .call(api.create(&PostParams::default(), &review))
+            .await;
+        let review = review.map_err(|e| {
+            let why = format!(
+                "Authorization error (user={}, verb={verb}, resource=nodes, \
+                 subresource={subresource})",
+                user.username.as_deref().unwrap_or_default()
+            );
+            tracing::warn!("{why}: {}", error_chain(&e));
+            http_error(StatusCode::INTERNAL_SERVER_ERROR, why)
+        })?;
+        let allowed = review.status.is_some_and(|status| status.allowed);
+        let ttl = if allowed { ALLOWED_TTL } else { DENIED_TTL };
+        self.decisions.insert(&key, allowed, agent.env.now() + ttl);
+        Ok(allowed)
+    }
+
+    async fn permit(&self, agent: &Agent) -> Result<SemaphorePermit<'_>, HttpError> {
+        match agent
+            .env
+            .timeout(MAX_QUEUE_TIME, self.in_flight.acquire())
+            .await
+        {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(http_error(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many requests await authorization",
+            )),
+        }
+    }
+}
+
+fn unauthorized() -> HttpError {
+    http_error(StatusCode::UNAUTHORIZED, "Unauthorized")
+}
+
+fn bearer_token(request: &Parts) -> Option<&str> {
+    let value = request.headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = value.trim().split_once(' ')?;
+    (scheme.eq_ignore_ascii_case("bearer") && token.len() <= MAX_TOKEN_BYTES).then_some(token)
+}
+
+/// Returns the subresources of the Node of which any grants access to `path`.
+fn subresources(path: &str) -> &'static [&'static str] {
+    match path.split('/').nth(1) {
+        Some("stats") => &["stats"],
+        Some("metrics") => &["metrics"],
+        Some("pods") => &["pods", "proxy"],
+        Some("healthz") => &["healthz", "proxy"],
+        _ => &["proxy"],
+    }
+}
+
+/// Values with expiry times. Keys are stored as hashes, since they can be secret or long.
+#[derive(Debug, Default)]
+struct Cache<V>(Mutex<BTreeMap<Vec<u8>, (MonotonicTime, V)>>);
+
+impl<V: Clone> Cache<V> {
+    fn get(&self, key: &str, now: MonotonicTime) -> Option<V> {
+        let entry = lock(&self.0)
+            .get(digest(&SHA256, key.as_bytes()).as_ref())
+            .cloned();
+        entry
+            .filter(|(expires, _)| now < *expires)
+            .map(|(_, value)| value)
+    }
+
+    /// Inserts a value. A full cache drops the entry that expires first, so that short-lived
+    /// rejections do not displace valid clients.
+    fn insert(&self, key: &str, value: V, expires: MonotonicTime) {
+        let mut entries = lock(&self.0);
+        entries.insert(
+            digest(&SHA256, key.as_bytes()).as_ref().to_vec(),
+            (expires, value),
+        );
+        if entries.len() > MAX_CACHE_ENTRIES
+            && let Some((first, _)) = entries.iter().min_by_key(|(_, entry)| entry.0)
+        {
+            let first = first.clone();
+            entries.remove(&first);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_cache_drops_short_lived_entries_and_returns_no_expired_one() {
+        let (cache, start) = (Cache::default(), MonotonicTime::default());
+        cache.insert("valid", true, start + ALLOWED_TTL);
+        for n in 0..MAX_CACHE_ENTRIES + 50 {
+            cache.insert(&n.to_string(), false, start + DENIED_TTL);
+        }
+        assert_eq!(lock(&cache.0).len(), MAX_CACHE_ENTRIES);
+        assert_eq!(cache.get("valid", start + DENIED_TTL), Some(true));
+        assert_eq!(cache.get("valid", start + ALLOWED_TTL), None);
+    }
+}
