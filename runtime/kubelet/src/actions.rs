@@ -201,9 +201,11 @@ pub fn compute_pod_actions(
         .iter()
         .filter(|m| m.role == ContainerRole::Ephemeral)
     {
+        // One that the runtime has lost, as in a reboot, does not run again.
+        let is_new = api_status(pod, pod_container.name()).is_none_or(|s| s.container_id.is_none());
         if view
             .container(pod_container.name())
-            .is_none_or(|c| c.state == State::Created)
+            .map_or(is_new, |c| c.state == State::Created)
         {
             planner.start(pod_container, None);
         }

@@ -19,14 +19,10 @@ mod table_tests;
 #[cfg(test)]
 mod tests;
 
-use crate::{agent::Agent, network::bandwidth, sandbox};
-use k8s_openapi::api::{core::v1::Pod, node::v1::RuntimeClass};
-use kube::Api;
+use crate::{agent::Agent, network::bandwidth, pods::runtime_class, sandbox};
+use k8s_openapi::api::core::v1::Pod;
 
 const OS_LABEL: &str = "kubernetes.io/os";
-/// The name of containerd's default handler, which implies no isolation beyond namespaces and
-/// cgroups.
-const DEFAULT_HANDLER: &str = "runc";
 /// Kubernetes' reason for a pod that needs a feature which its node lacks.
 const UNSUPPORTED: &str = "PodFeatureUnsupported";
 
@@ -38,7 +34,7 @@ pub(crate) struct Rejection {
 }
 
 impl Rejection {
-    fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
+    pub(crate) fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
             message: message.into(),
@@ -73,6 +69,7 @@ pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Reject
         let message = format!("spec.os.name is {}, and this node runs {os}", wanted.name);
         return Err(Rejection::new("PodOSNotSupported", message));
     }
+    runtime_class::check(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
     let own_network = sandbox::has_own_network(agent, pod);
     agent.policy.sysctls.check(pod, own_network)?;
     if let Some(why) = sandbox::refusal(agent, pod) {
@@ -80,32 +77,4 @@ pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Reject
     }
     bandwidth::limits(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
     fields::check_pod(agent, pod)
-}
-
-/// Returns a rejection if the pod's RuntimeClass names a handler that this node lacks.
-///
-/// # Errors
-/// The class cannot be read.
-pub(crate) async fn check_runtime_class(
-    agent: &Agent,
-    pod: &Pod,
-) -> Result<Option<Rejection>, String> {
-    let name = pod
-        .spec
-        .as_ref()
-        .and_then(|s| s.runtime_class_name.as_deref());
-    let Some(name) = name.filter(|name| !name.is_empty()) else {
-        return Ok(None);
-    };
-    let classes = Api::<RuntimeClass>::all(agent.client.clone());
-    let class = agent.call(classes.get(name)).await;
-    let class = class.map_err(|e| format!("reading RuntimeClass {name}: {e}"))?;
-    let (handler, own) = (&class.handler, &agent.runtime.capabilities().name);
-    Ok((handler != own && handler != DEFAULT_HANDLER).then(|| {
-        let message = format!(
-            "spec.runtimeClassName: RuntimeClass {name} needs the handler {handler:?}, and this \
-             node has only {own:?} (also named {DEFAULT_HANDLER:?})"
-        );
-        Rejection::new(UNSUPPORTED, message)
-    }))
 }

@@ -50,7 +50,7 @@ pub(crate) async fn save(agent: &Agent, pod: &Pod, item: Item<'_>, value: impl F
         return;
     }
     let (name, text) = (item.file_name(), format!("{HEADER}{}", value()));
-    let in_memory = volumes::may_mount(agent) && fetch::has_secrets_outside_volumes(pod);
+    let in_memory = volumes::may_mount(agent, pod) && fetch::has_secrets_outside_volumes(pod);
     let write = move |pod_dir: &Path| {
         let directory = pod_dir.join(DIRECTORY);
         fs::create_dir_all(pod_dir)?;

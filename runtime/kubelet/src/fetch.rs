@@ -303,6 +303,11 @@ async fn bound_volume(
             "the volume {volume} is not bound to the claim {ns}/{name}"
         ));
     }
+    if spec.and_then(|s| s.volume_mode.as_deref()) == Some("Block") {
+        return Err(format!(
+            "the volume {volume} has volumeMode: Block, and this node has no block volumes"
+        ));
+    }
     let affinity = spec.and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
     if affinity.is_some_and(|required| !placement::selects(required, &agent.node())) {
         return Err(format!(

@@ -8,6 +8,7 @@ use crate::{
     checkpoint::{self, Item},
     environment::namespace,
     pod_containers::PodContainer,
+    pods::{runtime_calls, runtime_class},
 };
 use credentials::Keyring;
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -46,8 +47,8 @@ pub(crate) fn failure(
     }
 }
 
-/// Ensures that a container's image is present, according to its pull policy. Returns the image, or
-/// `None` if the runtime has no image service.
+/// Ensures that the image of a container or of its volume is present, according to the pull policy.
+/// Returns the image, or `None` if the runtime has no image service.
 ///
 /// # Errors
 /// The waiting reason and back-off of the container.
@@ -55,9 +56,11 @@ pub(crate) async fn ensure(
     agent: &Agent,
     pod: &Pod,
     pod_container: &PodContainer<'_>,
+    (name, policy): (Option<&str>, Option<&str>),
     before: Option<&StartFailure>,
 ) -> Result<Option<Image>, StartFailure> {
-    let name = pod_container.container.image.as_deref().unwrap_or_default();
+    let name = name.unwrap_or_default();
+    let handler = runtime_class::handler(agent, pod);
     let fails = |reason: &str, message: String, back_off: bool| {
         agent.record_container_event(
             pod,
@@ -70,7 +73,7 @@ pub(crate) async fn ensure(
         let then = back_off.then(|| StatusReason::new("ImagePullBackOff", then));
         failure(agent, before, StatusReason::new(reason, message), then)
     };
-    let prefixes = &agent.runtime.capabilities().images;
+    let prefixes = &handler.capabilities.images;
     if name.is_empty() || !prefixes.iter().any(|form| name.starts_with(form)) {
         let message = format!(
             "this node runs images that begin with {}",
@@ -78,11 +81,10 @@ pub(crate) async fn ensure(
         );
         return Err(fails("InvalidImageName", message, false));
     }
-    let Some(images) = agent.runtime.images() else {
+    let Some(images) = handler.images else {
         return Ok(None);
     };
-    let policy = pod_container.container.image_pull_policy.as_deref();
-    let mut present = match images.status(name).await {
+    let mut present = match runtime_calls::write(agent, images.status(name)).await {
         Ok(present) => present.filter(|_| policy != Some("Always")),
         Err(e) if is_invalid_name(&e) => {
             let message = format!("Failed to parse image {name:?}: {}", e.kind);

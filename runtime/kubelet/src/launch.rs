@@ -9,7 +9,9 @@ use crate::{
     environment::{Budget, ConfigError, References, environment, namespace},
     hooks, hosts, images,
     pod_containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
-    qos, sandbox, security,
+    pods::{runtime_calls, runtime_class},
+    qos::NodeLimits,
+    sandbox, security,
     termination::{grace, stop_container},
     volumes,
 };
@@ -63,10 +65,14 @@ impl SandboxContext<'_> {
         };
         fields::check_container(agent, pod, pod_container)
             .map_err(|e| fails("CreateContainerConfigError", e.message))?;
-        let image = images::ensure(agent, pod, pod_container, before).await?;
+        volumes::mount_images(agent, pod, pod_container, before).await?;
+        let c = &pod_container.container;
+        let wanted = (c.image.as_deref(), c.image_pull_policy.as_deref());
+        let image = images::ensure(agent, pod, pod_container, wanted, before).await?;
         let config = self.config(pod_container, start, image.as_ref()).await;
         let config = config.map_err(|e| fails("CreateContainerConfigError", e.0))?;
-        let created = agent.runtime.create(&self.sandbox.id, &config).await;
+        let created =
+            runtime_calls::write(agent, agent.runtime.create(&self.sandbox.id, &config)).await;
         let id = created.map_err(|e| match &e.kind {
             ErrorKind::InvalidConfig(why) | ErrorKind::Unsupported(why) => {
                 fails("CreateContainerConfigError", why.clone())
@@ -75,7 +81,7 @@ impl SandboxContext<'_> {
             _ => fails("CreateContainerError", e.to_string()),
         })?;
         agent.record_container_event(pod, pod_container, false, "Created", "Container created");
-        if let Err(e) = agent.runtime.start(&id).await {
+        if let Err(e) = self.start_created(&id).await {
             if matches!(e.kind, ErrorKind::CannotRun(_)) {
                 // The runtime reports it as exited, so it is handled like any failed container.
                 agent.record_container_event(
@@ -96,18 +102,38 @@ impl SandboxContext<'_> {
             if let Err(why) = hooks::run(agent, pod, pod_container, &id, hook, limit).await {
                 let note = format!("PostStartHook failed: {why}");
                 agent.record_container_event(pod, pod_container, true, "FailedPostStartHook", note);
-                let view = agent.runtime.view(self.uid()).await;
-                let view = view.map_err(|e| fails("PostStartHookError", e.to_string()))?;
+                let view = runtime_calls::view(agent, self.uid()).await;
                 let deadline = agent.env.now() + grace(pod);
-                if let Some(container) = view.by_id(&id)
-                    && !stop_container(agent, Some(pod), container, true, deadline).await
+                let mut pre_stop = true;
+                while let Some(container) = view.by_id(&id)
+                    && !stop_container(agent, Some(pod), container, pre_stop, deadline).await
                 {
-                    return Err(fails("PostStartHookError", why));
+                    pre_stop = false;
                 }
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Starts a container, and returns only once the outcome is known. A container that started
+    /// although the response was lost still needs its postStart hook.
+    async fn start_created(&self, id: &ContainerId) -> luthier_runtime::Result<()> {
+        let agent = self.agent;
+        loop {
+            match runtime_calls::write(agent, agent.runtime.start(id)).await {
+                Err(e) if runtime_calls::is_indefinite(&e) => {
+                    tracing::warn!(container = %id, "cannot start the container, retrying: {e}");
+                    agent.env.sleep(runtime_calls::RETRY_DELAY).await;
+                }
+                Err(e) => {
+                    let view = runtime_calls::view(agent, self.uid()).await;
+                    let runs = view.by_id(id).is_some_and(|c| c.state.is_running());
+                    return if runs { Ok(()) } else { Err(e) };
+                }
+                Ok(()) => return Ok(()),
+            }
+        }
     }
 
     fn uid(&self) -> &str {
@@ -148,7 +174,7 @@ impl SandboxContext<'_> {
             return Err(ConfigError(why.to_owned()));
         }
         let pid_target = self.pid_target(pod_container).await?;
-        let hosts = agent.runtime.capabilities().own_root && agent.root.is_some();
+        let hosts = runtime_class::capabilities(agent, pod).own_root && agent.root.is_some();
         let hosts = hosts.then(|| hosts::file(pod, &agent.dns.domain, &refs.pod_ips));
         let unreadable = |e| ConfigError(format!("cannot read the node's /etc/hosts: {e}"));
         let hosts = hosts.transpose().map_err(unreadable)?;
@@ -171,10 +197,6 @@ impl SandboxContext<'_> {
             all.map(|w| budget.expand(w, |name| values.get(name).copied()))
                 .collect()
         };
-        let memory = agent
-            .allocatable
-            .get("memory")
-            .and_then(crate::quantity::whole);
         let mut annotations = BTreeMap::new();
         if !start.back_off.is_zero() {
             annotations.insert(
@@ -196,7 +218,7 @@ impl SandboxContext<'_> {
                 .with_stdin_once(on(c.stdin_once))
                 .with_tty(on(c.tty))
                 .with_pid_target(pid_target)
-                .with_resources(qos::resources(pod, c, memory.unwrap_or(0).max(0) as u64))
+                .with_resources(NodeLimits::of(agent, pod).container(pod, c))
                 .with_log_path(if agent.has_files() {
                     log
                 } else {
@@ -231,10 +253,8 @@ impl SandboxContext<'_> {
         let Some(target) = target.filter(|name| !name.is_empty() && !sees_all) else {
             return Ok(None);
         };
-        let runtime = &self.agent.runtime;
         let fails = |why: &str| ConfigError(format!("targetContainerName {target:?}: {why}"));
-        let view = runtime.view(self.uid());
-        let view = view.await.map_err(|e| fails(&e.to_string()))?;
+        let view = runtime_calls::view(self.agent, self.uid()).await;
         let running = view.container(target).filter(|c| c.state.is_running());
         let running = running.ok_or_else(|| fails("that container is not running"))?;
         Ok(Some(running.id.clone()))

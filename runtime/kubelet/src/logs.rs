@@ -10,6 +10,7 @@ mod rotate;
 pub(crate) use read::{LogOptions, read, read_memory};
 pub(crate) use rotate::{MAX_FILE_BYTES, rotate_logs};
 
+use crate::tree::Usage;
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -41,10 +42,10 @@ fn files(directory: &Path, attempt: u32) -> Vec<PathBuf> {
     all
 }
 
-/// Returns the size of one container's logs in bytes.
-pub(crate) fn size(directory: &Path, attempt: u32) -> u64 {
-    let sizes = files(directory, attempt).into_iter().map(fs::metadata);
-    sizes.flatten().map(|file| file.len()).sum()
+/// Returns the size of one container's logs.
+pub(crate) fn usage(directory: &Path, attempt: u32) -> Usage {
+    let all = files(directory, attempt).into_iter().flat_map(fs::metadata);
+    all.fold(Usage::default(), |sum, file| sum + Usage::of_file(&file))
 }
 
 /// Removes the logs of one container.

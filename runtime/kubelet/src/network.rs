@@ -13,8 +13,8 @@ use crate::{
     environment::namespace,
     locks::{KeyedLocks, lock},
     pod_containers::{ContainerRole, pod_containers},
+    pods::runtime_calls,
 };
-use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Cancel, Env, error_chain};
 use luthier_net::{
@@ -63,9 +63,6 @@ pub(crate) struct PodNetwork {
     fault: Mutex<Option<String>>,
     became_ready: Notify,
     status_changed: Notify,
-    /// The UIDs of pods whose attachment failed `check`.
-    broken: Mutex<BTreeSet<String>>,
-    found_broken: Notify,
 }
 
 #[derive(Debug)]
@@ -114,13 +111,15 @@ impl PodNetwork {
         }
     }
 
-    /// Returns the UIDs of pods that must be attached again.
-    pub(crate) fn broken_pods(self: Arc<Self>) -> impl Stream<Item = Vec<String>> {
-        stream::unfold(self, |network| async move {
-            network.found_broken.notified().await;
-            let uids = std::mem::take(&mut *lock(&network.broken));
-            Some((uids.into_iter().collect(), network))
-        })
+    /// Reads the plugin's status, and wakes the pods that wait for it.
+    pub(crate) async fn poll(&self, env: &Env) -> Result<(), String> {
+        let status = self.status(env).await;
+        *lock(&self.fault) = status.clone().err();
+        self.ready.store(status.is_ok(), SeqCst);
+        if status.is_ok() {
+            self.became_ready.notify_waiters();
+        }
+        status
     }
 
     /// Returns whether the plugin may still hold resources for the sandbox.
@@ -145,6 +144,12 @@ pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<Ip
     let entries = lock(&agent.network.entries);
     let entry = entries.get(&sandbox.id).filter(|entry| entry.intact)?;
     entry.attachment.as_ref().map(|made| ips(agent, made))
+}
+
+/// Returns the addresses in a pod's status.
+pub(crate) fn reported_addresses(pod: &Pod) -> Vec<IpAddr> {
+    let all = pod.status.iter().flat_map(|s| s.pod_ips.iter().flatten());
+    all.filter_map(|ip| ip.ip.parse().ok()).collect()
 }
 
 /// Attaches a sandbox unless it has its addresses already, and returns them. `is_in_use` is true if
@@ -242,11 +247,8 @@ async fn poll_status(agent: &Agent) {
     let Agent { env, network, .. } = agent;
     let (mut last, mut last_ready) = (None, env.now());
     loop {
-        let status = network.status(env).await;
-        *lock(&network.fault) = status.clone().err();
-        network.ready.store(status.is_ok(), SeqCst);
+        let status = network.poll(env).await;
         let period = if status.is_ok() {
-            network.became_ready.notify_waiters();
             last_ready = env.now();
             MAX_STATUS_PERIOD
         } else {
@@ -286,7 +288,8 @@ async fn collect_until_done(agent: &Agent, plugin: &dyn NetworkPlugin) {
 }
 
 async fn collect(agent: &Agent, plugin: &dyn NetworkPlugin) -> Result<(), String> {
-    let views = agent.runtime.views().await.map_err(|e| e.to_string())?;
+    let views = runtime_calls::read(agent, agent.runtime.views()).await;
+    let views = views.map_err(|e| e.to_string())?;
     let sandboxes = views.iter().flat_map(|view| &view.sandboxes);
     let live: BTreeSet<_> = sandboxes.filter(|s| s.ready).map(|s| key(&s.id)).collect();
     for key in call(&agent.env, "gc", plugin.gc(&live)).await? {
@@ -315,8 +318,7 @@ async fn check_all(agent: &Agent, plugin: &dyn NetworkPlugin) {
                 tracing::warn!(sandbox = %id, "attaching the pod again: {e}");
                 if let Some(entry) = lock(&network.entries).get_mut(&id) {
                     entry.intact = false;
-                    lock(&network.broken).insert(entry.pod_uid.clone());
-                    network.found_broken.notify_one();
+                    agent.pods.request_sync(&entry.pod_uid);
                 }
             }
             Ok(Err(e)) => tracing::warn!(sandbox = %id, "cannot check the pod's network: {e}"),

@@ -9,7 +9,7 @@ use crate::{
     checkpoint::{self, Item},
     launch::{self, SandboxContext},
     pod_containers::pod_container,
-    pods,
+    pods::{self, runtime_calls, runtime_class},
 };
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
@@ -21,10 +21,9 @@ const SYNC_PERIOD: Duration = Duration::from_secs(2);
 /// Restarts the exited containers of the runtime's pods until the future is dropped.
 pub(crate) async fn restart_containers(agent: &Agent) -> Infallible {
     agent.env.sleep(SYNC_PERIOD).await;
-    match agent.runtime.views().await {
-        Ok(views) => drop(join_all(views.iter().map(|view| sync_pod(agent, &view.pod_uid))).await),
-        Err(e) => tracing::warn!("cannot list the runtime's pods: {e}"),
-    }
+    let mut views = runtime_calls::views(agent).await;
+    views.retain(|view| !agent.pods.is_static_uid(&view.pod_uid));
+    join_all(views.iter().map(|view| sync_pod(agent, &view.pod_uid))).await;
     std::future::pending().await
 }
 
@@ -37,7 +36,8 @@ async fn sync_pod(agent: &Agent, uid: &str) {
     refs.pod_ips = addresses;
     let mut sync_state = PodSyncState::default();
     while pods::deadline(&pod, agent.env.wall()).0.is_none() {
-        let view = agent.runtime.view(uid).await.unwrap_or_default();
+        let view = runtime_calls::view(agent, uid).await;
+        runtime_class::adopt(agent, &pod, &view);
         let actions = compute_pod_actions(&pod, &view, &sync_state, agent.env.wall());
         for start in actions
             .start

@@ -6,24 +6,33 @@
 //!
 //! | child task | purpose |
 //! |---|---|
-//! | `work` | sets up sandbox, network, volumes and containers; one at a time for each pod |
+//! | `work` | reads the RuntimeClass, and sets up sandbox, network, volumes and containers |
 //! | `stop <id>` | runs the preStop hook of one container and stops it |
 //! | `sandbox` | tears down network, mounts and sandbox once no container runs |
 //! | `probe <type> <id>` | runs a probe until its result changes |
 //! | `status`, `delete` | writes to the API and waits until the cache has the write |
 //! | `refresh` | keeps mounted files up to date while the pod runs |
 //! | `node` | reads the Node before a pod is rejected because of it |
-//! | `resize` | applies allocated resources to running containers |
+//! | `resize` | applies allocated resources to the sandbox and containers; never beside `work` |
 //! | `storage`, `reclaim` | measures disk usage until a limit is exceeded; frees it after the eviction |
 //! | `checkpoint` | removes the checkpoint of a terminating pod |
 //! | `remove` | cleans up a pod that was removed from the API |
 
 mod admit;
+mod config;
+mod disk_usage;
 mod files;
+mod manager;
 mod pod_sync;
+mod preemption;
 mod probing;
+mod qos_groups;
 mod report;
 mod resize;
+pub(crate) mod runtime_calls;
+pub(crate) mod runtime_class;
+mod static_pods;
+mod stopping;
 mod storage;
 mod work;
 mod worker_state;
@@ -31,51 +40,49 @@ mod worker_state;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use config::PodConfig;
+pub use config::SwapBehavior;
+pub(crate) use disk_usage::{PodDiskUsage, disk_usage};
 pub(crate) use files::node_references;
+pub(crate) use manager::{PodManager, Termination, is_critical};
 pub(crate) use pod_sync::deadline;
+pub(crate) use qos_groups::maintain_qos_groups;
+pub(crate) use static_pods::StaticPods;
 
 use crate::agent::Agent;
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, key_of};
+use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
+use luthier_kube::{Objects, key_of};
 use luthier_runtime::{Error, Hint};
+use manager::Source;
 use pod_sync::PodSync;
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
-use worker_state::{PodWorkerState, lock};
+use static_pods::is_mirror;
+use std::sync::Arc;
+use worker_state::lock;
 
-/// The control loop that syncs this node's pods. See the [module documentation](self).
+/// The control loop that syncs the pods of one source. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct PodWorkers {
     agent: Arc<Agent>,
     pods: Objects<Pod>,
-    entries: Arc<Mutex<BTreeMap<String, Entry>>>,
-}
-
-/// A pod that is on this node, or is being cleaned up.
-#[derive(Clone, Debug, Default)]
-struct Entry {
-    /// The pod's key in the API. `None` for an orphan that exists only in the runtime or on disk.
-    key: Option<ObjectKey>,
-    state: Arc<Mutex<PodWorkerState>>,
+    source: Source,
 }
 
 impl PodWorkers {
+    /// Creates the loop for the pods in the API.
     pub(crate) fn new(agent: Arc<Agent>, pods: Objects<Pod>) -> Self {
         Self {
             agent,
             pods,
-            entries: Arc::default(),
+            source: Source::Api,
         }
     }
 }
 
-fn uid_of(pod: &Pod) -> String {
-    pod.metadata.uid.clone().unwrap_or_default()
+pub(crate) fn uid_of(pod: &Pod) -> &str {
+    pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
 #[async_trait]
@@ -84,35 +91,50 @@ impl ControlLoop for PodWorkers {
     type Error = Error;
 
     fn name(&self) -> &'static str {
-        "pods"
+        match self.source {
+            Source::Api => "pods",
+            Source::Static => "static-pods",
+        }
     }
 
     fn sources(&self, s: &mut Sources<String>) {
-        let (entries, tracker) = (self.entries.clone(), self.agent.tracker.clone());
-        let here = self.pods.subscribe_index("node", &self.agent.name);
+        let here = match self.source {
+            Source::Api => self.pods.subscribe_index("node", &self.agent.name),
+            Source::Static => self.pods.subscribe(),
+        };
+        let agent = self.agent.clone();
         s.deltas(here, move |pod: &Pod| {
-            let uid = uid_of(pod);
-            lock(&tracker).observe(pod);
-            lock(&entries).entry(uid.clone()).or_default().key = Some(key_of(pod));
+            if !is_mirror(pod) {
+                lock(&agent.tracker).observe(pod);
+            } else if agent.pods.config.static_pod_path.is_some() {
+                return Vec::new();
+            }
+            let uid = uid_of(pod).to_owned();
+            lock(&agent.pods.entries)
+                .entry(uid.clone())
+                .or_default()
+                .key = Some(key_of(pod));
             vec![uid]
         });
-        let runtime = self.agent.runtime.clone();
-        s.stream(runtime.hints().then(move |hint| {
-            let runtime = runtime.clone();
+        let agent = self.agent.clone();
+        s.stream(agent.runtime.hints().map(move |hint| match hint {
+            Hint::Changed(uid) => vec![uid],
+            // These include the pods that the runtime has lost.
+            _ => lock(&agent.pods.entries).keys().cloned().collect(),
+        }));
+        // The list finds orphans. It has its own stream, so that a failing one delays no hint.
+        let agent = self.agent.clone();
+        s.stream(agent.runtime.hints().then(move |hint| {
+            let agent = agent.clone();
             async move {
-                match hint {
-                    Hint::Changed(uid) => vec![uid],
-                    _ => match runtime.views().await {
-                        Ok(all) => all.into_iter().map(|v| v.pod_uid).collect(),
-                        Err(e) => {
-                            tracing::warn!("cannot list the runtime's pods: {e}");
-                            Vec::new()
-                        }
-                    },
-                }
+                let views = match hint {
+                    Hint::Changed(_) => Vec::new(),
+                    _ => runtime_calls::views(&agent).await,
+                };
+                views.into_iter().map(|view| view.pod_uid).collect()
             }
         }));
-        s.stream(self.agent.network.clone().broken_pods());
+        s.stream(self.agent.pods.clone().sync_requests(self.source));
         // Enqueue all pod directories, to clean up those left by an agent that was killed during
         // removal.
         let directories = self.agent.root.as_ref().map(|root| root.join("pods"));
@@ -125,25 +147,40 @@ impl ControlLoop for PodWorkers {
     }
 
     async fn reconcile(&self, cx: &Ctx, uid: &String) -> Result<Next, Error> {
-        let entry = lock(&self.entries).entry(uid.clone()).or_default().clone();
-        let view = self.agent.runtime.view(uid).await?;
-        let pod = entry.key.as_ref().and_then(|key| self.pods.get(key));
+        let (agent, pods) = (&self.agent, &self.agent.pods);
+        if pods.source(uid) != self.source {
+            return Ok(Next::Done);
+        }
+        let is_working = cx.running("work") || cx.running("resize");
+        let view = runtime_calls::read(agent, agent.runtime.view(uid)).await?;
+        let entry = lock(&pods.entries).entry(uid.clone()).or_default().clone();
         let pod_sync = PodSync {
-            agent: &self.agent,
-            pods: &self.pods,
+            agent,
             cx,
             view,
+            is_working,
             state: entry.state,
         };
-        match pod.filter(|p| p.metadata.uid.as_ref() == Some(uid)) {
-            Some(pod) => Ok(pod_sync.sync_pod(pod).await),
+        pod_sync.end_finished_stops();
+        let mut next = Next::Done;
+        match entry.key.and_then(|key| pods.current(&key, uid)) {
+            // This agent has no static pods.
+            Some(pod) if is_mirror(&pod) => report::delete(&pod_sync, &pod),
+            Some(pod) => next = pod_sync.sync_pod(pod).await,
             None => {
-                lock(&self.agent.tracker).release(uid);
+                lock(&agent.tracker).release(uid);
                 if pod_sync.clean_up() {
-                    lock(&self.entries).remove(uid);
+                    lock(&pods.handlers).remove(uid);
+                    lock(&pods.entries).remove(uid);
                 }
-                Ok(Next::Done)
             }
         }
+        pods.synced.notify_waiters();
+        Ok(next)
+    }
+
+    /// Retries without a back-off, so that pods are synced soon after the runtime is back.
+    fn on_error(&self, _: &String, _: &Error) -> Retry {
+        Retry::After(runtime_calls::RETRY_DELAY)
     }
 }

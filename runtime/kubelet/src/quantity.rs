@@ -17,6 +17,21 @@ pub(crate) fn whole(q: &Quantity) -> Option<i64> {
     ParsedQuantity::of(q).map(ParsedQuantity::to_whole)
 }
 
+/// Formats millicores of `cpu`, or whole units of another resource, as the API server stores them.
+pub(crate) fn from_units(resource: &str, mut units: i128) -> Quantity {
+    let (base, suffixes) = match resource {
+        _ if units == 0 => return Quantity("0".to_owned()),
+        "cpu" => (1000, ["m", "", "k", "M", "G", "T", "P"]),
+        _ if units % 1024 == 0 => (1024, ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]),
+        _ => (1000, ["", "k", "M", "G", "T", "P", "E"]),
+    };
+    let mut power = 0;
+    while units % base == 0 && power + 1 < suffixes.len() {
+        (units, power) = (units / base, power + 1);
+    }
+    Quantity(format!("{units}{}", suffixes[power]))
+}
+
 /// Returns `q / divisor`, rounded up. A missing or zero divisor counts as 1.
 pub(crate) fn divided(q: &Quantity, divisor: Option<&Quantity>) -> Option<i64> {
     let q = ParsedQuantity::of(q)?;

@@ -5,13 +5,15 @@ use crate::{
     agent::Agent,
     dns,
     environment::namespace,
-    hosts, id_ranges,
+    hosts, id_ranges, network,
     pod_containers::{ContainerRole, PodContainer, pod_containers},
-    qos::{self, qos_class},
+    pods::runtime_class,
+    qos::{NodeLimits, qos_class},
     volumes,
 };
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
-use luthier_runtime::{NetworkOwner, SandboxConfig};
+use luthier_net::Protocol;
+use luthier_runtime::{NetworkOwner, PortMapping, SandboxConfig};
 use std::collections::BTreeMap;
 
 /// The prefix of image names that refer to a program on the host.
@@ -26,7 +28,7 @@ pub(crate) fn uses_host_network(pod: &Pod) -> bool {
 
 /// Returns whether the pod's next sandbox gets a network namespace.
 pub(crate) fn has_own_network(agent: &Agent, pod: &Pod) -> bool {
-    has_pod_networks(agent) && !uses_host_network(pod) && !runs_host_programs(pod)
+    has_pod_networks(agent, pod) && !uses_host_network(pod) && !runs_host_programs(pod)
 }
 
 pub(crate) fn is_host_program(pod_container: &PodContainer<'_>) -> bool {
@@ -34,7 +36,7 @@ pub(crate) fn is_host_program(pod_container: &PodContainer<'_>) -> bool {
     image.is_some_and(|image| image.starts_with(HOST_PROGRAM_PREFIX))
 }
 
-/// Returns whether the runtime leaves the pods' network to the agent.
+/// Returns whether the default runtime leaves the pods' network to the agent.
 pub(crate) fn agent_manages_network(agent: &Agent) -> bool {
     agent.runtime.capabilities().network == NetworkOwner::Agent
 }
@@ -74,19 +76,28 @@ pub(crate) async fn config(
         security.and_then(|s| s.privileged) == Some(true)
     });
     let host_network =
-        uses_host_network(pod) || (has_pod_networks(agent) && runs_host_programs(pod));
+        uses_host_network(pod) || (has_pod_networks(agent, pod) && runs_host_programs(pod));
     let share_pids = is(pod, |s| s.share_process_namespace, true)
         && !pod_containers(pod).iter().all(is_host_program);
     let logs = match agent.runtime.memory_disk() {
         Some(_) => volumes::simulated::log_dir(&uid),
         None => agent.pod_log_dir(pod).unwrap_or_default(),
     };
+    let handler = runtime_class::handler_name(agent, pod).unwrap_or_default();
+    let mut annotations = meta.annotations.clone().unwrap_or_default();
+    annotations.remove(runtime_class::ANNOTATION);
+    if !handler.is_empty() {
+        annotations.insert(runtime_class::ANNOTATION.to_owned(), handler.clone());
+    }
+    let ports = has_own_network(agent, pod).then(|| port_mappings(pod));
     Ok(SandboxConfig::new(uid, attempt)
         .with_namespace(namespace(pod))
         .with_name(meta.name.clone().unwrap_or_default())
         .with_hostname(hostname(agent, pod))
         .with_labels(meta.labels.clone().unwrap_or_default())
-        .with_annotations(meta.annotations.clone().unwrap_or_default())
+        .with_annotations(annotations)
+        .with_runtime_handler(handler)
+        .with_port_mappings(ports.unwrap_or_default())
         .with_host_network(host_network)
         .with_host_pid(is(pod, |s| s.host_pid, true))
         .with_host_ipc(is(pod, |s| s.host_ipc, true))
@@ -95,7 +106,7 @@ pub(crate) async fn config(
         .with_privileged(privileged)
         .with_log_directory(logs)
         .with_cgroup_parent(group)
-        .with_resources(qos::pod_resources(pod))
+        .with_resources(NodeLimits::of(agent, pod).pod(pod))
         .with_sysctls(sysctls(pod))
         .with_dns(dns::for_pod(agent, pod).await?))
 }
@@ -104,8 +115,20 @@ fn is(pod: &Pod, field: fn(&PodSpec) -> Option<bool>, value: bool) -> bool {
     pod.spec.as_ref().and_then(field) == Some(value)
 }
 
-fn has_pod_networks(agent: &Agent) -> bool {
-    agent.runtime.capabilities().network != NetworkOwner::Host
+fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
+    let all = network::host_ports(pod).into_iter().map(|port| {
+        let protocol = match port.protocol {
+            Protocol::Udp => "UDP",
+            Protocol::Sctp => "SCTP",
+            _ => "TCP",
+        };
+        PortMapping::new(protocol, port.host, port.workload).with_host_ip(port.address)
+    });
+    all.collect()
+}
+
+fn has_pod_networks(agent: &Agent, pod: &Pod) -> bool {
+    runtime_class::capabilities(agent, pod).network != NetworkOwner::Host
 }
 
 /// Returns whether the pod has a `host:` program. Ephemeral containers do not count: they must not

@@ -14,7 +14,7 @@ use crate::{
     qos::qos_class,
 };
 use k8s_openapi::{
-    api::core::v1::{HostIP, Pod, PodIP, PodStatus},
+    api::core::v1::{HostIP, Pod, PodCondition, PodIP, PodStatus},
     apimachinery::pkg::apis::meta::v1::Time,
     jiff::Timestamp,
 };
@@ -131,6 +131,20 @@ pub(crate) fn unstarted_status(
         status.observed_generation = pod.metadata.generation;
     }
     status
+}
+
+/// Adds the condition which shows that the kubelet stopped the pod through no fault of the pod's.
+pub(crate) fn with_disruption(pod: &Pod, status: &mut PodStatus, message: String) {
+    let conditions = status.conditions.get_or_insert_default();
+    conditions.retain(|condition| condition.type_ != "DisruptionTarget");
+    conditions.push(PodCondition {
+        type_: "DisruptionTarget".to_owned(),
+        status: "True".to_owned(),
+        reason: Some("TerminationByKubelet".to_owned()),
+        message: Some(message),
+        observed_generation: pod.metadata.generation,
+        ..PodCondition::default()
+    });
 }
 
 /// Reports `recursiveReadOnly: IfPossible` as enabled for the containers whose image `is_possible`.

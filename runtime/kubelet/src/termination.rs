@@ -4,6 +4,7 @@ use crate::{
     agent::Agent,
     hooks,
     pod_containers::{ContainerRole, PodContainer, pod_containers},
+    pods::runtime_calls,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::MonotonicTime;
@@ -78,7 +79,7 @@ pub(crate) async fn stop_container(
         Some(Duration::ZERO) => Duration::ZERO,
         _ => left.max(MIN_GRACE_PERIOD),
     };
-    let done = agent.runtime.stop(&container.id, grace).await;
+    let done = runtime_calls::write(agent, agent.runtime.stop(&container.id, grace)).await;
     if let Err(e) = &done {
         tracing::warn!(container = %container.id, "cannot stop the container: {e}");
         agent.env.sleep(Duration::from_secs(1)).await;

@@ -15,7 +15,7 @@ use std::{
     ffi::{CStr, CString},
     fs,
     io::{self, Read, Seek, SeekFrom},
-    ops::ControlFlow,
+    ops::{Add, ControlFlow},
     os::{fd::OwnedFd, unix::fs::OpenOptionsExt},
     path::Path,
 };
@@ -26,21 +26,58 @@ const DIRECTORY: OFlag = OFlag::O_DIRECTORY
     .union(OFlag::O_NOFOLLOW)
     .union(OFlag::O_CLOEXEC);
 
-/// Returns the bytes allocated below `root`, or some number above `limit` once that is passed. A
-/// missing directory uses none.
-pub(crate) fn usage(root: &Path, limit: u64) -> io::Result<u64> {
-    let (mut bytes, mut linked) = (0u64, BTreeSet::new());
-    let count = |_: &OwnedFd, _: &CStr, stat: &FileStat| {
-        if stat.st_blocks > 0 && (is_dir(stat) || stat.st_nlink < 2 || linked.insert(stat.st_ino)) {
-            bytes = bytes.saturating_add(stat.st_blocks as u64 * 512);
+/// An amount of storage.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    pub(crate) bytes: u64,
+    pub(crate) inodes: u64,
+}
+
+impl Usage {
+    pub(crate) fn of_file(file: &fs::Metadata) -> Self {
+        Self {
+            bytes: file.len(),
+            inodes: 1,
         }
-        Ok(match bytes > limit {
+    }
+}
+
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes.saturating_add(other.bytes),
+            inodes: self.inodes.saturating_add(other.inodes),
+        }
+    }
+}
+
+/// Returns the storage allocated below `root`. The walk stops once it has passed `limit` bytes. A
+/// missing directory uses none.
+pub(crate) fn usage(root: &Path, limit: u64) -> io::Result<Usage> {
+    let (mut sum, mut linked) = (Usage::default(), BTreeSet::new());
+    let count = |_: &OwnedFd, _: &CStr, stat: &FileStat| {
+        if is_dir(stat) || stat.st_nlink < 2 || linked.insert(stat.st_ino) {
+            let bytes = stat.st_blocks as u64 * 512;
+            sum = sum + Usage { bytes, inodes: 1 };
+        }
+        Ok(match sum.bytes > limit {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
         })
     };
     walk(root, count, |_, _| Ok(()))?;
-    Ok(bytes)
+    Ok(sum)
+}
+
+/// Returns whether something is mounted on the directory `path`.
+pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
+    let (Some(parent), Some(name), true) = (path.parent(), path.file_name(), path.is_dir()) else {
+        return Ok(false);
+    };
+    let parent = open(parent, DIRECTORY, Mode::empty())?;
+    Ok(open_subdirectory(&parent, &CString::new(name.as_encoded_bytes())?)?.is_none())
 }
 
 /// Removes `path` and everything below it. A missing path is no error; a mount below it is one.
@@ -229,11 +266,11 @@ mod tests {
             mkdirat(&at, "d", Mode::S_IRWXU).unwrap();
             at = openat(&at, "d", DIRECTORY, Mode::empty()).unwrap();
         }
-        let before = usage(&root, u64::MAX).unwrap();
+        let before = usage(&root, u64::MAX).unwrap().bytes;
         let file = openat(&at, "f", OFlag::O_CREAT | OFlag::O_WRONLY, Mode::S_IRWXU).unwrap();
         let mut file = fs::File::from(file);
         file.write_all(&[1; MIB as usize]).unwrap();
-        assert!(usage(&root, u64::MAX).unwrap() >= before + MIB);
+        assert!(usage(&root, u64::MAX).unwrap().bytes >= before + MIB);
         remove(&root).unwrap();
         assert!(!root.exists());
     }
@@ -255,7 +292,7 @@ mod tests {
         symlink(at("outside/canary"), at("v/to-file")).unwrap();
         mkfifo(&at("v/fifo"), Mode::S_IRWXU).unwrap();
 
-        let used = usage(&at("v"), u64::MAX).unwrap();
+        let used = usage(&at("v"), u64::MAX).unwrap().bytes;
         assert!((MIB..2 * MIB).contains(&used), "{used}");
         assert!(read_end(&at("v/fifo"), 1).is_err() && read_end(&at("v/to-file"), 1).is_err());
         assert!(!has_content(&at("v/sparse"), &[0; 8]));
@@ -277,7 +314,7 @@ mod tests {
         }
         let (used, removed) = (usage(&at("v"), u64::MAX), remove(&at("v")));
         umount2(&point, MntFlags::MNT_DETACH).unwrap();
-        assert!(used.unwrap() < MIB && removed.is_err());
+        assert!(used.unwrap().bytes < MIB && removed.is_err());
         assert!(at("outside/canary").exists());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node may only watch these by name, so there is one watch for each object, shared by its pods.
 //! A watch carries metadata only and is a hint: the pod reads the object itself, and also reads it
-//! periodically, so a missed event only delays an update.
+//! periodically while the watch is down.
 
 use crate::{agent::Agent, locks::lock};
 use futures::StreamExt;
@@ -50,10 +50,17 @@ pub(crate) struct Watch {
 struct State {
     /// The resourceVersion of the last event, empty after a deletion.
     version: Option<String>,
+    /// Whether that event came from the request that is still open.
+    is_live: bool,
     subscribers: Vec<Weak<Notify>>,
 }
 
 impl Watch {
+    /// Returns whether the watch has reported the object's state, and will report a change.
+    pub(crate) fn is_live(&self) -> bool {
+        lock(&self.state).is_live
+    }
+
     /// Returns whether the last event has another resourceVersion than `version`, which is empty
     /// for an object that does not exist.
     pub(crate) fn differs_from(&self, version: &str) -> bool {
@@ -112,6 +119,7 @@ async fn run(env: Env, api: Api<PartialObjectMeta>, name: String, state: Arc<Mut
             Ok(Err(cause)) => check.failed(cause),
             Err(_) => check.failed("the watch timed out"),
         }
+        lock(&state).is_live = false;
         if env.now() - begun > MAX_RETRY {
             delay = MIN_RETRY;
         }
@@ -145,7 +153,7 @@ async fn follow(
         };
         check.passed();
         let mut state = lock(state);
-        state.version = Some(version);
+        (state.version, state.is_live) = (Some(version), true);
         for subscriber in state.subscribers.iter().filter_map(Weak::upgrade) {
             subscriber.notify_one();
         }

@@ -2,8 +2,18 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[path = "cluster/daemon.rs"]
+mod daemon;
+#[path = "cluster/node.rs"]
+mod node;
+#[path = "cluster/resources.rs"]
+mod resources;
 #[path = "cluster/simulated.rs"]
 mod simulated;
+#[path = "cluster/static_pods.rs"]
+mod static_pods;
+#[path = "cluster/volumes.rs"]
+mod volumes;
 
 use futures::future::join_all;
 use k8s_openapi::{
@@ -403,6 +413,25 @@ impl Cluster {
         let status = self.pods().get(name).await.unwrap().status.unwrap();
         let parts = [status.phase, status.reason, status.message];
         parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+
+    async fn pod_status(&self, name: &str) -> Value {
+        json!(self.pods().get(name).await.unwrap().status)
+    }
+
+    async fn ready_pods(&self) -> Vec<String> {
+        let all = self.pods().list(&Default::default()).await.unwrap();
+        all.into_iter()
+            .filter(is_ready)
+            .filter_map(|pod| pod.metadata.name)
+            .collect()
+    }
+
+    async fn delete(&self, name: &str) {
+        self.pods()
+            .delete(name, &DeleteParams::default())
+            .await
+            .unwrap();
     }
 
     async fn events(&self) -> String {

@@ -44,7 +44,7 @@ fn main() {
             Box::pin(exec(n))
         }),
         ("ports are forwarded", |n| Box::pin(forward(n))),
-        ("only the API server is authorized", |n| {
+        ("a user without rights is forbidden", |n| {
             Box::pin(authorization(n))
         }),
         ("serve_only holds when it is called before serve", |n| {
@@ -351,18 +351,18 @@ async fn forward(node: Node) -> Node {
 }
 
 async fn authorization(node: Node) -> Node {
-    check_users(node, API_SERVER_USER, "admin").await
+    check_users(node, API_SERVER_USER, ("admin", "403 Forbidden")).await
 }
 
 async fn other_user(mut node: Node) -> Node {
     node.only_user = Some("admin");
     node.agent().await;
-    check_users(node, "admin", API_SERVER_USER).await
+    check_users(node, "admin", (API_SERVER_USER, "401 Unauthorized")).await
 }
 
-async fn check_users(node: Node, allowed: &str, denied: &str) -> Node {
+async fn check_users(node: Node, allowed: &str, denied: (&str, &str)) -> Node {
     let port = node.kubelet.as_ref().unwrap().port().unwrap();
-    for (user, code) in [(allowed, "200 OK"), (denied, "401 Unauthorized")] {
+    for (user, code) in [(allowed, "200 OK"), denied] {
         let tls = client_tls(&node.env, &node.authority, user);
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let name = "127.0.0.1".try_into().unwrap();

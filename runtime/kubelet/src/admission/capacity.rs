@@ -8,13 +8,21 @@ use super::Rejection;
 use crate::{
     network::host_ports,
     pod_containers::{ContainerRole, pod_containers},
+    pods::uid_of,
+    qos::qos_class,
     quantity::ResourceList,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
 use luthier_env::MonotonicTime;
 use luthier_kube::{ObjectKey, ParsedQuantity, controller_of, key_of, version_of};
 use luthier_net::HostPort;
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 /// The number of one controller's pods that are rejected without delay.
 const MAX_UNDELAYED_REJECTIONS: u32 = 10;
@@ -22,6 +30,9 @@ const MAX_REJECTION_DELAY: Duration = Duration::from_secs(300);
 
 /// Amounts by resource name: millicores for `cpu`, else whole units.
 pub(crate) type Units = BTreeMap<String, i128>;
+
+/// The order of deferred resizes: by priority, then Guaranteed pods first, then by their time.
+type ResizeRank = (Reverse<i32>, bool, MonotonicTime);
 
 /// The resources and host ports of the node's admitted and pending pods.
 #[derive(Debug, Default)]
@@ -32,6 +43,8 @@ pub(crate) struct ResourceTracker {
     total: Units,
     /// By controller UID, the count of its rejected pods and the time of the last.
     rejections: BTreeMap<String, (u32, MonotonicTime)>,
+    /// The rank and the desired requests of deferred resizes, by pod UID.
+    deferred: BTreeMap<String, (ResizeRank, Units)>,
 }
 
 #[derive(Debug)]
@@ -60,6 +73,16 @@ pub(crate) enum Fit {
     Yes,
     Later,
     No(Rejection),
+    Short(Shortfall),
+}
+
+/// The resources that a pod lacks because of pods that stay.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Shortfall {
+    pub(crate) rejection: Rejection,
+    pub(crate) missing: Units,
+    /// The UIDs of those pods.
+    pub(crate) holders: BTreeSet<String>,
 }
 
 impl ResourceTracker {
@@ -99,18 +122,19 @@ impl ResourceTracker {
     }
 
     pub(crate) fn release(&mut self, uid: &str) {
+        self.withdraw_resize(uid);
         if let Some(entry) = self.entries.remove(uid) {
             add(&mut self.total, &entry.requests, -1);
         }
     }
 
-    /// Checks whether the pod fits, and reserves its resources if so. `current` returns the API's
+    /// Checks whether the pod fits, and reserves its resources if so. `current` returns the newest
     /// version of another pod, which may be newer than that pod's last sync.
     pub(crate) fn admit(
         &mut self,
         pod: &Pod,
         allocatable: &Units,
-        current: impl Fn(&ObjectKey) -> Option<Arc<Pod>>,
+        current: impl Fn(&ObjectKey, &str) -> Option<Arc<Pod>>,
     ) -> Fit {
         self.observe(pod);
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -123,14 +147,13 @@ impl ResourceTracker {
         if !own.ports.is_empty() || shortage(&own.requests, &others, allocatable).is_some() {
             let (mut staying, mut all) = (Units::new(), Units::new());
             let mut port_frees_later = false;
+            let mut holders = BTreeSet::new();
             for (other_uid, other) in &self.entries {
                 let is_younger = (other.order, other_uid.as_str()) > (own.order, uid);
                 if other_uid == uid || (other.state == AdmissionState::Undecided && is_younger) {
                     continue;
                 }
-                let is_live =
-                    |p: &Pod| p.metadata.uid.as_ref() == Some(other_uid) && !is_terminal(p);
-                let Some(live) = current(&other.key).filter(|p| is_live(p)) else {
+                let Some(live) = current(&other.key, other_uid).filter(|p| !is_terminal(p)) else {
                     continue;
                 };
                 let stays = other.state == AdmissionState::Active
@@ -142,9 +165,19 @@ impl ResourceTracker {
                 }
                 add(&mut all, &other.requests, 1);
                 add(&mut staying, &other.requests, i128::from(stays));
+                holders.extend(stays.then(|| other_uid.clone()));
             }
             if let Some(rejection) = shortage(&own.requests, &staying, allocatable) {
-                return Fit::No(rejection);
+                let missing = own.requests.iter().filter_map(|(name, requested)| {
+                    let used = staying.get(name).unwrap_or(&0);
+                    let excess = used + requested - capacity_of(name, allocatable)?;
+                    (*requested > 0 && excess > 0).then(|| (name.clone(), excess))
+                });
+                return Fit::Short(Shortfall {
+                    rejection,
+                    missing: missing.collect(),
+                    holders,
+                });
             }
             if port_frees_later || shortage(&own.requests, &all, allocatable).is_some() {
                 return Fit::Later;
@@ -154,33 +187,70 @@ impl ResourceTracker {
         Fit::Yes
     }
 
-    /// Reserves new requests for an admitted pod.
+    /// Reserves new requests for an admitted pod. Deferred resizes of a higher rank that fit go
+    /// first.
     ///
     /// # Errors
     /// The reason and message of the condition `PodResizePending`.
     pub(crate) fn resize(
         &mut self,
-        uid: &str,
-        requests: Units,
+        pod: &Pod,
         allocatable: &Units,
+        now: MonotonicTime,
     ) -> Result<(), Rejection> {
-        let held = self.entries.get(uid).map(|entry| &entry.requests);
-        let mut growing = requests.clone();
-        growing.retain(|name, units| held.and_then(|held| held.get(name)) < Some(units));
-        let mut used = Units::new();
-        if let Some(short) = shortage(&growing, &used, allocatable) {
+        let (uid, requests, none) = (uid_of(pod), requests(pod), Units::new());
+        let held = |uid: &str| self.entries.get(uid).map_or(&none, |entry| &entry.requests);
+        let growing = |uid: &str, requests: &Units| {
+            let mut growing = requests.clone();
+            growing.retain(|name, units| held(uid).get(name) < Some(units));
+            growing
+        };
+        if let Some(short) = shortage(&growing(uid, &requests), &none, allocatable) {
             return Err(Rejection::new("Infeasible", short.message));
         }
-        for (other_uid, other) in &self.entries {
-            if other_uid != uid && other.state != AdmissionState::Undecided {
-                add(&mut used, &other.requests, 1);
-            }
+        let mut used = Units::new();
+        for entry in self
+            .entries
+            .values()
+            .filter(|e| e.state != AdmissionState::Undecided)
+        {
+            add(&mut used, &entry.requests, 1);
         }
-        if let Some(short) = shortage(&growing, &used, allocatable) {
+        let priority = pod.spec.as_ref().and_then(|s| s.priority).unwrap_or(0);
+        let since = self.deferred.get(uid).map_or(now, |(rank, _)| rank.2);
+        let rank = (Reverse(priority), qos_class(pod) != "Guaranteed", since);
+        let mut ahead: Vec<_> = self
+            .deferred
+            .iter()
+            .filter(|(_, (other, _))| *other < rank)
+            .collect();
+        ahead.sort_by_key(|(_, (rank, _))| *rank);
+        for (other, (_, wanted)) in ahead {
+            let mut after = held(other).clone();
+            add(&mut used, &after, -1);
+            if shortage(&growing(other, wanted), &used, allocatable).is_none() {
+                after.extend(growing(other, wanted));
+            }
+            add(&mut used, &after, 1);
+        }
+        if self
+            .entries
+            .get(uid)
+            .is_some_and(|own| own.state != AdmissionState::Undecided)
+        {
+            add(&mut used, held(uid), -1);
+        }
+        if let Some(short) = shortage(&growing(uid, &requests), &used, allocatable) {
+            self.deferred.insert(uid.to_owned(), (rank, requests));
             return Err(Rejection::new("Deferred", short.message));
         }
         self.set_requests(uid, requests);
         Ok(())
+    }
+
+    /// Forgets a pod's deferred resize.
+    pub(crate) fn withdraw_resize(&mut self, uid: &str) {
+        self.deferred.remove(uid);
     }
 
     /// Counts a rejection and returns how long the pod stays Pending first. A controller replaces a
@@ -297,8 +367,7 @@ fn add(sum: &mut Units, units: &Units, factor: i128) {
 /// resource that the Node does not list is not counted.
 fn shortage(requests: &Units, used: &Units, allocatable: &Units) -> Option<Rejection> {
     requests.iter().find_map(|(name, &requested)| {
-        let capacity = allocatable.get(name).copied();
-        let capacity = capacity.or((!is_extended(name)).then_some(0))?;
+        let capacity = capacity_of(name, allocatable)?;
         let used = used.get(name).copied().unwrap_or(0);
         (requested > 0 && used + requested > capacity).then(|| {
             let message = format!(
@@ -308,6 +377,13 @@ fn shortage(requests: &Units, used: &Units, allocatable: &Units) -> Option<Rejec
             Rejection::new(format!("OutOf{name}"), message)
         })
     })
+}
+
+fn capacity_of(name: &str, allocatable: &Units) -> Option<i128> {
+    allocatable
+        .get(name)
+        .copied()
+        .or((!is_extended(name)).then_some(0))
 }
 
 fn conflict(a: &HostPort, b: &HostPort) -> bool {

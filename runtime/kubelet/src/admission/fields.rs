@@ -8,8 +8,11 @@ use crate::{
     agent::Agent,
     fetch::{is_projected, volumes},
     pod_containers::{ContainerRole, PodContainer, pod_containers},
+    pods::runtime_class,
+    qos,
     sandbox::is_host_program,
     security::{self, APP_ARMOR_ANNOTATION},
+    volumes::{VolumeSource, added_plugin},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{AppArmor, ErrorKind, Feature};
@@ -63,6 +66,7 @@ pub(crate) fn check_container(
     pod: &Pod,
     pod_container: &PodContainer<'_>,
 ) -> Result<(), Rejection> {
+    runtime_class::check(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
     check(agent, pod, pod_container, &findings(agent, pod)).map(drop)
 }
 
@@ -82,8 +86,9 @@ fn check(
     found: &[Finding],
 ) -> Result<Vec<String>, Rejection> {
     let image = pod_container.container.image.as_deref().unwrap_or_default();
+    let handler = runtime_class::handler(agent, pod);
     let runtime = |path: &str, feature: Option<Feature>| {
-        let checked = agent.runtime.capabilities().check(image, feature);
+        let checked = handler.capabilities.check(image, feature);
         checked.map_err(|kind| {
             let reason = match feature {
                 Some(Feature::AppArmor) => "AppArmor",
@@ -99,6 +104,22 @@ fn check(
         })
     };
     runtime(&format!("container {}", pod_container.name()), None)?;
+    if agent.pods.config.pod_max_pids > Some(0) {
+        runtime(
+            "the node's limit on the processes of a pod",
+            Some(Feature::PidsLimit),
+        )?;
+    }
+    if let Some(volume) = volumes(pod).find(|volume| volume.image.is_some())
+        && agent.root.is_some()
+        && !handler.images.is_some_and(|images| images.can_mount())
+    {
+        let message = format!(
+            "spec.volumes[{}].image: the runtime cannot mount images",
+            volume.name
+        );
+        return Err(Rejection::new(UNSUPPORTED, message));
+    }
     let mut warnings = Vec::new();
     let applies = |f: &&Finding| {
         f.container
@@ -129,6 +150,11 @@ fn is_needed(feature: Feature, pod: &Pod, pod_container: &PodContainer<'_>) -> b
         Feature::Seccomp => security::seccomp_profile(pod, container).is_some(),
         Feature::AppArmor => security::app_armor(pod, container) != AppArmor::Unconfined,
         Feature::SeLinux => security::se_linux(pod, container).is_some(),
+        Feature::HugepageLimits => {
+            let own = container.resources.as_ref().and_then(|r| r.limits.as_ref());
+            let mut limits = qos::huge_pages(own).chain(qos::huge_pages(qos::pod_limits(pod)));
+            limits.any(|(_, bytes)| bytes > 0)
+        }
         // `host:` programs already share the host's PID namespace.
         Feature::SharedPids => {
             !is_host_program(pod_container)
@@ -152,7 +178,13 @@ fn findings(agent: &Agent, pod: &Pod) -> Vec<Finding> {
         path: "spec".to_owned(),
         found: Vec::new(),
     };
-    walk.object("PodSpec", &json!(pod.spec), None);
+    let mut spec = json!(pod.spec);
+    for (index, volume) in volumes(pod).enumerate() {
+        if added_plugin(agent, VolumeSource::new(volume, None)).is_some() {
+            spec["volumes"][index] = Value::Null;
+        }
+    }
+    walk.object("PodSpec", &spec, None);
     for (key, value) in pod.metadata.annotations.iter().flatten() {
         if let Some(container) = key.strip_prefix(APP_ARMOR_ANNOTATION) {
             walk.path = format!("metadata.annotations[{key}]");
@@ -232,6 +264,9 @@ fn holds(when: When, value: &Value) -> bool {
         When::Set => true,
         When::Is(wanted) => text == wanted,
         When::IsNot(other) => text != other,
+        When::HasPrefix(prefix) => value
+            .as_object()
+            .is_some_and(|map| map.keys().any(|key| key.starts_with(prefix))),
         When::Has(key) => value.get(key).is_some_and(|inner| *inner != json!({})),
     }
 }

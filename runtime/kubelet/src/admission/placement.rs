@@ -79,7 +79,7 @@ fn is_met(requirement: &NodeSelectorRequirement, value: Option<&String>) -> bool
     }
 }
 
-fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     fn text(field: &Option<String>) -> &str {
         field.as_deref().unwrap_or_default()
     }

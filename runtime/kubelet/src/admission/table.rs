@@ -30,6 +30,8 @@ pub(super) enum When {
     IsNot(&'static str),
     /// A map with this key.
     Has(&'static str),
+    /// A map with a key that has this prefix.
+    HasPrefix(&'static str),
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -56,16 +58,16 @@ pub(super) const TABLE: &[Section] = &[
         Row("ephemeralContainers", Set, Fields("EphemeralContainer"), "Checked when they start; a refusal does not fail the pod"),
         Row("volumes", Set, Fields("Volume"), ""),
         Row("securityContext", Set, Fields("PodSecurityContext"), ""),
-        Row("resources", Set, Fields("ResourceRequirements"), "A resize of these is Infeasible"),
+        Row("resources", Set, Fields("ResourceRequirements"), ""),
         Row("resources", Has("limits"), Needs(PodLimits), "Also the limit of containers that have none"),
-        Row("overhead", Set, Implemented, "Added to the pod's requests and pod-level limits"),
+        Row("overhead", Set, Implemented, "Added to the pod's requests and to the limits of its cgroup"),
         Row("activeDeadlineSeconds restartPolicy terminationGracePeriodSeconds", Set, Implemented, ""),
         Row("nodeName nodeSelector", Set, Implemented, "Checked at admission"),
         Row("affinity", Set, Fields("Affinity"), ""),
         Row("tolerations", Set, Fields("Toleration"), ""),
         Row("os", Set, Fields("PodOS"), ""),
-        Row("runtimeClassName", Set, Implemented, "Refused unless the handler is `runc` or the runtime's name"),
-        Row("priority", Set, Implemented, "Sets the OOM score of critical pods. The node preempts no pod"),
+        Row("runtimeClassName", Set, Implemented, "Refused unless the runtime has the handler"),
+        Row("priority priorityClassName", Set, Implemented, "Critical pods preempt others. `system-node-critical` sets the OOM score"),
         Row("hostNetwork hostPID hostIPC hostUsers shareProcessNamespace", Set, Implemented, "A `host:` program always has the node's network and processes"),
         Row("hostUsers", Is("false"), Needs(UserNamespace), ""),
         Row("shareProcessNamespace", Is("true"), Needs(SharedPids), ""),
@@ -76,7 +78,7 @@ pub(super) const TABLE: &[Section] = &[
         Row("imagePullSecrets", Set, Fields("LocalObjectReference"), ""),
         Row("readinessGates", Set, Fields("PodReadinessGate"), ""),
         Row("resourceClaims", Set, Warned, NO_DRA),
-        Row("automountServiceAccountToken priorityClassName serviceAccount", Set, Elsewhere, "API server"),
+        Row("automountServiceAccountToken serviceAccount", Set, Elsewhere, "API server"),
         Row("preemptionPolicy schedulerName schedulingGates schedulingGroup topologySpreadConstraints", Set, Elsewhere, "Scheduler"),
     ] },
     Section { types: "PodSecurityContext SecurityContext", rows: &[
@@ -144,6 +146,7 @@ pub(super) const TABLE: &[Section] = &[
         Row("limits", Set, Implemented, "`ephemeral-storage` is enforced by eviction"),
         Row("limits", Has("cpu"), Needs(CpuLimit), ""),
         Row("limits", Has("memory"), Needs(MemoryLimit), ""),
+        Row("limits", HasPrefix("hugepages-"), Needs(HugepageLimits), "Unless they are zero"),
         Row("claims", Set, Warned, NO_DRA),
     ] },
     Section { types: "ContainerResizePolicy", rows: &[
@@ -233,15 +236,16 @@ pub(super) const TABLE: &[Section] = &[
         Row("secret", Set, Fields("SecretVolumeSource"), ""),
         Row("downwardAPI", Set, Fields("DownwardAPIVolumeSource"), ""),
         Row("projected", Set, Fields("ProjectedVolumeSource"), ""),
-        Row("awsElasticBlockStore azureDisk azureFile cephfs cinder csi fc flexVolume flocker gcePersistentDisk gitRepo glusterfs image iscsi nfs photonPersistentDisk portworxVolume quobyte rbd scaleIO storageos vsphereVolume", Set, Refused, "this node has no driver for volumes of this kind"),
+        Row("image", Set, Fields("ImageVolumeSource"), "Refused unless the runtime can mount images"),
+        Row("awsElasticBlockStore azureDisk azureFile cephfs cinder csi fc flexVolume flocker gcePersistentDisk gitRepo glusterfs iscsi nfs photonPersistentDisk portworxVolume quobyte rbd scaleIO storageos vsphereVolume", Set, Refused, "this node has no driver for volumes of this kind"),
     ] },
     Section { types: "EmptyDirVolumeSource", rows: &[
-        Row("medium sizeLimit", Set, Implemented, "The limit is the size of a tmpfs, and on disk is enforced by eviction"),
-        Row("medium", IsNot("Memory"), Refused, "this node has no huge pages"),
+        Row("medium sizeLimit", Set, Implemented, "The limit is the size of a tmpfs or hugetlbfs, and on disk is enforced by eviction"),
     ] },
+    Section { types: "ImageVolumeSource", rows: &[Row("reference pullPolicy", Set, Implemented, "")] },
     Section { types: "HostPathVolumeSource", rows: &[Row("path type", Set, Implemented, "")] },
     Section { types: "PersistentVolumeClaimVolumeSource", rows: &[
-        Row("claimName readOnly", Set, Implemented, "The volume must be `local` or `hostPath`, or the pod stays Pending"),
+        Row("claimName readOnly", Set, Implemented, "The volume must be `local`, `hostPath` or that of a plugin, or the pod stays Pending"),
         Row("readOnly", Is("true"), Needs(ReadOnlyMounts), ""),
     ] },
     Section { types: "EphemeralVolumeSource", rows: &[

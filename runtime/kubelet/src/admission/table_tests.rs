@@ -68,6 +68,7 @@ fn render() -> String {
                 When::Set => String::new(),
                 When::Is(value) => format!(" = `{value}`"),
                 When::IsNot(value) => format!(" other than `{value}`"),
+                When::HasPrefix(prefix) => format!(" with `{prefix}*`"),
                 When::Has(key) => format!(" with `{key}`"),
             };
             let support = match support {

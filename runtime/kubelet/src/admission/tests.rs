@@ -1,8 +1,8 @@
 //! Admission and resize on a simulated node with 4 processors, in virtual time.
 
 use super::{capacity, placement, sysctls::AllowList};
-use crate::{qos, test_node::TestNode};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use crate::test_node::TestNode;
+use k8s_openapi::api::core::v1::Node;
 use luthier_runtime::{ContainerRuntime, Feature, Program};
 use serde_json::{Value, from_value, json};
 use std::time::Duration;
@@ -332,20 +332,6 @@ fn requests_are_the_peak_of_init_containers_sidecars_and_main_containers() {
     assert_eq!(cpu(json!([sidecar, c("400m")])), 600);
     assert_eq!(cpu(json!([sidecar, c("700m")])), 800);
     assert_eq!(cpu(json!([c("700m"), sidecar])), 700);
-}
-
-#[test]
-fn pod_level_limits_bound_the_pod_and_containers_without_their_own() {
-    let spec = json!({"overhead": {"memory": "10"}, "resources": {"limits": {"cpu": "2", "memory": "1000"}}});
-    let own = json!({"resources": {"limits": {"cpu": "1"}}});
-    let pod: Pod = from_value(pod("a", "web", spec, own)).unwrap();
-    let container = qos::resources(&pod, &pod.spec.as_ref().unwrap().containers[0], 1 << 30);
-    let limits = [qos::pod_resources(&pod), container].map(|r| (r.cpu_quota, r.memory_limit));
-    assert_eq!(
-        limits,
-        [(Some(200_000), Some(1010)), (Some(100_000), Some(1000))]
-    );
-    assert_eq!(qos::qos_class(&pod), "Guaranteed");
 }
 
 #[test]

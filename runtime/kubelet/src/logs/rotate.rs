@@ -1,7 +1,7 @@
 //! Rotation of container logs.
 
 use super::files;
-use crate::agent::Agent;
+use crate::{agent::Agent, pods::runtime_calls};
 use luthier_runtime::ContainerId;
 use std::{
     fs, io,
@@ -15,9 +15,10 @@ const MAX_FILES: usize = 5;
 
 /// Rotates the logs of running containers that have reached `limit` bytes.
 pub(crate) async fn rotate_logs(agent: &Agent, limit: u64) {
-    let Ok(views) = agent.runtime.views().await else {
+    let Ok(views) = runtime_calls::read(agent, agent.runtime.views()).await else {
         return;
     };
+    let mut all = Vec::new();
     for view in views {
         let Some(sandbox) = view.sandbox() else {
             continue;
@@ -27,10 +28,20 @@ pub(crate) async fn rotate_logs(agent: &Agent, limit: u64) {
             return;
         };
         for c in view.containers.iter().filter(|c| c.state.is_running()) {
-            let directory = logs.join(&c.name);
-            if let Err(e) = rotate(agent, &c.id, directory, c.attempt, limit).await {
-                tracing::warn!(container = %c.id, "cannot rotate the log: {e}");
-            }
+            all.push((c.id.clone(), logs.join(&c.name), c.attempt));
+        }
+    }
+    // One blocking task checks all sizes, so an idle node wakes one thread.
+    let full = agent.env.blocking(move || {
+        all.retain(|(_, directory, attempt)| {
+            let current = fs::symlink_metadata(directory.join(format!("{attempt}.log")));
+            current.is_ok_and(|file| file.len() >= limit)
+        });
+        all
+    });
+    for (id, directory, attempt) in full.await.unwrap_or_default() {
+        if let Err(e) = rotate(agent, &id, directory, attempt, limit).await {
+            tracing::warn!(container = %id, "cannot rotate the log: {e}");
         }
     }
 }
@@ -48,7 +59,7 @@ async fn rotate(
     let Some((current, rotated)) = rotated.await.map_err(io::Error::other)?? else {
         return Ok(());
     };
-    if let Err(e) = agent.runtime.reopen_log(id).await {
+    if let Err(e) = runtime_calls::write(agent, agent.runtime.reopen_log(id)).await {
         fs::rename(rotated, current)?; // the runtime still writes to it
         return Err(io::Error::other(e));
     }

@@ -1,8 +1,9 @@
 //! A pod's bandwidth limits, from its annotations.
 
-use crate::{agent::Agent, quantity, sandbox};
+use crate::{agent::Agent, pods::runtime_class, quantity, sandbox};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
 use luthier_net::Bandwidth;
+use luthier_runtime::NetworkOwner;
 use std::ops::RangeInclusive;
 
 const INGRESS: &str = "kubernetes.io/ingress-bandwidth";
@@ -22,9 +23,9 @@ pub(crate) fn limits(agent: &Agent, pod: &Pod) -> Result<Option<Bandwidth>, Stri
         (None, Some(_)) => EGRESS,
     };
     let plugin = agent.network.plugin.as_ref();
-    let is_supported = match sandbox::agent_manages_network(agent) {
-        true => plugin.is_some_and(|plugin| plugin.capabilities().bandwidth),
-        false => agent.is_simulated(), // simulated pods send no traffic
+    let is_supported = match runtime_class::capabilities(agent, pod).network {
+        NetworkOwner::Agent => plugin.is_some_and(|plugin| plugin.capabilities().bandwidth),
+        _ => agent.is_simulated(), // simulated pods send no traffic
     };
     let fault = if !sandbox::has_own_network(agent, pod) {
         "the pod shares the node's network, whose bandwidth cannot be limited"

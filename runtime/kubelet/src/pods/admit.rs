@@ -1,8 +1,8 @@
 //! The admission state machine of one pod, which can span several syncs.
 
-use super::{pod_sync::PodSync, worker_state::lock};
+use super::{is_critical, pod_sync::PodSync, preemption, runtime_class, worker_state::lock};
 use crate::{
-    actions::StatusReason,
+    actions::{PodActions, StatusReason},
     admission::{
         self, Rejection,
         capacity::{self, Fit},
@@ -17,7 +17,7 @@ use std::{sync::Arc, time::Duration};
 
 /// The retry interval of a pod that waits for another pod to free its resources.
 const FIT_RETRY_PERIOD: Duration = Duration::from_millis(250);
-const NODE_RETRY_PERIOD: Duration = Duration::from_secs(1);
+const API_RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// The progress of a pod's admission.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +37,7 @@ pub(super) enum Admission {
 /// The delay after which to retry.
 pub(super) fn decide(
     pod_sync: &PodSync<'_>,
-    pod: &Pod,
+    pod: &Arc<Pod>,
     now: MonotonicTime,
 ) -> Result<(), Duration> {
     let agent = pod_sync.agent;
@@ -59,6 +59,15 @@ pub(super) fn decide(
             {
                 Admission::Admitted
             }
+            Admission::New if runtime_class::handler_name(agent, pod).is_none() => {
+                // With no handler, this goes no further than reading the RuntimeClass.
+                let actions = PodActions {
+                    sandbox: Some(0),
+                    ..PodActions::default()
+                };
+                pod_sync.start_work(pod, &actions, now);
+                return Err(API_RETRY_PERIOD);
+            }
             Admission::New => match admission::check_spec(agent, pod) {
                 Ok(warnings) => {
                     for warning in warnings {
@@ -76,7 +85,7 @@ pub(super) fn decide(
 }
 
 /// Records the event of a rejection and returns the pod's next state.
-pub(super) fn reject(agent: &Agent, pod: &Pod, rejection: Rejection) -> Admission {
+fn reject(agent: &Agent, pod: &Pod, rejection: Rejection) -> Admission {
     let Rejection { reason, message } = rejection;
     agent.record_event(pod, true, &reason, &message);
     let now = agent.env.now();
@@ -91,17 +100,29 @@ fn check_placement(
     confirmed: Option<Arc<Node>>,
 ) -> Result<Admission, Duration> {
     let agent = pod_sync.agent;
+    if let Err(rejection) = agent.pods.check_gates(pod) {
+        return Ok(reject(agent, pod, rejection));
+    }
     let node = confirmed.clone().unwrap_or_else(|| agent.node());
     let (rejection, depends_on_node) = match placement::check(pod, &node) {
         Err(rejection) => (rejection, true),
         Ok(()) => {
             let allocatable = capacity::allocatable(&agent.allocatable, &node);
-            match lock(&agent.tracker).admit(pod, &allocatable, |key| pod_sync.pods.get(key)) {
+            let fit = lock(&agent.tracker)
+                .admit(pod, &allocatable, |key, uid| agent.pods.current(key, uid));
+            match fit {
                 Fit::Yes => return Ok(Admission::Admitted),
                 Fit::Later => return Err(FIT_RETRY_PERIOD),
-                Fit::No(rejection) => {
-                    let is_extended = rejection.reason.contains('/');
-                    (rejection, is_extended)
+                Fit::No(rejection) => (rejection, false),
+                Fit::Short(shortfall) => {
+                    let is_extended = shortfall.rejection.reason.contains('/');
+                    if !is_critical(pod) || (is_extended && confirmed.is_none()) {
+                        (shortfall.rejection, is_extended)
+                    } else if let Err(rejection) = preemption::make_room(agent, pod, &shortfall) {
+                        (rejection, false)
+                    } else {
+                        return Err(FIT_RETRY_PERIOD);
+                    }
                 }
             }
         }
@@ -124,9 +145,9 @@ fn check_placement(
                     node = agent.name,
                     "cannot read the Node to admit a pod: {e}"
                 );
-                agent.env.sleep(NODE_RETRY_PERIOD).await;
+                agent.env.sleep(API_RETRY_PERIOD).await;
             }
         }
     });
-    Err(NODE_RETRY_PERIOD)
+    Err(API_RETRY_PERIOD)
 }

@@ -15,8 +15,7 @@ use std::{
     time::Duration,
 };
 
-/// The interval at which mounted files are refreshed without a watch event. Tokens are renewed
-/// then.
+/// The interval at which tokens are renewed if due, and objects without a working watch are read.
 const REFRESH_PERIOD: Duration = Duration::from_secs(60);
 const REFRESH_RETRY: Duration = Duration::from_secs(10);
 /// The minimum interval between two updates of one pod's files.
@@ -87,6 +86,17 @@ pub(super) async fn follow(agent: &Agent, state: &Mutex<PodWorkerState>, first: 
             || last.annotations != pod.metadata.annotations
             || watches.any(|(source, watch)| watch.differs_from(last.fetched.version(source)))
     };
+    let needs_no_poll = |state: &PodWorkerState| {
+        !is_stale(state)
+            && !state.is_failing("volume-refresh")
+            && watches.iter().all(|(_, watch)| watch.is_live())
+            && (state.refreshed.iter()).all(|last| {
+                last.fetched
+                    .tokens
+                    .values()
+                    .all(|token| token.renew > agent.env.wall())
+            })
+    };
     let mut due = agent.env.now() + REFRESH_PERIOD;
     changed.notify_one();
     loop {
@@ -95,6 +105,10 @@ pub(super) async fn follow(agent: &Agent, state: &Mutex<PodWorkerState>, first: 
             () = changed.notified() => true,
         };
         if hinted && !is_stale(&lock(state)) {
+            continue;
+        }
+        if needs_no_poll(&lock(state)) {
+            due = agent.env.now() + REFRESH_PERIOD;
             continue;
         }
         let pod = lock(state).pod.clone();

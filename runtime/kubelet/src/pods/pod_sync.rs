@@ -1,35 +1,32 @@
-//! One sync of one pod (Kubernetes: `SyncPod` and `SyncTerminatingPod`).
+//! One sync of one pod (Kubernetes: `SyncPod`).
 
 use super::{
-    admit, files, probing,
+    Termination, admit, files, probing,
     report::{self, StatusSync},
-    resize, storage, work,
+    resize, runtime_class, storage, work,
     worker_state::{PodWorkerState, lock},
 };
 use crate::{
-    actions::{
-        ContainerToStop, PodActions, StatusReason, StopReason, compute_pod_actions, format_pod,
-    },
+    actions::{PodActions, PodSyncState, StatusReason, compute_pod_actions, format_pod},
     admission::{
         self,
         capacity::{AdmissionState, is_terminal},
     },
     agent::Agent,
-    checkpoint,
     fetch::{is_projected, volumes},
     network,
-    pod_containers::{pod_container, pod_containers},
-    probe::ProbeType,
+    pod_containers::{BACK_OFF_ANNOTATION, pod_container, pod_containers},
     sandbox,
-    status::{StatusContext, pod_status, unstarted_status, with_recursive_read_only},
-    termination::{grace, grace_period, next_to_stop, stop_container},
+    status::{
+        StatusContext, pod_status, unstarted_status, with_disruption, with_recursive_read_only,
+    },
+    termination::grace,
     termination_message::add_termination_messages,
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{self as api, Pod};
 use luthier_core::{Ctx, Next};
 use luthier_env::{MonotonicTime, WallTime};
-use luthier_kube::Objects;
-use luthier_runtime::{ContainerId, ContainerStatus, Feature, PodStatus, State};
+use luthier_runtime::{ContainerId, Feature, PodStatus, State};
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},
@@ -39,24 +36,26 @@ use std::{
 /// The context of one sync of one pod.
 pub(super) struct PodSync<'a> {
     pub(super) agent: &'a Arc<Agent>,
-    pub(super) pods: &'a Objects<Pod>,
     pub(super) cx: &'a Ctx,
     pub(super) view: PodStatus,
+    /// Whether `work` or `resize` ran when `view` was requested. The view may then lack their
+    /// effects, and starts neither: their end triggers another sync.
+    pub(super) is_working: bool,
     pub(super) state: Arc<Mutex<PodWorkerState>>,
 }
 
 impl PodSync<'_> {
-    /// Syncs a pod that exists in the API.
+    /// Syncs a pod that exists in its source.
     pub(super) async fn sync_pod(mut self, pod: Arc<Pod>) -> Next {
+        runtime_class::adopt(self.agent, &pod, &self.view);
         let mut messages = std::mem::take(&mut lock(&self.state).messages);
         add_termination_messages(self.agent, &pod, &mut self.view, &mut messages).await;
         let (now, wall) = (self.agent.env.now(), self.agent.env.wall());
         let terminal = is_terminal(&pod);
         let deleted = pod.metadata.deletion_timestamp.is_some();
-        if !terminal
-            && !deleted
-            && let Err(wait) = admit::decide(&self, &pod, now)
-        {
+        let termination = lock(&self.state).termination.clone();
+        let is_stopped = terminal || deleted || termination.is_some();
+        if !is_stopped && let Err(wait) = admit::decide(&self, &pod, now) {
             return Next::After(wait);
         }
         let (expired, left) = deadline(&pod, wall);
@@ -65,42 +64,33 @@ impl PodSync<'_> {
             .clone()
             .or(expired)
             .filter(|_| !terminal);
-        let must_stop = terminal || deleted || verdict.is_some();
+        let must_stop = is_stopped || verdict.is_some();
         let (pod, deferred) = resize::allocate(&self, &pod, must_stop);
+        lock(&self.state).messages = messages;
+        let sync_state = self.observe(&pod);
 
-        let sync_state = {
-            let mut state = lock(&self.state);
-            let before = state.pod.replace(pod.clone());
-            if before.is_none_or(|before| !Arc::ptr_eq(&before, &pod)) {
-                state.files_changed.notify_one();
-            }
-            state.messages = messages;
-            self.prune_state(&mut state);
-            state.sync_state.clone()
-        };
         let mut actions = if must_stop {
             PodActions::default()
         } else {
             compute_pod_actions(&pod, &self.view, &sync_state, wall)
         };
         let terminating = must_stop || actions.finished;
-        let reported = pod.status.as_ref().and_then(|s| s.reason.as_deref());
-        let evicted = verdict.as_ref().map(|v| &*v.reason).or(reported) == Some(storage::EVICTED);
-        let mut ended = false;
+        let (mut ended, mut retry) = (false, None);
         if terminating {
-            let time = if evicted {
-                storage::EVICTION_GRACE_PERIOD
-            } else {
-                grace(&pod)
-            };
-            ended = self.terminate(Some(&pod), time, now);
+            let bound = termination.as_ref().and_then(|t| t.grace);
+            ended = self.terminate(
+                Some(&pod),
+                grace(&pod).min(bound.unwrap_or(Duration::MAX)),
+                now,
+            );
         } else {
-            resize::apply(&self, &pod, &mut actions);
+            retry = resize::apply(&self, &pod, &mut actions);
             storage::watch(&self, &pod);
             for stop in &actions.stop {
                 self.kill_container(&pod, stop, now);
             }
             self.report_back_off(&pod, &actions);
+            self.vacate_dead_sandbox(&pod, &mut actions, now);
             self.refuse_if_unsupported(&pod, &mut actions);
             self.start_work(&pod, &actions, now);
             self.follow_files(&pod);
@@ -117,36 +107,119 @@ impl PodSync<'_> {
         self.hide_until_post_start();
         probing::sync_probes(&self, &pod, &sync_state, terminating, wall);
 
+        // The scheduler counts a terminal pod's resources as free, so the phase waits for the end.
+        let termination = termination.filter(|_| ended && !terminal);
+        let requested = termination
+            .as_ref()
+            .map(|t| StatusReason::new(&t.reason, &t.message));
         let context = StatusContext {
-            runtime: self.agent.runtime.capabilities().name.clone(),
+            runtime: runtime_class::capabilities(self.agent, &pod).name.clone(),
             host_ips: self.agent.addresses.clone(),
             pod_ips: self.addresses(&pod),
-            verdict,
+            verdict: requested.or(verdict),
             ended,
         };
+        let mut status = self.status(&pod, &sync_state, &actions, context, terminating, wall);
+        if let Some(Termination {
+            disruption: Some(message),
+            ..
+        }) = termination
+        {
+            with_disruption(&pod, &mut status, message);
+        }
+        let evicted = status.reason.as_deref() == Some(storage::EVICTED);
+        let is_replacing = !terminating && self.is_replacing(&actions);
+        let written = report::status(&self, &pod, status, is_replacing, wall);
+        if ended {
+            self.finish(&pod, evicted, matches!(written, StatusSync::Synced));
+        }
+        let delays = [actions.again, left, deferred, retry, written.delay()];
+        self.next(delays.into_iter().flatten().min(), terminating, now)
+    }
+
+    /// Brings the worker's state and the view in line with this version of the pod.
+    fn observe(&mut self, pod: &Arc<Pod>) -> PodSyncState {
+        let state = &mut *lock(&self.state);
+        if let Some(containers) = &state.final_containers {
+            self.view.containers.clone_from(containers);
+        }
+        let before = state.pod.replace(pod.clone());
+        if before.is_none_or(|before| !Arc::ptr_eq(&before, pod)) {
+            state.files_changed.notify_one();
+        }
+        // As in Kubernetes, a back-off belongs to one image and one set of resources.
+        let image = |name: &str| pod_container(pod, name)?.container.image.clone();
+        let tried = &state.tried_images;
+        state
+            .sync_state
+            .failures
+            .retain(|name, _| tried.get(name) == image(name).as_ref());
+        for c in self
+            .view
+            .containers
+            .iter_mut()
+            .filter(|c| c.state.exit().is_some())
+        {
+            let has_old_image = !c.image.is_empty() && image(&c.name).as_ref() != Some(&c.image);
+            if has_old_image || state.changed.contains(&c.id) {
+                c.annotations.remove(BACK_OFF_ANNOTATION);
+            }
+        }
+        self.prune_state(state);
+        state.sync_state.clone()
+    }
+
+    fn status(
+        &self,
+        pod: &Pod,
+        sync_state: &PodSyncState,
+        actions: &PodActions,
+        context: StatusContext,
+        terminating: bool,
+        wall: WallTime,
+    ) -> api::PodStatus {
         let unstarted = self.view.sandboxes.is_empty()
             && pod
                 .status
                 .as_ref()
                 .is_none_or(|s| s.container_statuses.is_none());
-        let status = if unstarted && (terminal || context.verdict.is_some()) {
-            unstarted_status(&pod, context.verdict, wall)
-        } else {
-            let mut status = pod_status(&pod, &self.view, &sync_state, &actions, &context, wall);
-            resize::report(&self, &pod, &mut status);
-            let runtime = self.agent.runtime.capabilities();
-            let is_possible = |image: &str| runtime.supports(image, Feature::RecursiveReadOnly);
-            with_recursive_read_only(&pod, &mut status, is_possible);
-            status
-        };
-        let mut requeue_after = [actions.again, left, deferred].into_iter().flatten().min();
-        match report::status(&self, &pod, status, wall) {
-            StatusSync::Synced if ended && deleted => report::delete(&self, &pod),
-            StatusSync::Synced if ended && evicted => storage::reclaim(&self),
-            StatusSync::Delayed(d) => requeue_after = Some(requeue_after.map_or(d, |s| s.min(d))),
-            StatusSync::Synced | StatusSync::InFlight => {}
+        if unstarted && (is_terminal(pod) || context.verdict.is_some()) {
+            return unstarted_status(pod, context.verdict, wall);
         }
-        self.next(requeue_after, terminating, now)
+        let mut status = pod_status(pod, &self.view, sync_state, actions, &context, wall);
+        resize::report(self, pod, &mut status, terminating);
+        let runtime = runtime_class::capabilities(self.agent, pod);
+        let is_possible = |image: &str| runtime.supports(image, Feature::RecursiveReadOnly);
+        with_recursive_read_only(pod, &mut status, is_possible);
+        status
+    }
+
+    /// Returns whether the successor of a container whose spec changed is about to run.
+    fn is_replacing(&self, actions: &PodActions) -> bool {
+        let changed = &lock(&self.state).changed;
+        changed
+            .iter()
+            .filter_map(|id| self.view.by_id(id))
+            .any(|old| {
+                actions
+                    .start
+                    .iter()
+                    .any(|new| new.name == old.name && new.attempt == old.attempt + 1)
+            })
+    }
+
+    /// Takes the last steps of a pod that has ended.
+    fn finish(&self, pod: &Arc<Pod>, evicted: bool, has_final_status: bool) {
+        let (torn_down, is_api_failing) = {
+            let state = lock(&self.state);
+            (state.torn_down, state.is_failing("pod-status"))
+        };
+        let is_freed = torn_down
+            && (!evicted || ((has_final_status || is_api_failing) && storage::reclaim(self)));
+        lock(&self.state).settled = has_final_status && is_freed;
+        if has_final_status && torn_down && pod.metadata.deletion_timestamp.is_some() {
+            report::delete(self, pod);
+        }
     }
 
     /// Turns each of the runtime's notices into one event.
@@ -186,159 +259,13 @@ impl PodSync<'_> {
         }
     }
 
-    /// Terminates and removes a pod that is not in the API. Returns true once nothing of it is
-    /// left.
-    pub(super) fn clean_up(&self) -> bool {
-        let now = self.agent.env.now();
-        let (pod, clean) = {
-            let state = lock(&self.state);
-            (state.pod.clone(), state.clean)
-        };
-        let exists = !(self.view.sandboxes.is_empty() && self.view.containers.is_empty());
-        if !exists && clean {
-            return true;
-        }
-        let time = match &pod {
-            Some(pod) if pod.metadata.deletion_timestamp.is_some() => grace(pod),
-            _ => Duration::ZERO,
-        };
-        if !exists || self.terminate(pod.as_deref(), time, now) {
-            let (agent, state) = (self.agent.clone(), self.state.clone());
-            let (view, pod) = (self.view.clone(), pod);
-            self.cx.child("remove", async move {
-                work::remove(&agent, &state, pod.as_deref(), &view).await;
-            });
-        }
-        false
-    }
-
-    /// Stops the containers in order, and then the sandbox. Returns true once all have stopped.
-    fn terminate(&self, pod: Option<&Pod>, grace: Duration, now: MonotonicTime) -> bool {
-        for child in ["work", "refresh", "resize", "storage"] {
-            self.cx.stop_child(child);
-        }
-        let begins = lock(&self.state).deadline.is_none();
-        if begins && self.agent.root.is_some() {
-            let (agent, uid) = (self.agent.clone(), self.view.pod_uid.clone());
-            self.cx.child("checkpoint", async move {
-                checkpoint::remove_pod(&agent, &uid).await;
-            });
-        }
-        let deadline = {
-            let mut state = lock(&self.state);
-            let until = state.deadline.map_or(now + grace, |d| d.min(now + grace));
-            state.deadline = Some(until);
-            state.withdraw_failures();
-            until
-        };
-        for container in next_to_stop(pod, &self.view) {
-            let note = format!("Stopping container {}", container.name);
-            self.stop_container(pod, container, deadline, &note);
-        }
-        if self
-            .view
-            .containers
-            .iter()
-            .any(|c| c.state.exit().is_none())
-        {
-            return false;
-        }
-        // A sandbox that died by itself may still have its addresses.
-        let network = &self.agent.network;
-        let mut sandboxes = self.view.sandboxes.iter();
-        let Some(live) = sandboxes
-            .find(|s| s.ready || network.needs_detach(&s.id))
-            .cloned()
-        else {
-            return true;
-        };
-        let (agent, pod, uid) = (self.agent.clone(), pod.cloned(), self.view.pod_uid.clone());
-        let state = self.state.clone();
-        self.cx.child("sandbox", async move {
-            work::stop_sandbox(&agent, &state, pod.as_ref(), &uid, &live).await;
-        });
-        false
-    }
-
-    /// Stops a container while its pod keeps running.
-    fn kill_container(&self, pod: &Pod, stop: &ContainerToStop, now: MonotonicTime) {
-        let Some(container) = self.view.by_id(&stop.id) else {
-            return;
-        };
-        let pod_container = pod_container(pod, &stop.name);
-        let probe = match stop.why {
-            StopReason::Liveness => Some(ProbeType::Liveness),
-            StopReason::Startup => Some(ProbeType::Startup),
-            StopReason::Changed => None,
-        };
-        let own = probe.and_then(|q| {
-            let probe = q.of(&pod_container.as_ref()?.container)?;
-            probe.termination_grace_period_seconds
-        });
-        let time = own.map_or_else(|| grace(pod), grace_period);
-        let why = match stop.why {
-            StopReason::Changed => "definition changed",
-            StopReason::Liveness => "failed liveness probe",
-            StopReason::Startup => "failed startup probe",
-        };
-        let then = if stop.replace {
-            ", will be restarted"
-        } else {
-            ""
-        };
-        if stop.replace {
-            lock(&self.state)
-                .sync_state
-                .replaced
-                .insert(stop.id.clone());
-        }
-        let note = format!("Container {} {why}{then}", stop.name);
-        // Keep the first deadline, so that later syncs do not extend it.
-        let until = lock(&self.state).stopping.get(&stop.id).copied();
-        self.stop_container(Some(pod), container, until.unwrap_or(now + time), &note);
-    }
-
-    /// Stops a container by `deadline`. A repeated call has an effect only with an earlier
-    /// deadline, and then skips the preStop hook.
-    fn stop_container(
-        &self,
-        pod: Option<&Pod>,
-        container: &ContainerStatus,
-        deadline: MonotonicTime,
-        note: &str,
-    ) {
-        let id = container.id.clone();
-        let before = {
-            let mut state = lock(&self.state);
-            match state.stopping.get(&id) {
-                Some(until) if *until <= deadline => return,
-                _ => state.stopping.insert(id.clone(), deadline),
-            }
-        };
-        let child = format!("stop {id}");
-        self.cx.stop_child(&child);
-        if before.is_none()
-            && let Some(pod) = pod
-            && let Some(pod_container) = pod_container(pod, &container.name)
-        {
-            self.agent
-                .record_container_event(pod, &pod_container, false, "Killing", note);
-        }
-        let (agent, pod, container) = (self.agent.clone(), pod.cloned(), container.clone());
-        let state = self.state.clone();
-        self.cx.child(child, async move {
-            let hook = before.is_none();
-            if !stop_container(&agent, pod.as_ref(), &container, hook, deadline).await {
-                lock(&state).stopping.remove(&id); // the next sync retries
-            }
-        });
-    }
-
     /// Leaves a pod Pending, with the reason in its status, if it needs a new sandbox and would no
     /// longer be admitted. It starts again once the node's settings allow it.
     fn refuse_if_unsupported(&self, pod: &Pod, actions: &mut PodActions) {
         let admitted = lock(&self.state).admitted_generation;
-        if actions.sandbox.is_none() || (admitted.is_some() && admitted == pod.metadata.generation)
+        if actions.sandbox.is_none()
+            || (admitted.is_some() && admitted == pod.metadata.generation)
+            || runtime_class::handler_name(self.agent, pod).is_none()
         {
             return;
         }
@@ -370,7 +297,7 @@ impl PodSync<'_> {
         }
     }
 
-    fn start_work(&self, pod: &Arc<Pod>, actions: &PodActions, now: MonotonicTime) {
+    pub(super) fn start_work(&self, pod: &Arc<Pod>, actions: &PodActions, now: MonotonicTime) {
         let ready = self.view.sandbox().filter(|s| s.ready);
         let nothing = actions.sandbox.is_none()
             && actions.start.is_empty()
@@ -378,7 +305,7 @@ impl PodSync<'_> {
             && ready.is_none_or(|s| network::addresses(self.agent, s).is_some());
         let setup_back_off = lock(&self.state).setup_back_off;
         let waits = nothing || setup_back_off.is_some_and(|(until, _)| until > now);
-        if waits {
+        if waits || self.is_working || self.cx.running("resize") {
             return;
         }
         let (agent, state, pod) = (self.agent.clone(), self.state.clone(), pod.clone());
@@ -412,7 +339,7 @@ impl PodSync<'_> {
         let exists = |id: &ContainerId| self.view.by_id(id).is_some();
         state.sync_state.probes.retain(|id, _| exists(id));
         state.sync_state.replaced.retain(|id| exists(id));
-        state.stopping.retain(|id, _| exists(id));
+        state.changed.retain(|id| exists(id));
         state.back_off_reported.retain(|id| exists(id));
         state.notices.retain(|id, _| exists(id));
         let ready = self.view.sandbox().filter(|s| s.ready);
@@ -428,8 +355,7 @@ impl PodSync<'_> {
             if sandbox::uses_host_network(pod) {
                 return self.agent.addresses.clone();
             }
-            let old = pod.status.iter().flat_map(|s| s.pod_ips.iter().flatten());
-            old.filter_map(|ip| ip.ip.parse().ok()).collect()
+            network::reported_addresses(pod)
         })
     }
 

@@ -2,6 +2,7 @@
 
 use super::{
     pod_sync::PodSync,
+    runtime_calls,
     worker_state::{PodWorkerState, lock},
 };
 use crate::{
@@ -107,7 +108,11 @@ async fn run(
                 .next
         };
         agent.env.sleep_until(next).await;
-        let outcome = run_once(agent, pod, &pod_container, id, probe).await;
+        let mut outcome = run_once(agent, pod, &pod_container, id, probe).await;
+        // Probes pass through the runtime, whose outage must not get a healthy container killed.
+        if matches!(outcome, Some(Err(_))) && !runtime_calls::is_responsive(agent).await {
+            outcome = None;
+        }
         if let Some(Err(why)) = &outcome {
             let note = format!("{probe_type} probe failed: {why}");
             agent.record_container_event(pod, &pod_container, true, "Unhealthy", note);

@@ -2,6 +2,7 @@
 
 use super::{pod_sync::PodSync, worker_state::lock};
 use crate::{
+    agent::Agent,
     environment::namespace,
     status::{has_status, set_transition_times, status_patch},
 };
@@ -12,15 +13,17 @@ use kube::{
 };
 use luthier_core::error_chain;
 use luthier_env::WallTime;
-use luthier_kube::{ApiError, version_of};
+use luthier_kube::{ApiError, key_of, version_of};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
 /// The maximum time to wait for the cache to reflect a write.
 const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time for which minor changes are batched. Changes of phase or readiness are never delayed.
+/// The time for which minor changes are batched, for each pod that the node is setting up or
+/// tearing down. In a burst, writes of intermediate states would slow down the pods themselves.
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
+const MAX_BATCH_PERIOD: Duration = Duration::from_secs(2);
 
 /// The delay before a failed write is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -35,14 +38,27 @@ pub(super) enum StatusSync {
     Delayed(Duration),
 }
 
+impl StatusSync {
+    pub(super) fn delay(&self) -> Option<Duration> {
+        match self {
+            Self::Delayed(delay) => Some(*delay),
+            Self::Synced | Self::InFlight => None,
+        }
+    }
+}
+
 /// Writes the status if it differs from that in the API.
 ///
 /// At most one write per pod is in flight, and changes in the meantime go into the next. So the API
 /// gets the newest state, and writes never queue up.
+///
+/// Kubernetes replaces a container whose spec changed within one sync, and never reports the gap.
+/// So while the pod `is_replacing` one, even its readiness is batched.
 pub(super) fn status(
     pod_sync: &PodSync<'_>,
     pod: &Arc<Pod>,
     mut status: PodStatus,
+    is_replacing: bool,
     now: WallTime,
 ) -> StatusSync {
     set_transition_times(pod, &mut status, now);
@@ -53,6 +69,11 @@ pub(super) fn status(
             state.record(pod_sync.agent, "pod-status", None);
         }
         return StatusSync::Synced;
+    }
+    let pods = &pod_sync.agent.pods;
+    if pods.is_static_uid(&pod_sync.view.pod_uid) {
+        pods.update_static(key_of(&**pod), |pod| pod.status = Some(status));
+        return StatusSync::InFlight;
     }
     if pod_sync.cx.running("status") {
         return StatusSync::InFlight;
@@ -65,33 +86,27 @@ pub(super) fn status(
             return StatusSync::Synced;
         }
         let now = pod_sync.agent.env.now();
-        let until = *state.stale.get_or_insert(now) + BATCH_PERIOD;
-        if now < until && !is_urgent(pod, &status) {
+        let period = match is_replacing {
+            true => MAX_BATCH_PERIOD,
+            false => BATCH_PERIOD * (Arc::strong_count(&pods.busy) as u32 - 1).max(1),
+        };
+        let until = *state.stale.get_or_insert(now) + period.min(MAX_BATCH_PERIOD);
+        // The final status follows as soon as the sandbox has stopped.
+        let is_ending = pod.metadata.deletion_timestamp.is_some() && pod_sync.cx.running("sandbox");
+        let is_urgent = state.ended
+            || (!is_replacing && !is_ending && changes_phase_or_readiness(pod, &status));
+        if now < until && !is_urgent {
             return StatusSync::Delayed(until - now);
         }
         state.stale = None;
     }
-    let (agent, state, pods) = (
-        pod_sync.agent.clone(),
-        pod_sync.state.clone(),
-        pod_sync.pods.clone(),
-    );
-    let pod = pod.clone();
+    let (agent, state, pod) = (pod_sync.agent.clone(), pod_sync.state.clone(), pod.clone());
     pod_sync.cx.child("status", async move {
-        let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(&pod));
-        let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let patch = status_patch(pod.status.as_ref(), &status);
-        let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": patch});
-        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
-        let written = agent.call(api.patch_status(name, &params, &patch)).await;
-        match written {
-            Ok(new) => {
-                lock(&state).sent = Some((status, version_of(&new)));
+        match write_status(&agent, &pod, &status).await {
+            Ok(version) => {
+                lock(&state).sent = Some((status, version));
                 lock(&state).record(&agent, "pod-status", None);
-                let _ = agent
-                    .env
-                    .timeout(CACHE_SYNC_TIMEOUT, pods.observed(version_of(&new)))
-                    .await;
+                until_cached(&agent, version).await;
             }
             Err(e) if e.is_not_found() || e.is_conflict() => {
                 // The pod was deleted or replaced. The cache will reflect that shortly.
@@ -106,18 +121,51 @@ pub(super) fn status(
     StatusSync::InFlight
 }
 
-/// Returns whether the write must not be delayed: the phase or readiness changed, or the pod is
-/// being deleted.
-fn is_urgent(pod: &Pod, new: &PodStatus) -> bool {
+/// Patches a pod's status, and returns its new resource version.
+pub(super) async fn write_status(
+    agent: &Agent,
+    pod: &Pod,
+    status: &PodStatus,
+) -> kube::Result<u64> {
+    let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(pod));
+    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    let patch = status_patch(pod.status.as_ref(), status);
+    let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": patch});
+    let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+    Ok(version_of(
+        &agent.call(api.patch_status(name, &params, &patch)).await?,
+    ))
+}
+
+/// Waits a limited time for the cache of pods to have a write.
+pub(super) async fn until_cached(agent: &Agent, version: u64) {
+    let observed = agent.pods.api.observed(version);
+    let _ = agent.env.timeout(CACHE_SYNC_TIMEOUT, observed).await;
+}
+
+/// Deletes exactly this pod without a grace period. It is no error if the pod is gone.
+pub(super) async fn delete_now(agent: &Agent, pod: &Pod) -> kube::Result<()> {
+    let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(pod));
+    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    let same = Preconditions {
+        uid: pod.metadata.uid.clone(),
+        resource_version: None,
+    };
+    let now = DeleteParams::default().grace_period(0).preconditions(same);
+    match agent.call(api.delete(name, &now)).await {
+        Err(e) if !e.is_not_found() => Err(e),
+        _ => Ok(()),
+    }
+}
+
+fn changes_phase_or_readiness(pod: &Pod, new: &PodStatus) -> bool {
     let ready = |s: &PodStatus| {
         let mut all = s.conditions.iter().flatten();
         all.any(|c| c.type_ == "Ready" && c.status == "True")
     };
     let old = pod.status.as_ref();
     let phase = old.and_then(|s| s.phase.as_deref()).unwrap_or("Pending");
-    new.phase.as_deref() != Some(phase)
-        || old.is_some_and(ready) != ready(new)
-        || pod.metadata.deletion_timestamp.is_some()
+    new.phase.as_deref() != Some(phase) || old.is_some_and(ready) != ready(new)
 }
 
 /// Removes a terminating pod from the API, once its containers have stopped.
@@ -125,21 +173,17 @@ fn is_urgent(pod: &Pod, new: &PodStatus) -> bool {
 /// The request is not repeated once it has succeeded: finalizers or a stale watch can keep the pod
 /// in the cache for any length of time.
 pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
+    let pods = &pod_sync.agent.pods;
+    if pods.is_static_uid(&pod_sync.view.pod_uid) {
+        return pods.statics.remove(&key_of(&**pod));
+    }
     if lock(&pod_sync.state).delete_accepted {
         return;
     }
     let (agent, state, pod) = (pod_sync.agent.clone(), pod_sync.state.clone(), pod.clone());
     pod_sync.cx.child("delete", async move {
-        let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(&pod));
-        let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let same = Preconditions {
-            uid: pod.metadata.uid.clone(),
-            resource_version: None,
-        };
-        let now = DeleteParams::default().grace_period(0).preconditions(same);
-        match agent.call(api.delete(name, &now)).await {
-            Ok(_) => lock(&state).delete_accepted = true,
-            Err(e) if e.is_not_found() => lock(&state).delete_accepted = true,
+        match delete_now(&agent, &pod).await {
+            Ok(()) => lock(&state).delete_accepted = true,
             // Another pod has the name, or the request lost a race with other writes.
             Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
             Err(e) => {

@@ -1,21 +1,27 @@
 //! In-place resize (Kubernetes: pkg/kubelet/allocation).
 //!
 //! The spec has the desired resources. They become allocated once the node has room, and are in
-//! force (actuated) once the runtime has applied them. Containers start with the allocated ones,
+//! force once the runtime has applied them ([`actuate`]). Containers start with the allocated ones,
 //! and the status reports those in force.
 
-use super::{pod_sync::PodSync, worker_state::lock};
+mod actuate;
+
+pub(super) use actuate::apply;
+
+use super::{pod_sync::PodSync, runtime_class, uid_of, worker_state::lock};
 use crate::{
-    actions::{ContainerToStop, PodActions, StopReason, api_status},
+    actions::api_status,
     admission::{Rejection, capacity, fields},
     agent::Agent,
-    checkpoint,
     pod_containers::{ContainerRole, pod_containers},
-    qos,
+    qos::{NodeLimits, containers},
+    quantity,
     status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
 };
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
-use luthier_runtime::{ContainerId, Resources};
+use luthier_env::MonotonicTime;
+use luthier_runtime::Resources;
+use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The retry interval of a deferred or failed resize.
@@ -30,29 +36,51 @@ pub(super) struct Resize {
     allocated: Option<Arc<Pod>>,
     /// The resources in force, by container name.
     in_force: BTreeMap<String, InForce>,
+    sandbox: SandboxInForce,
+    /// The generation whose resources are allocated but not yet in force.
+    started: Option<i64>,
     /// The reason that the desired resources are not allocated.
     pending: Option<Rejection>,
-    /// The error that keeps the allocated resources from being in force.
-    error: Option<String>,
+    /// The error that keeps the allocated resources from being in force, and the time to retry.
+    error: Option<(String, MonotonicTime)>,
 }
 
 #[derive(Debug)]
 struct InForce {
     attempt: u32,
     requirements: Requirements,
-    /// False if `requirements` comes from a status that an earlier agent wrote.
+    /// The pod-level resources, whose limits apply where the container has none.
+    of_pod: Requirements,
+    /// False if the values come from a status that an earlier agent wrote.
+    is_certain: bool,
+}
+
+#[derive(Debug, Default)]
+struct SandboxInForce {
+    resources: Resources,
+    requirements: Requirements,
     is_certain: bool,
 }
 
 impl Resize {
-    /// Records the resources with which a container is created.
-    pub(super) fn created(&mut self, container: &Container, attempt: u32) {
+    /// Records that a container has the resources of this version of its pod.
+    pub(super) fn record_container(&mut self, pod: &Pod, container: &Container, attempt: u32) {
         let in_force = InForce {
             attempt,
             requirements: container.resources.clone(),
+            of_pod: pod_requirements(pod).clone(),
             is_certain: true,
         };
         self.in_force.insert(container.name.clone(), in_force);
+    }
+
+    /// Records that the sandbox has the resources of this version of its pod.
+    pub(super) fn record_sandbox(&mut self, agent: &Agent, pod: &Pod) {
+        self.sandbox = SandboxInForce {
+            resources: actuate::resizable(NodeLimits::of(agent, pod).pod(pod)),
+            requirements: pod_requirements(pod).clone(),
+            is_certain: true,
+        };
     }
 }
 
@@ -63,18 +91,9 @@ pub(super) fn allocate(
     pod: &Arc<Pod>,
     stops: bool,
 ) -> (Arc<Pod>, Option<Duration>) {
-    let (agent, uid) = (pod_sync.agent, &pod_sync.view.pod_uid);
+    let agent = pod_sync.agent;
     let before = lock(&pod_sync.state).resize.allocated.clone();
-    let allocated = before.unwrap_or_else(|| {
-        let of_status = |c: &Container| api_status(pod, &c.name)?.resources.clone();
-        let of_pod = pod.status.as_ref().and_then(|s| s.resources.as_ref());
-        let of_pod = of_pod.or(pod_requirements(pod).as_ref()).cloned();
-        let allocated = with_requirements(pod, of_pod, |c| {
-            of_status(c).or_else(|| c.resources.clone())
-        });
-        lock(&agent.tracker).set_requests(uid, capacity::requests(&allocated));
-        Arc::new(allocated)
-    });
+    let allocated = before.unwrap_or_else(|| adopt(pod_sync, pod));
     let is_same = containers(pod)
         .zip(containers(&allocated))
         .all(|(a, b)| same(&a.resources, &b.resources))
@@ -83,34 +102,75 @@ pub(super) fn allocate(
         true => None,
         false => reserve(agent, pod, &allocated).err(),
     };
-    let allocated = if is_same || (pending.is_none() && !stops) {
+    let is_deferred = pending.as_ref().is_some_and(|why| why.reason == "Deferred");
+    if !is_deferred {
+        lock(&agent.tracker).withdraw_resize(uid_of(pod));
+    }
+    let is_granted = !is_same && !stops && pending.is_none();
+    let allocated = if is_same || is_granted {
         pod.clone()
     } else {
         let of = |c: &Container| containers(&allocated).find(|old| old.name == c.name);
         let of_pod = pod_requirements(&allocated).clone();
         Arc::new(with_requirements(pod, of_pod, |c| of(c)?.resources.clone()))
     };
-    let resize = &mut lock(&pod_sync.state).resize;
-    if let Some(why) = &pending
-        && resize.pending.as_ref().map(|old| &old.reason) != Some(&why.reason)
-    {
-        agent.record_event(pod, true, &format!("Resize{}", why.reason), &why.message);
+    let state = &mut *lock(&pod_sync.state);
+    let resize = &mut state.resize;
+    if is_granted {
+        agent.record_event(pod, false, "ResizeStarted", summary(pod, "started", None));
+        agent.pods.requests_changed.notify_one();
+        (resize.started, resize.error) = (pod.metadata.generation, None);
+        if let Some(refreshed) = &mut state.refreshed {
+            refreshed.generation = None; // downward API volumes show the allocated resources
+            state.files_changed.notify_one();
+        }
     }
-    let again = pending.as_ref().filter(|why| why.reason == "Deferred");
-    let again = again.map(|_| RETRY_PERIOD);
+    if let Some(Rejection { reason, message }) = &pending
+        && resize.pending.as_ref().map(|old| &old.reason) != Some(reason)
+    {
+        agent.record_event(
+            pod,
+            true,
+            &format!("Resize{reason}"),
+            summary(pod, reason, Some(message)),
+        );
+    }
     (resize.allocated, resize.pending) = (Some(allocated.clone()), pending);
-    (allocated, again)
+    (allocated, is_deferred.then_some(RETRY_PERIOD))
+}
+
+/// Returns the pod with the resources that its status reports, or with its own if it is new.
+fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
+    let agent = pod_sync.agent;
+    let reported = pod
+        .status
+        .as_ref()
+        .filter(|s| s.container_statuses.is_some());
+    let reported =
+        reported.filter(|_| may_be_resized(agent, pod) && pod_requirements(pod).is_some());
+    let of_pod = reported
+        .map_or(pod_requirements(pod), |s| &s.resources)
+        .clone();
+    let of_status = |c: &Container| api_status(pod, &c.name)?.resources.clone();
+    let allocated = with_requirements(pod, of_pod, |c| {
+        of_status(c).or_else(|| c.resources.clone())
+    });
+    lock(&agent.tracker).set_requests(uid_of(pod), capacity::requests(&allocated));
+    agent.pods.requests_changed.notify_one();
+    let resize = &mut lock(&pod_sync.state).resize;
+    resize.record_sandbox(agent, &allocated);
+    resize.sandbox.is_certain = !may_be_resized(agent, pod);
+    Arc::new(allocated)
+}
+
+/// Returns whether an earlier agent may have left a resize half done.
+fn may_be_resized(agent: &Agent, pod: &Pod) -> bool {
+    pod.metadata.generation > Some(1) && runtime_class::capabilities(agent, pod).resize
 }
 
 fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
-    let infeasible = |message: &str| Rejection {
-        reason: "Infeasible".to_owned(),
-        message: message.to_owned(),
-    };
-    if !same(pod_requirements(pod), pod_requirements(allocated)) {
-        return Err(infeasible("this node cannot resize spec.resources"));
-    }
-    if !agent.runtime.capabilities().resize {
+    let infeasible = |message: &str| Rejection::new("Infeasible", message);
+    if !runtime_class::capabilities(agent, pod).resize {
         return Err(infeasible(
             "the runtime of this node cannot resize containers",
         ));
@@ -121,103 +181,23 @@ fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
     {
         fields::check_container(agent, pod, pod_container).map_err(|e| infeasible(&e.message))?;
     }
-    let allocatable = capacity::allocatable(&agent.allocatable, &agent.node());
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    lock(&agent.tracker).resize(uid, capacity::requests(pod), &allocatable)
-}
-
-/// Brings running containers to their allocated resources: in place, or by adding a restart to
-/// `actions` if their `resizePolicy` asks for one.
-pub(super) fn apply(pod_sync: &PodSync<'_>, pod: &Arc<Pod>, actions: &mut PodActions) {
-    let mut updates = Vec::new();
-    let mut state = lock(&pod_sync.state);
-    for c in containers(pod) {
-        let Some(running) = pod_sync
-            .view
-            .container(&c.name)
-            .filter(|r| r.state.is_running())
-        else {
-            continue;
-        };
-        let all = &mut state.resize.in_force;
-        if all
-            .get(&c.name)
-            .is_none_or(|f| f.attempt != running.attempt)
-        {
-            let status = api_status(pod, &c.name).filter(|s| s.resources.is_some());
-            let adopted = InForce {
-                attempt: running.attempt,
-                requirements: status.map_or(&c.resources, |s| &s.resources).clone(),
-                // The first generation was never resized.
-                is_certain: pod.metadata.generation <= Some(1)
-                    || !pod_sync.agent.runtime.capabilities().resize,
-            };
-            all.insert(c.name.clone(), adopted);
-        }
-        let in_force = &all[&c.name];
-        if needs_restart(c, &in_force.requirements) {
-            actions.stop.push(ContainerToStop {
-                id: running.id.clone(),
-                name: c.name.clone(),
-                why: StopReason::Changed,
-                replace: true,
-            });
-        } else if !in_force.is_certain || !same(&in_force.requirements, &c.resources) {
-            updates.push((running.id.clone(), running.attempt, c.clone()));
-        }
-    }
-    if updates.is_empty() {
-        state.resize.error = None;
-        return;
-    }
-    drop(state);
-    if pod_sync.cx.running("resize") {
-        return;
-    }
-    let (agent, state, pod) = (pod_sync.agent.clone(), pod_sync.state.clone(), pod.clone());
-    pod_sync.cx.child("resize", async move {
-        if lock(&state).resize.error.is_some() {
-            agent.env.sleep(RETRY_PERIOD).await;
-        }
-        let mut error = None;
-        for (id, attempt, c) in updates {
-            match update(&agent, &pod, &id, &c).await {
-                Ok(()) => lock(&state).resize.created(&c, attempt),
-                Err(e) => error = Some(format!("cannot resize container {}: {e}", c.name)),
-            }
-        }
-        let addresses = lock(&state).addresses.clone().unwrap_or_default();
-        checkpoint::save_pod(&agent, &pod, &addresses).await;
-        if let Some(error) = &error {
-            agent.record_event(&pod, true, "ResizeError", error);
-        }
-        lock(&state).resize.error = error;
-    });
-}
-
-async fn update(agent: &Agent, pod: &Pod, id: &ContainerId, c: &Container) -> Result<(), String> {
-    let mut resources: Resources = qos::resources(pod, c, 0);
-    resources.oom_score_adj = None;
-    if let Some(limit) = resources.memory_limit {
-        // The kernel would kill the container to get below the new limit.
-        let stats = agent.runtime.stats(pod.metadata.uid.as_deref()).await;
-        let stats = stats.map_err(|e| e.to_string())?;
-        let mut all = stats.iter().flat_map(|pod| &pod.containers);
-        if let Some(used) = all.find(|s| s.id == *id && s.memory_working_set > limit) {
-            let used = used.memory_working_set;
-            return Err(format!(
-                "it uses {used} bytes of memory, above the new limit of {limit}"
+    let node = NodeLimits::of(agent, pod);
+    for (new, old) in containers(pod).zip(containers(allocated)) {
+        let request = |c: &Container| actuate::effective(&c.resources, &None, "memory").0;
+        let swaps = node.swap_bytes(pod, new) > 0 || node.swap_bytes(allocated, old) > 0;
+        if swaps && request(new) != request(old) && !restarts_for(new, "memory") {
+            return Err(infeasible(
+                "In-place resize of containers with swap is not supported.",
             ));
         }
     }
-    let updated = agent.runtime.update(id, &resources).await;
-    updated.map_err(|e| e.to_string())
+    let allocatable = capacity::allocatable(&agent.allocatable, &agent.node());
+    lock(&agent.tracker).resize(pod, &allocatable, agent.env.now())
 }
 
-/// Puts the resources in force and the resize conditions into `status`.
-pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus) {
+/// Puts the allocated resources, those in force and the resize conditions into `status`.
+pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, terminating: bool) {
     let resize = &lock(&pod_sync.state).resize;
-    let mut in_progress = false;
     let lists = [
         &mut status.container_statuses,
         &mut status.init_container_statuses,
@@ -229,49 +209,79 @@ pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus) 
             .filter(|c| c.state.is_running());
         let in_force = resize.in_force.get(&status.name);
         if let Some(in_force) = in_force.filter(|f| running.is_some_and(|c| c.attempt == f.attempt))
-            && !same(&in_force.requirements, &status.resources)
         {
             status.resources.clone_from(&in_force.requirements);
-            in_progress = true;
         }
     }
-    let condition = |type_: &str, reason: Option<&str>, message: Option<&String>| PodCondition {
-        type_: type_.to_owned(),
-        status: "True".to_owned(),
-        reason: reason.map(str::to_owned),
-        message: message.cloned(),
-        observed_generation: pod.metadata.generation,
-        ..PodCondition::default()
+    if pod_sync.view.sandbox().is_some() {
+        status.resources.clone_from(&resize.sandbox.requirements);
+    }
+    for (name, units) in capacity::requests(pod)
+        .into_iter()
+        .filter(|(name, _)| name != "pods")
+    {
+        let amount = quantity::from_units(&name, units);
+        status
+            .allocated_resources
+            .get_or_insert_default()
+            .insert(name, amount);
+    }
+    let mut add = |type_: &str, generation, reason: Option<&str>, message: Option<&String>| {
+        status
+            .conditions
+            .get_or_insert_default()
+            .push(PodCondition {
+                type_: type_.to_owned(),
+                status: "True".to_owned(),
+                reason: reason.map(str::to_owned),
+                message: message.cloned(),
+                observed_generation: generation,
+                ..PodCondition::default()
+            });
     };
-    let conditions = status.conditions.get_or_insert_default();
     if let Some(why) = &resize.pending {
-        conditions.push(condition(
+        add(
             RESIZE_PENDING,
+            pod.metadata.generation,
             Some(&why.reason),
             Some(&why.message),
-        ));
+        );
     }
-    if in_progress {
-        let error = resize.error.as_ref();
-        conditions.push(condition(RESIZE_IN_PROGRESS, error.map(|_| "Error"), error));
+    if resize.started.is_some() && !terminating {
+        let error = resize.error.as_ref().map(|(message, _)| message);
+        add(
+            RESIZE_IN_PROGRESS,
+            resize.started,
+            error.map(|_| "Error"),
+            error,
+        );
     }
 }
 
-fn needs_restart(c: &Container, in_force: &Requirements) -> bool {
-    c.resize_policy.iter().flatten().any(|policy| {
-        let of = |requirements: &Requirements| {
-            let lists = requirements
-                .as_ref()
-                .map_or([&None, &None], |s| [&s.requests, &s.limits]);
-            lists.map(|list| list.as_ref()?.get(&policy.resource_name).cloned())
-        };
-        policy.restart_policy == "RestartContainer" && of(&c.resources) != of(in_force)
-    })
+/// Returns the message of a resize event, in Kubernetes' format.
+fn summary(pod: &Pod, stage: &str, error: Option<&str>) -> String {
+    let list = |all: &[Container]| -> Value {
+        all.iter()
+            .map(|c| json!({"name": c.name, "resources": c.resources}))
+            .collect()
+    };
+    let mut summary = json!({});
+    if let Some(spec) = &pod.spec {
+        if let Some(init) = &spec.init_containers {
+            summary["initContainers"] = list(init);
+        }
+        summary["containers"] = list(&spec.containers);
+    }
+    summary["generation"] = json!(pod.metadata.generation);
+    if let Some(error) = error {
+        summary["error"] = json!(error);
+    }
+    format!("Pod resize {stage}: {summary}")
 }
 
-fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
-    let spec = pod.spec.iter();
-    spec.flat_map(|s| s.init_containers.iter().flatten().chain(&s.containers))
+fn restarts_for(c: &Container, resource: &str) -> bool {
+    let mut policies = c.resize_policy.iter().flatten();
+    policies.any(|p| p.resource_name == resource && p.restart_policy == "RestartContainer")
 }
 
 fn pod_requirements(pod: &Pod) -> &Requirements {

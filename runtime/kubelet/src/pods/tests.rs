@@ -358,3 +358,46 @@ async fn deadline_that_passes_after_success_leaves_the_status_alone() {
     node.after(1.0).await;
     assert_eq!(node.get("a").unwrap().status.as_ref().unwrap().reason, None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn changed_image_has_no_back_off_and_a_prompt_replacement_keeps_the_pod_ready() {
+    let node = test_node();
+    let set_image =
+        |image: &str| node.update("a", |spec| spec["containers"][0]["image"] = json!(image));
+    node.add(pod("a", one("missing")));
+    node.after(100.0).await;
+    set_image("web");
+    node.after(1.0).await;
+    for image in ["second", "third", "fourth"] {
+        set_image(image);
+        for _ in 0..1000 {
+            node.after(0.001).await;
+            assert!(node.summary("a").starts_with("Running ready"));
+        }
+    }
+    assert_eq!(node.summary("a"), "Running ready c#3:runs");
+    set_image("missing");
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Running c#3:ErrImagePull");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ephemeral_container_does_not_run_again_after_a_reboot() {
+    let node = test_node();
+    let mut spec = one("web");
+    spec["ephemeralContainers"] = json!([{"name": "debug", "image": "web"}]);
+    node.add(pod("a", spec));
+    node.after(1.0).await;
+    let sandbox = node.container("a", "debug").await.sandbox;
+    node.runtime.remove_sandbox(&sandbox).await.unwrap();
+    node.after(5.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#1:runs");
+    assert!(
+        node.runtime
+            .view("uid-a")
+            .await
+            .unwrap()
+            .container("debug")
+            .is_none()
+    );
+}

@@ -1,13 +1,12 @@
 //! The slow operations of a pod sync. Each can be cancelled at any point and started again.
 
 use super::{
-    admit,
     files::{self, RunHistory},
+    runtime_calls, runtime_class,
     worker_state::{PodWorkerState, lock},
 };
 use crate::{
     actions::PodActions,
-    admission,
     agent::Agent,
     checkpoint, hooks,
     launch::{SandboxContext, has_run},
@@ -16,11 +15,13 @@ use crate::{
     sandbox, tree, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_runtime::{PodStatus, SandboxStatus};
-use std::{path::Path, sync::Mutex, time::Duration};
+use luthier_runtime::{NetworkOwner, PodStatus, SandboxStatus};
+use std::{net::IpAddr, path::Path, sync::Mutex, time::Duration};
 
 /// The time that a pod waits for the node's network before an event is recorded.
 const NETWORK_EVENT_DELAY: Duration = Duration::from_secs(2);
+/// The interval at which a waiting pod reads the cached state of a runtime's own network.
+const NETWORK_POLL_PERIOD: Duration = Duration::from_millis(200);
 /// The delay before a failed teardown is tried again.
 const TEARDOWN_RETRY: Duration = Duration::from_secs(1);
 
@@ -36,6 +37,7 @@ pub(super) async fn work(
     view: &PodStatus,
     actions: &PodActions,
 ) {
+    let _busy = agent.pods.busy.clone();
     let done = steps(agent, state, pod, view, actions).await;
     let failure = done.as_ref().err().map(|(_, note)| note.as_str());
     lock(state).record(agent, "pod-setup", failure);
@@ -56,8 +58,9 @@ async fn steps(
     actions: &PodActions,
 ) -> Result<(), SetupError> {
     for old in &actions.remove {
-        if let Err(e) = agent.runtime.remove(&old.id).await {
+        if let Err(e) = runtime_calls::write(agent, agent.runtime.remove(&old.id)).await {
             tracing::warn!(container = %old.id, "cannot remove the container: {e}");
+            agent.env.sleep(TEARDOWN_RETRY).await;
         } else if let Some(disk) = agent.runtime.memory_disk() {
             let (uid, name) = (&view.pod_uid, &old.name);
             disk.remove(crate::logs::in_memory(uid, name, old.attempt));
@@ -75,53 +78,26 @@ async fn steps(
         }
     }
     if let Some(attempt) = actions.sandbox {
-        let fails = |e: String| {
+        // The next sync continues with the new sandbox.
+        let created = create_sandbox(agent, state, pod, view, attempt).await;
+        return created.map_err(|e| {
             (
                 "FailedCreatePodSandBox",
                 format!("Failed to create pod sandbox: {e}"),
             )
-        };
-        if let Some(rejection) = admission::check_runtime_class(agent, pod)
-            .await
-            .map_err(fails)?
-        {
-            if view.sandbox().is_some() {
-                return Err(fails(rejection.message));
-            }
-            let rejected = admit::reject(agent, pod, rejection);
-            lock(state).admission = rejected;
-            return Ok(());
-        }
-        if let Some(old) = view.sandbox() {
-            agent.record_event(
-                pod,
-                false,
-                "SandboxChanged",
-                "Pod sandbox changed, it will be killed and re-created.",
-            );
-            network::detach(agent, old).await.map_err(fails)?;
-        } else if has_reported_containers(pod) {
-            let note = "Pod sandbox is gone, as after a reboot of the node. It will be re-created.";
-            agent.record_event(pod, false, "SandboxChanged", note);
-        }
-        let config = sandbox::config(agent, pod, attempt).await.map_err(fails)?;
-        let made = agent.runtime.create_sandbox(&config).await;
-        made.map_err(|e| fails(e.to_string()))?;
-        return Ok(()); // the next sync continues with the new sandbox
+        });
     }
     let Some(ready) = view.sandbox().filter(|s| s.ready) else {
         return Ok(());
     };
-    if network::addresses(agent, ready).is_none() && !agent.network.is_ready() {
-        wait_for_network(agent, pod).await;
-        return Ok(()); // the pod may have changed meanwhile, so the next sync continues
-    }
     let is_in_use = view.containers.iter().any(|c| c.sandbox == ready.id);
-    let attached = network::attach(agent, pod, ready, is_in_use).await;
-    let addresses = attached.map_err(|e| {
+    let attached = attach(agent, pod, ready, is_in_use).await.map_err(|e| {
         let note = format!("Failed to set up the pod's network: {e}");
         ("FailedCreatePodSandBox", note)
     })?;
+    let Some(addresses) = attached else {
+        return Ok(()); // the pod may have changed meanwhile, so the next sync continues
+    };
     if actions.start.is_empty() {
         return Ok(());
     }
@@ -158,13 +134,15 @@ async fn steps(
         {
             lock(state)
                 .resize
-                .created(&pod_container.container, start.attempt);
+                .record_container(pod, &pod_container.container, start.attempt);
         }
         let done = context.start(&pod_container, start, before.as_ref()).await;
         let mut state = lock(state);
         if done == Ok(true) {
             state.post_start_pending.remove(&start.name);
         }
+        let image = pod_container.container.image.clone().unwrap_or_default();
+        state.tried_images.insert(start.name.clone(), image);
         let failures = &mut state.sync_state.failures;
         match done {
             Ok(_) => drop(failures.remove(&start.name)),
@@ -176,23 +154,98 @@ async fn steps(
     Ok(())
 }
 
-/// Waits until the node's network is ready, and records an event for each new cause of the delay.
-async fn wait_for_network(agent: &Agent, pod: &Pod) {
+/// Creates a sandbox in place of the pod's earlier ones. After reading the RuntimeClass or waiting
+/// for the network it returns without one, so that the pod is checked again.
+async fn create_sandbox(
+    agent: &Agent,
+    state: &Mutex<PodWorkerState>,
+    pod: &Pod,
+    view: &PodStatus,
+    attempt: u32,
+) -> Result<(), String> {
+    if runtime_class::handler_name(agent, pod).is_none() {
+        return runtime_class::resolve(agent, pod).await;
+    }
+    if runtime_class::capabilities(agent, pod).network == NetworkOwner::Runtime
+        && sandbox::has_own_network(agent, pod)
+        && let Some(fault) = agent.node_state.network_not_ready()
+    {
+        report_network_fault(agent, pod, &fault);
+        while agent.node_state.network_not_ready().as_ref() == Some(&fault) {
+            agent.env.sleep(NETWORK_POLL_PERIOD).await;
+        }
+        return Ok(());
+    }
+    if view.sandbox().is_some() {
+        let note = "Pod sandbox changed, it will be killed and re-created.";
+        agent.record_event(pod, false, "SandboxChanged", note);
+    } else if has_reported_containers(pod) {
+        let note = "Pod sandbox is gone, as after a reboot of the node. It will be re-created.";
+        agent.record_event(pod, false, "SandboxChanged", note);
+    }
+    for old in &view.sandboxes {
+        network::detach(agent, old).await?;
+        // The newest one has the attempt number and the handler.
+        let is_needed =
+            old.attempt + 1 == attempt || view.containers.iter().any(|c| c.sandbox == old.id);
+        let released = match is_needed {
+            true => agent.runtime.stop_sandbox(&old.id),
+            false => agent.runtime.remove_sandbox(&old.id),
+        };
+        runtime_calls::write(agent, released)
+            .await
+            .map_err(|e| e.to_string())?;
+    }
+    let config = sandbox::config(agent, pod, attempt).await?;
+    lock(state).resize.record_sandbox(agent, pod);
+    let created = runtime_calls::write(agent, agent.runtime.create_sandbox(&config)).await;
+    created.map(drop).map_err(|e| e.to_string())
+}
+
+/// Returns the sandbox's addresses, or `None` after waiting for the node's network.
+async fn attach(
+    agent: &Agent,
+    pod: &Pod,
+    sandbox: &SandboxStatus,
+    is_in_use: bool,
+) -> Result<Option<Vec<IpAddr>>, String> {
     let Agent { env, network, .. } = agent;
+    if network::addresses(agent, sandbox).is_some() || network.is_ready() {
+        return network::attach(agent, pod, sandbox, is_in_use)
+            .await
+            .map(Some);
+    }
+    let is_static = agent.pods.is_static_uid(super::uid_of(pod));
     let mut reported = None;
     while env
         .timeout(NETWORK_EVENT_DELAY, network.until_ready())
         .await
         .is_err()
     {
+        // Nothing else polls the plugin before the node has registered, and it may need the API.
+        if is_static && network.poll(env).await.is_ok() {
+            break;
+        }
+        if is_static && is_in_use {
+            return Ok(Some(network::reported_addresses(pod)));
+        }
         let fault = network.fault();
         let fault = fault.unwrap_or_else(|| "the network plugin has not responded".to_owned());
         if reported.as_ref() != Some(&fault) {
-            let note = format!("network is not ready: {fault}");
-            agent.record_event(pod, true, "NetworkNotReady", note);
+            report_network_fault(agent, pod, &fault);
             reported = Some(fault);
         }
     }
+    Ok(None)
+}
+
+fn report_network_fault(agent: &Agent, pod: &Pod, fault: &str) {
+    agent.record_event(
+        pod,
+        true,
+        "NetworkNotReady",
+        format!("network is not ready: {fault}"),
+    );
 }
 
 /// Returns whether the pod's status shows a container that was created.
@@ -206,18 +259,24 @@ fn has_reported_containers(pod: &Pod) -> bool {
 
 /// Tears down a pod's network, mounts and sandbox. The containers' exit statuses remain. The
 /// sandbox stops last, so an agent that is killed here repeats the teardown.
-pub(super) async fn stop_sandbox(
+pub(super) async fn tear_down(
     agent: &Agent,
     state: &Mutex<PodWorkerState>,
     pod: Option<&Pod>,
-    uid: &str,
-    sandbox: &SandboxStatus,
+    view: &PodStatus,
 ) {
+    let _busy = agent.pods.busy.clone();
     let steps = async {
-        network::detach(agent, sandbox).await?;
-        volumes::unmount(agent, uid).await?;
-        let stopped = agent.runtime.stop_sandbox(&sandbox.id).await;
-        stopped.map_err(|e| e.to_string())
+        for sandbox in &view.sandboxes {
+            network::detach(agent, sandbox).await?;
+        }
+        volumes::unmount(agent, &view.pod_uid).await?;
+        for sandbox in &view.sandboxes {
+            let stopped = runtime_calls::write(agent, agent.runtime.stop_sandbox(&sandbox.id));
+            stopped.await.map_err(|e| e.to_string())?;
+        }
+        lock(state).torn_down = true;
+        Ok::<(), String>(())
     };
     let failure = steps.await.err();
     lock(state).record(agent, "pod-teardown", failure.as_deref());
@@ -242,7 +301,8 @@ pub(super) async fn remove(
     view: &PodStatus,
 ) {
     for sandbox in &view.sandboxes {
-        if let Err(e) = agent.runtime.remove_sandbox(&sandbox.id).await {
+        if let Err(e) = runtime_calls::write(agent, agent.runtime.remove_sandbox(&sandbox.id)).await
+        {
             lock(state).record(agent, "pod-teardown", Some(&e.to_string()));
             agent.env.sleep(TEARDOWN_RETRY).await;
             return;

@@ -1,6 +1,6 @@
 //! The in-memory state of one pod's worker.
 
-use super::{admit::Admission, resize::Resize};
+use super::{Termination, admit::Admission, resize::Resize};
 pub(super) use crate::locks::lock;
 use crate::{
     actions::{PodSyncState, StatusReason},
@@ -10,7 +10,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use luthier_env::{Check, Impact, MonotonicTime};
-use luthier_runtime::ContainerId;
+use luthier_runtime::{ContainerId, ContainerStatus};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -30,8 +30,23 @@ pub(super) struct PodWorkerState {
     pub(super) admission: Admission,
     /// The generation whose spec this agent admitted.
     pub(super) admitted_generation: Option<i64>,
-    /// The reason for which this agent fails the pod: a rejection or an eviction.
+    /// The reason for which this agent has rejected the pod.
     pub(super) verdict: Option<StatusReason>,
+    pub(super) termination: Option<Termination>,
+    /// Whether the containers and the sandbox have stopped for good.
+    pub(super) ended: bool,
+    /// Whether this agent has released the network and the volumes since then.
+    pub(super) torn_down: bool,
+    /// Whether the volumes and containers of the evicted pod were removed.
+    pub(super) reclaimed: bool,
+    /// The containers as they were before that.
+    pub(super) final_containers: Option<Vec<ContainerStatus>>,
+    /// Whether all of the above is done, and the final status is written.
+    pub(super) settled: bool,
+    /// The containers that were stopped because their spec changed.
+    pub(super) changed: BTreeSet<ContainerId>,
+    /// The image of the last attempt to start each container, by container name.
+    pub(super) tried_images: BTreeMap<String, String>,
     pub(super) resize: Resize,
     pub(super) sync_state: PodSyncState,
     /// The number of runtime notices already recorded as events, by container.
@@ -97,6 +112,10 @@ impl PodWorkerState {
                 .check(name, subject.unwrap_or_default(), Impact::Advisory)
         });
         check.failed(cause);
+    }
+
+    pub(super) fn is_failing(&self, name: &str) -> bool {
+        self.failing.contains_key(name)
     }
 
     /// Withdraws the failures of activities that end with the pod.

@@ -113,6 +113,11 @@ impl StatusBuilder<'_> {
             *status = old.clone();
             return;
         }
+        if pod_container.role == ContainerRole::Ephemeral {
+            status.container_id.clone_from(&old.container_id);
+            status.state = unknown_exit("The container could not be found");
+            return;
+        }
         status.restart_count += i32::from(!over);
         let unknown_exit =
             unknown_exit("The container could not be found").filter(|_| was.running.is_some());
@@ -162,8 +167,13 @@ impl StatusBuilder<'_> {
                 .readiness
                 .unwrap_or_else(|| old.is_some_and(|o| o.ready));
         status.started = Some(started);
-        status.ready =
-            started && ready && !running.unready && pod_container.role != ContainerRole::Init;
+        status.ready = started
+            && ready
+            && !running.unready
+            && matches!(
+                pod_container.role,
+                ContainerRole::Main | ContainerRole::Sidecar
+            );
     }
 
     fn ended(&self, c: &RuntimeContainerStatus) -> Option<ContainerState> {

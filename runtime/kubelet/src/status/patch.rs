@@ -21,7 +21,7 @@ macro_rules! fields {
 fields!(
     phase "phase", reason "reason", message "message", start_time "startTime",
     observed_generation "observedGeneration", qos_class "qosClass",
-    host_ip "hostIP", pod_ip "podIP", resources "resources",
+    host_ip "hostIP", pod_ip "podIP", resources "resources", allocated_resources "allocatedResources",
     container_statuses "containerStatuses",
     init_container_statuses "initContainerStatuses",
     ephemeral_container_statuses "ephemeralContainerStatuses"

@@ -1,11 +1,12 @@
 //! The mounts of one container.
 
-use super::{atomic, host_path, simulated, sub_path};
+use super::{atomic, host_path, plugin, simulated, sub_path};
 use crate::{
     agent::Agent,
     environment::{Budget, ConfigError},
     fetch::{is_projected, volumes},
     pod_containers::PodContainer,
+    pods::runtime_class,
     tree,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
@@ -52,9 +53,7 @@ pub(crate) async fn prepare_mounts(
     let message = c.termination_message_path.as_deref();
     let image = c.image.as_deref().unwrap_or_default();
     let work = MountPlan {
-        has_recursive_read_only: agent
-            .runtime
-            .capabilities()
+        has_recursive_read_only: runtime_class::capabilities(agent, pod)
             .supports(image, Feature::RecursiveReadOnly),
         wanted: wanted.collect::<Result<_, _>>().map_err(ConfigError)?,
         termination_file: termination_file(&directory, pod_container.name(), attempt),
@@ -108,6 +107,7 @@ impl MountSpec {
             // The agent writes projected files with its own privileges, so containers must not
             // modify them.
             read_only: projected
+                || volume.image.is_some()
                 || mount.read_only == Some(true)
                 || claim.is_some_and(|claim| claim.read_only == Some(true)),
             recursive_read_only: mount.recursive_read_only.clone(),
@@ -178,8 +178,10 @@ impl MountPlan {
                 Some("IfPossible") => self.has_recursive_read_only,
                 other => other == Some("Enabled"),
             };
+            let read_only =
+                wanted.read_only || plugin::is_recorded_read_only(&self.directory, &wanted.volume)?;
             let mount = Mount::new(source, &wanted.path)
-                .with_read_only(wanted.read_only)
+                .with_read_only(read_only)
                 .with_recursive_read_only(recursive)
                 .with_generated(wanted.projected)
                 .with_propagation(wanted.propagation);

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The subdirectory of a pod's directory that holds the bind mounts.
-const MOUNTS_DIRECTORY: &str = "parts";
+pub(super) const MOUNTS_DIRECTORY: &str = "parts";
 
 /// Opens the subPath `part` of `volume`. Missing components are created as directories with the
 /// volume's mode.
@@ -46,6 +46,10 @@ fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
                         fchmod(openat(at.as_fd(), name, flags, Mode::empty())?, mode)?;
                     }
                     Err(Errno::EEXIST) => {}
+                    Err(Errno::EROFS) => {
+                        let why = "it does not exist, and the volume is read-only";
+                        return Err(io::Error::new(io::ErrorKind::NotFound, why));
+                    }
                     Err(e) => return Err(e.into()),
                 }
                 openat2(base.as_fd(), &walked, how)

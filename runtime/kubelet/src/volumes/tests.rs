@@ -1,12 +1,19 @@
 //! The setup of volumes and mounts in temporary directories.
 
 use super::{
+    built_in::*,
     mounts::{MountPlan, MountSpec},
     *,
 };
 use luthier_runtime::Mount;
 use serde_json::{Value, from_value, json};
 use std::{os::unix::fs::MetadataExt, sync::Arc};
+
+#[derive(Default)]
+struct Report {
+    warnings: Vec<Warning>,
+    errors: Vec<String>,
+}
 
 /// A kubelet's root directory with one pod. Dropping it unmounts everything.
 struct Node {
@@ -42,13 +49,17 @@ impl Node {
             may_mount,
         };
         let refs = References::default();
-        let plan = |v: &Volume| {
-            (
-                v.name.clone(),
-                plan(&self.pod, v, &self.fetched, &refs, &mut 0),
-            )
-        };
-        setup.all(volumes(&self.pod).map(plan).collect())
+        let mut report = Report::default();
+        for volume in volumes(&self.pod) {
+            match setup.apply(
+                &volume.name,
+                plan(&self.pod, volume, &self.fetched, &refs, &mut 0),
+            ) {
+                Ok(warning) => report.warnings.extend(warning),
+                Err(e) => report.errors.push(e.to_string()),
+            }
+        }
+        report
     }
 
     fn mounts(&self) -> Result<Vec<Mount>, String> {
@@ -244,4 +255,30 @@ fn memory_volume_is_no_larger_than_the_pods_limit() {
     assert_eq!(size(limited("500"), two.clone(), "1k"), Some(500));
     assert_eq!(size(limited("500"), two.clone(), "10"), Some(10));
     assert_eq!(size(json!({"name": "i"}), two, "0"), None);
+}
+
+#[test]
+fn huge_page_volume_is_a_hugetlbfs_of_a_size_that_the_pod_requests() {
+    let mut node = Node::new(
+        json!([{"name": "v", "emptyDir": {"medium": "HugePages-2Mi"}}]),
+        json!([]),
+    );
+    assert!(node.set_up(true).errors[0].contains("requests no such huge pages"));
+    let requests = json!({"requests": {"hugepages-2Mi": "2Mi", "hugepages-1Gi": "1Gi"}});
+    node.pod.spec.as_mut().unwrap().resources = from_value(requests).unwrap();
+    assert!(
+        huge_page_size(&node.pod, "HugePages")
+            .unwrap_err()
+            .contains("several")
+    );
+    assert!(
+        huge_page_size(&node.pod, "Tape")
+            .unwrap_err()
+            .contains("does not support")
+    );
+    if !geteuid().is_root() || !Path::new("/sys/kernel/mm/hugepages/hugepages-2048kB").exists() {
+        return eprintln!("SKIPPED the mount of huge pages: it needs root and pages of 2 MiB");
+    }
+    assert_eq!(node.set_up(true).errors, [""; 0]);
+    assert_eq!(fs::metadata(node.volume("v")).unwrap().blksize(), 2 << 20);
 }

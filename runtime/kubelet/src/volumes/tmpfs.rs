@@ -1,4 +1,4 @@
-//! Memory-backed (tmpfs) volumes.
+//! Memory-backed volumes: tmpfs and hugetlbfs.
 
 use nix::{
     errno::Errno,
@@ -27,6 +27,15 @@ impl Tmpfs {
     /// Mounts it at `at` unless a volume is there already. Returns false if the volume is on disk,
     /// or has to be because this process may not mount.
     pub(super) fn ensure(self, at: &Path) -> io::Result<bool> {
+        self.mount(at, "tmpfs", "")
+    }
+
+    /// Does the same with a hugetlbfs.
+    pub(super) fn ensure_huge(self, at: &Path, page_bytes: u64) -> io::Result<bool> {
+        self.mount(at, "hugetlbfs", &format!(",pagesize={page_bytes}"))
+    }
+
+    fn mount(self, at: &Path, kind: &str, more_options: &str) -> io::Result<bool> {
         match fs::symlink_metadata(at) {
             Ok(found) => {
                 if found.dev() != fs::metadata(at.parent().unwrap_or(at))?.dev() {
@@ -43,15 +52,15 @@ impl Tmpfs {
             }
             Err(e) => return Err(e),
         }
-        let mut options = format!("mode={:o}", self.mode);
+        let mut options = format!("mode={:o}{more_options}", self.mode);
         options.extend(self.group.map(|group| format!(",gid={group}")));
         options.extend(self.size_bytes.map(|size| format!(",size={size}")));
-        let (name, flags) = (Some("tmpfs"), MsFlags::empty());
+        let (name, flags) = (Some(kind), MsFlags::empty());
         match mount(name, at, name, flags, Some(options.as_str())) {
             Ok(()) => Ok(true),
             Err(Errno::EPERM | Errno::EACCES) => fs::remove_dir(at).map(|()| false),
             Err(e) => Err(io::Error::other(format!(
-                "cannot mount a tmpfs with {options}: {e}"
+                "cannot mount a {kind} with {options}: {e}"
             ))),
         }
     }

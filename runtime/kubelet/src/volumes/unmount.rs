@@ -69,6 +69,9 @@ fn outermost(mountinfo: &[u8], directory: &Path) -> Vec<PathBuf> {
     let mut points: Vec<PathBuf> = mountinfo
         .split(|byte| *byte == b'\n')
         .filter_map(|line| line.split(|byte| *byte == b' ').nth(4))
+        .filter(|field| {
+            field.starts_with(directory.as_os_str().as_encoded_bytes()) || field.contains(&b'\\')
+        })
         .map(unescape)
         .filter(|point| point.starts_with(directory) && point != directory)
         .collect();
@@ -78,7 +81,7 @@ fn outermost(mountinfo: &[u8], directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Decodes the octal escapes of mountinfo, such as `\040` for a space.
-fn unescape(mut field: &[u8]) -> PathBuf {
+pub(super) fn unescape(mut field: &[u8]) -> PathBuf {
     let mut bytes = Vec::with_capacity(field.len());
     while let Some((&first, rest)) = field.split_first() {
         let digits = rest.get(..3).filter(|_| first == b'\\');

@@ -1,0 +1,128 @@
+//! Measures the storage that a pod uses.
+
+use super::{runtime_calls, uid_of};
+use crate::{
+    agent::Agent,
+    fetch::{claim_name, is_projected, volumes},
+    logs,
+    tree::{self, Usage},
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_runtime::{ContainerStatus, PodStatus};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// The storage of one pod. Maps are keyed by the name of the volume or container.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PodDiskUsage {
+    /// The volumes that count as `ephemeral-storage`.
+    pub(crate) volumes: BTreeMap<String, Usage>,
+    pub(crate) memory_volumes: BTreeMap<String, Usage>,
+    /// The claim's name and the volume's path. These are not measured.
+    pub(crate) claims: BTreeMap<String, (String, PathBuf)>,
+    /// The running containers.
+    pub(crate) containers: BTreeMap<String, ContainerDiskUsage>,
+    /// Termination logs and `/etc/hosts`.
+    pub(crate) other: Usage,
+}
+
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct ContainerDiskUsage {
+    /// The writable layer.
+    pub(crate) rootfs: Usage,
+    pub(crate) logs: Usage,
+}
+
+impl PodDiskUsage {
+    /// Returns the pod's `ephemeral-storage`.
+    pub(crate) fn total(&self) -> Usage {
+        let containers = self.containers.values().map(|c| c.rootfs + c.logs);
+        let all = self.volumes.values().copied().chain(containers);
+        all.fold(self.other, |sum, usage| sum + usage)
+    }
+}
+
+/// Measures a pod now.
+pub(crate) async fn disk_usage(agent: &Agent, pod: &Arc<Pod>) -> io::Result<PodDiskUsage> {
+    measure(agent, pod, u64::MAX).await
+}
+
+/// Measures a pod. The walk of each directory on disk stops once it has passed `limit` bytes.
+pub(super) async fn measure(agent: &Agent, pod: &Arc<Pod>, limit: u64) -> io::Result<PodDiskUsage> {
+    let uid = uid_of(pod);
+    let view = runtime_calls::read(agent, agent.runtime.view(uid)).await;
+    let view = view.map_err(io::Error::other)?;
+    let needs_stats = running(&view).any(|c| c.writable_layer.is_none());
+    let mut usage = PodDiskUsage::default();
+    if let Some((directory, logs)) = agent.pod_dir(uid).zip(agent.pod_log_dir(pod)) {
+        let pod = pod.clone();
+        let walked = agent
+            .env
+            .blocking(move || walk(&pod, &view, &directory, &logs, limit));
+        usage = walked.await.map_err(io::Error::other)??;
+    }
+    if needs_stats {
+        let stats = runtime_calls::read(agent, agent.runtime.stats(Some(uid))).await;
+        for stats in stats
+            .map_err(io::Error::other)?
+            .into_iter()
+            .flat_map(|pod| pod.containers)
+        {
+            if let Some(bytes) = stats.writable_layer_bytes {
+                let inodes = stats.writable_layer_inodes.unwrap_or(0);
+                usage.containers.entry(stats.name).or_default().rootfs = Usage { bytes, inodes };
+            }
+        }
+    }
+    Ok(usage)
+}
+
+fn running(view: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
+    view.containers.iter().filter(|c| c.state.is_running())
+}
+
+fn walk(
+    pod: &Pod,
+    view: &PodStatus,
+    directory: &Path,
+    logs: &Path,
+    limit: u64,
+) -> io::Result<PodDiskUsage> {
+    let mut usage = PodDiskUsage::default();
+    for volume in volumes(pod) {
+        let (name, path) = (
+            volume.name.clone(),
+            directory.join("volumes").join(&volume.name),
+        );
+        let medium = volume
+            .empty_dir
+            .as_ref()
+            .map(|dir| dir.medium.as_deref().unwrap_or_default());
+        if medium == Some("") || volume.config_map.is_some() {
+            usage.volumes.insert(name, tree::usage(&path, limit)?);
+        } else if medium.is_some() || is_projected(volume) {
+            usage
+                .memory_volumes
+                .insert(name, tree::usage(&path, u64::MAX)?);
+        } else if let Some(claim) = claim_name(pod, volume) {
+            usage.claims.insert(name, (claim, path));
+        }
+    }
+    for container in running(view) {
+        let layer = container.writable_layer.as_deref();
+        let own = ContainerDiskUsage {
+            rootfs: layer.map_or(Ok(Usage::default()), |layer| tree::usage(layer, limit))?,
+            logs: logs::usage(&logs.join(&container.name), container.attempt),
+        };
+        usage.containers.insert(container.name.clone(), own);
+    }
+    usage.other = tree::usage(&directory.join("containers"), limit)?;
+    if let Ok(hosts) = fs::symlink_metadata(directory.join("hosts")) {
+        usage.other = usage.other + Usage::of_file(&hosts);
+    }
+    Ok(usage)
+}

@@ -1,0 +1,266 @@
+//! The node's pods from both sources, and the requests that other parts of the kubelet make of
+//! their workers.
+
+use super::{
+    PodConfig,
+    admit::Admission,
+    static_pods::{self, is_mirror, is_static},
+    uid_of,
+    worker_state::{PodWorkerState, lock},
+};
+use crate::admission::{Rejection, capacity::is_terminal};
+use futures::{Stream, stream};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_core::{Cache, MemoryCache};
+use luthier_kube::{ObjectKey, Objects};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::sync::Notify;
+
+/// The priority of `system-cluster-critical`.
+const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+
+type Gate = Box<dyn Fn(&Pod) -> Result<(), Rejection> + Send + Sync>;
+
+/// Returns whether a pod is exempt from eviction, and may preempt others.
+pub(crate) fn is_critical(pod: &Pod) -> bool {
+    let priority = pod.spec.as_ref().and_then(|s| s.priority);
+    is_static(pod) || is_mirror(pod) || priority >= Some(CRITICAL_PRIORITY)
+}
+
+/// A request to stop a pod and report it as Failed.
+#[derive(Clone, Debug)]
+pub(crate) struct Termination {
+    pub(crate) reason: String,
+    pub(crate) message: String,
+    /// The message of the condition `DisruptionTarget`, if the pod is to get it.
+    pub(crate) disruption: Option<String>,
+    /// An upper bound on the pod's grace period.
+    pub(crate) grace: Option<Duration>,
+}
+
+/// The origin of a pod. Each has its own control loop, because static pods cannot wait for the API.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Api,
+    Static,
+}
+
+/// A pod that is on this node, or is being cleaned up.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Entry {
+    /// The pod's key in its source. `None` for an orphan that is only in the runtime or on disk.
+    pub(super) key: Option<ObjectKey>,
+    pub(super) state: Arc<Mutex<PodWorkerState>>,
+}
+
+/// The UIDs that one control loop is asked to sync.
+#[derive(Default)]
+struct SyncRequests {
+    uids: Mutex<BTreeSet<String>>,
+    added: Notify,
+}
+
+/// The registry of the node's pods.
+pub(crate) struct PodManager {
+    pub(crate) config: PodConfig,
+    pub(crate) memory_capacity: u64,
+    node_name: String,
+    pub(super) api: Objects<Pod>,
+    /// The static pods. Their workers write statuses and deletions here, as others do to the API.
+    pub(super) statics: Arc<MemoryCache<ObjectKey, Pod>>,
+    /// Held while an object in `statics` is read, changed and written back.
+    static_update: Mutex<()>,
+    /// The entries, by pod UID.
+    pub(super) entries: Mutex<BTreeMap<String, Entry>>,
+    /// The runtime handlers of pods with a RuntimeClass, by pod UID.
+    pub(super) handlers: Mutex<BTreeMap<String, String>>,
+    gates: Mutex<Vec<Gate>>,
+    sync_requests: [SyncRequests; 2],
+    /// Notified after each sync.
+    pub(super) synced: Notify,
+    /// Notified when the active pods or their requests have changed.
+    pub(super) requests_changed: Notify,
+    /// Each pod that is being set up or torn down holds a clone.
+    pub(super) busy: Arc<()>,
+}
+
+impl fmt::Debug for PodManager {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PodManager")
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}
+
+impl PodManager {
+    pub(crate) fn new(
+        node_name: &str,
+        api: Objects<Pod>,
+        config: PodConfig,
+        memory_capacity: u64,
+    ) -> Self {
+        Self {
+            config,
+            memory_capacity,
+            node_name: node_name.to_owned(),
+            api,
+            statics: Arc::default(),
+            static_update: Mutex::default(),
+            entries: Mutex::default(),
+            handlers: Mutex::default(),
+            gates: Mutex::default(),
+            sync_requests: Default::default(),
+            synced: Notify::new(),
+            requests_changed: Notify::new(),
+            busy: Arc::default(),
+        }
+    }
+
+    /// Returns the node's pods, with static pods in place of their mirrors.
+    pub(crate) fn all(&self) -> Vec<Arc<Pod>> {
+        let mut all = self.api.by_index("node", &self.node_name);
+        all.retain(|pod| !is_mirror(pod));
+        all.extend(self.statics.list());
+        all
+    }
+
+    /// Returns the admitted pods that have not ended, with their allocated resources.
+    pub(crate) fn active(&self) -> Vec<Arc<Pod>> {
+        let entries: Vec<_> = lock(&self.entries).values().cloned().collect();
+        let active = entries.iter().filter_map(|entry| {
+            let state = lock(&entry.state);
+            let is_rejected = matches!(state.admission, Admission::Rejected(..));
+            let pod = state.pod.clone()?;
+            (!state.ended && !is_rejected && !is_terminal(&pod)).then_some(pod)
+        });
+        active.collect()
+    }
+
+    /// Returns a pod of this node. The name or UID of a mirror pod gives its static pod.
+    pub(crate) fn get(&self, namespace: &str, name: &str, uid: Option<&str>) -> Option<Arc<Pod>> {
+        let key = ObjectKey::new(namespace, name);
+        let has_uid = |pod: &Arc<Pod>| uid.is_none_or(|uid| uid_of(pod) == uid);
+        match self.in_api(&key).filter(has_uid) {
+            Some(pod) if is_mirror(&pod) => self.statics.get(&key),
+            Some(pod) => Some(pod),
+            None => self.statics.get(&key).filter(has_uid),
+        }
+    }
+
+    /// Asks a pod's worker to stop it. The future waits until its containers and sandbox have
+    /// stopped, and can be dropped. A later request can only shorten the grace period.
+    pub(crate) fn terminate<'a>(
+        &'a self,
+        uid: &str,
+        termination: Termination,
+    ) -> impl Future<Output = ()> + use<'a> {
+        self.request_termination(uid, termination);
+        let uid = uid.to_owned();
+        async move { self.until(&uid, |state| state.ended).await }
+    }
+
+    /// Waits until a pod's final status is written and, if it was evicted, its storage is freed.
+    pub(crate) async fn settled(&self, uid: &str) {
+        self.until(uid, |state| state.settled).await;
+    }
+
+    /// Adds a check that each new pod must pass.
+    pub(crate) fn add_gate(
+        &self,
+        gate: impl Fn(&Pod) -> Result<(), Rejection> + Send + Sync + 'static,
+    ) {
+        lock(&self.gates).push(Box::new(gate));
+    }
+
+    /// Returns whether the pod with this UID belongs to the loop of static pods.
+    pub(crate) fn is_static_uid(&self, uid: &str) -> bool {
+        self.config.static_pod_path.is_some() && static_pods::is_static_uid(uid)
+    }
+
+    pub(super) fn check_gates(&self, pod: &Pod) -> Result<(), Rejection> {
+        lock(&self.gates).iter().try_for_each(|gate| gate(pod))
+    }
+
+    pub(super) fn request_termination(&self, uid: &str, termination: Termination) {
+        let Some(state) = self.state(uid) else {
+            return;
+        };
+        {
+            let (mut state, grace) = (lock(&state), termination.grace);
+            let first = state.termination.get_or_insert(termination);
+            first.grace = first.grace.into_iter().chain(grace).min();
+        }
+        self.request_sync(uid);
+    }
+
+    pub(crate) fn request_sync(&self, uid: &str) {
+        let requests = &self.sync_requests[self.source(uid) as usize];
+        lock(&requests.uids).insert(uid.to_owned());
+        requests.added.notify_one();
+    }
+
+    pub(super) fn sync_requests(
+        self: Arc<Self>,
+        source: Source,
+    ) -> impl Stream<Item = Vec<String>> {
+        stream::unfold(self, move |pods| async move {
+            let requests = &pods.sync_requests[source as usize];
+            requests.added.notified().await;
+            let uids = std::mem::take(&mut *lock(&requests.uids));
+            Some((Vec::from_iter(uids), pods))
+        })
+    }
+
+    pub(super) fn source(&self, uid: &str) -> Source {
+        match self.is_static_uid(uid) {
+            true => Source::Static,
+            false => Source::Api,
+        }
+    }
+
+    /// Returns the newest version of a pod from its source.
+    pub(super) fn current(&self, key: &ObjectKey, uid: &str) -> Option<Arc<Pod>> {
+        let pod = match self.source(uid) {
+            Source::Api => self.api.get(key),
+            Source::Static => self.statics.get(key),
+        };
+        pod.filter(|pod| uid_of(pod) == uid)
+    }
+
+    /// Returns the API's pod with this key if it is bound to this node.
+    pub(super) fn in_api(&self, key: &ObjectKey) -> Option<Arc<Pod>> {
+        let pod = self.api.get(key)?;
+        (pod.spec.as_ref()?.node_name.as_ref() == Some(&self.node_name)).then_some(pod)
+    }
+
+    pub(super) fn update_static(&self, key: ObjectKey, change: impl FnOnce(&mut Pod)) {
+        let _exclusive = lock(&self.static_update);
+        if let Some(pod) = self.statics.get(&key) {
+            let mut pod = Arc::unwrap_or_clone(pod);
+            change(&mut pod);
+            self.statics.put(key, pod);
+        }
+    }
+
+    fn state(&self, uid: &str) -> Option<Arc<Mutex<PodWorkerState>>> {
+        lock(&self.entries)
+            .get(uid)
+            .map(|entry| entry.state.clone())
+    }
+
+    /// Waits until `is_done` holds or the pod is gone.
+    async fn until(&self, uid: &str, is_done: fn(&PodWorkerState) -> bool) {
+        loop {
+            let synced = self.synced.notified();
+            if self.state(uid).is_none_or(|state| is_done(&lock(&state))) {
+                return;
+            }
+            synced.await;
+        }
+    }
+}

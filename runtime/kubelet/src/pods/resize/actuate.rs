@@ -1,0 +1,278 @@
+//! Applies a pod's allocated resources to its sandbox and its running containers (Kubernetes:
+//! `doPodResizeAction` in pkg/kubelet/kuberuntime).
+//!
+//! The pod's cgroup grows before its containers do, and shrinks after them.
+
+use super::{
+    InForce, RETRY_PERIOD, Requirements, containers, may_be_resized, pod_requirements,
+    restarts_for, summary,
+};
+use crate::{
+    actions::{ContainerToStop, PodActions, StopReason, api_status},
+    agent::Agent,
+    checkpoint,
+    pods::{
+        pod_sync::PodSync,
+        runtime_calls, uid_of,
+        worker_state::{PodWorkerState, lock},
+    },
+    qos::NodeLimits,
+    quantity::milli,
+};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use luthier_runtime::{ContainerId, ErrorKind, Resources, SandboxId};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+/// The runtime calls of one attempt, in order.
+struct Plan {
+    sandbox: SandboxId,
+    /// The sandbox's resources before the attempt.
+    before: Resources,
+    /// Its resources while the containers change, if they differ.
+    raised: Option<Resources>,
+    updates: Vec<Update>,
+    /// Its final resources, if they differ from the raised ones.
+    lowered: Option<Resources>,
+}
+
+struct Update {
+    id: ContainerId,
+    attempt: u32,
+    container: Container,
+    lowers_memory: bool,
+}
+
+/// Starts the updates that are due, and adds to `actions` the restarts that a `resizePolicy` asks
+/// for. Returns the time until a failed update is retried.
+pub(in crate::pods) fn apply(
+    pod_sync: &PodSync<'_>,
+    pod: &Arc<Pod>,
+    actions: &mut PodActions,
+) -> Option<Duration> {
+    let agent = pod_sync.agent;
+    let sandbox = pod_sync
+        .view
+        .sandbox()
+        .filter(|s| s.ready && !pod_sync.is_working)?;
+    let (updates, restarts) = container_changes(pod_sync, pod);
+    let resize = &mut lock(&pod_sync.state).resize;
+    let wanted = resizable(NodeLimits::of(agent, pod).pod(pod));
+    let before = resize.sandbox.resources.clone();
+    let raised = highest(&before, &wanted);
+    let is_restarting = !restarts.is_empty();
+    actions.stop.extend(restarts);
+    let plan = Plan {
+        sandbox: sandbox.id.clone(),
+        lowered: (wanted != raised && !is_restarting).then_some(wanted),
+        raised: (raised != before || !resize.sandbox.is_certain).then_some(raised),
+        before,
+        updates,
+    };
+    if plan.raised.is_none() && plan.updates.is_empty() && plan.lowered.is_none() {
+        resize.error = None;
+        if !is_restarting && actions.start.is_empty() && resize.started.take().is_some() {
+            resize.record_sandbox(agent, pod);
+            agent.record_event(
+                pod,
+                false,
+                "ResizeCompleted",
+                summary(pod, "completed", None),
+            );
+        }
+        return None;
+    }
+    let now = agent.env.now();
+    if let Some((_, retry)) = resize.error.as_ref().filter(|(_, retry)| *retry > now) {
+        return Some(*retry - now);
+    }
+    let (agent, state, pod) = (agent.clone(), pod_sync.state.clone(), pod.clone());
+    pod_sync.cx.child("resize", async move {
+        let error = plan.run(&agent, &state, &pod).await.err();
+        let addresses = lock(&state).addresses.clone();
+        if let Some(addresses) = addresses {
+            checkpoint::save_pod(&agent, &pod, &addresses).await;
+        }
+        if error.is_some() {
+            agent.record_event(
+                &pod,
+                true,
+                "ResizeError",
+                summary(&pod, "error", error.as_deref()),
+            );
+        }
+        lock(&state).resize.error = error.map(|e| (e, agent.env.now() + RETRY_PERIOD));
+    });
+    None
+}
+
+fn container_changes(pod_sync: &PodSync<'_>, pod: &Pod) -> (Vec<Update>, Vec<ContainerToStop>) {
+    let (mut updates, mut restarts) = (Vec::new(), Vec::new());
+    let resize = &mut lock(&pod_sync.state).resize;
+    for c in containers(pod) {
+        let Some(running) = pod_sync
+            .view
+            .container(&c.name)
+            .filter(|r| r.state.is_running())
+        else {
+            continue;
+        };
+        if resize
+            .in_force
+            .get(&c.name)
+            .is_none_or(|f| f.attempt != running.attempt)
+        {
+            let status = api_status(pod, &c.name).filter(|s| s.resources.is_some());
+            let adopted = InForce {
+                attempt: running.attempt,
+                requirements: status.map_or(&c.resources, |s| &s.resources).clone(),
+                of_pod: resize.sandbox.requirements.clone(),
+                is_certain: !may_be_resized(pod_sync.agent, pod),
+            };
+            resize.in_force.insert(c.name.clone(), adopted);
+        }
+        let in_force = &resize.in_force[&c.name];
+        let old = |name| effective(&in_force.requirements, &in_force.of_pod, name);
+        let new = |name| effective(&c.resources, pod_requirements(pod), name);
+        let changed: Vec<_> = ["cpu", "memory"]
+            .into_iter()
+            .filter(|name| old(*name) != new(*name))
+            .collect();
+        if changed.iter().any(|name| restarts_for(c, name)) {
+            restarts.push(ContainerToStop {
+                id: running.id.clone(),
+                name: c.name.clone(),
+                why: StopReason::Changed,
+                replace: true,
+            });
+        } else if !changed.is_empty() || !in_force.is_certain {
+            updates.push(Update {
+                id: running.id.clone(),
+                attempt: running.attempt,
+                container: c.clone(),
+                lowers_memory: new("memory").1 < old("memory").1,
+            });
+        } else if in_force.requirements != c.resources {
+            resize.record_container(pod, c, running.attempt);
+        }
+    }
+    updates.sort_by_key(|update| !update.lowers_memory);
+    (updates, restarts)
+}
+
+impl Plan {
+    async fn run(
+        &self,
+        agent: &Agent,
+        state: &Mutex<PodWorkerState>,
+        pod: &Pod,
+    ) -> Result<(), String> {
+        self.update_sandbox(agent, state, self.raised.as_ref())
+            .await?;
+        self.check_memory(agent, pod).await?;
+        for Update {
+            id,
+            attempt,
+            container,
+            ..
+        } in &self.updates
+        {
+            let mut resources = NodeLimits::of(agent, pod).container(pod, container);
+            resources.oom_score_adj = None;
+            let updated = runtime_calls::write(agent, agent.runtime.update(id, &resources)).await;
+            updated.map_err(|e| format!("cannot resize container {}: {e}", container.name))?;
+            lock(state)
+                .resize
+                .record_container(pod, container, *attempt);
+        }
+        self.update_sandbox(agent, state, self.lowered.as_ref())
+            .await
+    }
+
+    async fn update_sandbox(
+        &self,
+        agent: &Agent,
+        state: &Mutex<PodWorkerState>,
+        resources: Option<&Resources>,
+    ) -> Result<(), String> {
+        let Some(resources) = resources else {
+            return Ok(());
+        };
+        let limits = |r: &Resources| (r.cpu_quota, r.memory_limit);
+        let is_only_weight = limits(resources) == limits(&self.before);
+        lock(state).resize.sandbox.is_certain = false;
+        match runtime_calls::write(
+            agent,
+            agent.runtime.update_sandbox(&self.sandbox, resources),
+        )
+        .await
+        {
+            Err(e) if is_only_weight && matches!(e.kind, ErrorKind::Unsupported(_)) => {}
+            other => other.map_err(|e| format!("cannot resize the pod's cgroup: {e}"))?,
+        }
+        let sandbox = &mut lock(state).resize.sandbox;
+        (sandbox.resources, sandbox.is_certain) = (resources.clone(), true);
+        Ok(())
+    }
+
+    /// Fails if a new memory limit is below the usage, to which the kernel would react with a kill.
+    async fn check_memory(&self, agent: &Agent, pod: &Pod) -> Result<(), String> {
+        let of_pod = self.lowered.as_ref().and_then(|r| r.memory_limit);
+        let of_pod = of_pod.filter(|new| self.before.memory_limit.is_none_or(|old| *new < old));
+        if of_pod.is_none() && !self.updates.iter().any(|update| update.lowers_memory) {
+            return Ok(());
+        }
+        let stats = runtime_calls::read(agent, agent.runtime.stats(Some(uid_of(pod)))).await;
+        let stats = stats.map_err(|e| format!("cannot read the pod's memory usage: {e}"))?;
+        let check = |subject: &str, id: Option<&ContainerId>, limit: Option<u64>| {
+            let all = stats.iter().flat_map(|pod| &pod.containers);
+            let counted = all.filter(|c| id.is_none_or(|id| c.id == *id));
+            let used: u64 = counted.map(|c| c.memory_working_set).sum();
+            match limit.filter(|limit| used >= *limit) {
+                None => Ok(()),
+                Some(limit) => Err(format!(
+                    "cannot decrease memory limits: attempting to set {subject} memory limit \
+                     ({limit}) below current usage ({used})"
+                )),
+            }
+        };
+        for Update { id, container, .. } in self.updates.iter().filter(|u| u.lowers_memory) {
+            let limit = NodeLimits::of(agent, pod)
+                .container(pod, container)
+                .memory_limit;
+            check(&format!("container {:?}", container.name), Some(id), limit)?;
+        }
+        check("pod", None, of_pod)
+    }
+}
+
+/// Returns a container's request and limit in thousandths. No limit is the maximum.
+pub(super) fn effective(own: &Requirements, of_pod: &Requirements, name: &str) -> (i64, i64) {
+    let request = own
+        .as_ref()
+        .and_then(|r| milli(r.requests.as_ref()?.get(name)?));
+    let limit =
+        |r: &Requirements| milli(r.as_ref()?.limits.as_ref()?.get(name)?).filter(|n| *n > 0);
+    (
+        request.unwrap_or(0),
+        limit(own).or(limit(of_pod)).unwrap_or(i64::MAX),
+    )
+}
+
+/// Keeps only the settings that a resize can change.
+pub(super) fn resizable(mut resources: Resources) -> Resources {
+    resources.pids_limit = None;
+    resources.hugepage_limits.clear();
+    resources
+}
+
+/// Returns the settings that are at least as generous as both. A missing limit is the highest.
+fn highest(a: &Resources, b: &Resources) -> Resources {
+    let mut out = b.clone();
+    out.cpu_shares = a.cpu_shares.max(b.cpu_shares);
+    out.cpu_quota = a.cpu_quota.zip(b.cpu_quota).map(|(a, b)| a.max(b));
+    out.memory_limit = a.memory_limit.zip(b.memory_limit).map(|(a, b)| a.max(b));
+    out
+}

@@ -1,0 +1,63 @@
+//! Time limits for calls to the runtime, whose daemon may hang or be away.
+
+use crate::agent::Agent;
+use luthier_runtime::{Error, ErrorKind, PodStatus, Result};
+use std::time::Duration;
+
+/// The delay before a call that got no response is repeated.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
+/// Kubernetes' limit for its slowest call, `RunPodSandbox`.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// Awaits a call that only reads the runtime's state.
+pub(crate) async fn read<T>(agent: &Agent, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = agent.env.timeout(READ_TIMEOUT, call).await;
+    result.unwrap_or_else(|_| Err(timed_out()))
+}
+
+/// Awaits a call that changes something, or can be as slow. After a timeout its outcome is unknown.
+pub(crate) async fn write<T>(agent: &Agent, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = agent.env.timeout(WRITE_TIMEOUT, call).await;
+    result.unwrap_or_else(|_| Err(timed_out()))
+}
+
+/// Returns the status of a pod, once the runtime responds.
+pub(crate) async fn view(agent: &Agent, uid: &str) -> PodStatus {
+    loop {
+        match read(agent, agent.runtime.view(uid)).await {
+            Ok(view) => return view,
+            Err(e) => tracing::debug!(pod = uid, "cannot read the pod from the runtime: {e}"),
+        }
+        agent.env.sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns the status of all pods, once the runtime responds.
+pub(crate) async fn views(agent: &Agent) -> Vec<PodStatus> {
+    let mut is_logged = false;
+    loop {
+        match write(agent, agent.runtime.views()).await {
+            Ok(views) => return views,
+            Err(_) if is_logged => {}
+            Err(e) => tracing::warn!("cannot list the runtime's pods: {e}"),
+        }
+        is_logged = true;
+        agent.env.sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns whether the runtime is ready, and responds promptly.
+pub(crate) async fn is_responsive(agent: &Agent) -> bool {
+    let status = agent.env.timeout(RETRY_DELAY, agent.runtime.status()).await;
+    matches!(status, Ok(Ok(status)) if status.ready)
+}
+
+/// Returns whether a failed call may have taken effect.
+pub(crate) fn is_indefinite(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout)
+}
+
+fn timed_out() -> Error {
+    Error::new(ErrorKind::Timeout, "call", "the container runtime")
+}

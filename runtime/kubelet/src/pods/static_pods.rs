@@ -1,0 +1,100 @@
+//! Static pods: pods from files on the node (Kubernetes: pkg/kubelet/config).
+//!
+//! [`directory`] turns the files into objects in a cache, on which pod workers act as they do on
+//! the API. [`mirror`] copies that cache to the API.
+
+mod directory;
+mod manifest;
+mod mirror;
+mod validation;
+
+#[cfg(test)]
+mod tests;
+
+use super::{PodWorkers, manager::Source, uid_of};
+use crate::agent::Agent;
+use k8s_openapi::api::core::v1::Pod;
+use luthier_core::{Options, Runner, ShutdownReport};
+use luthier_env::{Cancel, Task};
+use std::{sync::Arc, time::Duration};
+
+const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
+/// The annotation of a mirror pod. Its value is the static pod's UID.
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+const UID_BYTES: usize = 16;
+
+/// The task that runs the static pods. Dropping it stops the task, and leaves them running.
+#[derive(Debug)]
+pub(crate) struct StaticPods {
+    agent: Arc<Agent>,
+    stop: Cancel,
+    task: Option<Task<ShutdownReport>>,
+}
+
+impl StaticPods {
+    /// Starts the static pods, if the agent has a path for them. It does not need the API.
+    pub(crate) fn start(agent: &Arc<Agent>) -> Self {
+        let stop = Cancel::new();
+        let task = agent.pods.config.static_pod_path.clone().map(|path| {
+            let mut runner = Runner::new(agent.env.clone());
+            let workers = PodWorkers {
+                agent: agent.clone(),
+                pods: agent.pods.statics.clone(),
+                source: Source::Static,
+            };
+            runner.add(workers, Options::default());
+            let follow = directory::follow(agent.clone(), path);
+            runner.service("static pod manifests", |_, cancel| async move {
+                luthier_env::select! { () = cancel.cancelled() => {}, () = follow => {} }
+            });
+            agent.env.spawn("static pods", runner.run(stop.clone()))
+        });
+        Self {
+            agent: agent.clone(),
+            stop,
+            task,
+        }
+    }
+
+    /// Maintains the mirror pods until cancelled. The node must have registered: before that, its
+    /// name may be another agent's.
+    pub(crate) async fn run(mut self, cancel: Cancel) {
+        let Some(task) = self.task.take() else {
+            return cancel.cancelled().await;
+        };
+        let mut runner = Runner::new(self.agent.env.clone());
+        let options =
+            Options::default().with_backoff(Duration::from_millis(100), Duration::from_secs(10));
+        runner.add(mirror::MirrorPods::new(self.agent.clone()), options);
+        let stopped = async {
+            cancel.cancelled().await;
+            self.stop.cancel();
+            drop(task.await);
+        };
+        futures::join!(runner.run(cancel.clone()), stopped);
+    }
+}
+
+impl Drop for StaticPods {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+/// Returns whether a pod comes from a file. Anyone can set the annotation, but not the UID.
+pub(super) fn is_static(pod: &Pod) -> bool {
+    is_static_uid(uid_of(pod)) && annotation(pod, SOURCE_ANNOTATION) == Some("file")
+}
+
+pub(super) fn is_mirror(pod: &Pod) -> bool {
+    annotation(pod, MIRROR_ANNOTATION).is_some()
+}
+
+/// Returns whether a UID is a manifest's hash. The UIDs of the API have dashes.
+pub(super) fn is_static_uid(uid: &str) -> bool {
+    uid.len() == 2 * UID_BYTES && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
+    Some(pod.metadata.annotations.as_ref()?.get(key)?)
+}

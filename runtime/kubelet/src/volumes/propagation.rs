@@ -1,0 +1,45 @@
+//! Mount propagation through an `emptyDir` on a node whose mounts are private, as without systemd.
+
+use super::unmount::unescape;
+use crate::{pod_containers::pod_containers, tree};
+use k8s_openapi::api::core::v1::{Pod, Volume};
+use nix::mount::{MsFlags, mount};
+use std::{fs, io, path::Path};
+
+/// Returns whether a volume is an `emptyDir` that a container mounts with propagation.
+pub(super) fn is_needed(pod: &Pod, volume: &Volume) -> bool {
+    let containers = pod_containers(pod);
+    let mut mounts = containers
+        .iter()
+        .flat_map(|c| c.container.volume_mounts.iter().flatten());
+    volume.empty_dir.is_some()
+        && mounts.any(|mount| {
+            mount.name == volume.name
+                && matches!(
+                    mount.mount_propagation.as_deref(),
+                    Some("HostToContainer" | "Bidirectional")
+                )
+        })
+}
+
+/// Makes a directory a shared mount, unless it is on one.
+pub(super) fn share(directory: &Path) -> io::Result<()> {
+    let directory = fs::canonicalize(directory)?;
+    let table = fs::read("/proc/self/mountinfo")?;
+    let around = table.split(|byte| *byte == b'\n').filter_map(|line| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let point = unescape(fields.nth(4)?);
+        let is_shared = fields
+            .take_while(|field| *field != b"-")
+            .any(|field| field.starts_with(b"shared:"));
+        directory.starts_with(&point).then_some((point, is_shared))
+    });
+    if let Some((_, true)) = around.max_by_key(|(point, _)| point.as_os_str().len()) {
+        return Ok(());
+    }
+    let none: Option<&str> = None;
+    if !tree::is_mount_point(&directory)? {
+        mount(Some(&directory), &directory, none, MsFlags::MS_BIND, none)?;
+    }
+    Ok(mount(none, &directory, none, MsFlags::MS_SHARED, none)?)
+}

@@ -1,0 +1,137 @@
+//! Volume plugins and image volumes.
+
+use super::*;
+use luthier_kubelet::{VolumeContext, VolumePlugin, VolumeSource};
+use std::{io, path::Path};
+
+/// A plugin for `nfs` volumes that writes one file, and tracks the exports in use.
+#[derive(Debug, Default)]
+struct Nfs {
+    exports: Mutex<BTreeSet<String>>,
+    is_busy: AtomicBool,
+}
+
+fn export(source: VolumeSource<'_>) -> Option<String> {
+    let bound = source
+        .persistent_volume
+        .and_then(|v| v.spec.as_ref()?.nfs.as_ref());
+    Some(source.volume.nfs.as_ref().or(bound)?.path.clone())
+}
+
+#[async_trait::async_trait]
+impl VolumePlugin for Nfs {
+    fn name(&self) -> &str {
+        "nfs"
+    }
+
+    fn supports(&self, source: VolumeSource<'_>) -> bool {
+        export(source).is_some()
+    }
+
+    async fn set_up(&self, context: &VolumeContext<'_>) -> io::Result<()> {
+        self.exports.lock().unwrap().extend(export(context.source));
+        fs::create_dir_all(context.path)?;
+        fs::write(
+            context.path.join("data"),
+            context.source.is_read_only().to_string(),
+        )?;
+        context.apply_fs_group().await
+    }
+
+    async fn tear_down(&self, _: &str, source: VolumeSource<'_>, _: &Path) -> io::Result<()> {
+        if self.is_busy.load(SeqCst) {
+            return Err(io::Error::other("the export is busy"));
+        }
+        self.exports
+            .lock()
+            .unwrap()
+            .remove(&export(source).unwrap());
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn plugin_tears_down_the_volumes_of_a_pod_that_was_removed_while_no_agent_ran() {
+    let (c, root, nfs) = (
+        Cluster::new().await,
+        tempfile::tempdir().unwrap(),
+        Arc::<Nfs>::default(),
+    );
+    let runtime = Simulated::new(c.env.node("runtime", None));
+    let agent = || c.node_with("n1", runtime.clone()).root_dir(root.path());
+    let first = agent().volume_plugin(nfs.clone()).start().await.unwrap();
+    let (modes, size) = (json!(["ReadWriteOnce"]), json!({"storage": "1Gi"}));
+    let claim = json!({"metadata": {"name": "claim"}, "spec": {
+        "accessModes": modes, "resources": {"requests": size}, "volumeName": "pv"
+    }});
+    let claim: PersistentVolumeClaim = c
+        .create(Api::namespaced(c.admin.clone(), "ns"), claim)
+        .await;
+    let volume = json!({"metadata": {"name": "pv"}, "spec": {
+        "accessModes": modes, "capacity": size,
+        "nfs": {"server": "s", "path": "/bound", "readOnly": true},
+        "claimRef": {"namespace": "ns", "name": "claim", "uid": claim.metadata.uid}
+    }});
+    c.create(Api::<PersistentVolume>::all(c.admin.clone()), volume)
+        .await;
+    let spec = json!({"volumes": [
+        {"name": "a", "nfs": {"server": "s", "path": "/inline"}},
+        {"name": "b", "persistentVolumeClaim": {"claimName": "claim"}}
+    ]});
+    let uid = c
+        .start_pod(
+            "a",
+            spec,
+            json!({"volumeMounts": [{"name": "b", "mountPath": "/b"}]}),
+        )
+        .await;
+    c.after(2).await;
+    assert_eq!(c.ready_pods().await, ["a"]);
+    nfs.is_busy.store(true, SeqCst);
+    c.delete("a").await;
+    c.after(5).await;
+    assert!(c.events().await.contains("the export is busy"));
+    first.stop().await;
+    c.pods()
+        .delete("a", &DeleteParams::default().grace_period(0))
+        .await
+        .unwrap();
+
+    let directory = root.path().join("pods").join(uid);
+    let without_plugin = agent().start().await.unwrap();
+    c.after(5).await;
+    let data = ["volumes/a/data", "volumes/b/data"]
+        .map(|file| fs::read_to_string(directory.join(file)).unwrap());
+    assert_eq!(data, ["false", "true"]);
+    assert_eq!(nfs.exports.lock().unwrap().len(), 2);
+    without_plugin.stop().await;
+
+    nfs.is_busy.store(false, SeqCst);
+    let _kubelet = agent().volume_plugin(nfs.clone()).start().await.unwrap();
+    c.after(3).await;
+    assert!(nfs.exports.lock().unwrap().is_empty() && !directory.exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn image_volume_follows_its_pull_policy_and_its_failure_shows_on_the_container() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let _kubelet = c.node("n1").root_dir(root.path()).start().await.unwrap();
+    for (name, image, policy, reason) in [
+        ("a", "data", "Never", Some("ErrImageNeverPull")),
+        ("b", "missing", "Always", Some("ErrImagePull")),
+        ("c", "data", "IfNotPresent", None),
+        ("d", "data", "Never", None),
+    ] {
+        let spec = json!({"volumes": [{"name": "v", "image": {"reference": image, "pullPolicy": policy}}]});
+        c.start_pod(
+            name,
+            spec,
+            json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]}),
+        )
+        .await;
+        c.after(2).await;
+        let state = &c.pod_status(name).await["containerStatuses"][0]["state"];
+        assert_eq!(state["waiting"]["reason"].as_str(), reason, "{name}");
+    }
+    assert_eq!(c.ready_pods().await, ["c", "d"]);
+}
