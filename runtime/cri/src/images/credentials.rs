@@ -1,0 +1,164 @@
+//! The record of the images that were pulled with credentials, so that a pod without them cannot
+//! use such an image only because it is present.
+
+use crate::{CriOptions, api, node::blocking, sync::lock};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use luthier_env::{Env, replace_file};
+use luthier_runtime::{Error, Result};
+use prost::Message;
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
+
+const FILE: &str = "pulls-v1.json";
+/// The credentials that are kept for an image. Older ones are checked at the registry again.
+const MAX_FINGERPRINTS: usize = 100;
+/// The number of unfinished pulls that are kept. Beyond it, the oldest is forgotten.
+const MAX_UNFINISHED: usize = 1000;
+
+#[derive(Debug)]
+pub(super) struct Credentials {
+    env: Env,
+    directory: Option<PathBuf>,
+    key: hmac::Key,
+    pulls: Arc<Mutex<Pulls>>,
+    writing: Arc<Mutex<()>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Pulls {
+    /// The fingerprints of the credentials that have pulled an image, by its ID.
+    private: BTreeMap<String, Vec<String>>,
+    /// The names whose pull with credentials may have succeeded, each with the ID of the public
+    /// image that had the name before.
+    unfinished: Vec<(String, Option<String>)>,
+}
+
+impl Credentials {
+    pub(super) fn open(env: &Env, options: &CriOptions) -> Result<Self> {
+        let mut pulls = Pulls::default();
+        if let Some(path) = options
+            .state_dir
+            .as_ref()
+            .map(|directory| directory.join(FILE))
+        {
+            match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+                Ok(saved) => pulls = saved,
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => {
+                    let why = format!("{e}; without this file, any pod may use any present image");
+                    return Err(Error::failed(
+                        "read",
+                        path.to_string_lossy(),
+                        io::Error::other(why),
+                    ));
+                }
+            }
+        }
+        Ok(Self {
+            env: env.clone(),
+            directory: options.state_dir.clone(),
+            key: hmac::Key::new(hmac::HMAC_SHA256, options.owner.as_bytes()),
+            pulls: Arc::new(Mutex::new(pulls)),
+            writing: Arc::default(),
+        })
+    }
+
+    pub(super) fn are_needed(&self, image: &api::Image) -> bool {
+        let pulls = lock(&self.pulls);
+        let may_have_pulled = |(name, public): &(String, Option<String>)| {
+            public.as_ref() != Some(&image.id)
+                && (image.tags.contains(name) || image.digests.contains(name))
+        };
+        pulls.private.contains_key(&image.id) || pulls.unfinished.iter().any(may_have_pulled)
+    }
+
+    pub(super) fn allow(&self, image: &api::Image, auth: Option<&api::Auth>) -> bool {
+        let has_pulled = |auth| {
+            let pulls = lock(&self.pulls);
+            pulls
+                .private
+                .get(&image.id)
+                .is_some_and(|all| all.contains(&self.fingerprint(auth)))
+        };
+        !self.are_needed(image) || auth.is_some_and(has_pulled)
+    }
+
+    /// Records a pull with credentials before it starts.
+    pub(super) async fn begin(&self, name: &str, public: Option<String>) -> Result<()> {
+        self.change(|pulls| {
+            push(
+                &mut pulls.unfinished,
+                (name.to_owned(), public),
+                MAX_UNFINISHED,
+            );
+        })
+        .await
+    }
+
+    /// Records that `auth` has pulled an image, or that the image needs no credentials.
+    pub(super) async fn finish(
+        &self,
+        name: &str,
+        id: &str,
+        auth: Option<&api::Auth>,
+    ) -> Result<()> {
+        self.change(|pulls| {
+            pulls.unfinished.retain(|(other, _)| other != name);
+            match auth.map(|auth| self.fingerprint(auth)) {
+                Some(new) => push(
+                    pulls.private.entry(id.to_owned()).or_default(),
+                    new,
+                    MAX_FINGERPRINTS,
+                ),
+                None => drop(pulls.private.remove(id)),
+            }
+        })
+        .await
+    }
+
+    pub(super) async fn forget(&self, id: &str) -> Result<()> {
+        self.change(|pulls| drop(pulls.private.remove(id))).await
+    }
+
+    fn fingerprint(&self, auth: &api::Auth) -> String {
+        BASE64_STANDARD.encode(hmac::sign(&self.key, &auth.encode_to_vec()))
+    }
+
+    async fn change(&self, edit: impl FnOnce(&mut Pulls)) -> Result<()> {
+        let is_unused = {
+            let mut pulls = lock(&self.pulls);
+            let was_empty = *pulls == Pulls::default();
+            edit(&mut pulls);
+            was_empty && *pulls == Pulls::default()
+        };
+        let Some(directory) = self.directory.clone().filter(|_| !is_unused) else {
+            return Ok(());
+        };
+        let (path, pulls, writing) = (
+            directory.join(FILE),
+            self.pulls.clone(),
+            self.writing.clone(),
+        );
+        let write = move || {
+            let _turn = lock(&writing);
+            let text = serde_json::to_vec(&*lock(&pulls))?;
+            fs::create_dir_all(&directory)?;
+            replace_file(&directory.join(FILE), &text)
+        };
+        blocking(&self.env, write)
+            .await
+            .map_err(|e| Error::failed("write", path.to_string_lossy(), e))
+    }
+}
+
+fn push<T: PartialEq>(list: &mut Vec<T>, new: T, limit: usize) {
+    list.retain(|old| *old != new);
+    list.push(new);
+    list.drain(..list.len().saturating_sub(limit));
+}

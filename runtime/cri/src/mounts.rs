@@ -1,0 +1,131 @@
+//! Looks up mount points, and mounts containerd's snapshots.
+
+use crate::api::containerd::Mount;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use std::{
+    fs::{self, File},
+    io,
+    os::fd::AsRawFd,
+    path::Path,
+};
+
+/// The kernel cuts longer options off.
+const MAX_OPTION_BYTES: usize = 4095;
+const NONE: Option<&str> = None;
+
+pub(crate) struct MountPoint {
+    pub(crate) is_whole_tmpfs: bool,
+}
+
+/// Returns the topmost mount at `path`, if it is a mount point.
+pub(crate) fn find(path: &Path) -> io::Result<Option<MountPoint>> {
+    let mut path = match path.canonicalize() {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other?.to_string_lossy().into_owned(),
+    };
+    for escaped in ['\\', ' ', '\t', '\n'] {
+        path = path.replace(escaped, &format!("\\{:03o}", escaped as u8));
+    }
+    let table = fs::read("/proc/thread-self/mountinfo")?;
+    let table = String::from_utf8_lossy(&table);
+    let line = table
+        .lines()
+        .rfind(|line| line.split(' ').nth(4) == Some(&path));
+    Ok(line.map(|line| MountPoint {
+        is_whole_tmpfs: line.split(' ').nth(3) == Some("/") && line.contains(" - tmpfs "),
+    }))
+}
+
+/// Mounts the view of a snapshot read-only.
+pub(crate) fn mount_view(view: &[Mount], target: &Path) -> io::Result<()> {
+    let [
+        Mount {
+            kind,
+            source,
+            options,
+        },
+    ] = view
+    else {
+        return Err(io::Error::other(format!(
+            "the snapshot needs {} mounts; only one is supported",
+            view.len()
+        )));
+    };
+    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    if kind == "bind" {
+        mount(Some(&**source), target, NONE, MsFlags::MS_BIND, NONE)?;
+        let remounted = mount(
+            NONE,
+            target,
+            NONE,
+            flags | MsFlags::MS_BIND | MsFlags::MS_REMOUNT,
+            NONE,
+        );
+        if remounted.is_err() {
+            umount2(target, MntFlags::MNT_DETACH)?;
+        }
+        return Ok(remounted?);
+    }
+    let (mut layers, mut data) = (vec![], vec![]);
+    for option in options {
+        let Some(paths) = option.strip_prefix("lowerdir=") else {
+            data.push(option.clone());
+            continue;
+        };
+        // The paths of some fifty layers would exceed the limit.
+        layers = paths
+            .split(':')
+            .map(File::open)
+            .collect::<io::Result<_>>()?;
+        let short = layers
+            .iter()
+            .map(|layer| format!("/proc/self/fd/{}", layer.as_raw_fd()));
+        data.push(format!("lowerdir={}", Vec::from_iter(short).join(":")));
+    }
+    let data = data.join(",");
+    if data.len() > MAX_OPTION_BYTES {
+        return Err(io::Error::other(format!(
+            "{} layers are too many for one mount",
+            layers.len()
+        )));
+    }
+    Ok(mount(
+        Some(&**source),
+        target,
+        Some(&**kind),
+        flags,
+        Some(&*data),
+    )?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn view_of_many_layers_with_long_paths_is_mounted_with_the_first_on_top() {
+        if !nix::unistd::geteuid().is_root() {
+            return eprintln!("SKIPPED a test of image volumes: it needs root");
+        }
+        let root = tempfile::tempdir().unwrap();
+        let layers = (0..120).map(|n| {
+            let layer = root.path().join(format!("{n:080}"));
+            fs::create_dir(&layer).unwrap();
+            fs::write(layer.join("file"), n.to_string()).unwrap();
+            layer.display().to_string()
+        });
+        let lower = format!("lowerdir={}", Vec::from_iter(layers).join(":"));
+        let view = Mount {
+            kind: "overlay".into(),
+            source: "overlay".into(),
+            options: vec!["index=off".into(), lower],
+        };
+        let target = root.path().join("the target");
+        fs::create_dir(&target).unwrap();
+        mount_view(&[view], &target).unwrap();
+        let (content, found) = (fs::read_to_string(target.join("file")), find(&target));
+        umount2(&target, MntFlags::MNT_DETACH).unwrap();
+        assert_eq!(content.unwrap(), "0");
+        assert!(found.unwrap().is_some() && find(&target).unwrap().is_none());
+    }
+}

@@ -1,0 +1,46 @@
+//! The CRI runtime on a real containerd.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod faults;
+mod images;
+mod node;
+mod pods;
+
+use futures::FutureExt;
+use luthier_runtime::{
+    ContainerRuntime,
+    testing::{ShellFixture, TestResult, test_cases},
+};
+use luthier_runtime_cri::CriRuntime;
+use node::{IMAGE, TestNode};
+use std::sync::Arc;
+
+#[tokio::test]
+async fn containerd_keeps_the_contract() {
+    let Some(node) = TestNode::new() else { return };
+    let mut failed = vec![];
+    for (number, case) in test_cases().into_iter().enumerate() {
+        let owner = number.to_string();
+        let (env, options) = (node.env.clone(), node.options(&owner));
+        let open = move || {
+            let connect = CriRuntime::connect(env.clone(), options.clone());
+            async { Ok(Arc::new(connect.await?) as Arc<dyn ContainerRuntime>) }.boxed()
+        };
+        let fixture = ShellFixture::new(node.env.clone(), IMAGE, node.path(&owner), open);
+        let result = case.check(Arc::new(fixture.await.unwrap())).await;
+        node.purge(&owner).await;
+        let word = match &result {
+            TestResult::Passed => "yes",
+            TestResult::Failed(_) => "NO",
+            TestResult::NotClaimed => "-",
+        };
+        eprintln!(
+            "CLAUSE ContainerRuntime | containerd | {word} | {}",
+            case.name
+        );
+        if result != TestResult::Passed {
+            failed.push((case.name, result));
+        }
+    }
+    assert_eq!(failed, []);
+}

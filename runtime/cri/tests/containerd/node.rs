@@ -1,0 +1,117 @@
+//! A containerd and a registry in a network namespace of the test's thread.
+
+use luthier_env::Env;
+use luthier_lab::{Image, Registry, containerd::Containerd, find_program, isolate};
+use luthier_runtime::{
+    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Exit, SandboxConfig,
+    SandboxId,
+};
+use luthier_runtime_cri::{CriOptions, CriRuntime};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tempfile::TempDir;
+
+pub(crate) const IMAGE: &str = "docker.io/library/busybox:test";
+pub(crate) const MINUTE: Duration = Duration::from_secs(60);
+
+pub(crate) struct TestNode {
+    pub(crate) env: Env,
+    pub(crate) daemon: Containerd,
+    pub(crate) registry: Registry,
+    directory: TempDir,
+}
+
+impl TestNode {
+    /// Returns `None`, and reports the skip, without root or a program.
+    pub(crate) fn new() -> Option<Self> {
+        let has_all =
+            find_program("docker-registry").is_some() && Path::new("/usr/lib/cni/ptp").exists();
+        let others = (!has_all).then(|| "docker-registry or the CNI plugins are missing".into());
+        if let Some(why) = Containerd::missing().or(others) {
+            eprintln!("SKIPPED tests of containerd: {why}");
+            return None;
+        }
+        isolate().unwrap();
+        let (directory, address) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], 5000).into());
+        let registry = Registry::start(&directory.path().join("registry"), address).unwrap();
+        let daemon = Containerd::start(
+            &directory.path().join("cri"),
+            "/proc/thread-self/ns/net",
+            address,
+        )
+        .unwrap();
+        daemon.use_reference_plugins("10.88.0.0/24").unwrap();
+        daemon
+            .import(&Image::busybox().unwrap().archive(IMAGE).unwrap())
+            .unwrap();
+        Some(Self {
+            env: Env::real(),
+            daemon,
+            registry,
+            directory,
+        })
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Returns the options of an owner that no other test has.
+    pub(crate) fn options(&self, owner: &str) -> CriOptions {
+        let unique = self.directory.path().file_name().unwrap().to_str().unwrap();
+        let owner = format!("{}{owner}", unique.trim_start_matches('.'));
+        CriOptions::new(self.daemon.endpoint(), owner).with_state_dir(self.path("state"))
+    }
+
+    pub(crate) async fn connect(&self, owner: &str) -> CriRuntime {
+        CriRuntime::connect(self.env.clone(), self.options(owner))
+            .await
+            .unwrap()
+    }
+
+    pub(crate) async fn purge(&self, owner: &str) {
+        CriRuntime::purge(&self.env, &self.options(owner))
+            .await
+            .unwrap();
+    }
+
+    pub(crate) async fn until(&self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
+        let deadline = self.env.now() + MINUTE;
+        while !holds().await {
+            assert!(self.env.now() < deadline, "timed out until {what}");
+            self.env.sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    pub(crate) async fn exit(&self, runtime: &CriRuntime, id: &ContainerId) -> Exit {
+        let exit = runtime.until("p", |pod| pod.by_id(id)?.state.exit().cloned());
+        self.env.timeout(MINUTE, exit).await.unwrap().unwrap()
+    }
+}
+
+pub(crate) fn sh(script: &str) -> Vec<String> {
+    ["sh", "-c", script].map(str::to_owned).into()
+}
+
+pub(crate) fn container(name: &str, script: &str) -> ContainerConfig {
+    ContainerConfig::new(name, IMAGE).with_command(sh(script))
+}
+
+/// Starts a container in the pod `p`.
+pub(crate) async fn run(runtime: &CriRuntime, config: ContainerConfig) -> (SandboxId, ContainerId) {
+    let sandbox = runtime
+        .create_sandbox(&SandboxConfig::new("p", 0u32))
+        .await
+        .unwrap()
+        .id;
+    let id = runtime.create(&sandbox, &config).await.unwrap();
+    runtime.start(&id).await.unwrap();
+    (sandbox, id)
+}
+
+pub(crate) async fn exec(runtime: &CriRuntime, id: &ContainerId, script: &str) -> String {
+    let output = runtime.exec_sync(id, &sh(script), MINUTE).await.unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
