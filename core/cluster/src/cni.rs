@@ -14,8 +14,13 @@ use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, Result};
 use luthier_net_cni::{Invocation, NetworkConfig, Response};
 use luthier_net_linux::{Mode, Nft, NodeId, PodNetwork, PodNetworkOptions};
-use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, sync::Arc};
+use std::{
+    collections::BTreeMap, net::IpAddr, ops::RangeInclusive, path::Path, process::ExitCode,
+    sync::Arc,
+};
 
+/// The name under which a CRI daemon runs the worker's program as its CNI plugin.
+pub(crate) const FORWARDER: &str = "luthier-cni-relay";
 const MODES: [Mode; 3] = [Mode::Ptp, Mode::Bridge, Mode::Macvlan];
 const MTU_BYTES: RangeInclusive<u32> = 576..=65_535;
 
@@ -29,6 +34,15 @@ pub async fn serve(env: &Env, invocation: &Invocation) -> Response {
         Ok(Arc::new(network) as Arc<dyn NetworkPlugin>)
     })
     .await
+}
+
+/// Forwards one command to the worker and exits, if this process was started as [`FORWARDER`].
+pub(crate) fn forward_if_asked() {
+    let name = std::env::args_os().next().unwrap_or_default();
+    if Path::new(&name).ends_with(FORWARDER) {
+        let code = luthier_net_cni::forward(&Invocation::from_process()).print();
+        std::process::exit((code != ExitCode::SUCCESS).into());
+    }
 }
 
 fn options(env: &Env, config: &NetworkConfig) -> Result<PodNetworkOptions> {

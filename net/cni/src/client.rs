@@ -322,7 +322,7 @@ impl Runtime {
         let Ok(chain) = self.chain().await else {
             return Ok(());
         };
-        if chain.list.disable_gc {
+        if chain.list.disable_gc || self.options.is_shared {
             return Ok(());
         }
         let _exclusive = self.gc_lock.write().await;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`Cni`] | the runtime: any CNI plugins as a [`NetworkPlugin`](luthier_net::NetworkPlugin) |
 //! | [`serve()`] | the plugin: any `NetworkPlugin` as a CNI program |
+//! | [`forward`], [`Relay`] | the plugin, for a `NetworkPlugin` in a process that keeps running |
 //!
 //! ```
 //! use luthier_env::Env;
@@ -38,4 +39,4 @@ mod tests;
 mod version;
 
 pub use client::{Cni, CniOptions};
-pub use serve::{Invocation, NetworkConfig, Response, serve};
+pub use serve::{Invocation, NetworkConfig, Relay, Response, forward, serve};

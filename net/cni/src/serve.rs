@@ -2,9 +2,11 @@
 
 mod config;
 mod invocation;
+mod relay;
 
 pub use config::NetworkConfig;
 pub use invocation::{Invocation, Response};
+pub use relay::{Relay, forward};
 
 use crate::{result::AddResult, runtime_config::apply_args, state_file, version::Version};
 use invocation::{Code, Failure};
@@ -68,11 +70,7 @@ pub async fn serve(
             Ok(command) => (config, command),
             Err(failure) => return Response::new(config.version, Err(failure)),
         },
-        Ok(None) => {
-            let supported = Vec::from_iter(served().map(|version| version.to_string()));
-            let info = json!({"cniVersion": supported.last(), "supportedVersions": supported});
-            return Response::new(Version::GC, Ok(Some(info)));
-        }
+        Ok(None) => return versions(),
         Err(failure) => return Response::new(Version::GC, Err(failure)),
     };
     let is_status = matches!(command, Command::Status);
@@ -86,6 +84,13 @@ pub async fn serve(
         false => failure,
     });
     Response::new(config.version, result)
+}
+
+/// Returns the response to `VERSION`.
+fn versions() -> Response {
+    let supported = Vec::from_iter(served().map(|version| version.to_string()));
+    let info = json!({"cniVersion": supported.last(), "supportedVersions": supported});
+    Response::new(Version::GC, Ok(Some(info)))
 }
 
 fn served() -> impl Iterator<Item = Version> {

@@ -3,6 +3,8 @@
 #[cfg(feature = "net-linux")]
 #[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
 mod cni;
+#[cfg(feature = "cri")]
+mod cri;
 #[cfg(feature = "net-linux")]
 mod dns;
 #[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
@@ -10,6 +12,8 @@ mod linux;
 #[cfg(feature = "net-linux")]
 mod overlay;
 
+#[cfg(feature = "cri")]
+pub(super) use cri::purge_cri;
 pub(super) use linux::purge;
 
 use super::{
@@ -43,6 +47,9 @@ pub(super) struct Network {
     /// The dataplane, if it is the embedder's.
     own_dataplane: Option<Arc<dyn ServiceDataplane>>,
     loops: Loops,
+    /// Whether a CRI daemon has been connected.
+    #[cfg(feature = "cri")]
+    has_cri: std::sync::atomic::AtomicBool,
 }
 
 /// A network on which pods have addresses of their own.
@@ -92,14 +99,16 @@ fn check_options(settings: &Settings) -> Result<(), Error> {
             format!("{} {}", w.pick(method, flag), why(w))
         }))
     };
+    // With CRI, the directories are where the node installs its own plugin.
+    let installs_plugin = settings.uses_cri() && kind != Some(NetworkKind::Host);
     for (is_given, method, flag) in [
         (
-            settings.cni_conf_dir.is_some(),
+            settings.cni_conf_dir.is_some() && !installs_plugin,
             "`with_cni_conf_dir`",
             "--cni-conf-dir",
         ),
         (
-            !settings.cni_bin_dirs.is_empty(),
+            !settings.cni_bin_dirs.is_empty() && !installs_plugin,
             "`with_cni_bin_dir`",
             "--cni-bin-dir",
         ),
@@ -186,6 +195,8 @@ impl Network {
             addresses.push(Ipv4Addr::LOCALHOST.into());
         }
         let mut runner = Runner::new(env.clone());
+        #[cfg(feature = "cri")]
+        let listener = cri::listen(cx)?;
         let pods = match &settings.network {
             Some(Choice::Own(plugin)) => {
                 remove_stale_network(cx).await;
@@ -220,6 +231,8 @@ impl Network {
                 started.inspect_err(note).ok()
             }
         };
+        #[cfg(feature = "cri")]
+        let pods = pods.map(|pods| cri::relay(env, pods, listener, &mut runner));
         if pods.is_none() {
             remove_stale_network(cx).await;
         }
@@ -249,6 +262,8 @@ impl Network {
             pods,
             own_dataplane: settings.dataplane.clone(),
             loops: Loops::spawn(env, "network", runner),
+            #[cfg(feature = "cri")]
+            has_cri: false.into(),
         })
     }
 

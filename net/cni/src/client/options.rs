@@ -19,6 +19,7 @@ pub struct CniOptions {
     pub(super) conf_dir: PathBuf,
     pub(super) bin_dirs: Vec<PathBuf>,
     pub(super) timeout: Duration,
+    pub(super) is_shared: bool,
 }
 
 /// The options of the last `open`, in the state directory.
@@ -37,6 +38,7 @@ impl CniOptions {
             conf_dir: DEFAULT_CONF_DIR.into(),
             bin_dirs: DEFAULT_BIN_DIRS.map(PathBuf::from).into(),
             timeout: DEFAULT_TIMEOUT,
+            is_shared: false,
         }
     }
 
@@ -60,6 +62,13 @@ impl CniOptions {
     /// Sets the time after which one run of a plugin is killed. Default 25 seconds.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
+        self
+    }
+
+    /// Sets whether another runtime attaches sandboxes to the same network. Plugins then get no
+    /// `GC`, which would remove that runtime's attachments. Default `false`.
+    pub fn with_shared_network(mut self, is_shared: bool) -> Self {
+        self.is_shared = is_shared;
         self
     }
 

@@ -14,7 +14,7 @@ const MAX_CONFIG_BYTES: u64 = 4 << 20;
 /// The environment variables and the configuration with which a runtime calls a plugin.
 #[derive(Clone, Debug)]
 pub struct Invocation {
-    variables: BTreeMap<String, String>,
+    pub(super) variables: BTreeMap<String, String>,
     pub(super) config: Result<Vec<u8>, Failure>,
 }
 

@@ -42,7 +42,8 @@ pub(super) async fn open(
     node: Arc<dyn NetworkPlugin>,
 ) -> Result<Arc<dyn NetworkPlugin>> {
     let settings = &cx.settings;
-    let mut options = CniOptions::new(cx.data.join(CNI_DIRECTORY));
+    let mut options =
+        CniOptions::new(cx.data.join(CNI_DIRECTORY)).with_shared_network(settings.uses_cri());
     if let Some(dir) = &settings.cni_conf_dir {
         options = options.with_conf_dir(dir);
     }
