@@ -41,7 +41,11 @@ impl Sandbox {
     }
 
     pub(super) fn belongs_to(&self, pod: &Pod) -> bool {
-        key_of(pod) == self.pod && (self.uid.is_none() || self.uid == pod.metadata.uid)
+        // A static pod's sandbox has the UID that its mirror names in this annotation.
+        let annotations = pod.metadata.annotations.as_ref();
+        let mirrored = annotations.and_then(|all| all.get("kubernetes.io/config.mirror"));
+        key_of(pod) == self.pod
+            && [None, pod.metadata.uid.as_ref(), mirrored].contains(&self.uid.as_ref())
     }
 }
 
