@@ -146,11 +146,11 @@ impl PodNetwork {
         let rounds = async {
             let mut reported = None;
             for round in 0_u64.. {
+                self.0.env.sleep(RESYNC_INTERVAL).await;
                 let mut checked = Ok(());
                 if round.is_multiple_of(RESYNCS_PER_FIREWALL_CHECK) {
                     checked = self.0.check_firewalls().await;
                 }
-                self.0.env.sleep(RESYNC_INTERVAL).await;
                 let failure = self
                     .resync()
                     .await

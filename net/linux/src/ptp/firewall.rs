@@ -2,16 +2,33 @@
 //!
 //! A packet must pass every base chain on a hook, so no rule of ours can overrule such a chain.
 
-use crate::Nft;
+use crate::{Nft, NodeId};
 use luthier_env::Env;
 use luthier_net::Result;
 use std::{collections::BTreeSet, process::Stdio, time::Duration};
 
 const IPTABLES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Describes each chain on the forward or input hook whose policy is drop.
-pub(super) async fn dropping_chains(env: &Env, nft: &Nft, ipv6: bool) -> Result<BTreeSet<String>> {
+/// Describes each chain on the forward or input hook whose policy is drop, except for the
+/// `FORWARD` chain of iptables if it has a rule for this node's pods.
+pub(super) async fn dropping_chains(
+    env: &Env,
+    nft: &Nft,
+    ipv6: bool,
+    id: NodeId,
+) -> Result<BTreeSet<String>> {
     let mut chains = in_nftables(&nft.run("list chains\n").await?, ipv6);
+    for family in ["ip", "ip6"] {
+        let name = format!("chain FORWARD of the nftables table {family} filter");
+        if chains.contains(&name) {
+            let rules = nft
+                .run(&format!("list chain {family} filter FORWARD\n"))
+                .await;
+            if rules.is_ok_and(|rules| rules.contains(&id.veth_prefix())) {
+                chains.remove(&name);
+            }
+        }
+    }
     chains.extend(in_legacy_iptables(env).await);
     Ok(chains)
 }

@@ -242,7 +242,7 @@ impl Node {
             return Ok(());
         };
         let ipv6 = self.view().gateways.iter().any(IpAddr::is_ipv6);
-        let chains = firewall::dropping_chains(&self.env, nft, ipv6).await?;
+        let chains = firewall::dropping_chains(&self.env, nft, ipv6, self.options.id).await?;
         let pods = match self.options.mode {
             Mode::Ptp => format!("the interfaces {}*", self.options.id.veth_prefix()),
             Mode::External => "the pod range".to_owned(),
