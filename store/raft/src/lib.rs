@@ -136,7 +136,7 @@ pub use luthier_store::MemberStatus;
 pub use message::PeerMessage;
 pub use metadata::{Peer, ProposalId, SnapshotMetadata};
 pub use node::{Input, Node, Output};
-pub use store::{Options, RaftStore};
+pub use store::{Options, RaftStore, Replication};
 #[cfg(feature = "tcp")]
 pub use tcp::{TcpTransport, Tls};
 pub use transport::{Inbox, Network, Transport};

@@ -6,7 +6,7 @@ mod joining;
 mod storage;
 
 use crate::{
-    Input, Node, Options, Output,
+    Input, Node, Options, Output, Replication,
     checkpoint::PendingCheckpoint,
     header::io_error,
     log::Wal,
@@ -48,6 +48,8 @@ pub(crate) enum Request {
     Connect(Box<Network>, oneshot::Sender<Result<()>>),
     /// Returns the cluster status.
     Status(oneshot::Sender<ClusterStatus>),
+    /// Returns each member's progress, if this one is the leader.
+    Replication(oneshot::Sender<BTreeMap<u64, Replication>>),
     /// Writes a checkpoint.
     Checkpoint(oneshot::Sender<Result<()>>),
     /// Finishes pending work and stops. Replies once the directory is unlocked.
@@ -298,6 +300,7 @@ impl Member {
                 Request::Status(reply) => {
                     let _ = reply.send(self.status());
                 }
+                Request::Replication(reply) => drop(reply.send(self.replication())),
                 Request::Close(reply) => {
                     self.closing.push(reply);
                     if !self.node.alone() {
@@ -319,6 +322,16 @@ impl Member {
         status.applied = self.node.metadata().index;
         status.proposals_pending = self.waiting.len() as u64;
         status
+    }
+
+    fn replication(&self) -> BTreeMap<u64, Replication> {
+        let node = &self.node;
+        let of = |id| Replication {
+            is_active: node.is_active(id),
+            lag: node.committed().saturating_sub(node.matched(id)),
+        };
+        let peers = node.metadata().peers.iter().filter(|_| node.leads());
+        peers.map(|peer| (peer.id, of(peer.id))).collect()
     }
 
     fn message(&self, to: u64) -> PeerMessage {
@@ -539,6 +552,7 @@ impl Member {
                     let _ = reply.send(Err(ended.clone()));
                 }
                 Request::Status(reply) => drop(reply),
+                Request::Replication(reply) => drop(reply),
                 Request::Close(reply) => closing.push(reply),
             }
         }

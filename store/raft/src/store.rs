@@ -2,6 +2,8 @@
 
 mod membership;
 
+pub use membership::Replication;
+
 use crate::{
     directory::{self, DataDirReport, NewMember},
     header::io_error,

@@ -216,10 +216,25 @@ impl Member {
             let addresses: Vec<&str> = others.map(|peer| peer.address.as_str()).collect();
             self.quorum.failed(format_args!(
                 "no leader is elected until a majority of the members is reachable; the others \
-                 are at {}",
-                addresses.join(", ")
+                 are at {}{}",
+                addresses.join(", "),
+                self.moved_hint().unwrap_or_default()
             ));
         }
+    }
+
+    /// Returns the remedy if this member advertises another address than the others dial.
+    fn moved_hint(&self) -> Option<String> {
+        let id = self.node.id();
+        let old = &self.node.metadata().peer(id)?.address;
+        let new = &self.network.as_ref()?.address;
+        (!old.is_empty() && old != new).then(|| {
+            format!(
+                ". This member's address has changed from {old} to {new}: run `luthier member \
+                 update {id:x} {new}` on another server, or `etcdctl member update`. If the \
+                 others are no majority, return to {old} first"
+            )
+        })
     }
 
     /// Returns whether the node needs ticks. An idle single-member leader has no timeouts and sends

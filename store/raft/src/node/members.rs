@@ -168,7 +168,7 @@ impl Node {
                 .is_some_and(|at| at + INACTIVE_AFTER_TICKS > self.ticks)
     }
 
-    fn matched(&self, id: u64) -> u64 {
+    pub(crate) fn matched(&self, id: u64) -> u64 {
         self.raft.raft.prs().get(id).map_or(0, |p| p.matched)
     }
 

@@ -12,11 +12,25 @@ use luthier_env::Env;
 use luthier_store::{
     ClusterStatus, Error, ErrorKind, MemberRefusal, MemberStatus, Membership, Result, Sequencer,
 };
-use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering,
+    time::Duration,
+};
 use tokio::sync::{mpsc, oneshot};
 
 /// Time to wait for a response from the cluster before the join request is repeated.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The progress of one member, as the leader sees it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Replication {
+    /// Whether the leader has recently received a message from the member.
+    pub is_active: bool,
+    /// The number of committed log entries that the member has not acknowledged to this leader.
+    pub lag: u64,
+}
 
 #[async_trait]
 impl Membership for RaftStore {
@@ -76,6 +90,18 @@ impl Membership for RaftStore {
 }
 
 impl RaftStore {
+    /// Returns the progress of each member by ID. It is empty unless this member is the leader.
+    ///
+    /// # Errors
+    ///
+    /// [`Unavailable`](ErrorKind::Unavailable) if the store has stopped.
+    pub async fn replication(&self) -> Result<BTreeMap<u64, Replication>> {
+        let (reply, receiver) = oneshot::channel();
+        self.request(Request::Replication(reply), "list members")
+            .await?;
+        receiver.await.map_err(|_| closed("list members"))
+    }
+
     /// Attaches a network to a store that was [opened](Self::open) without one, while it keeps
     /// serving.
     ///
