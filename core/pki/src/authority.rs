@@ -103,12 +103,7 @@ impl CertificateAuthority {
     pub fn for_nodes(&self) -> Result<Self> {
         let name = format!("luthier-node-ca-{}", &self.public_key_hash()[..16]);
         let failed = || Error::new(ErrorKind::Crypto, "derive authority", &name);
-        let mut seed = [0; 32];
-        hkdf::Salt::new(hkdf::HKDF_SHA256, b"luthier")
-            .extract(self.issuer.key().serialized_der())
-            .expand(&[b"node serving authority"], hkdf::HKDF_SHA256)
-            .and_then(|derived| derived.fill(&mut seed))
-            .map_err(|_| failed())?;
+        let seed = self.derive(&[b"node serving authority"])?;
         let key_pem = der::pem("PRIVATE KEY", &[&ED25519_PKCS8_PREFIX[..], &seed].concat());
         let key = KeyPair::from_pem(&key_pem).map_err(|e| failed().with_source(e))?;
         let (mut params, validity) = (authority_params(&name), self.validity()?);
@@ -119,6 +114,17 @@ impl CertificateAuthority {
             .self_signed(&key)
             .map_err(|e| failed().with_source(e))?;
         Self::from_pem(&certificate.pem(), &key_pem)
+    }
+
+    /// Derives a secret from the CA's private key with HKDF-SHA256.
+    pub(crate) fn derive(&self, info: &[&[u8]]) -> Result<[u8; 32]> {
+        let mut secret = [0; 32];
+        hkdf::Salt::new(hkdf::HKDF_SHA256, b"luthier")
+            .extract(self.issuer.key().serialized_der())
+            .expand(info, hkdf::HKDF_SHA256)
+            .and_then(|derived| derived.fill(&mut secret))
+            .map_err(|_| Error::new(ErrorKind::Crypto, "derive", "a key"))?;
+        Ok(secret)
     }
 
     /// Returns the CA certificate as PEM, the content of `ca.crt`.
@@ -247,11 +253,7 @@ impl CertificateAuthority {
     /// # Errors
     /// Does not fail in practice: the certificate was parsed when the CA was loaded.
     pub fn validity(&self) -> Result<Validity> {
-        Credentials {
-            chain_pem: self.pem.clone(),
-            key_pem: String::new(),
-        }
-        .validity()
+        Validity::of_pem(&self.pem)
     }
 }
 

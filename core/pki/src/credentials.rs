@@ -37,6 +37,21 @@ pub struct Validity {
 }
 
 impl Validity {
+    /// Returns the validity period of the first certificate in `pem`.
+    ///
+    /// # Errors
+    /// `Malformed` if there is no certificate, or it cannot be parsed.
+    pub fn of_pem(pem: &str) -> Result<Self> {
+        let certificate = CertificateDer::from_pem_slice(pem.as_bytes());
+        read(&certificate.map_err(|_| malformed_certificate())?, validity)
+    }
+
+    /// Returns whether the certificate needs renewal: [`renew_at`](Self::renew_at) has passed, or
+    /// the clock was set back to before the period.
+    pub fn is_due(&self, now: WallTime) -> bool {
+        now < self.from || self.renew_at() <= now
+    }
+
     /// Returns whether `now` is in the period. The end is compared in whole seconds.
     pub fn contains(&self, now: WallTime) -> bool {
         self.from <= now && now.0 / 1_000_000_000 <= self.until.0 / 1_000_000_000
@@ -153,10 +168,7 @@ impl Credentials {
             have.sort();
             want.sort();
             let subject = der::name(&template.subject.user, &template.subject.groups);
-            have == want
-                && c.subject().as_raw() == subject
-                && env.wall() < validity(c).renew_at()
-                && env.wall() >= validity(c).from
+            have == want && c.subject().as_raw() == subject && !validity(c).is_due(env.wall())
         })
         .unwrap_or(false)
     }

@@ -4,10 +4,18 @@ use crate::{
     CertificateAuthority, CertificateTemplate, Credentials, Error, ErrorKind, Result,
     ServerIdentity, TokenKey, der,
     file::{io_error, read, write},
+    tls::WeakIdentity,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use luthier_env::Env;
-use std::{fmt, fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path, path::PathBuf, sync::Arc};
+use std::{
+    fmt,
+    fs::DirBuilder,
+    os::unix::fs::DirBuilderExt,
+    path::Path,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 /// A directory that holds a cluster's CA, keys and certificates:
 ///
@@ -27,6 +35,10 @@ pub struct PkiDir {
     authority: Arc<CertificateAuthority>,
     token_key: Arc<TokenKey>,
     sealing_key: [u8; 32],
+    /// Another CA whose stored certificates stay in use until they are due.
+    former_authority: Option<Arc<CertificateAuthority>>,
+    /// The identities that this directory and its clones have returned.
+    identities: Arc<Mutex<Vec<WeakIdentity>>>,
 }
 
 impl fmt::Debug for PkiDir {
@@ -78,6 +90,8 @@ impl PkiDir {
             authority: Arc::new(authority),
             token_key: Arc::new(token_key),
             sealing_key,
+            former_authority: None,
+            identities: Arc::default(),
         })
     }
 
@@ -94,6 +108,8 @@ impl PkiDir {
     pub fn for_nodes(&self) -> Result<Self> {
         Ok(Self {
             authority: Arc::new(self.authority.for_nodes()?),
+            // During an upgrade, servers of an earlier release trust only the cluster CA.
+            former_authority: Some(self.authority.clone()),
             ..self.clone()
         })
     }
@@ -109,6 +125,16 @@ impl PkiDir {
         &self.sealing_key
     }
 
+    /// Derives another key for Secrets from `salt`, the [`sealing_key`](Self::sealing_key) and the
+    /// CA's private key. Every server of a cluster computes the same one.
+    ///
+    /// # Errors
+    /// `Crypto` if the key cannot be derived.
+    pub fn derive_sealing_key(&self, salt: &[u8]) -> Result<[u8; 32]> {
+        self.authority
+            .derive(&[b"sealing key", &self.sealing_key, salt])
+    }
+
     /// Returns the credentials `name`, issuing new ones if necessary.
     ///
     /// Stored credentials are reused if this CA signed them, they match `template` and renewal is
@@ -119,7 +145,10 @@ impl PkiDir {
     pub fn credentials(&self, name: &str, template: &CertificateTemplate) -> Result<Credentials> {
         if let Some(stored) = self.load(name)?
             && stored.is_valid_for(template, &self.env)
-            && self.authority.signed(&stored)
+            && [&self.authority]
+                .into_iter()
+                .chain(&self.former_authority)
+                .any(|ca| ca.signed(&stored))
         {
             return Ok(stored);
         }
@@ -135,7 +164,44 @@ impl PkiDir {
     /// As [`credentials`](Self::credentials).
     pub fn identity(&self, name: &str, template: &CertificateTemplate) -> Result<ServerIdentity> {
         let (directory, name, template) = (self.clone(), name.to_owned(), template.clone());
-        ServerIdentity::renewed(&self.env, move || directory.credentials(&name, &template))
+        let next = move || directory.credentials(&name, &template);
+        let identity = ServerIdentity::renewed(&self.env, next)?;
+        let mut all = self
+            .identities
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        all.retain(|other| other.upgrade().is_some());
+        all.push(identity.downgrade());
+        Ok(identity)
+    }
+
+    /// Renews each [`identity`](Self::identity) that is due, without waiting for a handshake.
+    ///
+    /// # Errors
+    /// As [`credentials`](Self::credentials).
+    pub fn renew_identities(&self) -> Result<()> {
+        self.live_identities()
+            .iter()
+            .try_for_each(|one| one.renew(false))
+    }
+
+    /// Makes each [`identity`](Self::identity) read its file again. One whose file was removed gets
+    /// a new key and certificate.
+    ///
+    /// # Errors
+    /// As [`credentials`](Self::credentials).
+    pub fn reload_identities(&self) -> Result<()> {
+        self.live_identities()
+            .iter()
+            .try_for_each(|one| one.renew(true))
+    }
+
+    fn live_identities(&self) -> Vec<ServerIdentity> {
+        let all = self
+            .identities
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        all.iter().filter_map(WeakIdentity::upgrade).collect()
     }
 
     /// Loads the credentials `name`. Returns `None` if the file is missing or corrupt.

@@ -1,7 +1,7 @@
 //! rustls configurations and renewable TLS identities.
 
-use crate::{Credentials, Error, ErrorKind, Result};
-use luthier_env::{Env, WallTime};
+use crate::{Credentials, Error, ErrorKind, Result, Validity};
+use luthier_env::Env;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
     client::{ResolvesClientCert, WebPkiServerVerifier, danger::ServerCertVerifier},
@@ -13,7 +13,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    sync::{Arc, Mutex, PoisonError, RwLock, Weak},
     time::Duration,
 };
 
@@ -34,7 +34,17 @@ struct IdentityState {
 struct RenewalSource {
     env: Env,
     next: Box<dyn Fn() -> Result<Credentials> + Send + Sync>,
-    due: Mutex<WallTime>,
+    /// The validity of the certificate in use. Locked during a renewal.
+    validity: Mutex<Validity>,
+}
+
+/// A reference to an identity that does not keep it alive.
+pub(crate) struct WeakIdentity(Weak<IdentityState>);
+
+impl WeakIdentity {
+    pub(crate) fn upgrade(&self) -> Option<ServerIdentity> {
+        self.0.upgrade().map(ServerIdentity)
+    }
 }
 
 impl ServerIdentity {
@@ -62,7 +72,7 @@ impl ServerIdentity {
         let source = RenewalSource {
             env: env.clone(),
             next: Box::new(next),
-            due: Mutex::new(first.validity()?.renew_at()),
+            validity: Mutex::new(first.validity()?),
         };
         let identity = Self(Arc::new(IdentityState {
             key: RwLock::default(),
@@ -82,20 +92,31 @@ impl ServerIdentity {
         Ok(())
     }
 
+    pub(crate) fn downgrade(&self) -> WeakIdentity {
+        WeakIdentity(Arc::downgrade(&self.0))
+    }
+
+    /// Takes the next certificate from the source, if renewal is due or `is_forced`.
+    pub(crate) fn renew(&self, is_forced: bool) -> Result<()> {
+        let Some(source) = &self.0.source else {
+            return Ok(());
+        };
+        let mut validity = source
+            .validity
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if is_forced || validity.is_due(source.env.wall()) {
+            let new = (source.next)()?;
+            self.replace(&new)?;
+            *validity = new.validity()?;
+        }
+        Ok(())
+    }
+
     fn current(&self) -> Option<Arc<CertifiedKey>> {
-        if let Some(source) = &self.0.source {
-            let mut due = source.due.lock().unwrap_or_else(PoisonError::into_inner);
-            if source.env.wall() >= *due {
-                let renewed = (source.next)().and_then(|new| {
-                    self.replace(&new)?;
-                    *due = new.validity()?.renew_at();
-                    Ok(())
-                });
-                if let Err(e) = renewed {
-                    let e = luthier_env::error_chain(&e);
-                    tracing::error!("failed to renew a certificate that is about to expire: {e}");
-                }
-            }
+        if let Err(e) = self.renew(false) {
+            let e = luthier_env::error_chain(&e);
+            tracing::error!("failed to renew a certificate that is about to expire: {e}");
         }
         let key = self.0.key.read().unwrap_or_else(PoisonError::into_inner);
         key.clone()
