@@ -1,10 +1,12 @@
-//! Administration of a cluster: join tokens, servers, recovery, snapshots and images.
+//! Administration of a cluster: join tokens, servers, keys, recovery, snapshots and images.
 //!
 //! | task | API | needs |
 //! |---|---|---|
 //! | let a worker join | [`JoinTokens`] | a client |
 //! | list, promote and remove servers | [`Members`] | a client |
 //! | let a server join | [`invite_server`] | a running server's data directory |
+//! | list and replace certificates | [`certificates()`], [`rotate_certificates`] | a server's or agent's data directory |
+//! | rotate the key for Secrets | [`encryption_status`], [`rotate_encryption_key`] | a running server's data directory |
 //! | verify a store, or survive the loss of quorum | [`check`], [`recover`] | a stopped server's data directory |
 //! | back up and restore | `Snapshot` | the feature `etcd` |
 //! | run a store for etcd's clients | `EtcdMember` | the feature `etcd` |
@@ -31,9 +33,11 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod certificates;
 mod cluster;
 #[cfg(feature = "controllers")]
 mod controllers;
+mod encryption;
 #[cfg(feature = "etcd")]
 mod etcd;
 #[cfg(feature = "oci")]
@@ -46,8 +50,10 @@ mod snapshot;
 pub(crate) mod socket;
 mod tokens;
 
+pub use certificates::{CertificateInfo, CertificateRotation, certificates, rotate_certificates};
 #[cfg(feature = "controllers")]
 pub use controllers::{report_denials, signing_authority, standalone_controllers};
+pub use encryption::{EncryptionStatus, encryption_status, rotate_encryption_key};
 #[cfg(feature = "etcd")]
 pub use etcd::{BoundEtcdMember, EtcdBuilder, EtcdMember, EtcdPeers};
 #[cfg(feature = "oci")]

@@ -118,11 +118,16 @@ impl Pki {
         })
     }
 
+    /// Returns the administrator's certificate and key.
+    pub(crate) fn admin(&self) -> Result<Credentials, Error> {
+        let template = CertificateTemplate::client("luthier-admin").with_group("system:masters");
+        self.credentials("admin", &template)
+            .map_err(certificate_error)
+    }
+
     /// Returns a kubeconfig with full permissions for the API at `server`.
     pub(crate) fn admin_kubeconfig(&self, server: SocketAddr) -> Result<String, Error> {
-        let template = CertificateTemplate::client("luthier-admin").with_group("system:masters");
-        let admin = self.credentials("admin", &template);
-        let admin = admin.map_err(certificate_error)?;
+        let admin = self.admin()?;
         let (url, authority) = (
             format!("https://{server}"),
             self.authority.certificate_pem(),

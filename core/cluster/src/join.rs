@@ -1,6 +1,9 @@
 //! TLS bootstrapping of a node: joining a cluster and renewing certificates.
 
-use crate::{Error, ErrorKind, error::Wording};
+pub(crate) mod expiry;
+pub(crate) mod server_list;
+
+use crate::{Error, ErrorKind, error::Wording, remote::Failover};
 use k8s_openapi::{
     ByteString,
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
@@ -8,23 +11,17 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, api::PostParams, config::Kubeconfig, runtime::wait::await_condition};
 use luthier_env::Env;
-use luthier_pki::{CertificateTemplate, Credentials, JoinToken, kubeconfig, kubeconfig_with_token};
-use std::{
-    collections::BTreeSet,
-    fmt,
-    fs::File,
-    io::Write,
-    net::IpAddr,
-    path::PathBuf,
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
+use luthier_pki::{
+    CertificateTemplate, Credentials, JoinToken, Validity, kubeconfig, kubeconfig_with_token,
 };
-use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
-use tower::service_fn;
+use std::{
+    collections::BTreeSet, fmt, fs::File, io::Write, net::IpAddr, path::PathBuf, time::Duration,
+};
 
 /// Timeout for the first handshake, for a request, and for the cluster to sign a certificate.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The file in the certificates' directory that lists the servers which the node has learned.
+const SERVERS_FILE: &str = "servers";
 
 /// The configuration with which a machine joins a remote cluster as a node.
 ///
@@ -43,7 +40,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Join {
-    /// The URL of the API server, as `https://host:port`.
+    /// The URL of the API server, as `https://host:port`, or several with commas between them.
     pub server: String,
     /// The join token. Not needed while `folder` holds a valid client certificate.
     pub token: Option<JoinToken>,
@@ -59,29 +56,12 @@ pub struct Join {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Joined {
-    /// A client that authenticates as the node, always with its latest certificate.
+    /// A client that authenticates as the node, always with its latest certificate. It learns
+    /// the cluster's servers and [fails over](Failover) between them.
     pub client: Client,
     /// The cluster's CA certificate, as PEM.
     pub authority_pem: String,
-    current: Arc<RwLock<Client>>,
-}
-
-impl Joined {
-    fn new(authority_pem: String, client: Client) -> Self {
-        let namespace = client.default_namespace().to_owned();
-        let current = Arc::new(RwLock::new(client));
-        let shared = current.clone();
-        let send = service_fn(move |request| {
-            let client = shared.read().unwrap_or_else(PoisonError::into_inner);
-            let client = client.clone();
-            async move { client.send(request).await }
-        });
-        Self {
-            client: Client::new(send, namespace),
-            authority_pem,
-            current,
-        }
-    }
+    pub(crate) connection: Failover,
 }
 
 impl fmt::Debug for Joined {
@@ -131,15 +111,15 @@ impl Join {
                 return Err(Error::from_message(ErrorKind::Join, message));
             }
         };
-        self.address()?;
+        let servers = self.servers()?;
         // Keep a certificate that is due for renewal: `renew` needs it to request the next one.
         let stored = stored_ca.zip(self.load("node")?.filter(|stored| !is_expired(env, stored)));
         let (authority_pem, node) = match stored {
             Some(stored) => stored,
             None => {
-                let token = self.token.as_ref().ok_or_else(|| self.needs_token())?;
-                let pem = self.greet(env, token).await?;
-                let client = self.bearer(&pem, token)?;
+                let token = self.token.as_ref().ok_or_else(|| self.needs_token(env))?;
+                let (verified, pem) = self.first_verified(env, token).await?;
+                let client = verified.bearer(&pem, token)?;
                 // Save the CA first, so that a certificate is never stored without it.
                 let saved = File::create(&authority_file).and_then(|mut file| {
                     file.write_all(pem.as_bytes())?;
@@ -149,11 +129,14 @@ impl Join {
                 (pem, self.request_client_certificate(env, &client).await?)
             }
         };
-        let client = client(
-            env,
-            &kubeconfig("node", &self.server, &authority_pem, &node),
-        )?;
-        Ok(Joined::new(authority_pem, client))
+        let config = config(&kubeconfig("node", &servers[0], &authority_pem, &node))?;
+        let connection = Failover::new(env, config, &servers, Some(self.folder.join(SERVERS_FILE)));
+        let connection = connection.map_err(|e| Error::new(ErrorKind::Join, e))?;
+        Ok(Joined {
+            client: connection.client(),
+            authority_pem,
+            connection,
+        })
     }
 
     /// Renews the client certificate if renewal is due, and returns the time until the next
@@ -162,23 +145,32 @@ impl Join {
     /// # Errors
     /// Fails if no certificate is signed within a minute.
     pub async fn renew(&self, env: &Env, joined: &Joined) -> Result<Duration, Error> {
-        let node = match self.load("node")?.filter(|stored| !is_due(env, stored)) {
-            Some(node) => node,
-            None => {
-                let node = self.request_client_certificate(env, &joined.client).await?;
-                let pem = &joined.authority_pem;
-                let new = client(env, &kubeconfig("node", &self.server, pem, &node))?;
-                *joined
-                    .current
-                    .write()
-                    .unwrap_or_else(PoisonError::into_inner) = new;
-                node
-            }
-        };
-        let validity = node
-            .validity()
-            .map_err(|e| Error::new(ErrorKind::Join, e))?;
-        Ok(validity.renew_in(env.wall()))
+        let renewed = self.renew_if(env, joined, |validity| validity.renew_at() <= env.wall());
+        Ok(renewed.await?.renew_in(env.wall()))
+    }
+
+    /// Renews the client certificate if `is_due`, and returns the validity of the one in use.
+    pub(crate) async fn renew_if(
+        &self,
+        env: &Env,
+        joined: &Joined,
+        is_due: impl Fn(Validity) -> bool,
+    ) -> Result<Validity, Error> {
+        match self.load("node")?.and_then(|stored| stored.validity().ok()) {
+            Some(validity) if validity.until <= env.wall() => return Err(self.needs_token(env)),
+            Some(validity) if !is_due(validity) => return Ok(validity),
+            _ => {}
+        }
+        let node = self.request_client_certificate(env, &joined.client).await?;
+        let text = kubeconfig(
+            "node",
+            &joined.connection.server(),
+            &joined.authority_pem,
+            &node,
+        );
+        let replaced = joined.connection.set_credentials(config(&text)?);
+        replaced.map_err(|e| Error::new(ErrorKind::Join, e))?;
+        node.validity().map_err(|e| Error::new(ErrorKind::Join, e))
     }
 
     /// Requests a client certificate for the node.
@@ -202,10 +194,22 @@ impl Join {
     /// # Errors
     /// Fails if no certificate is signed within a minute.
     pub async fn serving(&self, env: &Env, client: &Client) -> Result<Credentials, Error> {
+        self.renew_serving(env, client, false).await
+    }
+
+    pub(crate) async fn renew_serving(
+        &self,
+        env: &Env,
+        client: &Client,
+        is_forced: bool,
+    ) -> Result<Credentials, Error> {
         let addresses = self.addresses.iter().map(IpAddr::to_string);
         let template =
             CertificateTemplate::kubelet_server(&self.node, addresses.chain([self.node.clone()]));
-        if let Some(stored) = self.load("serving")?.filter(|stored| !is_due(env, stored)) {
+        if let Some(stored) = self
+            .load("serving")?
+            .filter(|stored| !is_forced && !is_due(env, stored))
+        {
             let names = stored.names().map_err(|e| Error::new(ErrorKind::Join, e))?;
             if BTreeSet::from_iter(&names) == BTreeSet::from_iter(&template.names) {
                 return Ok(stored);
@@ -227,7 +231,13 @@ impl Join {
     }
 
     /// Explains why the folder holds no usable client certificate.
-    fn needs_token(&self) -> Error {
+    fn needs_token(&self, env: &Env) -> Error {
+        if let Ok(pem) = std::fs::read_to_string(self.folder.join("authority.pem"))
+            && let Ok(authority) = Validity::of_pem(&pem)
+            && let Err(expired) = expiry::require_unexpired(authority, env.wall())
+        {
+            return Error::new(ErrorKind::Join, expired);
+        }
         let files = std::fs::read_dir(&self.folder)
             .into_iter()
             .flatten()
@@ -251,28 +261,6 @@ impl Join {
         Error::new(ErrorKind::Join, Error::worded(ErrorKind::Join, message))
     }
 
-    /// Returns the host and port of the server.
-    fn address(&self) -> Result<(String, u16), Error> {
-        let parsed = self.server.strip_prefix("https://").and_then(|rest| {
-            let rest = rest.trim_end_matches('/');
-            let (host, port) = match rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) {
-                Some((host, port)) => (host, port.parse().ok()?),
-                None => (rest, 443),
-            };
-            let host = host.trim_matches(['[', ']']);
-            ServerName::try_from(host)
-                .is_ok()
-                .then(|| (host.to_owned(), port))
-        });
-        parsed.ok_or_else(|| {
-            let message = format!(
-                "the server `{}` is not a URL such as https://HOST:6443",
-                self.server
-            );
-            Error::from_message(ErrorKind::Join, message)
-        })
-    }
-
     /// Verifies with a TLS handshake that the server's CA is the one `token` pins, and returns the
     /// CA certificate as PEM.
     ///
@@ -280,31 +268,7 @@ impl Join {
     /// Fails if the server belongs to another cluster or does not respond within a minute.
     #[doc(alias = "verify_server")]
     pub async fn greet(&self, env: &Env, token: &JoinToken) -> Result<String, Error> {
-        let (host, port) = self.address()?;
-        let name =
-            ServerName::try_from(host.clone()).map_err(|e| Error::new(ErrorKind::Join, e))?;
-        let (config, pinned) = token
-            .client_config(env)
-            .map_err(|e| Error::new(ErrorKind::Join, e))?;
-        let greet = async {
-            let stream = TcpStream::connect((&*host, port)).await.map_err(|e| {
-                std::io::Error::new(
-                    e.kind(),
-                    format!("cannot connect to {host} port {port}: {e}"),
-                )
-            })?;
-            TlsConnector::from(Arc::new(config))
-                .connect(name, stream)
-                .await
-        };
-        match env.timeout(JOIN_TIMEOUT, greet).await {
-            Ok(Ok(_)) => Ok(pinned
-                .certificate_pem()
-                .expect("a successful handshake should record the CA")
-                .to_owned()),
-            Ok(Err(e)) => Err(Error::new(ErrorKind::Join, e)),
-            Err(e) => Err(Error::new(ErrorKind::Join, e)),
-        }
+        Ok(self.first_verified(env, token).await?.1)
     }
 
     /// Returns a client that authenticates with `token` and trusts the CA returned by
@@ -313,9 +277,13 @@ impl Join {
     /// # Errors
     /// Fails if the server URL or the CA certificate is invalid.
     pub fn bearer(&self, authority_pem: &str, token: &JoinToken) -> Result<Client, Error> {
-        let file = kubeconfig_with_token("join", &self.server, authority_pem, &token.bearer());
+        let servers = self.servers()?;
+        let file = kubeconfig_with_token("join", &servers[0], authority_pem, &token.bearer());
         // An Env of its own keeps a rejected token out of the node's health checks.
-        client(&Env::real(), &file)
+        let connection = Failover::new(&Env::real(), config(&file)?, &servers, None);
+        Ok(connection
+            .map_err(|e| Error::new(ErrorKind::Join, e))?
+            .client())
     }
 
     async fn request_certificate(
@@ -451,13 +419,13 @@ fn request_error(e: kube::Error) -> Error {
     }
 }
 
-/// Returns a client for the given kubeconfig text.
-fn client(env: &Env, kubeconfig: &str) -> Result<Client, Error> {
+/// Returns the client configuration in a kubeconfig's text.
+fn config(kubeconfig: &str) -> Result<kube::Config, Error> {
     let file = Kubeconfig::from_yaml(kubeconfig).map_err(|e| Error::new(ErrorKind::Join, e))?;
     let mut config = kube::Config::try_from(file).map_err(|e| Error::new(ErrorKind::Join, e))?;
     // kube takes HTTPS_PROXY from the environment, but a node connects directly, as `greet` does.
     config.proxy_url = None;
-    crate::connect(env, config).map_err(|e| Error::new(ErrorKind::Join, e))
+    Ok(config)
 }
 
 #[cfg(test)]

@@ -1,11 +1,17 @@
 //! A client for an API server on another machine.
 
+mod failover;
+#[cfg(test)]
+mod failover_tests;
+mod servers;
 mod tls;
 #[cfg(test)]
 mod tls_tests;
 mod transport;
 
-use http::{Request, Response, StatusCode, header::RETRY_AFTER};
+pub use failover::Failover;
+
+use http::{Request, Response, StatusCode, Uri, header::RETRY_AFTER};
 use kube::{Client, Config, client::Body};
 use luthier_core::error_chain;
 use luthier_env::{Check, Env, Impact};
@@ -35,34 +41,59 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 /// # Errors
 /// Fails if the URL has no scheme or host, or the certificates or credentials are unusable.
 pub fn connect(env: &Env, config: Config) -> Result<Client, kube::Error> {
-    let server = config.cluster_url.to_string();
-    let server = server.trim_end_matches('/').to_owned();
-    if config.cluster_url.scheme().is_none() || config.cluster_url.host().is_none() {
-        let message = format!("`{server}` is not a URL such as https://host:6443");
-        return Err(kube::Error::Service(message.into()));
+    let server = server_name(&config.cluster_url);
+    server_url(&server)?;
+    let remote = Remote::new(env, Some(server), transport::client(&config)?);
+    Ok(remote.into_client(config.default_namespace))
+}
+
+fn server_name(url: &Uri) -> String {
+    url.to_string().trim_end_matches('/').to_owned()
+}
+
+fn server_url(text: &str) -> Result<Uri, kube::Error> {
+    let is_absolute = |url: &Uri| url.scheme().is_some() && url.host().is_some();
+    text.parse().ok().filter(is_absolute).ok_or_else(|| {
+        kube::Error::Service(format!("`{text}` is not a URL such as https://host:6443").into())
+    })
+}
+
+/// Formats a transport error without kube's wrapper.
+fn cause(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Service(error) => error_chain(&**error),
+        error => error_chain(error),
     }
-    let transport = transport::client(&config)?;
-    let remote = Arc::new(Remote::new(env, server, transport));
-    let send = service_fn(move |request| remote.clone().send(request));
-    Ok(Client::new(send, config.default_namespace))
 }
 
 struct Remote {
     env: Env,
-    server: String,
+    /// `None` if the transport chooses the server, and names it in its errors.
+    server: Option<String>,
     transport: Client,
     check: Check,
 }
 
 impl Remote {
-    fn new(env: &Env, server: String, transport: Client) -> Self {
-        let subject = format!("the API server at {server}");
+    fn new(env: &Env, server: Option<String>, transport: Client) -> Self {
+        let subject = match &server {
+            Some(server) => format!("the API server at {server}"),
+            None => "the API server".to_owned(),
+        };
         Self {
             env: env.clone(),
             check: env.check("api-connection", subject, Impact::Unhealthy),
             server,
             transport,
         }
+    }
+
+    fn into_client(self, namespace: String) -> Client {
+        let remote = Arc::new(self);
+        Client::new(
+            service_fn(move |request| remote.clone().send(request)),
+            namespace,
+        )
     }
 
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, BoxError> {
@@ -108,12 +139,14 @@ impl Remote {
                 }
                 return Ok(response);
             }
-            Ok(Err(kube::Error::Service(error))) => error_chain(&*error),
-            Ok(Err(error)) => error_chain(&error),
+            Ok(Err(error)) => cause(&error),
             Err(_) => format!("no response within {REQUEST_TIMEOUT:?}"),
         };
         self.check.failed(&cause);
-        Err(format!("{}: {cause}", self.server).into())
+        Err(match &self.server {
+            Some(server) => format!("{server}: {cause}").into(),
+            None => cause.into(),
+        })
     }
 }
 
@@ -162,7 +195,7 @@ mod tests {
                 let response = Response::builder().status(code).header(RETRY_AFTER, "1");
                 std::future::ready(response.body(Body::empty()))
             });
-            let remote = Arc::new(Remote::new(&env, String::new(), Client::new(server, "a")));
+            let remote = Arc::new(Remote::new(&env, None, Client::new(server, "a")));
             let response = remote.send(request(method)).await.unwrap();
             assert_eq!(response.status(), code);
             assert_eq!(sent.load(Relaxed), expected, "{method} {code}");
@@ -175,7 +208,7 @@ mod tests {
         let server = service_fn(|_| std::future::pending::<Result<Response<Body>, BoxError>>());
         let remote = Arc::new(Remote::new(
             &env,
-            "https://a:1".into(),
+            Some("https://a:1".into()),
             Client::new(server, "a"),
         ));
         for _ in 0..2 {

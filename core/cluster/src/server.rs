@@ -43,19 +43,29 @@
 mod bindings;
 pub(crate) mod datastore;
 pub(crate) mod etcd;
+mod keyring;
 mod keys;
 mod members;
 mod options;
 pub(crate) mod peers;
 pub(crate) mod private_file;
+mod renewal;
+#[cfg(feature = "worker")]
+mod role;
+mod rotation;
 mod served;
 mod settings;
+#[cfg(feature = "etcd")]
+mod snapshots;
 mod start;
 pub(crate) mod store;
+mod upkeep;
 
 pub use datastore::Datastore;
 pub use etcd::ExternalEtcd;
 pub use settings::Setting;
+#[cfg(feature = "etcd")]
+pub use snapshots::SnapshotSchedule;
 
 pub(crate) use options::Options;
 pub(crate) use served::Served;

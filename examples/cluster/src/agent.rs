@@ -30,6 +30,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
     };
     progress.done("pods can run here; they keep running when the agent exits");
     drop(progress);
+    crate::systemd::notify_ready();
     shutdown.cancelled().await;
     worker.stop().await;
     Ok(())

@@ -1,10 +1,15 @@
 //! `luthier controllers` and `luthier scheduler`: one component against any API server.
 
+mod connection;
+
+pub(crate) use connection::Connection;
+
 use crate::{
     Outcome,
     args::{ComponentOptions, Controllers, Kubeconfig, Scheduler},
     failure::Context,
     machine::shutdown_signal,
+    progress::Progress,
     server,
 };
 use kube::Client;
@@ -31,7 +36,7 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
     let signing = args.signing_data_dir.as_deref();
     // A mistyped flag is reported before a missing kubeconfig.
     signing.map(admin::signing_authority).transpose()?;
-    let client = args.api.client(&env)?;
+    let client = args.component.connection.client(&env, &args.api)?;
     // As kube-controller-manager does without --root-ca-file.
     options.root_ca = admin::authority_pem(&args.api.read()?).ok();
     let role = admin::standalone_controllers(&client, options, signing).await?;
@@ -43,7 +48,7 @@ pub(crate) async fn scheduler(args: Scheduler) -> Outcome {
     let (configuration, profiles) = scheduler_config(args.config.as_deref())?;
     let api = configuration.kubeconfig().map_or(args.api, Kubeconfig::at);
     let env = Env::real();
-    let client = api.client(&env)?;
+    let client = args.component.connection.client(&env, &api)?;
     let version = client.apiserver_version().await;
     version.context("cannot reach the API server")?;
     if args.enable_pod_groups {
@@ -62,7 +67,8 @@ pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, P
     let Some(path) = path else {
         return Ok(Default::default());
     };
-    let text = std::fs::read_to_string(path).context(path.display())?;
+    let text = std::fs::read(path).and_then(|bytes| luthier::env::decode_text(&bytes));
+    let text = text.context(path.display())?;
     let read = Configuration::parse(&text)
         .and_then(|file| file.profiles().map(|profiles| (file, profiles)));
     read.map_err(|errors| {
@@ -100,6 +106,6 @@ async fn run(
         runner = (runner.with_lease(lease)).with_election(holder, args.leader_elect_lease_duration);
     }
     let end = env.spawn(name, runner.run(shutdown_signal(&env)));
-    eprintln!("{name} {status}; Ctrl-C stops it");
+    Progress::new(&env).note(&format!("{name} {status}; Ctrl-C stops it"));
     Ok(end.await.map(drop)?)
 }

@@ -9,7 +9,18 @@ use luthier::{
     admin::{self, Invitation, MemberId, Members, Removal},
     env::Env,
 };
-use std::path::Path;
+use std::{net::SocketAddr, path::Path};
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Update {
+    #[command(flatten)]
+    api: Kubeconfig,
+    /// Member ID, as shown by `luthier member list`
+    id: String,
+    /// New IP address and peer port of the server
+    #[arg(value_parser = peer_address)]
+    address: SocketAddr,
+}
 
 pub(crate) async fn run(command: Member) -> Outcome {
     let env = Env::real();
@@ -23,7 +34,10 @@ pub(crate) async fn run(command: Member) -> Outcome {
         }
         Member::List { api } => {
             let all = members(&api)?.list().await?;
-            println!("{:18} {:24} {:8} LEADS", "ID", "STORE", "VOTES");
+            println!(
+                "{:18} {:24} {:8} {:8} {:12} NAME",
+                "ID", "STORE", "VOTES", "LEADS", "LAG"
+            );
             if all.is_empty() {
                 eprintln!(
                     "this cluster has no member list: run `luthier member add` on a server that \
@@ -31,7 +45,15 @@ pub(crate) async fn run(command: Member) -> Outcome {
                 );
             }
             for m in all {
-                println!("{:18} {:24} {:8} {}", m.id, m.address, m.votes, m.leads);
+                let lag = match (m.is_active, m.lag) {
+                    (Some(false), _) => "unreachable".to_owned(),
+                    (_, Some(lag)) => lag.to_string(),
+                    (_, None) => "-".to_owned(),
+                };
+                println!(
+                    "{:18} {:24} {:8} {:8} {lag:12} {}",
+                    m.id, m.address, m.votes, m.leads, m.name
+                );
             }
         }
         Member::Remove { api, id } => match members(&api)?.remove(parse(&id)?).await? {
@@ -46,6 +68,10 @@ pub(crate) async fn run(command: Member) -> Outcome {
         Member::Promote { api, id } => {
             members(&api)?.promote(parse(&id)?).await?;
             println!("{id} is now a voting member");
+        }
+        Member::Update(Update { api, id, address }) => {
+            members(&api)?.update(parse(&id)?, address).await?;
+            println!("the other servers now reach {id} at {address}");
         }
         Member::Recover { data, dry_run } => {
             check(&data.data_dir).await?;
@@ -65,6 +91,11 @@ pub(crate) async fn run(command: Member) -> Outcome {
         }
     }
     Ok(())
+}
+
+fn peer_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.strip_prefix("https://").unwrap_or(text).parse();
+    address.map_err(|_| "expected an IP address and the peer port, such as 192.0.2.7:2380")
 }
 
 fn parse(id: &str) -> Result<MemberId, String> {

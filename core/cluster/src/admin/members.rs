@@ -3,7 +3,7 @@
 use super::{NAMESPACE, failed};
 use crate::{
     Error, ErrorKind,
-    server::peers::{self, LABEL, PROMOTE},
+    server::peers::{self, LABEL, NEW_ADDRESS, PROMOTE},
 };
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
@@ -13,10 +13,12 @@ use kube::{
 };
 use luthier_env::Env;
 use serde_json::json;
-use std::{fmt, num::ParseIntError, str::FromStr, time::Duration};
+use std::{fmt, net::SocketAddr, num::ParseIntError, str::FromStr, time::Duration};
 
-/// Time limit for a removal or a promotion.
+/// Time limit for a change of the membership.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for reading the list. Without a quorum, a client would retry for a minute.
+const READ_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The servers that replicate a cluster's store.
 ///
@@ -49,6 +51,12 @@ pub struct Member {
     pub votes: bool,
     /// Whether the server is the Raft leader.
     pub leads: bool,
+    /// The server's node name. Empty if the leader does not report it.
+    pub name: String,
+    /// Whether the leader receives messages from the server, if the leader reports that.
+    pub is_active: Option<bool>,
+    /// The number of committed log entries that the server lacked at most 10 s ago, if reported.
+    pub lag: Option<u64>,
 }
 
 /// The ID of a member. Its text form is hexadecimal.
@@ -144,8 +152,56 @@ impl Members {
         Err(Error::message(ErrorKind::Member, text).with_op(OP))
     }
 
+    /// Changes the address at which the other servers reach a server's store.
+    ///
+    /// # Errors
+    /// Fails if the server is unknown, the address is unusable or another server's, or the change
+    /// is not made within 60 s. In the last case the cluster goes on trying.
+    pub async fn update(&self, id: MemberId, address: SocketAddr) -> Result<(), Error> {
+        const OP: &str = "update";
+        let refuse = |text: String| Err(Error::message(ErrorKind::Member, text).with_op(OP));
+        if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
+            return refuse(format!("no server can be reached at {address}"));
+        }
+        let (all, address) = (self.require(OP).await?, address.to_string());
+        let name = find(&all, id, OP)?.name_any();
+        if let Some((other, _)) = all.iter().find(|(m, _)| m.id != id && m.address == address) {
+            return refuse(format!("{address} is the address of server {}", other.id));
+        }
+        let patch =
+            Patch::Merge(json!({ "metadata": { "annotations": { NEW_ADDRESS: address } } }));
+        let patched = self
+            .maps
+            .patch(&name, &PatchParams::default(), &patch)
+            .await;
+        patched.map_err(failed(ErrorKind::Request, OP))?;
+        let has_moved = |map: Option<&ConfigMap>| {
+            map.and_then(Member::of)
+                .is_some_and(|m| m.address == address)
+        };
+        let moved = await_condition(self.maps.clone(), &name, has_moved);
+        if let Ok(Ok(_)) = self.env.timeout(CHANGE_TIMEOUT, moved).await {
+            return Ok(());
+        }
+        refuse(format!(
+            "the new address of server {id} is not confirmed: check that a majority of the servers \
+             is running, and that the leader runs this release"
+        ))
+    }
+
     async fn read(&self, op: &'static str) -> Result<Vec<(Member, ConfigMap)>, Error> {
-        let all = self.maps.list(&ListParams::default().labels(LABEL)).await;
+        let params = ListParams::default().labels(LABEL);
+        let all = self
+            .env
+            .timeout(READ_TIMEOUT, self.maps.list(&params))
+            .await
+            .map_err(|_| {
+                let text = format!(
+                    "the server did not list the members within {READ_TIMEOUT:?}: check that it is \
+                 reachable and that a majority of the servers is running. Its log names the others"
+                );
+                Error::message(ErrorKind::Request, text).with_op(op)
+            })?;
         let all = all.map_err(failed(ErrorKind::Request, op))?.into_iter();
         Ok(all
             .filter_map(|map| Some((Member::of(&map)?, map)))
@@ -196,6 +252,9 @@ impl Member {
             address: field("address").unwrap_or_default().to_owned(),
             votes: field("votes") == Some("true"),
             leads: field("leads") == Some("true"),
+            name: field("name").unwrap_or_default().to_owned(),
+            is_active: field("active").and_then(|text| text.parse().ok()),
+            lag: field("lag").and_then(|text| text.parse().ok()),
         })
     }
 }

@@ -1,9 +1,11 @@
-//! Unix sockets for the owner of a data directory. One serves the store over the etcd API; the
-//! other asks the server to open its peer port.
+//! Unix sockets for the owner of a data directory. One serves the store over the etcd API, one asks
+//! the server to open its peer port, and one manages the key for Secrets.
 
+mod secrets;
 #[cfg(feature = "etcd")]
 mod store;
 
+pub(crate) use secrets::{SecretsCommand, SecretsRequests};
 #[cfg(feature = "etcd")]
 pub(crate) use store::{serve, snapshot};
 

@@ -5,6 +5,7 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use luthier_apiserver::Identity;
 use luthier_pki::CertificateAuthority;
 use serde_json::json;
+use std::sync::Arc;
 use tempfile::TempDir;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -170,7 +171,10 @@ async fn agent_starts_without_a_token_until_its_certificate_expires() {
     assert!(renamed.contains("--node-name n1"), "{renamed}");
     env.sleep(DAY * 66).await;
     let expired = luthier_env::error_chain(&named("n1").run(&env).await.unwrap_err());
-    assert!(expired.contains("expired"), "{expired}");
+    assert!(expired.contains("certificate has expired"), "{expired}");
+    env.sleep(DAY * 3300).await;
+    let expired = luthier_env::error_chain(&named("n1").run(&env).await.unwrap_err());
+    assert!(expired.contains("authority expired"), "{expired}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -189,7 +193,7 @@ async fn unreadable_authority_file_is_reported_and_not_taken_for_a_missing_one()
 
 #[test]
 fn server_url_needs_a_scheme_and_defaults_to_port_443() {
-    let address = |server: &str| Join::new(server, "n", vec![], "").address().ok();
+    let address = |server: &str| server_list::address(server).ok();
     assert_eq!(address("https://api:6443/"), Some(("api".into(), 6443)));
     assert_eq!(address("https://[::1]"), Some(("::1".into(), 443)));
     for invalid in ["192.0.2.1:6443", "http://api:80", "https://a:1,https://b:1"] {

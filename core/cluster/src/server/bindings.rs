@@ -1,4 +1,4 @@
-//! The permissions that nodes need to join and to run.
+//! The permissions that nodes need to join and to run, and components to find all servers.
 
 use crate::{Error, ErrorKind};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
@@ -12,6 +12,9 @@ use std::fmt::Debug;
 
 /// The role, and its binding, with which nodes enforce NetworkPolicies.
 const NODE_NETWORK: &str = "luthier:node-network";
+
+/// The role, and its binding, with which a component outside a server learns the other servers.
+const SERVER_DISCOVERY: &str = "luthier:server-discovery";
 
 /// Adds the ClusterRoleBindings that nodes need beyond the Kubernetes defaults: to request and
 /// renew their certificates, to read Services and their endpoints, and to enforce NetworkPolicies.
@@ -53,7 +56,24 @@ pub(super) async fn apply(admin: Client) -> Result<(), Error> {
         });
         apply_object::<ClusterRoleBinding>(&admin, name, binding).await?;
     }
-    Ok(())
+    allow_server_discovery(&admin).await
+}
+
+async fn allow_server_discovery(admin: &Client) -> Result<(), Error> {
+    let role = json!({"rules": [
+        { "apiGroups": [""], "resources": ["endpoints"], "resourceNames": ["kubernetes"], "verbs": ["get"] },
+    ]});
+    apply_object::<ClusterRole>(admin, SERVER_DISCOVERY, role).await?;
+    let group = "rbac.authorization.k8s.io";
+    let binding = json!({
+        "subjects": [
+            { "kind": "Group", "apiGroup": group, "name": "system:nodes" },
+            { "kind": "User", "apiGroup": group, "name": "system:kube-controller-manager" },
+            { "kind": "User", "apiGroup": group, "name": "system:kube-scheduler" },
+        ],
+        "roleRef": { "kind": "ClusterRole", "apiGroup": group, "name": SERVER_DISCOVERY },
+    });
+    apply_object::<ClusterRoleBinding>(admin, SERVER_DISCOVERY, binding).await
 }
 
 async fn apply_object<K>(admin: &Client, name: &str, mut object: Value) -> Result<(), Error>

@@ -17,7 +17,7 @@ use std::{
 const TOKEN_KEY: &str = "token-key.pem";
 const SEALING_KEY: &str = "sealing-key.pem";
 
-const SECRETS_PREFIX: &str = "/registry/core/secrets/";
+pub(super) const SECRETS_PREFIX: &str = "/registry/core/secrets/";
 /// Key prefix for Secrets whose encryption key was replaced. The original store key follows it.
 const QUARANTINE_PREFIX: &str = "/luthier/unreadable";
 

@@ -6,10 +6,10 @@ use kube::{
     api::{DeleteParams, ListParams, Patch, PatchParams},
 };
 use luthier_env::{Cancel, Env};
-use luthier_store::Membership;
+use luthier_store::{ErrorKind, Membership};
 use luthier_store_raft::{MemberStatus, RaftStore};
 use serde_json::json;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 /// The label on the ConfigMaps that represent members.
 pub(crate) const LABEL: &str = "luthier.dev/master";
@@ -17,6 +17,10 @@ pub(crate) const LABEL: &str = "luthier.dev/master";
 const FINALIZER: &str = "luthier.dev/member";
 /// The annotation that requests promotion of a learner.
 pub(crate) const PROMOTE: &str = "luthier.dev/promote";
+/// The annotation that requests another peer address. It is removed once it has been handled.
+pub(crate) const NEW_ADDRESS: &str = "luthier.dev/new-address";
+/// A change of only the lag is written at one in this many syncs.
+const SYNCS_PER_LAG_UPDATE: u32 = 10;
 /// Interval between syncs of the ConfigMaps with the Raft membership.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -30,12 +34,12 @@ pub(super) async fn start_sync(
     maps: Api<ConfigMap>,
     stop: Cancel,
 ) {
-    sync_if_leader(&raft, &maps).await;
+    sync_if_leader(&raft, &maps, true).await;
     let clock = env.clone();
     let resync = async move {
-        loop {
+        for round in (0..SYNCS_PER_LAG_UPDATE).cycle() {
             clock.sleep(SYNC_INTERVAL).await;
-            sync_if_leader(&raft, &maps).await;
+            sync_if_leader(&raft, &maps, round == 0).await;
         }
     };
     let resync = async move {
@@ -47,10 +51,10 @@ pub(super) async fn start_sync(
     env.spawn("masters", resync).detach();
 }
 
-async fn sync_if_leader(raft: &RaftStore, maps: &Api<ConfigMap>) {
+async fn sync_if_leader(raft: &RaftStore, maps: &Api<ConfigMap>, updates_lag: bool) {
     let members = raft.members().await.unwrap_or_default();
     if members.iter().any(|m| m.leads && m.id == raft.member())
-        && let Err(e) = sync(raft, &members, maps).await
+        && let Err(e) = sync(raft, &members, maps, updates_lag).await
     {
         tracing::warn!("cannot update the member list: {e}");
     }
@@ -61,11 +65,39 @@ pub(crate) fn name(id: u64) -> String {
     format!("master-{id:x}")
 }
 
+/// Applies a request for a new address. The request stays only if a retry can succeed.
+async fn update_address(
+    raft: &RaftStore,
+    member: &MemberStatus,
+    address: &str,
+    map: &ConfigMap,
+    maps: &Api<ConfigMap>,
+) -> kube::Result<()> {
+    if address.parse::<SocketAddr>().is_err() {
+        tracing::warn!("ignoring the server address `{address}`: expected IP:PORT");
+    } else if address != member.address
+        && let Err(e) = raft.update_member(member.id, address).await
+    {
+        tracing::warn!("cannot change a server's address to {address}: {e}");
+        if !matches!(e.kind(), ErrorKind::Member(_)) {
+            return Ok(());
+        }
+    }
+    let version = map.resource_version();
+    let metadata = json!({ "resourceVersion": version, "annotations": { NEW_ADDRESS: null } });
+    let patch = Patch::Merge(json!({ "metadata": metadata }));
+    maps.patch(&map.name_any(), &PatchParams::default(), &patch)
+        .await
+        .map(drop)
+}
+
 pub(super) async fn sync(
     raft: &RaftStore,
     members: &[MemberStatus],
     maps: &Api<ConfigMap>,
+    updates_lag: bool,
 ) -> kube::Result<()> {
+    let replication = raft.replication().await.unwrap_or_default();
     let found = maps.list(&ListParams::default().labels(LABEL)).await?;
     let mut found: BTreeMap<_, _> = found.into_iter().map(|m| (m.name_any(), m)).collect();
     for member in members {
@@ -83,7 +115,18 @@ pub(super) async fn sync(
         {
             tracing::warn!("cannot promote a server yet: {e}");
         }
+        if let Some(address) = map.annotations().get(NEW_ADDRESS) {
+            update_address(raft, member, address, &map, maps).await?;
+        }
+        let Some(progress) = replication.get(&member.id) else {
+            continue; // this server is no longer the leader
+        };
+        let published = map.data.as_ref().and_then(|data| data.get("lag"));
+        let lag = published.filter(|_| !updates_lag).cloned();
         let data = json!({
+            "name": member.name,
+            "active": progress.is_active.to_string(),
+            "lag": lag.unwrap_or_else(|| progress.lag.to_string()),
             "address": member.address,
             "votes": member.votes.to_string(),
             "leads": member.leads.to_string(),

@@ -20,6 +20,9 @@ pub(crate) struct Options {
     pub(super) advertise: Option<IpAddr>,
     pub(super) tls_sans: Vec<String>,
     pub(super) kubeconfigs: Vec<PathBuf>,
+    pub(super) kubeconfig_mode: Option<u32>,
+    #[cfg(feature = "etcd")]
+    pub(super) snapshots: Option<super::SnapshotSchedule>,
     pub(super) service_cidrs: Vec<String>,
     pub(super) cluster_cidrs: Vec<String>,
     pub(super) node_ports: Option<RangeInclusive<u16>>,
@@ -195,6 +198,34 @@ impl Builder {
         self.requires("with_kubeconfig", Requirement::Listen)
     }
 
+    /// Sets the permission bits of the kubeconfig files, such as `0o640`. Whoever can read one has
+    /// full control of the cluster.
+    pub fn with_kubeconfig_mode(self, mode: u32) -> Self {
+        let method = "with_kubeconfig_mode";
+        if mode > 0o777 {
+            return self.reject(format!(
+                "invalid value {mode:#o} for `{method}`: expected at most 0o777"
+            ));
+        }
+        self.requires(method, Requirement::Listen).set(
+            method,
+            |b| &mut b.server.kubeconfig_mode,
+            mode,
+        )
+    }
+
+    /// Saves [snapshots](crate::admin::Snapshot) of the Raft store on a schedule. With another
+    /// store, the default schedule has no effect and any other is rejected.
+    #[cfg(feature = "etcd")]
+    pub fn with_snapshots(self, schedule: super::SnapshotSchedule) -> Self {
+        let method = "with_snapshots";
+        self.requires(method, Requirement::DataDir).set(
+            method,
+            |b| &mut b.server.snapshots,
+            schedule,
+        )
+    }
+
     /// Adds a range of Service addresses, one for each IP family. The first is of the default
     /// family. A new cluster's default is `10.43.0.0/16`. The cluster
     /// [records](crate::server#recorded-settings) it.
@@ -306,7 +337,7 @@ impl Builder {
 
     /// Joins the cluster at `url` (`https://host:port`) as a further server, which replicates the
     /// Raft store. The first start also needs [`with_token`](Self::with_token); later ones need
-    /// neither.
+    /// neither. `url` may list several servers, with commas between them.
     pub fn join(self, url: impl Into<String>) -> Self {
         self.requires("join", Requirement::Peers)
             .set("join", |b| &mut b.server.join, url.into())

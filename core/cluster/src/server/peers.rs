@@ -18,7 +18,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
-pub(crate) use super::members::{LABEL, PROMOTE, name};
+pub(crate) use super::members::{LABEL, NEW_ADDRESS, PROMOTE, name};
 
 pub(super) const DEFAULT_PORT: u16 = 2380;
 /// The DNS name in peer certificates.
@@ -66,7 +66,7 @@ pub(super) async fn join(
         )
     })?;
     let joining = Join::new(server, "master", vec![], &pki_dir);
-    let authority = joining.greet(env, token).await?;
+    let (joining, authority) = joining.first_verified(env, token).await?;
     let secrets = Api::<Secret>::namespaced(joining.bearer(&authority, token)?, "kube-system");
     let found = secrets
         .get(&keys_secret_name(token.id()))
@@ -173,7 +173,7 @@ impl PeerPort {
         let maps = Api::namespaced(client, "kube-system");
         if self.open {
             members::start_sync(&env, raft.clone(), maps.clone(), stop.clone()).await;
-        } else if let Err(e) = members::sync(&raft, &[], &maps).await {
+        } else if let Err(e) = members::sync(&raft, &[], &maps, true).await {
             // A restored snapshot contains the member list of the original cluster.
             tracing::warn!("cannot clear the member list of a previous cluster: {e}");
         }

@@ -91,6 +91,18 @@ impl Resources {
         }
     }
 
+    /// Runs `work` until the server stops.
+    pub(super) fn spawn(&self, env: &Env, name: &'static str, work: impl Future + Send + 'static) {
+        let stopped = self.serving.cancelled();
+        let work = async move {
+            luthier_env::select! {
+                () = stopped => {}
+                _ = work => {}
+            }
+        };
+        env.spawn(name, work).detach();
+    }
+
     pub(super) async fn close(mut self) {
         self.closing.cancel();
         for task in [self.listener.take(), self.owner.take()]
@@ -128,6 +140,9 @@ impl ControlPlane {
 
     /// Returns the text of a kubeconfig with full permissions, for clients on this machine, or
     /// `None` without [`listen`](crate::Builder::listen).
+    ///
+    /// It is the text as of the start. With a data directory its certificate is valid for at least
+    /// 73 days, and the one in [`kubeconfig_path`](Self::kubeconfig_path) is renewed.
     pub fn kubeconfig(&self) -> Option<&str> {
         self.served()?.kubeconfig.as_deref()
     }

@@ -5,14 +5,13 @@ pub(super) mod publish;
 #[cfg(test)]
 mod tests;
 
-use super::{Options, keys};
+use super::{Options, keyring::Keyring, keys};
 use crate::{
     ClusterNetwork, Error, ErrorKind, cluster_network,
     error::Wording,
     published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
 };
 use ipnet::IpNet;
-use luthier_apiserver::encryption::Encryptor;
 use luthier_env::Env;
 use luthier_pki::PkiDir;
 use luthier_store::{self as store, Revision, Store, StoreExt};
@@ -207,7 +206,7 @@ impl Request {
         pki: &PkiDir,
         pki_dir: &Path,
     ) -> Result<Settings, Error> {
-        let encryptor = Encryptor::new(env.clone(), pki.sealing_key());
+        let encryptor = Keyring::open(env, pki, pki_dir)?.encryptor();
         let changes_keys = self.changes.contains(&Setting::Keys);
         loop {
             // The order matters: a new cluster's first server writes the record before any object.

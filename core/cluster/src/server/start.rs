@@ -5,20 +5,19 @@ use super::{
     datastore::Choice,
     keys,
     peers::{self, PeerPort},
-    private_file::write_private,
+    renewal::Kubeconfigs,
     served::Resources,
     settings::{self, Request, Settings, publish},
     store,
+    upkeep::Upkeep,
 };
 use crate::{
     Builder, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
-    data_dir::explain,
     https::{Pki, ReservedPort, certificate_error},
+    join::expiry,
     machine,
 };
-use luthier_apiserver::{
-    ApiServer, authentication::Authenticator, encryption::Encryptor, nodes::TlsDialer,
-};
+use luthier_apiserver::{ApiServer, authentication::Authenticator, nodes::TlsDialer};
 use luthier_env::Env;
 use luthier_net::Protocol;
 use luthier_net_kube::LoadBalancers;
@@ -37,7 +36,7 @@ const LEASE_DURATION: Duration = Duration::from_secs(15);
 const ETCD_CLIENT_PORT: u16 = 2379;
 
 /// The user as which the API server calls kubelets. They accept no other.
-const KUBELET_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
+pub(super) const KUBELET_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
 
 /// Starts the control plane of a builder on which `data_dir` or `listen` was called.
 pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
@@ -118,6 +117,7 @@ struct State {
     pki: Pki,
     /// The keys, unless they end with this process.
     keys: Option<PkiDir>,
+    upkeep: Option<Upkeep>,
     peer_port: Option<PeerPort>,
 }
 
@@ -140,6 +140,16 @@ impl Starting {
     ) -> Result<(ControlPlane, Access), Error> {
         let choose = |data| Choice::of(requested, &self.options, data);
         let choice = self.data.as_ref().map(choose).transpose()?;
+        #[cfg(feature = "etcd")]
+        let snapshots = match self.options.snapshots.as_ref().zip(self.data.as_ref()) {
+            Some((schedule, data)) => schedule.prepare(
+                &self.env,
+                data.path(),
+                &self.name,
+                choice == Some(Choice::Raft),
+            )?,
+            None => None,
+        };
         let port = self.options.listen.map(ReservedPort::bind).transpose()?;
         let own = builder.store.take();
         let mut state = match self.data.as_ref().zip(choice) {
@@ -174,6 +184,8 @@ impl Starting {
         self.add_load_balancers(&mut builder, &state, address)?;
         let api = builder.configure_api(self.api(&state, advertised)?);
         check_ranges(&api, &state.settings)?;
+        #[cfg(feature = "console")]
+        let profiles = builder.components.scheduler.settings().cloned();
         let cluster = builder.launch(api, self.resources.serving.child()).await?;
 
         self.record(&cluster, &state).await?;
@@ -184,17 +196,27 @@ impl Starting {
         }
         if let Some((listener, tls)) = https {
             let (api, stop) = (cluster.api().clone(), stop.clone());
-            let serving = async move { api.serve(listener, Some(tls), stop).await };
+            let mounts = vec![
+                #[cfg(feature = "console")]
+                crate::console_mount::mount(&self.env, &api, profiles, stop.clone()),
+            ];
+            let serving = async move { api.serve_with(listener, Some(tls), mounts, stop).await };
             self.resources.listener = Some(self.env.spawn("https", serving));
         }
-        let kubeconfig = address
-            .map(|at| state.pki.admin_kubeconfig(at))
+        let written = address
+            .map(|at| self.write_kubeconfigs(&state.pki, at))
             .transpose()?;
-        let kubeconfig_path = match &kubeconfig {
-            Some(text) => self.write_kubeconfigs(text)?,
-            None => None,
-        };
+        let kubeconfig = written.as_ref().map(|all| all.text.clone());
+        let kubeconfig_path = written.as_ref().and_then(|all| all.files.last().cloned());
         bindings::apply(cluster.admin()).await?;
+        if let Some(upkeep) = state.upkeep {
+            upkeep.start(&self.resources, written)?;
+        }
+        #[cfg(feature = "etcd")]
+        if let Some(snapshots) = snapshots {
+            self.resources
+                .spawn(&self.env, "snapshots", snapshots.run());
+        }
         let access = Access {
             pki: state.pki,
             settings: state.settings,
@@ -237,6 +259,8 @@ impl Starting {
         }
         let generated = keys::Generated::in_dir(&pki_dir);
         let keys = PkiDir::open(env.clone(), &pki_dir).map_err(certificate_error)?;
+        let validity = keys.authority().validity().map_err(certificate_error)?;
+        expiry::require_unexpired(validity, env.wall())?;
 
         let mut peer_port = None;
         let store: Arc<dyn Store> = match (own, &choice) {
@@ -264,7 +288,9 @@ impl Starting {
         choice.check_content(options, data, &*store).await?;
         let settings = request.reconcile(env, &*store, &keys, &pki_dir).await?;
         generated.keep();
+        let upkeep = Upkeep::load(env, data, &keys, store.clone(), &self.resources).await?;
         Ok(State {
+            upkeep: Some(upkeep),
             store,
             choice,
             settings,
@@ -292,6 +318,7 @@ impl Starting {
                 None => Pki::ephemeral(&self.env)?,
             },
             keys: None,
+            upkeep: None,
             peer_port: None,
         })
     }
@@ -396,8 +423,8 @@ impl Starting {
         if let Some(range) = settings.secondary_services() {
             api = api.with_secondary_service_range(range);
         }
-        if let Some(keys) = &state.keys {
-            api = api.with_encryptor(Encryptor::new(self.env.clone(), keys.sealing_key()));
+        if let Some(upkeep) = &state.upkeep {
+            api = api.with_encryptor(upkeep.encryptor());
         }
         if let Some(address) = advertised {
             api = api
@@ -436,25 +463,25 @@ impl Starting {
         if interval.is_zero() {
             return;
         }
-        let (env, stopped) = (self.env.clone(), self.resources.serving.cancelled());
-        let work = async move {
-            luthier_env::select! {
-                () = stopped => {}
-                _ = crate::compact_periodically(env, store, interval) => {}
-            }
-        };
-        self.env.spawn("compaction", work).detach();
+        let work = crate::compact_periodically(self.env.clone(), store, interval);
+        self.resources.spawn(&self.env, "compaction", work);
     }
 
-    /// Writes the kubeconfig to the data directory and to each given file. Returns the last path.
-    fn write_kubeconfigs(&self, text: &str) -> Result<Option<PathBuf>, Error> {
+    /// Writes the kubeconfig to the data directory and to each given file.
+    fn write_kubeconfigs(&self, pki: &Pki, address: SocketAddr) -> Result<Kubeconfigs, Error> {
         let own = self.data.as_ref().map(|data| data.join("kubeconfig"));
-        let mut last = None;
-        for file in own.iter().chain(&self.options.kubeconfigs) {
-            write_private(file, text.as_bytes()).map_err(|e| explain(file, &e))?;
-            last = Some(std::path::absolute(file).unwrap_or_else(|_| file.clone()));
-        }
-        Ok(last)
+        let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
+        let all = Kubeconfigs {
+            address,
+            text: pki.admin_kubeconfig(address)?,
+            files: own
+                .iter()
+                .chain(&self.options.kubeconfigs)
+                .map(absolute)
+                .collect(),
+            mode: self.options.kubeconfig_mode,
+        };
+        all.write_all().map(|()| all)
     }
 }
 

@@ -2,12 +2,19 @@
 
 use super::{Access, Event, KnownRanges, addresses::Given, settings::Settings};
 use crate::{
-    ClusterNetwork, DataDir, Error, ErrorKind, Join, Joined, data_dir::write_atomically,
-    join::check_authority, published,
+    ClusterNetwork, DataDir, Error, ErrorKind, Join, Joined,
+    data_dir::write_atomically,
+    join::{
+        check_authority,
+        expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
+        server_list,
+    },
+    published,
 };
+use futures::future::select_ok;
 use kube::Client;
 use luthier_core::Runner;
-use luthier_env::{Cancel, Check, Env, Impact, error_chain};
+use luthier_env::{Cancel, Check, Env, Impact, WallTime, error_chain};
 use luthier_pki::ServerIdentity;
 use std::{
     collections::BTreeMap,
@@ -19,8 +26,9 @@ use tokio::net::TcpStream;
 /// Delay between attempts to reach the server at the first start.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after a failure to renew a certificate.
-const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Longest delay between renewals while each new certificate is due at once, as it is when this
+/// machine's clock is ahead or the CA is about to expire.
+const MAX_RENEWAL_DELAY: Duration = Duration::from_secs(600);
 /// Time limit for reading the cluster's settings: a node must start its pods even if the API is
 /// down.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,7 +57,7 @@ pub(super) async fn access(
         if join.folder.join(format!("node-{}", join.node)).exists() {
             check_authority(&join.folder, token)?;
         } else {
-            wait_until_listening(env, &server).await;
+            wait_until_listening(env, &join).await;
         }
     }
     let joined = join.run(env).await.map_err(|e| {
@@ -57,10 +65,10 @@ pub(super) async fn access(
             format!("{} {server}: {}", w.pick("joining", "--server"), e.text(w))
         })
     })?;
-    let api = resolve(&server);
     let node = join.node.clone();
     settings.report(Event::Joined { server, node });
     let recorded = recorded_settings(env, &joined.client, data).await?;
+    let api = resolve(&joined.connection.server());
     let cidrs = |key| {
         let texts = recorded.get(key).into_iter().flat_map(|all| all.split(','));
         texts.filter_map(|text| text.parse().ok()).collect()
@@ -85,15 +93,15 @@ pub(super) async fn access(
     Ok((access, addresses))
 }
 
-/// Waits until the server accepts connections. Returns immediately if `server` does not resolve;
-/// the join reports that error.
-async fn wait_until_listening(env: &Env, server: &str) {
-    let Some(address) = server
-        .strip_prefix("https://")
-        .filter(|_| resolve(server).is_some())
-    else {
+/// Waits until a server accepts connections. Returns immediately if a URL is invalid or none
+/// resolves; the join reports that error.
+async fn wait_until_listening(env: &Env, join: &Join) {
+    let (server, urls) = (&join.server, join.servers().unwrap_or_default());
+    let resolved = urls.iter().filter(|url| resolve(url).is_some());
+    let addresses = Vec::from_iter(resolved.filter_map(|url| server_list::address(url).ok()));
+    if addresses.is_empty() {
         return;
-    };
+    }
     let check = env.check(
         "api-connection",
         format!("waiting for {server}"),
@@ -101,10 +109,12 @@ async fn wait_until_listening(env: &Env, server: &str) {
     );
     let check = check.with_grace(Duration::ZERO);
     loop {
-        match env
-            .timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
-            .await
-        {
+        let attempts = Vec::from_iter(
+            addresses
+                .iter()
+                .map(|to| Box::pin(TcpStream::connect(to.clone()))),
+        );
+        match env.timeout(CONNECT_TIMEOUT, select_ok(attempts)).await {
             Ok(Ok(_)) => return check.passed(),
             Ok(Err(error)) => check.failed(error),
             Err(error) => check.failed(error),
@@ -195,30 +205,57 @@ impl Renewal {
         let check = |subject| env.check("certificates", subject, Impact::Unhealthy);
         let client = check("the node's client certificate, required to access the API server");
         let server = check("the node's serving certificate, required for logs and exec");
-        let next = |check: &Check, renewed: Result<Duration, Error>| match renewed {
-            Ok(due) => {
-                check.passed();
-                due
+        let report = |check: &Check, renewed: Result<WallTime, Error>| {
+            match &renewed {
+                Ok(_) => check.passed(),
+                Err(error) => check.failed(error_chain(
+                    std::error::Error::source(error).unwrap_or(error),
+                )),
             }
-            Err(error) => {
-                check.failed(error_chain(&error));
-                RENEWAL_RETRY_INTERVAL
-            }
+            renewed.ok()
         };
+        let (request, mut delay) = (self.join.folder.join(ROTATE_FILE), RETRY_INTERVAL);
         loop {
-            let client_due = next(&client, self.join.renew(env, &self.joined).await);
-            let renewed = self.renew_serving(env, serving).await;
-            let serving_due = next(&server, renewed.inspect(|_| installed.cancel()));
-            env.sleep(client_due.min(serving_due)).await;
+            let is_forced = request.exists();
+            let is_due = |validity| is_forced || expiry::early_renewal(validity) <= env.wall();
+            let renewed = self.join.renew_if(env, &self.joined, is_due).await;
+            let client_due = report(&client, renewed.map(expiry::early_renewal));
+            let renewed = self.renew_serving(env, serving, is_forced).await;
+            let serving_due = report(&server, renewed.inspect(|_| installed.cancel()));
+            let Some(due) = client_due.zip(serving_due).map(|(a, b)| a.min(b)) else {
+                env.sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            if is_forced && let Err(error) = std::fs::remove_file(&request) {
+                tracing::warn!("cannot remove {}: {error}", request.display());
+                env.sleep(MAX_RENEWAL_DELAY).await;
+            }
+            if due <= env.wall() {
+                env.sleep(delay).await;
+                delay = MAX_RENEWAL_DELAY.min(2 * delay);
+                continue;
+            }
+            delay = RETRY_INTERVAL;
+            while env.wall() < due && !request.exists() {
+                env.sleep(CHECK_INTERVAL).await;
+            }
         }
     }
 
     /// Installs a current serving certificate, which logs, exec and port-forward need. Returns the
-    /// time until its renewal is due.
-    async fn renew_serving(&self, env: &Env, serving: &ServerIdentity) -> Result<Duration, Error> {
-        let signed = self.join.serving(env, &self.joined.client).await?;
+    /// time at which its renewal is due.
+    async fn renew_serving(
+        &self,
+        env: &Env,
+        serving: &ServerIdentity,
+        is_forced: bool,
+    ) -> Result<WallTime, Error> {
+        let signed = self
+            .join
+            .renew_serving(env, &self.joined.client, is_forced)
+            .await?;
         let validity = serving.replace(&signed).and_then(|()| signed.validity());
         let validity = validity.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
-        Ok(validity.renew_in(env.wall()))
+        Ok(validity.renew_at())
     }
 }

@@ -1,4 +1,5 @@
 use super::*;
+use luthier_apiserver::encryption::Encryptor;
 use luthier_store::MemoryStore;
 use tempfile::TempDir;
 

@@ -1,0 +1,51 @@
+//! The key that encrypts Secrets at rest.
+
+use super::socket::SecretsCommand;
+use crate::Error;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+/// The stored Secrets, counted by the key that encrypts them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct EncryptionStatus {
+    /// The ID of the key for new writes.
+    pub active_key: String,
+    /// The number of Secrets under the active key.
+    pub current: usize,
+    /// The number of Secrets under an earlier key, or in plaintext.
+    pub stale: usize,
+    /// The number of Secrets that the server cannot decrypt. A rotation leaves them unchanged.
+    pub unreadable: usize,
+}
+
+/// Counts the Secrets through the server that is running in the data directory `dir`.
+///
+/// # Errors
+/// Fails if no server is running there, or it cannot read its store.
+pub async fn encryption_status(dir: impl AsRef<Path>) -> Result<EncryptionStatus, Error> {
+    SecretsCommand::Status
+        .send(dir.as_ref())
+        .await
+        .map_err(|e| e.with_op("read"))
+}
+
+/// Gives the cluster a new key for Secrets, through the server that is running in the data
+/// directory `dir`, and returns once all are re-encrypted.
+///
+/// # Guarantees
+/// All servers can read all Secrets throughout, and finish a rotation that was interrupted. Earlier
+/// snapshots, and earlier backups of `pki`, stay usable.
+///
+/// # Caveats
+/// The new key is derived from the CA's private key and the original encryption key, so a rotation
+/// does not lock out someone who has both.
+///
+/// # Errors
+/// As [`encryption_status`], and if a member of the Raft store has only run earlier releases.
+pub async fn rotate_encryption_key(dir: impl AsRef<Path>) -> Result<EncryptionStatus, Error> {
+    SecretsCommand::Rotate
+        .send(dir.as_ref())
+        .await
+        .map_err(|e| e.with_op("rotate"))
+}

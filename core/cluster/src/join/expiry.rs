@@ -1,0 +1,52 @@
+//! The rules for expiry and rotation that servers and agents share.
+
+#![cfg_attr(not(all(feature = "server", feature = "worker")), allow(dead_code))]
+
+use crate::{Error, ErrorKind};
+use k8s_openapi::jiff::Timestamp;
+use luthier_env::WallTime;
+use luthier_pki::Validity;
+use std::time::Duration;
+
+/// The interval at which certificates are compared with the wall clock. One long sleep would miss
+/// a jump of that clock, and the time for which the machine was suspended.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after a failure to renew a certificate.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// A file in the `pki` directory that requests new certificates. It is removed once they are in use.
+pub(crate) const ROTATE_FILE: &str = "rotate";
+
+pub(crate) fn timestamp(time: WallTime) -> Timestamp {
+    Timestamp::from_second((time.0 / 1_000_000_000).cast_signed()).unwrap_or(Timestamp::MAX)
+}
+
+/// Returns the time at which an agent renews its client certificate: after a quarter of its
+/// lifetime, because an agent that is off until the certificate expires cannot get another.
+pub(crate) fn early_renewal(validity: Validity) -> WallTime {
+    /// Certificates are backdated, so a short-lived one would be due as soon as it is issued.
+    const MIN_AGE_NANOS: u64 = 3600 * 1_000_000_000;
+    let age = validity.until.0.saturating_sub(validity.from.0) / 4;
+    validity
+        .renew_at()
+        .min(WallTime(validity.from.0 + age.max(MIN_AGE_NANOS)))
+}
+
+/// Rejects a CA that has expired.
+pub(crate) fn require_unexpired(authority: Validity, now: WallTime) -> Result<(), Error> {
+    if now < authority.until {
+        return Ok(());
+    }
+    Err(Error::worded(ErrorKind::Certificate, |w| {
+        format!(
+            "the cluster's certificate authority expired at {}, and this machine's clock shows {}. \
+             If the clock is right, move pki/authority.pem away on a server and start it with {}; \
+             all other machines then need the new authority",
+            timestamp(authority.until),
+            timestamp(now),
+            w.pick(
+                "`with_changed_setting(Setting::Keys)`",
+                "--change-setting keys"
+            )
+        )
+    }))
+}

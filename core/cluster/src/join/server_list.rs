@@ -1,0 +1,101 @@
+//! The servers that a joining machine is given, and the first contact with them.
+
+use super::{JOIN_TIMEOUT, Join};
+use crate::{Error, ErrorKind};
+use futures::{StreamExt, stream::FuturesUnordered};
+use luthier_env::Env;
+use luthier_pki::JoinToken;
+use std::{io, sync::Arc};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
+
+impl Join {
+    /// Returns the URLs in `server`, of which there is at least one.
+    pub(crate) fn servers(&self) -> Result<Vec<String>, Error> {
+        let urls = self
+            .server
+            .split(',')
+            .map(|url| url.trim().trim_end_matches('/'));
+        urls.map(|url| address(url).map(|_| url.to_owned()))
+            .collect()
+    }
+
+    /// Returns this configuration with only the first server that proves to be of the token's
+    /// cluster, and that cluster's CA certificate.
+    pub(crate) async fn first_verified(
+        &self,
+        env: &Env,
+        token: &JoinToken,
+    ) -> Result<(Self, String), Error> {
+        let mut attempts = FuturesUnordered::new();
+        for server in self.servers()? {
+            attempts.push(async move { (verify(env, &server, token).await, server) });
+        }
+        let mut failures = vec![];
+        while let Some((verified, server)) = attempts.next().await {
+            match verified {
+                Ok(pem) => {
+                    return Ok((
+                        Self {
+                            server,
+                            ..self.clone()
+                        },
+                        pem,
+                    ));
+                }
+                Err(error) if failures.is_empty() && attempts.is_empty() => return Err(error),
+                Err(error) => {
+                    let cause = std::error::Error::source(&error).unwrap_or(&error);
+                    failures.push(format!("{server}: {}", luthier_env::error_chain(cause)));
+                }
+            }
+        }
+        Err(Error::from_message(ErrorKind::Join, failures.join("; ")))
+    }
+}
+
+/// Returns the host and port of a server's URL.
+pub(crate) fn address(url: &str) -> Result<(String, u16), Error> {
+    let parsed = url.strip_prefix("https://").and_then(|rest| {
+        let rest = rest.trim_end_matches('/');
+        let (host, port) = match rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().ok()?),
+            None => (rest, 443),
+        };
+        let host = host.trim_matches(['[', ']']);
+        ServerName::try_from(host)
+            .is_ok()
+            .then(|| (host.to_owned(), port))
+    });
+    parsed.ok_or_else(|| {
+        let message = format!("the server `{url}` is not a URL such as https://HOST:6443");
+        Error::from_message(ErrorKind::Join, message)
+    })
+}
+
+async fn verify(env: &Env, url: &str, token: &JoinToken) -> Result<String, Error> {
+    let (host, port) = address(url)?;
+    let name = ServerName::try_from(host.clone()).map_err(|e| Error::new(ErrorKind::Join, e))?;
+    let (config, pinned) = token
+        .client_config(env)
+        .map_err(|e| Error::new(ErrorKind::Join, e))?;
+    let handshake = async {
+        let stream = TcpStream::connect((&*host, port)).await.map_err(|e| {
+            io::Error::new(
+                e.kind(),
+                format!("cannot connect to {host} port {port}: {e}"),
+            )
+        })?;
+        TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await
+    };
+    match env.timeout(JOIN_TIMEOUT, handshake).await {
+        Ok(Ok(_)) => Ok(pinned
+            .certificate_pem()
+            .expect("a successful handshake should record the CA")
+            .to_owned()),
+        Ok(Err(e)) => Err(Error::new(ErrorKind::Join, e)),
+        Err(e) => Err(Error::new(ErrorKind::Join, e)),
+    }
+}

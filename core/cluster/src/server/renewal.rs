@@ -1,0 +1,170 @@
+//! Renewal of a server's certificates and of the administrator's kubeconfig.
+
+use super::private_file::write_private;
+use crate::{
+    Error,
+    data_dir::explain,
+    https::{Pki, certificate_error},
+    join::expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
+};
+use luthier_env::{Env, Impact, WallTime};
+use luthier_pki::{PkiDir, Validity};
+use std::{
+    fs, io,
+    net::SocketAddr,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+/// A server warns for this long before its CA expires.
+const AUTHORITY_WARNING_NANOS: u64 = 90 * 24 * 3600 * 1_000_000_000;
+
+/// The administrator's kubeconfig, and the files that hold it.
+pub(super) struct Kubeconfigs {
+    pub(super) address: SocketAddr,
+    pub(super) text: String,
+    pub(super) files: Vec<PathBuf>,
+    pub(super) mode: Option<u32>,
+}
+
+impl Kubeconfigs {
+    pub(super) fn write_all(&self) -> Result<(), Error> {
+        let write = |file: &PathBuf| self.write(file, &self.text).map_err(|e| explain(file, &e));
+        self.files.iter().try_for_each(write)
+    }
+
+    fn write(&self, file: &Path, text: &str) -> io::Result<()> {
+        write_private(file, text.as_bytes())?;
+        match self.mode.filter(|_| file.is_file()) {
+            Some(mode) => fs::set_permissions(file, fs::Permissions::from_mode(mode)),
+            None => Ok(()),
+        }
+    }
+
+    /// Replaces only the certificate and the key in each file, because users edit kubeconfigs.
+    fn update(&mut self, new: String) -> Result<(), Error> {
+        let words = self.text.split_whitespace().zip(new.split_whitespace());
+        let changes: Vec<_> = words.filter(|(old, new)| old != new).collect();
+        for file in self.files.iter().filter(|file| file.is_file()) {
+            let found = fs::read_to_string(file).map_err(|e| explain(file, &e))?;
+            let text = changes
+                .iter()
+                .fold(found.clone(), |text, (old, new)| text.replace(old, new));
+            if text != found {
+                self.write(file, &text).map_err(|e| explain(file, &e))?;
+            }
+        }
+        self.text = new;
+        Ok(())
+    }
+}
+
+/// The task that keeps the certificates in a data directory valid.
+pub(super) struct Renewal {
+    env: Env,
+    keys: PkiDir,
+    dir: PathBuf,
+    authority: Validity,
+    kubeconfigs: Option<Kubeconfigs>,
+    /// The validity of the certificate in the kubeconfigs, once it has been read.
+    admin: Option<Validity>,
+}
+
+impl Renewal {
+    pub(super) fn new(
+        env: &Env,
+        keys: &PkiDir,
+        dir: PathBuf,
+        kubeconfigs: Option<Kubeconfigs>,
+    ) -> Result<Self, Error> {
+        let authority = keys.authority().validity().map_err(certificate_error)?;
+        Ok(Self {
+            env: env.clone(),
+            keys: keys.clone(),
+            dir,
+            authority,
+            kubeconfigs,
+            admin: None,
+        })
+    }
+
+    pub(super) async fn run(mut self) {
+        let env = self.env.clone();
+        let renewing = env.check(
+            "certificates",
+            "the server's certificates",
+            Impact::Unhealthy,
+        );
+        let expiring = env.check("authority", "the certificate authority", Impact::Advisory);
+        let until = self.authority.until;
+        loop {
+            let now = env.wall();
+            match until.0.saturating_sub(now.0) {
+                1..AUTHORITY_WARNING_NANOS => expiring.failed(format_args!(
+                    "it expires at {}, and all certificates with it",
+                    expiry::timestamp(until)
+                )),
+                _ => expiring.passed(),
+            }
+            match self.renew(now) {
+                Ok(()) => renewing.passed(),
+                Err(error) => {
+                    renewing.failed(error.command_line_message());
+                    env.sleep(RETRY_INTERVAL).await;
+                }
+            }
+            env.sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn renew(&mut self, now: WallTime) -> Result<(), Error> {
+        expiry::require_unexpired(self.authority, now)?;
+        self.renew_due(now)?;
+        let request = self.dir.join(ROTATE_FILE);
+        if !request.exists() {
+            return Ok(());
+        }
+        remove_certificates(&self.dir).map_err(|e| explain(&self.dir, &e))?;
+        self.keys.reload_identities().map_err(certificate_error)?;
+        self.admin = None;
+        self.renew_due(now)?;
+        fs::remove_file(&request).map_err(|e| explain(&request, &e))
+    }
+
+    fn renew_due(&mut self, now: WallTime) -> Result<(), Error> {
+        self.keys.renew_identities().map_err(certificate_error)?;
+        if let Some(kubeconfigs) = &mut self.kubeconfigs
+            && self.admin.is_none_or(|admin| admin.is_due(now))
+        {
+            let pki = Pki::on_disk(&self.env, self.keys.clone());
+            // Read first: the certificate may fall due between the two calls.
+            let validity = pki.admin()?.validity().map_err(certificate_error)?;
+            kubeconfigs.update(pki.admin_kubeconfig(kubeconfigs.address)?)?;
+            self.admin = Some(validity);
+        }
+        Ok(())
+    }
+}
+
+/// Removes the certificates that a server issues to itself, and no other file.
+fn remove_certificates(dir: &Path) -> io::Result<()> {
+    const NAMES: [&str; 5] = [
+        "admin",
+        "kube-apiserver",
+        super::start::KUBELET_CLIENT_USER,
+        "store-client",
+        "store-server",
+    ];
+    let is_own = |name: &str| NAMES.contains(&name) || name.starts_with("kubelet-serving");
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        if name
+            .to_string_lossy()
+            .strip_suffix(".pem")
+            .is_some_and(is_own)
+        {
+            fs::remove_file(dir.join(name))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! `luthier certificate`: lists and replaces the certificates of a server or an agent.
+
+use crate::{Outcome, args::DataDir};
+use clap::Subcommand;
+use luthier::{
+    admin::{self, CertificateInfo, CertificateRotation},
+    env::{Env, WallTime},
+};
+
+/// A certificate is reported as expiring for this long. All but the CA are renewed before that.
+const WARNING_DAYS: u64 = 70;
+const DAY_NANOS: u64 = 24 * 3600 * 1_000_000_000;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Certificate {
+    /// List this machine's certificates, and fail if one is not valid
+    Check {
+        #[command(flatten)]
+        data: DataDir,
+    },
+    /// Replace this machine's certificates and their keys, without a restart. The CA stays
+    Rotate {
+        #[command(flatten)]
+        data: DataDir,
+    },
+}
+
+pub(crate) async fn run(command: Certificate) -> Outcome {
+    let env = Env::real();
+    match command {
+        Certificate::Check { data } => check(&admin::certificates(data.data_dir)?, env.wall())?,
+        Certificate::Rotate { data } => {
+            match admin::rotate_certificates(&env, data.data_dir).await? {
+                CertificateRotation::Completed => println!(
+                    "The new certificates are in use. The old ones stay valid until they expire."
+                ),
+                CertificateRotation::AtNextStart => {
+                    println!("Nothing is running here: the next start replaces the certificates.")
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn check(all: &[CertificateInfo], now: WallTime) -> Outcome {
+    let width = all.iter().map(|one| one.file.len()).max().unwrap_or(0);
+    let date = |time: Option<WallTime>| {
+        time.map_or("-".to_owned(), |time| {
+            luthier::kube::time(time).0.strftime("%F").to_string()
+        })
+    };
+    println!("{:width$}  EXPIRES     RENEWS      STATUS", "FILE");
+    let mut invalid = vec![];
+    for one in all {
+        let status = status(one, now).unwrap_or_else(|fault| {
+            invalid.push(format!("{} is {fault}", one.file));
+            fault
+        });
+        let (expires, renews) = (date(one.validity.map(|v| v.until)), date(one.renew_at));
+        println!("{:width$}  {expires:10}  {renews:10}  {status}", one.file);
+    }
+    match invalid.is_empty() {
+        true => Ok(()),
+        false => Err(invalid.join(", ").into()),
+    }
+}
+
+fn status(certificate: &CertificateInfo, now: WallTime) -> Result<&'static str, &'static str> {
+    match certificate.validity {
+        None => Err("damaged"),
+        Some(validity) if now < validity.from => Err("not valid yet"),
+        Some(validity) if validity.until <= now => Err("expired"),
+        Some(validity) if validity.until.0 - now.0 < WARNING_DAYS * DAY_NANOS => Ok("expiring"),
+        Some(_) if certificate.renew_at.is_some_and(|at| at <= now) => Ok("due"),
+        Some(_) => Ok("ok"),
+    }
+}

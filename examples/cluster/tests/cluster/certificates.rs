@@ -1,0 +1,174 @@
+//! A cluster over time: renewal and rotation of certificates and keys, and scheduled snapshots.
+
+use crate::{
+    failover::hosts::{Hosts, daemon_set},
+    sandbox::Sandbox,
+};
+use std::{env::consts::ARCH, path::Path};
+
+const AGENT: usize = 2;
+const SCHEDULER: usize = 3;
+/// libfaketime does not reach Go programs, so to kubectl a renewed certificate is not valid yet.
+const KUBECTL: &str = "kubectl --insecure-skip-tls-verify";
+
+/// Gives all further processes a clock that follows the file `clock`. Returns the command that runs
+/// `luthier` in a script with that clock.
+fn fake_clock(hosts: &mut Hosts) -> Option<String> {
+    let library = format!("/usr/lib/{ARCH}-linux-gnu/faketime/libfaketimeMT.so.1");
+    if !Path::new(&library).exists() {
+        eprintln!("SKIPPED a test of certificate renewal: libfaketime is not installed");
+        return None;
+    }
+    set_day(hosts, 0);
+    let file = hosts.path().join("clock");
+    hosts.environment.extend([
+        format!("LD_PRELOAD={library}"),
+        format!("FAKETIME_TIMESTAMP_FILE={}", file.display()),
+        "FAKETIME_CACHE_DURATION=1".to_owned(),
+        "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
+        "FAKETIME_DISABLE_SHM=1".to_owned(),
+    ]);
+    Some(format!("env {} luthier", hosts.environment.join(" ")))
+}
+
+fn set_day(hosts: &Hosts, day: u32) {
+    hosts.sh(&format!("echo +{day}d > next; mv next clock"));
+}
+
+/// Runs a new pod on each node, and reads its log through each server.
+fn check_pods(hosts: &Hosts, name: &str) {
+    hosts.file("set.json", daemon_set(name));
+    hosts.sh(&format!(
+        "{KUBECTL} create --validate=false -f set.json
+         {KUBECTL} wait --timeout 90s --for jsonpath={{.status.numberReady}}=3 ds/{name}"
+    ));
+    for server in ["h0", "h1"] {
+        let logs = hosts.sh(&format!(
+            "{KUBECTL} --kubeconfig {server}/kubeconfig logs -l app=first"
+        ));
+        assert_eq!(logs, "first\n".repeat(3));
+    }
+}
+
+#[test]
+fn all_parts_work_after_13_months_and_after_a_rotation_without_a_restart() {
+    let Some(mut hosts) = Hosts::new(4) else {
+        return;
+    };
+    let Some(luthier) = fake_clock(&mut hosts) else {
+        return;
+    };
+    let flags = "--disable-scheduler --write-kubeconfig-mode 640";
+    hosts.servers(2, flags);
+    let token = hosts.sh("luthier token create");
+    hosts.agent(AGENT, &format!("--token {token}"));
+    hosts.start(SCHEDULER, "scheduler -d h0", "is running");
+    hosts.until("test -e h2/pki/serving-h2");
+    check_pods(&hosts, "first");
+    let servers = hosts.sh("kubectl get nodes -l node-role.kubernetes.io/control-plane -o name");
+    assert_eq!(servers, "node/h0\nnode/h1\n");
+    hosts.sh("kubectl config set-context mine; cp h0/kubeconfig old.conf");
+
+    // The last step passes both the renewal and the expiry of the servers' certificates.
+    for day in [100, 250, 396] {
+        set_day(&hosts, day);
+        for host in 0..3 {
+            hosts.until(&format!(
+                "{luthier} certificate check -d h{host} > list && ! grep -vE 'STATUS|ok$' list"
+            ));
+        }
+    }
+    check_pods(&hosts, "renewed");
+    hosts.sh(&format!(
+        "{luthier} member list; kubectl config get-contexts mine"
+    ));
+    hosts.fails(&format!("{KUBECTL} --kubeconfig old.conf get nodes"));
+    assert_eq!(hosts.sh("stat -c %a h0/kubeconfig"), "640\n");
+
+    let sums = "sha256sum h[02]/pki/* h0/kubeconfig | sort";
+    let unchanged = hosts.sh(&format!(
+        "{sums} > before
+         for dir in h0 h2; do {luthier} certificate rotate -d $dir >&2; done
+         {sums} | comm -12 before - | sed 's|.*/||' | sort -u | xargs"
+    ));
+    assert_eq!(
+        unchanged,
+        "authority.pem sealing-key.pem servers token-key.pem\n"
+    );
+    hosts.server(1, flags); // makes the other server present its new peer certificates
+    check_pods(&hosts, "rotated");
+    let restarts = format!("{KUBECTL} get pods -l app=first -o jsonpath={{..restartCount}}");
+    assert_eq!(hosts.sh(&restarts), "0 0 0");
+
+    hosts.running.clear();
+    set_day(&hosts, 3700);
+    let checked = hosts.fails(&format!("{luthier} certificate check -d h0"));
+    assert!(checked.contains("authority.pem is expired"), "{checked}");
+    hosts.server_until(0, flags, "certificate authority expired");
+    assert!(!hosts.running.get_mut(&0).unwrap().wait());
+}
+
+#[test]
+fn secrets_key_rotates_while_a_server_is_away_and_all_snapshots_open_with_the_old_pki() {
+    let Some(mut hosts) = Hosts::new(5) else {
+        return;
+    };
+    hosts.servers(3, "--disable-agent");
+    hosts.sh("kubectl create secret generic s --from-literal k=v
+         cp -a h0/pki saved-pki; luthier snapshot save -d h0 before");
+    let original = hosts.sh("luthier secrets-encrypt status -d h2");
+    hosts.running.remove(&2);
+    let rotated = hosts.sh("luthier secrets-encrypt rotate-keys -d h1");
+    assert_ne!(rotated.lines().next(), original.lines().next());
+    assert!(
+        rotated.lines().skip(1).eq(original.lines().skip(1)),
+        "{rotated}"
+    );
+    hosts.sh("luthier snapshot save -d h0 after
+         luthier snapshot restore -d h3 before; cp -a saved-pki h3/pki
+         luthier snapshot restore -d h4 after; cp -a saved-pki h4/pki");
+    (2..5).for_each(|host| hosts.server(host, "--disable-agent"));
+    for host in 0..5 {
+        let list =
+            format!("kubectl --kubeconfig h{host}/kubeconfig get secrets -o jsonpath={{..k}}");
+        assert_eq!(hosts.sh(&list), "dg==");
+        let status = hosts.sh(&format!("luthier secrets-encrypt status -d h{host}"));
+        assert_eq!(&status, if host == 3 { &original } else { &rotated });
+    }
+}
+
+#[test]
+fn scheduled_snapshots_are_intact_and_the_oldest_is_pruned() {
+    let Some(a) = Sandbox::new() else { return };
+    for (flags, expected) in [
+        (
+            "--etcd-snapshot-schedule-cron '0 0 30 2 *'",
+            "matches no date",
+        ),
+        ("--etcd-snapshot-dir /dev/null/x", "--etcd-snapshot-dir"),
+        (
+            "--etcd-snapshot-retention 1 --store memory",
+            "--etcd-snapshot",
+        ),
+    ] {
+        let error = a.fails(&format!(
+            "luthier server --disable-agent --bind-address $IP -d bad {flags}"
+        ));
+        assert!(error.contains(expected), "{error}");
+    }
+    let server = a.server(&[
+        "--etcd-snapshot-schedule-cron=@every 1s",
+        "--etcd-snapshot-retention=2",
+    ]);
+    a.sh(
+        "until first=$(ls data/snapshots/* | sed -n 1p); do sleep 0.1; done
+         while [ -e $first ]; do sleep 0.1; done",
+    );
+    drop(server);
+    let checked = a.sh("for file in data/snapshots/*; do luthier snapshot status $file; done");
+    // The kill may fall between a save and its pruning.
+    assert!(
+        matches!(checked.matches("is intact").count(), 2 | 3),
+        "{checked}"
+    );
+}
