@@ -3,7 +3,7 @@
 //! Most benchmarks are in the crate `xtask/bench`, so that running tests never builds them. Those
 //! in `STANDALONE` build only their own crate, which is quicker.
 
-use crate::{Outcome, test::root};
+use crate::{Outcome, test::root, tools};
 use std::process::Command;
 
 /// Benchmarks that are examples of another crate: name, package and example.
@@ -30,6 +30,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         // everything.
         let mut run = Command::new(root().join("target/release/luthier-bench"));
         run.args(args);
+        if args.iter().any(|name| name == "pods") {
+            run.env("LUTHIER_TOOLS", tools::install(&root().join("target")).dir);
+        }
         vec![
             cargo(&[&["build", "--release"][..], &both[..]].concat()),
             run,

@@ -6,6 +6,7 @@ mod measurements;
 mod net;
 mod nodes;
 mod objects;
+mod pods;
 mod process;
 mod requests;
 mod scheduling;
@@ -51,7 +52,7 @@ const BENCHES: &[Bench] = &[
         |f, _| test_server::run(f).boxed(),
     ),
     Bench(
-        "pods",
+        "host-pods",
         "from apply to Ready, with `host:` programs",
         |f, _| up::pods(f).boxed(),
     ),
@@ -77,6 +78,11 @@ const NET: (&str, &str) = (
     "pod networks, Services, policies and DNS, beside their peers (needs root)",
 );
 
+const PODS: (&str, &str) = (
+    "pods",
+    "pod start, deletion, memory and idle CPU, beside Kubernetes' kubelet (needs root)",
+);
+
 /// Run benchmarks on this machine. Set LUTHIER to measure another `luthier` binary
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench")]
@@ -92,12 +98,14 @@ struct Args {
     json: Option<String>,
     #[command(flatten)]
     size: Size,
+    #[command(flatten)]
+    pod_sizes: pods::Sizes,
 }
 
 fn names() -> Vec<PossibleValue> {
     let scenarios = SCENARIOS.iter().map(|s| (s.0, s.1));
     let all = BENCHES.iter().map(|b| (b.0, b.1)).chain(scenarios);
-    let all = all.chain([NET]);
+    let all = all.chain([NET, PODS]);
     all.map(|(name, about)| PossibleValue::new(name).help(about))
         .collect()
 }
@@ -130,6 +138,17 @@ fn main() -> ExitCode {
                 runtime.block_on(run(&mut measurements, args.workload.as_deref())),
             );
         }
+    }
+    if named(PODS.0) {
+        eprintln!("{}: {} ...", PODS.0, PODS.1);
+        let outcome = match pods::missing() {
+            None => pods::run(&mut measurements, &args.pod_sizes),
+            Some(why) => {
+                eprintln!("SKIPPED the comparison: {why}; running host-pods");
+                runtime.block_on(up::pods(&mut measurements))
+            }
+        };
+        ended(PODS.0, outcome);
     }
     if named(NET.0) {
         eprintln!("{}: {} ...", NET.0, NET.1);

@@ -103,15 +103,7 @@ impl Up {
 
     /// Returns the CPU time that the process has used.
     pub(crate) fn cpu(&self) -> Outcome<Duration> {
-        let stat = fs::read_to_string(self.proc("stat"))?;
-        let rest = stat
-            .rsplit_once(") ")
-            .ok_or("cannot parse /proc/PID/stat")?
-            .1;
-        let ticks = rest.split(' ').skip(11).take(2).map(str::parse::<f64>);
-        let ticks: f64 = ticks.sum::<Result<_, _>>()?;
-        let second = sysconf(SysconfVar::CLK_TCK)?.ok_or("no CLK_TCK")?;
-        Ok(Duration::from_secs_f64(ticks / second as f64))
+        cpu_time(self.child.as_ref().map_or(0, Child::id), false)
     }
 
     /// Stops the process as Ctrl-C does, which also removes its pods.
@@ -134,6 +126,20 @@ impl Drop for Up {
             eprintln!("`luthier up` did not stop: {why}");
         }
     }
+}
+
+/// Returns the CPU time of a process, and optionally of the children that it has waited for.
+pub(crate) fn cpu_time(pid: u32, with_children: bool) -> Outcome<Duration> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let rest = stat
+        .rsplit_once(") ")
+        .ok_or("cannot parse /proc/PID/stat")?
+        .1;
+    let fields = if with_children { 4 } else { 2 };
+    let ticks = rest.split(' ').skip(11).take(fields).map(str::parse::<f64>);
+    let ticks: f64 = ticks.sum::<Result<_, _>>()?;
+    let second = sysconf(SysconfVar::CLK_TCK)?.ok_or("no CLK_TCK")?;
+    Ok(Duration::from_secs_f64(ticks / second as f64))
 }
 
 /// Returns a field of a file in /proc whose values are in kB.

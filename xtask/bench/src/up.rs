@@ -1,4 +1,4 @@
-//! The `up` and `pods` benchmarks: start time, idle cost and pod start latency of `luthier up`.
+//! The `up` and `host-pods` benchmarks: start time, idle cost and pod latency of `luthier up`.
 
 use crate::{
     Outcome,
@@ -64,14 +64,15 @@ pub(crate) async fn node(env: &Env, client: &Client) -> Outcome {
             break name;
         }
     };
-    let ready = |node: Option<&Node>| {
-        let conditions = node.and_then(|n| n.status.as_ref()?.conditions.as_ref());
-        let mut conditions = conditions.into_iter().flatten();
-        conditions.any(|c| c.type_ == "Ready" && c.status == "True")
-    };
-    env.timeout(STEP_TIMEOUT, await_condition(nodes, &name, ready))
+    env.timeout(STEP_TIMEOUT, await_condition(nodes, &name, is_ready))
         .await??;
     Ok(())
+}
+
+pub(crate) fn is_ready(node: Option<&Node>) -> bool {
+    let conditions = node.and_then(|n| n.status.as_ref()?.conditions.as_ref());
+    let mut conditions = conditions.into_iter().flatten();
+    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 /// Measures the time from creating a Deployment until its `host:` pods are Ready.
