@@ -56,6 +56,16 @@ function patchAttributes(current, next) {
 }
 
 /**
+ * Gives each cell its heading, for narrow screens, where rows wrap.
+ * @param {HTMLElement} root
+ */
+function labelCells(root) {
+  for (const cell of root.querySelectorAll("td")) {
+    cell.dataset.label = cell.closest("table")?.rows[0].cells[cell.cellIndex].textContent ?? "";
+  }
+}
+
+/**
  * Returns a receiver that shows the server's markup in `target`.
  * @param {HTMLElement} target
  * @returns {(message: Message) => void}
@@ -64,7 +74,9 @@ function showIn(target) {
   return ({ html }) => {
     if (html === undefined) return;
     report();
-    patch(target, new DOMParser().parseFromString(`<!doctype html>${html}`, "text/html").body);
+    const { body } = new DOMParser().parseFromString(`<!doctype html>${html}`, "text/html");
+    labelCells(body);
+    patch(target, body);
   };
 }
 
@@ -176,6 +188,7 @@ function shortcut(event) {
   }
 }
 
+labelCells(document.body);
 document.addEventListener("keydown", shortcut);
 document.getElementById("theme")?.addEventListener("click", switchTheme);
 document.getElementById("menu")?.addEventListener("click", toggleMenu);
@@ -188,6 +201,8 @@ if (document.querySelector("main[data-live]")) {
   document.addEventListener("visibilitychange", () => (document.hidden ? stop() : start()));
 } else if (document.getElementById("log")) {
   follow(appendTo(element("log", HTMLElement)));
+} else if (document.querySelector(".editor")) {
+  follow(() => report());
 } else if (document.getElementById("shell")) {
   import("./terminal.js");
 }

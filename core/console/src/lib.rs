@@ -34,7 +34,7 @@
 //! | quantity | limit | at the limit |
 //! |---|---|---|
 //! | a login link | one use, 10 minutes | 401 |
-//! | a session | 12 hours, or 1 hour without an open page | 401, and its streams end |
+//! | a session | 12 hours, or 1 hour unused | 401, and its streams end |
 //! | links, and sessions, of one user | 16 | the least recently used ends |
 //! | links, and sessions, in all | 1,024 | 429 |
 //! | live pages, logs and shells of a session | 32 | 429 |

@@ -158,6 +158,11 @@ async fn produce(cx: &Context, output: &Output) -> Result<String> {
         }
         (true, ["r", "pods", _, _, "shell"]) => shell::run(&Object::read(cx).await?, output).await,
         (true, ["r", "nodes", _, _, "drain"]) => drain::run(&Object::read(cx).await?, output).await,
+        (false, ["apply"] | ["r", _, _, _, "edit"]) => {
+            // The heartbeats keep the session of an open editor from idling out.
+            output.html(&html! {}).await;
+            std::future::pending().await
+        }
         (false, _) => keep_current(cx, output).await,
         (true, _) => Err(not_found()),
     }

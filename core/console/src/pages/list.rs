@@ -129,10 +129,10 @@ async fn filters(cx: &Context, kind: &Kind) -> Markup {
                 }
             }
             input.grow type="search" name="q" value=(params.get("q")) aria-label="Search"
-                placeholder="Search by text or label=value" aria-keyshortcuts="/"
+                placeholder="Text or label=value" aria-keyshortcuts="/"
                 autocomplete="off";
             @for name in ["labels", "fields"].into_iter().filter(|name| params.has(name)) {
-                label {
+                label data-key=(name) {
                     input type="checkbox" name=(name) value=(params.get(name)) checked;
                     (params.get(name))
                 }

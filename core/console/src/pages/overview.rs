@@ -92,11 +92,20 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
                 @for (tone, label) in STATES {
                     @let count =
                         pods.values().filter_map(|pods| pods.counts.get(tone)).sum::<usize>();
-                    p.card { b { (count) } span class={ "pod " (tone) } {} "pods " (label) }
+                    p.card {
+                        b { (count) } span class={ "pod " (tone) } {}
+                        @if count == 1 { "pod " } @else { "pods " } (label)
+                    }
                 }
             }
         }
-        @if let Err(error) = &pods { (view::failure(error)) }
+        @if let Err(Error { code: 403, .. }) = &pods {
+            form.toolbar action=(list_page("pods")) {
+                "Your permissions do not cover the whole cluster."
+                input name="namespace" placeholder="Namespace" aria-label="Namespace" required;
+                button.primary { "Open a namespace" }
+            }
+        } @else if let Err(error) = &pods { (view::failure(error)) }
         (view::section("Nodes", nodes.as_ref().map(|_| cards).map_err(Error::clone)))
         (view::section("Servers", servers))
         (view::section("Recent warnings", warnings))

@@ -15,7 +15,10 @@ metadata: { name: hello, labels: { app: hello }, annotations: { note: 'note MARK
 spec:
   terminationGracePeriodSeconds: 1
   containers:
-  - { name: main, image: 'host:/bin/sh', command: [/bin/sh, -c, 'exec tail -f DIR/lines'] }
+  - name: main
+    image: host:/bin/sh
+    command: [/bin/sh, -c, 'exec tail -f DIR/lines']
+    env: [{ name: HOME, value: DIR }]
 ";
 
 const OTHERS: &str = "
