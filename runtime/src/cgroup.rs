@@ -1,17 +1,29 @@
 //! Cgroups v1, v2 and hybrid: limits, member processes and resource usage.
+//!
+//! [`Cgroup`] is one group. [`PodCgroups`] manages the groups of pods and QoS classes for a runtime
+//! whose daemon creates those of containers. Functions that access a group block.
 
-use crate::{Feature, shim::wire::Limits};
+mod limits;
+mod pods;
+pub(crate) mod systemd;
+
+pub use limits::page_size_name;
+pub use pods::{CgroupDriver, PodCgroups};
+
+use crate::ContainerStats;
 use std::{
-    collections::BTreeSet,
     fs, io,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
+    os::unix::fs::{MetadataExt, PermissionsExt},
+    path::{Component, Path, PathBuf},
+    sync::Arc,
 };
 
 #[allow(deprecated)]
 pub use crate::compat::cgroup::Group;
 
 const MAX_CREATE_ATTEMPTS: u32 = 8;
+/// The controllers that are used for limits or accounting.
+const CONTROLLERS: [&str; 5] = ["cpu", "cpuacct", "hugetlb", "memory", "pids"];
 
 /// A mounted cgroup hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,31 +38,34 @@ struct Hierarchy {
 /// A cgroup, which has the same path in each hierarchy of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
-    hierarchies: Vec<Hierarchy>,
+    hierarchies: Arc<[Hierarchy]>,
     name: PathBuf,
-}
-
-/// The resource usage of a cgroup's processes.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
-    /// CPU time in nanoseconds.
-    pub(crate) cpu: u64,
-    /// The working set in bytes: memory usage without inactive file pages.
-    pub(crate) memory: u64,
-    pub(crate) pids: u64,
 }
 
 impl Cgroup {
     /// Returns a handle to the cgroup `name`, which need not exist. Returns `None` if no cgroup
-    /// hierarchy is mounted.
+    /// hierarchy is mounted. It reads the mount table, which [`child`](Self::child) does not.
     pub fn find(name: impl Into<PathBuf>) -> Option<Self> {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-        Self::from_mountinfo(&mounts, name.into())
+        let mounts = fs::read("/proc/self/mountinfo").ok()?;
+        Self::from_mountinfo(&String::from_utf8_lossy(&mounts), name.into())
     }
 
     fn from_mountinfo(mountinfo: &str, name: PathBuf) -> Option<Self> {
-        let hierarchies: Vec<_> = mountinfo.lines().filter_map(hierarchy).collect();
-        (!hierarchies.is_empty()).then_some(Self { hierarchies, name })
+        let mut all: Vec<_> = mountinfo.lines().filter_map(hierarchy).collect();
+        // A mount elsewhere may show only a subtree, such as a container's
+        let is_standard = |h: &Hierarchy| h.mount_point.starts_with("/sys/fs/cgroup");
+        if all.iter().any(is_standard) {
+            all.retain(is_standard);
+        }
+        (!all.is_empty()).then(|| Self {
+            hierarchies: all.into(),
+            name,
+        })
+    }
+
+    /// Returns whether the machine has cgroup v2 alone.
+    pub(crate) fn is_unified(&self) -> bool {
+        self.hierarchies.iter().all(|hierarchy| hierarchy.v2)
     }
 
     /// Returns a handle to the child cgroup `name`.
@@ -79,123 +94,38 @@ impl Cgroup {
     }
 
     fn create_once(&self) -> io::Result<()> {
-        for hierarchy in &self.hierarchies {
-            if hierarchy.v2 {
-                self.create_v2(hierarchy)?;
-            } else if ["cpu", "cpuacct", "memory", "pids"]
-                .iter()
-                .any(|c| hierarchy.controls(c))
-            {
-                let mut dir = hierarchy.mount_point.clone();
-                for part in &self.name {
-                    dir.push(part);
-                    create_searchable(&dir)?;
+        for hierarchy in self.hierarchies.iter().filter(|h| h.is_used()) {
+            let mut dir = hierarchy.mount_point.clone();
+            for part in &self.name {
+                if hierarchy.v2 {
+                    hierarchy.enable_controllers(&dir)?;
                 }
+                dir.push(part);
+                create_searchable(&dir)?;
             }
         }
         Ok(())
     }
 
-    /// Creates the cgroup in a v2 hierarchy, where each parent must enable its children's
-    /// controllers.
-    fn create_v2(&self, hierarchy: &Hierarchy) -> io::Result<()> {
-        let mut dir = hierarchy.mount_point.clone();
-        for part in &self.name {
-            for controller in ["cpu", "memory", "pids"] {
-                if hierarchy.controls(controller) {
-                    // Fails in a cgroup that has processes. Setting a limit then reports the error.
-                    let _ = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"));
-                }
-            }
-            dir.push(part);
-            create_searchable(&dir)?;
-        }
-        Ok(())
-    }
-
-    /// Returns the limits whose files this group has.
-    pub(crate) fn enforceable(&self) -> BTreeSet<Feature> {
-        let all = [
-            (
-                Feature::MemoryLimit,
-                "memory",
-                "memory.limit_in_bytes",
-                "memory.max",
-            ),
-            (Feature::CpuLimit, "cpu", "cpu.cfs_quota_us", "cpu.max"),
-            (Feature::PidsLimit, "pids", "pids.max", "pids.max"),
-        ];
-        let all = all.into_iter();
-        all.filter(|(_, controller, v1, v2)| self.read(controller, v1, v2).is_some())
-            .map(|(feature, ..)| feature)
-            .collect()
-    }
-
-    /// Sets `limits`, and returns a notice if the CPU weight could not be set.
-    ///
-    /// # Errors
-    /// A limit could not be set.
-    pub(crate) fn limit(&self, limits: &Limits) -> Result<Option<String>, String> {
-        let fail = |feature: Feature| move |e| format!("{feature} cannot be set: {e}");
-        if let Some(bytes) = limits.memory.filter(|bytes| *bytes > 0) {
-            self.limit_memory(bytes)
-                .map_err(fail(Feature::MemoryLimit))?;
-        }
-        if let Some(quota) = limits.cpu_quota.filter(|quota| *quota > 0) {
-            let period = limits.cpu_period.unwrap_or(100_000);
-            self.limit_cpu(quota, period)
-                .map_err(fail(Feature::CpuLimit))?;
-        }
-        if let Some(pids) = limits.pids.filter(|pids| *pids > 0) {
-            let set = self
-                .directory("pids")
-                .and_then(|(dir, _)| set(&dir, "pids.max", pids));
-            set.map_err(fail(Feature::PidsLimit))?;
-        }
-        let weight_result = limits.cpu_shares.map(|shares| self.set_cpu_weight(shares));
-        let refused = weight_result.and_then(Result::err);
-        Ok(refused.map(|e| format!("the CPU weight is not set: {e}")))
-    }
-
-    /// Limits memory so that swap does not add to it, where the kernel accounts for swap.
-    fn limit_memory(&self, bytes: u64) -> io::Result<()> {
-        let (dir, v2) = self.directory("memory")?;
-        let swap = |file, value| match dir.join(file).exists() {
-            true => set(&dir, file, value),
-            false => Ok(()),
-        };
-        if v2 {
-            return set(&dir, "memory.max", bytes).and_then(|()| swap("memory.swap.max", 0));
-        }
-        // The memory+swap limit must never be below the memory limit, so it is raised first and
-        // lowered last
-        let with_swap = || swap("memory.memsw.limit_in_bytes", bytes);
-        let raised = with_swap();
-        set(&dir, "memory.limit_in_bytes", bytes)?;
-        raised.or_else(|_| with_swap())
-    }
-
-    fn limit_cpu(&self, quota: i64, period: u64) -> io::Result<()> {
-        match self.directory("cpu")? {
-            (dir, true) => set(&dir, "cpu.max", format!("{quota} {period}")),
-            (dir, false) => {
-                set(&dir, "cpu.cfs_period_us", period)?;
-                set(&dir, "cpu.cfs_quota_us", quota)
+    /// Moves `pid` into the cgroup, also in the hierarchy by which systemd tracks services on
+    /// cgroup v1. Creates the cgroup if its parent exists, and enables no controller.
+    pub(crate) fn take_over(&self, pid: i32) -> io::Result<()> {
+        for hierarchy in self.hierarchies.iter() {
+            if hierarchy.is_used() || hierarchy.controls("name=systemd") {
+                create_searchable(&hierarchy.mount_point.join(&self.name))?;
             }
         }
-    }
-
-    fn set_cpu_weight(&self, shares: u64) -> io::Result<()> {
-        let shares = shares.clamp(2, 262_144);
-        match self.directory("cpu")? {
-            (dir, true) => set(&dir, "cpu.weight", weight(shares)),
-            (dir, false) => set(&dir, "cpu.shares", shares),
-        }
+        self.join(pid)
     }
 
     /// Returns the directory in the hierarchy that has `controller`, and whether that is cgroup v2.
     fn directory(&self, controller: &str) -> io::Result<(PathBuf, bool)> {
-        let missing = || io::Error::other(format!("no cgroup has the {controller} controller"));
+        let missing = || {
+            io::Error::new(
+                io::ErrorKind::Unsupported,
+                format!("no cgroup has the {controller} controller"),
+            )
+        };
         let hierarchy = self.hierarchy(controller).ok_or_else(missing)?;
         Ok((hierarchy.mount_point.join(&self.name), hierarchy.v2))
     }
@@ -220,32 +150,34 @@ impl Cgroup {
     }
 
     /// Returns the number of OOM kills in the cgroup.
-    pub(crate) fn oom_kills(&self) -> u64 {
+    pub fn oom_kills(&self) -> u64 {
         self.read("memory", "memory.oom_control", "memory.events")
             .and_then(|text| field(&text, "oom_kill"))
             .unwrap_or(0)
     }
 
-    /// Returns the resource usage, or `None` if the cgroup does not exist.
-    pub(crate) fn usage(&self) -> Option<Usage> {
-        let number = |text: Option<String>| text.and_then(|t| t.trim().parse::<u64>().ok());
-        let memory = number(self.read("memory", "memory.usage_in_bytes", "memory.current"))?;
+    /// Writes the usage of CPU, memory, swap and PIDs to `stats`. Returns `false`, and writes
+    /// nothing, if the cgroup does not exist or has no memory controller.
+    pub fn measure(&self, stats: &mut ContainerStats) -> bool {
+        let number = |controller, v1, v2| self.read(controller, v1, v2)?.trim().parse::<u64>().ok();
+        let Some(memory) = number("memory", "memory.usage_in_bytes", "memory.current") else {
+            return false;
+        };
         let stat = self
             .read("memory", "memory.stat", "memory.stat")
             .unwrap_or_default();
-        let inactive =
-            field(&stat, "total_inactive_file").or_else(|| field(&stat, "inactive_file"));
-        let cpu = match self.hierarchy("cpuacct") {
-            Some(_) => number(self.read("cpuacct", "cpuacct.usage", "")),
-            None => self
-                .read("cpu", "", "cpu.stat")
-                .and_then(|t| Some(field(&t, "usage_usec")? * 1000)),
-        };
-        Some(Usage {
-            cpu: cpu.unwrap_or(0),
-            memory: memory.saturating_sub(inactive.unwrap_or(0)),
-            pids: number(self.read("pids", "pids.current", "pids.current")).unwrap_or(0),
-        })
+        let either = |v1, v2| field(&stat, v1).or_else(|| field(&stat, v2));
+        let inactive = either("total_inactive_file", "inactive_file");
+        let cpu = number("cpuacct", "cpuacct.usage", "")
+            .or_else(|| Some(field(&self.read("cpu", "", "cpu.stat")?, "usage_usec")? * 1000));
+        stats.cpu_usage = cpu.unwrap_or(0);
+        stats.memory_working_set = memory.saturating_sub(inactive.unwrap_or(0));
+        stats.memory_usage = Some(memory);
+        stats.memory_rss = either("total_rss", "anon");
+        stats.swap_usage =
+            field(&stat, "total_swap").or_else(|| number("memory", "", "memory.swap.current"));
+        stats.pids = number("pids", "pids.current", "pids.current").unwrap_or(0);
+        true
     }
 
     /// Removes the cgroup and its descendants. Fails while they contain processes.
@@ -255,11 +187,12 @@ impl Cgroup {
             .try_for_each(|hierarchy| remove(&hierarchy.mount_point.join(&self.name)))
     }
 
-    /// Removes the empty ancestors of the cgroup, except for the root.
-    pub(crate) fn remove_empty_parents(&self) {
-        for hierarchy in &self.hierarchies {
+    /// Removes the empty ancestors of the cgroup, up to the root or the first that `is_kept`.
+    pub(crate) fn remove_empty_parents(&self, is_kept: impl Fn(&Path) -> bool) {
+        for hierarchy in self.hierarchies.iter() {
             for parent in self.name.ancestors().skip(1) {
                 if parent.as_os_str().is_empty()
+                    || is_kept(parent)
                     || fs::remove_dir(hierarchy.mount_point.join(parent)).is_err()
                 {
                     break;
@@ -291,6 +224,54 @@ impl Hierarchy {
     fn controls(&self, controller: &str) -> bool {
         self.controllers.iter().any(|c| c == controller)
     }
+
+    fn is_used(&self) -> bool {
+        self.v2 || CONTROLLERS.iter().any(|c| self.controls(c))
+    }
+
+    /// Gives the children of the cgroup v2 in `dir` their controllers.
+    fn enable_controllers(&self, dir: &Path) -> io::Result<()> {
+        // Even a write that changes nothing waits for all removed descendants to be released
+        let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
+        let is_missing =
+            |c: &&str| self.controls(c) && !enabled.split_whitespace().any(|e| e == *c);
+        for controller in CONTROLLERS.into_iter().filter(is_missing) {
+            // The machine's root has no such file, but the root of a container has
+            if dir == self.mount_point && dir.join("cgroup.type").exists() {
+                evacuate(dir)?;
+            }
+            if let Err(error) = set(dir, "cgroup.subtree_control", format!("+{controller}")) {
+                // Its limits are then missing from `enforceable`, and setting one fails
+                tracing::debug!(cgroup = %dir.display(), %error, "cannot enable a controller");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Moves the processes of the cgroup v2 in `dir` to its child `init`, because a cgroup with
+/// processes cannot pass controllers on.
+fn evacuate(dir: &Path) -> io::Result<()> {
+    let init = dir.join("init");
+    // A process may fork while the others are moved
+    for _ in 0..MAX_CREATE_ATTEMPTS {
+        for pid in fs::read_to_string(dir.join("cgroup.procs"))?.lines() {
+            create_searchable(&init)?;
+            match fs::write(init.join("cgroup.procs"), pid) {
+                Err(e) if e.raw_os_error() == Some(nix::libc::ESRCH) => {}
+                other => other?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns `path` without its root, `.` and `..` components, so that it cannot escape a parent.
+pub(crate) fn relative_path(path: &str) -> PathBuf {
+    let parts = Path::new(path).components();
+    parts
+        .filter(|part| matches!(part, Component::Normal(_)))
+        .collect()
 }
 
 /// Parses a line of `/proc/self/mountinfo` (proc(5)), if it describes a cgroup hierarchy.
@@ -323,14 +304,6 @@ fn set(dir: &Path, file: &str, value: impl ToString) -> io::Result<()> {
         .map_err(|e| io::Error::new(e.kind(), format!("write {value} to {file}: {e}")))
 }
 
-/// Converts shares to a weight of version 2 as runc and Kubernetes do. The curve passes through the
-/// minimum, the default and the maximum of both scales.
-fn weight(shares: u64) -> u64 {
-    let log = (shares as f64).log2();
-    let exponent = (log - 1.0) * (log + 126.0) / 612.0;
-    (10f64.powf(exponent).ceil() as u64).clamp(1, 10_000)
-}
-
 /// Returns the value of `name` in a flat-keyed file, whose lines are `name value`.
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines()
@@ -340,19 +313,23 @@ fn field(text: &str, name: &str) -> Option<u64> {
 fn members(dir: &Path, found: &mut Vec<i32>) {
     let procs = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     found.extend(procs.lines().filter_map(|l| l.parse::<i32>().ok()));
-    for child in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if child.file_type().is_ok_and(|t| t.is_dir()) {
-            members(&child.path(), found);
-        }
+    for child in children(dir) {
+        members(&child, found);
     }
 }
 
-fn remove(dir: &Path) -> io::Result<()> {
-    for child in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if child.file_type().is_ok_and(|t| t.is_dir()) {
-            remove(&child.path())?;
-        }
+fn children(dir: &Path) -> Vec<PathBuf> {
+    // A leaf has two links. Listing its dozens of files would take far longer.
+    if !fs::metadata(dir).is_ok_and(|metadata| metadata.nlink() != 2) {
+        return Vec::new();
     }
+    let all = fs::read_dir(dir).into_iter().flatten().flatten();
+    let directories = all.filter(|child| child.file_type().is_ok_and(|t| t.is_dir()));
+    directories.map(|child| child.path()).collect()
+}
+
+fn remove(dir: &Path) -> io::Result<()> {
+    children(dir).iter().try_for_each(|child| remove(child))?;
     match fs::remove_dir(dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
@@ -370,101 +347,4 @@ fn create_searchable(dir: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn limits() -> Limits {
-        Limits {
-            cpu_shares: Some(1024),
-            cpu_quota: Some(50_000),
-            memory: Some(64 << 20),
-            pids: Some(10),
-            ..Limits::default()
-        }
-    }
-
-    /// Returns a cgroup whose hierarchies are plain directories. Tests create the kernel's files.
-    fn group(lines: &[(&str, &str, &str)], dir: &Path) -> Cgroup {
-        let mut mounts = String::new();
-        for (name, fstype, options) in lines {
-            fs::create_dir_all(dir.join(name)).unwrap();
-            let mount_point = dir.join(name).display().to_string();
-            mounts +=
-                &format!("1 2 0:3 / {mount_point} rw,nosuid - {fstype} cgroup rw,{options}\n");
-        }
-        Cgroup::from_mountinfo(&mounts, "luthier-1/pod/c".into()).unwrap()
-    }
-
-    #[test]
-    fn cgroup_v1_has_a_directory_in_each_hierarchy() {
-        let dir = tempfile::tempdir().unwrap();
-        let hierarchies = [
-            ("cpu", "cgroup", "cpu"),
-            ("memory", "cgroup", "memory"),
-            ("pids", "cgroup", "pids"),
-            ("systemd", "cgroup", "xattr,name=systemd"),
-            ("unified", "cgroup2", "nsdelegate"),
-        ];
-        let group = group(&hierarchies, dir.path());
-        group.create().unwrap();
-        assert_eq!(group.limit(&limits()), Ok(None));
-        let read = |f: &str| fs::read_to_string(dir.path().join(f)).unwrap();
-        assert_eq!(read("cpu/luthier-1/pod/c/cpu.shares"), "1024");
-        assert_eq!(read("cpu/luthier-1/pod/c/cpu.cfs_quota_us"), "50000");
-        assert_eq!(
-            read("memory/luthier-1/pod/c/memory.limit_in_bytes"),
-            "67108864"
-        );
-        assert_eq!(read("pids/luthier-1/pod/c/pids.max"), "10");
-        assert!(!dir.path().join("systemd/luthier-1").exists());
-        assert!(dir.path().join("unified/luthier-1/pod/c").is_dir());
-        let oom = "oom_kill_disable 0\nunder_oom 0\noom_kill 2\n";
-        fs::write(
-            dir.path().join("memory/luthier-1/pod/c/memory.oom_control"),
-            oom,
-        )
-        .unwrap();
-        assert_eq!(group.oom_kills(), 2);
-    }
-
-    #[test]
-    fn cgroup_v2_enables_controllers_in_parents_and_sets_limits() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("all")).unwrap();
-        fs::write(
-            dir.path().join("all/cgroup.controllers"),
-            "cpuset cpu io memory pids\n",
-        )
-        .unwrap();
-        let group = group(&[("all", "cgroup2", "nsdelegate")], dir.path());
-        group.create().unwrap();
-        assert_eq!(group.limit(&limits()), Ok(None));
-        let own = dir.path().join("all/luthier-1/pod/c");
-        let read = |f: &str| fs::read_to_string(own.join(f)).unwrap();
-        assert_eq!(read("cpu.weight"), "100");
-        assert_eq!([2, 262_144].map(weight), [1, 10_000]);
-        assert_eq!(read("cpu.max"), "50000 100000");
-        assert_eq!(read("memory.max"), "67108864");
-        assert!(
-            own.parent()
-                .unwrap()
-                .join("cgroup.subtree_control")
-                .exists()
-        );
-        fs::write(own.join("memory.current"), "5000\n").unwrap();
-        fs::write(own.join("memory.stat"), "anon 1\ninactive_file 1000\n").unwrap();
-        fs::write(own.join("cpu.stat"), "usage_usec 7\nuser_usec 1\n").unwrap();
-        let usage = group.usage().unwrap();
-        assert_eq!((usage.cpu, usage.memory), (7000, 4000));
-    }
-
-    #[test]
-    fn limit_without_its_controller_is_an_error() {
-        let dir = tempfile::tempdir().unwrap();
-        let group = group(&[("cpu", "cgroup", "cpu")], dir.path());
-        group.create().unwrap();
-        let error = group.limit(&limits()).unwrap_err();
-        assert!(error.starts_with("resources.limits.memory cannot be set"));
-        assert!(group.enforceable().is_empty());
-    }
-}
+mod tests;

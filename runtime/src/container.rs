@@ -256,7 +256,8 @@ options! {
     }
 }
 
-/// Resource limits and weights. `None` means no limit, or the system's default.
+/// Resource limits and weights. `None` means no limit, or the system's default. In an update, a
+/// memory, CPU or pids limit that is not positive lifts the limit.
 ///
 /// ```
 /// use luthier_runtime::{Feature, Resources};
@@ -293,6 +294,20 @@ impl Resources {
     /// Returns whether no field is set.
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Overwrites the fields that `update` sets.
+    #[cfg(any(feature = "process", feature = "simulated"))]
+    pub(crate) fn merge(&mut self, update: &Self) {
+        self.cpu_shares = update.cpu_shares.or(self.cpu_shares);
+        self.cpu_quota = update.cpu_quota.or(self.cpu_quota);
+        self.cpu_period = update.cpu_period.or(self.cpu_period);
+        self.memory_limit = update.memory_limit.or(self.memory_limit);
+        self.pids_limit = update.pids_limit.or(self.pids_limit);
+        self.oom_score_adj = update.oom_score_adj.or(self.oom_score_adj);
+        self.swap_limit = update.swap_limit.or(self.swap_limit);
+        self.hugepage_limits.extend(&update.hugepage_limits);
+        self.oom_group |= update.oom_group;
     }
 }
 

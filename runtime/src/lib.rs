@@ -35,7 +35,8 @@
 //!
 //! `luthier-runtime-oci` runs containers from images with the same shim. To test your own runtime,
 //! enable the `testing` feature and call [`testing::verify`]. To change a few operations of an
-//! existing one, implement [`RuntimeWrapper`].
+//! existing one, implement [`RuntimeWrapper`]. [`Router`] combines several runtimes, for
+//! RuntimeClasses.
 //!
 //! # Invariants
 //! - This crate never decides what a pod should do. Restarts, probes and start order belong to the
@@ -71,6 +72,10 @@ mod os;
 mod process;
 #[cfg(feature = "process")]
 mod procfs;
+mod router;
+#[cfg(test)]
+#[cfg(feature = "simulated")]
+mod router_tests;
 mod runtime;
 mod sandbox;
 #[cfg(feature = "process")]
@@ -101,8 +106,9 @@ pub use image::{
 pub use memory_disk::MemoryDisk;
 #[cfg(feature = "process")]
 pub use process::{
-    ContainerBackend, PrepareContext, PreparedContainer, ProcessOptions, ProcessRuntime,
+    ContainerBackend, PrepareContext, PreparedContainer, ProcessOptions, ProcessRuntime, socket_in,
 };
+pub use router::Router;
 pub use runtime::{
     Capabilities, ContainerRuntime, ContainerRuntimeExt, Handler, NetworkOwner, RuntimeStatus,
 };

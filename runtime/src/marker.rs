@@ -1,6 +1,9 @@
 //! Finds a container's processes without cgroups, by a marker variable in their environment.
 
-use crate::procfs::{Stat, processes, threads};
+use crate::{
+    procfs::{Stat, processes, threads},
+    shim::{NAME, SPAWNER_NAME},
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -55,12 +58,14 @@ fn read_environment(id: i32, buffer: &mut [u8]) -> Option<usize> {
     Some(0)
 }
 
-/// Returns the PIDs of the shims whose pod directory is `directory` or a path below it.
+/// Returns the PIDs of the shims and spawners whose directory is `directory` or a path below it.
 pub(crate) fn shims(directory: &Path) -> Vec<i32> {
     let is_shim = |pid: &i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let mut args = line.split(|b| *b == 0);
-        args.next() == Some(crate::shim::NAME.as_bytes())
+        [NAME, SPAWNER_NAME]
+            .map(|name| Some(name.as_bytes()))
+            .contains(&args.next())
             && args.next().is_some_and(|dir| {
                 use std::os::unix::ffi::OsStrExt;
                 Path::new(std::ffi::OsStr::from_bytes(dir)).starts_with(directory)

@@ -41,6 +41,34 @@ pub(crate) fn daemonize() -> io::Result<()> {
     }
 }
 
+/// Forks, and returns whether this is the child. Only for processes of one thread.
+pub(crate) fn fork_and_continue() -> io::Result<bool> {
+    // SAFETY: there is one thread, so no lock is held by one that the child does not have.
+    Ok(unsafe { fork() }?.is_child())
+}
+
+/// Returns the unused pages of the stack and the heap to the kernel.
+#[inline(never)]
+pub(crate) fn release_unused_memory() {
+    let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let stack = maps.lines().find(|line| line.ends_with(" [stack]"));
+    let start = stack.and_then(|line| usize::from_str_radix(line.split_once('-')?.0, 16).ok());
+    let page = page_bytes() as usize;
+    // Two pages leave room for this frame and that of the call
+    let end = ((&raw const page).addr() / page - 2) * page;
+    // On another thread, whose stack lies below the main one, the range is empty
+    if let Some(start) = start.filter(|start| *start < end) {
+        // SAFETY: the stack grows down, so the range holds only frames that have returned.
+        unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_DONTNEED) };
+    }
+    drop(maps);
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it takes an integer and touches only free memory.
+    unsafe {
+        libc::malloc_trim(0)
+    };
+}
+
 /// Runs `f` in the child between fork and exec. The process must be single-threaded, so that `f`
 /// need not be async-signal-safe.
 pub(crate) fn before_exec(

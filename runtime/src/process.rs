@@ -8,6 +8,7 @@ mod host_programs;
 mod isolation;
 mod lifecycle;
 mod netns;
+mod placement;
 mod record;
 mod runtime_impl;
 mod session;
@@ -15,6 +16,7 @@ mod shims;
 mod table;
 
 pub use backend::{ContainerBackend, PrepareContext, PreparedContainer};
+pub use netns::socket_in;
 
 use crate::{
     Capabilities, Error, ErrorKind, Feature, HintBroadcaster, NetworkOwner, Result, SandboxId,
@@ -23,11 +25,12 @@ use crate::{
 use backend::AllImages;
 use host_programs::HostPrograms;
 use luthier_env::Env;
+use placement::Placement;
 use record::private_dir;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 use table::{Entry, Table};
@@ -77,6 +80,7 @@ options! {
 ///
 /// # Guarantees
 /// - Containers outlive the agent, and [`open`](Self::open) adopts them. None is started twice.
+///   As root, their shims are outside the agent's cgroup, so stopping its service spares them.
 /// - When a container's main process exits, all others are killed before the exit is reported.
 /// - A pod's namespaces exist when `create_sandbox` returns, and outlive the agent. With
 ///   [`pod_network`](ProcessOptions::pod_network), `lo` is up, and the path of the network
@@ -104,7 +108,7 @@ struct Inner {
     limitations: Vec<String>,
     /// Whether this process may create namespaces.
     may_isolate: bool,
-    shim: Arc<ShimProgram>,
+    placement: Arc<Placement>,
     backends: Arc<[Arc<dyn ContainerBackend>]>,
     images: AllImages,
     hints: HintBroadcaster,
@@ -156,7 +160,11 @@ impl ProcessRuntime {
             capabilities.images.push(String::new());
         }
         let mut limitations = options.limitations.clone();
-        let limits = match features::probe_limits(&cgroup_root(&dir)) {
+        let may_isolate = crate::shim::may_isolate().is_ok();
+        let program = ShimProgram::new(&options.shim, may_isolate);
+        let placed = env.blocking(move || Placement::open(program, &dir)).await;
+        let (placement, limits) = placed.map_err(|e| Error::failed("open", &subject, e))?;
+        let limits = match limits {
             Ok(limits) => {
                 (capabilities.limits, capabilities.resize) = (true, true);
                 let all = [Feature::MemoryLimit, Feature::CpuLimit, Feature::PidsLimit];
@@ -177,7 +185,6 @@ impl ProcessRuntime {
         if !mounts {
             limitations.push(host_programs::NO_MOUNTS_LIMITATION.into());
         }
-        let may_isolate = crate::shim::may_isolate().is_ok();
         capabilities.shared_pids = may_isolate;
         capabilities.user_namespaces = may_isolate && !backends.is_empty() && has_user_namespaces();
         if options.pod_network {
@@ -210,7 +217,7 @@ impl ProcessRuntime {
         let runtime = Self {
             inner: Arc::new(Inner {
                 env,
-                shim: Arc::new(ShimProgram::new(&options.shim, may_isolate)),
+                placement: Arc::new(placement),
                 options,
                 capabilities,
                 limitations,
@@ -292,12 +299,6 @@ impl ProcessRuntime {
         let done = self.inner.env.blocking(work).await;
         done.map_err(io::Error::other)?
     }
-}
-
-/// Returns the parent of all cgroups that the runtime creates.
-fn cgroup_root(run_dir: &Path) -> PathBuf {
-    let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
-    format!("luthier-{name}").into()
 }
 
 /// Returns whether the kernel offers user namespaces and idmapped mounts. Whether a file system

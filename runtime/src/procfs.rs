@@ -1,7 +1,7 @@
 //! Process information from `/proc`.
 
 use crate::os;
-use std::{fs, io};
+use std::{fmt::Display, fs, io, ops::Range};
 
 /// Returns the PIDs of all processes.
 pub(crate) fn processes() -> impl Iterator<Item = i32> {
@@ -25,7 +25,7 @@ fn numbered(directory: &str) -> impl Iterator<Item = i32> + use<> {
 pub(crate) struct Stat(Vec<u64>);
 
 impl Stat {
-    pub(crate) fn read(id: i32) -> io::Result<Self> {
+    pub(crate) fn read(id: impl Display) -> io::Result<Self> {
         let line = fs::read(format!("/proc/{id}/stat"))?;
         let line = String::from_utf8_lossy(&line);
         // The command name may contain spaces and parentheses
@@ -50,6 +50,11 @@ impl Stat {
     /// Returns the resident set size in bytes.
     pub(crate) fn resident(&self) -> u64 {
         self.field(24) * os::page_bytes()
+    }
+
+    /// Returns the addresses of the command line.
+    pub(crate) fn arguments(&self) -> Range<u64> {
+        self.field(48)..self.field(49)
     }
 
     /// Returns whether the thread has an address space. Exited and kernel threads have none.

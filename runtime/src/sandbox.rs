@@ -48,7 +48,8 @@ options! {
         /// The directory for container logs, created if missing. If empty, no logs are written.
         log_directory / with_log_directory: PathBuf,
         /// The parent of the pod's cgroup, relative to the runtime's root cgroup, such as
-        /// `burstable/pod1234`.
+        /// `burstable/pod1234`. One that is named `pod<uid>` is the pod's own, and gets its
+        /// [`resources`](Self::resources).
         cgroup_parent / with_cgroup_parent: String,
         /// The sysctls to set in the pod's namespaces.
         sysctls / with_sysctls: BTreeMap<String, String>,

@@ -20,6 +20,7 @@ mod namespaces;
 mod pipes;
 mod privileges;
 mod program;
+mod spawner;
 mod supervisor;
 pub(crate) mod wire;
 
@@ -30,6 +31,7 @@ pub(crate) use mounts::HostMount;
 pub use namespaces::Namespaces;
 pub use pipes::{chown_pipes, is_pipe};
 pub(crate) use program::ShimProgram;
+pub(crate) use spawner::{SPAWNER_NAME, Spawner};
 
 use crate::{Error, ErrorKind, cgroup::Cgroup, os};
 use nix::sys::{
@@ -63,7 +65,7 @@ pub enum Shim {
     /// The current executable, which must call [`run_if_asked`] at the start of `main`.
     #[default]
     Reexec,
-    /// Another executable that calls [`run_if_asked`]. A small one saves memory in each pod.
+    /// Another executable that calls [`run_if_asked`].
     Path(PathBuf),
 }
 
@@ -109,8 +111,14 @@ pub fn run_with(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>) {
         }
         return;
     }
-    let dir = PathBuf::from(args.next().unwrap_or_default());
-    let code = match become_shim(&dir, launchers) {
+    let mut dir = PathBuf::from(args.next().unwrap_or_default());
+    let cgroups = Cgroup::find("");
+    // Either fork comes first, because it leaves behind any thread that still uses a descriptor
+    let forked = match dir.ends_with(spawner::PLACEHOLDER_ID) && dir.pop() {
+        true => spawner::serve(&dir).map(|pod| dir = pod.unwrap_or_else(|| std::process::exit(0))),
+        false => os::daemonize(),
+    };
+    let code = match forked.and_then(|()| become_shim(&dir, cgroups, launchers)) {
         Ok(()) => 0,
         Err(e) => {
             let _ = fs::write(dir.join("shim.log"), format!("{e}\n"));
@@ -122,10 +130,9 @@ pub fn run_with(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>) {
 
 fn become_shim(
     dir: &Path,
+    cgroups: Option<Cgroup>,
     launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>,
 ) -> std::io::Result<()> {
-    // First, because it leaves behind any thread that still uses a descriptor
-    os::daemonize()?;
     // Descriptors that the agent inherited without close-on-exec would leak into host programs
     os::close_inherited();
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
@@ -146,7 +153,7 @@ fn become_shim(
     nix::unistd::dup2_stderr(&log)?;
     let mut all = launchers();
     all.push(Box::new(host::Host));
-    supervisor::run(dir, listener, all)
+    supervisor::run(dir, listener, cgroups, all)
 }
 
 /// The part of a shim that starts the processes of one type of container.

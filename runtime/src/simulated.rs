@@ -4,6 +4,7 @@ mod exec;
 mod images;
 mod process;
 mod program;
+mod resources;
 mod runtime_impl;
 mod script;
 mod shell;
@@ -12,7 +13,7 @@ pub use program::Program;
 
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, Exit, Feature,
-    HintBroadcaster, MemoryDisk, NetworkOwner, PodStatus, SandboxId, State, sync::lock,
+    HintBroadcaster, MemoryDisk, NetworkOwner, PodStatus, Resources, SandboxId, State, sync::lock,
 };
 use images::Images;
 use luthier_env::{Cancel, Env, MonotonicTime, WallTime};
@@ -60,6 +61,7 @@ pub struct Simulated {
     env: Env,
     capabilities: Capabilities,
     programs: Arc<dyn Fn(&ContainerConfig) -> Program + Send + Sync>,
+    id_prefix: String,
     images: Images,
     disk: Option<MemoryDisk>,
     inner: Arc<Inner>,
@@ -78,6 +80,8 @@ struct Pods {
     changes: u64,
     pods: BTreeMap<String, PodStatus>,
     sandboxes: BTreeMap<SandboxId, String>,
+    sandbox_resources: BTreeMap<SandboxId, Resources>,
+    parent_resources: BTreeMap<String, Resources>,
     /// The sandboxes of a runtime with a shell.
     places: BTreeMap<SandboxId, Place>,
     containers: BTreeMap<ContainerId, SimulatedContainer>,
@@ -88,6 +92,8 @@ struct SimulatedContainer {
     pod: String,
     program: Program,
     started: Option<MonotonicTime>,
+    /// The time of the last change of program, and the CPU nanoseconds used until then.
+    cpu_checkpoint: Option<(MonotonicTime, u64)>,
     stop_requested: Option<MonotonicTime>,
     config: Arc<ContainerConfig>,
     /// The files and streams, in a runtime with a shell.
@@ -144,6 +150,7 @@ impl Simulated {
             env,
             capabilities,
             images,
+            id_prefix: String::new(),
             disk: None,
             programs: Arc::new(|_| Program::new()),
             inner: Arc::default(),
@@ -155,6 +162,14 @@ impl Simulated {
     #[must_use]
     pub fn with_network(mut self, owner: NetworkOwner) -> Self {
         self.capabilities.network = owner;
+        self
+    }
+
+    /// Sets the prefix of sandbox and container IDs, which must differ between the runtimes of a
+    /// [`Router`](crate::Router).
+    #[must_use]
+    pub fn with_id_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.id_prefix = prefix.into();
         self
     }
 
@@ -249,7 +264,7 @@ impl Simulated {
     /// Replaces a container's program, which changes its readiness and its response to a stop.
     pub fn reprogram(&self, id: &ContainerId, program: Program) {
         if let Some(c) = self.inner.lock().containers.get_mut(id) {
-            c.program = program;
+            c.set_program(program, self.env.now());
         }
         self.follow_readiness(id);
     }

@@ -144,6 +144,16 @@ impl ImageService for AllImages {
             Err(_) => Ok(()),
         }
     }
+    async fn mount(&self, image: &str, target: &Path) -> Result<()> {
+        if !self.can_mount() {
+            let kind = ErrorKind::Unsupported("image volumes".into());
+            return Err(Error::new(kind, "mount", image));
+        }
+        self.of(image)?.mount(image, target).await
+    }
+    fn can_mount(&self) -> bool {
+        self.all().any(ImageService::can_mount)
+    }
     async fn usage(&self) -> Result<Vec<FsUsage>> {
         let mut found = Vec::new();
         for images in self.all() {

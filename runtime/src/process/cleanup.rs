@@ -1,9 +1,10 @@
 //! Cleanup after a shim has exited or was killed: leftover processes, cgroups, and containers
 //! without a recorded exit.
 
-use super::{cgroup_root, client, record};
+use super::{Inner, client, placement, record};
 use crate::{
-    cgroup::{Cgroup, Usage},
+    ContainerStats,
+    cgroup::Cgroup,
     marker::{kill_all, marked_processes, shims},
     procfs::Stat,
     shim::wire::{ExitRecord, Request, Statuses},
@@ -20,11 +21,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// The pod is terminated either way, so a failure to kill or remove is only logged. [`purge`]
 /// retries it.
-pub(super) async fn clean_up_pod(env: &Env, dir: &Path, group: &Path) -> Statuses {
-    let group = match group.as_os_str().is_empty() {
-        true => None,
-        false => Cgroup::find(group),
-    };
+pub(super) async fn clean_up_pod(runtime: &Inner, dir: &Path, group: &Path) -> Statuses {
+    let (env, group) = (&runtime.env, runtime.placement.cgroup(group));
     let file = dir.join("statuses.json");
     let mut statuses: Statuses = match record::load(&file) {
         Ok(known) => known.unwrap_or_default(),
@@ -33,15 +31,18 @@ pub(super) async fn clean_up_pod(env: &Env, dir: &Path, group: &Path) -> Statuse
             Statuses::default()
         }
     };
-    let removed = || {
-        let group = group.as_ref()?;
-        group.remove().ok()?;
-        group.remove_empty_parents();
-        Some(())
+    let remove = || {
+        let (placement, group) = (runtime.placement.clone(), group.clone());
+        let removed = env.blocking(move || group.iter().try_for_each(|g| placement.remove(g)));
+        async { removed.await.map_err(io::Error::other)? }
+    };
+    let by_force = async {
+        kill_and_remove(env, dir, group.as_slice()).await?;
+        remove().await
     };
     // Scanning all processes is the slowest step, so it is skipped after a clean shutdown
-    let clean = statuses.finished && (group.is_none() || removed().is_some());
-    if !clean && let Err(e) = kill_and_remove(env, dir, group).await {
+    let clean = statuses.finished && remove().await.is_ok();
+    if !clean && let Err(e) = by_force.await {
         tracing::error!(pod = %dir.display(), error = %e, "cannot clean up the pod completely");
     }
     let now = env.wall().0;
@@ -70,27 +71,23 @@ pub(super) async fn clean_up_pod(env: &Env, dir: &Path, group: &Path) -> Statuse
     statuses
 }
 
-/// Kills the processes of `dir` and `group` until none remain, then removes the cgroup.
-async fn kill_and_remove(env: &Env, dir: &Path, group: Option<Cgroup>) -> io::Result<()> {
+/// Kills the processes of `dir` and `groups` until none remain, then removes the cgroups.
+async fn kill_and_remove(env: &Env, dir: &Path, groups: &[Cgroup]) -> io::Result<()> {
     let dir = dir.to_owned();
     let deadline = env.now() + KILL_TIMEOUT;
     loop {
-        let (dir, group) = (dir.clone(), group.clone());
+        let (dir, groups) = (dir.clone(), groups.to_vec());
         let cleared = env.blocking(move || {
             let mut left = shims(&dir);
             left.extend(marked_processes(&dir));
-            left.extend(group.iter().flat_map(Cgroup::members));
+            left.extend(groups.iter().flat_map(Cgroup::members));
             kill_all(&left);
             if !left.is_empty() {
                 return Err(io::Error::other(format!(
                     "processes {left:?} did not exit after SIGKILL"
                 )));
             }
-            if let Some(group) = &group {
-                group.remove()?;
-                group.remove_empty_parents();
-            }
-            Ok(())
+            groups.iter().try_for_each(Cgroup::remove)
         });
         match cleared.await.map_err(io::Error::other)? {
             Ok(()) => return Ok(()),
@@ -109,23 +106,24 @@ pub(super) async fn purge(env: &Env, run_dir: &Path) -> io::Result<()> {
         })
     });
     futures::future::join_all(shutdowns).await;
-    kill_and_remove(env, run_dir, Cgroup::find(cgroup_root(run_dir))).await?;
+    kill_and_remove(env, run_dir, &placement::all_groups(run_dir)).await?;
+    let dir = run_dir.to_owned();
+    let removed = env.blocking(move || placement::remove_scope(&dir)).await;
+    removed.map_err(io::Error::other)??;
     for (_, dir) in record::subdirectories(run_dir) {
         record::remove_pod(&dir)?;
     }
     record::remove(run_dir)
 }
 
-/// Returns a container's resource usage, from its cgroup or else from `/proc`.
-pub(super) fn usage(dir: &Path, group: &Path) -> Usage {
-    let group = Cgroup::find(group).and_then(|g| g.usage());
-    group.unwrap_or_else(|| {
-        let mut sum = Usage::default();
-        for stat in marked_processes(dir).into_iter().flat_map(Stat::read) {
-            sum.cpu += stat.cpu();
-            sum.memory += stat.resident();
-            sum.pids += 1;
-        }
-        sum
-    })
+/// Reads a container's resource usage, from its cgroup or else from `/proc`.
+pub(super) fn measure(dir: &Path, group: Option<Cgroup>, stats: &mut ContainerStats) {
+    if group.is_some_and(|group| group.measure(stats)) {
+        return;
+    }
+    for stat in marked_processes(dir).into_iter().flat_map(Stat::read) {
+        stats.cpu_usage += stat.cpu();
+        stats.memory_working_set += stat.resident();
+        stats.pids += 1;
+    }
 }

@@ -2,22 +2,10 @@
 
 use crate::{
     Feature,
-    cgroup::Cgroup,
     confine::{CapabilitySet, SeccompFilter},
     os,
 };
-use std::{collections::BTreeSet, io, path::Path};
-
-/// Creates a cgroup below `root`, and returns the limits that it offers.
-pub(super) fn probe_limits(root: &Path) -> io::Result<BTreeSet<Feature>> {
-    let group = Cgroup::find(root.join("probe"));
-    let group = group.ok_or_else(|| io::Error::other("no cgroup hierarchy is mounted"))?;
-    group.create()?;
-    let limits = group.enforceable();
-    group.remove()?;
-    group.remove_empty_parents();
-    Ok(limits)
-}
+use std::collections::BTreeSet;
 
 /// Returns the features of `host:` programs, given the `limits` that cgroups offer and whether
 /// mount namespaces can be created.
@@ -53,7 +41,11 @@ pub(super) fn of_images(
 ) -> BTreeSet<Feature> {
     let all = Feature::ALL.iter().copied();
     all.filter(|feature| match feature {
-        Feature::MemoryLimit | Feature::CpuLimit | Feature::PidsLimit => limits.contains(feature),
+        Feature::MemoryLimit
+        | Feature::CpuLimit
+        | Feature::PidsLimit
+        | Feature::HugepageLimits
+        | Feature::Swap => limits.contains(feature),
         Feature::PodLimits => !limits.is_empty(),
         _ => declared.iter().all(|of_backend| match of_backend {
             Some(features) => features.contains(feature),

@@ -1,15 +1,16 @@
 //! Creation and removal of sandboxes and containers. Callers hold the pod's lock.
 
 use super::{
-    PrepareContext, PreparedContainer, ProcessRuntime, cgroup_root, cleanup, client, host_programs,
-    isolation, netns, not_found, record,
+    PrepareContext, PreparedContainer, ProcessRuntime, cleanup, client, host_programs, isolation,
+    netns, not_found,
+    placement::Placement,
+    record,
     record::{ContainerRecord, SandboxRecord, private_dir, store},
     table::Entry,
 };
 use crate::{
-    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Error, ErrorKind,
+    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Error, ErrorKind, Feature,
     ImageFailure, Propagation, Resources, Result, Sandbox, SandboxConfig, SandboxId,
-    cgroup::Cgroup,
     shim::{
         LAST_SIGNAL,
         wire::{Launch, Reply, Request, VERSION},
@@ -18,7 +19,7 @@ use crate::{
 use std::{
     io,
     os::unix::net::UnixListener,
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -52,40 +53,29 @@ impl ProcessRuntime {
         }
         let id = SandboxId(self.fresh_id());
         let dir = self.inner.options.run_dir.join(&id.0);
-        let group = match self.inner.capabilities.limits {
-            true => cgroup_root(&self.inner.options.run_dir)
-                .join(relative_path(&config.cgroup_parent))
-                .join(&id.0),
-            false => PathBuf::new(),
-        };
         let inner = &self.inner;
+        let group = inner.placement.sandbox_group(&config.cgroup_parent, &id.0);
         let reject = |kind| Error::new(kind, "create the sandbox of", &config.pod_uid);
         let isolation = isolation::plan(&config, &inner.capabilities, inner.may_isolate, &group)
             .map_err(reject)?;
-        let mut limits = config.resources.features().into_iter();
-        // Limits are the same forevery kind of image
-        if let Some(limit) =
-            limits.find(|f| !inner.capabilities.supports(host_programs::SCHEME, *f))
-        {
-            let what = format!("the pod's {limit}, without its cgroup controller");
-            return Err(reject(ErrorKind::Unsupported(what)));
-        }
+        self.check_limits(&config.resources).map_err(reject)?;
         let mut record = SandboxRecord::new(&config, inner.env.wall().0, group);
         record.isolated = isolation.is_some();
         record.own_network = isolation.as_ref().is_some_and(|i| i.network);
-        let (shim, at, kept) = (inner.shim.clone(), dir.clone(), record.clone());
+        let (placement, name) = (inner.placement.clone(), id.0.clone());
+        let (at, kept) = (dir.clone(), record.clone());
         let created = self.blocking(move || {
             private_dir(&at.join("containers"))?;
             if !config.log_directory.as_os_str().is_empty() {
                 std::fs::create_dir_all(&config.log_directory)?;
             }
-            if !config.resources.is_unlimited() && !kept.group.as_os_str().is_empty() {
-                limit_pod(&kept.group, &config.resources)?;
-            }
+            // From this record the next agent removes the cgroups of an interrupted creation
+            store(&at.join("pending.json"), &kept)?;
             // The shim inherits this socket, so a successful connect means that it is running or
             // about to start
             let listener = UnixListener::bind(client::socket(&at))?;
-            shim.start(&at, listener.into())?;
+            placement.start_shim(&name, listener.into())?;
+            limit_pod(&placement, &kept, &config.resources)?;
             let request = isolation.map_or(Request::Watch, Request::Isolate);
             let statuses = match client::call(&at, &request)?.0 {
                 Reply::Done(statuses) => statuses,
@@ -96,7 +86,7 @@ impl ProcessRuntime {
                 netns::pin(&at)?;
             }
             // Last, so that the next agent never adopts a sandbox that lacks its namespaces
-            store(&at.join("sandbox.json"), &kept)?;
+            std::fs::rename(at.join("pending.json"), at.join("sandbox.json"))?;
             Ok(statuses)
         });
         match created.await {
@@ -111,7 +101,7 @@ impl ProcessRuntime {
             }
             Err(e) => {
                 let shim_log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
-                cleanup::clean_up_pod(&self.inner.env, &dir, &record.group).await;
+                cleanup::clean_up_pod(&self.inner, &dir, &record.group).await;
                 let _ = record::remove_pod(&dir);
                 let why = format!("{e} {shim_log}").trim().to_owned();
                 let error = Error::new(ErrorKind::Failed(why), "start the shim of", &id.0);
@@ -198,8 +188,16 @@ impl ProcessRuntime {
             isolated: entry.record.isolated,
             own_network: entry.record.own_network,
         };
+        let has_huge_pages = config
+            .resources
+            .features()
+            .contains(&Feature::HugepageLimits);
+        let version_for_limits = if has_huge_pages { 4 } else { 1 };
         let done = match backend.prepare(&preparing).await {
-            Ok(prepared) if prepared.min_shim_version > entry.statuses.version.max(1) => {
+            Ok(prepared)
+                if prepared.min_shim_version.max(version_for_limits)
+                    > entry.statuses.version.max(1) =>
+            {
                 Err(self.retire_old_shim(&sandbox, &entry, &config).await)
             }
             Ok(prepared) => self.write_records(&entry, &config, &dir, group.clone(), prepared),
@@ -217,6 +215,18 @@ impl ProcessRuntime {
                 self.release(&dir).await;
                 Err(e)
             }
+        }
+    }
+
+    /// Rejects limits whose controller this machine lacks.
+    pub(super) fn check_limits(&self, resources: &Resources) -> std::result::Result<(), ErrorKind> {
+        // Limits are the same for every kind of image
+        let is_missing = |f: &Feature| !self.inner.capabilities.supports(host_programs::SCHEME, *f);
+        match resources.features().into_iter().find(is_missing) {
+            Some(limit) => Err(ErrorKind::Unsupported(format!(
+                "the pod's {limit}, without its cgroup controller"
+            ))),
+            None => Ok(()),
         }
     }
 
@@ -343,20 +353,19 @@ impl ProcessRuntime {
 }
 
 /// Creates the pod's cgroup with the limits for all its containers together.
-fn limit_pod(name: &Path, resources: &Resources) -> io::Result<()> {
-    let group = Cgroup::find(name).ok_or_else(|| io::Error::other("no cgroups are mounted"))?;
-    group.create()?;
+pub(super) fn limit_pod(
+    placement: &Placement,
+    record: &SandboxRecord,
+    resources: &Resources,
+) -> io::Result<()> {
+    let groups = [&record.group, record.limited_group()].map(|name| placement.cgroup(name));
+    let [Some(sandbox), Some(limited)] = groups else {
+        return Ok(());
+    };
+    // The sandbox's group keeps the cleanup of an earlier sandbox from removing the pod's
+    sandbox.create()?;
     // Each container reports a missing CPU controller itself
-    let set = group.limit(&resources.into());
-    set.map(drop).map_err(io::Error::other)
-}
-
-/// Returns `path` without its root, `.` and `..` components, so that it cannot escape a parent.
-fn relative_path(path: &str) -> PathBuf {
-    let parts = Path::new(path).components();
-    parts
-        .filter(|part| matches!(part, Component::Normal(_)))
-        .collect()
+    limited.limit(resources).map(drop)
 }
 
 /// Parses a signal such as `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3`. Empty means `SIGTERM`.

@@ -51,7 +51,10 @@ pub(super) fn unpin(dir: &Path) {
 }
 
 /// Creates a socket for `address` in the network namespace at `namespace`. Blocks.
-pub(super) fn socket_in(namespace: &Path, address: SocketAddr) -> io::Result<TcpSocket> {
+///
+/// # Errors
+/// The namespace cannot be opened or entered.
+pub fn socket_in(namespace: &Path, address: SocketAddr) -> io::Result<TcpSocket> {
     let namespace = File::open(namespace)?;
     // A thread of its own, so that no other work ever runs in the pod's namespace
     let thread = std::thread::Builder::new().name("pod socket".into());

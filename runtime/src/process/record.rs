@@ -18,6 +18,8 @@ pub(super) struct SandboxRecord {
     pub(super) created: u64,
     /// The pod's cgroup, or empty for none.
     pub(super) group: PathBuf,
+    /// Whether the pod's limits are on the parent of `group`, and not on `group` itself.
+    owns_parent: bool,
     /// Whether the shim created the pod's namespaces with the sandbox.
     pub(super) isolated: bool,
     /// Whether those include a network namespace.
@@ -47,6 +49,7 @@ impl SandboxRecord {
         Self {
             created,
             group,
+            owns_parent: Path::new(&c.cgroup_parent).ends_with(format!("pod{}", c.pod_uid)),
             isolated: false,
             own_network: false,
             pod_uid: c.pod_uid,
@@ -67,6 +70,12 @@ impl SandboxRecord {
             user_namespace: c.user_namespace.map(|r| (r.first_host_id, r.count)),
             privileged: c.privileged,
         }
+    }
+
+    /// Returns the cgroup that has the pod's limits and weight, or an empty name for none.
+    pub(super) fn limited_group(&self) -> &Path {
+        let parent = self.group.parent().filter(|_| self.owns_parent);
+        parent.unwrap_or(&self.group)
     }
 
     pub(super) fn config(&self) -> SandboxConfig {

@@ -1,11 +1,11 @@
 //! The [`ContainerRuntime`] implementation of [`ProcessRuntime`].
 
-use super::{ProcessRuntime, cleanup, netns, not_found, record, session};
+use super::{ProcessRuntime, cleanup, lifecycle::limit_pod, netns, not_found, record, session};
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats, Error, ErrorKind,
     ExecOutput, Hint, ImageService, MAX_EXEC_OUTPUT_BYTES, Output, PodStats, PodStatus, Resources,
     Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId, SandboxNetwork, Session, State,
-    StreamRequest, cgroup::Cgroup, shim::wire::Request,
+    StreamRequest, shim::wire::Request,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -29,6 +29,15 @@ impl ProcessRuntime {
         let (sandbox, entry) = table.of(id).ok_or_else(|| not_found(op, &id.0))?;
         let state = entry.status(id).state();
         Ok((sandbox.clone(), entry.config.pod_uid.clone(), state))
+    }
+
+    /// Rejects an update that this machine cannot enforce.
+    fn check_update(&self, subject: &str, resources: &Resources) -> Result<()> {
+        let checked = match self.inner.capabilities.resize {
+            true => self.check_limits(resources),
+            false => Err(ErrorKind::Unsupported("limits without cgroups".into())),
+        };
+        checked.map_err(|kind| Error::new(kind, "update", subject))
     }
 
     /// Sends a request about a running container, and returns the reply's descriptors and stream.
@@ -117,7 +126,8 @@ impl ContainerRuntime for ProcessRuntime {
             for container in entry.containers.keys() {
                 this.release(&entry.container_dir(container)).await;
             }
-            record::remove_pod(&entry.dir).map_err(|e| Error::failed("remove", &id.0, e))?;
+            let removed = this.blocking(move || record::remove_pod(&entry.dir)).await;
+            removed.map_err(|e| Error::failed("remove", &id.0, e))?;
             this.table().remove(&id);
             this.inner.hints.changed(&pod);
             Ok(())
@@ -183,9 +193,7 @@ impl ContainerRuntime for ProcessRuntime {
     async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
         let (sandbox, _, state) = self.locate("update", id)?;
         let fail = |kind| Err(Error::new(kind, "update", &id.0));
-        if !self.inner.capabilities.resize {
-            return fail(ErrorKind::Unsupported("limits without cgroups".into()));
-        }
+        self.check_update(&id.0, resources)?;
         if !state.is_running() {
             return fail(ErrorKind::WrongState("the container is not running".into()));
         }
@@ -193,17 +201,44 @@ impl ContainerRuntime for ProcessRuntime {
             .table()
             .get(&sandbox)
             .map(|e| e.record.group.join(&id.0));
-        let limits = resources.into();
+        let group = group.and_then(|name| self.inner.placement.cgroup(&name));
+        let limits = resources.clone();
         let set = self.blocking(move || {
-            let group = group.and_then(Cgroup::find);
             let group = group.ok_or_else(|| std::io::Error::other("its cgroup is gone"))?;
-            group.limit(&limits).map_err(std::io::Error::other)
+            group.limit(&limits)
         });
         let notice = set.await.map_err(|e| Error::failed("update", &id.0, e))?;
         if let Some(notice) = notice {
             tracing::warn!(container = %id, notice, "resized in part");
         }
         Ok(())
+    }
+
+    async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
+        let entry = self.table().get(id).cloned();
+        let entry = entry.ok_or_else(|| not_found("update", &id.0))?;
+        self.check_update(&id.0, resources)?;
+        // Otherwise this could create the cgroup again after its removal
+        let guard = entry.cleanup_lock.lock_owned().await;
+        if !self.table().get(id).is_some_and(|e| e.ready) {
+            let kind = ErrorKind::WrongState("the sandbox is stopped".into());
+            return Err(Error::new(kind, "update", &id.0));
+        }
+        let (placement, resources) = (self.inner.placement.clone(), resources.clone());
+        let set = self.blocking(move || {
+            let _guard = guard;
+            limit_pod(&placement, &entry.record, &resources)
+        });
+        set.await.map_err(|e| Error::failed("update", &id.0, e))
+    }
+
+    async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
+        let subject = format!("the cgroup /{parent} of pods");
+        self.check_update(&subject, resources)?;
+        let placement = self.inner.placement.clone();
+        let (parent, resources) = (parent.to_owned(), resources.clone());
+        let set = self.blocking(move || placement.update_parent(&parent, &resources));
+        set.await.map_err(|e| Error::failed("update", subject, e))
     }
 
     async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
@@ -330,12 +365,10 @@ impl ContainerRuntime for ProcessRuntime {
                 }
             }
         }
+        let placement = self.inner.placement.clone();
         let measured = self.blocking(move || {
             let measure = |(mut stats, dir, group): (ContainerStats, PathBuf, PathBuf)| {
-                let usage = cleanup::usage(&dir, &group);
-                stats.cpu_usage = usage.cpu;
-                stats.memory_working_set = usage.memory;
-                stats.pids = usage.pids;
+                cleanup::measure(&dir, placement.cgroup(&group), &mut stats);
                 stats
             };
             let all = pods.into_iter().map(|(uid, containers)| {

@@ -78,7 +78,7 @@ impl ProcessRuntime {
                 let mut bytes = Vec::new();
                 encode_message(&Request::Watch, &mut bytes);
                 stream.write_all(&bytes).await?;
-                let (mut inbox, mut buffer) = (Vec::new(), vec![0; 16 << 10]);
+                let (mut inbox, mut buffer) = (Vec::new(), vec![0; 1024]);
                 loop {
                     while let Some((_, payload)) = decode(&mut inbox)? {
                         if let (Some(this), Ok(Reply::Done(statuses))) =
@@ -123,7 +123,7 @@ impl ProcessRuntime {
         if self.table().get(id).is_none_or(|e| !e.ready) {
             return;
         }
-        let statuses = cleanup::clean_up_pod(&self.inner.env, &dir, &group).await;
+        let statuses = cleanup::clean_up_pod(&self.inner, &dir, &group).await;
         self.change(id, |entry| {
             entry.ready = false;
             entry.statuses = statuses;
@@ -136,7 +136,9 @@ impl ProcessRuntime {
             let id = SandboxId(name);
             let Ok(Some(record)) = record::load::<SandboxRecord>(&dir.join("sandbox.json")) else {
                 // The sandbox's creation was interrupted
-                cleanup::clean_up_pod(&self.inner.env, &dir, Path::new("")).await;
+                let pending = record::load::<SandboxRecord>(&dir.join("pending.json"));
+                let group = pending.ok().flatten().unwrap_or_default().group;
+                cleanup::clean_up_pod(&self.inner, &dir, &group).await;
                 let _ = record::remove_pod(&dir);
                 continue;
             };
@@ -164,6 +166,16 @@ impl ProcessRuntime {
                 }
                 _ => self.clean_up_after_shim(&id).await,
             }
+        }
+        let has_old_shims = self
+            .table()
+            .entries(None)
+            .any(|(_, e)| e.ready && e.statuses.version < 4);
+        let placement = self.inner.placement.clone();
+        if has_old_shims
+            && let Err(error) = self.blocking(move || placement.move_stray_shims()).await
+        {
+            tracing::warn!(%error, "cannot move the shims out of the agent's cgroup");
         }
     }
 }

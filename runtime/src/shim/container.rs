@@ -84,15 +84,19 @@ impl Container {
     }
 
     /// Creates its cgroup, if it is to have one, and sets its limits.
-    pub(super) fn limit(&mut self) -> Result<(), String> {
+    pub(super) fn limit(&mut self, cgroups: Option<&Cgroup>) -> Result<(), String> {
         if self.launch.group.as_os_str().is_empty() {
             return Ok(());
         }
-        let group = Cgroup::find(&self.launch.group).ok_or("no cgroups are mounted")?;
+        let group = cgroups
+            .ok_or("no cgroups are mounted")?
+            .child(&self.launch.group);
         let group = self.group.insert(group);
         let created = group.create();
         created.map_err(|e| format!("create the cgroup {}: {e}", group.name().display()))?;
-        let notices = group.limit(&self.launch.limits)?;
+        let notices = group
+            .limit(&(&self.launch.limits).into())
+            .map_err(|e| e.to_string())?;
         self.status.notices.extend(notices);
         Ok(())
     }

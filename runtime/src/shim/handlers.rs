@@ -9,7 +9,7 @@ use super::{
     supervisor::{Supervisor, clocks},
     wire::{FrameKind, Isolation, Launch, Reply, Request, Statuses, VERSION},
 };
-use crate::os;
+use crate::{cgroup::Cgroup, os};
 use nix::{poll::PollFlags, sched::CloneFlags};
 use std::{fs::File, os::fd::OwnedFd, sync::Arc, time::Duration};
 
@@ -181,7 +181,8 @@ impl Supervisor {
         let mut new = Container::new(id, dir, launch);
         let started = self
             .assign_namespaces(&mut new)
-            .and_then(|()| launch_container(&mut new, &mut self.launchers));
+            .and_then(|()| launch_container(&mut new, self.cgroups.as_ref(), &mut self.launchers));
+        os::release_unused_memory();
         self.generation += 1;
         let wall = clocks().1;
         let reply = match started {
@@ -272,6 +273,7 @@ impl Supervisor {
 /// Opens the log, creates the cgroup and the pipes, and starts the main process.
 fn launch_container(
     new: &mut Container,
+    cgroups: Option<&Cgroup>,
     launchers: &mut [Box<dyn Launcher>],
 ) -> Result<StartedProcess, String> {
     let kind = new.launch.kind.clone();
@@ -279,7 +281,7 @@ fn launch_container(
     let launcher = launcher.ok_or_else(|| format!("this shim cannot start {kind}"))?;
     let path = new.launch.log.clone();
     new.log = Log::open(path).map_err(|e| format!("log file {}: {e}", new.launch.log.display()))?;
-    new.limit()?;
+    new.limit(cgroups)?;
     let text = |e: std::io::Error| e.to_string();
     if new.launch.tty {
         let started = launcher.start(&new.context(), Io::Terminal)?;

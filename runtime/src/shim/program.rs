@@ -4,7 +4,7 @@
 //! the shim's file; that of a shared PID namespace's init process stays so. A container that could
 //! write to it would run its code as the node's root (CVE-2019-5736).
 
-use super::{NAME, Shim};
+use super::{NAME, Shim, Spawner};
 use crate::os;
 use nix::{
     errno::Errno,
@@ -51,28 +51,33 @@ impl ShimProgram {
         }
     }
 
-    /// Starts a daemonized shim that serves `listener` for the pod in `dir`.
+    /// Starts a spawner for the pods in `run_dir`. Returns `None` if the program cannot be one.
+    pub(crate) fn start_spawner(&self, run_dir: &Path) -> io::Result<Option<Spawner>> {
+        Spawner::start(self.command()?, run_dir)
+    }
+
+    /// Starts a daemonized shim that serves `listener` for the pod in `dir`, without a spawner.
     pub(crate) fn start(&self, dir: &Path, listener: OwnedFd) -> io::Result<()> {
-        (self.shim.check()).map_err(|e| io::Error::other(e.kind.to_string()))?;
+        let status = self.command()?.arg(dir).stdin(listener).status()?;
         let name = self.path.display();
-        let program = self.executable();
-        let program =
-            program.map_err(|e| io::Error::other(format!("seal the shim {name}: {e}")))?;
-        let status = Command::new(program)
-            .arg0(NAME)
-            .arg(dir)
-            .env_clear()
-            .current_dir("/")
-            .stdin(listener)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status()?;
         match status.success() {
             true => Ok(()),
             false => Err(io::Error::other(format!(
                 "the shim {name} ended with {status}"
             ))),
         }
+    }
+
+    fn command(&self) -> io::Result<Command> {
+        (self.shim.check()).map_err(|e| io::Error::other(e.kind.to_string()))?;
+        let name = self.path.display();
+        let program = self.executable();
+        let program =
+            program.map_err(|e| io::Error::other(format!("seal the shim {name}: {e}")))?;
+        let mut command = Command::new(program);
+        command.arg0(NAME).env_clear().current_dir("/");
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(command)
     }
 
     fn executable(&self) -> io::Result<PathBuf> {

@@ -8,6 +8,7 @@ use super::{
     wire::{FrameKind, Reply, Statuses, VERSION},
 };
 use crate::{
+    cgroup::Cgroup,
     marker::kill_all,
     os,
     procfs::{Stat, processes},
@@ -40,6 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(super) struct Supervisor {
     pub(super) dir: PathBuf,
+    /// The root of the machine's cgroups.
+    pub(super) cgroups: Option<Cgroup>,
     pub(super) launchers: Vec<Box<dyn Launcher>>,
     pub(super) containers: Vec<Container>,
     pub(super) connections: BTreeMap<u64, Connection>,
@@ -68,6 +71,7 @@ enum Ready {
 pub(super) fn run(
     dir: &Path,
     listener: UnixListener,
+    cgroups: Option<Cgroup>,
     launchers: Vec<Box<dyn Launcher>>,
 ) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
@@ -77,6 +81,7 @@ pub(super) fn run(
     let signals = SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let mut s = Supervisor {
         dir: dir.to_owned(),
+        cgroups,
         launchers,
         containers: Vec::new(),
         connections: BTreeMap::new(),

@@ -12,8 +12,9 @@ use std::{collections::BTreeMap, io, path::PathBuf};
 
 /// The protocol version, incremented when an older shim could misinterpret a message. Version 2
 /// added [`Request::Isolate`], [`Request::NetworkNamespace`] and [`Launch::pid_target`]. Version 3
-/// added seccomp filters, device filters and other restrictions to the launchers' specs.
-pub(crate) const VERSION: u32 = 3;
+/// added seccomp filters, device filters and other restrictions to the launchers' specs. Version 4
+/// added swap, huge pages and group OOM kills to [`Limits`].
+pub(crate) const VERSION: u32 = 4;
 /// The maximum size of a frame's payload.
 const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
@@ -230,6 +231,7 @@ pub(crate) struct Launch {
 
 /// The serialized form of [`Resources`](crate::Resources).
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[serde(default)]
 pub(crate) struct Limits {
     pub(crate) cpu_shares: Option<u64>,
     pub(crate) cpu_quota: Option<i64>,
@@ -237,6 +239,9 @@ pub(crate) struct Limits {
     pub(crate) memory: Option<u64>,
     pub(crate) pids: Option<i64>,
     pub(crate) oom_score_adj: Option<i32>,
+    swap: Option<u64>,
+    hugepages: BTreeMap<u64, u64>,
+    oom_group: bool,
 }
 
 impl From<&crate::Resources> for Limits {
@@ -248,6 +253,25 @@ impl From<&crate::Resources> for Limits {
             memory: r.memory_limit,
             pids: r.pids_limit,
             oom_score_adj: r.oom_score_adj,
+            swap: r.swap_limit,
+            hugepages: r.hugepage_limits.clone(),
+            oom_group: r.oom_group,
+        }
+    }
+}
+
+impl From<&Limits> for crate::Resources {
+    fn from(l: &Limits) -> Self {
+        Self {
+            cpu_shares: l.cpu_shares,
+            cpu_quota: l.cpu_quota,
+            cpu_period: l.cpu_period,
+            memory_limit: l.memory,
+            pids_limit: l.pids,
+            oom_score_adj: l.oom_score_adj,
+            swap_limit: l.swap,
+            hugepage_limits: l.hugepages.clone(),
+            oom_group: l.oom_group,
         }
     }
 }

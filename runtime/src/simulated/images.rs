@@ -9,6 +9,7 @@ use luthier_env::Env;
 use std::{
     collections::BTreeSet,
     fmt,
+    path::Path,
     sync::{Arc, Mutex, MutexGuard},
 };
 
@@ -58,6 +59,15 @@ impl ImageService for Images {
     async fn remove(&self, image: &str) -> Result<()> {
         self.lock().remove(image);
         Ok(())
+    }
+    async fn mount(&self, image: &str, _: &Path) -> Result<()> {
+        match self.lock().contains(image) {
+            true => Ok(()),
+            false => Err(super::not_found("mount", image)),
+        }
+    }
+    fn can_mount(&self) -> bool {
+        true
     }
     async fn usage(&self) -> Result<Vec<FsUsage>> {
         Ok(Vec::new())

@@ -36,6 +36,10 @@ pub struct Program {
     pub logs: Vec<(Duration, String)>,
     /// The results of commands that start with these words. The last match counts.
     pub execs: Vec<(Vec<String>, ExecOutput)>,
+    /// The CPU that the container uses, in millicores.
+    pub cpu_millicores: u64,
+    /// The container's working set in bytes.
+    pub memory_bytes: u64,
 }
 
 impl Default for Program {
@@ -58,6 +62,8 @@ impl Program {
             no_exit: false,
             logs: Vec::new(),
             execs: Vec::new(),
+            cpu_millicores: 10,
+            memory_bytes: 10 << 20,
         }
     }
     /// Makes the container exit with `code` after running for `after`.
@@ -88,6 +94,12 @@ impl Program {
     #[must_use]
     pub fn with_cannot_run(mut self, why: impl Into<String>) -> Self {
         self.cannot_run = Some(why.into());
+        self
+    }
+    /// Sets the usage that stats report, whatever the limits. The default is 10m and 10 MiB.
+    #[must_use]
+    pub fn with_usage(mut self, millicores: u64, memory_bytes: u64) -> Self {
+        (self.cpu_millicores, self.memory_bytes) = (millicores, memory_bytes);
         self
     }
     /// Sets the duration of the start.

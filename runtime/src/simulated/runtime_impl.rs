@@ -26,11 +26,12 @@ impl ContainerRuntime for Simulated {
     }
 
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox> {
+        self.check_limits("create", &config.pod_uid, &config.resources)?;
         latency(&self.env, &format!("{}/{}", config.pod_uid, config.attempt)).await;
         let mut guard = self.inner.lock();
         let pods = &mut *guard;
         pods.next += 1;
-        let id = SandboxId(format!("s{:08x}", pods.next));
+        let id = SandboxId(format!("{}s{:08x}", self.id_prefix, pods.next));
         let pod = pods
             .pods
             .entry(config.pod_uid.clone())
@@ -58,6 +59,8 @@ impl ContainerRuntime for Simulated {
         pods.changes += 1;
         pod.generation = pods.changes;
         pods.sandboxes.insert(id.clone(), config.pod_uid.clone());
+        pods.sandbox_resources
+            .insert(id.clone(), config.resources.clone());
         if self.disk.is_some() {
             pods.places.insert(id.clone(), Place::of(config));
         }
@@ -105,6 +108,7 @@ impl ContainerRuntime for Simulated {
                 return Ok(());
             };
             pods.places.remove(id);
+            pods.sandbox_resources.remove(id);
             if let Some(pod) = pods.pods.get_mut(&uid) {
                 pod.sandboxes.retain(|s| s.id != *id);
                 pod.containers.retain(|c| {
@@ -155,7 +159,7 @@ impl ContainerRuntime for Simulated {
             return Err(Error::new(kind, "create", &config.name));
         }
         pods.next += 1;
-        let id = ContainerId(format!("c{:08x}", pods.next));
+        let id = ContainerId(format!("{}c{:08x}", self.id_prefix, pods.next));
         let mut view = ContainerStatus::new(
             id.clone(),
             sandbox.clone(),
@@ -178,6 +182,7 @@ impl ContainerRuntime for Simulated {
             pod: uid.clone(),
             program: (self.programs)(&config),
             started: None,
+            cpu_checkpoint: None,
             stop_requested: None,
             config,
             process,
@@ -285,11 +290,33 @@ impl ContainerRuntime for Simulated {
         Ok(())
     }
 
-    async fn update(&self, id: &ContainerId, _: &Resources) -> Result<()> {
-        match self.inner.lock().containers.contains_key(id) {
-            true => Ok(()),
-            false => Err(not_found("update", &id.0)),
-        }
+    async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
+        self.check_limits("update", &id.0, resources)?;
+        let mut pods = self.inner.lock();
+        let container = pods.containers.get_mut(id);
+        let container = container.ok_or_else(|| not_found("update", &id.0))?;
+        Arc::make_mut(&mut container.config)
+            .resources
+            .merge(resources);
+        Ok(())
+    }
+
+    async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
+        self.check_limits("update", &id.0, resources)?;
+        let mut pods = self.inner.lock();
+        let current = pods.sandbox_resources.get_mut(id);
+        current
+            .ok_or_else(|| not_found("update", &id.0))?
+            .merge(resources);
+        Ok(())
+    }
+
+    async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
+        self.check_limits("update", parent, resources)?;
+        let mut pods = self.inner.lock();
+        let current = pods.parent_resources.entry(parent.to_owned()).or_default();
+        current.merge(resources);
+        Ok(())
     }
 
     async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
@@ -351,10 +378,12 @@ impl ContainerRuntime for Simulated {
                 let running = pod.containers.iter().filter(|c| c.state.is_running());
                 let containers = running.map(|c| {
                     let mut s = ContainerStats::new(c.id.clone(), &c.name, wall);
-                    let since = pods.containers.get(&c.id).and_then(|r| r.started);
-                    // Every container uses 1% of a CPU and 10 MiB
-                    s.cpu_usage = (now - since.unwrap_or(now)).as_nanos() as u64 / 100;
-                    s.memory_working_set = 10 << 20;
+                    if let Some(container) = pods.containers.get(&c.id) {
+                        s.cpu_usage = container.cpu_nanos(now);
+                        s.memory_working_set = container.program.memory_bytes;
+                    }
+                    s.memory_usage = Some(s.memory_working_set);
+                    s.memory_rss = s.memory_usage;
                     s.pids = 1;
                     s
                 });

@@ -18,7 +18,7 @@ impl Simulated {
         for (id, config) in live {
             let program = (self.programs)(&config);
             match self.inner.lock().containers.get_mut(&id) {
-                Some(c) if c.program != program => c.program = program,
+                Some(c) if c.program != program => c.set_program(program, self.env.now()),
                 _ => continue,
             }
             self.follow_program(&id);

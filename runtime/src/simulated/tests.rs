@@ -79,3 +79,20 @@ async fn container_out_of_memory_exits_as_oom_killed() {
         (137, true, "OOMKilled")
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn cpu_time_accumulates_across_changes_of_usage() {
+    let env = Env::simulated(1);
+    let runtime = Simulated::new(env.clone());
+    let (_, id) = container(&runtime, "a", "x").await;
+    runtime.start(&id).await.unwrap();
+    for millicores in [500, 100] {
+        assert!(runtime.set_usage(&id, millicores, 4096));
+        env.sleep(Duration::from_secs(10)).await;
+    }
+    let stats = &runtime.stats(None).await.unwrap()[0].containers[0];
+    assert_eq!(
+        (stats.cpu_usage, stats.memory_working_set),
+        (6_000_000_000, 4096)
+    );
+}
