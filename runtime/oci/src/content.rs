@@ -4,6 +4,7 @@
 //! images/<id>.json     an image's record; the directory's flock guards all records and leases
 //! layers/<name>/       an unpacked layer
 //! containers/<id>/     a container's writable layer; its file `layers` pins the layers it uses
+//! volumes/<hash>/      an image volume; pins its `layers` while the link `target` leads anywhere
 //! ingest/              leases: work in progress, and layers being removed
 //! ```
 //!
@@ -13,6 +14,7 @@
 
 mod lease;
 mod record;
+mod volume;
 
 pub(crate) use lease::Lease;
 pub(crate) use record::{Label, Record};
@@ -64,6 +66,7 @@ impl ContentStore {
         }
         let content = Self { root };
         fs::create_dir_all(content.containers())?;
+        fs::create_dir_all(content.volumes())?;
         content.collect();
         Ok(content)
     }
@@ -164,6 +167,7 @@ impl ContentStore {
                 })?;
             }
         }
+        new.pinned = new.pinned.max(image.pinned);
         labels.iter().for_each(|label| new.label(label));
         if old == Some(&new) {
             return Ok(new);
@@ -199,7 +203,7 @@ impl ContentStore {
         removed().map_err(|e| Error::failed("remove", image, e))
     }
 
-    /// Removes damaged records, leftovers, and layers that no image, container or lease uses.
+    /// Removes damaged records, leftovers, and layers that nothing uses.
     pub(crate) fn collect(&self) {
         if let Err(error) = self.try_collect() {
             tracing::warn!(root = %self.root.display(), %error, "cannot remove unused layers");
@@ -222,20 +226,27 @@ impl ContentStore {
         }
         let mut used = BTreeSet::from_iter(pins);
         used.extend(catalog.records.iter().flat_map(|r| r.layers.clone()));
-        for container in fs::read_dir(self.containers())? {
-            match fs::read_to_string(container?.path().join("layers")) {
-                Ok(listed) => used.extend(listed.lines().map(str::to_owned)),
+        garbage.extend(self.abandoned_volumes()?);
+        let layers = self.root.join("layers");
+        let mut unused = BTreeSet::new();
+        for layer in fs::read_dir(&layers)? {
+            unused.insert(layer?.file_name());
+        }
+        unused.retain(|name| !used.contains(&*name.to_string_lossy()));
+        // The usual case, after each container, in which reading all the others would be wasted
+        if unused.is_empty() {
+            return Ok(());
+        }
+        for user in fs::read_dir(self.containers())?.chain(fs::read_dir(self.volumes())?) {
+            match fs::read_to_string(user?.path().join("layers")) {
+                Ok(listed) => unused.retain(|name| !listed.lines().any(|line| name == line)),
                 Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
                 Err(e) => return Err(e),
             }
         }
-        let layers = self.root.join("layers");
         let mut trash = Vec::new();
-        for layer in fs::read_dir(&layers)? {
-            let layer = layer?;
-            if !used.contains(&*layer.file_name().to_string_lossy()) {
-                trash.push(Lease::trash(&self.ingest(), &layer.path())?);
-            }
+        for name in unused {
+            trash.push(Lease::trash(&self.ingest(), &layers.join(name))?);
         }
         // Otherwise a power cut could restore the name of a partly removed layer
         if !trash.is_empty() {

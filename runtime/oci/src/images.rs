@@ -263,6 +263,28 @@ impl ImageService for Images {
             .await
     }
 
+    async fn mount(&self, image: &str, target: &Path) -> Result<()> {
+        let subject = format!("{image} at {}", target.display());
+        let fail = move |e| Error::failed("mount", &subject, e);
+        if ContentStore::is_mounted(target).map_err(&fail)? {
+            return Ok(());
+        }
+        let Some((record, lease)) = self.find(image, ContentStore::find_leased).await? else {
+            return Err(self.missing(image).await);
+        };
+        let (target, overlay) = (target.to_owned(), self.overlay);
+        self.with_store(move |content| {
+            content
+                .mount(&record, &lease, &target, overlay)
+                .map_err(fail)
+        })
+        .await
+    }
+
+    fn can_mount(&self) -> bool {
+        true
+    }
+
     async fn usage(&self) -> Result<Vec<FsUsage>> {
         let root = self.content.root();
         let disk = nix::sys::statvfs::statvfs(root)

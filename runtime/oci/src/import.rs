@@ -68,7 +68,8 @@ fn image(
     archive: &Archive,
     found: &ArchivedImage,
 ) -> ImageResult<Imported> {
-    let record = Record::new(&found.config)?;
+    let mut record = Record::new(&found.config)?;
+    record.pinned = Some(true);
     let config = record.parsed_config()?;
     config.check_layer_count(found.layers.len())?;
     let label = |name: &String| {

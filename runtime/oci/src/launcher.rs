@@ -4,6 +4,7 @@
 mod device_filter;
 mod diagnosis;
 mod exec;
+mod mount_table;
 mod program;
 mod rootfs;
 mod stdio;
@@ -83,14 +84,16 @@ impl Launcher for Oci {
         let group = context.group.ok_or("the container has no cgroup")?.name();
         let unified = is_unified();
         if unified {
-            confine_unified(group, &spec)?;
+            device_filter::attach(group, &spec).context("attach the device filter")?;
         }
         let bidirectional = Bidirectional::open(&spec)?;
         let _namespace = MountNamespaceGuard::begin().context("create a mount namespace")?;
         shared_memory.mount().context("mount /dev/shm")?;
         let mounts = spec.mounts().clone().unwrap_or_default();
         rootfs::create_working_dir_in_volume(&bundle, &spec)?;
-        let assembled = volumes::assemble(&mut spec, &context.dir.join("stage"))?;
+        let stage = context.dir.join("stage");
+        let assembled = volumes::assemble(&mut spec, &stage)?;
+        let private = volumes::private_targets(&spec, &stage);
         let root = match context.namespaces.user() {
             Some(user) => rootfs::mount_idmapped(&bundle, &mut spec, user)?,
             None => rootfs::mount_root(&bundle)?,
@@ -98,6 +101,10 @@ impl Launcher for Oci {
         if add_shared_namespaces(context, &mut spec) || assembled {
             spec.save(&config).map_err(|e| causes(&e))?;
         }
+        // Staged volumes are in the container's directory or in /dev
+        let sources = mounts.iter().filter_map(rootfs::bind_source);
+        let needed = sources.chain([&*root, &bundle.pod, context.dir]);
+        mount_table::reduce_to(needed).context("reduce the mount table")?;
         let uid = host_uid(context, &spec);
         let log = ErrorLog::new().context("memfd_create")?;
         let program = program::Program(bundle.seccomp);
@@ -115,6 +122,7 @@ impl Launcher for Oci {
             if !unified {
                 device_filter::deny_console(group, &spec).context("set the device filter")?;
             }
+            volumes::make_private(&private, pid.as_raw()).context("make the volumes private")?;
             let mounted = bidirectional.mount(pid.as_raw());
             mounted.context("mount the volumes with mountPropagation Bidirectional")?;
             configure_and_start(context, &mut container, pid.as_raw(), console, uid)
@@ -139,19 +147,6 @@ impl Launcher for Oci {
 
     fn clean(&mut self, context: &LaunchContext<'_>) {
         let _ = fs::remove_dir_all(context.dir.join("state"));
-    }
-}
-
-/// Sets what libcontainer leaves out on cgroup v2.
-fn confine_unified(group: &Path, spec: &Spec) -> Result<(), String> {
-    device_filter::attach(group, spec).context("attach the device filter")?;
-    // As in Kubernetes, the OOM killer kills all processes of a container together
-    let oom_group = Path::new(crate::spec::CGROUPS)
-        .join(group)
-        .join("memory.oom.group");
-    match oom_group.exists() {
-        true => fs::write(oom_group, "1").context("set memory.oom.group"),
-        false => Ok(()),
     }
 }
 
@@ -245,7 +240,8 @@ fn configure_and_start(
         stdio::chown_terminal(terminal, uid).context("chown the terminal")?;
     }
     let mut started = StartedProcess::new(pid, terminal);
-    if let Some(group) = context.group {
+    // On a hybrid machine, libcontainer joins only the hierarchies of cgroup v1
+    if let Some(group) = context.group.filter(|_| !is_unified()) {
         group.join(pid).context("join the container's cgroup")?;
     }
     if let Some(score) = context.oom_score_adj {

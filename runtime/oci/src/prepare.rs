@@ -236,7 +236,7 @@ fn sysctls(p: &PrepareContext<'_>) -> std::result::Result<Vec<(String, String)>,
     .collect()
 }
 
-/// Lists the node's cgroup v1 hierarchies in which libcontainer gives each container a cgroup.
+/// Lists the hierarchies in which each container has a cgroup, on a node with cgroup v1.
 fn hierarchies() -> Vec<String> {
     const CONTROLLERS: [&str; 12] = [
         "blkio",
@@ -254,9 +254,12 @@ fn hierarchies() -> Vec<String> {
     ];
     let all = fs::read_dir(CGROUPS).into_iter().flatten().flatten();
     let names = all.filter_map(|entry| entry.file_name().into_string().ok());
+    let has = |name: &str, file| Path::new(CGROUPS).join(name).join(file).exists();
     names
-        .filter(|name| name.split(',').any(|part| CONTROLLERS.contains(&part)))
-        .filter(|name| Path::new(CGROUPS).join(name).join("tasks").exists())
+        .filter(|name| match name.as_str() {
+            "unified" => !is_unified() && has(name, "cgroup.procs"),
+            _ => name.split(',').any(|part| CONTROLLERS.contains(&part)) && has(name, "tasks"),
+        })
         .collect()
 }
 

@@ -2,35 +2,11 @@
 
 use crate::{config::ExecutionConfig, devices::DeviceNode, identity::Identity};
 use luthier_runtime::{
-    ContainerConfig, Mount, PrepareContext, Propagation, confine::CapabilitySet,
+    ContainerConfig, Mount, PrepareContext, Propagation,
+    confine::{CapabilitySet, MASKED_PATHS, READ_ONLY_PATHS},
 };
 use serde_json::{Value, json};
 use std::path::{Component, Path, PathBuf};
-
-/// The paths in `/proc` and `/sys` that expose host information (Kubernetes:
-/// pkg/securitycontext/util.go).
-const MASKED_PATHS: [&str; 12] = [
-    "/proc/acpi",
-    "/proc/asound",
-    "/proc/interrupts",
-    "/proc/kcore",
-    "/proc/keys",
-    "/proc/latency_stats",
-    "/proc/sched_debug",
-    "/proc/scsi",
-    "/proc/timer_list",
-    "/proc/timer_stats",
-    "/sys/devices/virtual/powercap",
-    "/sys/firmware",
-];
-/// The paths in `/proc` through which a write would change the host.
-const READ_ONLY_PATHS: [&str; 5] = [
-    "/proc/bus",
-    "/proc/fs",
-    "/proc/irq",
-    "/proc/sys",
-    "/proc/sysrq-trigger",
-];
 
 /// The mount point of cgroups, on the node and in containers.
 pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
@@ -94,9 +70,9 @@ pub(crate) fn spec(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Value {
     }
     let (mut masked, mut read_only) = (Vec::new(), Vec::new());
     if !c.privileged && !c.unmasked_proc {
-        masked.extend(MASKED_PATHS);
+        masked.extend_from_slice(MASKED_PATHS);
         masked.extend(inputs.masked.iter().map(String::as_str));
-        read_only.extend(READ_ONLY_PATHS);
+        read_only.extend_from_slice(READ_ONLY_PATHS);
     }
     if !c.privileged && !inputs.hierarchies.is_empty() {
         // The tmpfs that holds the hierarchies has to be writable while they are mounted

@@ -42,6 +42,10 @@ pub(crate) struct Record {
     /// listed is open to all pods.
     #[serde(default)]
     credentials: BTreeMap<String, Vec<String>>,
+    /// Whether it came from an archive, and so may be in no registry. Earlier releases did not
+    /// record that, and their images count as pinned until they are pulled again.
+    #[serde(default)]
+    pub(crate) pinned: Option<bool>,
     /// A counter that orders two records with the same name, which exist if a crash interrupts the
     /// move of a tag.
     #[serde(default)]
@@ -77,6 +81,7 @@ impl Record {
             });
         Ok(Self {
             version: VERSION,
+            pinned: Some(false),
             id,
             layers: layers.collect(),
             config: String::from_utf8_lossy(config).into_owned(),
@@ -149,6 +154,10 @@ impl Record {
 
     /// Removes a name or digest.
     pub(super) fn forget(&mut self, key: &str) {
+        // An image that a newer build has replaced is garbage
+        if self.names == [key] {
+            self.pinned = Some(false);
+        }
         self.names.retain(|name| name != key);
         self.digests.retain(|digest| digest != key);
         (self.resolved).retain(|name, digest| name != key && digest != key);
@@ -186,6 +195,7 @@ impl Record {
             .with_tags(self.names.clone())
             .with_digests(self.digests.clone())
             .with_size(self.size)
+            .with_pinned(self.pinned.unwrap_or(true))
             .with_user(config.execution().user.unwrap_or_default())
             .with_needs_credentials(!self.permits(image, None))
     }

@@ -96,6 +96,8 @@ impl SharedMemory {
             let options = Some("mode=1777,size=64m");
             mount(Some("shm"), &path, Some("tmpfs"), flags, options)?;
         }
+        // Otherwise each later mount on the node would propagate to one more namespace a pod
+        super::mount_table::reduce_to([&*path])?;
         let namespace = File::open("/proc/self/ns/mnt")?;
         Ok(Self { namespace, path })
     }
@@ -250,7 +252,10 @@ fn overlay(bundle: &Bundle, layers: &Path, at: &Path) -> io::Result<()> {
     // The options must fit into a page, so the layers are named from their own directory
     std::env::set_current_dir(layers)?;
     let kind = Some("overlay");
-    let mounted = mount(kind, at, kind, MsFlags::empty(), Some(&*options));
+    let mount_with = |options: &str| mount(kind, at, kind, MsFlags::empty(), Some(options));
+    // No container is started twice, so its layer need not survive a crash. Without `volatile`
+    // (Linux 5.10), each container's exit syncs the node's whole file system.
+    let mounted = mount_with(&format!("{options},volatile")).or_else(|_| mount_with(&options));
     std::env::set_current_dir("/")?;
     Ok(mounted?)
 }

@@ -19,6 +19,7 @@ use nix::{
     errno::Errno,
     fcntl::OFlag,
     libc,
+    mount::MsFlags,
     sys::stat::{Mode, SFlag, mknodat},
 };
 use std::{
@@ -112,29 +113,57 @@ fn mount_inside(root: &Path, path: &Path, mount: &Mount) -> io::Result<()> {
         .map_err(io::Error::other)
 }
 
-/// Returns a detached copy of a volume's source, made read-only according to its options.
+/// Returns a detached copy of a volume's source, made read-only and private according to its options.
 fn tree_of(mount: &Mount) -> io::Result<OwnedFd> {
     let tree = clone_tree(bind_source(mount).ok_or(io::ErrorKind::InvalidInput)?)?;
-    let (flags, propagation) = match (has_option(mount, "rro"), is_read_only(mount)) {
-        (true, _) => (AT_EMPTY_PATH | AT_RECURSIVE, libc::MS_PRIVATE as _),
-        (_, true) => (AT_EMPTY_PATH, 0),
-        _ => return Ok(tree),
+    let set = |flags, attr_set, propagation| {
+        let attributes = MountAttr {
+            attr_set,
+            attr_clr: 0,
+            propagation,
+            userns_fd: 0,
+        };
+        let (flags, size) = (AT_EMPTY_PATH | flags, size_of::<MountAttr>());
+        create_syscall()
+            .mount_setattr(tree.as_fd(), Path::new(""), flags, &attributes, size)
+            .map_err(io::Error::other)
     };
-    let attributes = MountAttr {
-        attr_set: libc::MOUNT_ATTR_RDONLY,
-        attr_clr: 0,
-        propagation,
-        userns_fd: 0,
-    };
-    let size = size_of::<MountAttr>();
-    create_syscall()
-        .mount_setattr(tree.as_fd(), Path::new(""), flags, &attributes, size)
-        .map_err(io::Error::other)?;
+    if has_option(mount, "rprivate") {
+        set(AT_RECURSIVE, 0, libc::MS_PRIVATE as _)?;
+    }
+    if has_option(mount, "rro") {
+        set(AT_RECURSIVE, libc::MOUNT_ATTR_RDONLY, libc::MS_PRIVATE as _)?;
+    } else if is_read_only(mount) {
+        set(0, libc::MOUNT_ATTR_RDONLY, 0)?;
+    }
     Ok(tree)
 }
 
 fn has_option(mount: &Mount, option: &str) -> bool {
     mount.options().iter().flatten().any(|o| o == option)
+}
+
+/// Returns the targets of the volumes without propagation. Those in `stage` are private already,
+/// and may hold a volume that is not.
+pub(super) fn private_targets(spec: &Spec, stage: &Path) -> Vec<PathBuf> {
+    let private = spec.mounts().iter().flatten().filter(|mount| {
+        has_option(mount, "rprivate") && bind_source(mount).is_some_and(|s| !s.starts_with(stage))
+    });
+    private.map(|mount| mount.destination().clone()).collect()
+}
+
+/// Keeps the node's later mounts out of `targets`, in the container of `pid`.
+pub(super) fn make_private(targets: &[PathBuf], pid: i32) -> io::Result<()> {
+    let _inside = MountNamespaceGuard::enter(&File::open(format!("/proc/{pid}/ns/mnt"))?)?;
+    for target in targets {
+        let (flags, none) = (MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
+        match nix::mount::mount(none, target, none, flags, none) {
+            // A masked path covers it
+            Err(Errno::ENOENT) => {}
+            other => other?,
+        }
+    }
+    Ok(())
 }
 
 /// The volumes whose mounts propagate to the node: peers of the node's mounts, and their targets.

@@ -56,9 +56,11 @@ pub(super) fn parse(
     directory: &Path,
 ) -> Result<(BTreeMap<String, Mirror>, BTreeMap<String, Host>), String> {
     // Without the snippet, whose lines may have passwords
-    let file = serde_saphyr::from_str::<Option<File>>(&decode(bytes)?)
-        .map_err(|e| e.without_snippet().to_string())?
-        .unwrap_or_default();
+    let file = serde_saphyr::from_str::<Option<File>>(
+        &luthier_env::decode_text(bytes).map_err(|e| e.to_string())?,
+    )
+    .map_err(|e| e.without_snippet().to_string())?
+    .unwrap_or_default();
     let mut mirrors = by_host("mirrors", file.mirrors, |_, entry| mirror(entry))?;
     // k3s uses such entries to enable its embedded mirror, and otherwise drops them
     mirrors.retain(|_, mirror| !mirror.endpoints.is_empty());
@@ -75,21 +77,6 @@ pub(super) fn parse(
         Ok(Host { auth, tls })
     })?;
     Ok((mirrors, hosts))
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark (YAML 1.2, 5.2).
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<_> = rest.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16(&units).map_err(|e| e.to_string())
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
-            String::from_utf8(rest.into()).map_err(|e| format!("expected UTF-8 text: {e}"))
-        }
-    }
 }
 
 fn by_host<E: Default, T>(

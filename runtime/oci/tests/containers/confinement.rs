@@ -273,6 +273,24 @@ async fn recursively_read_only_volume_gets_no_later_mount_and_spares_inner_volum
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn later_mount_of_the_node_reaches_only_a_volume_that_asks_for_it() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let volume = Tmpfs::new(node.dir.path().join("volume"));
+    let mounts = [
+        Mount::new(&volume.0, "/v-none"),
+        Mount::new(&volume.0, "/v-host").with_propagation(Propagation::HostToContainer),
+    ];
+    let id = pod.start(idle().with_mounts(mounts)).await.unwrap();
+    let later = Tmpfs::new(volume.0.join("later"));
+    fs::write(later.0.join("file"), "").unwrap();
+    assert_eq!(
+        pod.exec(&id, "echo /v-*/later/*", false).await,
+        "/v-host/later/file"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bidirectional_mount_reaches_the_node_or_is_rejected() {
     let Some(node) = TestNode::new() else { return };
     let pod = Pod::new(&node, |c| c).await;

@@ -6,6 +6,7 @@ mod namespaces;
 mod pod;
 mod privilege;
 mod process;
+mod resources;
 
 use luthier_env::Env;
 use luthier_runtime::{

@@ -1,0 +1,133 @@
+//! Read-only mounts of images, for image volumes.
+//!
+//! A volume's layers are kept until its mount point is removed. Whether it is still mounted cannot
+//! be seen from every process that shares the store.
+
+use super::{ContentStore, Lease, Record};
+use crate::{
+    digest::{sha256, short},
+    flatten,
+};
+use nix::{
+    errno::Errno,
+    fcntl::{OFlag, OpenHow, ResolveFlag, openat2},
+    mount::{MntFlags, MsFlags, mount, umount2},
+    sched::{CloneFlags, unshare},
+};
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{PermissionsExt, symlink},
+    },
+    path::{Path, PathBuf},
+};
+
+const FLAGS: MsFlags = MsFlags::MS_RDONLY
+    .union(MsFlags::MS_NODEV)
+    .union(MsFlags::MS_NOSUID);
+const NONE: Option<&str> = None;
+
+impl ContentStore {
+    /// Returns whether something is mounted at `target`.
+    pub(crate) fn is_mounted(target: &Path) -> io::Result<bool> {
+        let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
+        match openat2(
+            File::open(target)?,
+            "..",
+            how.resolve(ResolveFlag::RESOLVE_NO_XDEV),
+        ) {
+            Err(Errno::EXDEV) => Ok(true),
+            other => Ok(other.map(|_| false)?),
+        }
+    }
+
+    /// Mounts an image at `target`. `lease` pins its layers. Without `overlay` they are copied.
+    pub(crate) fn mount(
+        &self,
+        image: &Record,
+        lease: &Lease,
+        target: &Path,
+        overlay: bool,
+    ) -> io::Result<()> {
+        let target = target.canonicalize()?;
+        let overlay = overlay && !image.layers.is_empty();
+        let key = [
+            &[u8::from(overlay)],
+            image.id.as_bytes(),
+            target.as_os_str().as_bytes(),
+        ]
+        .concat();
+        let own = self.volumes().join(short(&sha256(&key)));
+        let new = lease.path().join("volume");
+        fs::create_dir_all(new.join("root"))?;
+        fs::set_permissions(new.join("root"), fs::Permissions::from_mode(0o755))?;
+        symlink(&target, new.join("target"))?;
+        for layer in image.layers.iter().filter(|_| !overlay) {
+            flatten::apply(&self.layer(layer), &new.join("root"))?;
+        }
+        fs::write(new.join("layers"), image.layers.join("\n"))?;
+        // It is used again after a power cut
+        super::sync_tree(&new)?;
+        let _lock = self.lock(File::lock)?;
+        if !own.exists() {
+            fs::rename(new, &own)?;
+        }
+        match overlay {
+            true => self.stack(&image.layers, &own.join("root"), target),
+            false => bind_read_only(&own.join("root"), &target),
+        }
+    }
+
+    pub(super) fn volumes(&self) -> PathBuf {
+        self.root.join("volumes")
+    }
+
+    /// Returns the volumes whose mount point is gone, to be dropped. Needs the exclusive lock.
+    pub(super) fn abandoned_volumes(&self) -> io::Result<Vec<Lease>> {
+        let mut abandoned = Vec::new();
+        for volume in fs::read_dir(self.volumes())? {
+            let path = volume?.path();
+            if matches!(fs::exists(path.join("target")), Ok(false)) {
+                abandoned.push(Lease::trash(&self.ingest(), &path)?);
+            }
+        }
+        Ok(abandoned)
+    }
+
+    /// Mounts `layers`, lowest first, over the directory `empty`: overlayfs needs at least two.
+    fn stack(&self, layers: &[String], empty: &Path, target: PathBuf) -> io::Result<()> {
+        let mut options = "lowerdir=".to_owned();
+        for (i, layer) in layers.iter().enumerate().rev() {
+            // overlayfs rejects duplicates
+            if !layers[i + 1..].contains(layer) {
+                options += &format!("{layer}:");
+            }
+        }
+        options += &format!(
+            "../{}",
+            empty.strip_prefix(&self.root).unwrap_or(empty).display()
+        );
+        // The options must fit into a page, so a thread names the layers from their own directory
+        let (directory, kind) = (self.root.join("layers"), Some("overlay"));
+        let thread = std::thread::Builder::new().name("mount image".into());
+        let mounted = thread.spawn(move || {
+            unshare(CloneFlags::CLONE_FS)?;
+            std::env::set_current_dir(directory)?;
+            Ok(mount(kind, &target, kind, FLAGS, Some(&*options))?)
+        })?;
+        let panicked = |_| io::Error::other("the thread that mounts the image panicked");
+        mounted.join().map_err(panicked)?
+    }
+}
+
+fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
+    mount(Some(source), target, NONE, MsFlags::MS_BIND, NONE)?;
+    let flags = FLAGS | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
+    if let Err(e) = mount(NONE, target, NONE, flags, NONE) {
+        umount2(target, MntFlags::MNT_DETACH)?;
+        return Err(e.into());
+    }
+    Ok(())
+}
