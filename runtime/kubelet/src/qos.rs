@@ -114,6 +114,9 @@ impl<'a> NodeLimits<'a> {
         out.cpu_shares = Some(cpu_shares(cpu.copied().unwrap_or(0)));
         out.cpu_quota = limit("cpu", Feature::CpuLimit).and_then(|cpu| cpu_quota(cpu.to_milli()));
         out.memory_limit = limit("memory", Feature::MemoryLimit).map(bytes);
+        // Without this, a memory limit on the pod would deny its containers their swap.
+        out.swap_limit =
+            Some(self.swap_bytes).filter(|bytes| *bytes > 0 && self.limits_pod(pod, Feature::Swap));
         out.pids_limit = self
             .pod_pids
             .filter(|_| self.limits_pod(pod, Feature::PidsLimit));
@@ -376,6 +379,10 @@ mod tests {
         let swap = |pod: &Pod, features| settings(pod, features)[1].swap_limit;
         let mut burstable = pod(json!({"requests": {"memory": "256Mi"}}));
         assert_eq!(swap(&burstable, Feature::ALL), Some(128 << 20));
+        assert_eq!(
+            settings(&burstable, Feature::ALL)[0].swap_limit,
+            Some(512 << 20)
+        );
         assert_eq!(swap(&burstable, &[]), Some(0));
         burstable.spec.as_mut().unwrap().priority = Some(2_000_000_000);
         for pod in [

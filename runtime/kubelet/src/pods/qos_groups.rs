@@ -1,7 +1,7 @@
 //! The weights and limits of the cgroups above pods (Kubernetes: `qosContainerManager` and
 //! `enforceNodeAllocatableCgroups` in pkg/kubelet/cm).
 
-use super::runtime_calls;
+use super::{SwapBehavior, runtime_calls};
 use crate::{
     admission::capacity,
     agent::Agent,
@@ -58,6 +58,9 @@ fn groups(agent: &Agent) -> [(&'static str, Resources); 3] {
             .filter(|bytes| *bytes > 0);
         let threshold = agent.pods.config.eviction_memory_bytes;
         all.memory_limit = memory.map(|bytes| bytes.unsigned_abs().saturating_add(threshold));
+    }
+    if agent.pods.config.swap_behavior == SwapBehavior::LimitedSwap && supports(Feature::Swap) {
+        all.swap_limit = Some(agent.machine.swap);
     }
     if supports(Feature::HugepageLimits) {
         all.hugepage_limits = qos::huge_pages(Some(allocatable)).collect();
