@@ -15,8 +15,18 @@
 //! # });
 //! ```
 
+macro_rules! ensure {
+    ($holds:expr, $($why:tt)+) => {
+        if !$holds {
+            return Err(EarlyExit::Failed(format!($($why)+)));
+        }
+    };
+}
+
 mod faulty;
 mod isolation;
+mod logs;
+mod resources;
 mod shell;
 #[cfg(feature = "simulated")]
 mod simulated;
@@ -151,6 +161,12 @@ type CaseResult = std::result::Result<(), EarlyExit>;
 
 impl From<Error> for EarlyExit {
     fn from(e: Error) -> Self {
+        Self::Failed(e.to_string())
+    }
+}
+
+impl From<std::io::Error> for EarlyExit {
+    fn from(e: std::io::Error) -> Self {
         Self::Failed(e.to_string())
     }
 }

@@ -9,7 +9,7 @@ mod support {
 use luthier_runtime::{
     ContainerRuntime, ProcessRuntime,
     testing::{
-        Fixture, ShellFixture, SimulatedFixture, TestCase, TestResult, check, inject_fault,
+        Fault, Fixture, ShellFixture, SimulatedFixture, TestCase, TestResult, check, inject_fault,
         test_cases, verify,
     },
 };
@@ -64,13 +64,14 @@ async fn simulated_runtime_passes_the_contract() {
         print_result("simulated", case, result);
     }
     assert_eq!(failures(&results), [""; 0]);
-    assert!(count_run(&results) >= 22);
+    assert_eq!(count_run(&results), test_cases().len());
 }
 
 #[tokio::test(start_paused = true)]
 async fn contract_tests_detect_faults_in_the_simulated_runtime() {
-    for (case, result) in check(|| Arc::new(SimulatedFixture::new(1))).await {
-        if result != TestResult::NotClaimed {
+    for case in test_cases() {
+        // A log in memory has no descriptor that could stay on the old file
+        if case.lie != Fault::OldLog {
             assert_fault_is_detected(&case, Arc::new(SimulatedFixture::new(1))).await;
         }
     }
@@ -103,20 +104,12 @@ async fn the_process_runtime_keeps_the_contract() {
     assert_eq!(failed, []);
 }
 
-/// Covers the test cases that the simulated runtime skips, so that every fault is injected once.
-#[test]
-fn every_clause_of_the_contract_about_real_programs_catches_its_liar() {
-    let mut paused = tokio::runtime::Builder::new_current_thread();
-    let paused = paused.enable_time().start_paused(true).build().unwrap();
-    let simulated = paused.block_on(check(|| Arc::new(SimulatedFixture::new(1))));
-    let real = tokio::runtime::Runtime::new().unwrap();
-    real.block_on(async {
-        for (case, _) in simulated
-            .iter()
-            .filter(|(_, v)| *v == TestResult::NotClaimed)
-        {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_clause_of_the_contract_about_real_programs_catches_its_liar() {
+    for case in test_cases() {
+        if !matches!(case.level, "core" | "exec") {
             let node = TestNode::new();
-            assert_fault_is_detected(case, shell_fixture(&node).await).await;
+            assert_fault_is_detected(&case, shell_fixture(&node).await).await;
         }
-    });
+    }
 }

@@ -5,7 +5,7 @@
 //! implementation `liar` is deliberately faulty: it violates exactly that test case, which shows
 //! that the case can fail.
 
-use crate::{Outcome, test::root};
+use crate::{Outcome, test::root, tools};
 use std::{
     io::{BufRead, BufReader},
     process::Stdio,
@@ -20,6 +20,8 @@ const PACKAGES: &[&str] = &[
     "luthier-sched",
     "luthier-runtime",
     "luthier-runtime-oci",
+    "luthier-runtime-cri",
+    "luthier-runtime-docker",
     "luthier-net",
     "luthier-net-cni",
     "luthier-net-linux",
@@ -37,7 +39,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     if !matches!(args, [] | [_]) || args.iter().any(|a| a != "--table") {
         return Err("usage: cargo xtask contract [--table]".to_owned());
     }
+    let tools = tools::install(&root().join("target"));
     let mut command = crate::cargo();
+    command.env("LUTHIER_TOOLS", tools.dir);
     command.args(["test", "--tests", "--no-fail-fast"]);
     for package in PACKAGES {
         command.args(["--package", package]);

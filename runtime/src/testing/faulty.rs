@@ -3,14 +3,14 @@
 use super::{Fixture, Script};
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, Error, ErrorKind, ExecOutput,
-    Hint, ImageService, PodStats, PodStatus, PullRequest, Resources, Result, RuntimeStatus,
-    Sandbox, SandboxConfig, SandboxId, Session, State, StreamRequest,
+    Handler, Hint, ImageService, MemoryDisk, PodStats, PodStatus, PullRequest, Resources, Result,
+    RuntimeStatus, Sandbox, SandboxConfig, SandboxId, Session, State, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
 use luthier_env::{Env, WallTime};
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -59,6 +59,10 @@ pub enum Fault {
     WritableSubmounts,
     IgnoresLimits,
     IgnoresPodLimits,
+    IgnoresUpdates,
+    AnyHandler,
+    MountsNothing,
+    TruncatesLog,
 }
 
 /// Wraps a fixture so that its runtime has one fault. Intended for this crate's own tests.
@@ -124,6 +128,13 @@ impl Fixture for FaultyFixture {
             .take();
         drop(old);
         let next = self.fixture.reopen().await?;
+        if self.fault == Fault::TruncatesLog {
+            let log = self.logs()?.join("p/0.log");
+            match next.memory_disk() {
+                Some(disk) => disk.write(log, ""),
+                None => std::fs::write(log, "").ok()?,
+            }
+        }
         Some(Arc::new(FaultyRuntime::new(next, self.fault)))
     }
     fn container(&self, name: &str, script: Script) -> ContainerConfig {
@@ -158,6 +169,9 @@ impl ContainerRuntime for FaultyRuntime {
         }
         if self.has_fault(Fault::IgnoresPodLimits) {
             config.resources = Resources::default();
+        }
+        if self.has_fault(Fault::AnyHandler) {
+            config.runtime_handler.clear();
         }
         self.inner.create_sandbox(&config).await
     }
@@ -217,7 +231,31 @@ impl ContainerRuntime for FaultyRuntime {
         self.inner.remove(id).await
     }
     async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
-        self.inner.update(id, resources).await
+        match self.has_fault(Fault::IgnoresUpdates) {
+            true => Ok(()),
+            false => self.inner.update(id, resources).await,
+        }
+    }
+    async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
+        match self.has_fault(Fault::IgnoresUpdates) {
+            true => Ok(()),
+            false => self.inner.update_sandbox(id, resources).await,
+        }
+    }
+    async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
+        match self.has_fault(Fault::IgnoresUpdates) {
+            true => Ok(()),
+            false => self.inner.update_parent(parent, resources).await,
+        }
+    }
+    fn handler(&self, name: &str) -> Option<Handler<'_>> {
+        match self.has_fault(Fault::AnyHandler) {
+            true => self.inner.handler(""),
+            false => self.inner.handler(name),
+        }
+    }
+    fn memory_disk(&self) -> Option<&MemoryDisk> {
+        self.inner.memory_disk()
     }
     async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         let mut view = self.inner.view(pod_uid).await?;
@@ -288,14 +326,14 @@ impl ContainerRuntime for FaultyRuntime {
         }
     }
     fn images(&self) -> Option<&dyn ImageService> {
-        match self.has_fault(Fault::AnyImage) {
+        match matches!(self.fault, Fault::AnyImage | Fault::MountsNothing) {
             true => Some(self),
             false => self.inner.images(),
         }
     }
 }
 
-/// Reports every image as present.
+/// Reports every image as present and mounted.
 #[async_trait]
 impl ImageService for FaultyRuntime {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
@@ -309,6 +347,12 @@ impl ImageService for FaultyRuntime {
     }
     async fn remove(&self, _: &str) -> Result<()> {
         Ok(())
+    }
+    async fn mount(&self, _: &str, _: &Path) -> Result<()> {
+        Ok(())
+    }
+    fn can_mount(&self) -> bool {
+        true
     }
     async fn usage(&self) -> Result<Vec<crate::FsUsage>> {
         Ok(Vec::new())

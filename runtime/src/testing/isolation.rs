@@ -5,27 +5,30 @@
 
 use super::{CaseResult, EarlyExit, Fixture, Script};
 use crate::{
-    AppArmor, ContainerConfig, ContainerId, ContainerRuntimeExt, Feature, Mount, Result,
-    SandboxConfig, SandboxId, Seccomp,
+    AppArmor, ContainerConfig, ContainerId, ContainerRuntimeExt, Mount, Result, SandboxConfig,
+    SandboxId, Seccomp,
 };
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
 const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
-const MEMORY_LIMIT_BYTES: u64 = 32 << 20;
+pub(super) const MEMORY_LIMIT_BYTES: u64 = 32 << 20;
 /// A script that succeeds or is OOM-killed only if memory is limited.
-const USE_MEMORY: &str = r#"! (x=$(head -c 67108864 /dev/zero | tr '\0' x))"#;
+pub(super) const USE_MEMORY: &str = r#"! (x=$(head -c 67108864 /dev/zero | tr '\0' x))"#;
 const KILLED_EXIT_CODE: i32 = 137;
 
 /// A restricted pod, and a shell script that succeeds only under the restriction.
-struct Probe<'a> {
+pub(super) struct Probe<'a> {
     fixture: &'a dyn Fixture,
     script: &'a str,
-    sandbox: SandboxConfig,
-    container: ContainerConfig,
+    pub(super) sandbox: SandboxConfig,
+    pub(super) container: ContainerConfig,
 }
 
 impl<'a> Probe<'a> {
-    fn new(fixture: &'a dyn Fixture, script: &'a str) -> std::result::Result<Self, EarlyExit> {
+    pub(super) fn new(
+        fixture: &'a dyn Fixture,
+        script: &'a str,
+    ) -> std::result::Result<Self, EarlyExit> {
         let container = fixture.shell("main", script).ok_or(EarlyExit::NotClaimed)?;
         let runtime = fixture.runtime();
         let declared = runtime.capabilities().declared_features(&container.image);
@@ -42,6 +45,10 @@ impl<'a> Probe<'a> {
     /// Creates a directory of the host that every user may write to.
     fn directory(&self) -> std::result::Result<PathBuf, EarlyExit> {
         let path = self.sandbox.log_directory.with_file_name("probe");
+        if let Some(disk) = self.fixture.runtime().memory_disk() {
+            disk.create_directory(&path);
+            return Ok(path);
+        }
         fs::create_dir_all(&path)
             .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o777)))
             .map_err(|e| EarlyExit::Failed(format!("{}: {e}", path.display())))?;
@@ -57,7 +64,7 @@ impl<'a> Probe<'a> {
     }
 
     /// Starts a container with the same restrictions that only waits.
-    async fn start_idle(&self) -> Result<(SandboxId, ContainerId)> {
+    pub(super) async fn start_idle(&self) -> Result<(SandboxId, ContainerId)> {
         let plain = self.fixture.container("idle", Script::Serve);
         let mut idle = self.container.clone();
         (idle.name, idle.log_path) = (plain.name, plain.log_path);
@@ -76,30 +83,32 @@ impl<'a> Probe<'a> {
         let runtime = self.fixture.runtime();
         let capabilities = runtime.capabilities();
         let needed = &self.container.features() | &self.sandbox.features();
-        let may_be_killed = needed.contains(&Feature::MemoryLimit);
         if capabilities.check(&self.container.image, needed).is_err() {
             return self.is_rejected().await;
         }
-        let check_code =
-            |mode: &str, code| match code == 0 || may_be_killed && code == KILLED_EXIT_CODE {
-                true => Ok(()),
-                false => Err(EarlyExit::Failed(format!(
-                    "`{}` ended with {code} {mode}",
-                    self.script
-                ))),
-            };
         let (_, id) = self.start(&self.container).await?;
         let exit = runtime.until("p", |pod| pod.by_id(&id)?.state.exit().cloned());
-        check_code("as the container's program", exit.await?.code)?;
+        self.check_code("as the container's program", exit.await?.code)?;
         if !capabilities.exec {
             return Ok(());
         }
         let (sandbox, idle) = self.start_idle().await?;
         self.fixture.begun("p", "idle").await;
-        let command = ["/bin/sh", "-c", self.script].map(str::to_owned);
-        let output = runtime.exec_sync(&idle, &command, EXEC_TIMEOUT).await?;
-        check_code("under exec", output.code)?;
+        self.holds_under_exec(&idle).await?;
         Ok(runtime.remove_sandbox(&sandbox).await?)
+    }
+
+    pub(super) async fn holds_under_exec(&self, id: &ContainerId) -> CaseResult {
+        let command = ["/bin/sh", "-c", self.script].map(str::to_owned);
+        let runtime = self.fixture.runtime();
+        let output = runtime.exec_sync(id, &command, EXEC_TIMEOUT).await?;
+        self.check_code("under exec", output.code)
+    }
+
+    fn check_code(&self, mode: &str, code: i32) -> CaseResult {
+        let holds = code == 0 || self.script == USE_MEMORY && code == KILLED_EXIT_CODE;
+        ensure!(holds, "`{}` ended with {code} {mode}", self.script);
+        Ok(())
     }
 }
 
@@ -129,7 +138,10 @@ pub(super) async fn seccomp_from_file(f: &dyn Fixture) -> CaseResult {
     let path = probe.directory()?.join("profile.json");
     let profile = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["kill"],
         "action": "SCMP_ACT_ERRNO", "args": [{"index": 1, "value": 0, "op": "SCMP_CMP_EQ"}]}]}"#;
-    fs::write(&path, profile).map_err(|e| EarlyExit::Failed(e.to_string()))?;
+    match f.runtime().memory_disk() {
+        Some(disk) => disk.write(&path, profile),
+        None => fs::write(&path, profile)?,
+    }
     probe.container.seccomp = Seccomp::Localhost(path);
     probe.holds_or_is_rejected().await
 }
@@ -190,12 +202,34 @@ pub(super) async fn pids_limit(f: &dyn Fixture) -> CaseResult {
 }
 
 pub(super) async fn cpu_limit(f: &dyn Fixture) -> CaseResult {
-    // The container's cgroup is either the root of the mount, or at the path in /proc/self/cgroup
-    let script = "while IFS=: read -r _ name path; do for at in / $path; do \
-        for file in cpu.max cpu.cfs_quota_us; do \
-        grep -qs '^54321' /sys/fs/cgroup/$name$at/$file && exit 0; \
-        done; done; done </proc/self/cgroup; exit 1";
-    let mut probe = Probe::new(f, script)?;
+    let script = cgroup_has("cpu.max cpu.cfs_quota_us", 54_321);
+    let mut probe = Probe::new(f, &script)?;
     probe.container.resources.cpu_quota = Some(54_321);
     probe.holds_or_is_rejected().await
+}
+
+pub(super) async fn hugepage_limit(f: &dyn Fixture) -> CaseResult {
+    let script = cgroup_has("hugetlb.2MB.max hugetlb.2MB.limit_in_bytes", 6 << 20);
+    let mut probe = Probe::new(f, &script)?;
+    probe.container.resources.hugepage_limits = [(2 << 20, 6 << 20)].into();
+    probe.holds_or_is_rejected().await
+}
+
+pub(super) async fn swap_limit(f: &dyn Fixture) -> CaseResult {
+    let script = cgroup_has("memory.swap.max", 6 << 20);
+    let mut probe = Probe::new(f, &script)?;
+    probe.container.resources.memory_limit = Some(MEMORY_LIMIT_BYTES);
+    probe.container.resources.swap_limit = Some(6 << 20);
+    probe.holds_or_is_rejected().await
+}
+
+/// Returns a script that succeeds if one of these files of its cgroup starts with `value`.
+fn cgroup_has(files: &str, value: u64) -> String {
+    // The container's cgroup is either the root of the mount, or at the path in /proc/self/cgroup
+    format!(
+        "while IFS=: read -r _ name path; do for at in / $path; do for file in {files}; do \
+         grep -qs '^{value}' /sys/fs/cgroup/$name$at/$file \
+         /sys/fs/cgroup/unified$at/$file && exit 0; \
+         done; done; done </proc/self/cgroup; exit 1"
+    )
 }

@@ -4,9 +4,13 @@ use super::{Fixture, Script};
 use crate::{ContainerConfig, ContainerRuntime, Program, Simulated};
 use async_trait::async_trait;
 use luthier_env::Env;
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
-/// A [`Fixture`] for the simulated runtime, which runs each [`Script`] as a [`Program`].
+/// A [`Fixture`] for the simulated runtime, which runs each [`Script`] as a [`Program`] or in the
+/// simulated shell.
+///
+/// Simulated containers have no processes to restrict. The runtime therefore declares no
+/// [`Feature`](crate::Feature) here, and the `isolation` tests check that it rejects each.
 #[derive(Debug)]
 pub struct SimulatedFixture {
     env: Env,
@@ -17,7 +21,10 @@ impl SimulatedFixture {
     /// Creates a fixture in a new simulation with this seed.
     pub fn new(seed: u64) -> Self {
         let env = Env::simulated(seed);
-        let runtime = Simulated::new(env.node("containers", None)).with_programs(program);
+        let runtime = Simulated::new(env.node("containers", None))
+            .with_programs(program)
+            .with_shell()
+            .with_features("", []);
         Self { env, runtime }
     }
 }
@@ -50,15 +57,27 @@ impl Fixture for SimulatedFixture {
         Some(self.runtime())
     }
     fn container(&self, name: &str, script: Script) -> ContainerConfig {
-        ContainerConfig::new(name, format!("{script:?}"))
+        let config = ContainerConfig::new(name, format!("{script:?}"));
+        match script {
+            Script::Speak | Script::Echo => config.with_command(shell(&script.shell())),
+            _ => config,
+        }
+    }
+    fn shell(&self, name: &str, script: &str) -> Option<ContainerConfig> {
+        Some(ContainerConfig::new(name, "shell").with_command(shell(script)))
     }
     fn program(&self, script: Script) -> Option<Vec<String>> {
-        let words = match script {
-            Script::Serve | Script::Stubborn => "sleep 1000".to_owned(),
-            Script::Exit(code) => format!("exit {code}"),
-            Script::Speak => "say out err".to_owned(),
-            Script::Echo | Script::Missing => return None,
-        };
-        Some(words.split(' ').map(str::to_owned).collect())
+        match script {
+            Script::Serve | Script::Stubborn => Some(shell("sleep 1000")),
+            Script::Missing => None,
+            _ => Some(shell(&script.shell())),
+        }
     }
+    fn logs(&self) -> Option<PathBuf> {
+        Some("/logs".into())
+    }
+}
+
+fn shell(script: &str) -> Vec<String> {
+    ["/bin/sh", "-c", script].map(str::to_owned).into()
 }

@@ -1,23 +1,18 @@
-//! The list of contract tests, and all tests outside the `isolation` level.
+//! The list of contract tests, and the tests of the lifecycle, exec and streams.
 
-use super::{CaseResult, EarlyExit, Fault, Fixture, Script, TestCase, isolation, running, sandbox};
+use super::{
+    CaseResult, EarlyExit, Fault, Fixture, Script, TestCase, isolation, logs, resources, running,
+    sandbox,
+};
 use crate::{
-    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Hint,
-    PullRequest, SandboxConfig, SandboxId, State, StreamRequest,
+    ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Hint, PullRequest,
+    SandboxConfig, SandboxId, State, StreamRequest,
 };
 use futures::{FutureExt, StreamExt};
 use std::{sync::Arc, time::Duration};
 
 const LONG_GRACE: Duration = Duration::from_secs(100_000);
 const SECOND: Duration = Duration::from_secs(1);
-
-macro_rules! ensure {
-    ($holds:expr, $($why:tt)+) => {
-        if !$holds {
-            return Err(EarlyExit::Failed(format!($($why)+)));
-        }
-    };
-}
 
 macro_rules! test_cases {
     ($($level:literal $name:literal $lie:ident $run:path;)*) => {
@@ -51,15 +46,18 @@ test_cases! {
     "core" "an unknown extension is rejected" TakesAnything extension;
     "core" "all pods are listed" HidesPods all_pods;
     "core" "a running container has stats" NoStats stats;
+    "core" "listed handlers exist, and an unknown one is rejected" AnyHandler resources::handlers;
     "exec" "exec returns the exit code and output" ExecLies exec;
     "exec" "exec times out" ExecUnlimited exec_limit;
     "exec" "exec in an exited container is rejected" ExecAnywhere exec_ended;
     "streams" "a session carries data, a half-close and the exit code" Deaf session;
     "streams" "attach returns the container's output and exit code" DeafAttached attach;
-    "logs" "a container's output is logged" NoLog log;
-    "logs" "reopen_log starts a new file" OldLog log_reopened;
+    "logs" "a container's output is logged" NoLog logs::log;
+    "logs" "reopen_log starts a new file" OldLog logs::log_reopened;
     "restart" "running and exited containers survive an agent restart" Forgetful adopt;
+    "restart" "no log line is lost or doubled by an agent restart" TruncatesLog logs::across_restart;
     "images" "an image that does not exist is an image error" AnyImage missing_image;
+    "images" "an image is mounted once and read-only, or rejected" MountsNothing resources::image_mount;
     "isolation" "no_new_privileges is enforced or rejected" AllowsEscalation isolation::no_new_privileges;
     "isolation" "dropped capabilities are gone or rejected" KeepsCapabilities isolation::dropped_capabilities;
     "isolation" "the default seccomp profile is enforced or rejected" IgnoresSeccomp isolation::default_seccomp;
@@ -73,9 +71,14 @@ test_cases! {
     "isolation" "a CPU limit is enforced or rejected" IgnoresLimits isolation::cpu_limit;
     "isolation" "a pids limit is enforced or rejected" IgnoresLimits isolation::pids_limit;
     "isolation" "a pod's memory limit is enforced or rejected" IgnoresPodLimits isolation::pod_memory_limit;
+    "isolation" "a hugepage limit is enforced or rejected" IgnoresLimits isolation::hugepage_limit;
+    "isolation" "a swap limit is enforced or rejected" IgnoresLimits isolation::swap_limit;
+    "isolation" "an update of a container is enforced or rejected" IgnoresUpdates resources::container_update;
+    "isolation" "an update of a pod is enforced or rejected" IgnoresUpdates resources::sandbox_update;
+    "isolation" "an update of a QoS class is enforced or rejected" IgnoresUpdates resources::parent_update;
 }
 
-async fn ended(f: &dyn Fixture, uid: &str, id: &ContainerId) -> Result<Exit, EarlyExit> {
+pub(super) async fn ended(f: &dyn Fixture, uid: &str, id: &ContainerId) -> Result<Exit, EarlyExit> {
     let exit = f
         .runtime()
         .until(uid, |pod| pod.by_id(id)?.state.exit().cloned())
@@ -433,61 +436,6 @@ async fn attach(f: &dyn Fixture) -> CaseResult {
         (&*out, code) == (b"there and back", 0),
         "{:?} and code {code}",
         String::from_utf8_lossy(&out)
-    );
-    runtime.remove_sandbox(&sandbox).await?;
-    Ok(())
-}
-
-/// Returns the lines of a log file of the pod `p`, without timestamps.
-fn lines(f: &dyn Fixture, file: &str) -> Result<Vec<String>, EarlyExit> {
-    let path = f.logs().ok_or(EarlyExit::NotClaimed)?.join("p").join(file);
-    let text = std::fs::read_to_string(&path)
-        .map_err(|e| EarlyExit::Failed(format!("{}: {e}", path.display())))?;
-    let without_time = |l: &str| l.split_once(' ').map(|(_, rest)| rest.to_owned());
-    Ok(text.lines().filter_map(without_time).collect())
-}
-
-async fn log(f: &dyn Fixture) -> CaseResult {
-    f.logs().ok_or(EarlyExit::NotClaimed)?;
-    let (runtime, sandbox) = (f.runtime(), sandbox(f, "p").await?);
-    let config: ContainerConfig = f
-        .container("main", Script::Speak)
-        .with_log_path("main/0.log");
-    let id = runtime.create(&sandbox, &config).await?;
-    runtime.start(&id).await?;
-    ended(f, "p", &id).await?;
-    let mut output = lines(f, "main/0.log")?;
-    output.sort_unstable();
-    ensure!(output == ["stderr F err", "stdout F out"], "{output:?}");
-    runtime.remove_sandbox(&sandbox).await?;
-    ensure!(
-        !lines(f, "main/0.log")?.is_empty(),
-        "the log was removed with the pod"
-    );
-    Ok(())
-}
-
-async fn log_reopened(f: &dyn Fixture) -> CaseResult {
-    let logs = f.logs().ok_or(EarlyExit::NotClaimed)?.join("p");
-    let (runtime, sandbox) = (f.runtime(), sandbox(f, "p").await?);
-    let config = f.container("main", Script::Echo).with_stdin(true);
-    let config = config.with_stdin_once(true).with_log_path("0.log");
-    let id = runtime.create(&sandbox, &config).await?;
-    runtime.start(&id).await?;
-    let moved = std::fs::rename(logs.join("0.log"), logs.join("0.log.1"));
-    ensure!(moved.is_ok(), "there is no log to rename");
-    runtime.reopen_log(&id).await?;
-    let request = StreamRequest::Attach {
-        container: id,
-        stdin: true,
-    };
-    let session = runtime.open(request).await?;
-    session.input.send("new\n").await;
-    session.collect().await?;
-    let (old, new) = (lines(f, "0.log.1")?, lines(f, "0.log")?);
-    ensure!(
-        old.is_empty() && new == ["stdout F new"],
-        "old {old:?}, new {new:?}"
     );
     runtime.remove_sandbox(&sandbox).await?;
     Ok(())
