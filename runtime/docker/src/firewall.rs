@@ -8,7 +8,7 @@ use std::{io, process::Command};
 /// Makes the rules of `owner` those for the interfaces with these prefixes. Blocks.
 pub(crate) fn sync(owner: &str, prefixes: &[String]) -> io::Result<()> {
     for program in ["iptables", "ip6tables"] {
-        let listing = match run(program, "-S FORWARD") {
+        let listing = match run(program, "-S") {
             Ok(listing) => listing,
             // Without the program, or without IPv6 in the kernel, Docker has set no policy
             Err(e) if e.kind() == io::ErrorKind::NotFound || program == "ip6tables" => continue,
@@ -21,11 +21,11 @@ pub(crate) fn sync(owner: &str, prefixes: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the commands that correct the chain in `listing`.
+/// Returns the commands that correct the chain, given a `listing` of the filter table.
 fn changes(listing: &str, owner: &str, prefixes: &[String]) -> Vec<String> {
     let accept = format!("-m comment --comment luthier-{owner} -j ACCEPT");
     let mut wanted = Vec::new();
-    if !prefixes.is_empty() && listing.contains("-P FORWARD DROP") && listing.contains("-j DOCKER")
+    if !prefixes.is_empty() && listing.contains("-P FORWARD DROP") && listing.contains("-N DOCKER")
     {
         for prefix in prefixes {
             // The kernel's names have at most 15 bytes, and iptables counts the wildcard
@@ -75,10 +75,7 @@ mod tests {
 
     #[test]
     fn rules_are_added_once_and_only_to_a_chain_that_docker_closed() {
-        let (docker, pods) = (
-            "-P FORWARD DROP\n-A FORWARD -j DOCKER-USER\n",
-            ["l1".into()],
-        );
+        let (docker, pods) = ("-P FORWARD DROP\n-N DOCKER\n", ["l1".into()]);
         assert!(changes("-P FORWARD DROP\n", "a", &pods).is_empty());
         assert!(changes(&docker.replace("DROP", "ACCEPT"), "a", &pods).is_empty());
         let opened = docker.to_owned() + &changes(docker, "a", &pods).join("\n");

@@ -3,14 +3,14 @@
 mod create;
 
 use crate::{
-    client::{REQUEST_TIMEOUT, unavailable},
+    client::{POLL_INTERVAL, REQUEST_TIMEOUT, unavailable},
     engine::Engine,
     record::{self, Cause, KILLED_EXIT_CODE, Progress},
     state::{Entry, lock},
 };
 use futures::{FutureExt, future::try_join_all};
 use luthier_env::{error_chain, select};
-use luthier_runtime::{Error, ErrorKind, Resources, Result};
+use luthier_runtime::{Error, ErrorKind, Resources, Result, cgroup::Cgroup};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -204,16 +204,29 @@ impl Engine {
     /// it is killed during a start.
     async fn destroy(self: &Arc<Self>, entry: &Entry) -> Result<()> {
         self.client.remove_container(&entry.id).await?;
-        let cgroup = self.cgroup(entry);
-        let work = move |_: &Self| {
+        self.clear(self.cgroup(entry), &entry.id).await
+    }
+
+    /// Kills the processes of a cgroup, and waits until they are gone.
+    async fn clear(self: &Arc<Self>, cgroup: Cgroup, subject: &str) -> Result<()> {
+        let kill_all = move |_: &Self| {
+            let members = cgroup.members();
             // A process of another PID namespace is listed as 0
-            for pid in cgroup.members().into_iter().filter(|pid| *pid > 0) {
+            for pid in members.iter().filter(|pid| **pid > 0) {
                 // It may have exited since
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
             }
-            Ok(())
+            Ok(members.len())
         };
-        self.blocking("remove", &entry.id, work).await
+        let deadline = self.env.now() + REQUEST_TIMEOUT;
+        while self.blocking("remove", subject, kill_all.clone()).await? > 0 {
+            if self.env.now() > deadline {
+                let kind = ErrorKind::Failed("a process survives SIGKILL".into());
+                return Err(Error::new(kind, "remove", subject));
+            }
+            self.env.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     fn members(&self, sandbox: &Entry) -> Vec<Arc<Entry>> {

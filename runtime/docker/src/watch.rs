@@ -14,7 +14,7 @@ use bollard::{
 };
 use futures::TryStreamExt;
 use luthier_env::{Impact, error_chain, select};
-use luthier_runtime::Result;
+use luthier_runtime::{ErrorKind, Result};
 use std::{
     collections::BTreeMap, convert::Infallible, fs, path::PathBuf, sync::Arc, time::Duration,
 };
@@ -65,7 +65,7 @@ impl Engine {
         let events = events.map_err(|e| convert(e, OP, socket));
         let events = events.try_for_each_concurrent(MAX_CONCURRENT_EVENTS, |event| async move {
             match event.actor.and_then(|actor| self.get(&actor.id?)) {
-                Some(entry) => self.refresh(&entry).await.map(drop),
+                Some(entry) => self.follow_entry(&entry).await,
                 None => Ok(()),
             }
         });
@@ -101,8 +101,18 @@ impl Engine {
                 _ => progress.exit.is_some(),
             };
             if !is_current {
-                self.refresh(&entry).await?;
+                self.follow_entry(&entry).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Refreshes an entry. A failure that concerns only this container is left to the next relist.
+    async fn follow_entry(self: &Arc<Self>, entry: &Arc<Entry>) -> Result<()> {
+        match self.refresh(entry).await {
+            Err(e) if e.kind == ErrorKind::Unavailable => return Err(e),
+            Err(e) => tracing::warn!("{}", error_chain(&e)),
+            Ok(_) => {}
         }
         Ok(())
     }

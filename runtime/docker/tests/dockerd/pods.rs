@@ -120,6 +120,8 @@ async fn commands_of_a_user_are_noticed_and_purge_removes_only_what_the_runtime_
     let firewall = |args: &[&str]| luthier_lab::output(Command::new(&iptables).args(args)).unwrap();
     // Docker leaves the policy alone where forwarding was already on
     firewall(&["-P", "FORWARD", "DROP"]);
+    // Without a bridge network, a daemon that restarts adds no rule of its own
+    firewall(&["-F", "FORWARD"]);
     let rules = firewall(&["-S"]);
     let options = node
         .options(0)
