@@ -15,9 +15,10 @@ pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+luthier.", env!("CARGO
 pub(super) const RUNTIME_LIMITED: &str = "RuntimeLimited";
 
 /// The features that the control plane uses only on a node that declares them. Must be sorted.
-const DECLARED_FEATURES: [&str; 2] = [
+const DECLARED_FEATURES: [&str; 3] = [
     "ExtendWebSocketsToKubelet",
     "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
 ];
 
 /// Returns the status without condition timestamps, so that two statuses can be compared.

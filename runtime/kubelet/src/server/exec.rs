@@ -76,16 +76,19 @@ struct StreamOptions {
     stdout: bool,
     stderr: bool,
     tty: bool,
+    /// False for attach, where kubectl takes any exit code but 0 for a failure to attach.
+    reports_exit_code: bool,
 }
 
 impl StreamOptions {
-    fn of(query: &Query) -> Self {
+    fn of(query: &Query, request: &StreamRequest) -> Self {
         let tty = query.flag(&["tty"]);
         Self {
             stdin: query.flag(&["input", "stdin"]),
             stdout: query.flag(&["output", "stdout"]),
             stderr: query.flag(&["error", "stderr"]) && !tty,
             tty,
+            reports_exit_code: matches!(request, StreamRequest::Exec { .. }),
         }
     }
 
@@ -103,7 +106,7 @@ async fn upgrade(
     request: Request<Incoming>,
     stream_request: StreamRequest,
 ) -> HandlerResult {
-    let options = StreamOptions::of(query);
+    let options = StreamOptions::of(query, &stream_request);
     if !(options.stdin || options.stdout || options.stderr) {
         return Err(bad_request(
             "you must specify at least 1 of stdin, stdout, stderr",
@@ -254,6 +257,7 @@ async fn copy_output(
             Some(Output::Stderr(data)) if options.stderr && !data.is_empty() => {
                 client.write(Channel::Stderr, data).await;
             }
+            Some(Output::End(Ok(_))) if !options.reports_exit_code => break Outcome::Exited(0),
             Some(Output::End(Ok(code))) => break Outcome::Exited(code),
             Some(Output::End(Err(e))) => break Outcome::Failed(e.to_string()),
             Some(_) => {}
