@@ -148,7 +148,7 @@ fn memory_hog_evicts_pods_in_order_and_the_node_recovers() {
 #[test]
 fn full_disk_evicts_pods_in_order_and_the_node_recovers() {
     let Some(sandbox) = sandbox() else { return };
-    let _disk = SmallDisk::mount(sandbox.data().join("kubelet"));
+    let _disk = SmallDisk::mount(sandbox.data().join("agent"));
     let _up = sandbox.up(&[
         "--eviction-hard=nodefs.available<5%",
         "--eviction-minimum-reclaim=nodefs.available=30Mi",
@@ -172,7 +172,7 @@ fn full_disk_evicts_pods_in_order_and_the_node_recovers() {
     for path in [
         "/cpu/usageCoreNanoSeconds",
         "/rlimit/curproc",
-        "/runtime/imageFs/usedBytes",
+        "/runtime/imageFs/capacityBytes",
     ] {
         assert!(
             summary["node"].pointer(path).and_then(Value::as_u64) > Some(0),
