@@ -1,10 +1,10 @@
 //! A container's security settings, from its own `securityContext` or else its pod's.
 
-use crate::{agent::Agent, environment::ConfigError};
+use crate::{agent::Agent, environment::ConfigError, pods::runtime_class};
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
 };
-use luthier_runtime::{AppArmor, ContainerConfig, Image, SeLinux, Seccomp, User};
+use luthier_runtime::{AppArmor, ContainerConfig, Feature, Image, SeLinux, Seccomp, User};
 use std::path::{self, Component, Path};
 
 /// The prefix of the annotations that set a container's AppArmor profile.
@@ -26,17 +26,21 @@ pub(crate) fn apply(
             .collect()
     };
     let groups_policy = of_pod.and_then(|s| s.supplemental_groups_policy.as_deref());
+    let is_privileged = own.and_then(|s| s.privileged) == Some(true);
+    let has_app_armor =
+        runtime_class::capabilities(agent, pod).supports(&config.image, Feature::AppArmor);
+    let default_profile = (has_app_armor && !is_privileged).then_some(AppArmor::RuntimeDefault);
     Ok(config
         .with_user(user(of_pod, own, image)?)
         .with_strict_groups(groups_policy == Some("Strict"))
         .with_add_capabilities(names(capabilities.and_then(|c| c.add.as_ref())))
         .with_drop_capabilities(names(capabilities.and_then(|c| c.drop.as_ref())))
-        .with_privileged(own.and_then(|s| s.privileged) == Some(true))
+        .with_privileged(is_privileged)
         .with_read_only_root(own.and_then(|s| s.read_only_root_filesystem) == Some(true))
         .with_no_new_privileges(own.and_then(|s| s.allow_privilege_escalation) == Some(false))
         .with_unmasked_proc(own.and_then(|s| s.proc_mount.as_deref()) == Some("Unmasked"))
         .with_seccomp(seccomp(agent.root.as_deref(), seccomp_profile(pod, c))?)
-        .with_app_armor(app_armor(pod, c))
+        .with_app_armor(app_armor(pod, c).or(default_profile).unwrap_or_default())
         .with_se_linux(se_linux(pod, c).filter(|_| agent.policy.selinux)))
 }
 
@@ -49,25 +53,27 @@ pub(crate) fn seccomp_profile<'a>(pod: &'a Pod, c: &'a Container) -> Option<&'a 
 }
 
 /// Returns the profile of the container's field, else of its annotation, else of the pod.
-pub(crate) fn app_armor(pod: &Pod, c: &Container) -> AppArmor {
+pub(crate) fn app_armor(pod: &Pod, c: &Container) -> Option<AppArmor> {
     let (of_pod, own) = contexts(pod, c);
     let own = own.and_then(|s| s.app_armor_profile.as_ref());
     let annotations = pod.metadata.annotations.as_ref().filter(|_| own.is_none());
     let annotation = annotations.and_then(|a| a.get(&format!("{APP_ARMOR_ANNOTATION}{}", c.name)));
     match annotation.map_or("", String::as_str) {
         "" => {}
-        "unconfined" => return AppArmor::Unconfined,
-        "runtime/default" => return AppArmor::RuntimeDefault,
-        name => return AppArmor::Localhost(name.strip_prefix("localhost/").unwrap_or(name).into()),
+        "unconfined" => return Some(AppArmor::Unconfined),
+        "runtime/default" => return Some(AppArmor::RuntimeDefault),
+        name => {
+            return Some(AppArmor::Localhost(
+                name.strip_prefix("localhost/").unwrap_or(name).into(),
+            ));
+        }
     }
-    let Some(profile) = own.or_else(|| of_pod?.app_armor_profile.as_ref()) else {
-        return AppArmor::Unconfined;
-    };
-    match profile.type_.as_str() {
+    let profile = own.or_else(|| of_pod?.app_armor_profile.as_ref())?;
+    Some(match profile.type_.as_str() {
         "Unconfined" => AppArmor::Unconfined,
         "RuntimeDefault" => AppArmor::RuntimeDefault,
         _ => AppArmor::Localhost(profile.localhost_profile.clone().unwrap_or_default()),
-    }
+    })
 }
 
 /// Returns the container's SELinux label, unless all its parts are empty.

@@ -148,7 +148,9 @@ fn is_needed(feature: Feature, pod: &Pod, pod_container: &PodContainer<'_>) -> b
     let container = &pod_container.container;
     match feature {
         Feature::Seccomp => security::seccomp_profile(pod, container).is_some(),
-        Feature::AppArmor => security::app_armor(pod, container) != AppArmor::Unconfined,
+        Feature::AppArmor => {
+            security::app_armor(pod, container).unwrap_or_default() != AppArmor::Unconfined
+        }
         Feature::SeLinux => security::se_linux(pod, container).is_some(),
         Feature::HugepageLimits => {
             let own = container.resources.as_ref().and_then(|r| r.limits.as_ref());

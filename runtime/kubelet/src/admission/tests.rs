@@ -108,6 +108,36 @@ async fn app_armor_annotation_is_held_against_the_runtime() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unprivileged_container_without_app_armor_profile_gets_the_runtimes_default() {
+    let node = TestNode::new(1, |runtime| {
+        runtime.with_programs(
+            |c| match format!("{:?}", c.app_armor).to_lowercase() == c.image {
+                true => Program::new(),
+                false => Program::new().with_cannot_run("another profile"),
+            },
+        )
+    });
+    for (name, expected, context) in [
+        ("a", "runtimedefault", json!({})),
+        ("b", "unconfined", json!({"privileged": true})),
+        (
+            "c",
+            "unconfined",
+            json!({"appArmorProfile": {"type": "Unconfined"}}),
+        ),
+    ] {
+        node.add(pod(
+            name,
+            expected,
+            json!({}),
+            json!({"securityContext": context}),
+        ));
+        node.after(1.0).await;
+        assert_eq!(node.summary(name), RUNNING);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn overridden_empty_or_ineffective_fields_do_not_refuse_a_pod() {
     let node = test_node();
     let spec = json!({"shareProcessNamespace": true, "securityContext": {

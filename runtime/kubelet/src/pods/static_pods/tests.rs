@@ -83,6 +83,11 @@ fn invalid_manifest_is_rejected_with_its_field() {
         (host, "serviceAccountName: a", "may not refer"),
         (host, "restartPolicy: never", "Always, OnFailure, Never"),
         (host, "securityContext: {runAsUser: -1}", "runAsUser"),
+        (
+            host,
+            "securityContext: {supplementalGroups: [1, -1]}",
+            "supplementalGroups: -1",
+        ),
     ] {
         let error = parse(MANIFEST.replace(from, to).as_bytes(), "n1").unwrap_err();
         assert!(error.contains(expected), "{to}: {error}");

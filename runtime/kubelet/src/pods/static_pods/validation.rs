@@ -111,6 +111,10 @@ fn check_field(name: &str, field: &Value, parent: &Value, path: &str) -> Result<
     match name {
         "ephemeralContainers" => Err("a static pod cannot have them".to_owned()),
         "runAsUser" | "runAsGroup" | "fsGroup" => at_most(i32::MAX.into()),
+        "supplementalGroups" => {
+            let mut groups = field.as_array().into_iter().flatten();
+            groups.try_for_each(|group| check_field("runAsGroup", group, parent, path))
+        }
         "containerPort" | "hostPort" => at_most(u16::MAX.into()),
         "livenessProbe" | "readinessProbe" | "startupProbe" if !has_handler() => {
             Err("expected exec, httpGet, tcpSocket or grpc".to_owned())
