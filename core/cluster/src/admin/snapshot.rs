@@ -164,7 +164,9 @@ async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error> {
     let unwritable = |e: io::Error| file_error(file, &e);
     let absolute = std::path::absolute(file).map_err(unwritable)?;
     let directory = absolute.parent().unwrap_or(&absolute).to_owned();
-    let mut partial = NamedTempFile::new_in(&directory).map_err(unwritable)?;
+    // Named after the snapshot, so that retention recognizes what a killed process has left.
+    let prefix = format!(".{}.", absolute.file_name().unwrap_or_default().display());
+    let mut partial = NamedTempFile::with_prefix_in(prefix, &directory).map_err(unwritable)?;
     while let Some(part) = parts.next().await {
         let part = part.map_err(failed(ErrorKind::Snapshot, "save"))?;
         let written = env.blocking(move || partial.write_all(&part).map(|()| partial));

@@ -31,6 +31,8 @@ pub(super) struct Keyring {
 struct State {
     current: Option<(String, [u8; 32])>,
     saved: BTreeMap<String, [u8; 32]>,
+    /// Whether `saved` has a key that the file lacks.
+    is_dirty: bool,
 }
 
 impl Keyring {
@@ -53,6 +55,7 @@ impl Keyring {
             state: Mutex::new(State {
                 current: None,
                 saved,
+                is_dirty: false,
             }),
         }))
     }
@@ -76,14 +79,24 @@ impl Keyring {
         let id = format!("{}.{salt}", self.fingerprint);
         state.current = Some((id.clone(), key));
         if state.saved.insert(id, key).is_none() {
-            let json = serde_json::json!(state.saved).to_string();
-            // Not fatal: the key can be derived, and the next start saves it.
-            if let Err(error) = luthier_env::replace_file(&self.file, json.as_bytes()) {
-                tracing::warn!(
-                    "cannot save the new key in {}: {error}",
-                    self.file.display()
-                );
+            state.is_dirty = true;
+            drop(state);
+            // Not fatal: the key can be derived, and the rotation task retries.
+            if let Err(error) = self.save() {
+                tracing::warn!("cannot save the new key for Secrets: {error}");
             }
+        }
+        Ok(())
+    }
+
+    /// Writes the file if it lacks a key.
+    pub(super) fn save(&self) -> Result<(), Error> {
+        let mut state = self.lock();
+        if state.is_dirty {
+            let json = serde_json::json!(state.saved).to_string();
+            let written = luthier_env::replace_file(&self.file, json.as_bytes());
+            written.map_err(|e| explain(&self.file, &e))?;
+            state.is_dirty = false;
         }
         Ok(())
     }

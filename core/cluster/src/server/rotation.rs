@@ -115,6 +115,7 @@ impl Rotation {
 
     async fn catch_up(&self) -> Result<Revision, Error> {
         let revision = self.load().await?;
+        self.keyring.save()?;
         if self.keyring.current().is_some() {
             self.scan(Stale::Rewrite).await?;
         }

@@ -161,7 +161,8 @@ impl Snapshotter {
         let file = self.dir.join(format!("{}{}", self.prefix, now.as_second()));
         Snapshot::save(&self.env, &self.data, &file).await?;
         // Not a failure of the snapshot: retries would fill the directory.
-        if let Err(error) = prune(&self.dir, &self.prefix, &file, self.retention) {
+        let pruned = prune(&self.dir, &self.prefix, &file, self.retention);
+        if let Err(error) = pruned.and(remove_partial(&self.dir, &self.prefix)) {
             tracing::warn!(
                 "cannot remove old snapshots in {}: {error}",
                 self.dir.display()
@@ -173,6 +174,21 @@ impl Snapshotter {
 
 fn create(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
+/// Removes this server's interrupted snapshots, which are named `.<prefix><time>.<random>`.
+fn remove_partial(dir: &Path, prefix: &str) -> io::Result<()> {
+    let time = |name: &str| {
+        let rest = name.strip_prefix('.')?.strip_prefix(prefix)?;
+        rest.rsplit_once('.')?.0.parse::<u64>().ok()
+    };
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().to_str().and_then(time).is_some() {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes the oldest snapshots beyond `retention`. `newest` stays, whatever time is in its name.
@@ -207,6 +223,15 @@ fn prune(dir: &Path, prefix: &str, newest: &Path, retention: usize) -> io::Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_this_servers_interrupted_snapshots_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [".a-1.x", ".a-2-1.x", "a-1"].map(|name| dir.path().join(name));
+        files.iter().for_each(|file| fs::write(file, "").unwrap());
+        remove_partial(dir.path(), "a-").unwrap();
+        assert_eq!(files.map(|file| file.exists()), [false, true, true]);
+    }
 
     #[test]
     fn pruning_keeps_the_snapshot_just_saved_and_all_foreign_files() {

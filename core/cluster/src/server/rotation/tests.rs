@@ -71,6 +71,20 @@ async fn other_server_finishes_an_interrupted_rotation_and_rewrites_a_late_secre
 }
 
 #[tokio::test(start_paused = true)]
+async fn key_that_cannot_be_saved_is_retried_and_survives_a_new_authority() {
+    let (first, dir) = filled().await;
+    let obstacle = dir.path().join("rotated-keys.json");
+    std::fs::create_dir(&obstacle).unwrap();
+    first.rotate().await.unwrap();
+    first.catch_up().await.unwrap_err();
+    std::fs::remove_dir(&obstacle).unwrap();
+    first.catch_up().await.unwrap();
+    std::fs::remove_file(dir.path().join("authority.pem")).unwrap();
+    let restarted = server(&first.env, first.store.clone(), dir.path());
+    assert_eq!(counts(&restarted).await, (0, SECRETS, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn rotated_secrets_survive_a_new_authority_and_damaged_ones_are_left_alone() {
     let (first, dir) = filled().await;
     first
