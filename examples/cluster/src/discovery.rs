@@ -12,8 +12,6 @@ use std::{
 pub(crate) const LOCAL_DATA_DIR: &str = "./luthier-data";
 /// The default data directory of `luthier install`.
 pub(crate) const INSTALLED_DATA_DIR: &str = "/var/lib/luthier";
-/// The subcommands that create a cluster's state, and so must not take over one that is found.
-const CREATING_COMMANDS: [&str; 5] = ["up", "server", "agent", "etcd", "restore"];
 
 /// Returns the files in `KUBECONFIG` that exist, or else the variable's value, if it is set.
 pub(crate) fn listed_kubeconfigs() -> Option<Vec<PathBuf>> {
@@ -27,28 +25,40 @@ pub(crate) fn listed_kubeconfigs() -> Option<Vec<PathBuf>> {
 
 /// Returns the data directory of the nearest cluster, or [`LOCAL_DATA_DIR`] if there is none.
 pub(crate) fn data_dir() -> PathBuf {
-    let local = PathBuf::from(LOCAL_DATA_DIR);
-    let named = variable("LUTHIER_DATA_DIR").map(PathBuf::from);
-    let found = named.or_else(|| local.exists().then(|| local.clone()));
-    found
-        .or_else(beside_kubeconfig)
+    of_environment()
         .or_else(of_service)
-        .unwrap_or(local)
+        .unwrap_or_else(|| LOCAL_DATA_DIR.into())
 }
 
 /// Makes [`data_dir`] the default of every subcommand that works on an existing cluster.
-pub(crate) fn with_found_data_dir(root: Command) -> Command {
-    fn set(command: Command, found: &'static Path) -> Command {
-        if CREATING_COMMANDS.contains(&command.get_name()) {
-            return command;
-        }
-        let command = command.mut_subcommands(|sub| set(sub, found));
-        command.mut_args(|arg| match arg.get_default_values() {
-            [default] if default == LOCAL_DATA_DIR => arg.default_value(found.as_os_str()),
-            _ => arg,
+pub(crate) fn with_found_data_dir(command: Command) -> Command {
+    let find: fn() -> Option<PathBuf> = match command.get_name() {
+        // These create a cluster's state, and must not take over one that is found.
+        "up" | "server" | "agent" | "etcd" | "restore" => return command,
+        // In the wrong working directory, these must not harm the machine's service.
+        "down" | "recover" => of_environment,
+        _ => || Some(data_dir()),
+    };
+    command
+        .mut_subcommands(with_found_data_dir)
+        .mut_args(|arg| {
+            let is_data_dir = matches!(arg.get_default_values(), [only] if only == LOCAL_DATA_DIR);
+            match is_data_dir.then(find).flatten() {
+                Some(found) => {
+                    arg.default_value(Path::as_os_str(Box::leak(found.into_boxed_path())))
+                }
+                None => arg,
+            }
         })
-    }
-    set(root, Box::leak(data_dir().into_boxed_path()))
+}
+
+/// Returns the directory that the variables or the working directory point to.
+fn of_environment() -> Option<PathBuf> {
+    let named = variable("LUTHIER_DATA_DIR").map(PathBuf::from);
+    named
+        .or_else(|| Some(PathBuf::from(LOCAL_DATA_DIR)).filter(|dir| dir.exists()))
+        .or_else(beside_kubeconfig)
+        .or_else(|| variable("LUTHIER_CONFIG_FILE").and_then(|_| of_service()))
 }
 
 fn beside_kubeconfig() -> Option<PathBuf> {
