@@ -11,6 +11,8 @@ pub struct Error {
     /// The HTTP status code.
     pub(crate) code: u16,
     pub(crate) message: String,
+    op: &'static str,
+    subject: &'static str,
 }
 
 /// The category of an [`Error`].
@@ -32,7 +34,30 @@ pub enum ErrorKind {
 impl Error {
     pub(crate) fn new(code: u16, message: impl Into<String>) -> Self {
         let message = message.into();
-        Self { code, message }
+        Self {
+            code,
+            message,
+            op: "serve",
+            subject: "page",
+        }
+    }
+
+    pub(crate) fn of_login_link(self) -> Self {
+        Self {
+            op: "create",
+            subject: "login link",
+            ..self
+        }
+    }
+
+    /// Returns the operation that failed.
+    pub fn op(&self) -> &'static str {
+        self.op
+    }
+
+    /// Returns the object of the operation.
+    pub fn subject(&self) -> &str {
+        self.subject
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {

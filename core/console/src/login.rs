@@ -41,6 +41,7 @@ pub fn request_login_link(env: Env, client: Client) -> BoxFuture<'static, Result
             Err(error) if error.code == 404 => Err(Error::new(404, "the server has no console")),
             Err(error) => Err(error),
         }
+        .map_err(Error::of_login_link)
     })
 }
 

@@ -13,7 +13,7 @@ use crate::{
     view,
 };
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use http::{Method, Request, request::Parts};
 use http_body_util::BodyExt;
 use kube::Client;
@@ -59,7 +59,10 @@ impl Console {
     /// If the API does not authenticate `client`, or too many links are unused.
     pub fn login_link(&self, client: Client) -> BoxFuture<'_, Result<String>> {
         let env = self.logins.anonymous.env.clone();
-        self.logins.link(Api { env, client }).boxed()
+        self.logins
+            .link(Api { env, client })
+            .map_err(Error::of_login_link)
+            .boxed()
     }
 
     /// Responds to a request. Its path must still start with [`PATH`].
