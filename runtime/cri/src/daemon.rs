@@ -231,7 +231,8 @@ impl Daemon {
 /// Returns the features of the kernel's active security modules.
 pub(crate) fn security_modules() -> impl Iterator<Item = Feature> {
     let app_armor = fs::read("/sys/module/apparmor/parameters/enabled");
-    let app_armor = app_armor.is_ok_and(|text| text.starts_with(b"Y"));
+    let app_armor = app_armor.is_ok_and(|text| text.starts_with(b"Y"))
+        && Path::new("/sbin/apparmor_parser").exists();
     let se_linux = Path::new("/sys/fs/selinux/enforce").exists();
     let all = [
         app_armor.then_some(Feature::AppArmor),

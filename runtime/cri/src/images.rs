@@ -1,6 +1,6 @@
 //! The daemon's images.
 
-mod credentials;
+mod ledger;
 mod volumes;
 
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     sync::Turns,
 };
 use async_trait::async_trait;
-use credentials::Credentials;
+use ledger::Ledger;
 use luthier_env::Env;
 use luthier_runtime::{
     Auth, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageReference, ImageService,
@@ -60,7 +60,7 @@ pub(crate) struct Images {
     has_snapshots: bool,
     /// containerd before 1.7 does not report it as pinned.
     sandbox_image: Option<String>,
-    credentials: Credentials,
+    ledger: Ledger,
     pulls: Turns,
     mount_points: Turns,
 }
@@ -78,7 +78,7 @@ impl Images {
             owner: options.owner.clone(),
             has_snapshots: daemon.is_containerd(),
             sandbox_image: daemon.sandbox_image().and_then(|name| full_name(name).ok()),
-            credentials: Credentials::open(env, options)?,
+            ledger: Ledger::open(env, options)?,
             pulls: Turns::default(),
             mount_points: Turns::default(),
         })
@@ -110,9 +110,11 @@ impl Images {
 
     fn convert(&self, image: api::Image) -> Image {
         let mut names = image.tags.iter().chain(&image.digests);
-        let is_pinned = image.pinned || names.any(|name| Some(name) == self.sandbox_image.as_ref());
+        let is_pinned = image.pinned
+            || !self.ledger.has_added(&image.id)
+            || names.any(|name| Some(name) == self.sandbox_image.as_ref());
         Image::new(&image.id)
-            .with_needs_credentials(self.credentials.are_needed(&image))
+            .with_needs_credentials(self.ledger.needs_credentials(&image))
             .with_pinned(is_pinned)
             .with_tags(image.tags)
             .with_digests(image.digests)
@@ -156,23 +158,27 @@ impl ImageService for Images {
         let _turn = self.pulls.take(&name).await;
         let present = self.inspect(&name, false).await?.value;
         if request.local_only {
-            let allowed = present.filter(|image| self.credentials.allow(image, auth.as_ref()));
+            let allowed = present.filter(|image| self.ledger.allow(image, auth.as_ref()));
             let why = "these credentials have not pulled the image";
             let refused = || error(ErrorKind::Image(ImageFailure::Unauthorized, why.into()));
             return allowed.map(|image| image.id).ok_or_else(refused);
         }
         let public = present
-            .filter(|image| !self.credentials.are_needed(image))
+            .filter(|image| !self.ledger.needs_credentials(image))
             .map(|image| image.id);
         if auth.is_some() {
-            self.credentials.begin(&name, public.clone()).await?;
+            self.ledger.begin(&name, public.clone()).await?;
         }
+        let earlier = self.list().await?;
         // CRI-O returns a repo digest.
         let reference = self.download(&name, &request.image, auth.clone()).await?;
         let pulled = self.inspect(&reference, false).await?.value;
         let id = pulled.map_or(reference, |image| image.id);
         let needed = auth.filter(|_| public.as_ref() != Some(&id));
-        self.credentials.finish(&name, &id, needed.as_ref()).await?;
+        self.ledger.finish(&name, &id, needed.as_ref()).await?;
+        if earlier.iter().all(|image| image.id != id) {
+            self.ledger.add(&id).await?;
+        }
         Ok(id)
     }
 
@@ -217,7 +223,7 @@ impl ImageService for Images {
                 .await,
         )?;
         if self.inspect(&present.id, false).await?.value.is_none() {
-            self.credentials.forget(&present.id).await?;
+            self.ledger.forget(&present.id).await?;
         }
         Ok(())
     }

@@ -54,8 +54,8 @@ impl CriOptions {
         self
     }
 
-    /// Sets the directory that records which images were pulled with credentials. Without it, every
-    /// pod may use those images after a restart.
+    /// Sets the directory that records pulls. Without it, after a restart every image is pinned,
+    /// and every pod may use those that were pulled with credentials.
     #[must_use]
     pub fn with_state_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.state_dir = Some(directory.into());

@@ -73,16 +73,13 @@ async fn private_image_needs_its_credentials_also_after_a_restart() {
     let local = async |password| images.pull(&with(password).with_local_only(true)).await;
     assert_eq!(failure(local("wrong").await), ImageFailure::Unauthorized);
     assert_eq!(local("secret").await.unwrap(), id);
-    let pinned = images
+    let collectable = images
         .list()
         .await
         .unwrap()
         .into_iter()
-        .filter(|image| image.pinned);
-    assert_eq!(
-        Vec::from_iter(pinned.flat_map(|image| image.tags)),
-        ["lab.test/pause:1"]
-    );
+        .filter(|image| !image.pinned);
+    assert_eq!(Vec::from_iter(collectable.map(|image| image.id)), [id]);
     assert!(images.usage().await.unwrap()[0].capacity > 0);
     node.purge("").await;
 }

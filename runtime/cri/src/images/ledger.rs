@@ -1,5 +1,5 @@
-//! The record of the images that were pulled with credentials, so that a pod without them cannot
-//! use such an image only because it is present.
+//! The record of this node's pulls. Only the images that it has added may be collected, and one that
+//! was pulled with credentials is not available to a pod without them.
 
 use crate::{CriOptions, api, node::blocking, sync::lock};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -9,7 +9,7 @@ use prost::Message;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::PathBuf,
     sync::{Arc, Mutex},
@@ -22,7 +22,7 @@ const MAX_FINGERPRINTS: usize = 100;
 const MAX_UNFINISHED: usize = 1000;
 
 #[derive(Debug)]
-pub(super) struct Credentials {
+pub(super) struct Ledger {
     env: Env,
     directory: Option<PathBuf>,
     key: hmac::Key,
@@ -32,6 +32,9 @@ pub(super) struct Credentials {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Pulls {
+    /// The IDs of the images that were absent before this node pulled them.
+    #[serde(default)]
+    added: BTreeSet<String>,
     /// The fingerprints of the credentials that have pulled an image, by its ID.
     private: BTreeMap<String, Vec<String>>,
     /// The names whose pull with credentials may have succeeded, each with the ID of the public
@@ -39,7 +42,7 @@ struct Pulls {
     unfinished: Vec<(String, Option<String>)>,
 }
 
-impl Credentials {
+impl Ledger {
     pub(super) fn open(env: &Env, options: &CriOptions) -> Result<Self> {
         let mut pulls = Pulls::default();
         if let Some(path) = options
@@ -69,7 +72,7 @@ impl Credentials {
         })
     }
 
-    pub(super) fn are_needed(&self, image: &api::Image) -> bool {
+    pub(super) fn needs_credentials(&self, image: &api::Image) -> bool {
         let pulls = lock(&self.pulls);
         let may_have_pulled = |(name, public): &(String, Option<String>)| {
             public.as_ref() != Some(&image.id)
@@ -86,7 +89,7 @@ impl Credentials {
                 .get(&image.id)
                 .is_some_and(|all| all.contains(&self.fingerprint(auth)))
         };
-        !self.are_needed(image) || auth.is_some_and(has_pulled)
+        !self.needs_credentials(image) || auth.is_some_and(has_pulled)
     }
 
     /// Records a pull with credentials before it starts.
@@ -122,8 +125,21 @@ impl Credentials {
         .await
     }
 
+    pub(super) fn has_added(&self, id: &str) -> bool {
+        lock(&self.pulls).added.contains(id)
+    }
+
+    pub(super) async fn add(&self, id: &str) -> Result<()> {
+        self.change(|pulls| _ = pulls.added.insert(id.to_owned()))
+            .await
+    }
+
     pub(super) async fn forget(&self, id: &str) -> Result<()> {
-        self.change(|pulls| drop(pulls.private.remove(id))).await
+        self.change(|pulls| {
+            pulls.private.remove(id);
+            pulls.added.remove(id);
+        })
+        .await
     }
 
     fn fingerprint(&self, auth: &api::Auth) -> String {
@@ -131,13 +147,13 @@ impl Credentials {
     }
 
     async fn change(&self, edit: impl FnOnce(&mut Pulls)) -> Result<()> {
-        let is_unused = {
+        let is_changed = {
             let mut pulls = lock(&self.pulls);
-            let was_empty = *pulls == Pulls::default();
+            let before = pulls.clone();
             edit(&mut pulls);
-            was_empty && *pulls == Pulls::default()
+            *pulls != before
         };
-        let Some(directory) = self.directory.clone().filter(|_| !is_unused) else {
+        let Some(directory) = self.directory.clone().filter(|_| is_changed) else {
             return Ok(());
         };
         let (path, pulls, writing) = (
