@@ -1,4 +1,5 @@
-//! Kills an agent during network attach, detach and image pulls, and checks that nothing leaks.
+//! Kills an agent, its shims and their containers while pods start and stop, and checks that
+//! nothing leaks.
 
 use crate::testbed::Testbed;
 use luthier::env::{Env, RealDisk, Rng};
@@ -11,6 +12,7 @@ const AGENT: usize = 1;
 /// Roughly the time a restarted agent needs to pull, attach and detach, so that kills hit all
 /// three.
 const MAX_UPTIME_MILLIS: u64 = 400;
+const MAX_CLEANUP_POLLS: u32 = 300;
 
 /// A script that prints all network state that a node may change. IPv6 is omitted, because the
 /// kernel is still configuring it when the test begins.
@@ -48,9 +50,57 @@ fn leases(testbed: &Testbed) -> BTreeSet<String> {
     addresses
 }
 
+/// The processes, cgroups and mounts of the agent's runtime.
+struct Footprint {
+    id: String,
+    data_dir: String,
+}
+
+impl Footprint {
+    fn new(testbed: &Testbed) -> Self {
+        let data_dir = testbed.cluster.data_dir(AGENT);
+        let id = fs::read_to_string(data_dir.join("id")).unwrap();
+        Self {
+            id: format!("{:0>8}", id.trim()),
+            data_dir: data_dir.display().to_string(),
+        }
+    }
+
+    /// Returns the shims and the processes of containers, each with whether it is a shim.
+    fn processes(&self) -> BTreeSet<(String, bool)> {
+        let all = fs::read_dir("/proc").unwrap().flatten();
+        all.filter_map(|entry| {
+            let read = |name| fs::read_to_string(entry.path().join(name)).ok();
+            let line = read("cgroup")
+                .filter(|groups| groups.contains(&format!("/luthier-{}", self.id)))
+                .and_then(|_| read("cmdline"))?;
+            // A zombie has no command line, and the spawner ends with the agent
+            let counts = !line.is_empty() && !line.starts_with("luthier-fork");
+            counts.then(|| {
+                (
+                    entry.file_name().into_string().unwrap(),
+                    line.starts_with("luthier-shim"),
+                )
+            })
+        })
+        .collect()
+    }
+
+    /// Returns the cgroups that match `pattern`, the mounts, and the directories of sandboxes and
+    /// writable layers.
+    fn paths(&self, testbed: &Testbed, pattern: &str) -> String {
+        let Self { id, data_dir } = self;
+        testbed.sh(&format!(
+            "(find /sys/fs/cgroup -type d -path '*/luthier-{id}{pattern}' || true
+            cut -d' ' -f2 /proc/mounts | grep -F -e /run/luthier/{id} -e {data_dir}/ || true
+            ls -d /run/luthier/{id}/*/ {data_dir}/containers/containers/* || true) 2>/dev/null | sort"
+        ))
+    }
+}
+
 #[test]
 #[expect(clippy::disallowed_methods, reason = "kills come at random real times")]
-fn killed_agent_leaks_no_address_and_down_restores_the_network() {
+fn killed_agent_shims_and_containers_leak_nothing_and_down_restores_the_network() {
     let Some(mut testbed) = Testbed::new(2, &[]) else {
         return;
     };
@@ -60,9 +110,24 @@ fn killed_agent_leaks_no_address_and_down_restores_the_network() {
     testbed.sh("kubectl wait --for=condition=Ready pods --all --timeout 2m");
     let steady = "kubectl get pod steady-0 steady-1 -o 'jsonpath={..podIP} {..containerID}'";
     let steady_before = testbed.sh(steady);
-    testbed.cluster.kill(AGENT);
-    let steady_leases = leases(&testbed);
+    let steady_leases = testbed.sh("kubectl get pods -o 'jsonpath={..podIP}'");
+    let steady_leases = BTreeSet::from_iter(steady_leases.split_whitespace().map(str::to_owned));
     assert_eq!(steady_leases.len(), 2);
+    let footprint = Footprint::new(&testbed);
+    let steady_processes = footprint.processes();
+    assert_eq!(
+        steady_processes.len(),
+        6,
+        "a shim, sh and sleep in each pod"
+    );
+    let of_pods = "*/pod*-*";
+    let steady_paths = footprint.paths(&testbed, of_pods);
+    // On a slow machine, no other container starts in the agent's short lives
+    let early = (0..8).map(|n| pod(&format!("early-{n}"), "busybox"));
+    testbed.apply(&early.collect::<String>());
+    testbed.sh("kubectl wait --for=condition=Ready pods --all --timeout 2m");
+    testbed.cluster.kill(AGENT);
+    let mut victims = [0, 0];
 
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
@@ -75,7 +140,16 @@ fn killed_agent_leaks_no_address_and_down_restores_the_network() {
             testbed.sh(&format!("kubectl delete pod round-{old} --wait=false"));
         }
         testbed.cluster.start(AGENT, &[]).unwrap();
-        std::thread::sleep(Duration::from_millis(rng.below(MAX_UPTIME_MILLIS)));
+        for is_shim in [round % 2 == 0, round % 2 == 1] {
+            std::thread::sleep(Duration::from_millis(rng.below(MAX_UPTIME_MILLIS / 3)));
+            let mut all = Vec::from_iter(&footprint.processes() - &steady_processes);
+            all.retain(|process| process.1 == is_shim);
+            if let Some((pid, _)) = all.get(rng.below(all.len().max(1) as u64) as usize) {
+                testbed.sh(&format!("kill -9 {pid} || true"));
+                victims[usize::from(is_shim)] += 1;
+            }
+        }
+        std::thread::sleep(Duration::from_millis(rng.below(MAX_UPTIME_MILLIS / 3)));
         testbed.cluster.kill(AGENT);
         assert!(
             leases(&testbed).is_superset(&steady_leases),
@@ -83,8 +157,23 @@ fn killed_agent_leaks_no_address_and_down_restores_the_network() {
         );
     }
 
+    println!("killed {victims:?} containers and shims");
+    assert!(!victims.contains(&0));
+
     testbed.cluster.start(AGENT, &[]).unwrap();
-    testbed.sh("until [ $(kubectl get pods -o name | wc -l) = 5 ]; do sleep 0.2; done");
+    testbed.sh("kubectl delete pods -l 'app notin (steady-0, steady-1)'");
+    assert_eq!(footprint.processes(), steady_processes);
+    // The agent removes a pod's last directories after the API object
+    for _ in 0..MAX_CLEANUP_POLLS {
+        if footprint.paths(&testbed, of_pods) == steady_paths {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    assert_eq!(footprint.paths(&testbed, of_pods), steady_paths);
+    // New pods, because the killed ones would wait out their back-off
+    let last = (KILLS - 3..KILLS).map(|n| pod(&format!("last-{n}"), &format!("round:{n}")));
+    testbed.apply(&last.collect::<String>());
     testbed.sh("kubectl wait --for=condition=Ready pods --all --timeout 2m");
     assert_eq!(testbed.sh(steady), steady_before);
     let mut addresses = BTreeSet::new();
@@ -104,6 +193,8 @@ fn killed_agent_leaks_no_address_and_down_restores_the_network() {
         testbed.cluster.down(host).unwrap();
         assert_eq!(testbed.on_host(host, NETWORK_STATE), before[host]);
     }
+    assert_eq!(footprint.processes(), BTreeSet::new());
+    assert_eq!(footprint.paths(&testbed, "*"), "");
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(
         !mounts.contains(testbed.path().to_str().unwrap()),

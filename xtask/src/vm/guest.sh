@@ -1,0 +1,179 @@
+# The checks of `cargo xtask test-vm`, which run as a service in the guest. Each argument names a
+# function test_*. kubectl takes seconds under emulation, so most checks read files.
+
+[ -f /etc/systemd/system/test-vm.service ] || { echo "run this with cargo xtask test-vm"; exit 1; }
+
+DATA=/var/lib/luthier
+FLAGS="--node-ip=192.0.2.1 --pod-max-pids=40"
+MAX_WAIT_SECONDS=240
+export HOME=/root KUBECONFIG=$DATA/kubeconfig
+
+report() { echo "test-vm: $*"; }
+
+# check NAME PATTERN WORD..: the words, joined by spaces, must match the pattern.
+check() {
+  local name=$1 pattern=$2
+  shift 2
+  case "$*" in
+    $pattern) report "ok $name" ;;
+    *) report "FAILED $name: expected '$pattern', got '$*'" ;;
+  esac
+}
+
+# Ends the group of checks unless the command succeeds.
+must() {
+  "$@" && return
+  report "FAILED $*"
+  kubectl get pods,nodes,events
+  journalctl --no-pager -n 80 -o cat
+  exit 1
+}
+
+eventually() {
+  for _ in $(seq $MAX_WAIT_SECONDS); do
+    eval "$1" && return
+    sleep 1
+  done
+  return 1
+}
+
+await() { must eventually "$1"; }
+field() { kubectl get pod "$1" -o "jsonpath=$2"; }
+pod_group() { find /sys/fs/cgroup -type d -name "*pod$(field "$1" {.metadata.uid} | tr - '?')*"; }
+limits_of() { cat $1/cpu.max $1/cpu.weight $1/memory.max $1/pids.max; }
+processes_in() { find $1 -name cgroup.procs -exec cat {} + | sort; }
+
+# start_pods [SELECTOR]
+start_pods() {
+  must kubectl create --validate=false -f /test/pods.yaml -l "${1:-name}"
+  await '[ -e /out/started ]'
+  check "limits are visible inside" "50000 100000 * 67108864" $(cat /out/limits)
+  POD=$(pod_group limits)
+  check "the pod's cgroup has its limits" "50000 100000 59 67108864 40" $(limits_of $POD)
+}
+
+resize() {
+  local amounts='{"cpu":"750m","memory":"96Mi"}'
+  must kubectl patch pod limits --subresource resize -p \
+    '{"spec":{"containers":[{"name":"main","resources":{"limits":'$amounts',"requests":'$amounts'}}]}}'
+  await "grep -q 100663296 $POD/*/memory.max $POD/*/*/memory.max 2>/dev/null"
+  await "grep -q 75000 $POD/*/cpu.max $POD/*/*/cpu.max 2>/dev/null"
+  systemctl daemon-reload
+  check "resized limits survive daemon-reload" "75000 100000 80 100663296 40" $(limits_of $POD)
+}
+
+down() {
+  systemctl stop luthier
+  must luthier down --data-dir $DATA
+  check "down leaves no cgroup" "" $(find /sys/fs/cgroup -name '*luthier*')
+  check "down leaves no mount" "" $(grep luthier /proc/mounts)
+  check "down leaves no process" "" $(ps -o args | grep -E '^(luthier|sleep 1000)')
+  check "down leaves no unit" "" $(systemctl list-units --no-legend 'luthier?*.s*') \
+    $(find /run/systemd/system.control /run/systemd/transient -name 'luthier*' 2>/dev/null)
+}
+
+test_oci() {
+  check "the guest has cgroup v2 alone" cgroup2 $(awk '/cgroup/ { print $3 }' /proc/mounts)
+  must sh -c 'fallocate -l 2G /swap && chmod 600 /swap && mkswap /swap && swapon /swap'
+  must luthier install server $FLAGS --swap-behavior=LimitedSwap
+  # Without pods the scope ends with the agent, and the next agent starts it again.
+  must systemctl restart luthier
+  start_pods
+  local scope=$(echo /sys/fs/cgroup/luthier-*.scope)
+  check "the scope is delegated" yes $(systemctl show -P Delegate ${scope##*/})
+  check "the pod is in the scope" "$scope/pods/pod*" $POD
+  check "the container's weight follows its request" "* 59 *" $(cat /out/limits)
+  check "the container has a cgroup namespace" 0::/ $(cat /out/cgroup)
+  check "a limit cannot be raised inside" "*Read-only*" $(cat /out/raise)
+  check "a Guaranteed pod has no swap, and no huge pages unasked" "0 0" $(cat /out/extras)
+  check "the device filter denies the disk" "head:*not permitted" $(cat /out/device)
+  must kubectl wait pods -l 'name!=limits' --timeout ${MAX_WAIT_SECONDS}s \
+    --for 'jsonpath={.status.containerStatuses[0].state.terminated.reason}'
+  check "a privileged container reads the disk" 0 $(cat /out/privileged)
+  check "huge pages end at their limit" 4M $(cat /out/huge)
+  check "an OOM kill ends the whole container" "OOMKilled 137" \
+    $(field oom '{..terminated.reason} {..terminated.exitCode}') $(find /out -name survived)
+  check "a Burstable pod uses its share of swap" "0 4???????" $(cat /out/swapped /out/swap)
+  check "the groups above pods allow swap" "2????????? max" \
+    $(cat $scope/pods/memory.swap.max $scope/pods/burstable/memory.swap.max)
+  check "forks end at the pids limit" "*can't fork*" $(cat /out/fork)
+  resize
+  check "BestEffort pods have the least weight" 1 $(cat $scope/pods/besteffort/cpu.weight)
+  check "the scope has the weight of the node's CPUs" 100 $(systemctl show -P CPUWeight ${scope##*/})
+  check "hugepage limits survive daemon-reload" 0 $(cat $POD/*/*/hugetlb.2MB.max)
+
+  local before=$(echo $(processes_in $POD))
+  must systemctl restart luthier
+  check "pods survive a restart" "$before" $(processes_in $POD)
+  sed -i /^KillMode/d /etc/systemd/system/luthier.service
+  systemctl daemon-reload
+  must systemctl restart luthier
+  check "pods survive a restart with the default KillMode" "$before" $(processes_in $POD)
+  await 'kubectl exec limits -- cat /sys/fs/cgroup/memory.max >/out/resized'
+  check "the adopted container has its new limit" 100663296 $(cat /out/resized)
+  check "it was not started again" "Running 0" $(field limits '{.status.phase} {..restartCount}')
+  down
+}
+
+# The server is in the root of a cgroup namespace and sees no systemd, as in a container.
+test_nested() {
+  local root=/sys/fs/cgroup/system.slice/nested.service
+  must systemd-run --unit nested -p Delegate=yes -p KillSignal=KILL \
+    /usr/bin/unshare --cgroup --mount --net sh -ec "
+      mount -t tmpfs none /run; umount /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup
+      ip link set lo up; ip link add eth0 type dummy; ip address add 192.0.2.1/24 dev eth0
+      ip link set eth0 up; exec luthier server --data-dir $DATA $FLAGS"
+  local pid=$(systemctl show -P MainPID nested)
+  kubectl() { nsenter -t $pid -n /usr/bin/kubectl "$@"; }
+  await "[ -e $KUBECONFIG ] && kubectl get serviceaccount default"
+  start_pods name=limits
+  check "pods stay inside the outer container" "$root/luthier-*" $POD
+  check "its processes have moved to init" "*/nested.service/init" $(cat /proc/$pid/cgroup)
+}
+
+test_containerd() {
+  cat >/test/containerd.toml <<END
+version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "lab.test/busybox:1"
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+options = { SystemdCgroup = true }
+END
+  must systemd-run --unit containerd -p Type=notify -p Delegate=yes containerd -c /test/containerd.toml
+  must ctr -n k8s.io images import /test/busybox.tar
+  must luthier install server $FLAGS --container-runtime-endpoint=unix:///run/containerd/containerd.sock
+  start_pods name=limits
+  check "the pod's cgroup is a slice" "active" $(systemctl is-active ${POD##*/})
+  resize
+  must kubectl delete pod limits --timeout ${MAX_WAIT_SECONDS}s
+  await "[ ! -e $POD ]"
+  down
+}
+
+test_shutdown() {
+  must luthier install server $FLAGS --shutdown-grace-period=60s
+  start_pods name=limits
+  await 'systemd-inhibit --list | grep -qi luthier'
+  # The pod lingers after SIGTERM while this file exists.
+  touch /out/linger
+  must systemctl poweroff
+  await '[ -e /out/terminated ]'
+  check "pods are stopped while logind delays the shutdown" "" $(systemctl list-jobs | grep poweroff)
+}
+
+ip link add eth0 type dummy
+ip address add 192.0.2.1/24 dev eth0
+ip link set eth0 up
+ip route add default dev eth0
+touch /etc/resolv.conf
+for group; do
+  rm -rf $DATA /out
+  mkdir -p $DATA/images /out
+  cp /test/busybox.tar $DATA/images
+  (test_$group; report "finished $group")
+  systemctl stop luthier nested 2>/dev/null
+  luthier down --data-dir $DATA >/dev/null
+  systemctl stop containerd 2>/dev/null
+done
+poweroff -f
