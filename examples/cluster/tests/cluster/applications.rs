@@ -4,6 +4,9 @@ use crate::testbed::Testbed;
 use luthier_lab::{Image, find_program};
 use std::fs;
 
+/// The programs that [`run_web_and_redis`] needs.
+pub(crate) const PROGRAMS: &[&str] = &["nginx", "redis-cli", "redis-check-rdb"];
+
 pub(crate) fn nginx(page: &str) -> Image {
     let config = "
         daemon off; user nobody nogroup; pid /tmp/nginx.pid; error_log /dev/stderr;
@@ -88,9 +91,13 @@ spec:
 
 #[test]
 fn nginx_and_redis_find_each_other_by_name_and_redis_keeps_its_data() {
-    let Some(mut testbed) = Testbed::new(2, &["nginx", "redis-cli", "redis-check-rdb"]) else {
-        return;
-    };
+    if let Some(mut testbed) = Testbed::new(2, PROGRAMS) {
+        run_web_and_redis(&mut testbed);
+    }
+}
+
+/// Starts the two nodes of `testbed`, and runs and checks the application on them.
+pub(crate) fn run_web_and_redis(testbed: &mut Testbed) {
     // Debian's redis-server is this program under another name.
     let server = fs::read(find_program("redis-check-rdb").unwrap()).unwrap();
     let redis = Image::busybox().unwrap().with_program("redis-check-rdb");
