@@ -86,6 +86,16 @@ impl PodNetwork {
         call(env, "status", self.plugin()?.status()).await
     }
 
+    /// Gives a plugin that has just started a bounded time to become ready.
+    pub(crate) async fn await_start(&self, env: &Env) {
+        const MAX_WAIT: Duration = Duration::from_secs(5);
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
+        let deadline = env.now() + MAX_WAIT;
+        while self.plugin.is_some() && self.status(env).await.is_err() && env.now() < deadline {
+            env.sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Waits until the result of [`status`](Self::status) may have changed. For one caller only.
     pub(crate) async fn status_changed(&self) {
         self.status_changed.notified().await;

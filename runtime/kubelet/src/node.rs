@@ -151,6 +151,10 @@ impl NodeManager {
                 .await
                 .map_err(fails)?;
         }
+        // A moment of NotReady would take the running pods out of their Services.
+        if find_condition(node.status.as_ref(), "Ready").is_some_and(|c| c.status == "True") {
+            agent.network.await_start(&agent.env).await;
+        }
         let status = status::compute(agent, self.port).await;
         self.write(&status, node.status.as_ref())
             .await

@@ -315,6 +315,28 @@ async fn ready_condition_follows_the_network_plugin_promptly() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn restarted_node_stays_ready_unless_its_network_plugin_fails_to_start() {
+    let c = Cluster::new().await;
+    let nodes = Api::<Node>::all(c.admin.clone());
+    for (start_seconds, expected) in [(0, "True"), (1, "True"), (60, "False")] {
+        let plugin = Arc::new(StatusOnlyPlugin::default());
+        plugin.0.store(start_seconds == 0, SeqCst);
+        let runtime = Simulated::new(c.env.clone()).with_network(NetworkOwner::Agent);
+        let kubelet = c.node_with("n1", runtime).network(plugin.clone());
+        let env = c.env.clone();
+        let _start = c.env.spawn("plugin", async move {
+            env.sleep(Duration::from_secs(start_seconds)).await;
+            plugin.0.store(true, SeqCst);
+        });
+        kubelet.start().await.unwrap().stop().await;
+        let status = nodes.get("n1").await.unwrap().status.unwrap();
+        let mut conditions = status.conditions.into_iter().flatten();
+        let condition = conditions.find(|c| c.type_ == "Ready").unwrap();
+        assert_eq!(condition.status, expected, "{start_seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn mounted_files_follow_the_api_within_a_second_also_after_an_agent_restart() {
     let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
     let runtime = Simulated::new(c.env.node("runtime", None));
