@@ -35,7 +35,7 @@ pub(crate) async fn run(command: Certificate) -> Outcome {
                     "The new certificates are in use. The old ones stay valid until they expire."
                 ),
                 CertificateRotation::AtNextStart => {
-                    println!("Nothing is running here: the next start replaces the certificates.")
+                    println!("Nothing is running here: the next start replaces the certificates.");
                 }
             }
         }
