@@ -117,7 +117,7 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
         capabilities,
         has_seccomp: seccomp.is_some(),
         volumes,
-        hierarchies: hierarchies(),
+        hierarchies: hierarchies(c.resources.hugepage_limits.values().any(|bytes| *bytes > 0)),
         masked: thermal_throttles(),
         devices,
     };
@@ -237,7 +237,10 @@ fn sysctls(p: &PrepareContext<'_>) -> std::result::Result<Vec<(String, String)>,
 }
 
 /// Lists the hierarchies in which each container has a cgroup, on a node with cgroup v1.
-fn hierarchies() -> Vec<String> {
+///
+/// Programs take a cgroup2 mount to mean that their limits are there. So a hybrid node's is left
+/// out, unless the container has huge pages, whose controller may be only in it.
+fn hierarchies(has_huge_pages: bool) -> Vec<String> {
     const CONTROLLERS: [&str; 12] = [
         "blkio",
         "cpu",
@@ -257,7 +260,7 @@ fn hierarchies() -> Vec<String> {
     let has = |name: &str, file| Path::new(CGROUPS).join(name).join(file).exists();
     names
         .filter(|name| match name.as_str() {
-            "unified" => !is_unified() && has(name, "cgroup.procs"),
+            "unified" => has_huge_pages && !is_unified() && has(name, "cgroup.procs"),
             _ => name.split(',').any(|part| CONTROLLERS.contains(&part)) && has(name, "tasks"),
         })
         .collect()
