@@ -86,7 +86,7 @@ fn agent_without_server_logs_its_address_without_colors_and_exits_on_sigterm() {
     drop(sandbox.run("agent", &args, "pods can run here"));
     drop(server);
 
-    let mut agent = sandbox.run("alone", &args, &format!("the API server at {url}"));
+    let mut agent = sandbox.run("alone", &args, &format!("the API server: {url}"));
     agent.signal("TERM");
     assert!(agent.wait());
     let log = std::fs::read_to_string(sandbox.path().join("alone.log")).unwrap();
