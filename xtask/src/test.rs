@@ -99,9 +99,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         let report = root.join("target/nextest/default/junit.xml");
         let _ = fs::remove_file(&report);
         let mut nextest = cargo(&["nextest", "run", "--no-tests=warn"]);
-        // Tests of real clusters mostly wait, so there is room for one more than there are cores.
+        // Tests of real clusters mostly wait, so there is room for two more than there are cores.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        nextest.arg(format!("--test-threads={}", cores + 1));
+        nextest.arg(format!("--test-threads={}", cores + 2));
         let result = run_command(nextest.args(&scope), s);
         s.extend(skips(&fs::read_to_string(report).unwrap_or_default()));
         result
