@@ -33,7 +33,7 @@ use tokio::{
     sync::mpsc::{Receiver, Sender},
 };
 
-/// A sequence that nobody types. Docker's default would hold back Ctrl-P, and cannot be disabled.
+/// An improbable key sequence. Docker's default would hold back Ctrl-P, and cannot be disabled.
 const DETACH_KEYS: &str = "ctrl-@,ctrl-_,ctrl-@,ctrl-_,ctrl-@,ctrl-_,ctrl-@,ctrl-_";
 /// The silence after a container's exit that ends a session. Docker never closes a connection that
 /// was attached just too late.

@@ -91,7 +91,7 @@ impl Engine {
         let listed = self.list().await?.into_iter();
         let listed: BTreeMap<_, _> = listed.filter_map(|c| c.id.zip(c.state)).collect();
         let mut entries = self.select(|_| true);
-        // Sandboxes first, so that nobody restarts a container in a sandbox that has died with it
+        // Sandboxes first, so that no container is restarted in a sandbox that has died with it
         entries.sort_by_key(|entry| entry.sandbox().is_none());
         for entry in entries {
             let progress = entry.progress();
