@@ -10,7 +10,6 @@ use crate::{
     failure::Context,
     machine::shutdown_signal,
     progress::Progress,
-    server,
 };
 use kube::Client;
 use luthier::{
@@ -24,7 +23,7 @@ use std::path::Path;
 
 pub(crate) async fn controllers(args: Controllers) -> Outcome {
     let env = Env::real();
-    let mut options = server::controllers(&args.loops).with_controllers(args.controllers);
+    let mut options = args.loops.options().with_controllers(args.controllers);
     options.validate().context("--controllers")?;
     for text in &args.loops.cluster_cidr {
         options.cluster_cidrs.push(text.trim().parse().map_err(|_| {

@@ -2,7 +2,7 @@
 
 use crate::{
     Outcome, agent,
-    args::{Clustering, Component, ControllerOptions, Server, StoreKind},
+    args::{Clustering, Component, Server, StoreKind},
     components, node,
 };
 use luthier::{
@@ -24,7 +24,7 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         .data_dir(data)
         .listen((bind_address(args), args.https_listen_port))
         .with_cluster_network(cluster_network(args))
-        .with_controllers(controllers(&args.loops).with_local_storage(local_storage))
+        .with_controllers(args.loops.options().with_local_storage(local_storage))
         .with_scheduler(profiles.with_pod_groups(args.enable_pod_groups))
         .with_api(move |api| api.with_default_toleration_seconds(not_ready, unreachable));
     if args.enable_pod_groups {
@@ -80,11 +80,6 @@ fn cluster_network(args: &Server) -> ClusterNetwork {
         true => network.without_load_balancers(),
         false => network,
     }
-}
-
-/// Returns the controller options, without the cluster's CIDRs.
-pub(crate) fn controllers(loops: &ControllerOptions) -> luthier::controllers::Options {
-    loops.options()
 }
 
 fn each<T>(
