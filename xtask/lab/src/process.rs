@@ -2,7 +2,10 @@
 
 use crate::Outcome;
 use nix::{
-    sys::signal::{Signal, kill},
+    sys::{
+        signal::{Signal, kill},
+        wait::{Id, WaitPidFlag, waitid},
+    },
     unistd::Pid,
 };
 use std::{
@@ -113,7 +116,7 @@ impl Daemon {
         self.child.id()
     }
 
-    /// Sends a signal, named without `SIG`.
+    /// Sends a signal, named without `SIG`. For `STOP`, returns when all threads have stopped.
     ///
     /// # Panics
     /// Panics if there is no such signal or process.
@@ -121,7 +124,13 @@ impl Daemon {
         let signal: Signal = format!("SIG{name}")
             .parse()
             .expect("the signal name should be valid");
-        kill(Pid::from_raw(self.id().cast_signed()), signal).expect("the process should exist");
+        let pid = Pid::from_raw(self.id().cast_signed());
+        kill(pid, signal).expect("the process should exist");
+        if signal == Signal::SIGSTOP {
+            // One thread receives the signal, and the others run on until it is scheduled.
+            let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+            waitid(Id::Pid(pid), flags).expect("the process should be a child");
+        }
     }
 
     /// Waits for the process to exit, and returns whether it exited with 0.
