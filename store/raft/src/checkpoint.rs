@@ -1,8 +1,8 @@
 //! Checkpoint files: snapshots of the state on disk, which allow the WAL to be truncated.
 
 use crate::{
+    data_dir::DataDir,
     header::{Header, SECTOR_BYTES, SYNC_INTERVAL_BYTES, TEMP_SUFFIX, io_error, u32_at},
-    member::DataDir,
     metadata::SnapshotMetadata,
 };
 use bytes::Bytes;

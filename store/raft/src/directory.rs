@@ -2,10 +2,10 @@
 
 use crate::{
     Input, MemberStatus, Node, Options, checkpoint,
+    data_dir::DataDir,
     entries::{Entries, WalRecord},
     header::{Header, io_error, publish},
     log::{self, Wal},
-    member::DataDir,
     metadata::SnapshotMetadata,
     overlay_disk::OverlayDisk,
 };
@@ -98,7 +98,7 @@ fn find(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered> {
     let mut entries = Entries::after(&metadata);
     let mut revision = state.status().revision;
     let log = Wal::open(disk.clone(), cluster, options.segment, |segment, record| {
-        let batch = WalRecord::decode(&record.body[..]);
+        let batch = WalRecord::decode(bytes::Bytes::from(record.body));
         let batch = batch.map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))?;
         let superseded = segment < first_segment;
         revision = revision.max(record.revision);

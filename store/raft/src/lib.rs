@@ -109,6 +109,7 @@
 
 mod checkpoint;
 mod compat;
+mod data_dir;
 mod directory;
 mod entries;
 mod header;
@@ -117,6 +118,7 @@ mod member;
 mod message;
 mod metadata;
 mod node;
+mod options;
 mod overlay_disk;
 mod proposals;
 mod reads;
@@ -133,10 +135,12 @@ pub use compat::{Batch, Letter, Place, Remains, Turn};
 pub use directory::DataDirReport;
 pub use entries::{LogEntry, WalRecord};
 pub use luthier_store::MemberStatus;
+pub use member::Replication;
 pub use message::PeerMessage;
 pub use metadata::{Peer, ProposalId, SnapshotMetadata};
 pub use node::{Input, Node, Output};
-pub use store::{Options, RaftStore, Replication};
+pub use options::Options;
+pub use store::RaftStore;
 #[cfg(feature = "tcp")]
 pub use tcp::{TcpTransport, Tls};
 pub use transport::{Inbox, Network, Transport};

@@ -200,6 +200,7 @@ impl Wal {
         }
         let (mut full, mut active) = (VecDeque::new(), None::<Segment>);
         let (mut newest, mut last_index) = (Revision(0), 0);
+        let mut data = Vec::new();
         for number in numbers {
             let name = name(number);
             let failed = |e| io_error("open", &name, e);
@@ -209,7 +210,7 @@ impl Wal {
                 let what = format!("{name}: it is a copy of {}", self::name(header.number));
                 return Err(corrupt(what));
             }
-            let mut data = vec![0; file.len().map_err(failed)? as usize];
+            data.resize(file.len().map_err(failed)? as usize, 0);
             file.read(0, &mut data).map_err(failed)?;
             let mut at = SECTOR_BYTES;
             loop {

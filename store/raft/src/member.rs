@@ -6,8 +6,9 @@ mod joining;
 mod storage;
 
 use crate::{
-    Input, Node, Options, Output, Replication,
+    Input, Node, Options, Output,
     checkpoint::PendingCheckpoint,
+    data_dir::DataDir,
     header::io_error,
     log::Wal,
     message::PeerMessage,
@@ -18,7 +19,7 @@ use crate::{
 use bytes::Bytes;
 use driver::{CommitPace, TICK_INTERVAL};
 pub(crate) use driver::{Driver, INLINE_COMMIT_THRESHOLD, Parked};
-use luthier_env::{Cancel, Check, Disk, DiskFile, DiskLock, Env, Impact, MonotonicTime, Task};
+use luthier_env::{Check, DiskFile, Env, Impact, MonotonicTime, Task};
 use luthier_store::{
     ApplyResult, ClusterStatus, Command, Error, ErrorKind, MemberRefusal, Result, State,
     StateMachine,
@@ -155,27 +156,6 @@ pub(crate) enum TaskResult {
     Failed,
     Sent(u64, bool),
     Arrived(Result<Box<(PendingCheckpoint, State)>>),
-}
-
-/// The data directory and its lock. Each background task holds a clone, so the directory stays
-/// locked until the task ends.
-#[derive(Clone, Debug)]
-pub(crate) struct DataDir {
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) cluster: u64,
-    pub(crate) _lock: Arc<DiskLock>,
-    /// Cancelled when the member stops and waits for its background tasks.
-    pub(crate) shutdown: Cancel,
-}
-
-impl DataDir {
-    /// Fails if the member is stopping. Long-running tasks call it between steps.
-    pub(crate) fn check_cancelled(&self) -> io::Result<()> {
-        match self.shutdown.is_cancelled() {
-            true => Err(io::Error::other("the store was closed")),
-            false => Ok(()),
-        }
-    }
 }
 
 type BackgroundTask<T> = Task<io::Result<T>>;
@@ -563,4 +543,14 @@ impl Member {
             let _ = closed.send(());
         }
     }
+}
+
+/// The progress of one member, as the leader sees it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Replication {
+    /// Whether the leader has recently received a message from the member.
+    pub is_active: bool,
+    /// The number of committed log entries that the member has not acknowledged to this leader.
+    pub lag: u64,
 }

@@ -5,7 +5,7 @@
 
 use crate::{
     entries::LogEntry,
-    metadata::{Peer, ProposalId, SnapshotMetadata},
+    metadata::{INDEX_AND_TERM_LIMIT, Peer, ProposalId, SnapshotMetadata},
 };
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, Result};
@@ -143,8 +143,6 @@ pub(crate) struct SnapshotAck {
     pub(crate) done: bool,
 }
 
-/// Exclusive upper bound on indexes and terms. Larger values could overflow arithmetic in raft-rs.
-pub(crate) const INDEX_AND_TERM_LIMIT: u64 = 1 << 62;
 /// Maximum length of a message's context.
 const MAX_CONTEXT_BYTES: usize = 64;
 

@@ -349,13 +349,16 @@ impl SnapshotMetadata {
         let valid = all.len() == count
             && all.first() != Some(&&0)
             && (self.index == 0) == self.voters.is_empty()
-            && self.index < crate::message::INDEX_AND_TERM_LIMIT
-            && self.term < crate::message::INDEX_AND_TERM_LIMIT;
+            && self.index < INDEX_AND_TERM_LIMIT
+            && self.term < INDEX_AND_TERM_LIMIT;
         valid
             .then_some(())
             .ok_or_else(|| Error::new(ErrorKind::Corrupt, "decode").with_subject("members"))
     }
 }
+
+/// Exclusive upper bound on indexes and terms. Larger values could overflow arithmetic in raft-rs.
+pub(crate) const INDEX_AND_TERM_LIMIT: u64 = 1 << 62;
 
 #[cfg(test)]
 mod tests {

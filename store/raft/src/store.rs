@@ -2,23 +2,22 @@
 
 mod membership;
 
-pub use membership::Replication;
-
 use crate::{
     directory::{self, DataDirReport, NewMember},
     header::io_error,
     member::{Driver, INLINE_COMMIT_THRESHOLD, Member, MemberParts, Parked, Proposal, Request},
     message::PeerMessage,
     metadata::SnapshotMetadata,
+    options::Options,
     transport::{Inbox, Network},
 };
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_store::{
-    ApplyResult, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, MemberStatus,
-    Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State,
-    StateMachine, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
+    ApplyResult, Backup, Command, Error, ErrorKind, Leases, LocalStore, MemberStatus, Membership,
+    Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, StateMachine, Store,
+    StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use std::{
     path::Path,
@@ -74,73 +73,6 @@ pub struct RaftStore {
     cluster: u64,
     member: u64,
     env: Env,
-}
-
-/// The options for opening a [`RaftStore`].
-///
-/// ```
-/// use luthier_store::Limits;
-/// use luthier_store_raft::Options;
-///
-/// let options = Options::default().with_limits(Limits::default().with_quota(2 << 30));
-/// assert_eq!((options.limits.quota, options.segment), (Some(2 << 30), 8 << 20));
-/// ```
-#[derive(Copy, Clone, Debug)]
-#[non_exhaustive]
-pub struct Options {
-    /// The size limits of the store.
-    pub limits: Limits,
-    /// The cluster ID that the directory must have, or `None` to accept any. A new directory gets
-    /// this ID, or a random one.
-    pub cluster: Option<u64>,
-    /// The size of a WAL segment in bytes. Defaults to 8 MiB.
-    pub segment: u64,
-    /// The WAL size in bytes that triggers a checkpoint, provided that the WAL is also as large as
-    /// the state. Defaults to 32 MiB.
-    pub log: u64,
-    /// Whether the only writer of a single-member store may commit on its own thread, which about
-    /// doubles its throughput. Defaults to `true`.
-    ///
-    /// Such a commit blocks the thread for one fdatasync. It happens only while nearly all commits
-    /// complete within 2 ms of the previous one. Disable it if the runtime must not block when a
-    /// fast disk suddenly stalls.
-    pub commit_in_place: bool,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            limits: Limits::default(),
-            cluster: None,
-            segment: 8 << 20,
-            log: 32 << 20,
-            commit_in_place: true,
-        }
-    }
-}
-
-impl Options {
-    /// Sets the size limits of the store.
-    pub fn with_limits(mut self, limits: Limits) -> Self {
-        self.limits = limits;
-        self
-    }
-    /// Sets [`commit_in_place`](Self::commit_in_place).
-    pub fn with_commit_in_place(mut self, allowed: bool) -> Self {
-        self.commit_in_place = allowed;
-        self
-    }
-    /// Requires the directory to belong to this cluster.
-    pub fn with_cluster(mut self, cluster: u64) -> Self {
-        self.cluster = Some(cluster);
-        self
-    }
-    /// Sets the WAL segment size and the WAL size that triggers a checkpoint, in bytes.
-    pub fn with_log(mut self, segment: u64, log: u64) -> Self {
-        self.segment = segment;
-        self.log = log;
-        self
-    }
 }
 
 impl RaftStore {
@@ -225,8 +157,17 @@ impl RaftStore {
             member: 1,
             metadata: SnapshotMetadata::first(1),
         });
-        let load = move || directory::load(disk, &new, &options, rng);
-        let loaded = env.blocking(load).await;
+        // The thread that applies the log also reads it. Allocators reuse memory within a thread, so
+        // the state takes the place of the entries instead of doubling the memory at startup.
+        let (report, loaded) = oneshot::channel();
+        let (proceed, work) = oneshot::channel::<(Driver, Box<Member>)>();
+        let running = env.thread("store", async move {
+            let _ = report.send(directory::load(disk, &new, &options, rng));
+            if let Ok((driver, member)) = work.await {
+                driver.run(member).await;
+            }
+        });
+        let loaded = loaded.await;
         let (files, node, log, machine) =
             loaded.map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))??;
         let (cluster, member) = (files.cluster, node.id());
@@ -248,8 +189,8 @@ impl RaftStore {
         };
         let driver = Driver::new(request_receiver, inbox, task_results);
         let parked = driver.parked();
-        let run = driver.run(Box::new(Member::new(env, options, parts)));
-        let running = env.thread("store", run);
+        // If the thread is gone, this closes `requests`, which is reported below.
+        let _ = proceed.send((driver, Box::new(Member::new(env, options, parts))));
         let sequencer = RaftSequencer {
             requests,
             parked,

@@ -5,8 +5,8 @@
 
 use crate::{
     checkpoint::{PendingCheckpoint, SNAPSHOT_SYNC_INTERVAL_BYTES, Writer},
+    data_dir::DataDir,
     header::TEMP_SUFFIX,
-    member::DataDir,
     message::{PeerMessage, SnapshotAck, SnapshotChunk},
     metadata::{Peer, SnapshotMetadata},
     transport::Network,

@@ -4,7 +4,7 @@ use super::{RaftStore, closed, random_id, root_cause};
 use crate::{
     Inbox, Network, Peer, PeerMessage, SnapshotMetadata,
     directory::NewMember,
-    member::{Change, REMOVED, Request},
+    member::{Change, REMOVED, Replication, Request},
     metadata::rejected,
 };
 use async_trait::async_trait;
@@ -21,16 +21,6 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Time to wait for a response from the cluster before the join request is repeated.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The progress of one member, as the leader sees it.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Replication {
-    /// Whether the leader has recently received a message from the member.
-    pub is_active: bool,
-    /// The number of committed log entries that the member has not acknowledged to this leader.
-    pub lag: u64,
-}
 
 #[async_trait]
 impl Membership for RaftStore {
