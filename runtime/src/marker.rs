@@ -1,9 +1,6 @@
 //! Finds a container's processes without cgroups, by a marker variable in their environment.
 
-use crate::{
-    procfs::{Stat, processes, threads},
-    shim::{NAME, SPAWNER_NAME},
-};
+use crate::procfs::{Stat, processes, threads};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -80,6 +77,12 @@ pub(crate) fn kill_all(pids: &[i32]) {
         let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
     }
 }
+
+/// The `argv[0]` of a shim. Its `argv[1]` is the pod's directory.
+pub(crate) const NAME: &str = "luthier-shim";
+
+/// The `argv[0]` of a spawner, as long as a shim's. Its `argv[1]` is the run directory.
+pub(crate) const SPAWNER_NAME: &str = "luthier-fork";
 
 #[cfg(test)]
 mod tests {

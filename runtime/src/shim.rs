@@ -31,9 +31,9 @@ pub(crate) use mounts::HostMount;
 pub use namespaces::Namespaces;
 pub use pipes::{chown_pipes, is_pipe};
 pub(crate) use program::ShimProgram;
-pub(crate) use spawner::{SPAWNER_NAME, Spawner};
+pub(crate) use spawner::Spawner;
 
-use crate::{Error, ErrorKind, cgroup::Cgroup, os};
+use crate::{Error, ErrorKind, cgroup::Cgroup, marker::NAME, os};
 use nix::sys::{
     signal::{SigSet, Signal},
     stat::{Mode, umask},
@@ -48,9 +48,6 @@ use std::{
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
 };
-
-/// The `argv[0]` of a shim. Its `argv[1]` is the pod's directory.
-pub(crate) const NAME: &str = "luthier-shim";
 
 /// The highest signal number, `SIGRTMAX`.
 pub(crate) const LAST_SIGNAL: i32 = 64;

@@ -19,10 +19,9 @@ mod preemption;
 mod report;
 mod selection;
 
-pub use activity::PluginActivity;
+use crate::activity::PluginActivity;
 pub use extension::{FilterPlugin, PreFilterResult, Scope, ScorePlugin};
 pub use per_node::{NodeFilter, PerNodeFilter, ReasonId};
-pub use preemption::PreemptionCandidate;
 pub use selection::TieBreak;
 
 /// A [`Scheduler`] built from plugins, like kube-scheduler's scheduling framework.

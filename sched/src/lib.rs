@@ -75,8 +75,11 @@
 //! custom filter to the default plugins. With the `testing` feature,
 //! `luthier_sched::testing::verify` runs the contract tests against any [`Scheduler`].
 
+mod activity;
 mod affinity;
+mod budget;
 mod compat;
+mod device;
 pub mod devices;
 mod explanation;
 mod first_fit;
@@ -88,6 +91,8 @@ mod node;
 mod node_set;
 pub mod plugins;
 mod pod;
+mod pod_claims;
+mod pod_uid;
 mod queue;
 mod rejection;
 mod resources;
@@ -99,9 +104,9 @@ mod storage;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use affinity::{
-    AffinityTerm, DisruptionBudget, PodSelector, SpreadConstraint, WeightedAffinityTerm,
-};
+pub use activity::PluginActivity;
+pub use affinity::{AffinityTerm, PodSelector, SpreadConstraint, WeightedAffinityTerm};
+pub use budget::DisruptionBudget;
 #[allow(deprecated)]
 pub use compat::{
     Access, Activity, Amounts, Answer, Budget, Cure, Effect, Hypothesis, Labels, Pending, PodTerm,
@@ -110,17 +115,19 @@ pub use compat::{
 pub use explanation::{Explanation, Remedy, Verdict};
 pub use first_fit::FirstFit;
 pub use framework::{
-    FilterPlugin, Framework, NodeFilter, PerNodeFilter, PluginActivity, PreFilterResult,
-    PreemptionCandidate, ReasonId, Scope, ScorePlugin, TieBreak,
+    FilterPlugin, Framework, NodeFilter, PerNodeFilter, PreFilterResult, ReasonId, Scope,
+    ScorePlugin, TieBreak,
 };
 pub use interner::Interner;
 pub use label_map::LabelMap;
 pub use node::{NodeId, NodeInfo, Taint, TaintEffect};
 pub use node_set::NodeSet;
-pub use pod::{HostPort, PodInfo, PodUid, Protocol, Toleration, TolerationOperator};
+pub use pod::{HostPort, PodInfo, Protocol, Toleration, TolerationOperator};
+pub use pod_uid::PodUid;
 pub use queue::{Attempt, Backoff, PendingCounts, Queue, QueueState};
 pub use rejection::{Reason, Rejection, Resolution};
 pub use resources::Resources;
+pub use scheduler::PreemptionCandidate;
 pub use scheduler::{Decision, Event, ExtenderResponse, Scheduler, Ticket};
 pub use selector::{NodeSelector, NodeTerm, Operator, PreferredNodeTerm, Requirement};
 pub use simulation::{SimulatedChange, Simulation, simulate};

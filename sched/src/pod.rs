@@ -2,14 +2,10 @@
 
 use crate::{
     AffinityTerm, LabelMap, NodeSelector, PodSelector, PodVolume, PreferredNodeTerm, Resources,
-    SpreadConstraint, Taint, TaintEffect, WeightedAffinityTerm,
+    SpreadConstraint, Taint, TaintEffect, WeightedAffinityTerm, device::PodClaim, pod_uid::PodUid,
 };
 use luthier_env::WallTime;
 use std::{net::IpAddr, sync::Arc};
-
-/// The unique ID of a pod. A pod that is deleted and recreated with the same name gets a new one.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PodUid(pub Arc<str>);
 
 /// The properties of a pod that affect scheduling. A pod is placed as a whole on one node.
 ///
@@ -93,7 +89,7 @@ pub struct PodInfo {
     pub volumes: Vec<PodVolume>,
     /// The ResourceClaims that the pod references.
     #[doc(alias = "resourceClaims")]
-    pub device_claims: Vec<crate::devices::PodClaim>,
+    pub device_claims: Vec<crate::device::PodClaim>,
     /// The features that the node must declare.
     pub features: Vec<Arc<str>>,
     /// The scheduling gates, which must all be removed before the pod is scheduled.
@@ -436,4 +432,12 @@ pub enum Protocol {
     Udp,
     /// Stream Control Transmission Protocol.
     Sctp,
+}
+
+impl PodInfo {
+    /// Adds a reference to a ResourceClaim.
+    pub fn with_device_claim(mut self, claim: PodClaim) -> Self {
+        self.device_claims.push(claim);
+        self
+    }
 }

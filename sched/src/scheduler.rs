@@ -1,8 +1,7 @@
 //! The [`Scheduler`] trait, its decisions and the cluster events that it reacts to.
 
 use crate::{
-    Claim, Explanation, NodeId, NodeInfo, PluginActivity, PodInfo, PodUid, PreemptionCandidate,
-    Rejection, Snapshot,
+    Claim, Explanation, NodeId, NodeInfo, PluginActivity, PodInfo, PodUid, Rejection, Snapshot,
 };
 use std::{fmt, sync::Arc};
 
@@ -214,4 +213,17 @@ impl Event {
         matches!(self, Event::NodeChanged { old, new }
             if old.taints != new.taints || old.unschedulable && !new.unschedulable)
     }
+}
+
+/// A node on which a pod would fit after preempting the listed victims.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct PreemptionCandidate {
+    /// The node that hosts the victims.
+    pub node: NodeId,
+    /// The pods to preempt, most important first.
+    pub victims: Vec<Arc<PodInfo>>,
+    /// The number of victims whose preemption violates a
+    /// [`DisruptionBudget`](crate::DisruptionBudget).
+    pub violations: usize,
 }

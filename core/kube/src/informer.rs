@@ -1,18 +1,17 @@
 //! Shared informers: caches that a watch keeps up to date.
 
 use crate::{
-    InformerBuilder, ObjectKey,
+    ObjectKey,
     collection::Collection,
     controller_of,
     reflector::Reflector,
-    sink::{Sink, Writer},
+    sink::{CachedResource, Sink, Writer},
 };
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use k8s_openapi::api::core::v1::Pod;
-use kube::{Client, Resource, core::PartialObjectMeta, discovery::ApiResource};
+use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache};
 use luthier_env::{Check, Env, Impact, Task};
-use serde::de::DeserializeOwned;
 use std::{
     any::Any,
     collections::BTreeMap,
@@ -37,7 +36,7 @@ const METADATA_PREFIX: &str = "metadata ";
 /// - `owner`: the UID of each owner reference.
 /// - `orphan`: the namespace, for objects without a controller.
 /// - `node`: `spec.nodeName`, for Pods only.
-/// - Those added with [`InformerBuilder::index`].
+/// - Those added with [`InformerBuilder::index`](crate::InformerBuilder::index).
 ///
 /// An unknown index panics in a cache from [`Informers::of`]. In the others it yields no objects,
 /// is logged, and fails the health check `unknown-index`.
@@ -172,13 +171,6 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
     }
 }
 
-/// The bounds that a resource type must meet to be cached by an informer.
-pub trait CachedResource:
-    Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static
-{
-}
-impl<K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static> CachedResource for K {}
-
 impl Informers {
     /// Creates a factory. Each watch starts when its cache is first requested.
     pub fn new(env: Env, client: Client) -> Self {
@@ -193,11 +185,6 @@ impl Informers {
     /// Returns the client used for lists and watches.
     pub fn client(&self) -> &Client {
         &self.0.client
-    }
-
-    /// Returns a builder for a cache with a namespace, selectors or indexes of its own.
-    pub fn of<K: CachedResource<DynamicType = ()>>(&self) -> InformerBuilder<K> {
-        InformerBuilder::new(self.clone())
     }
 
     /// Returns the cache of all objects of a kind, in all namespaces.

@@ -3,8 +3,9 @@
 use crate::{
     Informers, ObjectKey, Objects,
     collection::Collection,
-    informer::{CachedResource, indexed, name_of},
+    informer::{indexed, name_of},
     key_of,
+    sink::CachedResource,
 };
 use k8s_openapi::NamespaceResourceScope;
 use luthier_core::MemoryCache;
@@ -164,4 +165,11 @@ pub(crate) fn is_namespace_name(name: &str) -> bool {
     (1..=MAX_NAMESPACE_BYTES).contains(&name.len())
         && name.bytes().all(is_allowed)
         && name.trim_matches('-') == name
+}
+
+impl Informers {
+    /// Returns a builder for a cache with a namespace, selectors or indexes of its own.
+    pub fn of<K: CachedResource<DynamicType = ()>>(&self) -> InformerBuilder<K> {
+        InformerBuilder::new(self.clone())
+    }
 }

@@ -1,9 +1,10 @@
 //! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
 
-use crate::{ObjectKey, informer::CachedResource, key_of, repair, version_of};
+use crate::{ObjectKey, key_of, repair, version_of};
+use kube::Resource;
 use luthier_core::{Cache, MemoryCache};
 use luthier_env::{Check, Env, Impact};
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
@@ -188,3 +189,11 @@ impl Writer {
         }
     }
 }
+
+/// The bounds that a resource type must meet to be cached by an informer.
+pub trait CachedResource:
+    Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static
+{
+}
+
+impl<K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static> CachedResource for K {}

@@ -101,9 +101,24 @@ impl CertificateAuthority {
     /// # Errors
     /// `Crypto` if the key cannot be derived.
     pub fn for_nodes(&self) -> Result<Self> {
-        let name = format!("luthier-node-ca-{}", &self.public_key_hash()[..16]);
+        self.derive_authority("node", b"node serving authority")
+    }
+
+    /// Derives the CA of the client certificate that the API server shows to aggregated API servers.
+    ///
+    /// Its holder can act as any user there, so no signer of the cluster uses this CA. Like
+    /// [`for_nodes`](Self::for_nodes), it is the same on every server.
+    ///
+    /// # Errors
+    /// `Crypto` if the key cannot be derived.
+    pub fn for_front_proxy(&self) -> Result<Self> {
+        self.derive_authority("front-proxy", b"front proxy authority")
+    }
+
+    fn derive_authority(&self, role: &str, info: &[u8]) -> Result<Self> {
+        let name = format!("luthier-{role}-ca-{}", &self.public_key_hash()[..16]);
         let failed = || Error::new(ErrorKind::Crypto, "derive authority", &name);
-        let seed = self.derive(&[b"node serving authority"])?;
+        let seed = self.derive(&[info])?;
         let key_pem = der::pem("PRIVATE KEY", &[&ED25519_PKCS8_PREFIX[..], &seed].concat());
         let key = KeyPair::from_pem(&key_pem).map_err(|e| failed().with_source(e))?;
         let (mut params, validity) = (authority_params(&name), self.validity()?);

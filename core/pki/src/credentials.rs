@@ -1,10 +1,12 @@
 //! Certificate chains with their keys, and the parsing of certificates.
 
-use crate::{CertificateTemplate, Error, ErrorKind, Result, Subject, der, file};
+use crate::{
+    CertificateTemplate, Error, ErrorKind, Result, Subject, alt_name::name_text, der, file,
+};
 use luthier_env::{Env, WallTime};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::{fmt, path::Path, time::Duration};
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 /// A certificate chain and the private key of its leaf, as PEM.
 #[derive(Clone, PartialEq, Eq)]
@@ -237,23 +239,6 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
             .collect(),
         _ => Vec::new(),
     }
-}
-
-/// Formats a DNS name or IP address. Returns `None` for other name types.
-pub(crate) fn name_text(name: &GeneralName<'_>) -> Option<String> {
-    match name {
-        GeneralName::DNSName(n) => Some((*n).to_owned()),
-        GeneralName::IPAddress(bytes) => address(bytes),
-        _ => None,
-    }
-}
-
-fn address(bytes: &[u8]) -> Option<String> {
-    if let Ok(four) = <[u8; 4]>::try_from(bytes) {
-        return Some(std::net::Ipv4Addr::from(four).to_string());
-    }
-    let sixteen = <[u8; 16]>::try_from(bytes).ok()?;
-    Some(std::net::Ipv6Addr::from(sixteen).to_string())
 }
 
 fn validity(certificate: &X509Certificate<'_>) -> Validity {

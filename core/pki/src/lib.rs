@@ -42,6 +42,7 @@
 //! [`CertificateAuthority::for_nodes`]. Certificates are valid for a year and CAs for ten. There is
 //! no revocation list: a certificate is valid until it expires.
 
+mod alt_name;
 mod authority;
 mod compat;
 mod control_plane_keys;

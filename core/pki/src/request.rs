@@ -1,6 +1,6 @@
 //! Creation and parsing of PKCS #10 certificate requests.
 
-use crate::{CertificateTemplate, Error, ErrorKind, Result, Subject, credentials::name_text};
+use crate::{CertificateTemplate, Error, ErrorKind, Result, Subject, alt_name::name_text};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
 use x509_parser::prelude::{

@@ -2,8 +2,8 @@
 
 use crate::{
     NodeId,
+    annotations::{self, Annotations},
     netlink::{Netlink, Route, with_netlink},
-    vxlan::annotations::{self, Annotations},
 };
 use async_trait::async_trait;
 use ipnet::IpNet;

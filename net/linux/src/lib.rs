@@ -37,9 +37,11 @@
 //!
 //! Each type lists its guarantees and bounds.
 
+mod annotations;
 mod announce;
 mod bandwidth;
 mod conntrack;
+mod family;
 mod host_gateway;
 mod netlink;
 mod nfnetlink;

@@ -1,16 +1,16 @@
 //! A VXLAN overlay that is compatible with flannel's.
 
-pub(crate) mod annotations;
 mod device;
 mod guard;
 mod paths;
 
 use crate::{
     HostGateway, Nft, NodeId,
+    annotations::{self, Annotations},
+    family::Family,
     host_gateway::{Warnings, first_error},
     netlink::{Netlink, with_netlink},
 };
-use annotations::Annotations;
 use async_trait::async_trait;
 use guard::Guard;
 use ipnet::IpNet;
@@ -20,8 +20,6 @@ use paths::Paths;
 use std::{io, net::IpAddr, sync::Arc};
 use tokio::sync::Mutex;
 
-/// The defaults of flannel on Linux.
-const VNI: u32 = 1;
 const PORT: u16 = 8472;
 /// The outer IP, UDP and VXLAN headers, and the inner Ethernet header.
 const IPV4_OVERHEAD_BYTES: u32 = 50;
@@ -92,12 +90,6 @@ struct State {
     pods: Option<Vec<IpNet>>,
     guard: Guard,
     warned: Warnings,
-}
-
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Family {
-    V4,
-    V6,
 }
 
 impl Vxlan {
@@ -239,17 +231,6 @@ impl Settings {
         let links = endpoints.map(|address| device::underlay_mtu(netlink, address));
         let smallest = links.collect::<io::Result<Vec<_>>>()?.into_iter().min();
         Ok(self.inner_mtu(smallest.unwrap_or(device::ETHERNET_MTU_BYTES)))
-    }
-}
-
-impl Family {
-    const ALL: [Self; 2] = [Self::V4, Self::V6];
-
-    fn of(address: IpAddr) -> Self {
-        match address {
-            IpAddr::V4(_) => Self::V4,
-            IpAddr::V6(_) => Self::V6,
-        }
     }
 }
 

@@ -7,13 +7,13 @@ use crate::{
     },
     cache::Sandbox,
     node::Node,
+    paths::{absolute, text},
     security,
 };
 use luthier_runtime::{
     ContainerConfig, ErrorKind, Feature, ImageReference, Mount, NetworkOwner, PortMapping,
     Propagation, Resources, SandboxConfig, cgroup::page_size_name,
 };
-use std::path::{self, Path};
 
 type Result<T> = std::result::Result<T, ErrorKind>;
 
@@ -282,16 +282,6 @@ impl Node {
             || crate::mounts::find(path).is_ok_and(|found| found.is_none_or(|m| m.is_whole_tmpfs));
         mount.generated || directory.is_some_and(|own| path.starts_with(own)) && is_own()
     }
-}
-
-/// Returns an absolute path as text, because the daemon has another working directory.
-pub(crate) fn absolute(path: &Path) -> Result<String> {
-    text(&path::absolute(path).unwrap_or_else(|_| path.to_owned()))
-}
-
-fn text(path: &Path) -> Result<String> {
-    let invalid = || ErrorKind::InvalidConfig(format!("the path {path:?} is not UTF-8"));
-    path.to_str().map(str::to_owned).ok_or_else(invalid)
 }
 
 fn port(port: &PortMapping) -> Result<api::Port> {

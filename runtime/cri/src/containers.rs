@@ -4,8 +4,8 @@ use crate::{
     api,
     cache::Container,
     client::{found, seconds},
-    node::{Node, blocking},
-    sync::lock,
+    node::Node,
+    sync::{blocking, lock},
 };
 use luthier_env::{MonotonicTime, error_chain};
 use luthier_runtime::{

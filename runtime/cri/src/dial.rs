@@ -1,6 +1,6 @@
 //! Connections from a sandbox's network namespace. They do not need the daemon.
 
-use crate::node::{Node, blocking};
+use crate::{node::Node, sync::blocking};
 use luthier_runtime::{Error, ErrorKind, Result, socket_in};
 use std::net::{SocketAddr, TcpStream};
 

@@ -42,6 +42,7 @@ mod images;
 mod mounts;
 mod node;
 mod options;
+mod paths;
 mod refresh;
 mod runtime;
 mod sandboxes;

@@ -10,7 +10,7 @@ use crate::{
     client::{Client, cause},
     daemon::{Daemon, Handler, security_modules},
     images::Images,
-    sync::Turns,
+    sync::{Turns, blocking},
 };
 use luthier_env::{Cancel, Env, MonotonicTime};
 use luthier_runtime::{
@@ -139,13 +139,6 @@ impl Node {
         let result = blocking(&self.env, move || work(&cgroups, &group)).await;
         result.map_err(|e| Error::failed(op, subject, e))
     }
-}
-
-pub(crate) async fn blocking<T: Send + 'static>(
-    env: &Env,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    env.blocking(work).await.map_err(io::Error::other)?
 }
 
 fn connect_error(mut error: Error, endpoint: &str) -> Error {

@@ -2,7 +2,8 @@
 
 use crate::{
     client::{cause, found},
-    node::{Node, blocking},
+    node::Node,
+    sync::blocking,
 };
 use luthier_runtime::{
     Error, ErrorKind, Resources, Result, Sandbox, SandboxConfig, cgroup::PodCgroups,

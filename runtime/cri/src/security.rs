@@ -1,6 +1,6 @@
 //! The namespaces and security contexts of sandboxes and containers.
 
-use crate::{api, config::absolute};
+use crate::{api, paths::absolute};
 use luthier_runtime::{
     AppArmor, ContainerConfig, ErrorKind, SandboxConfig, Seccomp,
     confine::{MASKED_PATHS, READ_ONLY_PATHS},

@@ -1,7 +1,9 @@
 //! Locks.
 
+use luthier_env::Env;
 use std::{
     collections::BTreeMap,
+    io,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
@@ -25,4 +27,11 @@ impl Turns {
         };
         queue.lock_owned().await
     }
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    env: &Env,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    env.blocking(work).await.map_err(io::Error::other)?
 }

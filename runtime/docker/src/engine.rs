@@ -23,12 +23,6 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// The label with the owner of a container.
-pub(crate) const OWNER_LABEL: &str = "luthier.owner";
-/// The label with a container's own name. `docker commit` passes labels on to a user's containers,
-/// but not the name.
-pub(crate) const NAME_LABEL: &str = "luthier.name";
-
 #[derive(Debug)]
 pub(crate) struct Engine {
     pub(crate) env: Env,

@@ -2,10 +2,10 @@
 
 use crate::{
     client::{convert, if_found, unavailable},
-    engine::{Engine, NAME_LABEL, OWNER_LABEL},
+    engine::Engine,
     firewall,
     logs::LogCopier,
-    record::{Cause, Progress},
+    record::{Cause, NAME_LABEL, OWNER_LABEL, Progress},
     state::{Entry, lock},
 };
 use bollard::{

@@ -4,14 +4,11 @@
 //! | module | checks a pod against |
 //! |---|---|
 //! | [`fields`] | the [`table`] of pod fields and the runtime's capabilities |
-//! | [`sysctls`] | the allow list |
-//! | [`placement`] | the Node's labels and taints |
-//! | [`capacity`] | the resources and host ports that other pods leave |
+//! | [`sysctls`](crate::sysctls) | the allow list |
+//! | [`placement`](crate::placement) | the Node's labels and taints |
+//! | [`capacity`](crate::capacity) | the resources and host ports that other pods leave |
 
-pub(crate) mod capacity;
 pub(crate) mod fields;
-pub(crate) mod placement;
-pub(crate) mod sysctls;
 mod table;
 
 #[cfg(test)]
@@ -19,38 +16,14 @@ mod table_tests;
 #[cfg(test)]
 mod tests;
 
-use crate::{agent::Agent, network::bandwidth, pods::runtime_class, sandbox};
+use crate::{
+    agent::Agent, network::bandwidth, network_mode, rejection::Rejection, runtime_class, sandbox,
+};
 use k8s_openapi::api::core::v1::Pod;
 
 const OS_LABEL: &str = "kubernetes.io/os";
 /// Kubernetes' reason for a pod that needs a feature which its node lacks.
 const UNSUPPORTED: &str = "PodFeatureUnsupported";
-
-/// The reason and message with which a pod is rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Rejection {
-    pub(crate) reason: String,
-    pub(crate) message: String,
-}
-
-impl Rejection {
-    pub(crate) fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
-        Self {
-            reason: reason.into(),
-            message: message.into(),
-        }
-    }
-}
-
-/// The settings of a node that admission depends on.
-#[derive(Clone, Debug)]
-pub(crate) struct Policy {
-    /// The node's operating system, as in `spec.os.name`.
-    pub(crate) os: String,
-    pub(crate) sysctls: sysctls::AllowList,
-    /// Whether the host has SELinux. Without it, `seLinuxOptions` have no effect.
-    pub(crate) selinux: bool,
-}
 
 /// Checks what depends only on the pod and on this node's settings. Ephemeral containers are left
 /// to [`fields::check_container`]. Returns warnings about fields that have no effect here.
@@ -70,7 +43,7 @@ pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Reject
         return Err(Rejection::new("PodOSNotSupported", message));
     }
     runtime_class::check(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
-    let own_network = sandbox::has_own_network(agent, pod);
+    let own_network = network_mode::has_own_network(agent, pod);
     agent.policy.sysctls.check(pod, own_network)?;
     if let Some(why) = sandbox::refusal(agent, pod) {
         return Err(Rejection::new(UNSUPPORTED, why));

@@ -1,26 +1,33 @@
 //! The configuration, clients and caches that the parts of a kubelet share.
 
+pub(crate) mod config;
+pub(crate) mod id_ranges;
+pub(crate) mod pod_manager;
+pub(crate) mod pod_network;
+pub(crate) mod volume_plugin;
+pub(crate) mod watches;
+pub(crate) mod worker_state;
+
 use crate::{
-    admission::{Policy, capacity::ResourceTracker},
-    dns::{ClusterDns, ResolvConf},
+    capacity::ResourceTracker,
     environment::namespace,
-    id_ranges::IdRanges,
     locks::{KeyedLocks, lock},
     machine::Machine,
-    network::PodNetwork,
     node_state::NodeState,
     options::KubeletOptions,
     pod_containers::{ContainerRole, PodContainer},
-    pods::PodManager,
     quantity::ResourceList,
-    stats::StatsCache,
-    watches::Watches,
+    stats_cache::StatsCache,
 };
+use config::{ClusterDns, Policy, ResolvConf};
+use id_ranges::IdRanges;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::Client;
 use luthier_env::{Env, WallTime, error_chain};
 use luthier_kube::{ObjectKey, Objects, Recorder};
 use luthier_runtime::{ContainerRuntime, ImageService};
+use pod_manager::PodManager;
+use pod_network::PodNetwork;
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
@@ -28,6 +35,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
+use watches::Watches;
 
 /// The timeout of one API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

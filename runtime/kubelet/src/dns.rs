@@ -1,13 +1,20 @@
 //! A pod's `resolv.conf`, from its `dnsPolicy` and `dnsConfig` and the node's own file.
 
-use crate::{agent::Agent, environment::namespace, sandbox};
+use crate::{
+    agent::{
+        Agent,
+        config::{ClusterDns, ResolvConf},
+    },
+    environment::namespace,
+    network_mode, pod_spec,
+};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::Dns;
 use std::{
     fs,
     io::{self, Read},
     net::IpAddr,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 const SYSTEM_FILE: &str = "/etc/resolv.conf";
@@ -20,31 +27,12 @@ const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_LINE_BYTES: usize = 2048;
 const MAX_DOMAIN_BYTES: usize = 253;
 
-/// The cluster's DNS servers and domain.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterDns {
-    pub(crate) servers: Vec<IpAddr>,
-    pub(crate) domain: String,
-}
-
-/// The source of the node's resolver configuration.
-#[derive(Clone, Debug, Default)]
-pub(crate) enum ResolvConf {
-    /// No file: a simulated node.
-    #[default]
-    Empty,
-    /// The machine's own.
-    System,
-    /// A file that the operator chose. It must exist, and is used unchanged.
-    File(PathBuf),
-}
-
 /// Returns a pod's resolver configuration, or `None` if that is the machine's own file unchanged.
 ///
 /// # Errors
 /// The node's file cannot be read.
 pub(crate) async fn for_pod(agent: &Agent, pod: &Pod) -> Result<Option<Dns>, String> {
-    let own_network = sandbox::has_own_network(agent, pod);
+    let own_network = network_mode::has_own_network(agent, pod);
     let policy = match Policy::of(pod) {
         Policy::Cluster if agent.dns.servers.is_empty() => {
             if own_network {
@@ -99,7 +87,7 @@ impl Policy {
             Some("None") => Self::None,
             Some("Default") => Self::Node,
             Some("ClusterFirstWithHostNet") => Self::Cluster,
-            _ if sandbox::uses_host_network(pod) => Self::Node,
+            _ if pod_spec::uses_host_network(pod) => Self::Node,
             _ => Self::Cluster,
         }
     }

@@ -5,31 +5,29 @@
 
 mod observe;
 mod rank;
-mod thresholds;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use thresholds::{Amount, EvictionPolicy, Pressure, Signal};
-
 use crate::{
-    admission::{Rejection, capacity::is_terminal, placement::tolerates},
-    agent::Agent,
+    agent::{Agent, pod_manager::Termination},
+    capacity::is_terminal,
+    host::Level,
     image_gc,
     locks::lock,
-    pods::{Termination, is_critical},
-    qos::qos_class,
-    stats::{FileSystems, Level},
-    termination, volumes,
+    node_state::EVICTED,
+    pod_spec::is_critical,
+    stats::FileSystems,
+    termination,
+    thresholds::{Pressure, Signal, Threshold, Thresholds},
+    volumes,
 };
-use k8s_openapi::api::core::v1::{Pod, Taint};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_core::error_chain;
 use luthier_env::Impact;
 use rank::Candidate;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use thresholds::{Threshold, Thresholds};
 
-const EVICTED: &str = "Evicted";
 /// The interval between rounds without pressure.
 const MONITOR_PERIOD: Duration = Duration::from_secs(2);
 /// The interval while there is pressure and no pod can be evicted.
@@ -38,28 +36,6 @@ const RETRY_PERIOD: Duration = Duration::from_secs(10);
 const MIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// The time to wait for resources to be freed before the next pod is evicted.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Rejects a new pod that the node's conditions leave no room for.
-pub(crate) fn admit(conditions: &BTreeSet<Pressure>, pod: &Pod) -> Result<(), Rejection> {
-    let tolerates_memory_pressure = || {
-        let taint = Taint {
-            key: "node.kubernetes.io/memory-pressure".to_owned(),
-            effect: "NoSchedule".to_owned(),
-            ..Taint::default()
-        };
-        let mut tolerations = pod.spec.iter().flat_map(|s| s.tolerations.iter().flatten());
-        qos_class(pod) != "BestEffort" || tolerations.any(|t| tolerates(t, &taint))
-    };
-    let tolerated = |c: &Pressure| *c == Pressure::Memory && tolerates_memory_pressure();
-    if conditions.iter().all(tolerated) || is_critical(pod) {
-        return Ok(());
-    }
-    let types: Vec<_> = conditions.iter().map(|c| c.condition_type()).collect();
-    Err(Rejection {
-        reason: EVICTED.to_owned(),
-        message: format!("The node had condition: [{}]. ", types.join(" ")),
-    })
-}
 
 /// The loop that keeps the node above its eviction thresholds.
 #[derive(Debug)]

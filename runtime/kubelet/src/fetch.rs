@@ -1,8 +1,12 @@
 //! Fetches the ConfigMaps, Secrets, claims and tokens that a pod references.
 
 use crate::{
-    admission::placement, agent::Agent, environment::namespace, pod_containers::pod_containers,
-    watches::Source,
+    agent::{Agent, watches::Source},
+    environment::namespace,
+    fetched::{Fetched, Token},
+    placement,
+    pod_containers::pod_containers,
+    pod_spec::{claim_name, volumes},
 };
 use k8s_openapi::api::{
     authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
@@ -14,27 +18,10 @@ use k8s_openapi::api::{
 use kube::{Api, api::PostParams};
 use luthier_env::WallTime;
 use luthier_kube::controller_of;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The finalizer that keeps a deleted claim for as long as a pod uses it.
 const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
-
-/// The objects that a pod references, by name. `None` marks one that does not exist.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Fetched {
-    pub(crate) config_maps: BTreeMap<String, Option<Arc<ConfigMap>>>,
-    pub(crate) secrets: BTreeMap<String, Option<Arc<Secret>>>,
-    /// Claims by name, with the volume that each is bound to.
-    pub(crate) claims: BTreeMap<String, PersistentVolume>,
-    /// Tokens by the volume's name and the path in it.
-    pub(crate) tokens: BTreeMap<(String, String), Token>,
-    /// The cause of a missing claim or token, by volume name.
-    pub(crate) failures: BTreeMap<String, String>,
-}
 
 impl Fetched {
     /// Returns the resourceVersion of an object, empty if it does not exist.
@@ -66,15 +53,6 @@ impl Fetched {
                 .iter()
                 .all(|name| self.secrets.contains_key(name))
     }
-}
-
-/// A service account's token for one pod.
-#[derive(Clone, Debug)]
-pub(crate) struct Token {
-    pub(crate) text: String,
-    /// The time of renewal: after 80 % of the token's lifetime, or after 24 hours if that is
-    /// earlier.
-    pub(crate) renew: WallTime,
 }
 
 /// The names of the ConfigMaps and Secrets that a pod references.
@@ -119,23 +97,11 @@ impl Names {
     }
 }
 
-pub(crate) fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    pod.spec.iter().flat_map(|s| s.volumes.iter().flatten())
-}
-
 fn projections(
     volume: &Volume,
 ) -> impl Iterator<Item = &k8s_openapi::api::core::v1::VolumeProjection> {
     let sources = volume.projected.iter().flat_map(|p| p.sources.iter());
     sources.flatten()
-}
-
-/// Returns whether the agent writes the volume's files from API objects.
-pub(crate) fn is_projected(v: &Volume) -> bool {
-    v.config_map.is_some()
-        || v.secret.is_some()
-        || v.downward_api.is_some()
-        || v.projected.is_some()
 }
 
 /// Returns whether the pod has pull secrets, or variables from Secrets.
@@ -147,21 +113,6 @@ pub(crate) fn has_secrets_outside_volumes(pod: &Pod) -> bool {
         .as_ref()
         .and_then(|s| s.image_pull_secrets.as_ref());
     !names.secrets.is_empty() || pull_secrets.is_some_and(|all| !all.is_empty())
-}
-
-/// Returns the name of the claim behind a volume, which for an ephemeral one is `<pod>-<volume>`.
-pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
-    let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
-    let given = volume
-        .persistent_volume_claim
-        .as_ref()
-        .map(|c| c.claim_name.clone());
-    given.or_else(|| {
-        volume
-            .ephemeral
-            .as_ref()
-            .map(|_| format!("{pod_name}-{}", volume.name))
-    })
 }
 
 /// Returns the ConfigMaps and Secrets that the pod's volumes mount.

@@ -71,7 +71,7 @@ pub(crate) async fn run(
         return status.map(drop).map_err(|e| e.0);
     }
     if let Some(sleep) = &hook.sleep {
-        let time = crate::termination::grace_period(sleep.seconds);
+        let time = crate::pod_spec::grace_period(sleep.seconds);
         agent.env.sleep(time).await;
         return Ok(());
     }

@@ -1,6 +1,6 @@
 //! A pod's host name and its `/etc/hosts`.
 
-use crate::{environment::namespace, sandbox::uses_host_network};
+use crate::{environment::namespace, pod_spec::uses_host_network};
 use k8s_openapi::api::core::v1::Pod;
 use std::{fmt::Write, fs, io, net::IpAddr};
 

@@ -1,67 +1,16 @@
 //! Garbage collection of images (Kubernetes: pkg/kubelet/images).
 
 use crate::{
-    admission::capacity::is_terminal, agent::Agent, fetch::volumes, locks::lock,
-    pod_containers::pod_containers,
+    agent::Agent, capacity::is_terminal, locks::lock, node_state::Record,
+    pod_containers::pod_containers, pod_spec::volumes,
 };
 use luthier_core::error_chain;
-use luthier_env::{Impact, MonotonicTime};
+use luthier_env::Impact;
 use luthier_runtime::{ErrorKind, FsUsage, Image, ImageService};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 const COLLECTION_PERIOD: Duration = Duration::from_secs(60);
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The values of the flags for image collection.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ImageGcPolicy {
-    pub(crate) high_percent: u8,
-    pub(crate) low_percent: u8,
-    pub(crate) min_age: Duration,
-    /// Zero for no limit.
-    pub(crate) max_age: Duration,
-}
-
-impl Default for ImageGcPolicy {
-    fn default() -> Self {
-        Self {
-            high_percent: 85,
-            low_percent: 80,
-            min_age: Duration::from_secs(120),
-            max_age: Duration::ZERO,
-        }
-    }
-}
-
-impl ImageGcPolicy {
-    fn bytes_to_free(&self, fs: &FsUsage) -> u64 {
-        let share = |percent: u8| (u128::from(fs.capacity) * u128::from(percent) / 100) as u64;
-        let used = fs.capacity.saturating_sub(fs.available);
-        match self.high_percent < 100 && used >= share(self.high_percent) {
-            true => used.saturating_sub(share(self.low_percent)),
-            false => 0,
-        }
-    }
-}
-
-/// The history of the node's images since the agent started.
-#[derive(Debug, Default)]
-pub(crate) struct ImageRecords {
-    /// By the index of the image service, and the image's ID.
-    seen: BTreeMap<(usize, String), Record>,
-    /// The number of removed images by reason: `age` or `space`.
-    pub(crate) removed: BTreeMap<&'static str, u64>,
-}
-
-/// The times of one image. The smallest record is removed first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Record {
-    last_used: Option<MonotonicTime>,
-    first_seen: MonotonicTime,
-}
 
 /// Removes unused images whenever their file system is too full or they are too old.
 pub(crate) async fn run(agent: &Agent) {

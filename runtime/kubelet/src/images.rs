@@ -8,7 +8,7 @@ use crate::{
     checkpoint::{self, Item},
     environment::namespace,
     pod_containers::PodContainer,
-    pods::{runtime_calls, runtime_class},
+    runtime_calls, runtime_class,
 };
 use credentials::Keyring;
 use k8s_openapi::api::core::v1::{Pod, Secret};

@@ -1,6 +1,8 @@
 //! Starts one container: pulls its image, builds its configuration, starts it and runs its
 //! postStart hook.
 
+pub(crate) mod image_volumes;
+
 use crate::{
     actions::{ContainerToStart, StartFailure, StatusReason},
     admission::fields,
@@ -9,9 +11,9 @@ use crate::{
     environment::{Budget, ConfigError, References, environment, namespace},
     hooks, hosts, images,
     pod_containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
-    pods::{runtime_calls, runtime_class},
+    pod_spec,
     qos::NodeLimits,
-    sandbox, security,
+    runtime_calls, runtime_class, security,
     termination::{grace, stop_container},
     volumes,
 };
@@ -65,7 +67,7 @@ impl SandboxContext<'_> {
         };
         fields::check_container(agent, pod, pod_container)
             .map_err(|e| fails("CreateContainerConfigError", e.message))?;
-        volumes::mount_images(agent, pod, pod_container, before).await?;
+        image_volumes::mount_images(agent, pod, pod_container, before).await?;
         let c = &pod_container.container;
         let wanted = (c.image.as_deref(), c.image_pull_policy.as_deref());
         let image = images::ensure(agent, pod, pod_container, wanted, before).await?;
@@ -168,7 +170,8 @@ impl SandboxContext<'_> {
         } = *self;
         let c = &pod_container.container;
         let mut env = self.environment(pod_container).await?;
-        if sandbox::is_host_program(pod_container) && self.sandbox.network != SandboxNetwork::Host {
+        if pod_spec::is_host_program(pod_container) && self.sandbox.network != SandboxNetwork::Host
+        {
             let why = "a host: program runs on the node's network, so it cannot join a pod that \
                 has a network of its own; use an image";
             return Err(ConfigError(why.to_owned()));
@@ -249,7 +252,7 @@ impl SandboxContext<'_> {
         let target = own.and_then(|c| c.target_container_name.as_deref());
         let sees_all = spec.host_pid == Some(true)
             || spec.share_process_namespace == Some(true)
-            || sandbox::is_host_program(pod_container);
+            || pod_spec::is_host_program(pod_container);
         let Some(target) = target.filter(|name| !name.is_empty() && !sees_all) else {
             return Ok(None);
         };

@@ -132,17 +132,20 @@
 mod actions;
 mod admission;
 mod agent;
+mod capacity;
 mod check;
 mod checkpoint;
 mod compat;
+mod disk_usage;
 mod dns;
 mod environment;
 mod error;
 mod eviction;
 mod fetch;
+mod fetched;
 mod hooks;
+mod host;
 mod hosts;
-mod id_ranges;
 mod image_gc;
 mod images;
 mod kubelet;
@@ -151,26 +154,36 @@ mod locks;
 mod logs;
 mod machine;
 mod network;
+mod network_mode;
 mod node;
 mod node_state;
 mod offline;
 mod options;
+mod placement;
 mod pod_containers;
+mod pod_resources;
+mod pod_spec;
 mod pods;
 mod probe;
+mod probe_state;
 mod qos;
 mod quantity;
+mod rejection;
+mod runtime_calls;
+mod runtime_class;
 mod sandbox;
 mod security;
 mod server;
 mod shutdown;
 mod stats;
+mod stats_cache;
 mod status;
+mod sysctls;
 mod termination;
 mod termination_message;
+mod thresholds;
 mod tree;
 mod volumes;
-mod watches;
 
 #[cfg(test)]
 mod test_fixtures;
@@ -181,16 +194,17 @@ pub use actions::{
     ContainerToStart, ContainerToStop, PodActions, PodSyncState, ProbeResults, StartFailure,
     StatusReason, StopReason, compute_pod_actions,
 };
+pub use agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource};
 #[allow(deprecated)]
 pub use compat::*;
 pub use environment::{ConfigError, References, environment};
 pub use error::{Error, ErrorKind, Result};
 pub use kubelet::{API_SERVER_USER, Builder, Kubelet};
 pub use machine::Machine;
+pub use options::policies::SwapBehavior;
 pub use options::{KubeletFlag, KubeletOptions};
 pub use pod_containers::{
     BACK_OFF_ANNOTATION, ContainerRole, PodContainer, pod_container, pod_containers,
 };
-pub use pods::SwapBehavior;
 pub use status::{StatusContext, pod_status, set_transition_times};
-pub use volumes::{VolumeContext, VolumePlugin, VolumeSource, unmount_volumes};
+pub use volumes::unmount_volumes;

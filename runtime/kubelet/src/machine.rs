@@ -2,10 +2,10 @@
 
 use crate::{
     error::Result,
-    eviction::Signal,
+    host,
     options::{KubeletOptions, invalid},
     quantity::ResourceList,
-    stats::host,
+    thresholds::Signal,
 };
 use k8s_openapi::{api::core::v1::NodeSystemInfo, apimachinery::pkg::api::resource::Quantity};
 use nix::sys::{statvfs::statvfs, utsname::uname};

@@ -9,34 +9,23 @@ pub(crate) mod bandwidth;
 mod tests;
 
 use crate::{
-    agent::Agent,
+    agent::{
+        Agent,
+        pod_network::{CALL_TIMEOUT, Entry, call},
+    },
     environment::namespace,
-    locks::{KeyedLocks, lock},
-    pod_containers::{ContainerRole, pod_containers},
-    pods::runtime_calls,
+    locks::lock,
+    pod_spec::host_ports,
+    runtime_calls,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Cancel, Env, error_chain};
-use luthier_net::{
-    AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, HostPort, NetworkPlugin,
-    Protocol,
-};
+use luthier_env::Cancel;
+use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, NetworkPlugin};
 use luthier_runtime::{SandboxId, SandboxNetwork, SandboxStatus};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Duration,
-};
-use tokio::sync::{Notify, RwLock};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 const NETWORK_NAME: &str = "pods";
 const INTERFACE_NAME: &str = "eth0";
-/// The time limit of one call to the plugin.
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two rounds of `gc` and `check`.
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
 /// The bounds of the delay before `gc` is retried.
@@ -47,101 +36,6 @@ const GC_PAUSE_FACTOR: u32 = 10;
 /// The bounds of the time between two calls of `status`.
 const MIN_STATUS_PERIOD: Duration = Duration::from_millis(2);
 const MAX_STATUS_PERIOD: Duration = Duration::from_secs(1);
-
-/// The node's network plugin, and the attachments that this agent made with it.
-#[derive(Debug, Default)]
-pub(crate) struct PodNetwork {
-    plugin: Option<Arc<dyn NetworkPlugin>>,
-    /// An entry exists from the first `attach` until `detach` succeeds.
-    entries: Mutex<BTreeMap<SandboxId, Entry>>,
-    /// Shared by `attach` and `detach`, and exclusive for `gc`, whose list of live sandboxes would
-    /// otherwise miss one that is attached meanwhile.
-    gc_lock: RwLock<()>,
-    sandbox_locks: KeyedLocks,
-    ready: AtomicBool,
-    /// The error of the last poll of `status`.
-    fault: Mutex<Option<String>>,
-    became_ready: Notify,
-    status_changed: Notify,
-}
-
-#[derive(Debug)]
-struct Entry {
-    pod_uid: String,
-    attachment: Option<Attachment>,
-    /// False until `attach` succeeds, and after `check` fails.
-    intact: bool,
-}
-
-impl PodNetwork {
-    pub(crate) fn new(plugin: Option<Arc<dyn NetworkPlugin>>) -> Self {
-        Self {
-            plugin,
-            ..Self::default()
-        }
-    }
-
-    /// Returns an error if pods cannot be attached now.
-    pub(crate) async fn status(&self, env: &Env) -> Result<(), String> {
-        call(env, "status", self.plugin()?.status()).await
-    }
-
-    /// Gives a plugin that has just started a bounded time to become ready.
-    pub(crate) async fn await_start(&self, env: &Env) {
-        const MAX_WAIT: Duration = Duration::from_secs(5);
-        const POLL_INTERVAL: Duration = Duration::from_millis(10);
-        let deadline = env.now() + MAX_WAIT;
-        while self.plugin.is_some() && self.status(env).await.is_err() && env.now() < deadline {
-            env.sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Waits until the result of [`status`](Self::status) may have changed. For one caller only.
-    pub(crate) async fn status_changed(&self) {
-        self.status_changed.notified().await;
-    }
-
-    /// Returns whether `attach` can be called without waiting. Without a plugin it fails at once.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.plugin.is_none() || self.ready.load(SeqCst)
-    }
-
-    /// Returns why the plugin was not ready when it was last polled.
-    pub(crate) fn fault(&self) -> Option<String> {
-        lock(&self.fault).clone()
-    }
-
-    pub(crate) async fn until_ready(&self) {
-        loop {
-            let notified = self.became_ready.notified();
-            if self.is_ready() {
-                return;
-            }
-            notified.await;
-        }
-    }
-
-    /// Reads the plugin's status, and wakes the pods that wait for it.
-    pub(crate) async fn poll(&self, env: &Env) -> Result<(), String> {
-        let status = self.status(env).await;
-        *lock(&self.fault) = status.clone().err();
-        self.ready.store(status.is_ok(), SeqCst);
-        if status.is_ok() {
-            self.became_ready.notify_waiters();
-        }
-        status
-    }
-
-    /// Returns whether the plugin may still hold resources for the sandbox.
-    pub(crate) fn needs_detach(&self, sandbox: &SandboxId) -> bool {
-        lock(&self.entries).contains_key(sandbox)
-    }
-
-    fn plugin(&self) -> Result<&dyn NetworkPlugin, String> {
-        let plugin = self.plugin.as_deref();
-        plugin.ok_or_else(|| "this node has no network plugin".to_owned())
-    }
-}
 
 /// Returns the addresses of a sandbox, or `None` if it has to be attached first.
 pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<IpAddr>> {
@@ -337,19 +231,6 @@ async fn check_all(agent: &Agent, plugin: &dyn NetworkPlugin) {
     }
 }
 
-async fn call<T>(
-    env: &Env,
-    verb: &str,
-    work: impl Future<Output = luthier_net::Result<T>>,
-) -> Result<T, String> {
-    match env.timeout(CALL_TIMEOUT, work).await {
-        Ok(result) => result.map_err(|e| error_chain(&e)),
-        Err(_) => Err(format!(
-            "the network plugin's {verb} timed out after {CALL_TIMEOUT:?}"
-        )),
-    }
-}
-
 fn target(sandbox: &SandboxStatus) -> Option<AttachTarget> {
     match &sandbox.network {
         SandboxNetwork::AttachTo(path) => Some(AttachTarget::Netns(path.clone())),
@@ -369,29 +250,4 @@ fn ips(agent: &Agent, attachment: &Attachment) -> Vec<IpAddr> {
     let mut ips: Vec<_> = attachment.addresses.iter().map(|net| net.addr()).collect();
     ips.sort_by_key(|ip| ip.is_ipv6() != prefers_ipv6);
     ips
-}
-
-pub(crate) fn host_ports(pod: &Pod) -> BTreeSet<HostPort> {
-    let pod_containers = pod_containers(pod);
-    let ports = pod_containers
-        .iter()
-        .filter(|m| matches!(m.role, ContainerRole::Main | ContainerRole::Sidecar))
-        .flat_map(|m| m.container.ports.iter().flatten());
-    ports
-        .filter_map(|p| {
-            let host = u16::try_from(p.host_port?).ok().filter(|n| *n > 0)?;
-            let inside = u16::try_from(p.container_port).ok()?;
-            let protocol = match p.protocol.as_deref() {
-                Some("UDP") => Protocol::Udp,
-                Some("SCTP") => Protocol::Sctp,
-                _ => Protocol::Tcp,
-            };
-            let port = HostPort::new(protocol, host, inside);
-            let address = p.host_ip.as_ref().and_then(|ip| ip.parse::<IpAddr>().ok());
-            Some(match address.filter(|ip| !ip.is_unspecified()) {
-                Some(address) => port.with_address(address),
-                None => port,
-            })
-        })
-        .collect()
 }

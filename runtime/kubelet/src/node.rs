@@ -3,7 +3,6 @@
 pub(crate) mod runtime_health;
 mod status;
 
-pub(crate) use runtime_health::RuntimeHealth;
 pub(crate) use status::{KUBELET_VERSION, find_condition};
 
 use crate::{

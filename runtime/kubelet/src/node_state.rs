@@ -1,13 +1,12 @@
 //! The state of the node that its loops publish to admission, the Node's status and the metrics.
 
 use crate::{
-    admission::Rejection,
-    eviction::{self, Pressure},
-    image_gc::ImageRecords,
-    locks::lock,
-    node::RuntimeHealth,
+    locks::lock, placement::tolerates, pod_resources::qos_class, pod_spec::is_critical,
+    rejection::Rejection, thresholds::Pressure,
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerImage, Pod, Taint};
+use luthier_env::MonotonicTime;
+use luthier_runtime::RuntimeStatus;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Mutex,
@@ -31,7 +30,7 @@ pub(crate) struct NodeState {
 impl NodeState {
     /// Rejects a new pod if the node is shutting down or under pressure.
     pub(crate) fn admit(&self, pod: &Pod) -> Result<(), Rejection> {
-        eviction::admit(&self.pressure(), pod)?;
+        admit(&self.pressure(), pod)?;
         match self.is_shutting_down() {
             false => Ok(()),
             true => Err(Rejection {
@@ -78,3 +77,55 @@ impl NodeState {
         }
     }
 }
+
+pub(crate) const EVICTED: &str = "Evicted";
+
+/// Rejects a new pod that the node's conditions leave no room for.
+pub(crate) fn admit(conditions: &BTreeSet<Pressure>, pod: &Pod) -> Result<(), Rejection> {
+    let tolerates_memory_pressure = || {
+        let taint = Taint {
+            key: "node.kubernetes.io/memory-pressure".to_owned(),
+            effect: "NoSchedule".to_owned(),
+            ..Taint::default()
+        };
+        let mut tolerations = pod.spec.iter().flat_map(|s| s.tolerations.iter().flatten());
+        qos_class(pod) != "BestEffort" || tolerations.any(|t| tolerates(t, &taint))
+    };
+    let tolerated = |c: &Pressure| *c == Pressure::Memory && tolerates_memory_pressure();
+    if conditions.iter().all(tolerated) || is_critical(pod) {
+        return Ok(());
+    }
+    let types: Vec<_> = conditions.iter().map(|c| c.condition_type()).collect();
+    Err(Rejection {
+        reason: EVICTED.to_owned(),
+        message: format!("The node had condition: [{}]. ", types.join(" ")),
+    })
+}
+
+/// The history of the node's images since the agent started.
+#[derive(Debug, Default)]
+pub(crate) struct ImageRecords {
+    /// By the index of the image service, and the image's ID.
+    pub(crate) seen: BTreeMap<(usize, String), Record>,
+    /// The number of removed images by reason: `age` or `space`.
+    pub(crate) removed: BTreeMap<&'static str, u64>,
+}
+
+/// The times of one image. The smallest record is removed first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Record {
+    pub(crate) last_used: Option<MonotonicTime>,
+    pub(crate) first_seen: MonotonicTime,
+}
+
+/// The last known state of the runtime.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct RuntimeHealth {
+    /// The last status in which the runtime was ready.
+    pub(crate) status: RuntimeStatus,
+    /// The reason why it is not ready now.
+    pub(crate) fault: Option<String>,
+    pub(crate) images: Option<Vec<ContainerImage>>,
+}
+
+pub(crate) const NOT_READY_MESSAGE: &str = "node is shutting down";

@@ -9,7 +9,7 @@ use crate::{
     checkpoint::{self, Item},
     launch::{self, SandboxContext},
     pod_containers::pod_container,
-    pods::{self, runtime_calls, runtime_class},
+    pods, runtime_calls, runtime_class,
 };
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;

@@ -1,6 +1,7 @@
 //! [`KubeletOptions`]: the node's resource policy, set by the flags of Kubernetes' kubelet.
 
 mod flags;
+pub(crate) mod policies;
 
 #[cfg(test)]
 mod tests;
@@ -9,11 +10,9 @@ pub use flags::KubeletFlag;
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    eviction::{Amount, EvictionPolicy, Signal},
-    image_gc::ImageGcPolicy,
-    pods::{PodConfig, SwapBehavior},
-    shutdown::ShutdownPolicy,
+    thresholds::{Amount, EvictionPolicy, Signal},
 };
+use policies::{ImageGcPolicy, ShutdownPolicy, SwapBehavior};
 use std::{collections::BTreeMap, io, path::PathBuf};
 
 /// The settings for eviction, reservations, image collection, node shutdown and pods, by the names
@@ -35,9 +34,9 @@ pub struct KubeletOptions {
     pub(crate) shutdown: ShutdownPolicy,
     system_reserved: BTreeMap<String, u64>,
     kube_reserved: BTreeMap<String, u64>,
-    static_pod_path: Option<PathBuf>,
-    pod_max_pids: Option<u64>,
-    swap_behavior: SwapBehavior,
+    pub(crate) static_pod_path: Option<PathBuf>,
+    pub(crate) pod_max_pids: Option<u64>,
+    pub(crate) swap_behavior: SwapBehavior,
 }
 
 impl KubeletOptions {
@@ -101,17 +100,6 @@ impl KubeletOptions {
     pub(crate) fn hard_threshold(&self, signal: Signal, capacity: u64) -> u64 {
         let amount = self.eviction.hard.get(&signal);
         amount.map_or(0, |amount: &Amount| amount.of(capacity))
-    }
-
-    /// Copies the settings for pods that differ from their defaults.
-    pub(crate) fn configure_pods(&self, config: &mut PodConfig) {
-        if self.static_pod_path.is_some() {
-            config.static_pod_path.clone_from(&self.static_pod_path);
-        }
-        config.pod_max_pids = self.pod_max_pids.or(config.pod_max_pids);
-        if self.swap_behavior != SwapBehavior::default() {
-            config.swap_behavior = self.swap_behavior;
-        }
     }
 }
 

@@ -19,48 +19,40 @@
 //! | `remove` | cleans up a pod that was removed from the API |
 
 mod admit;
-mod config;
-mod disk_usage;
 mod files;
-mod manager;
 mod pod_sync;
 mod preemption;
 mod probing;
 mod qos_groups;
 mod report;
 mod resize;
-pub(crate) mod runtime_calls;
-pub(crate) mod runtime_class;
 mod static_pods;
 mod stopping;
 mod storage;
 mod work;
-mod worker_state;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use config::PodConfig;
-pub use config::SwapBehavior;
-pub(crate) use disk_usage::{PodDiskUsage, disk_usage};
 pub(crate) use files::node_references;
-pub(crate) use manager::{PodManager, Termination, is_critical};
 pub(crate) use pod_sync::deadline;
 pub(crate) use qos_groups::maintain_qos_groups;
 pub(crate) use static_pods::StaticPods;
 
-use crate::agent::Agent;
+use crate::{
+    agent::{Agent, pod_manager::Source},
+    locks::lock,
+    pod_spec::{is_mirror, uid_of},
+    runtime_calls,
+};
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_kube::{Objects, key_of};
 use luthier_runtime::{Error, Hint};
-use manager::Source;
 use pod_sync::PodSync;
-use static_pods::is_mirror;
 use std::sync::Arc;
-use worker_state::lock;
 
 /// The control loop that syncs the pods of one source. See the [module documentation](self).
 #[derive(Debug)]
@@ -79,10 +71,6 @@ impl PodWorkers {
             source: Source::Api,
         }
     }
-}
-
-pub(crate) fn uid_of(pod: &Pod) -> &str {
-    pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
 #[async_trait]

@@ -1,57 +1,20 @@
 //! QoS classes, and the cgroup settings and OOM scores of pods and containers.
 
 use crate::{
-    admission::capacity,
     agent::Agent,
-    pod_containers::{ContainerRole, pod_containers},
-    pods::{SwapBehavior, is_critical, runtime_class},
-    quantity::{ResourceList, milli, positive, whole},
+    capacity,
+    options::policies::SwapBehavior,
+    pod_resources::{containers, limits, qos_class, request},
+    pod_spec::is_critical,
+    quantity::{ResourceList, milli, whole},
+    runtime_class,
 };
 use k8s_openapi::{
-    api::core::v1::{Container, Pod, ResourceRequirements},
+    api::core::v1::{Container, Pod},
     apimachinery::pkg::api::resource::Quantity,
 };
 use luthier_kube::ParsedQuantity;
 use luthier_runtime::{Capabilities, Feature, Resources};
-
-const QOS_RESOURCES: [&str; 2] = ["cpu", "memory"];
-
-/// Returns `Guaranteed` if every container has CPU and memory limits equal to its requests,
-/// `BestEffort` if none has requests or limits, and otherwise `Burstable`. Pod-level resources take
-/// precedence over the containers'.
-pub(crate) fn qos_class(pod: &Pod) -> &'static str {
-    let pod_containers = pod_containers(pod);
-    let has_resources = |r: &Option<&ResourceRequirements>| {
-        QOS_RESOURCES.iter().any(|n| {
-            positive(r.and_then(|r| r.requests.as_ref()), n)
-                || positive(r.and_then(|r| r.limits.as_ref()), n)
-        })
-    };
-    let is_guaranteed = |r: &Option<&ResourceRequirements>| {
-        QOS_RESOURCES.iter().all(|n| {
-            let limit = r.and_then(|r| r.limits.as_ref()?.get(*n));
-            let request = r.and_then(|r| r.requests.as_ref()?.get(*n));
-            limit.and_then(milli).is_some_and(|limit| {
-                limit > 0 && request.is_none_or(|request| milli(request) == Some(limit))
-            })
-        })
-    };
-    let of_pod = pod.spec.as_ref().and_then(|s| s.resources.as_ref());
-    let containers = pod_containers
-        .iter()
-        .filter(|m| m.role != ContainerRole::Ephemeral);
-    let counted: Vec<_> = match has_resources(&of_pod) {
-        true => vec![of_pod],
-        false => containers.map(|m| m.container.resources.as_ref()).collect(),
-    };
-    if !counted.iter().any(has_resources) {
-        "BestEffort"
-    } else if counted.iter().all(is_guaranteed) {
-        "Guaranteed"
-    } else {
-        "Burstable"
-    }
-}
 
 /// The properties of the node and of a pod's runtime from which cgroup settings are computed.
 pub(crate) struct NodeLimits<'a> {
@@ -191,12 +154,6 @@ pub(crate) fn pids_limit(count: u64) -> Option<i64> {
     (count > 0).then_some(count.min(1 << 22) as i64)
 }
 
-/// Returns the containers that can have resources: all but the ephemeral ones.
-pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
-    let spec = pod.spec.iter();
-    spec.flat_map(|s| s.init_containers.iter().flatten().chain(&s.containers))
-}
-
 /// Returns `spec.resources.limits`.
 pub(crate) fn pod_limits(pod: &Pod) -> Option<&ResourceList> {
     pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()
@@ -209,20 +166,6 @@ pub(crate) fn cpu_shares(millicores: i128) -> u64 {
 /// Returns the CFS quota in microseconds per period of 100 ms, clamped to the kernel's range.
 fn cpu_quota(millicores: i64) -> Option<i64> {
     (millicores > 0).then(|| millicores.saturating_mul(100).clamp(1000, (1 << 44) - 1))
-}
-
-fn limits(c: &Container) -> Option<&ResourceList> {
-    c.resources.as_ref()?.limits.as_ref()
-}
-
-fn request<'a>(c: &'a Container, name: &str) -> Option<&'a Quantity> {
-    let given = c
-        .resources
-        .as_ref()?
-        .requests
-        .as_ref()
-        .and_then(|all| all.get(name));
-    given.or_else(|| limits(c)?.get(name))
 }
 
 fn memory_request(c: &Container) -> u64 {

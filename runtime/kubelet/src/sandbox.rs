@@ -1,45 +1,26 @@
 //! The configuration of a pod's sandbox, and the checks for sandboxes that this node cannot create.
 
 use crate::{
-    admission::sysctls::dotted,
-    agent::Agent,
+    agent::{Agent, id_ranges},
     dns,
     environment::namespace,
-    hosts, id_ranges, network,
-    pod_containers::{ContainerRole, PodContainer, pod_containers},
-    pods::runtime_class,
-    qos::{NodeLimits, qos_class},
+    hosts,
+    network_mode::{has_own_network, has_pod_networks},
+    pod_containers::pod_containers,
+    pod_resources::qos_class,
+    pod_spec::{self, is, is_host_program, runs_host_programs, uses_host_network},
+    qos::NodeLimits,
+    runtime_class,
+    sysctls::dotted,
     volumes,
 };
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_net::Protocol;
-use luthier_runtime::{NetworkOwner, PortMapping, SandboxConfig};
+use luthier_runtime::{PortMapping, SandboxConfig};
 use std::collections::BTreeMap;
 
-/// The prefix of image names that refer to a program on the host.
-const HOST_PROGRAM_PREFIX: &str = "host:";
 /// The kernel's limit.
 const MAX_HOSTNAME_BYTES: usize = 64;
-
-/// Returns whether the spec has `hostNetwork`.
-pub(crate) fn uses_host_network(pod: &Pod) -> bool {
-    is(pod, |s| s.host_network, true)
-}
-
-/// Returns whether the pod's next sandbox gets a network namespace.
-pub(crate) fn has_own_network(agent: &Agent, pod: &Pod) -> bool {
-    has_pod_networks(agent, pod) && !uses_host_network(pod) && !runs_host_programs(pod)
-}
-
-pub(crate) fn is_host_program(pod_container: &PodContainer<'_>) -> bool {
-    let image = pod_container.container.image.as_deref();
-    image.is_some_and(|image| image.starts_with(HOST_PROGRAM_PREFIX))
-}
-
-/// Returns whether the default runtime leaves the pods' network to the agent.
-pub(crate) fn agent_manages_network(agent: &Agent) -> bool {
-    agent.runtime.capabilities().network == NetworkOwner::Agent
-}
 
 /// Returns the reason if this node cannot create the pod's sandbox. Retrying does not help.
 pub(crate) fn refusal(agent: &Agent, pod: &Pod) -> Option<String> {
@@ -111,12 +92,8 @@ pub(crate) async fn config(
         .with_dns(dns::for_pod(agent, pod).await?))
 }
 
-fn is(pod: &Pod, field: fn(&PodSpec) -> Option<bool>, value: bool) -> bool {
-    pod.spec.as_ref().and_then(field) == Some(value)
-}
-
 fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
-    let all = network::host_ports(pod).into_iter().map(|port| {
+    let all = pod_spec::host_ports(pod).into_iter().map(|port| {
         let protocol = match port.protocol {
             Protocol::Udp => "UDP",
             Protocol::Sctp => "SCTP",
@@ -125,17 +102,6 @@ fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
         PortMapping::new(protocol, port.host, port.workload).with_host_ip(port.address)
     });
     all.collect()
-}
-
-fn has_pod_networks(agent: &Agent, pod: &Pod) -> bool {
-    runtime_class::capabilities(agent, pod).network != NetworkOwner::Host
-}
-
-/// Returns whether the pod has a `host:` program. Ephemeral containers do not count: they must not
-/// move a pod to the host's network.
-fn runs_host_programs(pod: &Pod) -> bool {
-    let counts = |m: &PodContainer<'_>| m.role != ContainerRole::Ephemeral && is_host_program(m);
-    pod_containers(pod).iter().any(counts)
 }
 
 /// Returns the pod's hostname, which is empty if the pod uses the node's.

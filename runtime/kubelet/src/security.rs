@@ -1,6 +1,6 @@
 //! A container's security settings, from its own `securityContext` or else its pod's.
 
-use crate::{agent::Agent, environment::ConfigError, pods::runtime_class};
+use crate::{agent::Agent, environment::ConfigError, runtime_class};
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
 };

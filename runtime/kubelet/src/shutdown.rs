@@ -2,45 +2,18 @@
 
 pub(crate) mod logind;
 
-use crate::{agent::Agent, locks::lock, node::find_condition, pods::Termination};
+use crate::{
+    agent::{Agent, pod_manager::Termination},
+    locks::lock,
+    node::find_condition,
+    options::policies::Periods,
+};
 use futures::future::join_all;
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-pub(crate) const NOT_READY_MESSAGE: &str = "node is shutting down";
 const POD_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
-/// The priority of the class `system-cluster-critical`.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 /// The time after the last grace period for the final statuses to reach the API.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Grace periods by the lowest pod priority that each applies to. The first also applies below.
-type Periods = BTreeMap<i32, Duration>;
-
-/// The values of the `shutdown-*` flags.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ShutdownPolicy {
-    pub(crate) total: Duration,
-    pub(crate) critical: Duration,
-    pub(crate) by_priority: Periods,
-}
-
-impl ShutdownPolicy {
-    pub(crate) fn is_set(&self) -> bool {
-        *self != Self::default()
-    }
-
-    /// Returns the configured periods, or else 20 s for regular and 10 s for critical pods.
-    pub(crate) fn periods(&self) -> Periods {
-        if !self.by_priority.is_empty() {
-            return self.by_priority.clone();
-        }
-        let (regular, critical) = match self.is_set() {
-            true => (self.total.saturating_sub(self.critical), self.critical),
-            false => (Duration::from_secs(20), Duration::from_secs(10)),
-        };
-        [(0, regular), (CRITICAL_PRIORITY, critical)].into()
-    }
-}
 
 /// Marks the node as shutting down, and terminates its pods from the lowest priority upwards.
 pub(crate) async fn shut_down(agent: &Agent, periods: &Periods) {

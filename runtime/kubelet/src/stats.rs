@@ -2,9 +2,7 @@
 //!
 //! A simulated node reads nothing from the machine: its usage is the sum of its containers'.
 
-mod cpu;
 mod file_systems;
-pub(crate) mod host;
 pub(crate) mod metrics;
 mod snapshot;
 pub(crate) mod summary;
@@ -13,37 +11,10 @@ pub(crate) use file_systems::FileSystems;
 
 use crate::agent::Agent;
 use luthier_runtime::PodStats;
-use std::{sync::Mutex, time::Duration};
+use std::time::Duration;
 
 /// The timeout of a request for the runtime's stats.
 pub(crate) const RUNTIME_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The measurements that are kept between requests.
-#[derive(Debug, Default)]
-pub(crate) struct StatsCache {
-    cpu: Mutex<cpu::CpuHistory>,
-    disks: Mutex<file_systems::DiskCache>,
-}
-
-/// The free and the total amount of a resource.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Level {
-    pub(crate) available: u64,
-    pub(crate) capacity: u64,
-}
-
-impl Level {
-    pub(crate) fn after_using(capacity: u64, used: u64) -> Self {
-        Self {
-            available: capacity.saturating_sub(used),
-            capacity,
-        }
-    }
-
-    fn used(self) -> u64 {
-        self.capacity.saturating_sub(self.available)
-    }
-}
 
 /// Returns the usage of all running containers.
 pub(crate) async fn containers(agent: &Agent) -> Result<Vec<PodStats>, String> {

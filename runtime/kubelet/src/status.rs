@@ -11,7 +11,7 @@ pub(crate) use patch::{has_status, status_patch};
 use crate::{
     actions::{PodActions, PodSyncState, StatusReason},
     pod_containers::{ContainerRole, pod_containers},
-    qos::qos_class,
+    pod_resources::qos_class,
 };
 use k8s_openapi::{
     api::core::v1::{HostIP, Pod, PodCondition, PodIP, PodStatus},

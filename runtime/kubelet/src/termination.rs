@@ -4,7 +4,8 @@ use crate::{
     agent::Agent,
     hooks,
     pod_containers::{ContainerRole, PodContainer, pod_containers},
-    pods::runtime_calls,
+    pod_spec::grace_period,
+    runtime_calls,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::MonotonicTime;
@@ -46,11 +47,6 @@ pub(crate) fn grace(pod: &Pod) -> Duration {
     let of_spec = || pod.spec.as_ref()?.termination_grace_period_seconds;
     let seconds = pod.metadata.deletion_grace_period_seconds.or_else(of_spec);
     grace_period(seconds.unwrap_or(30))
-}
-
-/// Converts seconds from the API, clamped so that adding them to a time cannot overflow.
-pub(crate) fn grace_period(seconds: i64) -> Duration {
-    Duration::from_secs(seconds.clamp(0, i32::MAX.into()).unsigned_abs())
 }
 
 /// Stops one container: runs its preStop hook, sends the stop signal, and kills it at the deadline.

@@ -2,13 +2,17 @@
 //! API.
 
 use crate::{
-    admission::{Policy, sysctls::AllowList},
-    agent::Agent,
-    dns::{ClusterDns, ResolvConf},
+    agent::{
+        Agent,
+        config::{ClusterDns, PodConfig, Policy, ResolvConf},
+        pod_manager::PodManager,
+        pod_network::PodNetwork,
+    },
     machine::Machine,
-    network::{self, PodNetwork},
+    network,
     options::KubeletOptions,
-    pods::{PodConfig, PodManager, PodWorkers},
+    pods::PodWorkers,
+    sysctls::AllowList,
 };
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};

@@ -3,11 +3,11 @@
 //! | volume type | content |
 //! |---|---|
 //! | emptyDir | a directory that is removed with the pod; by its `medium`, a tmpfs or hugetlbfs |
-//! | image | a read-only mount by the runtime ([`image`]) |
+//! | image | a read-only mount by the runtime (`launch::image_volumes`) |
 //! | hostPath; a claim or ephemeral volume bound to a hostPath or local volume | a symlink to that path |
 //! | configMap | files from the API, updated atomically ([`atomic`]) |
 //! | secret, downwardAPI, projected | the same on a tmpfs |
-//! | any other | what an added [`VolumePlugin`] creates |
+//! | any other | what an added [`VolumePlugin`](crate::VolumePlugin) creates |
 //!
 //! An agent without the right to mount keeps everything on disk. Containers see the volumes at
 //! their mount paths. Without root, a `host:` program finds them below
@@ -18,7 +18,6 @@
 mod atomic;
 mod built_in;
 mod host_path;
-mod image;
 mod mounts;
 mod ownership;
 mod payload;
@@ -33,24 +32,22 @@ mod unmount;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use image::mount_images;
+use crate::agent::volume_plugin::{VolumeContext, VolumeSource};
 pub(crate) use mounts::{prepare_mounts, termination_file};
 pub(crate) use plugin::added_plugin;
-pub use plugin::{VolumeContext, VolumePlugin, VolumeSource};
 pub use unmount::unmount_volumes;
 
 use crate::{
-    agent::Agent,
+    agent::{Agent, volume_plugin::LockedDirectory},
     environment::References,
-    fetch::{Fetched, claim_name, is_projected, volumes},
+    fetched::Fetched,
     locks::lock,
-    pods::{runtime_class, uid_of},
-    tree,
+    pod_spec::{claim_name, is_projected, uid_of, volumes},
+    runtime_class, tree,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::error_chain;
 use nix::unistd::geteuid;
-use plugin::LockedDirectory;
 use std::{
     fs, io,
     os::unix::fs::{DirBuilderExt, PermissionsExt},

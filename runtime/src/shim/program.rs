@@ -4,8 +4,8 @@
 //! the shim's file; that of a shared PID namespace's init process stays so. A container that could
 //! write to it would run its code as the node's root (CVE-2019-5736).
 
-use super::{NAME, Shim, Spawner};
-use crate::os;
+use super::{Shim, Spawner};
+use crate::{marker::NAME, os};
 use nix::{
     errno::Errno,
     fcntl::{FcntlArg, SealFlag, fcntl},

@@ -7,8 +7,11 @@
 //! The spawner's stdin is a socket, and it exits when the agent closes that. A request is a
 //! sandbox ID with the shim's listener attached. The reply is one byte, an errno.
 
-use super::NAME;
-use crate::{os, procfs::Stat};
+use crate::{
+    marker::{NAME, SPAWNER_NAME},
+    os,
+    procfs::Stat,
+};
 use nix::{
     libc,
     sys::{prctl, signal::Signal},
@@ -26,8 +29,6 @@ use std::{
     time::Duration,
 };
 
-/// The `argv[0]` of a spawner, as long as a shim's. Its `argv[1]` is the run directory.
-pub(crate) const SPAWNER_NAME: &str = "luthier-fork";
 /// The sandbox ID with which a shim becomes a spawner. It reserves room for a real one in `argv`.
 pub(super) const PLACEHOLDER_ID: &str = "----------------";
 /// The time after which a spawner that has not replied counts as stuck.

@@ -1,7 +1,10 @@
 //! A cache of preemption candidates.
 
-use super::preemption::{Cost, PreemptionCandidate};
-use crate::{Change, NodeId, NodeSet, PodInfo, Snapshot, SnapshotVersion, lru::Lru};
+use super::preemption::Cost;
+use crate::{
+    Change, NodeId, NodeSet, PodInfo, Snapshot, SnapshotVersion, lru::Lru,
+    scheduler::PreemptionCandidate,
+};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The victims found on each evaluated node, cached for equivalent pods of equal priority.

@@ -1,22 +1,9 @@
 //! Preemption, as in kube-scheduler's DefaultPreemption plugin.
 
 use super::{Framework, Scope, prepare, selection::uid_hash};
-use crate::{NodeId, NodeSet, PodInfo, Rejection, Snapshot};
+use crate::{NodeId, NodeSet, PodInfo, Rejection, Snapshot, scheduler::PreemptionCandidate};
 use luthier_env::WallTime;
 use std::{cmp::Reverse, sync::Arc};
-
-/// A node on which a pod would fit after preempting the listed victims.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct PreemptionCandidate {
-    /// The node that hosts the victims.
-    pub node: NodeId,
-    /// The pods to preempt, most important first.
-    pub victims: Vec<Arc<PodInfo>>,
-    /// The number of victims whose preemption violates a
-    /// [`DisruptionBudget`](crate::DisruptionBudget).
-    pub violations: usize,
-}
 
 /// Returns a key that sorts more important pods first: by priority, then by start time. A pod that
 /// has not started counts as the youngest.

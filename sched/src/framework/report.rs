@@ -3,7 +3,7 @@
 use super::{Framework, preemption::lower_priority_pods};
 use crate::{
     FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Resolution, Snapshot, SnapshotVersion,
-    plugins::DynamicResources,
+    pod_claims,
 };
 
 const PLUGIN: &str = "DefaultPreemption";
@@ -28,19 +28,14 @@ pub(super) struct CachedDryRun {
 impl Framework {
     /// Returns the rejection message, followed by the messages of the PostFilter plugins.
     pub(super) fn report(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
-        let allocates = self
-            .filters
-            .iter()
-            .any(|f| f.name() == DynamicResources.name());
-        let claims = allocates.then(
-            || match DynamicResources::blocking_claim(pod, why, cluster) {
-                Some(_) => "deallocation of ResourceClaim completed",
-                None if pod.device_claims.is_empty() || why.pod_reason().is_some() => {
-                    "no new claims to deallocate"
-                }
-                None => "still not schedulable",
-            },
-        );
+        let allocates = self.filters.iter().any(|f| f.name() == pod_claims::NAME);
+        let claims = allocates.then(|| match pod_claims::blocking_claim(pod, why, cluster) {
+            Some(_) => "deallocation of ResourceClaim completed",
+            None if pod.device_claims.is_empty() || why.pod_reason().is_some() => {
+                "no new claims to deallocate"
+            }
+            None => "still not schedulable",
+        });
         let preemption = self.preemption_message(pod, cluster, why);
         let after: Vec<_> = claims.into_iter().chain(preemption.as_deref()).collect();
         match why.nodes() == 0 || after.is_empty() {

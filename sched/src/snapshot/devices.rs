@@ -3,7 +3,7 @@
 use super::{Change, Snapshot, inventory::Inventory};
 use crate::{
     ClaimRef, PodInfo, PodUid,
-    devices::{Allocation, DeviceClaim, DeviceId, DeviceSlice, PodClaim, Selectors},
+    device::{Allocation, DeviceClaim, DeviceId, DeviceSlice, PodClaim, Selectors},
 };
 use luthier_env::HashMap;
 use std::{

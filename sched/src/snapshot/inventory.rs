@@ -2,7 +2,7 @@
 
 use crate::{
     NodeInfo,
-    devices::{DeviceSelector, DeviceSlice, NodeSelection},
+    device::{DeviceSelector, DeviceSlice, NodeSelection},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,7 @@
 //! Two masters on one store and three nodes, each of which can crash and start again.
 
 use crate::{
-    faults::Faults,
+    faults::{API, Faults},
     faulty_store::FaultyStore,
     lock,
     model::SharedModel,
@@ -31,8 +31,6 @@ use std::{
 
 pub(crate) const MASTERS: usize = 2;
 pub(crate) const NODES: usize = 3;
-/// The name of the API servers' side of every link in the network.
-pub(crate) const API: &str = "api";
 
 const COLLECTOR_LOOP: &str = "garbage-collector-controller";
 const LEASE_DURATION: Duration = Duration::from_secs(15);

@@ -2,7 +2,8 @@
 
 use crate::{
     cluster::NODES,
-    model::{Model, Object, Objects},
+    model::Model,
+    objects::{Object, Objects},
 };
 
 /// Describes one object that is not in its desired state, if there is any.

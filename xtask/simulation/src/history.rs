@@ -2,9 +2,10 @@
 
 use crate::{
     cluster::Cluster,
-    convergence, faults, lock,
+    convergence, injection, lock,
     model::{Model, SharedModel},
-    user::{User, pick},
+    random::pick,
+    user::User,
 };
 use luthier::{
     env::Env,
@@ -95,7 +96,7 @@ async fn history(world: Sim, traced: bool) -> Result<Summary, String> {
 
     let end = env.now() + Duration::from_secs(*pick(&mut env.rng("length"), &CHAOS_SECONDS));
     let acting = user.act_until(end);
-    let injecting = faults::inject_until(&env, &mut cluster, &model, end);
+    let injecting = injection::inject_until(&env, &mut cluster, &model, end);
     let (actions, faults) = futures::join!(acting, injecting);
     converge(&env, &mut user, &model).await?;
 

@@ -1,6 +1,6 @@
 //! The objects that the user creates, and the patches that change them.
 
-use crate::{model::Object, user::pick};
+use crate::{objects::Object, random::pick};
 use luthier::env::Rng;
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! Invariants that must hold after every write.
 
-use crate::model::{Object, Objects};
+use crate::objects::{Object, Objects};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history that the invariants need. Objects are identified by uid.

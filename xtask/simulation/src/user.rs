@@ -1,9 +1,6 @@
 //! The user, who creates, changes and deletes objects at random.
 
-use crate::{
-    lock, manifests,
-    model::{Object, SharedModel},
-};
+use crate::{lock, manifests, model::SharedModel, objects::Object, random::pick};
 use http::{Method, Request, header::CONTENT_TYPE};
 use kube::Client;
 use luthier::env::{Env, MonotonicTime, Rng};
@@ -15,10 +12,6 @@ const SECOND_NAMESPACE: &str = "other";
 const WORKLOADS: [&str; 4] = ["DaemonSet", "Deployment", "Job", "StatefulSet"];
 const PROPAGATION_POLICIES: [&str; 3] = ["Background", "Foreground", "Orphan"];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-
-pub(crate) fn pick<'a, T>(rng: &mut Rng, items: &'a [T]) -> &'a T {
-    &items[rng.below(items.len() as u64) as usize]
-}
 
 pub(crate) struct User {
     env: Env,

@@ -1,8 +1,10 @@
 //! A VXLAN interface, with its address, neighbours and forwarding database.
 
-use super::{Family, PORT, VNI, annotations::Vtep};
+use super::PORT;
 use crate::{
     NodeId,
+    annotations::{VNI, Vtep},
+    family::Family,
     host_gateway::first_error,
     netlink::{Link, Netlink, attributes, during, link_message, number},
     nfnetlink,

@@ -3,8 +3,8 @@
 //! VXLAN has no authentication, and the inner packet may claim any source. Any host that can send
 //! to the port could therefore pose as any pod.
 
-use super::{Family, PORT, VNI};
-use crate::{Nft, NodeId};
+use super::PORT;
+use crate::{Nft, NodeId, annotations::VNI, family::Family};
 use ipnet::IpNet;
 use luthier_net::Result;
 use std::{collections::BTreeSet, net::IpAddr};

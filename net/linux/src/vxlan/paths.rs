@@ -1,12 +1,13 @@
 //! The choice between a direct route and the tunnel for each peer, and its application.
 
 use super::{
-    Family, Settings,
-    annotations::{self, Vtep},
+    Settings,
     device::{self, Device},
     guard::Rules,
 };
 use crate::{
+    annotations::{self, Vtep},
+    family::Family,
     host_gateway::{NextHop, Plan, Reach, first_error, off_link, plan, reach, replace_routes},
     netlink::{Netlink, Route},
 };

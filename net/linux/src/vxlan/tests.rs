@@ -1,6 +1,7 @@
 pub(crate) mod lab;
 
-use super::{annotations::Vtep, *};
+use super::*;
+use crate::annotations::Vtep;
 use lab::{DELIVERY_TIMEOUT, Host, available, sh};
 use std::{
     io::{Read, Write},

@@ -9,9 +9,9 @@ use crate::{
         record::OWNER_LABEL,
     },
     client::found,
-    config::absolute,
     mounts,
-    node::blocking,
+    paths::absolute,
+    sync::blocking,
 };
 use luthier_runtime::{Error, ErrorKind, ImageFailure, Result};
 use std::path::{Path, PathBuf};

@@ -3,8 +3,7 @@
 
 use super::Images;
 use crate::{
-    engine::{NAME_LABEL, OWNER_LABEL},
-    record,
+    record::{self, NAME_LABEL, OWNER_LABEL},
     state::lock,
 };
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};

@@ -4,9 +4,11 @@
 //! interrupted call therefore leaves at most an orphan that never ran, and no name in the way.
 
 use crate::{
-    engine::{Engine, NAME_LABEL, OWNER_LABEL},
+    engine::Engine,
     images::pullable_id,
-    record::{self, ContainerRecord, Progress, Record, Role, SandboxRecord},
+    record::{
+        self, ContainerRecord, NAME_LABEL, OWNER_LABEL, Progress, Record, Role, SandboxRecord,
+    },
     spec,
     state::{Entry, lock},
 };

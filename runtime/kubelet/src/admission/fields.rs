@@ -1,18 +1,18 @@
 //! Checks a pod against the table of fields and the runtime's capabilities.
 
 use super::{
-    Rejection, UNSUPPORTED,
+    UNSUPPORTED,
     table::{Row, Support, TABLE, When},
 };
 use crate::{
-    agent::Agent,
-    fetch::{is_projected, volumes},
+    agent::{Agent, volume_plugin::VolumeSource},
     pod_containers::{ContainerRole, PodContainer, pod_containers},
-    pods::runtime_class,
+    pod_spec::{is_host_program, is_projected, volumes},
     qos,
-    sandbox::is_host_program,
+    rejection::Rejection,
+    runtime_class,
     security::{self, APP_ARMOR_ANNOTATION},
-    volumes::{VolumeSource, added_plugin},
+    volumes::added_plugin,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{AppArmor, ErrorKind, Feature};

@@ -1,7 +1,6 @@
 //! Admission and resize on a simulated node with 4 processors, in virtual time.
 
-use super::{capacity, placement, sysctls::AllowList};
-use crate::test_node::TestNode;
+use crate::{capacity, placement, sysctls::AllowList, test_node::TestNode};
 use k8s_openapi::api::core::v1::Node;
 use luthier_runtime::{ContainerRuntime, Feature, Program};
 use serde_json::{Value, from_value, json};

@@ -1,14 +1,14 @@
 //! The measurements that eviction needs: cheap ones of the node in every round, and those of pods
 //! only near or under pressure.
 
-use super::{
-    rank::Candidate,
-    thresholds::{Observations, Pressure, Signal, Thresholds},
-};
+use super::rank::Candidate;
 use crate::{
     agent::Agent,
-    pods::{disk_usage, is_critical},
-    stats::{self, FileSystems, Level, host},
+    disk_usage::disk_usage,
+    host::{self, Level},
+    pod_spec::is_critical,
+    stats::{self, FileSystems},
+    thresholds::{Observations, Pressure, Signal, Thresholds},
     tree::{self, Usage},
 };
 use k8s_openapi::api::core::v1::Pod;

@@ -1,12 +1,12 @@
 //! The order in which pods are evicted, and the message that each gets.
 
-use super::thresholds::{Signal, Threshold};
 use crate::{
-    admission::capacity,
+    capacity,
+    host::Level,
     machine::format_bytes,
     pod_containers::{ContainerRole, pod_containers},
     quantity::whole,
-    stats::Level,
+    thresholds::{Signal, Threshold},
 };
 use k8s_openapi::{
     api::core::v1::{Pod, ResourceRequirements},

@@ -1,5 +1,5 @@
 use super::*;
-use crate::KubeletOptions;
+use crate::{KubeletOptions, node_state::admit};
 use luthier_env::MonotonicTime;
 use serde_json::{Value, json};
 

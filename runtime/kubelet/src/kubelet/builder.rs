@@ -2,10 +2,12 @@
 
 use super::API_SERVER_USER;
 use crate::{
-    dns::{ClusterDns, ResolvConf},
+    agent::{
+        config::{ClusterDns, PodConfig, ResolvConf},
+        volume_plugin::VolumePlugin,
+    },
     machine::Machine,
-    options::KubeletOptions,
-    pods::PodConfig,
+    options::{KubeletOptions, policies::SwapBehavior},
     server::AccessPolicy,
 };
 use k8s_openapi::api::core::v1::Taint;
@@ -278,6 +280,37 @@ impl Builder {
             trusted: users.into_iter().collect(),
             delegates: false,
         };
+        self
+    }
+}
+
+impl Builder {
+    /// Runs the Pod manifests in this directory, or this one file, as static pods. They start
+    /// before the node has registered, and appear in the API as mirror pods.
+    pub fn static_pod_path(mut self, path: impl Into<PathBuf>) -> Self {
+        self.pod_config.static_pod_path = Some(path.into());
+        self
+    }
+
+    /// Limits the processes and threads of each new pod. The default, 0, is no limit.
+    ///
+    /// A runtime without pod cgroups limits each container instead. Pods are rejected if it can do
+    /// neither.
+    pub fn pod_max_pids(mut self, count: u64) -> Self {
+        self.pod_config.pod_max_pids = Some(count);
+        self
+    }
+
+    /// Sets the use of swap by new containers.
+    pub fn swap_behavior(mut self, behavior: SwapBehavior) -> Self {
+        self.pod_config.swap_behavior = behavior;
+        self
+    }
+
+    /// Adds a volume plugin. The first one that supports a volume sets it up, and the built-in one
+    /// comes last. Plugins are called only by an agent with a [root directory](Self::root_dir).
+    pub fn volume_plugin(mut self, plugin: Arc<dyn VolumePlugin>) -> Self {
+        self.pod_config.volume_plugins.push(plugin);
         self
     }
 }

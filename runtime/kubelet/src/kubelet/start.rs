@@ -2,22 +2,25 @@
 
 use super::{Builder, Kubelet, builder::Server};
 use crate::{
-    admission::{Policy, sysctls::AllowList},
-    agent::Agent,
+    agent::{
+        Agent, config::Policy, id_ranges::IdRanges, pod_manager::PodManager,
+        pod_network::PodNetwork,
+    },
     error::{Error, ErrorKind, Result},
-    eviction::{EvictionManager, Signal},
-    id_ranges::IdRanges,
+    eviction::EvictionManager,
     image_gc,
     locks::lock,
     logs,
     machine::Machine,
-    network::{self, PodNetwork},
+    network,
     node::{NodeManager, runtime_health},
     offline,
     options::KubeletOptions,
-    pods::{PodManager, PodWorkers, StaticPods, maintain_qos_groups},
+    pods::{PodWorkers, StaticPods, maintain_qos_groups},
     server::KubeletServer,
     shutdown::logind,
+    sysctls::AllowList,
+    thresholds::Signal,
     volumes,
 };
 use k8s_openapi::api::core::v1::{Node, Pod};

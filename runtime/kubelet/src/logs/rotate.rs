@@ -1,7 +1,7 @@
 //! Rotation of container logs.
 
 use super::files;
-use crate::{agent::Agent, pods::runtime_calls};
+use crate::{agent::Agent, runtime_calls};
 use luthier_runtime::ContainerId;
 use std::{
     fs, io,

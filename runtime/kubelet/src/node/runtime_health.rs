@@ -15,16 +15,6 @@ const IMAGE_LIST_PERIOD: Duration = Duration::from_secs(10);
 const MAX_STATUS_IMAGES: usize = 50;
 const MAX_NAMES_PER_IMAGE: usize = 5;
 
-/// The last known state of the runtime.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct RuntimeHealth {
-    /// The last status in which the runtime was ready.
-    pub(crate) status: RuntimeStatus,
-    /// The reason why it is not ready now.
-    pub(crate) fault: Option<String>,
-    pub(super) images: Option<Vec<ContainerImage>>,
-}
-
 /// Reads the runtime's status and images once.
 pub(crate) async fn refresh(agent: &Agent) {
     publish(agent, status(agent).await);

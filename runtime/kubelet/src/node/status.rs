@@ -1,7 +1,10 @@
 //! The content of the Node's status.
 
-use super::runtime_health::RuntimeHealth;
-use crate::{agent::Agent, eviction::Pressure, shutdown};
+use crate::{
+    agent::Agent,
+    node_state::{NOT_READY_MESSAGE, RuntimeHealth},
+    thresholds::Pressure,
+};
 use k8s_openapi::api::core::v1::{
     DaemonEndpoint, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus,
@@ -105,7 +108,7 @@ fn handlers(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeRuntimeHandler> {
 }
 
 async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition> {
-    let network = match crate::sandbox::agent_manages_network(agent) {
+    let network = match crate::network_mode::agent_manages_network(agent) {
         true => agent.network.status(&agent.env).await.err(),
         false => None,
     };
@@ -116,7 +119,7 @@ async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition
         agent
             .node_state
             .is_shutting_down()
-            .then(|| shutdown::NOT_READY_MESSAGE.to_owned()),
+            .then(|| NOT_READY_MESSAGE.to_owned()),
     ];
     let errors: Vec<_> = errors.into_iter().flatten().collect();
     let present = agent.node_state.pressure();

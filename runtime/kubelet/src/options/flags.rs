@@ -1,7 +1,7 @@
 //! The table of flags, and the parsers of their values.
 
 use super::KubeletOptions;
-use crate::eviction::{Amount, Signal};
+use crate::thresholds::{Amount, Signal};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use luthier_kube::ParsedQuantity;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};

@@ -1,14 +1,16 @@
 //! The admission state machine of one pod, which can span several syncs.
 
-use super::{is_critical, pod_sync::PodSync, preemption, runtime_class, worker_state::lock};
+use super::{pod_sync::PodSync, preemption};
 use crate::{
     actions::{PodActions, StatusReason},
-    admission::{
-        self, Rejection,
-        capacity::{self, Fit},
-        placement,
-    },
-    agent::Agent,
+    admission,
+    agent::{Agent, worker_state::Admission},
+    capacity::{self, Fit},
+    locks::lock,
+    placement,
+    pod_spec::is_critical,
+    rejection::Rejection,
+    runtime_class,
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
@@ -18,18 +20,6 @@ use std::{sync::Arc, time::Duration};
 /// The retry interval of a pod that waits for another pod to free its resources.
 const FIT_RETRY_PERIOD: Duration = Duration::from_millis(250);
 const API_RETRY_PERIOD: Duration = Duration::from_secs(1);
-
-/// The progress of a pod's admission.
-#[derive(Clone, Debug, Default)]
-pub(super) enum Admission {
-    #[default]
-    New,
-    /// The spec is acceptable. Holds the Node once it was read to confirm a rejection.
-    Placing(Option<Arc<Node>>),
-    /// The pod fails at this time.
-    Rejected(StatusReason, MonotonicTime),
-    Admitted,
-}
 
 /// Admits or rejects a pod. A rejection is stored as the reason for which the pod fails.
 ///

@@ -1,11 +1,15 @@
 //! Fetches the objects for a pod's environment, and sets up and refreshes its volumes.
 
-use super::worker_state::{PodWorkerState, Refreshed, lock};
 use crate::{
-    agent::Agent,
+    agent::{
+        Agent, watches,
+        worker_state::{PodWorkerState, Refreshed},
+    },
     environment::{References, namespace},
-    fetch::{self, Fetched},
-    qos, volumes, watches,
+    fetch,
+    fetched::Fetched,
+    locks::lock,
+    qos, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_kube::ObjectKey;

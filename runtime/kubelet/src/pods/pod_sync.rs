@@ -1,22 +1,21 @@
 //! One sync of one pod (Kubernetes: `SyncPod`).
 
 use super::{
-    Termination, admit, files, probing,
+    admit, files, probing,
     report::{self, StatusSync},
-    resize, runtime_class, storage, work,
-    worker_state::{PodWorkerState, lock},
+    resize, storage, work,
 };
 use crate::{
     actions::{PodActions, PodSyncState, StatusReason, compute_pod_actions, format_pod},
-    admission::{
-        self,
-        capacity::{AdmissionState, is_terminal},
-    },
-    agent::Agent,
-    fetch::{is_projected, volumes},
+    admission,
+    agent::{Agent, pod_manager::Termination, worker_state::PodWorkerState},
+    capacity::{AdmissionState, is_terminal},
+    locks::lock,
     network,
     pod_containers::{BACK_OFF_ANNOTATION, pod_container, pod_containers},
-    sandbox,
+    pod_spec::{self, is_projected, volumes},
+    rejection::Rejection,
+    runtime_class,
     status::{
         StatusContext, pod_status, unstarted_status, with_disruption, with_recursive_read_only,
     },
@@ -269,8 +268,7 @@ impl PodSync<'_> {
         {
             return;
         }
-        let Err(admission::Rejection { message: why, .. }) = admission::check_spec(self.agent, pod)
-        else {
+        let Err(Rejection { message: why, .. }) = admission::check_spec(self.agent, pod) else {
             return;
         };
         actions.sandbox = None;
@@ -352,7 +350,7 @@ impl PodSync<'_> {
     fn addresses(&self, pod: &Pod) -> Vec<IpAddr> {
         let now = lock(&self.state).addresses.clone();
         now.unwrap_or_else(|| {
-            if sandbox::uses_host_network(pod) {
+            if pod_spec::uses_host_network(pod) {
                 return self.agent.addresses.clone();
             }
             network::reported_addresses(pod)

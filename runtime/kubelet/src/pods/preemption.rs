@@ -1,13 +1,12 @@
 //! Stops running pods to make room for a critical one (Kubernetes: pkg/kubelet/preemption).
 
-use super::{Termination, is_critical, uid_of, worker_state::lock};
 use crate::{
-    admission::{
-        Rejection,
-        capacity::{self, AdmissionState, Shortfall, Units},
-    },
-    agent::Agent,
-    qos::qos_class,
+    agent::{Agent, pod_manager::Termination},
+    capacity::{self, AdmissionState, Shortfall, Units},
+    locks::lock,
+    pod_resources::qos_class,
+    pod_spec::{is_critical, uid_of},
+    rejection::Rejection,
 };
 use k8s_openapi::api::core::v1::Pod;
 use std::sync::Arc;

@@ -1,15 +1,14 @@
 //! The probe workers of a pod: one child task for each active probe.
 
-use super::{
-    pod_sync::PodSync,
-    runtime_calls,
-    worker_state::{PodWorkerState, lock},
-};
+use super::pod_sync::PodSync;
 use crate::{
     actions::PodSyncState,
-    agent::Agent,
+    agent::{Agent, worker_state::PodWorkerState},
+    locks::lock,
     pod_containers::{pod_container, pod_containers},
-    probe::{ProbeType, ProbeWorker, run_once},
+    probe::run_once,
+    probe_state::{ProbeType, ProbeWorker},
+    runtime_calls,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{MonotonicTime, WallTime};

@@ -1,12 +1,14 @@
 //! The weights and limits of the cgroups above pods (Kubernetes: `qosContainerManager` and
 //! `enforceNodeAllocatableCgroups` in pkg/kubelet/cm).
 
-use super::{SwapBehavior, runtime_calls};
 use crate::{
-    admission::capacity,
     agent::Agent,
-    qos::{self, cpu_shares, qos_class},
+    capacity,
+    options::policies::SwapBehavior,
+    pod_resources::qos_class,
+    qos::{self, cpu_shares},
     quantity::{milli, whole},
+    runtime_calls,
 };
 use luthier_env::{Cancel, Impact};
 use luthier_runtime::{ErrorKind, Feature, Resources};
@@ -67,9 +69,7 @@ fn groups(agent: &Agent) -> [(&'static str, Resources); 3] {
     }
     let reserved_pids = agent.options.reserved("pid");
     if reserved_pids > 0 && supports(Feature::PidsLimit) {
-        let left = crate::stats::host::pids()
-            .capacity
-            .saturating_sub(reserved_pids);
+        let left = crate::host::pids().capacity.saturating_sub(reserved_pids);
         all.pids_limit = qos::pids_limit(left);
     }
     let active = agent.pods.active();

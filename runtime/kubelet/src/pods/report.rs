@@ -1,9 +1,10 @@
 //! Writes a pod's status to the API, and deletes the pod once it has terminated.
 
-use super::{pod_sync::PodSync, worker_state::lock};
+use super::pod_sync::PodSync;
 use crate::{
     agent::Agent,
     environment::namespace,
+    locks::lock,
     status::{has_status, set_transition_times, status_patch},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};

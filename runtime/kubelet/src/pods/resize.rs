@@ -8,59 +8,31 @@ mod actuate;
 
 pub(super) use actuate::apply;
 
-use super::{pod_sync::PodSync, runtime_class, uid_of, worker_state::lock};
+use super::pod_sync::PodSync;
 use crate::{
     actions::api_status,
-    admission::{Rejection, capacity, fields},
-    agent::Agent,
+    admission::fields,
+    agent::{
+        Agent,
+        worker_state::{InForce, Requirements, Resize, SandboxInForce},
+    },
+    capacity,
+    locks::lock,
     pod_containers::{ContainerRole, pod_containers},
-    qos::{NodeLimits, containers},
+    pod_resources::containers,
+    pod_spec::uid_of,
+    qos::NodeLimits,
     quantity,
+    rejection::Rejection,
+    runtime_class,
     status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
 };
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
-use luthier_env::MonotonicTime;
-use luthier_runtime::Resources;
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 /// The retry interval of a deferred or failed resize.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
-
-type Requirements = Option<ResourceRequirements>;
-
-/// The resize state of one pod.
-#[derive(Debug, Default)]
-pub(super) struct Resize {
-    /// A version of the pod whose resources are allocated.
-    allocated: Option<Arc<Pod>>,
-    /// The resources in force, by container name.
-    in_force: BTreeMap<String, InForce>,
-    sandbox: SandboxInForce,
-    /// The generation whose resources are allocated but not yet in force.
-    started: Option<i64>,
-    /// The reason that the desired resources are not allocated.
-    pending: Option<Rejection>,
-    /// The error that keeps the allocated resources from being in force, and the time to retry.
-    error: Option<(String, MonotonicTime)>,
-}
-
-#[derive(Debug)]
-struct InForce {
-    attempt: u32,
-    requirements: Requirements,
-    /// The pod-level resources, whose limits apply where the container has none.
-    of_pod: Requirements,
-    /// False if the values come from a status that an earlier agent wrote.
-    is_certain: bool,
-}
-
-#[derive(Debug, Default)]
-struct SandboxInForce {
-    resources: Resources,
-    requirements: Requirements,
-    is_certain: bool,
-}
 
 impl Resize {
     /// Records that a container has the resources of this version of its pod.

@@ -11,17 +11,11 @@ mod validation;
 #[cfg(test)]
 mod tests;
 
-use super::{PodWorkers, manager::Source, uid_of};
-use crate::agent::Agent;
-use k8s_openapi::api::core::v1::Pod;
+use super::PodWorkers;
+use crate::agent::{Agent, pod_manager::Source};
 use luthier_core::{Options, Runner, ShutdownReport};
 use luthier_env::{Cancel, Task};
 use std::{sync::Arc, time::Duration};
-
-const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
-/// The annotation of a mirror pod. Its value is the static pod's UID.
-const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
-const UID_BYTES: usize = 16;
 
 /// The task that runs the static pods. Dropping it stops the task, and leaves them running.
 #[derive(Debug)]
@@ -79,22 +73,4 @@ impl Drop for StaticPods {
     fn drop(&mut self) {
         self.stop.cancel();
     }
-}
-
-/// Returns whether a pod comes from a file. Anyone can set the annotation, but not the UID.
-pub(super) fn is_static(pod: &Pod) -> bool {
-    is_static_uid(uid_of(pod)) && annotation(pod, SOURCE_ANNOTATION) == Some("file")
-}
-
-pub(super) fn is_mirror(pod: &Pod) -> bool {
-    annotation(pod, MIRROR_ANNOTATION).is_some()
-}
-
-/// Returns whether a UID is a manifest's hash. The UIDs of the API have dashes.
-pub(super) fn is_static_uid(uid: &str) -> bool {
-    uid.len() == 2 * UID_BYTES && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
-fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
-    Some(pod.metadata.annotations.as_ref()?.get(key)?)
 }

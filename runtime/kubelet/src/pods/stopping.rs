@@ -1,13 +1,15 @@
 //! The part of a sync that stops containers and pods (Kubernetes: `SyncTerminatingPod` and
 //! `SyncTerminatedPod`).
 
-use super::{pod_sync::PodSync, work, worker_state::lock};
+use super::{pod_sync::PodSync, work};
 use crate::{
     actions::{ContainerToStop, PodActions, StopReason},
     checkpoint,
+    locks::lock,
     pod_containers::pod_container,
-    probe::ProbeType,
-    termination::{grace, grace_period, next_to_stop, stop_container},
+    pod_spec::grace_period,
+    probe_state::ProbeType,
+    termination::{grace, next_to_stop, stop_container},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::MonotonicTime;

@@ -1,20 +1,16 @@
 //! Evicts a pod that exceeds an `emptyDir`'s `sizeLimit` or a limit on `ephemeral-storage`, and
 //! frees the storage of evicted pods (Kubernetes: pkg/kubelet/eviction).
 
-use super::{
-    Termination,
-    disk_usage::{self, PodDiskUsage},
-    is_critical,
-    pod_sync::PodSync,
-    runtime_calls, uid_of,
-    worker_state::lock,
-};
+use super::pod_sync::PodSync;
 use crate::{
-    admission::capacity,
-    agent::Agent,
-    fetch::volumes,
+    agent::{Agent, pod_manager::Termination},
+    capacity, disk_usage,
+    locks::lock,
     pod_containers::pod_containers,
+    pod_spec::{is_critical, uid_of, volumes},
     quantity::{self, whole},
+    runtime_calls,
+    stats_cache::PodDiskUsage,
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
 use std::{sync::Arc, time::Duration};

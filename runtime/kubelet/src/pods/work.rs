@@ -1,18 +1,15 @@
 //! The slow operations of a pod sync. Each can be cancelled at any point and started again.
 
-use super::{
-    files::{self, RunHistory},
-    runtime_calls, runtime_class,
-    worker_state::{PodWorkerState, lock},
-};
+use super::files::{self, RunHistory};
 use crate::{
     actions::PodActions,
-    agent::Agent,
+    agent::{Agent, worker_state::PodWorkerState},
     checkpoint, hooks,
     launch::{SandboxContext, has_run},
-    network,
+    locks::lock,
+    network, network_mode,
     pod_containers::pod_container,
-    sandbox, tree, volumes,
+    runtime_calls, runtime_class, sandbox, tree, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{NetworkOwner, PodStatus, SandboxStatus};
@@ -167,7 +164,7 @@ async fn create_sandbox(
         return runtime_class::resolve(agent, pod).await;
     }
     if runtime_class::capabilities(agent, pod).network == NetworkOwner::Runtime
-        && sandbox::has_own_network(agent, pod)
+        && network_mode::has_own_network(agent, pod)
         && let Some(fault) = agent.node_state.network_not_ready()
     {
         report_network_fault(agent, pod, &fault);
@@ -215,7 +212,7 @@ async fn attach(
             .await
             .map(Some);
     }
-    let is_static = agent.pods.is_static_uid(super::uid_of(pod));
+    let is_static = agent.pods.is_static_uid(crate::pod_spec::uid_of(pod));
     let mut reported = None;
     while env
         .timeout(NETWORK_EVENT_DELAY, network.until_ready())

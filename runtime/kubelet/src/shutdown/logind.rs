@@ -3,8 +3,8 @@
 //!
 //! Both programs exit when their standard input closes, so a killed agent leaves neither behind.
 
-use super::{Periods, REPORT_TIMEOUT, shut_down};
-use crate::agent::Agent;
+use super::{REPORT_TIMEOUT, shut_down};
+use crate::{agent::Agent, options::policies::Periods};
 use luthier_env::{Check, Env, Impact};
 use std::{convert::Infallible, fs, process::Stdio, time::Duration};
 use tokio::{

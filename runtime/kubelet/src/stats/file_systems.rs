@@ -1,29 +1,18 @@
 //! The usage of the node's file systems, and of each pod's files on them.
 
-use super::{Level, RUNTIME_TIMEOUT};
+use super::RUNTIME_TIMEOUT;
 use crate::{
-    agent::Agent,
-    locks::lock,
-    pods::{PodDiskUsage, disk_usage},
+    agent::Agent, disk_usage::disk_usage, host::Level, locks::lock, stats_cache::PodDiskUsage,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::MonotonicTime;
 use luthier_runtime::FsUsage;
 use nix::sys::statvfs::statvfs;
-use std::{
-    collections::BTreeMap, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration,
-};
+use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 /// The age of the list of image file systems and of the images' size. Free space is always current.
 const MAX_IMAGE_USAGE_AGE: Duration = Duration::from_secs(60);
 const MAX_POD_USAGE_AGE: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Default)]
-pub(super) struct DiskCache {
-    images: Vec<FsUsage>,
-    images_expire: MonotonicTime,
-    pods: BTreeMap<String, (MonotonicTime, Arc<PodDiskUsage>)>,
-}
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FileSystem {

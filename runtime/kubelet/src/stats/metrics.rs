@@ -1,10 +1,7 @@
 //! `/metrics` and `/metrics/resource`, with the metric names of Kubernetes' kubelet.
 
-use super::{
-    host,
-    snapshot::{Sample, Snapshot},
-};
-use crate::{agent::Agent, locks::lock, node::KUBELET_VERSION};
+use super::snapshot::{Sample, Snapshot};
+use crate::{agent::Agent, host, locks::lock, node::KUBELET_VERSION};
 use luthier_core::MetricSet;
 use luthier_runtime::{PodStatus, State};
 use std::time::Duration;

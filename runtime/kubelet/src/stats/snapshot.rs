@@ -1,7 +1,11 @@
 //! One measurement of the CPU and memory of the node, its pods and their containers.
 
-use super::{Level, RUNTIME_TIMEOUT, host};
-use crate::{agent::Agent, locks::lock};
+use super::RUNTIME_TIMEOUT;
+use crate::{
+    agent::Agent,
+    host::{self, Level},
+    locks::lock,
+};
 use luthier_env::WallTime;
 use luthier_runtime::{SandboxStatus, State};
 use std::collections::BTreeMap;

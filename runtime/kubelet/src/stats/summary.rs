@@ -1,14 +1,18 @@
 //! The Summary API (Kubernetes: k8s.io/kubelet/pkg/apis/stats/v1alpha1).
 
 use super::{
-    FileSystems, Level,
-    cpu::MIN_RATE_WINDOW,
+    FileSystems,
     file_systems::{self, FileSystem},
-    host, pods_memory_limit,
+    pods_memory_limit,
     snapshot::{PodSample, Sample, Snapshot},
 };
 use crate::{
-    agent::Agent, pod_containers::pod_container, pods::PodDiskUsage, qos, quantity::whole,
+    agent::Agent,
+    host::{self, Level},
+    pod_containers::pod_container,
+    qos,
+    quantity::whole,
+    stats_cache::{PodDiskUsage, cpu::MIN_RATE_WINDOW},
     tree::Usage,
 };
 use k8s_openapi::api::core::v1::Pod;

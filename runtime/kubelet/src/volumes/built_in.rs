@@ -1,14 +1,13 @@
 //! The plugin for the kinds of volume that need no driver.
 
-use super::{
-    VolumeContext, VolumePlugin, VolumeSource, atomic, host_path, may_mount, ownership::FsGroup,
-    payload, propagation, tmpfs::Tmpfs,
-};
+use super::{atomic, host_path, may_mount, ownership::FsGroup, payload, propagation, tmpfs::Tmpfs};
 use crate::{
-    admission::capacity,
+    agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource, Warning},
+    capacity,
     environment::References,
-    fetch::{Fetched, claim_name},
+    fetched::Fetched,
     locks::lock,
+    pod_spec::claim_name,
     qos,
     quantity::whole,
 };
@@ -23,9 +22,6 @@ use std::{
 
 /// The `mountOptions` that restrict a bind mount. The node applies none, so it refuses these.
 const RESTRICTING_MOUNT_OPTIONS: [&str; 5] = ["ro", "nodev", "noexec", "nosuid", "nosymfollow"];
-
-/// The reason and message of a Warning event.
-pub(super) type Warning = (&'static str, String);
 
 /// The last plugin of every node. Its volumes are wholly in the pod's directory, so they need no
 /// teardown beyond that directory's.

@@ -4,10 +4,9 @@ use super::{atomic, host_path, plugin, simulated, sub_path};
 use crate::{
     agent::Agent,
     environment::{Budget, ConfigError},
-    fetch::{is_projected, volumes},
     pod_containers::PodContainer,
-    pods::runtime_class,
-    tree,
+    pod_spec::{is_projected, volumes},
+    runtime_class, tree,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
 use luthier_runtime::{Feature, MemoryDisk, Mount, Propagation};

@@ -2,7 +2,7 @@
 
 use crate::{
     environment::{References, field, resource},
-    fetch::Fetched,
+    fetched::Fetched,
     pod_containers::{ContainerRole, pod_container, pod_containers},
 };
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
@@ -251,7 +251,7 @@ fn missing(kind: &str, name: &str, optional: Option<bool>) -> Result<(), String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fetch::Token;
+    use crate::fetched::Token;
     use luthier_env::WallTime;
     use serde_json::{Value, from_value, json};
     use std::sync::Arc;

@@ -7,7 +7,9 @@ use super::payload;
 use crate::{
     agent::Agent,
     environment::References,
-    fetch::{self, Fetched, claim_name, is_projected, volumes},
+    fetch,
+    fetched::Fetched,
+    pod_spec::{claim_name, is_projected, volumes},
 };
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 use luthier_runtime::MemoryDisk;

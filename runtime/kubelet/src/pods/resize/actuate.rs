@@ -3,21 +3,21 @@
 //!
 //! The pod's cgroup grows before its containers do, and shrinks after them.
 
-use super::{
-    InForce, RETRY_PERIOD, Requirements, containers, may_be_resized, pod_requirements,
-    restarts_for, summary,
-};
+use super::{RETRY_PERIOD, may_be_resized, pod_requirements, restarts_for, summary};
 use crate::{
     actions::{ContainerToStop, PodActions, StopReason, api_status},
-    agent::Agent,
-    checkpoint,
-    pods::{
-        pod_sync::PodSync,
-        runtime_calls, uid_of,
-        worker_state::{PodWorkerState, lock},
+    agent::{
+        Agent,
+        worker_state::{InForce, PodWorkerState, Requirements},
     },
+    checkpoint,
+    locks::lock,
+    pod_resources::containers,
+    pod_spec::uid_of,
+    pods::pod_sync::PodSync,
     qos::NodeLimits,
     quantity::milli,
+    runtime_calls,
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 use luthier_runtime::{ContainerId, ErrorKind, Resources, SandboxId};

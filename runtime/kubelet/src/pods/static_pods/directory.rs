@@ -3,12 +3,12 @@
 //! A file that is invalid, unreadable or still changing keeps the pod that it last defined. Each
 //! pod is saved in its directory, so that this also holds across restarts of the agent.
 
-use super::{is_static_uid, manifest};
+use super::manifest;
 use crate::{
-    admission::capacity::is_terminal,
     agent::Agent,
+    capacity::is_terminal,
     locks::lock,
-    pods::uid_of,
+    pod_spec::{is_static_uid, uid_of},
     status::time,
     volumes::{self, record},
 };

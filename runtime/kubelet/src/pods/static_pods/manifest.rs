@@ -1,7 +1,11 @@
 //! Parses the manifest of a static pod, and applies the defaults that the API server would.
 
-use super::{MIRROR_ANNOTATION, SOURCE_ANNOTATION, UID_BYTES, validation};
-use crate::{admission::capacity, quantity};
+use super::validation;
+use crate::{
+    capacity,
+    pod_spec::{MIRROR_ANNOTATION, SOURCE_ANNOTATION, UID_BYTES},
+    quantity,
+};
 use k8s_openapi::{
     api::core::v1::{Container, Pod, Toleration},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,

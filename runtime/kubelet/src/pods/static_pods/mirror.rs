@@ -1,11 +1,11 @@
 //! The control loop that shows static pods in the API as mirror pods.
 
-use super::{MIRROR_ANNOTATION, annotation, is_mirror};
 use crate::{
-    admission::capacity::is_terminal,
     agent::Agent,
+    capacity::is_terminal,
     locks::lock,
-    pods::{report, uid_of},
+    pod_spec::{MIRROR_ANNOTATION, annotation, is_mirror, uid_of},
+    pods::report,
     status::has_status,
 };
 use async_trait::async_trait;

@@ -1,7 +1,7 @@
 //! The part of the API server's validation on which the kubelet relies to run a pod correctly.
 
 use crate::{
-    environment::namespace, fetch::volumes, pod_containers::pod_containers, quantity::milli,
+    environment::namespace, pod_containers::pod_containers, pod_spec::volumes, quantity::milli,
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
 use serde_json::{Value, json};

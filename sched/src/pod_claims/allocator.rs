@@ -1,13 +1,12 @@
 //! The device allocator: collects a node's candidate devices and converts search results to
 //! allocations.
 
-use super::search::{
-    Alternative, Candidate, MAX_DEVICES_PER_CLAIM, OutOfSteps, Pick, Request, search,
-};
 use crate::{
     NodeId, NodeSelector, NodeTerm, Operator, Requirement, Snapshot,
-    devices::{
-        AllocatedDevice, Allocation, DeviceClaim, DeviceCount, Devices, NodeSelection, Subrequest,
+    device::{AllocatedDevice, Allocation, DeviceClaim, DeviceCount, NodeSelection, Subrequest},
+    devices::Devices,
+    pod_claims::search::{
+        Alternative, Candidate, MAX_DEVICES_PER_CLAIM, OutOfSteps, Pick, Request, search,
     },
     snapshot::inventory::{CachedSlice, PoolState},
 };
@@ -19,7 +18,7 @@ const STEPS_PER_NODE: usize = 2_000;
 const SHARED_STEPS: usize = 1_000_000;
 
 #[derive(Clone)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The claims cannot be satisfied on this node.
     Node(Cow<'static, str>),
     /// A selector failed to evaluate. This rejects all nodes, so that the user sees the error.
@@ -29,7 +28,7 @@ pub(super) enum Failure {
 type Outcome<'a> = Result<Vec<Pick<'a>>, Failure>;
 
 /// An allocator for the claims of one pod, called for one node at a time.
-pub(super) struct Allocator<'a> {
+pub(crate) struct Allocator<'a> {
     claims: &'a [&'a DeviceClaim],
     cluster: &'a Snapshot,
     shared_steps: usize,
@@ -42,7 +41,7 @@ fn describe_claim(claim: &DeviceClaim) -> String {
 }
 
 /// Rejects a claim that no node can satisfy, regardless of its devices.
-pub(super) fn check(claim: &DeviceClaim, devices: &Devices) -> Result<(), String> {
+pub(crate) fn check(claim: &DeviceClaim, devices: &Devices) -> Result<(), String> {
     if let Some(why) = &claim.unsupported {
         return Err(format!("{}: {why}", describe_claim(claim)));
     }
@@ -72,7 +71,7 @@ pub(super) fn check(claim: &DeviceClaim, devices: &Devices) -> Result<(), String
 
 impl<'a> Allocator<'a> {
     /// Creates an allocator for claims that have passed [`check`].
-    pub(super) fn new(claims: &'a [&'a DeviceClaim], cluster: &'a Snapshot) -> Self {
+    pub(crate) fn new(claims: &'a [&'a DeviceClaim], cluster: &'a Snapshot) -> Self {
         Self {
             claims,
             cluster,
@@ -81,7 +80,7 @@ impl<'a> Allocator<'a> {
         }
     }
 
-    pub(super) fn allocate(&mut self, node: NodeId) -> Outcome<'a> {
+    pub(crate) fn allocate(&mut self, node: NodeId) -> Outcome<'a> {
         let inventory = &self.cluster.devices().inventory;
         let info = self.cluster.info(node);
         let slices = info.map_or(vec![], |info| inventory.accessible_slices(info));
@@ -186,7 +185,7 @@ impl<'a> Allocator<'a> {
 }
 
 /// Builds the allocation of the claim with index `claim` from `picks`.
-pub(super) fn allocation(picks: &[Pick<'_>], claim: usize) -> Allocation {
+pub(crate) fn allocation(picks: &[Pick<'_>], claim: usize) -> Allocation {
     let own = picks.iter().filter(|p| p.claim == claim);
     let term = intersect_selections(own.clone().map(|p| &p.candidate.slice.reach));
     let devices = own.map(|p| {

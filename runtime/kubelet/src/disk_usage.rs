@@ -1,50 +1,16 @@
 //! Measures the storage that a pod uses.
 
-use super::{runtime_calls, uid_of};
 use crate::{
     agent::Agent,
-    fetch::{claim_name, is_projected, volumes},
     logs,
+    pod_spec::{claim_name, is_projected, uid_of, volumes},
+    runtime_calls,
+    stats_cache::{ContainerDiskUsage, PodDiskUsage},
     tree::{self, Usage},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{ContainerStatus, PodStatus};
-use std::{
-    collections::BTreeMap,
-    fs, io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
-
-/// The storage of one pod. Maps are keyed by the name of the volume or container.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct PodDiskUsage {
-    /// The volumes that count as `ephemeral-storage`.
-    pub(crate) volumes: BTreeMap<String, Usage>,
-    pub(crate) memory_volumes: BTreeMap<String, Usage>,
-    /// The claim's name and the volume's path. These are not measured.
-    pub(crate) claims: BTreeMap<String, (String, PathBuf)>,
-    /// The running containers.
-    pub(crate) containers: BTreeMap<String, ContainerDiskUsage>,
-    /// Termination logs and `/etc/hosts`.
-    pub(crate) other: Usage,
-}
-
-#[derive(Copy, Clone, Debug, Default)]
-pub(crate) struct ContainerDiskUsage {
-    /// The writable layer.
-    pub(crate) rootfs: Usage,
-    pub(crate) logs: Usage,
-}
-
-impl PodDiskUsage {
-    /// Returns the pod's `ephemeral-storage`.
-    pub(crate) fn total(&self) -> Usage {
-        let containers = self.containers.values().map(|c| c.rootfs + c.logs);
-        let all = self.volumes.values().copied().chain(containers);
-        all.fold(self.other, |sum, usage| sum + usage)
-    }
-}
+use std::{fs, io, path::Path, sync::Arc};
 
 /// Measures a pod now.
 pub(crate) async fn disk_usage(agent: &Agent, pod: &Arc<Pod>) -> io::Result<PodDiskUsage> {
@@ -52,7 +18,7 @@ pub(crate) async fn disk_usage(agent: &Agent, pod: &Arc<Pod>) -> io::Result<PodD
 }
 
 /// Measures a pod. The walk of each directory on disk stops once it has passed `limit` bytes.
-pub(super) async fn measure(agent: &Agent, pod: &Arc<Pod>, limit: u64) -> io::Result<PodDiskUsage> {
+pub(crate) async fn measure(agent: &Agent, pod: &Arc<Pod>, limit: u64) -> io::Result<PodDiskUsage> {
     let uid = uid_of(pod);
     let view = runtime_calls::read(agent, agent.runtime.view(uid)).await;
     let view = view.map_err(io::Error::other)?;

@@ -8,20 +8,20 @@ use std::{
 };
 
 /// The shortest interval over which a rate is computed: five periods of a CPU quota.
-pub(super) const MIN_RATE_WINDOW: Duration = Duration::from_millis(500);
+pub(crate) const MIN_RATE_WINDOW: Duration = Duration::from_millis(500);
 const MAX_RATE_WINDOW: Duration = Duration::from_secs(90);
 
 /// A cumulative CPU time and its recent rate.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counter {
-    pub(super) nanos: u64,
-    pub(super) nano_cores: Option<u64>,
+pub(crate) struct Counter {
+    pub(crate) nanos: u64,
+    pub(crate) nano_cores: Option<u64>,
     /// The sample from which the next rate is computed.
     base: Option<(WallTime, u64)>,
 }
 
 impl Counter {
-    pub(super) fn record(&mut self, at: WallTime, nanos: u64) -> Self {
+    pub(crate) fn record(&mut self, at: WallTime, nanos: u64) -> Self {
         self.nanos = self.nanos.max(nanos);
         if let Some((since, before)) = self.base {
             let window = Duration::from_nanos(at.0.abs_diff(since.0));
@@ -38,18 +38,18 @@ impl Counter {
 
 /// The counters as of the last request.
 #[derive(Debug, Default)]
-pub(super) struct CpuHistory {
-    pub(super) node: Counter,
-    pub(super) process: Counter,
+pub(crate) struct CpuHistory {
+    pub(crate) node: Counter,
+    pub(crate) process: Counter,
     /// The nanoseconds of all containers that were ever measured.
-    pub(super) all_pods: u64,
+    pub(crate) all_pods: u64,
     /// The same by pod UID.
-    pub(super) pods: BTreeMap<String, u64>,
+    pub(crate) pods: BTreeMap<String, u64>,
     containers: BTreeMap<ContainerId, Counter>,
 }
 
 impl CpuHistory {
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         uid: &str,
         started: WallTime,
@@ -66,7 +66,7 @@ impl CpuHistory {
     }
 
     /// Forgets the pods and containers that no longer exist.
-    pub(super) fn prune(&mut self, views: &[PodStatus]) {
+    pub(crate) fn prune(&mut self, views: &[PodStatus]) {
         let uids: BTreeSet<_> = views.iter().map(|view| &view.pod_uid).collect();
         let ids: BTreeSet<_> = views
             .iter()

@@ -4,13 +4,12 @@
 //! that are terminating, were not yet inspected after a restart, or are older and still undecided,
 //! it waits. So pods are admitted in creation order, whatever the order of their reconciles.
 
-use super::Rejection;
 use crate::{
-    network::host_ports,
     pod_containers::{ContainerRole, pod_containers},
-    pods::uid_of,
-    qos::qos_class,
+    pod_resources::qos_class,
+    pod_spec::{host_ports, uid_of},
     quantity::ResourceList,
+    rejection::Rejection,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
 use luthier_env::MonotonicTime;

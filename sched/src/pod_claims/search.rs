@@ -1,24 +1,24 @@
 //! A backtracking search over requests, their alternatives and combinations of devices, each in
 //! order. It returns the first solution.
 
-use crate::devices::{
+use crate::device::{
     Attribute, Device, DeviceClaim, DeviceCount, DeviceId, DeviceRequest, DeviceSlice, Subrequest,
 };
 use std::{collections::BTreeSet, ptr, sync::Arc};
 
 /// The maximum number of devices per claim in resource.k8s.io/v1.
-pub(super) const MAX_DEVICES_PER_CLAIM: usize = 32;
+pub(crate) const MAX_DEVICES_PER_CLAIM: usize = 32;
 /// The maximum number of devices per pod, which bounds the recursion depth.
 const MAX_DEVICES_PER_POD: usize = 512;
 
 /// A request, with those of its alternatives that have enough candidates.
-pub(super) struct Request<'a> {
+pub(crate) struct Request<'a> {
     /// The index of the request's claim among the pod's claims.
-    pub(super) claim: usize,
-    pub(super) alternatives: Vec<Alternative<'a>>,
+    pub(crate) claim: usize,
+    pub(crate) alternatives: Vec<Alternative<'a>>,
 }
 
-pub(super) struct Alternative<'a> {
+pub(crate) struct Alternative<'a> {
     subrequest: &'a Subrequest,
     count: usize,
     candidates: Vec<Candidate<'a>>,
@@ -27,24 +27,24 @@ pub(super) struct Alternative<'a> {
 }
 
 #[derive(Copy, Clone)]
-pub(super) struct Candidate<'a> {
-    pub(super) slice: &'a DeviceSlice,
-    pub(super) device: &'a Device,
+pub(crate) struct Candidate<'a> {
+    pub(crate) slice: &'a DeviceSlice,
+    pub(crate) device: &'a Device,
 }
 
 /// A device chosen for a claim.
 #[derive(Copy, Clone)]
-pub(super) struct Pick<'a> {
-    pub(super) claim: usize,
-    pub(super) subrequest: &'a Subrequest,
-    pub(super) candidate: Candidate<'a>,
+pub(crate) struct Pick<'a> {
+    pub(crate) claim: usize,
+    pub(crate) subrequest: &'a Subrequest,
+    pub(crate) candidate: Candidate<'a>,
 }
 
 /// The search exceeded its limits. A solution may still exist.
-pub(super) struct OutOfSteps;
+pub(crate) struct OutOfSteps;
 
 impl Candidate<'_> {
-    pub(super) fn id(&self) -> DeviceId {
+    pub(crate) fn id(&self) -> DeviceId {
         DeviceId {
             driver: self.slice.driver.clone(),
             pool: self.slice.pool.clone(),
@@ -55,7 +55,7 @@ impl Candidate<'_> {
 
 impl<'a> Alternative<'a> {
     /// Returns `None` if there are too few candidates.
-    pub(super) fn new(
+    pub(crate) fn new(
         claim: &'a DeviceClaim,
         request: &DeviceRequest,
         subrequest: &'a Subrequest,
@@ -79,7 +79,7 @@ impl<'a> Alternative<'a> {
 
 /// Returns devices that satisfy all `requests`, if any exist. Each device tried consumes one of
 /// `steps`.
-pub(super) fn search<'a>(
+pub(crate) fn search<'a>(
     requests: &[Request<'a>],
     steps: &mut usize,
 ) -> Result<Option<Vec<Pick<'a>>>, OutOfSteps> {

@@ -3,8 +3,7 @@
 //! It is read once from the pod's RuntimeClass and stored in the sandbox. So a pod keeps its
 //! handler across restarts of the agent, and after the class was deleted or replaced.
 
-use super::{uid_of, worker_state::lock};
-use crate::agent::Agent;
+use crate::{agent::Agent, locks::lock, pod_spec::uid_of};
 use k8s_openapi::api::{core::v1::Pod, node::v1::RuntimeClass};
 use kube::Api;
 use luthier_runtime::{Capabilities, Handler, PodStatus};
@@ -57,7 +56,7 @@ pub(crate) fn adopt(agent: &Agent, pod: &Pod, view: &PodStatus) {
 }
 
 /// Reads the handler from the pod's RuntimeClass.
-pub(super) async fn resolve(agent: &Agent, pod: &Pod) -> Result<(), String> {
+pub(crate) async fn resolve(agent: &Agent, pod: &Pod) -> Result<(), String> {
     let name = class_name(pod).unwrap_or_default();
     let classes = Api::<RuntimeClass>::all(agent.client.clone());
     let class = agent.call(classes.get(name)).await;

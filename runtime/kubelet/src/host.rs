@@ -1,6 +1,5 @@
 //! The machine's usage, from `/proc`. These reads wait for no device. A missing value is zero.
 
-use super::Level;
 use luthier_env::WallTime;
 use serde_json::{Map, Value, json};
 use std::fs;
@@ -14,8 +13,8 @@ pub(crate) struct Memory {
     /// The kernel's estimate of what can be allocated without swapping.
     pub(crate) level: Level,
     pub(crate) swap: Level,
-    pub(super) usage: u64,
-    pub(super) rss: u64,
+    pub(crate) usage: u64,
+    pub(crate) rss: u64,
     /// An upper bound for the working set of any cgroup, which includes the active page cache.
     pub(crate) max_cgroup_working_set: u64,
 }
@@ -61,7 +60,7 @@ pub(crate) fn pids() -> Level {
 }
 
 /// Returns the nanoseconds for which all CPUs were busy, and the boot time.
-pub(super) fn cpu() -> (u64, WallTime) {
+pub(crate) fn cpu() -> (u64, WallTime) {
     parse_cpu(&read("stat"))
 }
 
@@ -78,20 +77,20 @@ fn parse_cpu(text: &str) -> (u64, WallTime) {
 }
 
 /// Returns the numbers of all page faults and of major ones.
-pub(super) fn page_faults() -> [Option<u64>; 2] {
+pub(crate) fn page_faults() -> [Option<u64>; 2] {
     let text = read("vmstat");
     ["pgfault ", "pgmajfault "].map(|name| field(&text, name))
 }
 
 /// The usage of the agent's own process.
 #[derive(Debug)]
-pub(super) struct Process {
-    pub(super) cpu_nanos: u64,
-    pub(super) resident_bytes: u64,
-    pub(super) started: WallTime,
+pub(crate) struct Process {
+    pub(crate) cpu_nanos: u64,
+    pub(crate) resident_bytes: u64,
+    pub(crate) started: WallTime,
 }
 
-pub(super) fn process() -> Process {
+pub(crate) fn process() -> Process {
     let stat = read("self/stat");
     // Fields count from 1, and the second, the command, may contain spaces.
     let fields = stat.rsplit(')').next().unwrap_or_default();
@@ -107,7 +106,7 @@ pub(super) fn process() -> Process {
 }
 
 /// Returns the Summary API's `PSIStats` for `cpu`, `memory` or `io`, if the kernel has them.
-pub(super) fn stalls(resource: &str) -> Option<Value> {
+pub(crate) fn stalls(resource: &str) -> Option<Value> {
     let mut all = Map::new();
     for line in read(&format!("pressure/{resource}")).lines() {
         let (kind, values) = line.split_once(' ')?;
@@ -121,7 +120,7 @@ pub(super) fn stalls(resource: &str) -> Option<Value> {
 }
 
 /// Returns the Summary API's `NetworkStats`, with the default route's interface at the top.
-pub(super) fn network() -> Value {
+pub(crate) fn network() -> Value {
     let routes = read("thread-self/net/route");
     let default = routes.lines().find_map(|line| {
         let (name, destination) = line.split_once('\t')?;
@@ -159,6 +158,26 @@ fn numbers(text: &str) -> impl Iterator<Item = u64> {
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines()
         .find_map(|line| numbers(line.strip_prefix(name)?).next())
+}
+
+/// The free and the total amount of a resource.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Level {
+    pub(crate) available: u64,
+    pub(crate) capacity: u64,
+}
+
+impl Level {
+    pub(crate) fn after_using(capacity: u64, used: u64) -> Self {
+        Self {
+            available: capacity.saturating_sub(used),
+            capacity,
+        }
+    }
+
+    pub(crate) fn used(self) -> u64 {
+        self.capacity.saturating_sub(self.available)
+    }
 }
 
 #[cfg(test)]

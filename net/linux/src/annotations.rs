@@ -1,6 +1,6 @@
 //! The node annotations of flannel, through which nodes learn each other's tunnel endpoints.
 
-use super::{Family, VNI};
+use crate::family::Family;
 use luthier_net::NodeRoute;
 use serde::Deserialize;
 use std::{collections::BTreeMap, net::IpAddr};
@@ -17,9 +17,9 @@ pub(crate) type Annotations = BTreeMap<String, Option<String>>;
 
 /// A VXLAN tunnel endpoint.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) struct Vtep {
-    pub(super) address: IpAddr,
-    pub(super) mac: [u8; 6],
+pub(crate) struct Vtep {
+    pub(crate) address: IpAddr,
+    pub(crate) mac: [u8; 6],
 }
 
 #[derive(Deserialize)]
@@ -33,7 +33,7 @@ struct BackendData {
 impl Vtep {
     /// Returns the endpoint at one of our addresses. The MAC follows from the address, so it
     /// needs no storage, and nodes that share an address can share a device.
-    pub(super) fn at(address: IpAddr) -> Self {
+    pub(crate) fn at(address: IpAddr) -> Self {
         let (family, [a, b, c, d]) = match address {
             IpAddr::V4(v4) => (4, v4.octets()),
             IpAddr::V6(v6) => (6, crc32fast::hash(&v6.octets()).to_be_bytes()),
@@ -43,7 +43,7 @@ impl Vtep {
     }
 
     /// Returns the endpoint that `peer` has published, or why it has none that can be used.
-    pub(super) fn of(peer: &NodeRoute, family: Family) -> Result<Self, String> {
+    pub(crate) fn of(peer: &NodeRoute, family: Family) -> Result<Self, String> {
         let get = |name: &str| {
             let value = peer.annotations.get(&format!("{PREFIX}{name}"));
             value.ok_or_else(|| format!("it has no annotation {PREFIX}{name}"))
@@ -64,7 +64,7 @@ impl Vtep {
 }
 
 /// Returns the first address of `family` that another machine can send to.
-pub(super) fn endpoint(
+pub(crate) fn endpoint(
     addresses: impl IntoIterator<Item = IpAddr>,
     family: Family,
 ) -> Option<IpAddr> {
@@ -78,7 +78,7 @@ pub(super) fn endpoint(
     })
 }
 
-pub(super) fn routes_directly(peer: &NodeRoute) -> bool {
+pub(crate) fn routes_directly(peer: &NodeRoute) -> bool {
     let value = peer.annotations.get(DIRECT_ROUTING);
     value.is_some_and(|value| value == "true")
 }
@@ -90,7 +90,7 @@ pub(crate) fn of_host_gateway(addresses: &[IpAddr]) -> Annotations {
 }
 
 /// Honours `public-ip-overwrite`, which an administrator sets on a node behind one-to-one NAT.
-pub(super) fn of_vxlan(own: &NodeRoute, addresses: &[IpAddr], direct: bool) -> Annotations {
+pub(crate) fn of_vxlan(own: &NodeRoute, addresses: &[IpAddr], direct: bool) -> Annotations {
     of_backend("vxlan", direct, |family| {
         let Vtep { address, mac } = Vtep::at(endpoint(addresses.iter().copied(), family)?);
         let overwrite = format!("{PREFIX}{}-overwrite", names(family).0);
@@ -138,3 +138,6 @@ fn parse_mac(text: &str) -> Option<[u8; 6]> {
     let mac = <[u8; 6]>::try_from(bytes.collect::<Option<Vec<_>>>()?).ok()?;
     (mac != [0; 6] && mac[0] & 1 == 0).then_some(mac)
 }
+
+/// The defaults of flannel on Linux.
+pub(crate) const VNI: u32 = 1;

@@ -3,15 +3,13 @@
 //! The image is pulled and mounted when the first container that uses it starts, so a failed pull
 //! shows in that container's status. The pod keeps these files even if the tag moves.
 
-use super::plugin::LockedDirectory;
 use crate::{
     actions::{StartFailure, StatusReason},
-    agent::Agent,
-    fetch::volumes,
+    agent::{Agent, volume_plugin::LockedDirectory},
     images,
     pod_containers::PodContainer,
-    pods::{runtime_calls, runtime_class, uid_of},
-    tree,
+    pod_spec::{uid_of, volumes},
+    runtime_calls, runtime_class, tree,
 };
 use k8s_openapi::api::core::v1::Pod;
 use std::io;

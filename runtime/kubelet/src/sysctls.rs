@@ -1,6 +1,6 @@
 //! The sysctls that pods may set (Kubernetes: pkg/kubelet/sysctl).
 
-use super::Rejection;
+use crate::rejection::Rejection;
 use k8s_openapi::api::core::v1::Pod;
 
 /// The sysctls that affect neither the node nor other pods, with the first Linux version in which
@@ -56,7 +56,7 @@ impl AllowList {
     }
 
     /// Checks that each of the pod's sysctls is allowed and in a namespace of the pod's own.
-    pub(super) fn check(&self, pod: &Pod, own_network: bool) -> Result<(), Rejection> {
+    pub(crate) fn check(&self, pod: &Pod, own_network: bool) -> Result<(), Rejection> {
         let Some(spec) = &pod.spec else {
             return Ok(());
         };

@@ -1,14 +1,16 @@
 //! The node's pods from both sources, and the requests that other parts of the kubelet make of
 //! their workers.
 
-use super::{
-    PodConfig,
-    admit::Admission,
-    static_pods::{self, is_mirror, is_static},
-    uid_of,
-    worker_state::{PodWorkerState, lock},
+use crate::{
+    agent::{
+        config::PodConfig,
+        worker_state::{Admission, PodWorkerState},
+    },
+    capacity::is_terminal,
+    locks::lock,
+    pod_spec::{self, is_mirror, uid_of},
+    rejection::Rejection,
 };
-use crate::admission::{Rejection, capacity::is_terminal};
 use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Cache, MemoryCache};
@@ -21,16 +23,7 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The priority of `system-cluster-critical`.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
-
 type Gate = Box<dyn Fn(&Pod) -> Result<(), Rejection> + Send + Sync>;
-
-/// Returns whether a pod is exempt from eviction, and may preempt others.
-pub(crate) fn is_critical(pod: &Pod) -> bool {
-    let priority = pod.spec.as_ref().and_then(|s| s.priority);
-    is_static(pod) || is_mirror(pod) || priority >= Some(CRITICAL_PRIORITY)
-}
 
 /// A request to stop a pod and report it as Failed.
 #[derive(Clone, Debug)]
@@ -45,17 +38,17 @@ pub(crate) struct Termination {
 
 /// The origin of a pod. Each has its own control loop, because static pods cannot wait for the API.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(crate) enum Source {
     Api,
     Static,
 }
 
 /// A pod that is on this node, or is being cleaned up.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// The pod's key in its source. `None` for an orphan that is only in the runtime or on disk.
-    pub(super) key: Option<ObjectKey>,
-    pub(super) state: Arc<Mutex<PodWorkerState>>,
+    pub(crate) key: Option<ObjectKey>,
+    pub(crate) state: Arc<Mutex<PodWorkerState>>,
 }
 
 /// The UIDs that one control loop is asked to sync.
@@ -70,23 +63,23 @@ pub(crate) struct PodManager {
     pub(crate) config: PodConfig,
     pub(crate) memory_capacity: u64,
     node_name: String,
-    pub(super) api: Objects<Pod>,
+    pub(crate) api: Objects<Pod>,
     /// The static pods. Their workers write statuses and deletions here, as others do to the API.
-    pub(super) statics: Arc<MemoryCache<ObjectKey, Pod>>,
+    pub(crate) statics: Arc<MemoryCache<ObjectKey, Pod>>,
     /// Held while an object in `statics` is read, changed and written back.
     static_update: Mutex<()>,
     /// The entries, by pod UID.
-    pub(super) entries: Mutex<BTreeMap<String, Entry>>,
+    pub(crate) entries: Mutex<BTreeMap<String, Entry>>,
     /// The runtime handlers of pods with a RuntimeClass, by pod UID.
-    pub(super) handlers: Mutex<BTreeMap<String, String>>,
+    pub(crate) handlers: Mutex<BTreeMap<String, String>>,
     gates: Mutex<Vec<Gate>>,
     sync_requests: [SyncRequests; 2],
     /// Notified after each sync.
-    pub(super) synced: Notify,
+    pub(crate) synced: Notify,
     /// Notified when the active pods or their requests have changed.
-    pub(super) requests_changed: Notify,
+    pub(crate) requests_changed: Notify,
     /// Each pod that is being set up or torn down holds a clone.
-    pub(super) busy: Arc<()>,
+    pub(crate) busy: Arc<()>,
 }
 
 impl fmt::Debug for PodManager {
@@ -179,14 +172,14 @@ impl PodManager {
 
     /// Returns whether the pod with this UID belongs to the loop of static pods.
     pub(crate) fn is_static_uid(&self, uid: &str) -> bool {
-        self.config.static_pod_path.is_some() && static_pods::is_static_uid(uid)
+        self.config.static_pod_path.is_some() && pod_spec::is_static_uid(uid)
     }
 
-    pub(super) fn check_gates(&self, pod: &Pod) -> Result<(), Rejection> {
+    pub(crate) fn check_gates(&self, pod: &Pod) -> Result<(), Rejection> {
         lock(&self.gates).iter().try_for_each(|gate| gate(pod))
     }
 
-    pub(super) fn request_termination(&self, uid: &str, termination: Termination) {
+    pub(crate) fn request_termination(&self, uid: &str, termination: Termination) {
         let Some(state) = self.state(uid) else {
             return;
         };
@@ -204,7 +197,7 @@ impl PodManager {
         requests.added.notify_one();
     }
 
-    pub(super) fn sync_requests(
+    pub(crate) fn sync_requests(
         self: Arc<Self>,
         source: Source,
     ) -> impl Stream<Item = Vec<String>> {
@@ -216,7 +209,7 @@ impl PodManager {
         })
     }
 
-    pub(super) fn source(&self, uid: &str) -> Source {
+    pub(crate) fn source(&self, uid: &str) -> Source {
         match self.is_static_uid(uid) {
             true => Source::Static,
             false => Source::Api,
@@ -224,7 +217,7 @@ impl PodManager {
     }
 
     /// Returns the newest version of a pod from its source.
-    pub(super) fn current(&self, key: &ObjectKey, uid: &str) -> Option<Arc<Pod>> {
+    pub(crate) fn current(&self, key: &ObjectKey, uid: &str) -> Option<Arc<Pod>> {
         let pod = match self.source(uid) {
             Source::Api => self.api.get(key),
             Source::Static => self.statics.get(key),
@@ -233,12 +226,12 @@ impl PodManager {
     }
 
     /// Returns the API's pod with this key if it is bound to this node.
-    pub(super) fn in_api(&self, key: &ObjectKey) -> Option<Arc<Pod>> {
+    pub(crate) fn in_api(&self, key: &ObjectKey) -> Option<Arc<Pod>> {
         let pod = self.api.get(key)?;
         (pod.spec.as_ref()?.node_name.as_ref() == Some(&self.node_name)).then_some(pod)
     }
 
-    pub(super) fn update_static(&self, key: ObjectKey, change: impl FnOnce(&mut Pod)) {
+    pub(crate) fn update_static(&self, key: ObjectKey, change: impl FnOnce(&mut Pod)) {
         let _exclusive = lock(&self.static_update);
         if let Some(pod) = self.statics.get(&key) {
             let mut pod = Arc::unwrap_or_clone(pod);

@@ -1,6 +1,6 @@
 //! Eviction signals and thresholds, and the state machine that decides which are met.
 
-use crate::stats::Level;
+use crate::host::Level;
 use luthier_env::MonotonicTime;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,7 +44,7 @@ impl Signal {
     }
 
     /// Returns the resource's name in requests and messages.
-    pub(super) fn resource(self) -> &'static str {
+    pub(crate) fn resource(self) -> &'static str {
         match self {
             Self::Memory | Self::AllocatableMemory => "memory",
             Self::NodeFs | Self::ImageFs => "ephemeral-storage",
@@ -53,7 +53,7 @@ impl Signal {
         }
     }
 
-    pub(super) fn pressure(self) -> Pressure {
+    pub(crate) fn pressure(self) -> Pressure {
         match self {
             Self::Memory | Self::AllocatableMemory => Pressure::Memory,
             Self::NodeFs | Self::NodeFsInodes | Self::ImageFs | Self::ImageFsInodes => {
@@ -63,11 +63,11 @@ impl Signal {
         }
     }
 
-    pub(super) fn is_in_bytes(self) -> bool {
+    pub(crate) fn is_in_bytes(self) -> bool {
         !matches!(self, Self::NodeFsInodes | Self::ImageFsInodes | Self::Pids)
     }
 
-    pub(super) fn is_of_images(self) -> bool {
+    pub(crate) fn is_of_images(self) -> bool {
         matches!(self, Self::ImageFs | Self::ImageFsInodes)
     }
 }
@@ -139,14 +139,14 @@ impl Default for EvictionPolicy {
 }
 
 /// The current level of each signal that could be measured.
-pub(super) type Observations = BTreeMap<Signal, Level>;
+pub(crate) type Observations = BTreeMap<Signal, Level>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Threshold {
-    pub(super) signal: Signal,
-    pub(super) amount: Amount,
+pub(crate) struct Threshold {
+    pub(crate) signal: Signal,
+    pub(crate) amount: Amount,
     /// Zero for a hard threshold.
-    pub(super) grace: Duration,
+    pub(crate) grace: Duration,
     minimum_reclaim: Option<Amount>,
     met_since: Option<MonotonicTime>,
     /// Whether it has been met for its grace period. It then stays met until the minimum is
@@ -164,7 +164,7 @@ impl Threshold {
 
 /// The thresholds of a node, with the times at which they were met.
 #[derive(Debug)]
-pub(super) struct Thresholds {
+pub(crate) struct Thresholds {
     /// In the order in which they are acted on.
     all: Vec<Threshold>,
     transition_period: Duration,
@@ -172,7 +172,7 @@ pub(super) struct Thresholds {
 }
 
 impl Thresholds {
-    pub(super) fn new(policy: &EvictionPolicy) -> Self {
+    pub(crate) fn new(policy: &EvictionPolicy) -> Self {
         let hard = policy.hard.iter().map(|entry| (entry, None));
         let soft = policy
             .soft
@@ -205,14 +205,14 @@ impl Thresholds {
     }
 
     /// Returns whether the signal would meet a threshold at this level.
-    pub(super) fn would_meet(&self, signal: Signal, level: Level) -> bool {
+    pub(crate) fn would_meet(&self, signal: Signal, level: Level) -> bool {
         self.all
             .iter()
             .any(|t| t.signal == signal && t.is_met(level))
     }
 
     /// Records observations. Returns the threshold to reclaim for, if any, with its signal's level.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         observed: &Observations,
         now: MonotonicTime,
@@ -234,7 +234,7 @@ impl Thresholds {
     }
 
     /// Returns the conditions that were observed within the transition period.
-    pub(super) fn conditions(&self) -> BTreeSet<Pressure> {
+    pub(crate) fn conditions(&self) -> BTreeSet<Pressure> {
         self.last_observed.keys().copied().collect()
     }
 }

@@ -1,6 +1,6 @@
 //! Checks a pod against the labels and taints of its Node.
 
-use super::Rejection;
+use crate::rejection::Rejection;
 use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, Pod, Taint, Toleration,
 };

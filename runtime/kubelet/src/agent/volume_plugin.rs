@@ -1,0 +1,148 @@
+//! The [`VolumePlugin`] trait and the arguments of its calls.
+
+use crate::{agent::Agent, environment::References, fetched::Fetched};
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
+use serde_json::{Value, json};
+use std::{
+    fmt::Debug,
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+use tokio::sync::OwnedMutexGuard;
+
+/// A driver that makes volumes available on the node, like CSI's `NodePublishVolume`. Add one with
+/// [`Builder::volume_plugin`](crate::Builder::volume_plugin).
+///
+/// # Expected flow
+/// 1. Admission accepts a volume that a plugin [`supports`](Self::supports).
+/// 2. [`set_up`](Self::set_up) is repeated with a back-off until it succeeds. Then containers start.
+/// 3. Once they have all stopped for good, [`tear_down`](Self::tear_down) is repeated until it
+///    succeeds. Then the kubelet deletes a terminating pod from the API.
+///
+/// # Guarantees
+/// - The plugin's name and the source are synced to disk before `set_up`. So `tear_down` follows
+///   even if `set_up` failed, or if the pod was deleted while no agent ran.
+/// - Nothing in the pod's directory is deleted before `tear_down` has succeeded.
+/// - Calls for one pod do not overlap.
+///
+/// # Assumptions
+/// Both operations are idempotent, and safe to cancel by dropping their future. `set_up` is
+/// cancelled when the pod terminates, and `tear_down` after two minutes.
+///
+/// # Caveats
+/// `emptyDir`, `image` and the volumes whose files come from the API are always built in.
+#[async_trait]
+pub trait VolumePlugin: Debug + Send + Sync + 'static {
+    /// Returns a name that is unique on the node, and stays the same across restarts.
+    fn name(&self) -> &str;
+
+    /// Returns whether this plugin sets up the volume.
+    fn supports(&self, source: VolumeSource<'_>) -> bool;
+
+    /// Creates a directory, a mount or a symbolic link at [`VolumeContext::path`].
+    ///
+    /// # Errors
+    /// Any error becomes a `FailedMount` event of the pod.
+    async fn set_up(&self, context: &VolumeContext<'_>) -> io::Result<()>;
+
+    /// Releases what `set_up` acquired for the pod. The kubelet then unmounts and deletes whatever
+    /// is left at `path`, without following links.
+    ///
+    /// # Errors
+    /// Any error becomes a `FailedKillPod` event of the pod.
+    async fn tear_down(
+        &self,
+        pod_uid: &str,
+        source: VolumeSource<'_>,
+        path: &Path,
+    ) -> io::Result<()> {
+        let _ = (pod_uid, source, path);
+        Ok(())
+    }
+}
+
+/// The definition of a volume.
+#[derive(Copy, Clone, Debug)]
+#[non_exhaustive]
+pub struct VolumeSource<'a> {
+    /// The entry of the pod's `spec.volumes`.
+    pub volume: &'a Volume,
+    /// For a claim or a generic ephemeral volume, the PersistentVolume that it is bound to.
+    pub persistent_volume: Option<&'a PersistentVolume>,
+}
+
+impl<'a> VolumeSource<'a> {
+    /// Creates a source.
+    pub fn new(volume: &'a Volume, persistent_volume: Option<&'a PersistentVolume>) -> Self {
+        Self {
+            volume,
+            persistent_volume,
+        }
+    }
+
+    /// Returns whether the pod's volume or the PersistentVolume has `readOnly: true` in its source.
+    /// The kubelet then mounts it read-only in containers.
+    pub fn is_read_only(&self) -> bool {
+        let sources = [
+            json!(self.volume),
+            json!(self.persistent_volume.map(|v| &v.spec)),
+        ];
+        let mut fields = sources.iter().filter_map(Value::as_object).flatten();
+        fields.any(|(_, source)| source["readOnly"] == true)
+    }
+}
+
+/// The arguments of [`VolumePlugin::set_up`].
+pub struct VolumeContext<'a> {
+    /// The pod.
+    pub pod: &'a Pod,
+    /// The volume.
+    pub source: VolumeSource<'a>,
+    /// The path that containers get mounted. Its parent exists.
+    pub path: &'a Path,
+    pub(crate) directory: &'a LockedDirectory<'a>,
+    pub(crate) fetched: &'a Fetched,
+    pub(crate) refs: &'a References,
+    /// The bytes that the pod's volumes have taken from the API.
+    pub(crate) pod_bytes: &'a Mutex<usize>,
+    /// The reasons and messages of Warning events.
+    pub(crate) warnings: &'a Mutex<Vec<Warning>>,
+}
+
+/// A pod's directory, with the lock that every change to it holds.
+pub(crate) struct LockedDirectory<'a> {
+    pub(crate) agent: &'a Agent,
+    pub(crate) path: PathBuf,
+    pub(crate) guard: Arc<OwnedMutexGuard<()>>,
+}
+
+impl<'a> LockedDirectory<'a> {
+    /// Waits for the lock. Returns `None` for an agent without a root directory.
+    pub(crate) async fn acquire(agent: &'a Agent, uid: &str) -> Option<Self> {
+        let path = agent.pod_dir(uid)?;
+        let guard = Arc::new(agent.pod_directory_locks.acquire(uid).await);
+        Some(Self { agent, path, guard })
+    }
+
+    /// Runs blocking work, which keeps the lock even if the future is dropped.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (path, guard) = (self.path.clone(), self.guard.clone());
+        let done = self.agent.env.blocking(move || {
+            let _guard = guard;
+            work(&path)
+        });
+        done.await.map_err(io::Error::other)?
+    }
+
+    pub(crate) fn volume(&self, name: &str) -> PathBuf {
+        self.path.join("volumes").join(name)
+    }
+}
+
+/// The reason and message of a Warning event.
+pub(crate) type Warning = (&'static str, String);

@@ -1,0 +1,182 @@
+//! The in-memory state of one pod's worker.
+
+use crate::{
+    actions::{PodSyncState, StatusReason},
+    agent::{Agent, pod_manager::Termination},
+    fetched::Fetched,
+    probe_state::{ProbeType, ProbeWorker},
+    rejection::Rejection,
+};
+use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
+use luthier_env::{Check, Impact, MonotonicTime};
+use luthier_runtime::{ContainerId, ContainerStatus, Resources};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::sync::Notify;
+
+/// The state of a pod that is kept between syncs.
+///
+/// A restarted agent starts without it, and loses only image back-offs and the probes' counts of
+/// consecutive results.
+#[derive(Debug, Default)]
+pub(crate) struct PodWorkerState {
+    /// The last version of the pod seen in the API.
+    pub(crate) pod: Option<Arc<Pod>>,
+    pub(crate) admission: Admission,
+    /// The generation whose spec this agent admitted.
+    pub(crate) admitted_generation: Option<i64>,
+    /// The reason for which this agent has rejected the pod.
+    pub(crate) verdict: Option<StatusReason>,
+    pub(crate) termination: Option<Termination>,
+    /// Whether the containers and the sandbox have stopped for good.
+    pub(crate) ended: bool,
+    /// Whether this agent has released the network and the volumes since then.
+    pub(crate) torn_down: bool,
+    /// Whether the volumes and containers of the evicted pod were removed.
+    pub(crate) reclaimed: bool,
+    /// The containers as they were before that.
+    pub(crate) final_containers: Option<Vec<ContainerStatus>>,
+    /// Whether all of the above is done, and the final status is written.
+    pub(crate) settled: bool,
+    /// The containers that were stopped because their spec changed.
+    pub(crate) changed: BTreeSet<ContainerId>,
+    /// The image of the last attempt to start each container, by container name.
+    pub(crate) tried_images: BTreeMap<String, String>,
+    pub(crate) resize: Resize,
+    pub(crate) sync_state: PodSyncState,
+    /// The number of runtime notices already recorded as events, by container.
+    pub(crate) notices: BTreeMap<ContainerId, usize>,
+    /// The health checks that the pod is failing, by name.
+    failing: BTreeMap<&'static str, Check>,
+    /// The addresses of the last sandbox that had a network. They stay in the status after it
+    /// stops.
+    pub(crate) addresses: Option<Vec<IpAddr>>,
+    /// The time by which all containers of a terminating pod must have exited.
+    pub(crate) deadline: Option<MonotonicTime>,
+    /// The containers that are being stopped, with their deadlines.
+    pub(crate) stopping: BTreeMap<ContainerId, MonotonicTime>,
+    /// By container name, the attempt whose postStart hook has not succeeded.
+    pub(crate) post_start_pending: BTreeMap<String, u32>,
+    pub(crate) probe_workers: BTreeMap<(ContainerId, ProbeType), ProbeWorker>,
+    /// The termination messages of exited containers.
+    pub(crate) messages: BTreeMap<ContainerId, String>,
+    /// The containers whose back-off was recorded as an event.
+    pub(crate) back_off_reported: BTreeSet<ContainerId>,
+    /// The status that was last written, and the pod's resource version after that write.
+    pub(crate) sent: Option<(PodStatus, u64)>,
+    /// Whether the API server has accepted the final deletion, or no longer has the pod.
+    pub(crate) delete_accepted: bool,
+    /// The time since which the status in the API has been out of date.
+    pub(crate) stale: Option<MonotonicTime>,
+    /// The objects from which containers last got their environment.
+    pub(crate) environment: Option<Arc<Fetched>>,
+    /// Whether this agent has set up all volumes.
+    pub(crate) mounted: bool,
+    /// `None` until this agent has written the files of the volumes.
+    pub(crate) refreshed: Option<Refreshed>,
+    /// Notified when mounted files may be out of date.
+    pub(crate) files_changed: Arc<Notify>,
+    /// Whether the event for an unsupported pod was recorded.
+    pub(crate) refused: bool,
+    /// The retry time and the current back-off after a sandbox, network or volume failure.
+    pub(crate) setup_back_off: Option<(MonotonicTime, Duration)>,
+    /// Whether the pod's files were removed from disk.
+    pub(crate) clean: bool,
+}
+
+/// The inputs of the last update of a pod's volumes.
+#[derive(Debug)]
+pub(crate) struct Refreshed {
+    pub(crate) fetched: Arc<Fetched>,
+    pub(crate) generation: Option<i64>,
+    pub(crate) labels: Option<BTreeMap<String, String>>,
+    pub(crate) annotations: Option<BTreeMap<String, String>>,
+}
+
+impl PodWorkerState {
+    /// Records the outcome of an activity. One that keeps failing is logged, and fails the node's
+    /// advisory health check `name`.
+    pub(crate) fn record(&mut self, agent: &Agent, name: &'static str, failure: Option<&str>) {
+        let Some(cause) = failure else {
+            return self.failing.remove(name).iter().for_each(Check::passed);
+        };
+        let check = self.failing.entry(name).or_insert_with(|| {
+            let subject = self.pod.as_deref().map(crate::actions::format_pod);
+            agent
+                .env
+                .check(name, subject.unwrap_or_default(), Impact::Advisory)
+        });
+        check.failed(cause);
+    }
+
+    pub(crate) fn is_failing(&self, name: &str) -> bool {
+        self.failing.contains_key(name)
+    }
+
+    /// Withdraws the failures of activities that end with the pod.
+    pub(crate) fn withdraw_failures(&mut self) {
+        self.failing
+            .retain(|name, _| ["pod-status", "pod-teardown"].contains(name));
+    }
+
+    /// Records a failed pod setup. The back-off starts at 1 s and doubles up to 30 s.
+    pub(crate) fn failed(&mut self, now: MonotonicTime) {
+        let wait = self
+            .setup_back_off
+            .map_or(Duration::from_secs(1), |(_, w)| {
+                (w * 2).min(Duration::from_secs(30))
+            });
+        self.setup_back_off = Some((now + wait, wait));
+    }
+}
+
+/// The progress of a pod's admission.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Admission {
+    #[default]
+    New,
+    /// The spec is acceptable. Holds the Node once it was read to confirm a rejection.
+    Placing(Option<Arc<Node>>),
+    /// The pod fails at this time.
+    Rejected(StatusReason, MonotonicTime),
+    Admitted,
+}
+
+pub(crate) type Requirements = Option<ResourceRequirements>;
+
+/// The resize state of one pod.
+#[derive(Debug, Default)]
+pub(crate) struct Resize {
+    /// A version of the pod whose resources are allocated.
+    pub(crate) allocated: Option<Arc<Pod>>,
+    /// The resources in force, by container name.
+    pub(crate) in_force: BTreeMap<String, InForce>,
+    pub(crate) sandbox: SandboxInForce,
+    /// The generation whose resources are allocated but not yet in force.
+    pub(crate) started: Option<i64>,
+    /// The reason that the desired resources are not allocated.
+    pub(crate) pending: Option<Rejection>,
+    /// The error that keeps the allocated resources from being in force, and the time to retry.
+    pub(crate) error: Option<(String, MonotonicTime)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct InForce {
+    pub(crate) attempt: u32,
+    pub(crate) requirements: Requirements,
+    /// The pod-level resources, whose limits apply where the container has none.
+    pub(crate) of_pod: Requirements,
+    /// False if the values come from a status that an earlier agent wrote.
+    pub(crate) is_certain: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SandboxInForce {
+    pub(crate) resources: Resources,
+    pub(crate) requirements: Requirements,
+    pub(crate) is_certain: bool,
+}

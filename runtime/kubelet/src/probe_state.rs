@@ -1,0 +1,110 @@
+//! The types of probes, and the schedule and result of each.
+
+use crate::actions::ProbeResults;
+use k8s_openapi::api::core::v1::{Container, Probe};
+use luthier_env::MonotonicTime;
+use std::{fmt, time::Duration};
+
+/// The type of a probe.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ProbeType {
+    /// The other probes wait until it succeeds.
+    Startup,
+    /// A failure kills the container.
+    Liveness,
+    /// A failure removes the pod from the endpoints of Services.
+    Readiness,
+}
+
+impl ProbeType {
+    pub(crate) const ALL: [Self; 3] = [Self::Startup, Self::Liveness, Self::Readiness];
+
+    pub(crate) fn of(self, c: &Container) -> Option<&Probe> {
+        match self {
+            Self::Startup => c.startup_probe.as_ref(),
+            Self::Liveness => c.liveness_probe.as_ref(),
+            Self::Readiness => c.readiness_probe.as_ref(),
+        }
+    }
+
+    pub(crate) fn result_mut(self, results: &mut ProbeResults) -> &mut Option<bool> {
+        match self {
+            Self::Startup => &mut results.startup,
+            Self::Liveness => &mut results.liveness,
+            Self::Readiness => &mut results.readiness,
+        }
+    }
+
+    /// Returns whether the probe should be running. A failed startup or liveness probe stops,
+    /// because its container is about to be killed.
+    pub(crate) fn should_run(
+        self,
+        c: &Container,
+        mut results: ProbeResults,
+        terminating: bool,
+    ) -> bool {
+        let started = c.startup_probe.is_none() || results.startup == Some(true);
+        let result = *self.result_mut(&mut results);
+        self.of(c).is_some()
+            && match self {
+                Self::Startup => result.is_none() && !terminating,
+                Self::Liveness => started && result != Some(false) && !terminating,
+                Self::Readiness => started,
+            }
+    }
+}
+
+impl fmt::Display for ProbeType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self:?}")
+    }
+}
+
+/// The schedule and recent results of one probe of one container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ProbeWorker {
+    /// The time of the next run.
+    pub(crate) next: MonotonicTime,
+    /// The last result, and the number of consecutive runs that returned it.
+    streak: (bool, u32),
+}
+
+impl ProbeWorker {
+    /// Schedules the first run after the initial delay, counted from the container's start.
+    pub(crate) fn new(probe: &Probe, started: MonotonicTime) -> Self {
+        Self {
+            next: started + seconds(probe.initial_delay_seconds, 0),
+            streak: (false, 0),
+        }
+    }
+
+    /// Records a result and schedules the next run. Returns the result once it has reached the
+    /// success or failure threshold.
+    pub(crate) fn record_result(
+        &mut self,
+        probe: &Probe,
+        ok: bool,
+        now: MonotonicTime,
+    ) -> Option<bool> {
+        self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
+        self.streak = match self.streak {
+            (same, n) if same == ok => (ok, n.saturating_add(1)),
+            _ => (ok, 1),
+        };
+        let threshold = if ok {
+            probe.success_threshold.unwrap_or(1)
+        } else {
+            probe.failure_threshold.unwrap_or(3)
+        };
+        (self.streak.1 >= threshold.max(1) as u32).then_some(ok)
+    }
+
+    /// Schedules the next run after one that had no result.
+    pub(crate) fn skip(&mut self, probe: &Probe, now: MonotonicTime) {
+        self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
+    }
+}
+
+pub(crate) fn seconds(value: Option<i32>, default: u64) -> Duration {
+    Duration::from_secs(value.map_or(default, |v| v.max(0) as u64))
+}
