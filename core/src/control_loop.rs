@@ -1,13 +1,12 @@
 //! The [`ControlLoop`] trait and the types of a reconcile.
 
-use crate::runner::Children;
-use async_trait::async_trait;
-use luthier_env::{Cancel, Env, Rng};
-use std::{fmt::Debug, hash::Hash, sync::Arc, time::Duration};
+pub(crate) mod children;
 
-/// The identifier of a unit of work in a control loop. Implemented for all suitable types.
-pub trait Key: Ord + Hash + Clone + Debug + Send + Sync + 'static {}
-impl<T: Ord + Hash + Clone + Debug + Send + Sync + 'static> Key for T {}
+use crate::key::Key;
+use async_trait::async_trait;
+use children::Children;
+use luthier_env::{Cancel, Env, Rng};
+use std::{fmt::Debug, sync::Arc, time::Duration};
 
 /// A level-triggered controller that reconciles one key at a time.
 ///

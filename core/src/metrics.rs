@@ -2,8 +2,8 @@
 
 use crate::{
     MetricSet,
+    observer::{ReconcileEvent, ReconcileOutcome},
     queue_metrics::QueueMetrics,
-    runner::{ReconcileEvent, ReconcileOutcome},
     sync::lock,
 };
 use std::{

@@ -1,26 +1,26 @@
 //! The [`Runner`]: drives control loops and services, and shuts them down.
 
 use crate::{
-    ControlLoop, Ctx, Metrics, Next, Retry, Sources, error_chain, panic_message,
+    ControlLoop, Ctx, Metrics, Next, Retry, Sources,
+    control_loop::children::{AbortOnDrop, Children},
+    error_chain,
+    observer::{Observer, ReconcileEvent, ReconcileOutcome},
+    panic_message,
     queue::{Queue, Requeue},
     queue_metrics::QueueRecorder,
     sources::Trigger,
-    sync::lock,
 };
 use futures::{
     FutureExt, StreamExt,
     future::BoxFuture,
     stream::{FuturesUnordered, SelectAll},
 };
-use luthier_env::{Cancel, Check, Env, HashMap, Impact, Task};
+use luthier_env::{Cancel, Check, Env, HashMap, Impact};
 use std::{
     collections::BTreeMap,
     fmt::{self, Debug},
     panic::AssertUnwindSafe,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, atomic::AtomicU64},
     time::Duration,
 };
 use tokio::sync::mpsc;
@@ -78,38 +78,6 @@ impl Options {
         }
     }
 }
-
-/// The outcome of one reconcile.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ReconcileOutcome {
-    /// The reconcile succeeded.
-    Done,
-    /// The reconcile returned this error, formatted with its sources.
-    Error(String),
-    /// The reconcile panicked with this message.
-    Panic(String),
-    /// The reconcile exceeded [`Options::limit`] and was dropped.
-    #[doc(alias = "Timeout")]
-    TimeLimit,
-}
-
-/// A finished reconcile, as passed to an [`Observer`].
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct ReconcileEvent<'a> {
-    /// The name of the loop.
-    pub name: &'static str,
-    /// The reconciled key.
-    pub key: &'a dyn Debug,
-    /// The outcome of the reconcile.
-    pub outcome: &'a ReconcileOutcome,
-    /// The duration of the reconcile.
-    pub took: Duration,
-}
-
-/// A callback that is invoked after every reconcile.
-pub type Observer = Arc<dyn Fn(&ReconcileEvent<'_>) + Send + Sync>;
 
 /// The result of shutting down a [`Runner`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -267,83 +235,10 @@ impl Runner {
     }
 }
 
-/// A task that is aborted when this handle is dropped.
-#[derive(Debug)]
-struct AbortOnDrop(Task<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 #[derive(Clone)]
 struct Instrumentation {
     observer: Option<Observer>,
     metrics: Metrics,
-}
-
-/// The child tasks of a loop, by slot and name. A child stays in the map until the loop has
-/// received its completion, so a slot with children is never reused.
-#[derive(Debug)]
-pub(crate) struct Children {
-    tasks: Mutex<BTreeMap<(u32, String), (u64, AbortOnDrop)>>,
-    ended: mpsc::Sender<(u32, String, u64)>,
-    started: AtomicU64,
-}
-
-impl Children {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(u32, String), (u64, AbortOnDrop)>> {
-        lock(&self.tasks)
-    }
-
-    pub(crate) fn start(
-        &self,
-        cx: &Ctx,
-        name: String,
-        work: impl Future<Output = ()> + Send + 'static,
-    ) -> bool {
-        let mut tasks = self.lock();
-        if tasks.contains_key(&(cx.slot, name.clone())) {
-            return false;
-        }
-        let id = self.started.fetch_add(1, Ordering::Relaxed);
-        let (ended, end) = (self.ended.clone(), (cx.slot, name.clone(), id));
-        let task = cx.env.spawn(format!("{} {name}", cx.name), async move {
-            if AssertUnwindSafe(work).catch_unwind().await.is_err() {
-                tracing::error!(child = end.1, "child task panicked");
-            }
-            let _ = ended.send(end).await; // fails only if the loop has stopped
-        });
-        tasks.insert((cx.slot, name), (id, AbortOnDrop(task)));
-        true
-    }
-
-    pub(crate) fn running(&self, slot: u32, name: &str) -> bool {
-        self.lock().contains_key(&(slot, name.to_owned()))
-    }
-
-    pub(crate) fn stop(&self, slot: u32, name: &str) {
-        self.lock().remove(&(slot, name.to_owned()));
-    }
-
-    /// Removes a finished child. Returns `false` if it was already stopped or replaced.
-    fn end(&self, slot: u32, name: String, id: u64) -> bool {
-        let mut tasks = self.lock();
-        let child_key = (slot, name);
-        let is_current = tasks.get(&child_key).is_some_and(|(i, _)| *i == id);
-        if is_current {
-            tasks.remove(&child_key);
-        }
-        is_current
-    }
-
-    fn any(&self, slot: u32) -> bool {
-        self.lock()
-            .range((slot, String::new())..)
-            .next()
-            .is_some_and(|((s, _), _)| *s == slot)
-    }
 }
 
 struct LoopState<L: ControlLoop> {
@@ -607,7 +502,9 @@ mod tests {
     use super::*;
     use crate::{Cache, MemoryCache};
     use async_trait::async_trait;
+    use luthier_env::Task;
     use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering;
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]

@@ -1,4 +1,4 @@
-use crate::{MemberRefusal, Revision};
+use crate::Revision;
 use std::{error::Error as StdError, fmt, sync::Arc};
 
 /// The result of a store operation.
@@ -164,5 +164,42 @@ impl fmt::Display for ErrorKind {
             Self::Corrupt => f.write_str("the stored data is damaged"),
             Self::Fenced => f.write_str("the writer's term of leadership has ended"),
         }
+    }
+}
+
+/// The reason why a membership change was rejected.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MemberRefusal {
+    /// No member has this ID.
+    NotFound,
+    /// Another member has this address.
+    AddressTaken,
+    /// The member to promote is already a voter.
+    NotLearner,
+    /// The learner is not running or has not caught up.
+    LearnerBehind,
+    /// Without this member, the active voters would not form a quorum.
+    QuorumAtRisk,
+    /// Only the leader can transfer leadership.
+    NotLeader,
+    /// The target of the leadership transfer is not a voter.
+    NotVoter,
+    /// This member has been removed from the cluster, so it stops or does not start.
+    Removed,
+}
+
+impl fmt::Display for MemberRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NotFound => "no such member",
+            Self::AddressTaken => "another member has this address",
+            Self::NotLearner => "the member is already a voter",
+            Self::LearnerBehind => "the learner is not running or has not caught up",
+            Self::QuorumAtRisk => "the remaining active voters would not form a quorum",
+            Self::NotLeader => "only the leader can transfer leadership",
+            Self::NotVoter => "the member is not a voter",
+            Self::Removed => "the cluster has removed this member",
+        })
     }
 }

@@ -1,4 +1,3 @@
-use crate::LeaseId;
 use bytes::Bytes;
 use std::fmt;
 
@@ -182,6 +181,21 @@ impl<T: Into<Bytes>> From<T> for KeyRange {
     /// Returns the range that contains only `key`.
     fn from(key: T) -> Self {
         Self::One(key.into())
+    }
+}
+
+/// The ID of a lease.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseId(pub i64);
+
+impl LeaseId {
+    /// The ID that stands for "no lease".
+    pub const NONE: Self = Self(0);
+}
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
     }
 }
 

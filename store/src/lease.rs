@@ -1,22 +1,7 @@
-use crate::Result;
+use crate::{Result, keys::LeaseId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::{fmt, time::Duration};
-
-/// The ID of a lease.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LeaseId(pub i64);
-
-impl LeaseId {
-    /// The ID that stands for "no lease".
-    pub const NONE: Self = Self(0);
-}
-
-impl fmt::Display for LeaseId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}", self.0)
-    }
-}
 
 /// The status of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]

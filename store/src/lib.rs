@@ -66,6 +66,7 @@ mod quota;
 mod range;
 mod record;
 mod state;
+mod status;
 mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -78,17 +79,20 @@ mod wire;
 
 #[allow(deprecated)]
 pub use compat::{Answer, Figure, Is, Keys, Machine};
+pub use error::MemberRefusal;
 pub use error::{Error, ErrorKind, Result};
 pub use ext::StoreExt;
+pub use keys::LeaseId;
 pub use keys::{KeyRange, KeyValue, Revision};
-pub use lease::{Lease, LeaseId, Leases};
+pub use lease::{Lease, Leases};
 pub use local::{InMemory, Limits, LocalStore, MemoryStore, Sequencer};
 pub use machine::StateMachine;
-pub use membership::{ClusterStatus, Latencies, MemberRefusal, MemberStatus, Membership};
+pub use membership::{ClusterStatus, Latencies, MemberStatus, Membership};
 pub use quota::Quota;
 pub use range::{RangeRequest, RangeResponse};
 pub use state::{ApplyResult, Command, State};
-pub use store::{Backup, BackupStream, Store, StoreStatus};
+pub use status::StoreStatus;
+pub use store::{Backup, BackupStream, Store};
 pub use txn::{Compare, CompareOp, CompareTarget, Delete, Op, OpResponse, Put, Txn, TxnResponse};
 pub use watch::{Changes, Event, EventKind, WatchRequest, WatchStream};
 #[cfg(feature = "journal")]

@@ -3,7 +3,7 @@
 //! Most benchmarks are in the crate `xtask/bench`, so that running tests never builds them. Those
 //! in `STANDALONE` build only their own crate, which is quicker.
 
-use crate::{Outcome, test::root, tools};
+use crate::{Outcome, process::root, tools};
 use std::process::Command;
 
 /// Benchmarks that are examples of another crate: name, package and example.

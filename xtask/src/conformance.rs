@@ -5,7 +5,7 @@
 
 mod report;
 
-use crate::{Outcome, test::root, tools};
+use crate::{Outcome, process::root, tools};
 use luthier_lab::{Cluster, Runtime, find_program, output};
 use report::Report;
 use std::{

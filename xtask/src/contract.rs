@@ -5,7 +5,7 @@
 //! implementation `liar` is deliberately faulty: it violates exactly that test case, which shows
 //! that the case can fail.
 
-use crate::{Outcome, test::root, tools};
+use crate::{Outcome, process::root, tools};
 use std::{
     io::{BufRead, BufReader},
     process::Stdio,

@@ -1,6 +1,6 @@
 //! Checks that the manual agrees with the repository.
 
-use crate::test::root;
+use crate::process::root;
 use std::{fs, path::Path};
 
 /// Returns the text of every file below `directory` whose name ends in `extension`.

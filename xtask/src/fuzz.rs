@@ -1,6 +1,9 @@
 //! `cargo xtask fuzz`: runs a cargo-fuzz target from its corpus, and stores the minimized result.
 
-use crate::{Outcome, process::succeed, test::root};
+use crate::{
+    Outcome,
+    process::{root, succeed},
+};
 use std::{fs, path::Path, process::Command};
 
 const USAGE: &str =

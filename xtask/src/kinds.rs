@@ -1,4 +1,4 @@
-//! Generates the API server's table of kinds from Kubernetes' published API definitions.
+//! Generates `core/object/src/kinds/kinds.txt` from Kubernetes' published API definitions.
 //!
 //! `cargo xtask kinds --openapi FILE... --discovery FILE... --types FILE... --out FILE` reads the
 //! OpenAPI v3 documents, the discovery documents and the Go declarations of the API types. It

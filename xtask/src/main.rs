@@ -5,6 +5,9 @@ mod changes;
 mod conformance;
 mod contract;
 #[cfg(test)]
+mod cycles;
+mod differential;
+#[cfg(test)]
 mod docs_tests;
 mod features;
 mod fuzz;
@@ -52,6 +55,11 @@ const COMMANDS: &[Command] = &[
         "golden",
         "replay recorded Kubernetes exchanges: golden apiserver, golden scheduler",
         golden::run,
+    ),
+    Command(
+        "differential",
+        "compare the API server with kube-apiserver: differential [--count N] [--seed N] [--kinds KIND,..]",
+        differential::run,
     ),
     Command(
         "bench",

@@ -3,7 +3,12 @@
 //! As written, some take hours. Each runs here at a small size, with the programs of the test
 //! build in place of a release build, so the figures that they print mean nothing.
 
-use crate::{Outcome, bench::STANDALONE, process::succeed, test::root, tools};
+use crate::{
+    Outcome,
+    bench::STANDALONE,
+    process::{root, succeed},
+    tools,
+};
 use luthier_lab::manual::{Invocation, blocks};
 use std::{env, fs, path::PathBuf, process::Command};
 

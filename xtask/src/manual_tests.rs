@@ -2,7 +2,7 @@
 //! that exist. `cargo xtask manual` runs those, and `examples/cluster/tests/cluster/manual` the
 //! rest.
 
-use crate::{COMMANDS, bench::STANDALONE, conformance, docs_tests::read_all, test::root};
+use crate::{COMMANDS, bench::STANDALONE, conformance, docs_tests::read_all, process::root};
 use luthier_lab::{
     manual::{Block, block, blocks, invocations},
     output,

@@ -1,7 +1,10 @@
 //! `cargo xtask outside`: runs the README's examples in a new project outside the checkout, with
 //! only the dependencies that the README gives.
 
-use crate::{Outcome, changes, process::succeed, test::root};
+use crate::{
+    Outcome, changes,
+    process::{root, succeed},
+};
 use luthier_lab::{manual::block, output};
 use std::{
     fs,

@@ -1,7 +1,10 @@
 //! Child processes of the commands.
 
 use crate::Outcome;
-use std::process::Command;
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 /// Runs a command on this terminal. The error names the command and its exit status.
 pub(crate) fn succeed(command: &mut Command) -> Outcome {
@@ -14,4 +17,12 @@ pub(crate) fn succeed(command: &mut Command) -> Outcome {
         Ok(status) => Err(format!("`{line}` failed: {status}")),
         Err(error) => Err(format!("cannot start `{line}`: {error}")),
     }
+}
+
+/// Returns the root directory of the workspace.
+pub(crate) fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("xtask should be inside the workspace")
+        .to_owned()
 }

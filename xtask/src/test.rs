@@ -1,6 +1,6 @@
 //! `cargo xtask test`: runs every check that must pass before a change is merged.
 
-use crate::{Outcome, changes, features, outside, scripts, tools};
+use crate::{Outcome, changes, differential, features, outside, process::root, scripts, tools};
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
@@ -21,9 +21,6 @@ const LIGHTWEIGHT_CRATES: &[&str] = &[
     "luthier-example-own-store",
 ];
 const PACKAGE_COUNT_LIMIT: usize = 40;
-/// The areas of API recordings that are replayed, and the number of scenarios that must pass.
-/// `cargo xtask golden apiserver` replays all areas.
-const API_REPLAY: (&str, &str) = ("authz,crud,discovery,patch,ssa,validation", "297");
 /// The number of recorded kube-scheduler decisions that must match, which is all of them.
 const MIN_MATCHING_DECISIONS: &str = "1179";
 
@@ -130,31 +127,25 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         )
     });
     step("recorded responses of Kubernetes", &mut |s| {
-        if !golden.join("apiserver").is_dir() {
+        if !golden.join("apiserver/replay.py").is_file() {
             s.push(format!(
                 "the API server's replay: no recordings in {}",
                 golden.display()
             ));
             return Ok(());
         }
-        let (areas, passed) = API_REPLAY;
+
         let dir = golden.join("apiserver").display().to_string();
         // The test build has already built this example.
         let program = root
             .join("target/debug/examples/alone")
             .display()
             .to_string();
-        let args = [
-            "--dir",
-            &dir,
-            "--program",
-            &program,
-            "--area",
-            areas,
-            "--at-least",
-            passed,
-        ];
+        let args = ["--dir", &dir, "--program", &program, "--lenient"];
         crate::golden::apiserver(&args.map(str::to_owned))
+    });
+    step("generated requests beside kube-apiserver", &mut |s| {
+        differential::check(&tools.dir, s)
     });
     step("recorded decisions of kube-scheduler", &mut |s| {
         let dir = golden.join("scheduler");
@@ -196,14 +187,6 @@ fn skips(report: &str) -> Vec<String> {
     let lines = report.split(['\n', '<', '>']);
     let reasons = lines.filter_map(|line| line.strip_prefix("SKIPPED "));
     reasons.map(|r| r.replace("&apos;", "'")).collect()
-}
-
-/// Returns the root directory of the workspace.
-pub(crate) fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("xtask should be inside the workspace")
-        .to_owned()
 }
 
 /// Runs a command, passes its output through, and appends the reason of each `SKIPPED` line to

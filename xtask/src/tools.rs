@@ -57,6 +57,7 @@ const CONDA: &[(&str, &[(&str, &str)])] = &[
     (
         "kubernetes-server=1.34",
         &[
+            ("kube-apiserver", "kube-apiserver"),
             ("kube-controller-manager", "kube-controller-manager"),
             ("kube-scheduler", "kube-scheduler"),
         ],

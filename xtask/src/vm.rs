@@ -6,7 +6,11 @@
 mod disk;
 mod packages;
 
-use crate::{Outcome, process::succeed, test::root, tools};
+use crate::{
+    Outcome,
+    process::{root, succeed},
+    tools,
+};
 use luthier_lab::Outcome as Fallible;
 use packages::Tree;
 use std::{

@@ -1,40 +1,61 @@
-//! Deprecated aliases that keep the old paths of renamed items compiling.
+//! Deprecated aliases that keep the old paths of moved and renamed items compiling.
 
-#![allow(deprecated)]
+#![allow(deprecated, missing_docs)]
 
-use crate::{Builder, encryption::Encryptor};
-
-#[deprecated(note = "renamed to `Strategy`")]
+mod auth;
+mod core;
+mod custom;
+mod groups;
+#[deprecated(note = "implement the traits in `extend`")]
 #[doc(hidden)]
-pub type Behaviour = crate::kinds::Strategy;
-
-#[deprecated(note = "renamed to `NodeId`")]
+pub mod hooks;
+mod object;
 #[doc(hidden)]
-pub type At = crate::tree::NodeId;
+pub mod server;
+mod storage;
 
-#[deprecated(note = "renamed to `BadValue`")]
-#[doc(hidden)]
-pub type Shown = crate::status::BadValue;
+pub use self::{auth::*, core::*, custom::*, groups::*, object::*, storage::*};
 
-#[deprecated(note = "renamed to `ApiResponse`")]
-#[doc(hidden)]
-pub type Answer = crate::http::ApiResponse;
+use crate::{
+    api::Builder,
+    request::{Identity, Operation, Request, Write},
+    storage::encryption::Encryptor,
+    validation::{metadata, name},
+};
+use luthier_object::{kinds::Kind, status::FieldError, tree::Tree};
 
-#[deprecated(note = "renamed to `Value`")]
+#[deprecated(note = "renamed to `extend::ApiResponse`")]
 #[doc(hidden)]
-pub use crate::tree::Value as New;
+pub type Answer = crate::response::ApiResponse;
 
-#[deprecated(note = "renamed to `managed_fields`")]
+#[deprecated(note = "moved to `request`")]
 #[doc(hidden)]
-pub mod owners {
-    pub use crate::managed_fields::{Manager, Set, apply, apply_request, update};
-}
+pub type Selector = crate::request::Selector;
 
-#[deprecated(note = "renamed to `encryption`")]
+#[deprecated(note = "use `Builder::with_service_ranges`")]
 #[doc(hidden)]
-pub mod sealing {
-    #[deprecated(note = "renamed to `encryption::Encryptor`")]
-    pub type Sealer = crate::encryption::Encryptor;
+pub type ServiceRanges = crate::builtin::core::ServiceRanges;
+
+#[deprecated(note = "send the object with a dry run")]
+#[doc(hidden)]
+pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) -> Vec<FieldError> {
+    let resource =
+        builtin_resource(kind).or_else(|| crate::custom::definition_resource().map(Into::into));
+    let Some(resource) = resource.filter(|found| !kind.custom && found.kind.kind == kind.kind)
+    else {
+        return metadata::validate(kind, subresource, name::subdomain, new, old);
+    };
+    let (info, query, headers) = Default::default();
+    let write = Write {
+        request: &Request::new(Identity::anonymous(), info, query, headers),
+        operation: old.map_or(Operation::Create, |_| Operation::Update),
+        kind: &resource.kind,
+        subresource,
+        namespace: &new.text(new.root(), &["metadata", "namespace"]),
+        name: &new.text(new.root(), &["metadata", "name"]),
+        old,
+    };
+    resource.validate(&write, new)
 }
 
 impl Builder {

@@ -107,7 +107,7 @@ impl Error for BuildError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::Status;
+    use luthier_object::status::Status;
 
     #[test]
     fn error_shows_its_cause_once_in_a_chain() {

@@ -1,32 +1,35 @@
-//! The HTTP layer: connections, flow control, content negotiation and dispatch.
+//! The HTTP layer: connections, the filters that every request passes, and the paths that name no
+//! resource.
 
-mod accept;
-mod body;
+mod client;
 mod connection;
+mod deadline;
+mod discovery;
 mod execute;
 mod flow;
 mod handle;
+mod metrics;
 mod mount;
+pub(crate) mod openapi;
+mod paths;
 mod receive;
-mod response;
+pub(crate) mod render;
+mod route;
+mod router;
 mod serve;
-pub(crate) mod websocket;
+mod warnings;
 
-pub use accept::{Format, Media, Shape};
+pub use crate::response::{ApiResponse, Body, Format, Media, Shape};
 pub use mount::Mount;
-pub use response::ApiResponse;
 
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use crate::compat::Answer;
-pub use body::Body;
 
-pub(crate) use accept::{Offer, choices, header_items};
-pub(crate) use flow::{Charge, Flow};
-pub(crate) use handle::handle;
+pub(crate) use client::{client, client_with};
+pub(crate) use metrics::MetricsSource;
+pub(crate) use router::{Router, Settings};
 pub(crate) use serve::serve;
 
 #[cfg(test)]
 mod flow_tests;
-#[cfg(test)]
-mod tests;

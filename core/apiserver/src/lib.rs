@@ -1,9 +1,9 @@
 //! A Kubernetes API server over any [`Store`](luthier_store::Store), in process or over HTTPS.
 //!
 //! An [`ApiServer`] implements the API of Kubernetes 1.36 for clients such as kubectl, helm,
-//! client-go and kube-rs. Clients do notice differences: see [Bounds](#bounds) and [Unsupported
-//! features](#unsupported-features). Code in the same process gets a `kube::Client` that needs no
-//! socket, and passes the same authorization, admission and validation as remote clients.
+//! client-go and kube-rs. `docs/compatibility.md` lists the differences. Code in the same process
+//! gets a `kube::Client` that needs no socket, and passes the same authorization, admission and
+//! validation as remote clients.
 //!
 //! ```
 //! use k8s_openapi::api::core::v1::Namespace;
@@ -30,6 +30,9 @@
 //! # Extending the server
 //! | To | Use |
 //! |---|---|
+//! | add kinds, subresources, authorizers and authenticators | [`extend`] |
+//! | configure OIDC, webhooks for access, and audit | [`Access`] |
+//! | call a webhook without a socket | [`LocalServices`] |
 //! | check or change writes | [`Builder::admit`], [`Builder::mutate`], [`AdmissionHook`] |
 //! | serve a kind that is not stored | [`Computed`] |
 //! | serve other paths on the same port | [`Mount`] |
@@ -41,11 +44,20 @@
 //! The modules that this page does not list are internal. They are public only so that programs
 //! which already use them keep compiling; new code should use the items above.
 //!
-//! # Request path
-//! `http` parses and authenticates a request, `hooks` lists its stages in order, and `registry`
-//! implements the verbs. An object in flight is a flat `tree` over its JSON text. Kinds are
-//! described by data, in `kinds` and `schema`. Lists and watches are served from a `cache` that
-//! watches the store, and a write returns once that cache contains it.
+//! # Layers
+//! Each layer imports only those before it. Objects are the flat trees of `luthier_object`.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `request`, `response`, `validation`, `tables` | the types that all layers share |
+//! | `storage` | keys, encryption, commits, and the cache that serves lists and watches |
+//! | `extend` | the traits, and the catalog of resources |
+//! | `dial` | connections to webhooks, aggregated APIs, pods and nodes |
+//! | `registry` | the verbs, with one pipeline for all writes |
+//! | `builtin`, `custom` | each kind's strategy, columns and subresources |
+//! | `plugins` | authentication, authorization, admission, audit, fairness, aggregation |
+//! | `http` | filters, routing, encodings, discovery |
+//! | `api` | the builder |
 //!
 //! # Wire formats
 //! | Format | Used for |
@@ -100,83 +112,46 @@
 //! | reading resource metrics | 64 kubelets at a time, 4 MiB each; a request waits 3 s | the node is left out |
 //! | one call of an admission hook | 10 s | 500 |
 //! | waiting for the store to reach a revision | 3 s | 504 |
-//!
-//! # Unsupported features
-//! Admission webhooks and policies, the CEL rules of custom resources, priority and
-//! fairness, and aggregated APIs are stored but not enforced; each write of one returns a Warning.
-//! A request that needs a conversion webhook fails with 500. `docs/custom-resources.md` has the
-//! details. An [`AdmissionHook`] can take the place of a webhook. Authentication webhooks and audit
-//! are missing.
 
-#[doc(hidden)]
-pub mod admission;
 mod api;
-pub mod authentication;
-#[doc(hidden)]
-pub mod authorization;
-#[doc(hidden)]
-pub mod body;
-#[doc(hidden)]
-pub mod cache;
-mod client;
+mod builtin;
 mod compat;
-mod computed;
-mod conversion;
 #[doc(hidden)]
 pub mod custom;
 mod descriptions;
-mod discovery;
-pub mod encryption;
+mod dial;
 mod error;
-#[doc(hidden)]
-pub mod hooks;
+pub mod extend;
 #[doc(hidden)]
 pub mod http;
-mod identity;
-#[doc(hidden)]
-pub mod initial;
-#[doc(hidden)]
-pub mod kinds;
-mod limits;
-#[doc(hidden)]
-pub mod managed_fields;
-mod metrics;
-pub mod nodes;
-#[doc(hidden)]
-pub mod openapi;
-#[doc(hidden)]
-pub mod patch;
-mod preparation;
+mod plugins;
 #[doc(hidden)]
 pub mod registry;
 #[doc(hidden)]
 pub mod request;
-#[doc(hidden)]
-pub mod schema;
-#[doc(hidden)]
-pub mod server;
-#[doc(hidden)]
-pub mod status;
+mod response;
+mod storage;
 #[doc(hidden)]
 pub mod tables;
 #[doc(hidden)]
-pub mod tree;
-mod unenforced;
-#[doc(hidden)]
 pub mod validation;
-#[doc(hidden)]
-pub mod wire;
 
-#[doc(inline)]
-pub use admission::{AdmissionHook, AdmissionRequest, Denial};
-pub use api::{ApiServer, Builder};
+pub use api::{Access, ApiServer, AuditLog, Builder, Oidc, ReviewWebhook};
 #[allow(deprecated)]
 #[doc(hidden)]
-pub use compat::{owners, sealing};
-pub use computed::Computed;
+pub use compat::{
+    admission, authorization, body, cache, hooks, initial, kinds, managed_fields, openapi, owners,
+    patch, schema, sealing, server, status, tree, wire,
+};
+pub use dial::{LocalServices, nodes};
 pub use error::{BuildError, BuildErrorKind};
 #[doc(inline)]
-pub use hooks::Operation;
-#[doc(inline)]
 pub use http::Mount;
-pub use identity::Identity;
+pub use plugins::{
+    admission::{AdmissionHook, AdmissionRequest, Denial},
+    authentication,
+    computed::Computed,
+};
+#[doc(inline)]
+pub use request::{Identity, Operation};
+pub use storage::encryption;

@@ -1,8 +1,23 @@
 //! The attributes of a request, parsed from its method, path and query before any other stage.
 
-use crate::{Identity, kinds::Kind, registry::Selector};
+mod identity;
+mod options;
+mod selector;
+mod write;
+
+pub use identity::Identity;
+pub use options::{DeleteOptions, Policy};
+pub(crate) use options::{check_patch_options, check_write_options, integer};
+pub use selector::Selector;
+pub use write::{Operation, Write};
+
 use http::{HeaderMap, Method, Uri, header};
-use std::sync::{Mutex, PoisonError};
+use luthier_object::kinds::Kind;
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 /// A request without its body.
 #[derive(Debug)]
@@ -15,7 +30,14 @@ pub struct Request {
     pub query: Query,
     /// The request headers.
     pub headers: HeaderMap,
-    warnings: Mutex<Vec<String>>,
+    notes: Arc<Mutex<Notes>>,
+}
+
+/// The additions of all stages to the response and to the audit event.
+#[derive(Debug, Default)]
+struct Notes {
+    warnings: Vec<String>,
+    annotations: BTreeMap<String, String>,
 }
 
 /// The attributes of a request that authorization uses, like Kubernetes' `RequestInfo`.
@@ -137,11 +159,19 @@ pub(crate) fn decode(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Splits a path after decoding it, as Kubernetes does, so that no name contains a slash.
-fn segments(path: &str) -> Vec<String> {
-    let decoded = decode(path);
-    let parts = decoded.split('/').filter(|part| !part.is_empty());
-    parts.map(str::to_owned).collect()
+/// Decodes a path. As in Kubernetes it is split afterwards, so that no name contains a slash.
+fn decode_path(path: &str) -> Cow<'_, str> {
+    if path.contains('%') {
+        decode(path).into()
+    } else {
+        path.into()
+    }
+}
+
+fn segments(decoded: &str) -> Vec<&str> {
+    let mut parts = Vec::with_capacity(8);
+    parts.extend(decoded.split('/').filter(|part| !part.is_empty()));
+    parts
 }
 
 impl Info {
@@ -159,20 +189,21 @@ impl Info {
         };
         if gap {
             let mut before = Self::default();
-            before.locate(segments(path).get(2..).unwrap_or_default());
+            before.locate(segments(&decode_path(path)).get(2..).unwrap_or_default());
             if !path.starts_with("/api/") || before.subresource != "proxy" {
                 return info;
             }
         }
-        let parts = segments(uri.path());
-        let rest = match parts.first().map(String::as_str) {
+        let path = decode_path(uri.path());
+        let parts = segments(&path);
+        let rest = match parts.first().copied() {
             Some("api") if parts.len() >= 3 => {
-                info.version.clone_from(&parts[1]);
+                info.version = parts[1].into();
                 &parts[2..]
             }
             Some("apis") if parts.len() >= 4 => {
-                info.group.clone_from(&parts[1]);
-                info.version.clone_from(&parts[2]);
+                info.group = parts[1].into();
+                info.version = parts[2].into();
                 &parts[3..]
             }
             _ => return info,
@@ -228,39 +259,37 @@ impl Info {
     /// Authorization sees the namespace in the path. A cluster-scoped kind ignores it, so
     /// `/namespaces/A/namespaces/B` would be authorized in A and act on B.
     pub(crate) fn is_route_of(&self, kind: &Kind) -> bool {
-        let parts = segments(&self.path);
+        let path = decode_path(&self.path);
+        let parts = segments(&path);
         let parts = parts.get(if self.group.is_empty() { 2 } else { 3 }..);
         let (by_prefix, parts) = match parts.unwrap_or_default() {
-            [first, rest @ ..] if first == "watch" => (true, rest),
+            ["watch", rest @ ..] => (true, rest),
             all => (false, all),
         };
         let in_namespace = !self.namespace.is_empty();
         let scope_fits = match kind.namespaced {
             true => in_namespace || !by_prefix || self.name.is_empty(),
             false if kind.group.is_empty() && kind.plural == "namespaces" => {
-                parts.get(2).is_none_or(|third| third != "namespaces")
+                parts.get(2).is_none_or(|third| *third != "namespaces")
             }
             false => !in_namespace,
         };
         scope_fits && (self.rest.is_empty() || self.subresource == "proxy")
     }
 
-    fn locate(&mut self, mut parts: &[String]) {
+    fn locate(&mut self, mut parts: &[&str]) {
         if parts.len() > 1 && parts[0] == "watch" {
             self.verb = "watch".into();
             parts = &parts[1..];
         }
         if parts.len() > 1 && parts[0] == "namespaces" {
-            self.namespace.clone_from(&parts[1]);
-            let own = matches!(
-                parts.get(2).map(String::as_str),
-                Some("status" | "finalize")
-            );
+            self.namespace = parts[1].into();
+            let own = matches!(parts.get(2).copied(), Some("status" | "finalize"));
             if parts.len() > 2 && !own {
                 parts = &parts[2..];
             }
         }
-        let part = |i: usize| parts.get(i).cloned().unwrap_or_default();
+        let part = |i: usize| parts.get(i).copied().unwrap_or_default().to_owned();
         (self.resource, self.name, self.subresource) = (part(0), part(1), part(2));
         self.rest = parts.get(3..).unwrap_or_default().join("/");
     }
@@ -274,8 +303,26 @@ impl Request {
             info,
             query,
             headers,
-            warnings: Mutex::default(),
+            notes: Arc::default(),
         }
+    }
+
+    /// Returns a request by the same client for another target. Both share their warnings and audit
+    /// annotations.
+    pub(crate) fn retarget(&self, info: Info) -> Self {
+        Self {
+            identity: self.identity.clone(),
+            info,
+            query: self.query.clone(),
+            headers: self.headers.clone(),
+            notes: self.notes.clone(),
+        }
+    }
+
+    /// Returns whether this is a server-side apply.
+    pub(crate) fn is_apply(&self) -> bool {
+        let media = self.header(header::CONTENT_TYPE).unwrap_or_default();
+        self.info.verb == "patch" && media.starts_with("application/apply-patch+yaml")
     }
 
     /// Returns the value of a header, if it is text.
@@ -291,18 +338,30 @@ impl Request {
     /// Adds a warning to the response.
     pub fn warn(&self, message: impl Into<String>) {
         let message = message.into();
-        let mut all = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() < crate::limits::MAX_WARNINGS && !all.contains(&message) {
+        let all = &mut self.notes().warnings;
+        if all.len() < luthier_object::limits::MAX_WARNINGS && !all.contains(&message) {
             all.push(message);
         }
     }
 
     /// Returns the warnings so far.
     pub fn warnings(&self) -> Vec<String> {
-        self.warnings
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.notes().warnings.clone()
+    }
+
+    /// Adds an annotation to the request's audit event. The first value of a key stays.
+    pub fn annotate(&self, key: impl Into<String>, value: impl Into<String>) {
+        let all = &mut self.notes().annotations;
+        all.entry(key.into()).or_insert_with(|| value.into());
+    }
+
+    /// Returns the audit annotations so far.
+    pub fn annotations(&self) -> BTreeMap<String, String> {
+        self.notes().annotations.clone()
+    }
+
+    fn notes(&self) -> MutexGuard<'_, Notes> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

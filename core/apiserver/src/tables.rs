@@ -1,251 +1,117 @@
-//! Table responses for `kubectl get`: the columns of each kind and the cells of each object.
-//!
-//! Columns are defined in `columns.txt`. A cell that is more than one field is computed by a named
-//! function. Custom resources define their own columns as JSON paths.
+//! Table responses for `kubectl get`. Each kind declares its columns beside its strategy.
 
 mod age;
-mod cells;
-mod jsonpath;
-mod pod;
+mod column;
+mod row;
 
-pub(crate) use jsonpath::JsonPath;
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+#[allow(deprecated)]
+pub use crate::compat::{table_cells as cells, table_columns as columns};
+pub(crate) use age::{human, since};
+pub(crate) use column::Column;
+pub(crate) use row::{Row, or_none, with_more};
 
 use jiff::Timestamp;
+use luthier_object::tree::Tree;
+use std::sync::{Arc, OnceLock};
 
-use crate::descriptions::Descriptions;
-use crate::kinds::Kind;
-use crate::tree::{Tree, quote};
+type Cells = dyn Fn(&Tree, Timestamp) -> Vec<u8> + Send + Sync;
 
-/// A column of a Table.
-#[derive(Debug, Clone)]
-pub(crate) struct Column {
+/// The columns of one kind. The default has the name and the time of creation.
+#[derive(Clone)]
+pub(crate) struct Printer {
+    source: Source,
+    conditions: fn(Row<'_>) -> Option<String>,
+    /// Rendered on first use, because the descriptions take a millisecond to load.
+    definitions: OnceLock<Arc<[u8]>>,
+}
+
+#[derive(Clone)]
+enum Source {
+    Builtin(&'static [Column]),
+    Custom(Vec<Heading>, Arc<Cells>),
+}
+
+/// The definition of a custom resource's column.
+#[derive(Clone, Debug)]
+pub(crate) struct Heading {
     pub(crate) name: String,
     /// `string`, `integer`, `boolean`, `number` or `date`.
     pub(crate) kind: String,
     pub(crate) format: String,
-    pub(crate) description: Description,
-    /// The priority: 0 is always shown, others only in wide output.
+    pub(crate) description: String,
+    /// 0 is always shown, others only in wide output.
     pub(crate) priority: i64,
-    pub(crate) cell: Cell,
 }
 
-#[derive(Debug, Clone)]
-pub(crate) enum Description {
-    Text(String),
-    /// The description of a field, by the type's short name and the field's name.
-    Field(&'static str, &'static str),
-}
-
-/// The way a cell is computed.
-#[derive(Debug, Clone)]
-pub(crate) enum Cell {
-    /// The value of a field, or this text if it is absent.
-    Path(Vec<&'static str>, &'static str),
-    /// The age of the timestamp at this path.
-    Age(Vec<&'static str>),
-    /// The number of items or fields at this path.
-    Count(Vec<&'static str>),
-    /// The result of the named function, with an optional path or word as its argument.
-    Made(&'static str, &'static str),
-    /// The first match of a custom resource's JSON path.
-    Custom(JsonPath),
-}
-
-static COLUMNS: LazyLock<BTreeMap<(&str, &str), Vec<Column>>> = LazyLock::new(|| {
-    let mut all = BTreeMap::new();
-    let mut open: Option<&mut Vec<Column>> = None;
-    for line in include_str!("tables/columns.txt")
-        .lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-    {
-        match line
-            .strip_prefix("= ")
-            .and_then(|head| head.split_once(' '))
-        {
-            Some((group, plural)) => {
-                let group = if group == "core" { "" } else { group };
-                open = Some(all.entry((group, plural)).or_default());
-            }
-            None => open
-                .iter_mut()
-                .for_each(|columns| columns.extend(column(line))),
-        }
-    }
-    all
-});
-
-/// The default columns, for kinds that define none.
-static PLAIN: LazyLock<Vec<Column>> = LazyLock::new(|| {
-    let created = "Created At; date; metadata.creationTimestamp; @meta.creationTimestamp";
-    ["Name; name; metadata.name; @meta.name", created]
-        .into_iter()
-        .filter_map(column)
-        .collect()
-});
-
-fn column(line: &'static str) -> Option<Column> {
-    let mut parts = line.splitn(4, ';').map(str::trim);
-    let (name, kind, cell, description) =
-        (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
-    let path = |path: &'static str| path.split('.').collect::<Vec<_>>();
-    let cell = match cell.split_once(' ') {
-        Some(("age", of)) => Cell::Age(path(of)),
-        Some(("count", of)) => Cell::Count(path(of)),
-        Some((function, of)) => Cell::Made(function.strip_prefix('$')?, of),
-        None => match (cell.strip_prefix('$'), cell.split_once('|')) {
-            (Some(function), _) => Cell::Made(function, ""),
-            (None, Some((of, other))) => Cell::Path(path(of), other),
-            (None, None) => Cell::Path(path(cell), ""),
-        },
-    };
-    let description = match description
-        .strip_prefix('@')
-        .and_then(|field| field.rsplit_once('.'))
-    {
-        Some((of, field)) => Description::Field(of, field),
-        None => Description::Text(description.to_owned()),
-    };
-    let (kind, format) = if kind == "name" {
-        ("string", "name")
-    } else {
-        (kind, "")
-    };
-    Some(Column {
-        name: name.trim_start_matches('+').to_owned(),
-        kind: kind.to_owned(),
-        format: format.to_owned(),
-        description,
-        priority: i64::from(name.starts_with('+')),
-        cell,
-    })
-}
-
-fn columns_of(kind: &Kind) -> &[Column] {
-    if !kind.columns.is_empty() {
-        return &kind.columns;
-    }
-    let group = if kind.group == "events.k8s.io" {
-        ""
-    } else {
-        &*kind.group
-    };
-    let plural = if kind.kind == "Scale" {
-        "scales"
-    } else {
-        &*kind.plural
-    };
-    COLUMNS.get(&(group, plural)).unwrap_or(&PLAIN)
-}
-
-/// Returns the `columnDefinitions` of a kind's Table, as JSON.
-pub fn columns(kind: &Kind) -> Arc<[u8]> {
-    /// The columns of built-in kinds never change. They are cached on first use, because their
-    /// descriptions take a millisecond to load.
-    static MADE: Mutex<BTreeMap<(String, String), Arc<[u8]>>> = Mutex::new(BTreeMap::new());
-    if kind.custom {
-        return definitions(kind);
-    }
-    let key = (kind.api_version(), kind.kind.to_string());
-    let made = MADE
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .get(&key)
-        .cloned();
-    made.unwrap_or_else(|| {
-        let new = definitions(kind);
-        MADE.lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(key, new.clone());
-        new
-    })
-}
-
-fn definitions(kind: &Kind) -> Arc<[u8]> {
-    let columns = columns_of(kind);
-    let types = columns
-        .iter()
-        .filter_map(|column| match column.description {
-            Description::Field(of, _) => Some(of),
-            Description::Text(_) => None,
-        });
-    let versions: BTreeSet<_> = types
-        .filter_map(group_version)
-        .chain([("", "v1")])
-        .collect();
-    let texts = Descriptions::new(versions);
-    let mut out = b"[".to_vec();
-    for column in columns.iter().filter(|column| column.name != "-") {
-        if out.len() > 1 {
-            out.push(b',');
-        }
-        let description = match &column.description {
-            Description::Text(text) => text,
-            Description::Field("meta", field) => texts
-                .of_field("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta", field)
-                .unwrap_or_default(),
-            Description::Field(of, field) => texts
-                .of_field(&format!("io.k8s.api.{of}"), field)
-                .unwrap_or_default(),
-        };
-        for (key, value) in [
-            ("{\"name\":", &*column.name),
-            (",\"type\":", &column.kind),
-            (",\"format\":", &column.format),
-            (",\"description\":", description),
-        ] {
-            out.extend_from_slice(key.as_bytes());
-            quote(value, &mut out);
-        }
-        out.extend_from_slice(format!(",\"priority\":{}}}", column.priority).as_bytes());
-    }
-    out.push(b']');
-    out.into()
-}
-
-/// Returns the API group and version of a type's short name, `core.v1.Pod`.
-fn group_version(of: &'static str) -> Option<(&'static str, &'static str)> {
-    let mut parts = of.split('.');
-    let (group, version) = (parts.next()?, parts.next()?);
-    let kinds = BUILTIN_GROUPS
-        .iter()
-        .find(|name| name.split('.').next() == Some(group));
-    Some((kinds.copied().unwrap_or_default(), version))
-}
-
-/// The groups that the types in `columns.txt` belong to. Unlisted ones are in the core group.
-const BUILTIN_GROUPS: [&str; 15] = [
-    "apps",
-    "autoscaling",
-    "batch",
-    "certificates.k8s.io",
-    "coordination.k8s.io",
-    "discovery.k8s.io",
-    "flowcontrol.apiserver.k8s.io",
-    "networking.k8s.io",
-    "node.k8s.io",
-    "policy",
-    "rbac.authorization.k8s.io",
-    "resource.k8s.io",
-    "scheduling.k8s.io",
-    "storage.k8s.io",
-    "admissionregistration.k8s.io",
+const SCALE: &[Column] = &[
+    Column::NAME,
+    Column::integer("Desired", |row| row.number("spec.replicas"))
+        .like("autoscaling.v1.ScaleSpec.replicas"),
+    Column::integer("Available", |row| row.number("status.replicas"))
+        .like("autoscaling.v1.ScaleStatus.replicas"),
+    Column::AGE,
 ];
 
-/// Returns the cells of an object's row, as a JSON array. `object` is in the version of `kind`.
-pub fn cells(kind: &Kind, object: &Tree, now: Timestamp) -> Vec<u8> {
-    let mut out = b"[".to_vec();
-    for column in columns_of(kind) {
-        if out.len() > 1 {
-            out.push(b',');
+impl Printer {
+    pub(crate) fn new(columns: &'static [Column]) -> Self {
+        Self {
+            source: Source::Builtin(columns),
+            conditions: |_| None,
+            definitions: OnceLock::new(),
         }
-        cells::write(column, object, now, &mut out);
     }
-    out.push(b']');
-    out
+
+    /// Creates a printer of the name and `headings`. `cells` returns a whole row as a JSON array.
+    pub(crate) fn custom(headings: Vec<Heading>, cells: Arc<Cells>) -> Self {
+        Self {
+            source: Source::Custom(headings, cells),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the printer of the subresource `scale`.
+    pub(crate) fn scale() -> Self {
+        Self::new(SCALE)
+    }
+
+    pub(crate) fn with_conditions(self, conditions: fn(Row<'_>) -> Option<String>) -> Self {
+        Self { conditions, ..self }
+    }
+
+    /// Returns the `columnDefinitions` of a Table, as JSON.
+    pub(crate) fn columns(&self) -> Arc<[u8]> {
+        let render = || match &self.source {
+            Source::Builtin(columns) => column::definitions(columns, &[]),
+            Source::Custom(headings, _) => column::definitions(&[Column::NAME], headings),
+        };
+        self.definitions.get_or_init(render).clone()
+    }
+
+    /// Returns the `cells` of an object's row, as a JSON array.
+    pub(crate) fn cells(&self, object: &Tree, now: Timestamp) -> Vec<u8> {
+        let columns = match &self.source {
+            Source::Builtin(columns) => *columns,
+            Source::Custom(_, cells) => return cells(object, now),
+        };
+        let mut out = b"[".to_vec();
+        for column in columns {
+            if out.len() > 1 {
+                out.push(b',');
+            }
+            column.write(Row::new(object, now), &mut out);
+        }
+        out.push(b']');
+        out
+    }
+
+    /// Returns the `conditions` of an object's row, as a JSON array.
+    pub(crate) fn conditions(&self, object: &Tree) -> Option<String> {
+        (self.conditions)(Row::new(object, Timestamp::UNIX_EPOCH))
+    }
 }
 
-#[cfg(test)]
-mod tests;
+impl Default for Printer {
+    fn default() -> Self {
+        Self::new(Column::DEFAULT)
+    }
+}

@@ -47,30 +47,24 @@ mod members;
 mod recovery;
 #[cfg(feature = "etcd")]
 mod snapshot;
-pub(crate) mod socket;
 mod tokens;
 
+pub use crate::server::socket::EncryptionStatus;
+pub use crate::server::store::check;
 pub use certificates::{CertificateInfo, CertificateRotation, certificates, rotate_certificates};
 #[cfg(feature = "controllers")]
 pub use controllers::{report_denials, signing_authority, standalone_controllers};
-pub use encryption::{EncryptionStatus, encryption_status, rotate_encryption_key};
+pub use encryption::{encryption_status, rotate_encryption_key};
 #[cfg(feature = "etcd")]
 pub use etcd::{BoundEtcdMember, EtcdBuilder, EtcdMember, EtcdPeers};
 #[cfg(feature = "oci")]
 pub use images::Images;
 pub use invitation::{Invitation, invite_server};
 pub use members::{Member, MemberId, Members, Removal};
-pub use recovery::{check, recover};
+pub use recovery::recover;
 #[cfg(feature = "etcd")]
 pub use snapshot::{Restored, Snapshot};
 pub use tokens::{JoinTokens, TokenInfo, authority_pem};
 
-use crate::{Error, ErrorKind};
-
 /// The namespace of the objects that represent tokens and servers.
 const NAMESPACE: &str = "kube-system";
-
-/// Returns a function that converts the cause of a failure of the operation `op`.
-fn failed<E: std::error::Error>(kind: ErrorKind, op: &'static str) -> impl Fn(E) -> Error + Copy {
-    move |cause| Error::caused(kind, &cause).with_op(op)
-}

@@ -3,6 +3,14 @@
 mod builder;
 #[cfg(feature = "operator")]
 mod components;
+#[cfg(all(feature = "server", feature = "worker"))]
+mod role;
+#[cfg(feature = "server")]
+mod served;
+#[cfg(feature = "server")]
+mod server_options;
+#[cfg(feature = "server")]
+mod start;
 
 pub use builder::Builder;
 

@@ -40,26 +40,26 @@
 //! Servers that share an external etcd, or a store of your own, instead need a copy of the first
 //! one's `pki` directory. Every server serves the API; the loops run on an elected one.
 
-mod bindings;
+pub(crate) mod bindings;
 pub(crate) mod datastore;
 pub(crate) mod etcd;
 mod keyring;
-mod keys;
+pub(crate) mod keys;
 mod members;
-mod options;
+pub(crate) mod options;
 pub(crate) mod peers;
 pub(crate) mod private_file;
-mod renewal;
-#[cfg(feature = "worker")]
-mod role;
+pub(crate) mod renewal;
 mod rotation;
-mod served;
-mod settings;
+pub(crate) mod served;
+pub(crate) mod settings;
+#[cfg(feature = "etcd")]
+pub(crate) mod snapshot_file;
 #[cfg(feature = "etcd")]
 mod snapshots;
-mod start;
+pub(crate) mod socket;
 pub(crate) mod store;
-mod upkeep;
+pub(crate) mod upkeep;
 
 pub use datastore::Datastore;
 pub use etcd::ExternalEtcd;
@@ -69,4 +69,3 @@ pub use snapshots::SnapshotSchedule;
 
 pub(crate) use options::Options;
 pub(crate) use served::Served;
-pub(crate) use start::start;

@@ -34,9 +34,8 @@
 //! | find mistakes in an operator | [`Builder::each_crash_point`], [`TestCluster::assert_no_writes`] |
 //!
 //! # Caveats
-//! No image is run, and pods exchange no traffic. So webhooks and aggregated APIs that would run in
-//! pods do not exist; give admission rules to [`Builder::with_control_plane`] instead. All masters
-//! share one store, which never fails.
+//! No image is run, and pods exchange no traffic. So a webhook or an aggregated API exists only if
+//! it is among [`TestCluster::services`]. All masters share one store, which never fails.
 
 mod apply;
 mod builder;

@@ -18,7 +18,7 @@ use k8s_openapi::{
     api::core::v1::{
         PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, Service,
     },
-    api::resource::v1::ResourceClaim,
+    api::resource::v1::{DeviceClass, ResourceClaim},
     apimachinery::pkg::api::resource::Quantity,
 };
 use kube::ResourceExt;
@@ -77,6 +77,10 @@ impl ControlLoop for ResourceQuotaController {
         let old = quota.status.clone().unwrap_or_default();
         for name in hard.keys() {
             let amount = match pod_usage(name, &pods, at) {
+                Some(a) if includes_devices(&spec, name) => self
+                    .claimed(cx, key, name, &pods)
+                    .await
+                    .map(|claimed| a + claimed),
                 Some(a) => Some(a),
                 None => self.other_usage(cx, key, &spec, name, &mut kinds).await?,
             };
@@ -106,7 +110,9 @@ impl ControlLoop for ResourceQuotaController {
             });
             written.await?;
         }
-        let only_pods = hard.keys().all(|n| pod_usage(n, &[], at).is_some());
+        let only_pods = hard
+            .keys()
+            .all(|n| pod_usage(n, &[], at).is_some() && !includes_devices(&spec, n));
         // A terminating pod stops counting when its grace period ends, which causes no event.
         let terminating = pods
             .iter()
@@ -117,6 +123,14 @@ impl ControlLoop for ResourceQuotaController {
             Next::After(RESYNC_INTERVAL)
         })
     }
+}
+
+/// Returns whether `name` is an extended resource, which ResourceClaims can use too.
+fn includes_devices(spec: &ResourceQuotaSpec, name: &str) -> bool {
+    name.starts_with("requests.")
+        && name.contains('/')
+        && !name.contains(".storageclass.")
+        && usage::scopes(spec).next().is_none()
 }
 
 /// Returns whether two usages are numerically equal, regardless of notation.
@@ -159,6 +173,20 @@ impl ResourceQuotaController {
             let candidates = quotas.by_index("namespace", &object.namespace().unwrap_or_default());
             candidates.iter().map(|q| key_of(&**q)).collect()
         }
+    }
+
+    /// Returns the ResourceClaims' usage of an extended resource, or `None` if they cannot be read.
+    async fn claimed(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        name: &str,
+        pods: &[Arc<Pod>],
+    ) -> Option<ParsedQuantity> {
+        let all = in_namespace(cx, &self.informers.optional::<ResourceClaim>(), key).await?;
+        let classes = self.informers.optional::<DeviceClass>();
+        cx.env.timeout(MAX_CACHE_WAIT, classes.ready()).await.ok()?;
+        Some(claims::extended_usage(name, &all, &classes.list(), pods))
     }
 
     /// Returns the usage of a resource other than a pod resource, or `None` if its kind cannot be

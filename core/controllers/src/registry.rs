@@ -1,5 +1,7 @@
 //! The controller registry: each controller's name and constructor.
 
+mod validate;
+
 use crate::{
     autoscaler::AutoscalerController,
     bootstrap_signer::{BootstrapSigner, CLUSTER_INFO},

@@ -30,7 +30,6 @@
 //! starts paused, like the one above or the one `luthier-sim` creates. On any other runtime, sleeps
 //! take real time.
 
-mod background;
 mod cancel;
 mod clock;
 mod compat;

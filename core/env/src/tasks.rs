@@ -1,9 +1,12 @@
 //! The [`Env`] handle and the tasks it spawns.
 
+mod background;
+
 use crate::{
     Check, Clock, Health, Impact, MonotonicTime, Rng, SystemClock, VirtualClock, WallTime,
-    background::IdleThread, sync::lock,
+    sync::lock,
 };
+use background::IdleThread;
 use std::{
     collections::BTreeMap,
     future::poll_fn,

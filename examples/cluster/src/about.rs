@@ -1,6 +1,6 @@
 //! `luthier version` and `luthier completion`.
 
-use crate::{Outcome, args::Cli, output::print};
+use crate::{Outcome, cli::Cli, output::print};
 use clap::CommandFactory;
 use clap_complete::Shell;
 use std::env::consts::{ARCH, OS};

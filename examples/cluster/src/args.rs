@@ -2,10 +2,11 @@
 //!
 //! The doc comments here are the help texts and the source of `docs/cli.md`.
 
+pub(crate) mod access;
 #[cfg(test)]
 mod cli_page_tests;
-mod conflicts;
 mod controllers;
+pub(crate) mod install;
 mod kubelet;
 mod node;
 mod runtimes;
@@ -17,87 +18,9 @@ pub(crate) use controllers::ControllerOptions;
 pub(crate) use node::{Component, NetworkKind};
 pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Snapshot};
 
-use crate::{discovery::LOCAL_DATA_DIR, install::Install, logging::Logging};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use crate::discovery::LOCAL_DATA_DIR;
+use clap::{Args, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
-
-/// Run a Kubernetes-compatible cluster, or any of its components, from one binary
-#[derive(Debug, Parser)]
-#[command(
-    name = "luthier",
-    version,
-    after_help = "Without a command, `luthier up` runs: a single-node cluster in the foreground.\n\
-        LUTHIER_LOG sets the log filter, such as `info` or `luthier_kube=debug`. The default \
-        level is `warn`."
-)]
-pub(crate) struct Cli {
-    #[command(subcommand)]
-    pub(crate) command: Command,
-    #[command(flatten)]
-    pub(crate) logging: Logging,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// Run a single-node cluster in the foreground. Ctrl-C stops it and removes its pods
-    Up(Up),
-    /// Stop the cluster on this machine and remove its containers, mounts, network interfaces,
-    /// nftables rules and run files. The data directory is kept
-    Down(Down),
-    /// Run a server: the control plane and, unless --disable-agent is set, an agent
-    Server(Server),
-    /// Run an agent: a node that joins an existing cluster
-    Agent(Agent),
-    /// Install a server or an agent as a systemd service
-    Install(Install),
-    /// Print a link that logs in to the web console once
-    Console(crate::console::Args),
-    /// Run a test cluster with simulated nodes, without root or a data directory. It prints its
-    /// kubeconfig once it is ready, and then closes standard output
-    TestServer(test_server::TestServer),
-    /// Run only the controllers, against any Kubernetes API server
-    Controllers(Controllers),
-    /// Run only the scheduler, against any Kubernetes API server
-    Scheduler(Scheduler),
-    /// Explain which nodes a pod fits on, and why the others reject it
-    #[command(subcommand)]
-    Explain(Explain),
-    /// Simulate a change, such as a node drain, without applying it
-    #[command(subcommand)]
-    Simulate(Simulate),
-    /// Run a standalone etcd-compatible store. Flags keep etcd's names and meanings
-    Etcd(Etcd),
-    /// Create, list and delete join tokens for agents
-    #[command(subcommand)]
-    Token(Token),
-    /// List, add and remove the servers of a cluster
-    #[command(subcommand)]
-    Member(Member),
-    /// Check and rotate this machine's certificates
-    #[command(subcommand)]
-    Certificate(crate::certificate::Certificate),
-    /// Show and rotate the key that encrypts Secrets
-    #[command(subcommand)]
-    SecretsEncrypt(crate::secrets_encrypt::SecretsEncrypt),
-    /// Save, verify and restore snapshots of the store
-    #[command(subcommand)]
-    Snapshot(Snapshot),
-    /// Verify the integrity of a stopped server's store
-    Check(Check),
-    /// Import, list and remove the container images of a node
-    #[command(subcommand)]
-    Image(crate::image::Command),
-    /// Act as a CNI plugin, with the request in the CNI_* variables and on standard input. This is
-    /// also the default command if CNI_COMMAND is set
-    Cni,
-    /// Print a shell's completion script
-    Completion {
-        /// One of bash, elvish, fish, powershell and zsh
-        shell: clap_complete::Shell,
-    },
-    /// Print the version, the commit and the version of the Kubernetes API
-    Version,
-}
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DataDir {
@@ -201,10 +124,15 @@ pub(crate) struct Server {
     /// Time before pods are evicted from a NotReady node, unless they set their own toleration
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(i64).range(0..))]
     pub(crate) default_not_ready_toleration_seconds: i64,
+    /// Seats that the priority levels of API requests share
+    #[arg(long, value_name = "N")]
+    pub(crate) max_requests_inflight: Option<std::num::NonZeroUsize>,
     #[command(flatten)]
     pub(crate) loops: ControllerOptions,
     #[command(flatten)]
     pub(crate) node: Node,
+    #[command(flatten)]
+    pub(crate) access: access::AccessArgs,
 }
 
 /// Flags for a cluster with several servers.
@@ -395,7 +323,7 @@ pub(crate) struct Scheduler {
 #[derive(Args, Debug)]
 pub(crate) struct ComponentOptions {
     #[command(flatten)]
-    pub(crate) connection: crate::components::Connection,
+    pub(crate) connection: crate::connection::Connection,
     /// Serve /metrics, /livez, /readyz and /healthz at this address, over plain HTTP and without
     /// authentication
     #[arg(long, value_name = "IP:PORT")]
@@ -498,7 +426,7 @@ pub(crate) enum Member {
         id: String,
     },
     /// Change the address at which the other servers reach a server
-    Update(crate::member::Update),
+    Update(crate::args::store::Update),
     /// Make this stopped server the only member, after quorum is permanently lost
     Recover {
         /// Report what would be kept and lost, without changing anything
@@ -599,6 +527,7 @@ fn host(text: &str) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::Cli;
     use clap::CommandFactory;
 
     #[test]

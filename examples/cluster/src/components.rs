@@ -1,9 +1,5 @@
 //! `luthier controllers` and `luthier scheduler`: one component against any API server.
 
-mod connection;
-
-pub(crate) use connection::Connection;
-
 use crate::{
     Outcome,
     args::{ComponentOptions, Controllers, Kubeconfig, Scheduler},

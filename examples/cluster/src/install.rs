@@ -2,18 +2,17 @@
 
 use crate::{
     Context, Outcome,
-    args::{Agent, Server},
+    args::install::Install,
     config::{has_value_name, is_given},
     discovery::INSTALLED_DATA_DIR,
     invocation::Invocation,
 };
-use clap::{Args, Subcommand};
 use luthier::env::replace_file;
 use std::{
     ffi::OsStr,
     fs,
     os::unix::fs::PermissionsExt,
-    path::{self, Path, PathBuf},
+    path::{self, Path},
     process::Command,
 };
 
@@ -33,33 +32,6 @@ const INHERITED_VARIABLES: [&str; 10] = [
     "SSL_CERT_FILE",
     "SSL_CERT_DIR",
 ];
-
-#[derive(Args, Debug)]
-pub(crate) struct Install {
-    /// Directory for the unit and its environment file
-    #[arg(
-        long,
-        global = true,
-        value_name = "DIR",
-        default_value = "/etc/systemd/system"
-    )]
-    unit_dir: PathBuf,
-    /// Only write the files, and do not run systemctl
-    #[arg(long, global = true)]
-    no_start: bool,
-    #[command(subcommand)]
-    pub(crate) role: Role,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Role {
-    /// Install and start `luthier server` with these flags. The data directory defaults to
-    /// /var/lib/luthier
-    Server(Box<Server>),
-    /// Install and start `luthier agent` with these flags. The data directory defaults to
-    /// /var/lib/luthier
-    Agent(Box<Agent>),
-}
 
 /// The command line of the service, and its variables, which only root may read.
 #[derive(Debug, Default)]

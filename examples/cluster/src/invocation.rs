@@ -1,6 +1,6 @@
 //! The parsing of a command line, together with its configuration file.
 
-use crate::{args::Cli, config::Config, discovery, failure::Failure};
+use crate::{cli::Cli, config::Config, discovery, failure::Failure};
 use clap::{ArgMatches, Command, CommandFactory, Error, FromArgMatches, error::ErrorKind};
 use std::ffi::OsString;
 

@@ -4,9 +4,11 @@ mod about;
 mod agent;
 mod args;
 mod certificate;
+mod cli;
 mod cni;
 mod components;
 mod config;
+mod connection;
 mod console;
 mod discovery;
 mod down;
@@ -32,7 +34,7 @@ mod test_server;
 mod token;
 mod up;
 
-use args::Command;
+use cli::Command;
 use failure::{Context, Outcome};
 use invocation::Invocation;
 use std::process::ExitCode;
@@ -52,6 +54,9 @@ fn main() -> ExitCode {
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
     let workers = match invocation.cli.command {
         Command::Etcd(_) => luthier::store_etcd::EtcdServer::worker_threads(),
+        Command::Up(_) | Command::Server(_) => {
+            std::thread::available_parallelism().map_or(2, |cores| cores.get().max(2))
+        }
         _ => 2,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()

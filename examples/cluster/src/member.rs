@@ -3,24 +3,13 @@
 
 use crate::{
     Outcome,
-    args::{Kubeconfig, Member},
+    args::{Kubeconfig, Member, store::Update},
 };
 use luthier::{
     admin::{self, Invitation, MemberId, Members, Removal},
     env::Env,
 };
-use std::{net::SocketAddr, path::Path};
-
-#[derive(clap::Args, Debug)]
-pub(crate) struct Update {
-    #[command(flatten)]
-    api: Kubeconfig,
-    /// Member ID, as shown by `luthier member list`
-    id: String,
-    /// New IP address and peer port of the server
-    #[arg(value_parser = peer_address)]
-    address: SocketAddr,
-}
+use std::path::Path;
 
 pub(crate) async fn run(command: Member) -> Outcome {
     let env = Env::real();
@@ -91,11 +80,6 @@ pub(crate) async fn run(command: Member) -> Outcome {
         }
     }
     Ok(())
-}
-
-fn peer_address(text: &str) -> Result<SocketAddr, &'static str> {
-    let address = text.strip_prefix("https://").unwrap_or(text).parse();
-    address.map_err(|_| "expected an IP address and the peer port, such as 192.0.2.7:2380")
 }
 
 fn parse(id: &str) -> Result<MemberId, String> {

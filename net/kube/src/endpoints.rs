@@ -1,12 +1,16 @@
 //! Translates a Service and its EndpointSlices into frontends, by kube-proxy's rules.
 
-use crate::{health::HealthCheck, load_balancer::status::granted_ports};
+use crate::{
+    health::HealthCheck,
+    load_balancer::status::granted_ports,
+    service::{family_name, port_number, protocol},
+};
 use ipnet::IpNet;
 use k8s_openapi::api::{
     core::v1::{Service, ServicePort, ServiceSpec},
     discovery::v1::{self, EndpointSlice},
 };
-use luthier_net::{Endpoint, Frontend, FrontendKind, IpFamily, Protocol, Service as Target};
+use luthier_net::{Endpoint, Frontend, FrontendKind, IpFamily, Service as Target};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -258,25 +262,6 @@ fn candidate(endpoint: &v1::Endpoint, port: u16, local_node: &LocalNode) -> Opti
         for_node,
         for_zone,
     })
-}
-
-pub(crate) fn family_name(family: IpFamily) -> &'static str {
-    match family {
-        IpFamily::V4 => "IPv4",
-        IpFamily::V6 => "IPv6",
-    }
-}
-
-pub(crate) fn port_number(number: i32) -> Option<u16> {
-    u16::try_from(number).ok().filter(|number| *number > 0)
-}
-
-pub(crate) fn protocol(name: Option<&str>) -> Protocol {
-    match name {
-        Some("UDP") => Protocol::Udp,
-        Some("SCTP") => Protocol::Sctp,
-        _ => Protocol::Tcp,
-    }
 }
 
 #[cfg(test)]

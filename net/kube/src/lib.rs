@@ -43,6 +43,7 @@ mod health;
 mod load_balancer;
 mod nodes;
 mod policy;
+mod service;
 mod services;
 mod sync;
 mod tracker;

@@ -13,10 +13,12 @@ pub use pool::AddressPool;
 
 use async_trait::async_trait;
 use cluster::Cluster;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, Client, api::PostParams};
-use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
-use luthier_kube::{ApiError, Informers, Objects, Parts, Recorder, key_of, version_of};
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
+use luthier_env::Cancel;
+use luthier_kube::{ApiError, Informers, Parts, Recorder, key_of, version_of};
 use luthier_net::{Error, ErrorKind, Protocol};
 use plan::{Outcome, Settings};
 use std::{fmt, time::Duration};
@@ -45,12 +47,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A Service lists the addresses of at most 64 nodes.
 pub struct LoadBalancers {
     cluster: Cluster,
-    pods: Objects<Pod>,
+    /// Cancelled once a Service needs the host ports of pods. Until then no pod is cached.
+    needs_pods: Cancel,
     client: Client,
     recorder: Recorder,
     settings: Settings,
-    /// Keeps the caches alive.
-    _informers: Informers,
+    informers: Informers,
 }
 
 impl fmt::Debug for LoadBalancers {
@@ -69,11 +71,11 @@ impl LoadBalancers {
     pub fn new(parts: &Parts) -> Self {
         Self {
             cluster: Cluster::new(&parts.informers),
-            pods: parts.informers.all(),
+            needs_pods: Cancel::new(),
             client: parts.client.clone(),
             recorder: Recorder::new(&parts.env, parts.client.clone(), "load-balancer", ""),
             settings: Settings::default(),
-            _informers: parts.informers.clone(),
+            informers: parts.informers.clone(),
         }
     }
 
@@ -145,14 +147,33 @@ impl ControlLoop for LoadBalancers {
                 || status::condition(service).is_some()
                 || cluster::node_ports(service).next().is_some()
         });
-        sources.watch(&*self.pods, |pod| {
-            Vec::from_iter(cluster::host_ports(pod).next().map(drop))
-        });
+        let (needs_pods, informers) = (self.needs_pods.clone(), self.informers.clone());
+        let pods = async move {
+            needs_pods.cancelled().await;
+            informers.all::<Pod>().subscribe()
+        };
+        let has_ports = |pod: &Pod| cluster::host_ports(pod).next().is_some();
+        sources.stream(pods.flatten_stream().map(move |delta| {
+            let is_relevant = match delta {
+                Delta::Upsert { old, new } => {
+                    has_ports(&new) || old.as_deref().is_some_and(has_ports)
+                }
+                Delta::Delete(old) => has_ports(&old),
+                _ => true,
+            };
+            Vec::from_iter(is_relevant.then_some(()))
+        }));
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
+        let pods =
+            plan::needs_pods(&self.settings, &self.cluster).then(|| self.informers.all::<Pod>());
+        if let Some(pods) = &pods {
+            self.needs_pods.cancel();
+            pods.ready().await;
+        }
         let mut result = Ok(Next::Done);
-        for (service, outcome) in plan::plan(&self.settings, &self.cluster, &self.pods) {
+        for (service, outcome) in plan::plan(&self.settings, &self.cluster, pods.as_ref()) {
             if let Err(error) = self.publish(cx, &service, &outcome).await {
                 result = Err(error);
             }

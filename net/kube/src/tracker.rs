@@ -1,6 +1,7 @@
 use crate::{
     endpoints::{LocalNode, frontends, health_check},
     health::HealthCheck,
+    service::slice_key,
 };
 use k8s_openapi::api::{
     core::v1::{Node, Service},
@@ -153,12 +154,4 @@ impl ChangeTracker {
     pub(crate) fn full(&self) -> ServiceState {
         self.desired.clone()
     }
-}
-
-/// Returns the key of the Service that owns a slice, and the slice's name.
-pub(crate) fn slice_key(slice: &EndpointSlice) -> Option<(ObjectKey, String)> {
-    let labels = slice.metadata.labels.as_ref()?;
-    let service = labels.get("kubernetes.io/service-name")?;
-    let key = key_of(slice);
-    Some((ObjectKey::new(key.namespace, service), key.name))
 }

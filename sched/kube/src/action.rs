@@ -1,6 +1,6 @@
 //! The API and extender calls that the scheduler cache requests.
 
-use crate::cache::devices::{Deallocation, Reservations};
+use crate::reservation::{Deallocation, Reservations};
 use luthier_env::{Cancel, MonotonicTime};
 use luthier_kube::{ObjectKey, key_of};
 use luthier_sched::{

@@ -2,14 +2,16 @@
 //! `kubescheduler.config.k8s.io/v1`.
 
 mod errors;
-mod file;
 mod plugins;
 mod validation;
 
-use crate::{DEFAULT_SCHEDULER, Profiles, extender::Extenders, profiles::Profile};
+use crate::{
+    DEFAULT_SCHEDULER, Profiles,
+    config_file::{File, ProfileFile},
+    extender::Extenders,
+    profiles::Profile,
+};
 pub use errors::{ValidationErrorKind, ValidationErrors};
-pub(crate) use file::{ExtenderFile, TlsFile};
-use file::{File, ProfileFile};
 use luthier_kube::ObjectKey;
 use luthier_sched::{FilterPlugin, Framework, ScorePlugin};
 use serde::{Serialize, de::DeserializeOwned};
@@ -351,6 +353,14 @@ fn unknown(value: &Value, known: &Value, path: &str, errors: &mut ValidationErro
             }
         }
         _ => {}
+    }
+}
+
+impl Default for Profiles {
+    /// Returns the `default-scheduler` profile with kube-scheduler's default configuration.
+    fn default() -> Self {
+        let profiles = Configuration::default().profiles();
+        profiles.expect("the default configuration is valid")
     }
 }
 

@@ -2,8 +2,8 @@
 //! claim that blocks the pod (PostFilter).
 
 use crate::{
-    cache::devices::{Deallocation, Reservation, Reservations, WriteState},
     devices,
+    reservation::{Deallocation, Reservation, Reservations, WriteState},
     resource_slice::ResourceSlice,
 };
 use k8s_openapi::api::{

@@ -1,7 +1,7 @@
 //! Converts `resource.k8s.io/v1` objects to the scheduler's device types.
 
 use crate::{
-    pod::{node_selector, term},
+    node::{node_selector, term},
     selector::CelSelector,
 };
 use k8s_openapi::api::{core::v1::Pod, resource::v1 as api};

@@ -2,8 +2,8 @@
 
 use crate::{
     action::{Candidates, ExtenderRequest},
-    config::ExtenderFile,
-    scheduling::caches::InformerCaches,
+    config_file::ExtenderFile,
+    informer_caches::InformerCaches,
 };
 use connection::Connection;
 use k8s_openapi::api::core::v1::Pod;

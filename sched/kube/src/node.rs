@@ -1,10 +1,15 @@
 use crate::requests::resources;
 use k8s_openapi::{
-    api::core::v1::{Node, Taint as ApiTaint},
+    api::core::v1::{
+        Node, NodeSelector as ApiNodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
+        Taint as ApiTaint,
+    },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use luthier_kube::ParsedQuantity;
-use luthier_sched::{LabelMap, NodeInfo, Taint, TaintEffect};
+use luthier_sched::{
+    LabelMap, NodeInfo, NodeSelector, NodeTerm, Operator, Requirement, Taint, TaintEffect,
+};
 
 /// The annotation in which `kubectl apply` keeps a copy of the whole object.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -68,6 +73,38 @@ pub(crate) fn effect(name: &str) -> Option<TaintEffect> {
         "NoExecute" => Some(TaintEffect::NoExecute),
         _ => None,
     }
+}
+
+pub(crate) fn node_selector(of: &ApiNodeSelector) -> NodeSelector {
+    NodeSelector::any(of.node_selector_terms.iter().map(term))
+}
+
+pub(crate) fn term(term: &NodeSelectorTerm) -> NodeTerm {
+    let labels = term.match_expressions.iter().flatten().map(requirement);
+    let mut of = NodeTerm::labels(labels);
+    for field in term.match_fields.iter().flatten() {
+        let mut field = requirement(field);
+        if &*field.key != "metadata.name" {
+            field.values.clear(); // No other field is supported.
+        }
+        of = of.with_name(field);
+    }
+    of
+}
+
+fn requirement(r: &NodeSelectorRequirement) -> Requirement {
+    let values = || r.values.iter().flatten().map(|v| &**v);
+    let known = match &*r.operator {
+        "In" => Operator::In,
+        "NotIn" => Operator::NotIn,
+        "Exists" => Operator::Exists,
+        "DoesNotExist" => Operator::DoesNotExist,
+        "Gt" => Operator::Gt,
+        "Lt" => Operator::Lt,
+        // An unknown operator becomes `In` with no values, which matches nothing.
+        _ => return Requirement::new(&*r.key, Operator::In, [] as [&str; 0]),
+    };
+    Requirement::new(&*r.key, known, values())
 }
 
 #[cfg(test)]

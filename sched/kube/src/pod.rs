@@ -1,19 +1,14 @@
 use crate::{
     affinity::with_pod_constraints,
-    node::{annotations, effect},
+    image::tagged,
+    node::{annotations, effect, node_selector, term},
     requests::requests,
     storage::with_volumes,
 };
-use k8s_openapi::api::core::v1::{
-    Container, NodeSelector as ApiNodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
-    PodSpec, Toleration as ApiToleration,
-};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Toleration as ApiToleration};
 use luthier_env::WallTime;
-use luthier_sched::{
-    HostPort, NodeSelector, NodeTerm, Operator, PodInfo, PreferredNodeTerm, Protocol, Requirement,
-    Toleration,
-};
-use std::{net::IpAddr, sync::Arc};
+use luthier_sched::{HostPort, NodeSelector, PodInfo, PreferredNodeTerm, Protocol, Toleration};
+use std::net::IpAddr;
 
 /// Converts a Pod to the scheduler's [`PodInfo`]. The requests of a bound pod include the resources
 /// that were allocated to it during an in-place resize (KEP-1287). The annotation that holds
@@ -131,15 +126,6 @@ fn features(spec: &PodSpec) -> impl Iterator<Item = &'static str> {
 /// The reason of a preemption victim's `DisruptionTarget` condition.
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
-/// Adds `:latest` to an image name without a tag, because nodes report images with tags.
-pub(crate) fn tagged(image: &str) -> Arc<str> {
-    let name = image.rsplit('/').next().unwrap_or(image);
-    match name.contains(':') {
-        true => image.into(),
-        false => format!("{image}:latest").into(),
-    }
-}
-
 fn selector(spec: &PodSpec) -> Option<NodeSelector> {
     let affinity = spec
         .affinity
@@ -158,38 +144,6 @@ fn selector(spec: &PodSpec) -> Option<NodeSelector> {
     }
     selector.any = required.and_then(|r| node_selector(r).any);
     Some(selector)
-}
-
-pub(crate) fn node_selector(of: &ApiNodeSelector) -> NodeSelector {
-    NodeSelector::any(of.node_selector_terms.iter().map(term))
-}
-
-pub(crate) fn term(term: &NodeSelectorTerm) -> NodeTerm {
-    let labels = term.match_expressions.iter().flatten().map(requirement);
-    let mut of = NodeTerm::labels(labels);
-    for field in term.match_fields.iter().flatten() {
-        let mut field = requirement(field);
-        if &*field.key != "metadata.name" {
-            field.values.clear(); // No other field is supported.
-        }
-        of = of.with_name(field);
-    }
-    of
-}
-
-fn requirement(r: &NodeSelectorRequirement) -> Requirement {
-    let values = || r.values.iter().flatten().map(|v| &**v);
-    let known = match &*r.operator {
-        "In" => Operator::In,
-        "NotIn" => Operator::NotIn,
-        "Exists" => Operator::Exists,
-        "DoesNotExist" => Operator::DoesNotExist,
-        "Gt" => Operator::Gt,
-        "Lt" => Operator::Lt,
-        // An unknown operator becomes `In` with no values, which matches nothing.
-        _ => return Requirement::new(&*r.key, Operator::In, [] as [&str; 0]),
-    };
-    Requirement::new(&*r.key, known, values())
 }
 
 fn toleration(t: &ApiToleration) -> Option<Toleration> {
@@ -232,3 +186,6 @@ fn host_ports(spec: &PodSpec) -> impl Iterator<Item = HostPort> {
         })
     })
 }
+
+/// The `schedulerName` of pods that do not set one.
+pub const DEFAULT_SCHEDULER: &str = "default-scheduler";

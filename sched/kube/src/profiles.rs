@@ -1,15 +1,12 @@
-use crate::{Configuration, Metrics, extender::Extenders};
+use crate::{Metrics, extender::Extenders};
 use luthier_sched::{Backoff, Scheduler};
 use std::{fmt, sync::Arc, time::Duration};
-
-/// The `schedulerName` of pods that do not set one.
-pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
 /// The scheduling profiles of one [`Scheduling`](crate::Scheduling) loop: a scheduler for each
 /// `schedulerName`, and the settings that they share.
 ///
 /// All profiles share one snapshot and one queue, so they never allocate the same resources twice.
-/// [`Configuration::profiles`] builds them from a configuration file.
+/// [`Configuration::profiles`](crate::Configuration::profiles) builds them from a configuration file.
 ///
 /// ```
 /// use luthier_sched::FirstFit;
@@ -53,14 +50,6 @@ impl Profile {
 impl fmt::Debug for Profile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.name.fmt(f)
-    }
-}
-
-impl Default for Profiles {
-    /// Returns the `default-scheduler` profile with kube-scheduler's default configuration.
-    fn default() -> Self {
-        let profiles = Configuration::default().profiles();
-        profiles.expect("the default configuration is valid")
     }
 }
 

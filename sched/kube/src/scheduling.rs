@@ -2,11 +2,11 @@ use crate::{
     Profiles,
     action::{Action, SchedulingFailure},
     dispatcher::Progress,
+    informer_caches::InformerCaches,
     pod_info,
     sync::lock,
 };
 use async_trait::async_trait;
-use caches::InformerCaches;
 use executor::Executor;
 use futures::stream;
 use kube::Client;
@@ -23,7 +23,6 @@ use std::{
     time::Duration,
 };
 
-pub(crate) mod caches;
 mod executor;
 mod session;
 

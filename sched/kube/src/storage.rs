@@ -1,9 +1,6 @@
 //! Converts storage objects to the scheduler's types.
 
-use crate::{
-    affinity::selector,
-    pod::{node_selector, tagged},
-};
+use crate::{affinity::selector, image::tagged, node::node_selector};
 use k8s_openapi::{
     api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Volume as ApiVolume},

@@ -1,7 +1,7 @@
 //! Binds or provisions a pod's PersistentVolumeClaims before the pod is bound (PreBind).
 
 use crate::{
-    scheduling::caches::InformerCaches,
+    informer_caches::InformerCaches,
     storage::{SELECTED_NODE, claim},
 };
 use futures::StreamExt;

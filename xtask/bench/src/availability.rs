@@ -2,7 +2,7 @@
 //! fails if a guarantee is violated, for example if an acknowledged write is lost.
 
 mod checker;
-mod client;
+pub(crate) mod client;
 mod failover;
 mod growth;
 mod load;

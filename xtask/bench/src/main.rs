@@ -1,5 +1,6 @@
 //! `cargo xtask bench`: runs benchmarks in a release build, and prints each measurement.
 
+mod api;
 mod availability;
 mod inprocess;
 mod measurements;
@@ -60,6 +61,21 @@ const BENCHES: &[Bench] = &[
         "requests",
         "writes a second, long lists, many watchers",
         |f, _| requests::run(f).boxed(),
+    ),
+    Bench(
+        "api-scale",
+        "the API server with 10,000 and 100,000 pods: write, page, delivery, restart",
+        |f, _| api::scale::run(f).boxed(),
+    ),
+    Bench(
+        "api-flood",
+        "leases and another user's requests while one account floods the server with lists",
+        |f, _| api::flood::run(f).boxed(),
+    ),
+    Bench(
+        "api-rules",
+        "a custom resource with ten CEL rules, beside kube-apiserver with etcd if they are on the PATH",
+        |f, _| api::rules::run(f).boxed(),
     ),
     Bench(
         "binding",

@@ -32,10 +32,21 @@ pub(crate) struct Up {
 
 impl Up {
     pub(crate) fn start(env: &Env, flags: &[&str]) -> Outcome<Self> {
-        let luthier = program()?;
-        let dir = tempfile::tempdir()?;
+        let mut up = Self {
+            child: None,
+            dir: tempfile::tempdir()?,
+            started: env.now(),
+        };
+        up.restart(env, flags)?;
+        Ok(up)
+    }
+
+    /// Stops the process if it runs, and starts one on the same data directory.
+    pub(crate) fn restart(&mut self, env: &Env, flags: &[&str]) -> Outcome {
+        self.finish()?;
+        let (luthier, dir) = (program()?, &self.dir);
         let loopback = ["--bind-address", "127.0.0.1", "--node-ip", "127.0.0.1"];
-        let started = env.now();
+        self.started = env.now();
         let child = Command::new(&luthier)
             .args(["up", "--https-listen-port", "0", "--data-dir"])
             .arg(dir.path().join("data"))
@@ -46,11 +57,8 @@ impl Up {
             .stderr(fs::File::create(dir.path().join("errors"))?)
             .spawn()
             .map_err(|e| format!("{}: {e}", luthier.display()))?;
-        Ok(Self {
-            child: Some(child),
-            dir,
-            started,
-        })
+        self.child = Some(child);
+        Ok(())
     }
 
     /// Waits until the API responds, and returns a client for it.

@@ -5,7 +5,7 @@ use crate::{
     Outcome,
     measurements::{Measurements, median},
     objects::STEP_TIMEOUT,
-    process::program,
+    process::{cpu_time, program},
 };
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client, api::PostParams, config::Kubeconfig};
@@ -41,7 +41,7 @@ pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
             times.push(test_server(&env, flags).await?);
         }
         if let Some((apiserver, etcd)) = &peer {
-            theirs.push(envtest(&env, apiserver, etcd).await?);
+            theirs.push(envtest(&env, apiserver, etcd).await?.start_time);
         }
     }
     let theirs = peer.map(|_| median(theirs));
@@ -76,9 +76,27 @@ async fn test_server(env: &Env, flags: &[&str]) -> Outcome<Duration> {
     Ok(env.now() - started)
 }
 
+/// A running kube-apiserver with its etcd.
+pub(crate) struct Peer {
+    pub(crate) client: Client,
+    start_time: Duration,
+    servers: [Server; 2],
+    _dir: tempfile::TempDir,
+}
+
+impl Peer {
+    /// Returns the CPU time of both processes.
+    pub(crate) fn cpu(&self) -> Outcome<Duration> {
+        self.servers
+            .iter()
+            .map(|server| cpu_time(server.child.id(), false))
+            .sum()
+    }
+}
+
 /// Starts etcd and, once that is healthy, kube-apiserver. Keys are generated before the clock
 /// starts, whereas the time of `luthier test-server` includes them.
-async fn envtest(env: &Env, apiserver: &Path, etcd: &Path) -> Outcome<Duration> {
+pub(crate) async fn envtest(env: &Env, apiserver: &Path, etcd: &Path) -> Outcome<Peer> {
     let dir = tempfile::tempdir()?;
     let [store, peers, api] = free_addresses()?;
     let authority = CertificateAuthority::create(env, "envtest")?;
@@ -123,8 +141,13 @@ async fn envtest(env: &Env, apiserver: &Path, etcd: &Path) -> Outcome<Duration> 
     let mut etcd = Server::start(&mut etcd, dir.path().join("etcd.log"))?;
     etcd.until_ok(env, || get(&store_client, "/health")).await?;
     let mut apiserver = Server::start(&mut apiserver, dir.path().join("apiserver.log"))?;
-    first_write(env, &mut apiserver, api_client).await?;
-    Ok(env.now() - started)
+    first_write(env, &mut apiserver, api_client.clone()).await?;
+    Ok(Peer {
+        client: api_client,
+        start_time: env.now() - started,
+        servers: [apiserver, etcd],
+        _dir: dir,
+    })
 }
 
 /// Waits until `/readyz` succeeds and a ConfigMap has been created in `default`.

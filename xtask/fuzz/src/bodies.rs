@@ -5,7 +5,7 @@ use k8s_openapi::{
     api::core::v1::{Pod, Secret, Service},
     apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
 };
-use luthier_apiserver::{
+use luthier_object::{
     body::{self, Validation},
     kinds::{Kind, Table},
     patch::{Patch, patched},
@@ -122,5 +122,9 @@ fn assert_readable(resource: Resource, tree: &Tree) {
     if let Err(error) = wire::from_protobuf(&kind.schema, kind.root, &message) {
         panic!("our protobuf does not decode: {error}: {tree}");
     }
+    let stored = tree.bytes();
+    let again = Tree::parse_canonical(&stored).expect("a stored object parses");
+    assert_eq!(again.bytes(), stored, "a stored object is canonical");
+    wire::protobuf::transcode(kind, &stored, 1, &mut Vec::new());
     wire::to_yaml(tree, tree.root());
 }

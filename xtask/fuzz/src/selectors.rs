@@ -1,6 +1,6 @@
 //! Label and field selectors.
 
-use luthier_apiserver::{cache::Object, registry::Selector};
+use luthier_apiserver::{extend::Object, request::Selector};
 
 const POD: &str = r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a","namespace":"b",
     "labels":{"app":"web","size":"3"}},"spec":{"nodeName":"n"},"status":{"phase":"Running"}}"#;

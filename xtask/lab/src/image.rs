@@ -43,7 +43,7 @@ impl Image {
             .with_program("busybox")
     }
 
-    /// Adds an installed program as `/bin/NAME`, with its shared libraries.
+    /// Adds an installed program, or the one at an absolute path, to `/bin`, with its shared libraries.
     ///
     /// # Errors
     /// Fails if the program is not installed.
@@ -60,6 +60,7 @@ impl Image {
             let beside = library.split_once("/../").map(|(_, relative)| relative);
             self.add(beside.unwrap_or(library), Entry::File(content));
         }
+        let name = name.rsplit('/').next().unwrap_or(name);
         Ok(self.with_file(&format!("/bin/{name}"), content))
     }
 

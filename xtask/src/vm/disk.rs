@@ -1,7 +1,7 @@
 //! The guest's root file system.
 
 use super::packages::{Tree, with_dependencies};
-use crate::test::root;
+use crate::process::root;
 use luthier_lab::{Image, Outcome, find_program, output};
 use std::{
     fs,

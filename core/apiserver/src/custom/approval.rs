@@ -1,8 +1,8 @@
 //! The annotation that a definition needs in a group of the Kubernetes project (KEP-2337).
 
-use super::format;
-use crate::status::{FieldError, go_quote};
-use crate::tree::Tree;
+use luthier_cel::formats;
+use luthier_object::status::{FieldError, go_quote};
+use luthier_object::tree::Tree;
 
 pub(super) const ANNOTATION: &str = "api-approved.kubernetes.io";
 const POLICY_URL: &str = "https://github.com/kubernetes/enhancements/pull/1111";
@@ -34,7 +34,7 @@ impl Approval {
         } else if value.starts_with("unapproved") {
             let message = format!("not approved: {}", go_quote(&value));
             (Self::Bypassed, message)
-        } else if format::uri_host(&value).is_some_and(|host| !host.is_empty()) {
+        } else if formats::uri_host(&value).is_some_and(|host| !host.is_empty()) {
             (Self::Approved, format!("approved in {value}"))
         } else {
             let form = "with either a URL or a reason starting with \"unapproved\"";

@@ -1,124 +1,248 @@
-//! The compiled form of each stored definition.
+//! Keeps the served resources in step with the stored definitions.
 //!
-//! A definition is parsed once for each revision and compiled once for each uid and generation.
-//! The cost of a change therefore depends on the size of the changed definition only.
+//! This runs in the cache's task, so a kind is served as soon as a client can see that it is
+//! established. It reads only the changed definition, and compiles neither patterns nor rules.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use super::{
+    GROUP, PLURAL, Version, approval,
+    conditions::{self, NAMES_ACCEPTED},
+    conversion::Webhook,
+    json::Json,
+    names::{self, ACCEPTED, Held, Names},
+    reserved::{self, Reserved},
+    version,
+};
+use crate::{
+    dial::Dialer,
+    extend::{Catalog, Resource},
+    storage::{Object, Observer},
+};
+use luthier_object::tree::Tree;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+use tokio::sync::Notify;
 
-use super::{Compiled, approval, names, reserved};
-use crate::cache::{Collection, Object};
-use crate::kinds::Kind;
-use crate::tree::Tree;
-
-/// The parts of a definition that decide its status.
-const SUMMARY: [&[&str]; 6] = [
+/// The parts of a definition that the controller decides by.
+const SUMMARY: [&[&str]; 8] = [
     &["metadata", "name"],
-    &["metadata", "deletionTimestamp"],
+    &["metadata", "generation"],
+    &["metadata", "finalizers"],
     &["metadata", "annotations", approval::ANNOTATION],
     &["spec", "group"],
     &["spec", "names"],
+    &["spec", "conversion"],
     &["status"],
 ];
 
-/// Entries by the name of their definition.
-type Entries = Arc<BTreeMap<String, Arc<Entry>>>;
-
 /// All stored definitions.
-#[derive(Debug, Default)]
-pub(crate) struct Catalog(Mutex<Entries>);
-
-/// One revision of a definition.
-#[derive(Debug)]
-pub(crate) struct Entry {
-    /// The definition without its versions and most of its metadata.
-    pub(crate) summary: Tree,
-    /// The kinds to serve; none unless it is established and collides with no built-in resource.
-    pub(crate) served: Vec<Arc<Kind>>,
-    object: Arc<Object>,
-    /// The uid and generation that `compiled` was made from.
-    source: (String, Option<i64>),
-    compiled: Arc<Compiled>,
+pub(super) struct Definitions {
+    catalog: Arc<Catalog>,
+    dialer: Arc<Dialer>,
+    pub(super) reserved: Arc<Reserved>,
+    /// Notified when a definition needs to be reconciled.
+    pub(super) changed: Notify,
+    state: Mutex<State>,
 }
 
-impl Catalog {
-    pub(crate) fn entries(&self) -> Entries {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+#[derive(Default)]
+struct State {
+    entries: BTreeMap<String, Arc<Entry>>,
+    held: Held,
+    /// The group and name of each definition that waits for a name.
+    waiting: BTreeSet<(String, String)>,
+    /// The definitions to reconcile, each with the revision that orders them.
+    dirty: BTreeMap<String, u64>,
+}
+
+/// One revision of a definition.
+pub(super) struct Entry {
+    pub(super) object: Arc<Object>,
+    /// The definition without its versions and most of its metadata.
+    pub(super) summary: Tree,
+    served: Vec<Arc<Resource>>,
+}
+
+impl Definitions {
+    pub(super) fn new(catalog: Arc<Catalog>, dialer: Arc<Dialer>) -> Self {
+        Self {
+            reserved: Arc::new(Reserved::new(&catalog)),
+            catalog,
+            dialer,
+            changed: Notify::new(),
+            state: Mutex::default(),
+        }
     }
 
-    /// Replaces the entries by those of `definitions`, and returns them.
-    pub(crate) fn update(&self, definitions: &Collection) -> Entries {
-        let before = self.entries();
-        let entries = definitions.iter().map(|object| {
-            let entry = match before.get(object.name()) {
-                Some(entry) if Arc::ptr_eq(&entry.object, object) => entry.clone(),
-                previous => Arc::new(Entry::new(object, previous.map(|entry| &**entry))),
+    pub(super) fn get(&self, name: &str) -> Option<Arc<Entry>> {
+        self.state().entries.get(name).cloned()
+    }
+
+    pub(super) fn decide(&self, definition: &Tree) -> Names {
+        self.state().held.decide(definition, self.reserved.kinds())
+    }
+
+    /// Returns the definitions to reconcile, oldest change first, so that the first request for a
+    /// name gets it.
+    pub(super) fn take_dirty(&self) -> Vec<String> {
+        let dirty = std::mem::take(&mut self.state().dirty);
+        let ordered =
+            BTreeSet::from_iter(dirty.into_iter().map(|(name, revision)| (revision, name)));
+        ordered.into_iter().map(|(_, name)| name).collect()
+    }
+
+    pub(super) fn requeue(&self, name: String) {
+        self.state().dirty.entry(name).or_insert(0);
+        self.changed.notify_one();
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn entry(&self, object: &Arc<Object>, previous: Option<&Entry>) -> Entry {
+        let (definition, reserved) = (object.tree(), self.reserved.kinds());
+        let root = Json::root(&definition);
+        let previous = previous.filter(|previous| previous.object.uid() == object.uid());
+        if let (None, Some(collision)) = (previous, reserved::collision(&definition, reserved)) {
+            tracing::warn!(
+                name = object.name(),
+                cause = collision.message,
+                "a CustomResourceDefinition is not served"
+            );
+        }
+        let named = |mut resource: Resource| {
+            resource.kind = Arc::new(names::with_accepted_names(
+                &resource.kind,
+                &definition,
+                reserved,
+            ));
+            Arc::new(resource)
+        };
+        let served = match previous.filter(|previous| !previous.served.is_empty()) {
+            _ if !names::is_servable(&definition, reserved) => Vec::new(),
+            Some(previous) if previous.has_spec_of(object, root) => {
+                match root.is_same(ACCEPTED, Json::root(&previous.summary), ACCEPTED) {
+                    true => previous.served.clone(),
+                    false => previous
+                        .served
+                        .iter()
+                        .map(|resource| named(Resource::clone(resource)))
+                        .collect(),
+                }
+            }
+            previous => {
+                let previous = previous.map(|previous| &*previous.served[0]);
+                self.compile(object, &definition, previous)
+                    .into_iter()
+                    .map(named)
+                    .collect()
+            }
+        };
+        Entry {
+            object: object.clone(),
+            summary: summary(&definition),
+            served,
+        }
+    }
+
+    fn compile(
+        &self,
+        object: &Object,
+        definition: &Tree,
+        previous: Option<&Resource>,
+    ) -> Vec<Resource> {
+        fn stored_form(resource: &Resource) -> (&str, Option<&[u8]>) {
+            (
+                &resource.stored.version,
+                Version::of(&resource.stored).map(|version| version.structure.as_ref()),
+            )
+        }
+        let converter = Webhook::of(definition, &self.dialer);
+        let mut resources = version::resources(definition, object.stored(), true);
+        for resource in &mut resources {
+            resource.converter.clone_from(&converter);
+            resource.current_since = match previous {
+                Some(previous) if stored_form(previous) == stored_form(resource) => {
+                    previous.current_since
+                }
+                None if Json::root(definition).integer("metadata.generation") <= Some(1) => 0,
+                _ => object.revision(),
             };
-            (object.name().to_owned(), entry)
-        });
-        let entries: Entries = Arc::new(entries.collect());
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = entries.clone();
-        entries
+        }
+        resources
+    }
+}
+
+impl Observer for Definitions {
+    fn observes(&self, resource: &str) -> bool {
+        resource.split_once('/') == Some((GROUP, PLURAL))
+    }
+
+    fn observe(&self, _: &str, name: &str, _: Option<&Arc<Object>>, new: Option<&Arc<Object>>) {
+        let old = self.get(name);
+        let new = new.map(|object| Arc::new(self.entry(object, old.as_deref())));
+        let [before, after] =
+            [&old, &new].map(|entry| entry.as_ref().map_or(&[][..], |entry| &entry.served));
+        if before.first().map(Arc::as_ptr) != after.first().map(Arc::as_ptr)
+            && let Some(resource) = before.first().or(after.first())
+        {
+            self.catalog
+                .replace(&resource.kind.group, &resource.kind.plural, after.to_vec());
+        }
+        self.state().replace(name, new);
+        self.changed.notify_one();
+    }
+}
+
+impl State {
+    fn replace(&mut self, name: &str, new: Option<Arc<Entry>>) {
+        let group_of = |entry: &Entry| Json::root(&entry.summary).text("spec.group").into_owned();
+        if let Some(old) = self.entries.remove(name) {
+            let (group, before) = (group_of(&old), Json::root(&old.summary));
+            self.held.remove(&old.summary);
+            self.waiting.remove(&(group.clone(), name.to_owned()));
+            if !new
+                .as_ref()
+                .is_some_and(|new| before.is_same(ACCEPTED, Json::root(&new.summary), ACCEPTED))
+            {
+                let waiting = self.waiting.range((group.clone(), String::new())..);
+                let in_group = waiting.take_while(|(other, _)| *other == group);
+                self.dirty
+                    .extend(in_group.map(|(_, name)| (name.clone(), 0)));
+            }
+        }
+        if let Some(new) = new {
+            self.held.add(&new.summary);
+            if conditions::holds(&new.summary, NAMES_ACCEPTED) == Some(false) {
+                self.waiting.insert((group_of(&new), name.to_owned()));
+            }
+            self.dirty
+                .entry(name.to_owned())
+                .or_insert(new.object.revision());
+            self.entries.insert(name.to_owned(), new);
+        }
     }
 }
 
 impl Entry {
-    fn new(object: &Arc<Object>, previous: Option<&Self>) -> Self {
-        let definition = object.tree();
-        let uid = definition.text(definition.root(), &["metadata", "uid"]);
-        let generation = definition.path(&["metadata", "generation"]);
-        let source = (uid.into(), generation.and_then(|at| definition.i64(at)));
-        let compiled = match previous.filter(|previous| previous.source == source) {
-            Some(previous) => previous.compiled.clone(),
-            None => {
-                if let Some(collision) = reserved::collision(&definition) {
-                    let (name, cause) = (object.name(), collision.message);
-                    tracing::warn!(name, cause, "a CustomResourceDefinition is not served");
-                }
-                Arc::new(Compiled::new(&definition))
-            }
-        };
-        Self {
-            summary: summary(&definition),
-            served: served(&definition, &compiled),
-            object: object.clone(),
-            source,
-            compiled,
-        }
+    fn has_spec_of(&self, object: &Object, definition: Json<'_>) -> bool {
+        const GENERATION: &str = "metadata.generation";
+        // The generation alone can repeat after the store was restored from a backup.
+        self.object.member("spec") == object.member("spec")
+            || definition.is_same(GENERATION, Json::root(&self.summary), GENERATION)
+                && definition.is_same("spec", Json::root(&self.object.tree()), "spec")
     }
-
-    pub(crate) fn is_terminating(&self) -> bool {
-        let deleted = self.summary.path(&["metadata", "deletionTimestamp"]);
-        deleted.is_some()
-    }
-
-    /// Returns the kind through which the definition's objects are deleted, served or not. There
-    /// is none if the objects under its name belong to another resource.
-    pub(crate) fn owned_kind(&self) -> Option<&Arc<Kind>> {
-        let storage = self.compiled.storage();
-        storage.filter(|_| reserved::has_own_prefix(&self.summary))
-    }
-}
-
-/// Returns the kinds that a definition contributes to the table, under the names that it was given.
-pub(super) fn served(definition: &Tree, compiled: &Compiled) -> Vec<Arc<Kind>> {
-    if !names::is_established(definition) || reserved::collision(definition).is_some() {
-        return Vec::new();
-    }
-    let named = |kind| Arc::new(names::with_accepted_names(kind, definition));
-    compiled.served.iter().map(|kind| named(kind)).collect()
 }
 
 fn summary(definition: &Tree) -> Tree {
     let mut summary = Tree::object();
     for path in SUMMARY {
         if let (Some(value), Some((name, parents))) = (definition.path(path), path.split_last()) {
-            let root = summary.root();
-            let parents = parents.iter();
-            let parent = parents.fold(root, |at, name| summary.object_at(at, name));
+            let parent = parents
+                .iter()
+                .fold(summary.root(), |at, name| summary.object_at(at, name));
             summary.graft(parent, name, definition, value);
         }
     }

@@ -1,160 +1,242 @@
-//! The value validations of a schema, compiled.
+//! The validations of a schema, compiled.
 
+mod extensions;
 mod number;
+mod place;
+mod rules;
 mod walk;
 
-use std::collections::BTreeMap;
+pub(super) use extensions::{duplicates, embedded_below};
+pub(super) use place::{NO_FIELD, Path, Place};
+pub(super) use rules::rules;
+pub(super) use walk::values;
+
+use super::{
+    json::Json,
+    rule::RuleSet,
+    structure::{EMBEDDED, INT_OR_STRING, RULES, list_kind},
+};
+use luthier_cel::{
+    Declaration,
+    formats::{self, Format},
+    pattern::{Pattern, Patterns},
+};
+use luthier_object::{
+    schema::ListKind,
+    tree::{Tree, hash},
+};
 use std::sync::Arc;
 
-use super::format::{self, Format};
-use super::pattern::{Pattern, Patterns};
-use crate::status::FieldError;
-use crate::tree::{Kind as Form, NodeId, Tree};
-
-use walk::Walk;
+/// The keywords that [`Limits`] has.
+const LIMITS: [&str; 17] = [
+    "allOf",
+    "anyOf",
+    "enum",
+    "format",
+    "maxItems",
+    "maxLength",
+    "maxProperties",
+    "maximum",
+    "minItems",
+    "minLength",
+    "minProperties",
+    "minimum",
+    "multipleOf",
+    "not",
+    "oneOf",
+    "pattern",
+    "uniqueItems",
+];
 
 /// The validations that a schema applies to a value.
-#[derive(Debug, Clone, Default)]
+#[derive(Default)]
 pub(super) struct Check {
-    types: Vec<String>,
+    /// The allowed types, separated by commas; empty for any.
+    types: Box<str>,
     nullable: bool,
+    required: Box<[String]>,
+    /// The properties, sorted by the hash of their names.
+    fields: Box<[(u32, Box<str>, Check)]>,
+    pub(super) others: Option<Box<Check>>,
+    /// `additionalProperties: false`
+    closed: bool,
+    pub(super) items: Option<Box<Check>>,
+    /// The type of a list that is a set or a map.
+    list: Option<ListKind>,
+    embedded: bool,
+    limits: Option<Box<Limits>>,
+    pub(super) rules: Option<Box<RuleSet>>,
+    /// Whether this schema or one below it has `rules`, `list` or `embedded`. The pass for each of
+    /// these skips all other schemas.
+    pub(super) has_rules: bool,
+    has_lists: bool,
+    has_embedded: bool,
+}
+
+/// The keywords that most schemas lack.
+struct Limits {
+    /// Empty if the format means nothing for the type.
     format: String,
     string_format: Option<Format>,
-    values: Vec<Tree>,
+    /// The array `enum`.
+    values: Option<Box<Tree>>,
     pattern: Option<Arc<Pattern>>,
-    minimum: Option<Box<Bound>>,
-    maximum: Option<Box<Bound>>,
-    multiple: Option<Box<Bound>>,
+    minimum: Option<Bound>,
+    maximum: Option<Bound>,
+    multiple: Option<f64>,
     length: Count,
     item_count: Count,
     field_count: Count,
     unique: bool,
-    required: Vec<String>,
-    fields: BTreeMap<String, Box<Check>>,
-    others: Option<Box<Check>>,
-    /// `additionalProperties: false`
-    closed: bool,
-    items: Option<Box<Check>>,
-    /// The fields that identify an item, if this is a list of type map.
-    keys: Vec<String>,
-    all: Vec<Check>,
-    any: Vec<Check>,
-    one: Vec<Check>,
+    all: Box<[Check]>,
+    any: Box<[Check]>,
+    one: Box<[Check]>,
     not: Option<Box<Check>>,
-    embedded: bool,
 }
 
-/// A number in a schema.
-#[derive(Debug, Clone)]
+#[derive(Clone, Copy)]
 struct Bound {
     value: f64,
-    shown: String,
     exclusive: bool,
 }
 
 /// The minimum and maximum number of characters, items or fields.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Count {
-    min: Option<i64>,
-    max: Option<i64>,
+    min: i64,
+    max: i64,
 }
 
 impl Check {
-    pub(super) fn read(tree: &Tree, at: NodeId, patterns: &mut Patterns) -> Self {
-        let get = |name: &str| tree.get(at, name).filter(|at| !tree.is_null(*at));
-        let text = |name| tree.field_str(at, name).unwrap_or_default().into_owned();
-        let flag = |name| get(name).and_then(|at| tree.bool(at)).unwrap_or(false);
-        let bound = |name, exclusive| {
-            let at = get(name)?;
-            Some(Box::new(Bound {
-                value: tree.f64(at)?,
-                shown: tree.number(at)?.to_owned(),
-                exclusive,
-            }))
-        };
-        let count = |min, max| Count {
-            min: get(min).and_then(|at| tree.i64(at)),
-            max: get(max).and_then(|at| tree.i64(at)),
-        };
-        let list = |name| get(name).into_iter().flat_map(|at| tree.items(at));
-        let texts = |name| {
-            let texts = list(name).filter_map(|at| tree.str(at));
-            texts.map(String::from).collect()
-        };
-        let inner = |name, patterns: &mut Patterns| {
-            let at = get(name).filter(|at| tree.kind(*at) == Form::Object)?;
-            Some(Box::new(Self::read(tree, at, patterns)))
-        };
-        let each = |name, patterns: &mut Patterns| {
-            let checks = list(name).map(|at| Self::read(tree, at, patterns));
-            checks.collect()
-        };
-        let types = match text("type") {
-            _ if flag("x-kubernetes-int-or-string") => vec!["integer".into(), "string".into()],
-            of if of.is_empty() => Vec::new(),
-            of => vec![of],
-        };
-        let value = |at| {
-            let mut value = Tree::object();
-            let root = value.root();
-            value.replace_with(root, tree, at);
-            value
-        };
-        let pattern = tree.field_str(at, "pattern");
-        Self {
-            types,
-            nullable: flag("nullable"),
-            format: text("format"),
-            string_format: format::find(&text("format")),
-            values: list("enum").map(value).collect(),
-            pattern: pattern.map(|source| patterns.get(&source)),
-            minimum: bound("minimum", flag("exclusiveMinimum")),
-            maximum: bound("maximum", flag("exclusiveMaximum")),
-            multiple: bound("multipleOf", false),
-            length: count("minLength", "maxLength"),
-            item_count: count("minItems", "maxItems"),
-            field_count: count("minProperties", "maxProperties"),
-            unique: flag("uniqueItems"),
-            required: texts("required"),
-            fields: get("properties")
-                .into_iter()
-                .flat_map(|at| tree.fields(at))
-                .map(|(name, at)| (name.to_owned(), Box::new(Self::read(tree, at, patterns))))
-                .collect(),
-            others: inner("additionalProperties", patterns),
-            closed: get("additionalProperties").and_then(|at| tree.bool(at)) == Some(false),
-            items: inner("items", patterns),
-            keys: texts("x-kubernetes-list-map-keys"),
-            all: each("allOf", patterns),
-            any: each("anyOf", patterns),
-            one: each("oneOf", patterns),
-            not: inner("not", patterns),
-            embedded: flag("x-kubernetes-embedded-resource"),
-        }
+    /// Compiles `openAPIV3Schema`.
+    pub(super) fn new(schema: Json<'_>, patterns: &mut Patterns) -> Self {
+        let declaration = schema
+            .get(RULES)
+            .map(|_| Declaration::from_openapi(schema.tree, schema.at, true));
+        Self::read(schema, declaration.as_ref(), patterns)
     }
 
-    /// Checks an object, or only its status. A value that equals its counterpart in `old` passes.
-    pub(super) fn check(&self, status: bool, old: Option<&Tree>, new: &Tree) -> Vec<FieldError> {
-        let old = old.map(|old| (old, old.root()));
-        if !status {
-            return Walk::run(new, "", self, old, new.root());
-        }
-        let old = old.and_then(|(tree, root)| Some((tree, tree.get(root, "status")?)));
-        match (self.fields.get("status"), new.path(&["status"])) {
-            (Some(check), Some(at)) => Walk::run(new, "status", check, old, at),
-            _ => Vec::new(),
+    pub(super) fn field(&self, name: &str) -> Option<&Self> {
+        self.field_hashed(hash(name.as_bytes()), name)
+    }
+
+    fn field_hashed(&self, hash: u32, name: &str) -> Option<&Self> {
+        let start = self.fields.partition_point(|field| field.0 < hash);
+        let mut same_hash = self.fields[start..]
+            .iter()
+            .take_while(|field| field.0 == hash);
+        same_hash
+            .find(|field| &*field.1 == name)
+            .map(|field| &field.2)
+    }
+
+    /// Compiles a schema. `inherited` is its CEL type, if a schema above it has rules.
+    fn read(
+        schema: Json<'_>,
+        inherited: Option<&Arc<Declaration>>,
+        patterns: &mut Patterns,
+    ) -> Self {
+        let declare = |_| Declaration::from_openapi(schema.tree, schema.at, schema.flag(EMBEDDED));
+        let declaration = inherited
+            .cloned()
+            .or_else(|| schema.get(RULES).map(declare));
+        let of = declaration.as_ref();
+        let mut fields = Vec::from_iter(schema.children("properties").map(|property| {
+            let name = property.key();
+            let check = Self::read(property, of.and_then(|of| of.property(name)), patterns);
+            (hash(name.as_bytes()), Box::from(name), check)
+        }));
+        fields.sort_unstable_by_key(|field| field.0);
+        let mut inner = |name, of| {
+            schema
+                .object(name)
+                .map(|inner| Box::new(Self::read(inner, of, patterns)))
+        };
+        let others = inner("additionalProperties", of.and_then(|of| of.values()));
+        let items = inner("items", of.and_then(|of| of.items()));
+        let below = |has: fn(&Self) -> bool| {
+            fields
+                .iter()
+                .map(|field| &field.2)
+                .chain(others.as_deref())
+                .chain(items.as_deref())
+                .any(has)
+        };
+        let rules = schema
+            .get(RULES)
+            .and(of)
+            .map(|of| Box::new(RuleSet::compile(schema, of)));
+        let list = Some(list_kind(schema)).filter(|list| *list != ListKind::Atomic);
+        let mut keywords = schema.tree.fields(schema.at);
+        let has_limits = keywords.any(|(keyword, _)| LIMITS.contains(&keyword));
+        Self {
+            types: match schema.flag(INT_OR_STRING) {
+                true => "integer,string".into(),
+                false => schema.text("type").into(),
+            },
+            nullable: schema.flag("nullable"),
+            required: schema.texts("required").into(),
+            closed: schema.bool("additionalProperties") == Some(false),
+            embedded: schema.flag(EMBEDDED),
+            limits: has_limits.then(|| Box::new(Limits::read(schema, patterns))),
+            has_rules: rules.is_some() || below(|check| check.has_rules),
+            has_lists: list.is_some() || below(|check| check.has_lists),
+            has_embedded: schema.flag(EMBEDDED) || below(|check| check.has_embedded),
+            fields: fields.into(),
+            others,
+            items,
+            list,
+            rules,
         }
     }
 }
 
-/// Checks a default against its schema, both parts of a definition. `path` is that of the default.
-pub(crate) fn check_default(
-    tree: &Tree,
-    schema: NodeId,
-    value: NodeId,
-    path: &str,
-    patterns: &mut Patterns,
-) -> Vec<FieldError> {
-    let check = Check::read(tree, schema, patterns);
-    Walk::run(tree, path, &check, None, value)
+impl Limits {
+    fn read(schema: Json<'_>, patterns: &mut Patterns) -> Self {
+        let number = |name| schema.tree.f64(schema.get(name)?.at);
+        let bound = |name, exclusive| {
+            Some(Bound {
+                value: number(name)?,
+                exclusive: schema.flag(exclusive),
+            })
+        };
+        let count = |min, max| Count {
+            min: schema.integer(min).unwrap_or(0),
+            max: schema.integer(max).unwrap_or(i64::MAX),
+        };
+        let [all, any, one] = ["allOf", "anyOf", "oneOf"].map(|name| {
+            schema
+                .children(name)
+                .map(|inner| Check::read(inner, None, patterns))
+                .collect()
+        });
+        let mut format = schema.text("format").into_owned();
+        if !formats::is_known_format(&schema.text("type"), &format) {
+            format.clear();
+        }
+        let values = schema
+            .get("enum")
+            .filter(|values| !schema.tree.is_empty(values.at));
+        Self {
+            string_format: formats::find(&format),
+            format,
+            values: values.map(|values| Box::new(values.to_tree())),
+            pattern: schema
+                .get("pattern")
+                .map(|_| patterns.get(&schema.text("pattern"))),
+            minimum: bound("minimum", "exclusiveMinimum"),
+            maximum: bound("maximum", "exclusiveMaximum"),
+            multiple: number("multipleOf"),
+            length: count("minLength", "maxLength"),
+            item_count: count("minItems", "maxItems"),
+            field_count: count("minProperties", "maxProperties"),
+            unique: schema.flag("uniqueItems"),
+            all,
+            any,
+            one,
+            not: schema
+                .object("not")
+                .map(|not| Box::new(Check::read(not, None, patterns))),
+        }
+    }
 }

@@ -1,84 +1,192 @@
-//! Name conflict detection between CustomResourceDefinitions.
+//! Name conflicts between CustomResourceDefinitions, and the status that reports them.
 
-use std::collections::BTreeSet;
+use super::{
+    approval::Approval,
+    conditions::{self, ESTABLISHED, NAMES_ACCEPTED, is_established},
+    conversion,
+    json::Json,
+    reserved,
+};
+use luthier_object::{
+    kinds::{Kind, Table},
+    schema::Name,
+    status::aggregate,
+    tree::Tree,
+};
+use std::collections::BTreeMap;
 
-use super::approval::Approval;
-use super::reserved;
-use crate::kinds::Kind;
-use crate::schema::Name;
-use crate::tree::{NodeId, Tree, Value};
+pub(super) const ACCEPTED: &str = "status.acceptedNames";
+const REQUESTED: &str = "spec.names";
+/// The fields that can conflict, each with the reason of the condition.
+const FIELDS: [(&str, &str); 5] = [
+    ("plural", "PluralConflict"),
+    ("singular", "SingularConflict"),
+    ("shortNames", "ShortNamesConflict"),
+    ("kind", "KindConflict"),
+    ("listKind", "ListKindConflict"),
+];
 
-/// The names that a definition requests, and the conflict that denies it any of them.
+/// A group, whether the name is that of a kind or of a resource, and the name.
+type Key = (String, bool, String);
+
+/// The number of times that each name appears in the status of a definition.
+#[derive(Debug, Default)]
+pub(crate) struct Held(BTreeMap<Key, usize>);
+
+/// The conflicts that deny a definition any of the names that it requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Names {
-    /// Empty if there is no conflict.
-    conflict: String,
+    denied: Vec<&'static str>,
     reason: &'static str,
+    message: String,
     /// Whether the conflict stops an established definition from being served.
     revokes: bool,
 }
 
-/// Decides whether a definition gets its names, among `all` definitions (itself included). A name
-/// belongs to the definition whose status has it, or to a built-in resource in the same group.
-pub fn accepted<'a>(definition: &Tree, all: impl IntoIterator<Item = &'a Tree>) -> Names {
-    if let Some(collision) = reserved::collision(definition) {
-        return Names {
-            conflict: collision.message,
-            reason: collision.reason,
-            revokes: true,
-        };
+impl Held {
+    pub(crate) fn add(&mut self, definition: &Tree) {
+        for key in accepted_keys(definition) {
+            *self.0.entry(key).or_default() += 1;
+        }
     }
-    let group = definition.text(definition.root(), &["spec", "group"]);
-    let held = |tree: &Tree| {
-        let names = names(tree, &["status", "acceptedNames"]).into_iter();
-        names.map(|(field, name)| (is_kind(field), name))
-    };
-    let in_group = |other: &&Tree| other.text(other.root(), &["spec", "group"]) == group;
-    let taken: BTreeSet<_> = all.into_iter().filter(in_group).flat_map(held).collect();
-    let own: BTreeSet<_> = held(definition).collect();
-    let conflict = names(definition, &["spec", "names"])
-        .into_iter()
-        .find(|(field, name)| {
-            let key = (is_kind(field), name.clone());
-            taken.contains(&key) && !own.contains(&key)
-        });
-    Names {
-        reason: match conflict {
-            None => "NoConflicts",
-            Some(("plural", _)) => "PluralConflict",
-            Some(("singular", _)) => "SingularConflict",
-            Some(("shortNames", _)) => "ShortNamesConflict",
-            Some(("kind", _)) => "KindConflict",
-            Some(_) => "ListKindConflict",
-        },
-        conflict: conflict.map_or_else(String::new, |(_, name)| {
-            format!("{name:?} is already in use")
-        }),
-        revokes: false,
+
+    pub(super) fn remove(&mut self, definition: &Tree) {
+        for key in accepted_keys(definition) {
+            if let Some(count @ 2..) = self.0.remove(&key) {
+                self.0.insert(key, count - 1);
+            }
+        }
+    }
+
+    /// Decides which names a definition gets. `reserved` has the kinds that the embedder serves.
+    pub(crate) fn decide(&self, definition: &Tree, reserved: &Table) -> Names {
+        if let Some(collision) = reserved::collision(definition, reserved) {
+            let denied = FIELDS.map(|(field, _)| field).into();
+            return Names {
+                denied,
+                reason: collision.reason,
+                message: collision.message,
+                revokes: true,
+            };
+        }
+        let mut names = Names {
+            denied: Vec::new(),
+            reason: "NoConflicts",
+            message: "no conflicts found".into(),
+            revokes: false,
+        };
+        let mut own = Self::default();
+        own.add(definition);
+        for (field, reason) in FIELDS {
+            let mut taken = keys(definition, REQUESTED, field);
+            taken.retain(|key| self.0.contains_key(key) && !own.0.contains_key(key));
+            if !taken.is_empty() {
+                names.denied.push(field);
+                names.reason = reason;
+                names.message = aggregate(
+                    taken
+                        .iter()
+                        .map(|(.., name)| format!("{name:?} is already in use")),
+                );
+            }
+        }
+        names
     }
 }
 
-fn is_kind(field: &str) -> bool {
-    matches!(field, "kind" | "listKind")
+impl Names {
+    /// Returns whether there is no conflict.
+    pub fn is_accepted(&self) -> bool {
+        self.denied.is_empty()
+    }
+
+    /// Writes the outcome and the state of its API approval into the definition's status. Returns
+    /// whether that changed something.
+    pub fn write(&self, definition: &mut Tree, now: &str) -> bool {
+        let before = definition.clone();
+        let root = Json::root(&before);
+        // Once the names are settled, a client may replace the conditions.
+        if self.revokes
+            || !root.is_same(REQUESTED, root, ACCEPTED)
+            || conditions::holds(&before, NAMES_ACCEPTED) == Some(false)
+        {
+            self.accept(definition, root);
+            conditions::set(
+                definition,
+                NAMES_ACCEPTED,
+                self.is_accepted(),
+                (self.reason, &self.message),
+                now,
+            );
+        }
+        if let Some(is_accepted) = conditions::holds(definition, NAMES_ACCEPTED)
+            && (self.revokes || !is_established(&before))
+        {
+            let (holds, cause) = match (is_accepted, conversion::bundle_fault(&before)) {
+                (false, _) => (false, ("NotAccepted", "not all names are accepted")),
+                (true, Some(_)) => (
+                    false,
+                    (
+                        "InvalidCABundle",
+                        "The conversion webhook CABundle is invalid",
+                    ),
+                ),
+                (true, None) => (
+                    true,
+                    (
+                        "InitialNamesAccepted",
+                        "the initial names have been accepted",
+                    ),
+                ),
+            };
+            conditions::set(definition, ESTABLISHED, holds, cause, now);
+        }
+        if let Some((approval, message)) = Approval::of(&before) {
+            let kind = "KubernetesAPIApprovalPolicyConformant";
+            conditions::set(
+                definition,
+                kind,
+                approval == Approval::Approved,
+                (approval.reason(), &message),
+                now,
+            );
+        }
+        !root.is_same("status", Json::root(definition), "status")
+    }
+
+    fn accept(&self, definition: &mut Tree, before: Json<'_>) {
+        let status = definition.object_at(definition.root(), "status");
+        let accepted = definition.object_at(status, "acceptedNames");
+        let fields = FIELDS.iter().map(|(field, _)| *field).chain(["categories"]);
+        for field in fields.filter(|field| !self.denied.contains(field)) {
+            match before.get(REQUESTED).and_then(|names| names.get(field)) {
+                Some(name) => Some(definition.graft(accepted, field, name.tree, name.at)),
+                None => definition.remove(accepted, field),
+            };
+        }
+    }
+}
+
+/// Returns whether a definition is established, and collides with no kind of the server itself.
+pub(crate) fn is_servable(definition: &Tree, reserved: &Table) -> bool {
+    is_established(definition) && reserved::collision(definition, reserved).is_none()
 }
 
 /// Returns a kind under the names that its definition was given, without the aliases of built-in
 /// resources. The spec of an established definition may ask for names that another one holds.
-pub(super) fn with_accepted_names(kind: &Kind, definition: &Tree) -> Kind {
+pub(crate) fn with_accepted_names(kind: &Kind, definition: &Tree, reserved: &Table) -> Kind {
     let mut kind = kind.clone();
-    let accepted = names(definition, &["status", "acceptedNames"]);
-    if !accepted.is_empty() {
-        kind.short_names.clear();
+    let accepted = Json::root(definition).get(ACCEPTED);
+    if let Some(names) = accepted.filter(|names| !names.text("listKind").is_empty()) {
+        kind.singular = names.text("singular").into_owned().into();
+        kind.list_kind = names.text("listKind").into_owned().into();
+        kind.short_names = names
+            .texts("shortNames")
+            .into_iter()
+            .map(Name::Owned)
+            .collect();
     }
-    for (field, name) in accepted {
-        match field {
-            "singular" => kind.singular = name.into(),
-            "listKind" => kind.list_kind = name.into(),
-            "shortNames" => kind.short_names.push(name.into()),
-            _ => {}
-        }
-    }
-    let is_free = |name: &Name| reserved::resource_owner(&kind.group, name).is_none();
+    let is_free = |name: &Name| reserved::resource_owner(&kind.group, name, reserved).is_none();
     kind.short_names.retain(is_free);
     if !is_free(&kind.singular) {
         kind.singular = kind.plural.clone();
@@ -86,127 +194,24 @@ pub(super) fn with_accepted_names(kind: &Kind, definition: &Tree) -> Kind {
     kind
 }
 
-/// Returns a definition's names by category. Plural, singular and short names share one namespace;
-/// kinds and list kinds share another.
-fn names(definition: &Tree, path: &[&str]) -> Vec<(&'static str, String)> {
-    let Some(at) = definition.path(path) else {
-        return Vec::new();
-    };
-    let text = |at: NodeId| {
-        definition
-            .str(at)
-            .map(|text| text.into_owned())
-            .filter(|text| !text.is_empty())
-    };
-    let single = ["plural", "singular", "kind", "listKind"].into_iter();
-    let single = single.filter_map(|name| Some((name, text(definition.get(at, name)?)?)));
-    let short = definition
-        .get(at, "shortNames")
+fn accepted_keys(definition: &Tree) -> impl Iterator<Item = Key> {
+    FIELDS
         .into_iter()
-        .flat_map(|at| definition.items(at));
-    single
-        .chain(short.filter_map(|at| Some(("shortNames", text(at)?))))
-        .collect()
+        .flat_map(|(field, _)| keys(definition, ACCEPTED, field))
 }
 
-impl Names {
-    /// Returns whether there is no conflict.
-    pub fn is_accepted(&self) -> bool {
-        self.conflict.is_empty()
-    }
-
-    /// Writes the outcome and the state of its API approval into the definition's status. Returns
-    /// whether that changed something.
-    pub fn write(&self, definition: &mut Tree, now: &str) -> bool {
-        let before = definition.clone();
-        let root = definition.root();
-        let status = definition.object_at(root, "status");
-        if self.is_accepted()
-            && let Some(names) = before.path(&["spec", "names"])
-        {
-            definition.graft(status, "acceptedNames", &before, names);
-        }
-        let accepted = self.is_accepted();
-        let message = if accepted {
-            "no conflicts found"
-        } else {
-            &self.conflict
-        };
-        condition(
-            definition,
-            status,
-            "NamesAccepted",
-            accepted,
-            self.reason,
-            message,
-            now,
-        );
-        let established = is_established(&before);
-        if accepted && !established {
-            let message = "the initial names have been accepted";
-            condition(
-                definition,
-                status,
-                "Established",
-                true,
-                "InitialNamesAccepted",
-                message,
-                now,
-            );
-        } else if !accepted && (!established || self.revokes) {
-            let message = "not all names are accepted";
-            condition(
-                definition,
-                status,
-                "Established",
-                false,
-                "NotAccepted",
-                message,
-                now,
-            );
-        }
-        if let Some((approval, message)) = Approval::of(&before) {
-            let kind = "KubernetesAPIApprovalPolicyConformant";
-            let (holds, reason) = (approval == Approval::Approved, approval.reason());
-            condition(definition, status, kind, holds, reason, &message, now);
-        }
-        !definition.equal(root, &before, before.root())
-    }
-}
-
-/// Returns whether the definition is established, so that its objects can be created.
-pub(super) fn is_established(definition: &Tree) -> bool {
-    let conditions = definition.path(&["status", "conditions"]).into_iter();
-    conditions.flat_map(|at| definition.items(at)).any(|at| {
-        let is = |name, value| definition.field_str(at, name).as_deref() == Some(value);
-        is("type", "Established") && is("status", "True")
-    })
-}
-
-fn condition(
-    tree: &mut Tree,
-    status: NodeId,
-    kind: &str,
-    holds: bool,
-    reason: &str,
-    message: &str,
-    now: &str,
-) {
-    let conditions = tree.array_at(status, "conditions");
-    let found = tree
-        .items(conditions)
-        .find(|at| tree.field_str(*at, "type").as_deref() == Some(kind));
-    let holds = if holds { "True" } else { "False" };
-    let at = found.unwrap_or_else(|| tree.push(conditions, Value::Object));
-    if tree.field_str(at, "status").as_deref() != Some(holds) {
-        tree.set(at, "lastTransitionTime", now);
-    }
-    for (name, value) in [
-        ("type", kind),
-        ("status", holds),
-        ("reason", reason),
-        ("message", message),
-    ] {
-        tree.set(at, name, value);
-    }
+fn keys(definition: &Tree, names: &str, field: &str) -> Vec<Key> {
+    let (root, path) = (Json::root(definition), format!("{names}.{field}"));
+    let all = root
+        .texts(&path)
+        .into_iter()
+        .chain([root.text(&path).into_owned()]);
+    let key = |name| {
+        (
+            root.text("spec.group").into_owned(),
+            matches!(field, "kind" | "listKind"),
+            name,
+        )
+    };
+    all.filter(|name| !name.is_empty()).map(key).collect()
 }

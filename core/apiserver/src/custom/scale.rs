@@ -1,8 +1,8 @@
 //! The fields of a custom resource that its scale subresource reads.
 
 use super::ScalePaths;
-use crate::status::{BadValue, FieldError};
-use crate::tree::{Kind as Form, Tree};
+use luthier_object::status::{BadValue, FieldError};
+use luthier_object::tree::{Kind as Form, Tree};
 
 /// Checks that the fields fit a Scale. A write of the status leaves the spec unchecked.
 pub(super) fn check(paths: &ScalePaths, status_only: bool, new: &Tree) -> Vec<FieldError> {

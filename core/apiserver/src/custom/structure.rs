@@ -1,45 +1,60 @@
 //! Converts a definition's OpenAPI schema to the schema form that all kinds share.
+//!
+//! Generated schemas repeat selectors, containers and the like many times. Equal parts become one
+//! type.
 
-use std::collections::BTreeSet;
+use super::json::{Json, canonical};
+use luthier_object::{
+    kinds::BUILTIN,
+    schema::{
+        Builder, Condition, Field, ListKind, Name, Patch, Rule, Rules, Schema, Shape, TypeId,
+    },
+    tree::hash,
+};
+use ring::digest::{self, Digest, SHA256};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BUILTIN, shown};
-use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
-use crate::schema::{Builder, Field, ListKind, Name, Patch, Rule, Rules, Schema, Shape, TypeId};
-use crate::status::{BadValue, FieldError};
-use crate::tree::{Kind as Form, NodeId, Tree, hash};
+pub(super) const PRESERVES: &str = "x-kubernetes-preserve-unknown-fields";
+pub(super) const EMBEDDED: &str = "x-kubernetes-embedded-resource";
+pub(super) const INT_OR_STRING: &str = "x-kubernetes-int-or-string";
+pub(super) const LIST_TYPE: &str = "x-kubernetes-list-type";
+pub(super) const LIST_KEYS: &str = "x-kubernetes-list-map-keys";
+pub(super) const MAP_TYPE: &str = "x-kubernetes-map-type";
+pub(super) const RULES: &str = "x-kubernetes-validations";
+/// The fields that every resource has, whatever its schema declares.
+pub(super) const IMPLIED: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// A converted schema, with the IDs of the types that callers need.
+/// A converted schema.
 pub(super) struct Structure {
     pub(super) schema: Schema,
     pub(super) root: TypeId,
     pub(super) metadata: TypeId,
+    /// The map and list types whose members are not nullable, with the members' default.
+    pub(super) nulls: BTreeMap<TypeId, Option<Name>>,
+    /// A hash of all of the above.
+    pub(super) digest: Digest,
 }
 
 /// Reads `openAPIV3Schema`.
-pub(super) fn read(definition: &Tree, schema: Option<NodeId>) -> Structure {
+pub(super) fn read(schema: Option<Json<'_>>) -> Structure {
     let mut builder = Builder::default();
-    let string = builder.unnamed(Shape::String);
     let (builtin, of) = metadata_type();
     let metadata = builder.import(builtin, of);
     let mut reader = Reader {
         builder,
-        definition,
-        string,
         metadata,
+        known: BTreeMap::new(),
+        nulls: BTreeMap::new(),
+        digest: digest::Context::new(&SHA256),
     };
-    let root = reader.builder.declare(Name::Borrowed(""));
-    match schema {
-        Some(at) => reader.define(root, at, true),
-        None => {
-            let fields = reader.type_fields();
-            let shape = reader.builder.structure(fields, false, false);
-            reader.builder.define(root, shape);
-        }
-    }
+    let empty = luthier_object::tree::Tree::object();
+    let root = reader.object(schema.unwrap_or(Json::root(&empty)), true, false);
     Structure {
         schema: reader.builder.build(),
         root,
         metadata,
+        nulls: reader.nulls,
+        digest: reader.digest.finish(),
     }
 }
 
@@ -55,144 +70,172 @@ pub(super) fn metadata_type() -> (&'static Schema, TypeId) {
     )
 }
 
-struct Reader<'a> {
-    builder: Builder,
-    definition: &'a Tree,
-    string: TypeId,
-    metadata: TypeId,
+pub(super) fn list_kind(schema: Json<'_>) -> ListKind {
+    match &*schema.text(LIST_TYPE) {
+        "set" => ListKind::Set,
+        "map" => ListKind::Map(
+            schema
+                .texts(LIST_KEYS)
+                .into_iter()
+                .map(Name::Owned)
+                .collect(),
+        ),
+        _ => ListKind::Atomic,
+    }
 }
 
-impl Reader<'_> {
-    fn text(&self, at: NodeId, name: &str) -> String {
-        self.definition
-            .field_str(at, name)
-            .unwrap_or_default()
-            .into_owned()
-    }
+struct Reader {
+    builder: Builder,
+    metadata: TypeId,
+    /// The types so far, by a text that determines them.
+    known: BTreeMap<String, TypeId>,
+    nulls: BTreeMap<TypeId, Option<Name>>,
+    digest: digest::Context,
+}
 
-    fn flag(&self, at: NodeId, name: &str) -> bool {
-        self.definition
-            .get(at, name)
-            .and_then(|at| self.definition.bool(at))
-            .unwrap_or(false)
-    }
-
-    /// Returns the fields `apiVersion`, `kind` and `metadata`.
-    fn type_fields(&self) -> Vec<Field> {
-        let of = [
-            ("apiVersion", self.string),
-            ("kind", self.string),
-            ("metadata", self.metadata),
-        ];
-        of.map(|(name, of)| field(name.into(), of)).into()
-    }
-
-    fn of(&mut self, at: NodeId) -> TypeId {
-        let id = self.builder.declare(Name::Borrowed(""));
-        self.define(id, at, false);
-        id
-    }
-
-    fn define(&mut self, id: TypeId, at: NodeId, root: bool) {
-        let definition = self.definition;
-        let open = self.flag(at, "x-kubernetes-preserve-unknown-fields");
-        let embedded = self.flag(at, "x-kubernetes-embedded-resource");
-        let shape = match &*self.text(at, "type") {
+impl Reader {
+    /// Returns the type of a schema. `in_open_list` is whether it describes the items of a list that
+    /// preserves unknown fields.
+    fn value(&mut self, schema: Json<'_>, in_open_list: bool) -> TypeId {
+        let shape = match &*schema.text("type") {
+            _ if schema.flag(INT_OR_STRING) => Shape::IntOrString,
             "array" => {
-                let item = match definition.get(at, "items") {
-                    Some(items) => self.of(items),
-                    None => self.builder.unnamed(Shape::Any),
-                };
-                Shape::List {
-                    item,
-                    list: self.list(at),
-                }
+                let items = schema.object("items");
+                let item = self.member(items, in_open_list || schema.flag(PRESERVES));
+                return self.shape(
+                    Shape::List {
+                        item,
+                        list: list_kind(schema),
+                    },
+                    items,
+                );
             }
-            "string" if !self.flag(at, "x-kubernetes-int-or-string") => Shape::String,
+            "object" => return self.object(schema, false, in_open_list),
+            "" if schema.get("properties").is_some() => return self.object(schema, false, true),
+            "string" => Shape::String,
             "integer" => Shape::Int64,
             "number" => Shape::Double,
             "boolean" => Shape::Bool,
-            "object" => self.object(id, at, root, open, embedded),
-            _ if root => self.object(id, at, root, open, embedded),
-            _ if self.flag(at, "x-kubernetes-int-or-string") => Shape::IntOrString,
             _ => Shape::Any,
         };
-        self.builder.define(id, shape);
+        self.shape(shape, None)
     }
 
-    fn list(&self, at: NodeId) -> ListKind {
-        match &*self.text(at, "x-kubernetes-list-type") {
-            "set" => ListKind::Set,
-            "map" => {
-                let keys = self.definition.get(at, "x-kubernetes-list-map-keys");
-                let keys = keys.into_iter().flat_map(|at| self.definition.items(at));
-                let keys = keys.filter_map(|at| self.definition.str(at));
-                ListKind::Map(keys.map(|key| Name::Owned(key.into_owned())).collect())
-            }
-            _ => ListKind::Atomic,
+    fn member(&mut self, schema: Option<Json<'_>>, in_open_list: bool) -> TypeId {
+        match schema {
+            Some(schema) => self.value(schema, in_open_list),
+            None => self.shape(Shape::Any, None),
         }
     }
 
-    fn object(&mut self, id: TypeId, at: NodeId, root: bool, open: bool, embedded: bool) -> Shape {
-        let definition = self.definition;
-        let atomic = self.text(at, "x-kubernetes-map-type") == "atomic";
-        let properties = definition.get(at, "properties");
-        let additional = definition
-            .get(at, "additionalProperties")
-            .and_then(|at| match definition.kind(at) {
-                Form::Object => Some(self.of(at)),
-                // Under `false` a field is not pruned either: validation rejects it.
-                _ if definition.bool(at) == Some(true) || properties.is_none() => {
-                    Some(self.builder.unnamed(Shape::Any))
-                }
-                _ => None,
-            });
-        if let (Some(value), None, false, false) = (additional, properties, root, embedded) {
-            return Shape::Map { value, atomic };
+    /// Returns the type of a shape. `members` is the schema of a list's items or a map's values.
+    fn shape(&mut self, shape: Shape, members: Option<Json<'_>>) -> TypeId {
+        let null = members
+            .filter(|schema| !schema.flag("nullable"))
+            .map(default_of);
+        self.intern(format!("{shape:?}{null:?}"))
+            .unwrap_or_else(|id| {
+                self.builder.define(id, shape);
+                self.nulls.extend(null.map(|default| (id, default)));
+                id
+            })
+    }
+
+    /// Returns the type that has this key, or else as the error a new one to be defined.
+    fn intern(&mut self, key: String) -> Result<TypeId, TypeId> {
+        if let Some(id) = self.known.get(&key) {
+            return Ok(*id);
         }
-        let mut fields = if root || embedded {
-            self.type_fields()
-        } else {
-            Vec::new()
-        };
-        let required = definition
-            .get(at, "required")
-            .into_iter()
-            .flat_map(|at| definition.items(at));
-        let required: Vec<_> = required.filter_map(|at| definition.str(at)).collect();
-        let mut defaults = Vec::new();
-        for (name, at) in properties.into_iter().flat_map(|at| definition.fields(at)) {
-            if fields.iter().any(|known| known.name == name) {
-                continue;
-            }
-            let mut new = field(name.to_owned().into(), self.of(at));
-            new.required = required.iter().any(|required| required == name);
-            if let Some(default) = definition
-                .get(at, "default")
-                .filter(|at| !definition.is_null(*at))
-            {
-                let json = String::from_utf8_lossy(&definition.bytes_at(default)).into_owned();
-                new.default = Some(json.clone().into());
-                let nullable = self.flag(at, "nullable");
-                defaults.push(Rule {
-                    over_null: !nullable,
-                    ..Rule::field(new.name.clone(), json.into())
+        let id = self.builder.declare(Name::Borrowed(""));
+        self.digest.update(key.as_bytes());
+        self.known.insert(key, id);
+        Err(id)
+    }
+
+    fn object(&mut self, schema: Json<'_>, is_root: bool, in_open_list: bool) -> TypeId {
+        let open = in_open_list || schema.flag(PRESERVES);
+        let embedded = schema.flag(EMBEDDED) && !is_root;
+        let atomic = schema.text(MAP_TYPE) == "atomic";
+        let (is_resource, values) = (is_root || embedded, schema.object("additionalProperties"));
+        // Under `additionalProperties: false` a field is not pruned either: validation rejects it.
+        let is_map = schema.get("additionalProperties").is_some();
+        let additional = (open || is_map).then(|| self.member(values, false));
+        if let Some(value) =
+            additional.filter(|_| is_map && !is_resource && schema.get("properties").is_none())
+        {
+            return self.shape(Shape::Map { value, atomic }, values);
+        }
+        let (mut fields, mut defaults) = (Vec::new(), Vec::new());
+        if is_resource {
+            let string = self.shape(Shape::String, None);
+            let types = [string, string, self.metadata];
+            fields.extend(
+                IMPLIED
+                    .into_iter()
+                    .zip(types)
+                    .map(|(name, of)| field(name.into(), of)),
+            );
+        }
+        let required = BTreeSet::from_iter(schema.texts("required"));
+        for property in schema.children("properties") {
+            let name = property.key();
+            let is_implied = is_resource && IMPLIED.contains(&name);
+            add_defaults(property, &[], is_implied, &mut defaults);
+            if !is_implied {
+                fields.push(Field {
+                    required: required.contains(name),
+                    default: default_of(property),
+                    pointer: property.flag("nullable"),
+                    ..field(name.to_owned().into(), self.value(property, false))
                 });
             }
-            new.pointer = self.flag(at, "nullable");
-            fields.push(new);
         }
-        let additional = match open {
-            true => Some(additional.unwrap_or_else(|| self.builder.unnamed(Shape::Any))),
-            false => additional,
-        };
-        let of = self.builder.get(id);
-        of.rules = Some(Box::new(Rules {
-            additional,
-            embedded: embedded && !root,
-        }));
-        of.defaults = defaults.into();
-        self.builder.structure(fields, atomic, open)
+        let members = Vec::from_iter(
+            fields
+                .iter()
+                .map(|field| (&field.name, field.of, field.required, field.pointer)),
+        );
+        let key = format!(
+            "{:?}",
+            (members, &defaults, additional, open, embedded, atomic)
+        );
+        self.intern(key).unwrap_or_else(|id| {
+            let shape = self.builder.structure(fields, atomic, open);
+            let of = self.builder.get(id);
+            of.shape = shape;
+            of.rules = Some(Box::new(Rules {
+                additional,
+                embedded,
+            }));
+            of.defaults = defaults.into();
+            id
+        })
+    }
+}
+
+fn default_of(schema: Json<'_>) -> Option<Name> {
+    let mut default = schema.get("default")?.to_tree();
+    // A number that is out of range cannot be stored in a definition.
+    let _ = default.normalise_numbers();
+    Some(canonical(&default, default.root()).into())
+}
+
+/// Adds the default of a property. All metadata has one type, so the defaults within an embedded
+/// resource's (`descends`) become rules of the resource.
+fn add_defaults(property: Json<'_>, parents: &[Name], descends: bool, rules: &mut Vec<Rule>) {
+    let path = || [parents, &[Name::Owned(property.key().to_owned())]].concat();
+    if let Some(json) = default_of(property) {
+        let mut rule = Rule::field(Name::Borrowed(""), json);
+        (rule.path, rule.over_null) = (path(), !property.flag("nullable"));
+        if !parents.is_empty() {
+            rule.when.push(Condition::Present(parents.to_vec()));
+        }
+        rules.push(rule);
+    }
+    if descends {
+        for inner in property.children("properties") {
+            add_defaults(inner, &path(), true, rules);
+        }
     }
 }
 
@@ -211,79 +254,5 @@ fn field(name: Name, of: TypeId) -> Field {
         values: Box::default(),
         number: 0,
         within: 0,
-    }
-}
-
-/// Returns an error for each repeated item in a list of type set or map.
-pub(super) fn duplicates(schema: &Schema, root: TypeId, tree: &Tree) -> Vec<FieldError> {
-    let mut errors = Vec::new();
-    walk(
-        schema,
-        root,
-        tree,
-        tree.root(),
-        &mut String::new(),
-        &mut errors,
-    );
-    errors
-}
-
-fn walk(
-    schema: &Schema,
-    of: TypeId,
-    tree: &Tree,
-    at: NodeId,
-    path: &mut String,
-    errors: &mut Vec<FieldError>,
-) {
-    let len = path.len();
-    match (schema.shape(of), tree.kind(at)) {
-        (Shape::Struct { .. } | Shape::Map { .. }, Form::Object) => {
-            for (name, child) in tree.fields(at) {
-                let inner = match schema.shape(of) {
-                    Shape::Map { value, .. } => Some(*value),
-                    _ => schema
-                        .field(of, name)
-                        .map(|field| field.of)
-                        .or_else(|| schema.additional(of)),
-                };
-                if let Some(inner) = inner {
-                    path.push_str(if len == 0 { "" } else { "." });
-                    path.push_str(name);
-                    walk(schema, inner, tree, child, path, errors);
-                    path.truncate(len);
-                }
-            }
-        }
-        (Shape::List { item, list }, Form::Array) => {
-            let mut seen = BTreeSet::new();
-            for (i, child) in tree.items(at).enumerate() {
-                path.push_str(&format!("[{i}]"));
-                let key = match list {
-                    ListKind::Plain | ListKind::Atomic => None,
-                    ListKind::Set => Some(shown(tree, child)),
-                    ListKind::Map(keys) => {
-                        let mut keys: Vec<&str> = keys.iter().map(|key| &**key).collect();
-                        keys.sort_unstable();
-                        let keys = keys
-                            .into_iter()
-                            .filter_map(|key| Some((key, tree.get(child, key)?)));
-                        let keys: Vec<_> = keys
-                            .map(|(key, at)| format!("{key:?}:{}", shown(tree, at)))
-                            .collect();
-                        Some(format!("{{{}}}", keys.join(",")))
-                    }
-                };
-                if let Some(repeated) = key.and_then(|key| seen.replace(key))
-                    && errors.len() < MAX_CAUSES
-                {
-                    let value = BadValue::plain(abridged(&repeated, MAX_PATH_BYTES));
-                    errors.push(FieldError::duplicate(abridged(path, MAX_PATH_BYTES), value));
-                }
-                walk(schema, *item, tree, child, path, errors);
-                path.truncate(len);
-            }
-        }
-        _ => {}
     }
 }

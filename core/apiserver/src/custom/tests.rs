@@ -1,5 +1,7 @@
+#![allow(deprecated, reason = "the former functions need no server")]
+
 use super::*;
-use crate::schema::fill;
+use luthier_object::{kinds::Table, schema::fill};
 
 fn definition(schema: &str, more: &str) -> Tree {
     let json = format!(
@@ -61,7 +63,7 @@ fn unknown_fields_are_pruned_and_defaults_applied() {
     );
     assert_eq!(
         problems,
-        [r#"unknown field "spec.z""#, r#"unknown field "metadata.y""#]
+        [r#"unknown field "metadata.y""#, r#"unknown field "spec.z""#]
     );
     assert!(errors.is_empty(), "{errors:?}");
 }
@@ -76,11 +78,11 @@ fn schema_violations_have_kubernetes_messages() {
     );
     let (_, _, errors) = read(&kind, r#"{"spec":{"n":9,"e":"c","any":5,"set":["a","a"]}}"#);
     let wanted = [
-        "spec.r: Required value",
         "spec.n: Invalid value: 9: spec.n in body should be less than or equal to 5",
         r#"spec.e: Unsupported value: "c": supported values: "a", "b""#,
         r#"<nil>: Invalid value: "": "spec.any" must validate at least one schema (anyOf)"#,
         "spec.any: Invalid value: 5: spec.any in body should be greater than or equal to 10",
+        "spec.r: Required value",
         r#"spec.set[1]: Duplicate value: "a""#,
     ];
     assert_eq!(errors, wanted);
@@ -202,7 +204,7 @@ fn each_restricting_keyword_is_enforced() {
         (
             embedded,
             pod,
-            r#"{"apiVersion":"v1","kind":"Pod","metadata":{"labels":1}}"#,
+            r#"{"apiVersion":"v1","kind":"Pod","metadata":{"labels":{"-":""}}}"#,
         ),
         (
             embedded,
@@ -265,6 +267,6 @@ fn errors_and_their_paths_are_bounded() {
     );
     let (key, items) = ("k".repeat(100_000), ["1"; 10_000].join(","));
     let (_, _, errors) = read(&kind, &format!(r#"{{"spec":{{"{key}":[{items}]}}}}"#));
-    assert_eq!(errors.len(), crate::limits::MAX_CAUSES);
+    assert_eq!(errors.len(), luthier_object::limits::MAX_CAUSES);
     assert!(errors.iter().all(|error| error.len() < 2_000));
 }

@@ -1,10 +1,10 @@
 //! Tracks what a connection does, to close one that is idle or whose client does not read.
 
 use super::{
-    Body,
+    Body, Router,
     flow::{Account, Charge},
+    handle::Handled,
 };
-use crate::server::Server;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use http::Response;
@@ -57,22 +57,22 @@ pub(super) struct Activity {
 
 impl Activity {
     /// Counts a request until its response has ended.
-    pub(super) fn begin(self: &Arc<Self>) -> Exchange {
+    pub(super) fn begin(self: &Arc<Self>) -> OpenRequest {
         self.begun.fetch_add(1, Relaxed);
         self.open.fetch_add(1, Relaxed);
-        Exchange {
+        OpenRequest {
             activity: self.clone(),
             unsent: None,
         }
     }
 
     /// Waits until the connection should be closed, and returns the reason.
-    pub(super) async fn watch(self: Arc<Self>, server: Arc<Server>) -> CloseReason {
+    pub(super) async fn watch(self: Arc<Self>, router: Arc<Router>) -> CloseReason {
         // Intervals are counted, so that a pause of this process is not blamed on the client.
         let (mut idle, mut stalled) = (Duration::ZERO, Duration::ZERO);
         let (mut begun, mut slices) = (0, 0);
         loop {
-            server.env.sleep(CHECK_INTERVAL).await;
+            router.cx.env.sleep(CHECK_INTERVAL).await;
             let was_begun = std::mem::replace(&mut begun, self.begun.load(Relaxed));
             let was_sent = std::mem::replace(&mut slices, self.slices.load(Relaxed));
             let unsent_bytes = self.unsent_bytes.load(Relaxed);
@@ -84,7 +84,7 @@ impl Activity {
                 true => stalled + CHECK_INTERVAL,
                 false => Duration::ZERO,
             };
-            let is_in_the_way = unsent_bytes >= SLICE_BYTES / 4 && server.flow.is_congested();
+            let is_in_the_way = unsent_bytes >= SLICE_BYTES / 4 && router.flow.is_congested();
             if stalled >= STALL_TIMEOUT || is_in_the_way && stalled >= CONGESTED_STALL_TIMEOUT {
                 tracing::warn!(
                     unsent_bytes,
@@ -105,21 +105,20 @@ impl Activity {
 
 /// One request and its response.
 #[derive(Debug)]
-pub(super) struct Exchange {
+pub(super) struct OpenRequest {
     activity: Arc<Activity>,
     /// The size of the piece that is being sent, and its charge.
     unsent: Option<(usize, Option<Charge>)>,
 }
 
-impl Exchange {
+impl OpenRequest {
     /// Wraps the response so that its bytes are counted until they are sent.
-    pub(super) fn respond(self, mut response: Response<Body>) -> Response<Metered> {
-        let account = response.extensions_mut().remove::<Arc<Account>>();
+    pub(super) fn respond(self, (response, account): Handled) -> Response<Metered> {
         response.map(|body| Metered {
             is_whole: body.whole().is_some(),
             body,
             rest: Bytes::new(),
-            exchange: self,
+            request: self,
             account,
             room: None,
         })
@@ -132,7 +131,7 @@ impl Exchange {
     }
 }
 
-impl Drop for Exchange {
+impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.release();
         self.activity.open.fetch_sub(1, Relaxed);
@@ -146,7 +145,7 @@ pub(super) struct Metered {
     is_whole: bool,
     /// The unsent remainder of the current chunk.
     rest: Bytes,
-    exchange: Exchange,
+    request: OpenRequest,
     /// None for a request that was not authenticated.
     account: Option<Arc<Account>>,
     room: Option<BoxFuture<'static, ()>>,
@@ -176,7 +175,7 @@ impl http_body::Body for Metered {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = self.get_mut();
         if this.rest.is_empty() {
-            this.exchange.release();
+            this.request.release();
             ready!(this.poll_room(cx));
             let Some(Ok(frame)) = ready!(Pin::new(&mut this.body).poll_frame(cx)) else {
                 return Poll::Ready(None);
@@ -189,13 +188,10 @@ impl http_body::Body for Metered {
                 return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.rest)))));
             }
             let charge = this.account.as_ref().map(|account| account.send(bytes));
-            this.exchange
-                .activity
-                .unsent_bytes
-                .fetch_add(bytes, Relaxed);
-            this.exchange.unsent = Some((bytes, charge));
+            this.request.activity.unsent_bytes.fetch_add(bytes, Relaxed);
+            this.request.unsent = Some((bytes, charge));
         }
-        this.exchange.activity.slices.fetch_add(1, Relaxed);
+        this.request.activity.slices.fetch_add(1, Relaxed);
         let slice = this.rest.split_to(this.rest.len().min(SLICE_BYTES));
         Poll::Ready(Some(Ok(Frame::data(slice))))
     }

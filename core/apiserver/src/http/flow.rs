@@ -1,30 +1,30 @@
-//! Flow control: bounds on the work and the memory that requests take at one time.
+//! Bounds on the memory that requests take at one time. They hold for exempt users too; the
+//! concurrency of requests is the matter of `plugins::fairness`.
 //!
 //! Users fall into three classes with separate budgets: the control plane, nodes, and all others.
 //! Within a class a user gets at most half of each budget, so one user cannot starve the rest.
 
-use crate::{
-    Identity,
+use super::receive::{REQUEST_BYTES, SMALL_BYTES};
+use crate::{request::Identity, response::Attachment};
+use bytes::Bytes;
+use futures::{Stream, StreamExt};
+use luthier_env::{Env, HashMap};
+use luthier_object::{
     limits::MAX_BODY_BYTES,
     status::{Result, Status},
 };
-use bytes::Bytes;
-use futures::{Stream, StreamExt};
 use std::{
-    collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
+    time::Duration,
 };
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// The seats of one user in each lane.
-pub(super) const USER_SEATS: usize = 512;
-/// The maximum number of seats that one request takes.
-const MAX_REQUEST_SEATS: usize = USER_SEATS / 2;
-/// The requests of one user that may wait for seats.
-pub(super) const MAX_QUEUED: usize = 2_048;
+/// The JSON that one user's small writes are working on, and as much again for large ones. Its trees
+/// take several times that.
+pub(super) const MAX_WORKING_BYTES: usize = 4 << 20;
 /// The watches, logs and proxied requests of one user.
 pub(super) const MAX_STREAMS: usize = 10_000;
 /// The bytes of request bodies that one user has in the server.
@@ -36,37 +36,26 @@ const FREE_UNSENT_BYTES: usize = 1 << 20;
 /// Accounts that are no longer used are removed when the map has this many.
 const MIN_SWEPT_ACCOUNTS: usize = 256;
 
-/// A kind of work with seats of its own, so that it does not wait behind another kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lane {
-    Read,
-    Write,
-    LargeWrite,
-    /// Leader election and the heartbeats of nodes.
-    Lease,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Gauge {
-    Queued,
     Streams,
     Received,
     Unsent,
 }
 
-/// The seats and gauges of a class or of one user.
+/// The memory of a class or of one user.
 #[derive(Debug)]
 struct Budget {
-    /// By [`Lane`].
-    seats: [Semaphore; 4],
+    /// The bytes of small and of large writes, so that the first do not wait behind the second.
+    working: [Arc<Semaphore>; 2],
     /// By [`Gauge`].
-    gauges: [AtomicUsize; 4],
+    gauges: [AtomicUsize; 3],
 }
 
 impl Budget {
-    fn new(seats: usize) -> Self {
+    fn new(working_bytes: usize) -> Self {
         Self {
-            seats: std::array::from_fn(|_| Semaphore::new(seats)),
+            working: std::array::from_fn(|_| Arc::new(Semaphore::new(working_bytes))),
             gauges: Default::default(),
         }
     }
@@ -75,7 +64,6 @@ impl Budget {
 #[derive(Debug)]
 struct Class {
     budget: Budget,
-    accounts: Mutex<BTreeMap<String, Weak<Account>>>,
     /// Responses that wait until others have been read.
     held_back: AtomicUsize,
     sent: Notify,
@@ -84,8 +72,7 @@ struct Class {
 impl Default for Class {
     fn default() -> Self {
         Self {
-            budget: Budget::new(2 * USER_SEATS),
-            accounts: Mutex::default(),
+            budget: Budget::new(2 * MAX_WORKING_BYTES),
             held_back: AtomicUsize::new(0),
             sent: Notify::new(),
         }
@@ -95,34 +82,37 @@ impl Default for Class {
 /// The budgets of one server.
 #[derive(Debug, Default)]
 pub(crate) struct Flow {
-    control_plane: Arc<Class>,
-    nodes: Arc<Class>,
-    others: Arc<Class>,
+    control_plane: Members,
+    nodes: Members,
+    others: Members,
+}
+
+#[derive(Debug, Default)]
+struct Members {
+    class: Arc<Class>,
+    accounts: Mutex<HashMap<String, Arc<Account>>>,
 }
 
 impl Flow {
     /// Returns the account that a user's requests are charged to.
     pub(crate) fn account(&self, user: &Identity) -> Arc<Account> {
-        let (class, name) = self.classify(user);
-        let mut accounts = class
-            .accounts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(account) = accounts.get(name).and_then(Weak::upgrade) {
-            return account;
+        let (Members { class, accounts }, name) = self.classify(user);
+        let mut accounts = accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(account) = accounts.get(name) {
+            return account.clone();
         }
         if accounts.len() >= MIN_SWEPT_ACCOUNTS {
-            accounts.retain(|_, account| account.strong_count() > 0);
+            accounts.retain(|_, account| Arc::strong_count(account) > 1);
         }
         let account = Arc::new(Account {
             class: class.clone(),
-            budget: Budget::new(USER_SEATS),
+            budget: Budget::new(MAX_WORKING_BYTES),
         });
-        accounts.insert(name.to_owned(), Arc::downgrade(&account));
+        accounts.insert(name.to_owned(), account.clone());
         account
     }
 
-    fn classify<'a>(&self, user: &'a Identity) -> (&Arc<Class>, &'a str) {
+    fn classify<'a>(&self, user: &'a Identity) -> (&Members, &'a str) {
         let name = user.name.as_str();
         if user.is_in("system:masters")
             || matches!(
@@ -148,7 +138,9 @@ impl Flow {
     /// Returns whether some response waits because clients do not read theirs.
     pub(super) fn is_congested(&self) -> bool {
         let classes = [&self.control_plane, &self.nodes, &self.others];
-        classes.iter().any(|class| class.held_back.load(SeqCst) > 0)
+        classes
+            .iter()
+            .any(|members| members.class.held_back.load(SeqCst) > 0)
     }
 }
 
@@ -179,31 +171,35 @@ impl Account {
         }
     }
 
-    /// Waits for `count` seats, in order of arrival. Fails with 429 if too many wait already.
-    pub(super) async fn take_seats(self: &Arc<Self>, lane: Lane, count: usize) -> Result<Seats> {
-        let count = count.min(MAX_REQUEST_SEATS);
-        let mut seats = Seats {
-            account: self.clone(),
-            lane,
-            taken: [0; 2],
-        };
-        for (budget, taken) in self.budgets().into_iter().zip(&mut seats.taken) {
-            let semaphore = &budget.seats[lane as usize];
-            let permit = match semaphore.try_acquire_many(count as u32) {
-                Ok(permit) => permit,
-                Err(_) => {
-                    let mut queued = self.charge(Gauge::Queued);
-                    if !queued.try_add(1, MAX_QUEUED, 0) {
-                        return Err(too_many("queued requests of one user", MAX_QUEUED));
-                    }
-                    let permit = semaphore.acquire_many(count as u32).await;
-                    permit.map_err(Status::internal)?
-                }
-            };
-            permit.forget();
-            *taken = count;
+    /// Waits, in order of arrival, until a write may work on `bytes` of JSON. Fails with 429.
+    pub(super) async fn reserve(
+        &self,
+        env: &Env,
+        bytes: usize,
+        patience: Duration,
+    ) -> Result<Vec<OwnedSemaphorePermit>> {
+        let mut permits = Vec::new();
+        if bytes <= REQUEST_BYTES {
+            return Ok(permits);
         }
-        Ok(seats)
+        let wait = async {
+            for budget in self.budgets() {
+                let working = budget.working[usize::from(bytes > SMALL_BYTES)].clone();
+                permits.extend(
+                    working
+                        .acquire_many_owned(bytes.min(MAX_WORKING_BYTES / 2) as u32)
+                        .await,
+                );
+            }
+        };
+        let waited = env.timeout(patience, Box::pin(wait)).await;
+        waited.map_err(|_| {
+            too_many(
+                "bytes in the writes in progress of one user",
+                MAX_WORKING_BYTES,
+            )
+        })?;
+        Ok(permits)
     }
 
     /// Counts a long-running request. Fails with 429 if there are too many.
@@ -269,23 +265,6 @@ impl Account {
     }
 }
 
-/// Seats in a lane, returned on drop.
-#[derive(Debug)]
-pub(super) struct Seats {
-    account: Arc<Account>,
-    lane: Lane,
-    /// From the user's budget and from that of the class.
-    taken: [usize; 2],
-}
-
-impl Drop for Seats {
-    fn drop(&mut self) {
-        for (budget, taken) in self.account.budgets().into_iter().zip(self.taken) {
-            budget.seats[self.lane as usize].add_permits(taken);
-        }
-    }
-}
-
 /// An amount on a gauge, taken off on drop.
 #[derive(Debug)]
 pub(crate) struct Charge {
@@ -312,6 +291,8 @@ impl Charge {
         own <= limit + reserve && class <= 2 * (limit + reserve)
     }
 }
+
+impl Attachment for Charge {}
 
 impl Drop for Charge {
     fn drop(&mut self) {

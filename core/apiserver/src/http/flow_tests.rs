@@ -1,13 +1,13 @@
 //! Deadlines, flow control and the life of connections, in virtual time.
 
 use super::{
-    Body,
+    Body, Router,
     execute::catch_panic,
-    flow::{Lane, MAX_QUEUED, MAX_STREAMS, USER_SEATS},
-    handle,
+    flow::{MAX_STREAMS, MAX_WORKING_BYTES},
+    handle::Peer,
     serve::converse,
 };
-use crate::{ApiServer, Identity, authentication::Authenticator, server::Server};
+use crate::{ApiServer, plugins::authentication::Authenticator, request::Identity};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use http::{Request, Response};
@@ -19,7 +19,6 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 const OBJECT: &str = r#"{"metadata":{"generateName":"a"}}"#;
 
 fn master(name: &str) -> Identity {
@@ -27,7 +26,7 @@ fn master(name: &str) -> Identity {
 }
 
 /// Returns a server whose users `a` and `b` have their names as tokens.
-async fn start() -> (ApiServer, Arc<Server>) {
+async fn start() -> (ApiServer, Arc<Router>) {
     let env = Env::simulated(1);
     let key = Arc::new(luthier_pki::TokenKey::generate().unwrap());
     let tokens = Authenticator::new(key)
@@ -35,13 +34,23 @@ async fn start() -> (ApiServer, Arc<Server>) {
         .with_token("b", master("b"));
     let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
     let api = builder.with_authenticator(tokens).build().await.unwrap();
-    let server = api.server().clone();
+    let server = api.router().clone();
     (api, server)
+}
+
+fn peer(server: &Arc<Router>) -> Peer {
+    Peer {
+        router: server.clone(),
+        identity: None,
+        certificate: None,
+        address: Some([127, 0, 0, 1].into()),
+        closing: server.cx.closing.clone(),
+    }
 }
 
 /// Starts a request as if from a socket. A body that `stalls` never ends.
 fn send(
-    server: &Arc<Server>,
+    server: &Arc<Router>,
     user: &str,
     line: &str,
     body: Bytes,
@@ -53,19 +62,22 @@ fn send(
     let request = Request::builder().method(method).uri(path);
     let request = request.header("authorization", format!("Bearer {user}"));
     let request = request.body(StreamBody::new(frames)).unwrap();
-    let work = handle(server.clone(), request, None, None, server.closing.clone());
-    server.env.spawn("request", work.boxed())
+    let work = Arc::new(peer(server)).handle(request);
+    server
+        .cx
+        .env
+        .spawn("request", work.map(|(response, _)| response))
 }
 
 /// Returns the code of a request, and the seconds that it took.
-async fn timed(server: &Arc<Server>, user: &str, line: &str, stalls: bool) -> (u16, u64) {
-    let start = server.env.now();
+async fn timed(server: &Arc<Router>, user: &str, line: &str, stalls: bool) -> (u16, u64) {
+    let start = server.cx.env.now();
     let response = send(server, user, line, OBJECT.into(), stalls)
         .await
         .unwrap();
     (
         response.status().as_u16(),
-        (server.env.now() - start).as_secs(),
+        (server.cx.env.now() - start).as_secs(),
     )
 }
 
@@ -92,11 +104,11 @@ async fn watch_is_exempt_from_the_request_timeout() {
     let (_api, server) = start().await;
     let line = format!("GET {MAPS}?watch=1&timeout=1s&timeoutSeconds=200");
     let (start, watch) = (
-        server.env.now(),
+        server.cx.env.now(),
         send(&server, "a", &line, Bytes::new(), false),
     );
     watch.await.unwrap().collect().await.unwrap();
-    assert_eq!((server.env.now() - start).as_secs(), 200);
+    assert_eq!((server.cx.env.now() - start).as_secs(), 200);
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,7 +118,7 @@ async fn large_bodies_in_flight_get_429_and_other_requests_go_on() {
     let flood: Vec<_> = (0..100)
         .map(|_| send(&server, "a", &line, large.clone(), true))
         .collect();
-    server.env.sleep(Duration::from_secs(1)).await;
+    server.cx.env.sleep(Duration::from_secs(1)).await;
     assert_eq!(timed(&server, "a", &line, false).await, (201, 0));
     let padded = [&large[..], OBJECT.as_bytes()].concat();
     let other = send(&server, "b", &line, padded.into(), false)
@@ -123,65 +135,39 @@ async fn large_bodies_in_flight_get_429_and_other_requests_go_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn user_without_seats_gets_429_while_others_leases_and_health_go_on() {
+async fn tenants_share_an_account_and_cannot_take_the_memory_of_nodes_or_masters() {
     let (_api, server) = start().await;
-    let account = server.flow.account(&master("a"));
+    let reserve = async |user, bytes| {
+        server
+            .flow
+            .account(&user)
+            .reserve(&server.cx.env, bytes, Duration::from_secs(1))
+            .await
+    };
+    let robot = |name: &str| Identity::new(format!("system:serviceaccount:{name}"));
     let mut held = Vec::new();
-    for lane in [Lane::Read, Lane::Read, Lane::Write, Lane::Write] {
-        held.push(account.take_seats(lane, USER_SEATS / 2).await.unwrap());
-    }
-    for (user, line, expected) in [
-        ("a", format!("POST {MAPS}"), (429, 15)),
-        ("a", format!("GET {MAPS}?timeout=2s"), (429, 2)),
-        ("a", format!("POST {LEASES}"), (201, 0)),
-        ("a", "GET /livez".to_owned(), (200, 0)),
-        ("b", format!("POST {MAPS}"), (201, 0)),
+    for (user, bytes, fits) in [
+        (robot("x:1"), MAX_WORKING_BYTES, true),
+        (robot("x:2"), MAX_WORKING_BYTES, true),
+        (robot("x:3"), 1 << 20, false),
+        (robot("x:3"), 32 << 10, true),
+        (robot("y:1"), MAX_WORKING_BYTES, true),
+        (robot("y:2"), MAX_WORKING_BYTES, true),
+        (robot("z:1"), 1 << 20, false),
+        (robot("kube-system:1"), 1 << 20, true),
+        (
+            Identity::new("system:node:n").group("system:nodes"),
+            1 << 20,
+            true,
+        ),
     ] {
+        let reserved = reserve(user.clone(), bytes).await;
         assert_eq!(
-            timed(&server, user, &line, false).await,
-            expected,
-            "{user} {line}"
+            reserved.as_ref().err().map(|status| status.code),
+            (!fits).then_some(429),
+            "{user:?}"
         );
-    }
-    let line = format!("GET {MAPS}");
-    let queued: Vec<_> = (0..=MAX_QUEUED)
-        .map(|_| send(&server, "a", &line, Bytes::new(), false))
-        .collect();
-    server.env.sleep(Duration::from_secs(1)).await;
-    drop(held);
-    let responses = futures::future::try_join_all(queued).await.unwrap();
-    assert_eq!(
-        responses.iter().filter(|r| r.status() == 200).count(),
-        MAX_QUEUED
-    );
-    assert_eq!(responses.iter().filter(|r| r.status() == 429).count(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn tenants_share_an_account_and_cannot_take_the_seats_of_nodes_or_masters() {
-    let (_api, server) = start().await;
-    let account = |user: Identity| server.flow.account(&user);
-    let robot = |name: &str| account(Identity::new(format!("system:serviceaccount:{name}")));
-    let mut held = Vec::new();
-    for name in ["x:1", "x:2", "y:1", "y:2"] {
-        held.push(
-            robot(name)
-                .take_seats(Lane::Write, USER_SEATS / 2)
-                .await
-                .unwrap(),
-        );
-    }
-    assert!(Arc::ptr_eq(&robot("x:1"), &robot("x:3")));
-    let node = account(Identity::new("system:node:n").group("system:nodes"));
-    for (account, has_seat) in [
-        (robot("z:1"), false),
-        (robot("kube-system:1"), true),
-        (node, true),
-    ] {
-        assert_eq!(
-            account.take_seats(Lane::Write, 1).now_or_never().is_some(),
-            has_seat
-        );
+        held.push(reserved);
     }
 }
 
@@ -210,10 +196,10 @@ async fn panic_is_reported_as_500() {
     assert!(status.message.contains("panic") && !status.message.contains("on purpose"));
 }
 
-async fn connect(server: &Arc<Server>, sent: &[u8]) -> (DuplexStream, Task<()>) {
+async fn connect(server: &Arc<Router>, sent: &[u8]) -> (DuplexStream, Task<()>) {
     let (mut near, far) = tokio::io::duplex(16 << 10);
-    let work = converse(server.clone(), far, None, [].into(), server.closing.clone());
-    let task = server.env.spawn("connection", work);
+    let work = converse(peer(server), Box::new(far), [].into());
+    let task = server.cx.env.spawn("connection", work);
     near.write_all(sent).await.unwrap();
     (near, task)
 }
@@ -233,10 +219,10 @@ async fn silent_stalled_and_idle_connections_are_closed() {
         (&get("a", "/livez"), 90),
         (&watch, 1090),
     ] {
-        let start = server.env.now();
+        let start = server.cx.env.now();
         let (mut stream, _task) = connect(&server, sent).await;
         stream.read_to_end(&mut Vec::new()).await.unwrap();
-        let took = (server.env.now() - start).as_secs();
+        let took = (server.cx.env.now() - start).as_secs();
         assert!(
             took.abs_diff(seconds) <= 1,
             "{}: {took}",
@@ -257,11 +243,11 @@ async fn unread_responses_hold_back_their_user_until_their_connections_are_close
     for _ in 0..51 {
         unread.push(connect(&server, &get("a", &format!("{MAPS}?watch=1"))).await);
     }
-    server.env.sleep(Duration::from_millis(1)).await;
+    server.cx.env.sleep(Duration::from_millis(1)).await;
     let line = format!("GET {MAPS}/large");
     assert_eq!(timed(&server, "b", &line, false).await, (200, 0));
     assert_eq!(timed(&server, "a", &line, false).await, (200, 3));
-    server.env.sleep(Duration::from_secs(302)).await;
+    server.cx.env.sleep(Duration::from_secs(302)).await;
     assert!(
         unread
             .into_iter()

@@ -4,14 +4,16 @@
 //! its connection's window and stop the other requests on it.
 
 use super::flow::{Charge, MAX_RECEIVED_BYTES, too_many};
-use crate::{
+use crate::response::Incoming;
+use bytes::Bytes;
+use http_body::Body;
+use http_body_util::BodyExt;
+use luthier_env::Env;
+use luthier_object::{
     limits::{MAX_BODY_BYTES, too_large},
     status::{Result, Status},
 };
-use bytes::Bytes;
-use http_body_util::BodyExt;
-use luthier_env::Env;
-use std::{pin::Pin, time::Duration};
+use std::time::Duration;
 
 /// Bodies and objects up to this size are small.
 pub(super) const SMALL_BYTES: usize = 64 << 10;
@@ -19,7 +21,7 @@ pub(super) const SMALL_BYTES: usize = 64 << 10;
 /// much again.
 const RESERVE_BYTES: usize = 8 << 20;
 /// Charged for a request besides its body, which bounds the number of stalled ones.
-const REQUEST_BYTES: usize = 16 << 10;
+pub(super) const REQUEST_BYTES: usize = 16 << 10;
 /// The number of bytes of a rejected body that are read and discarded. A client that is
 /// disconnected while it sends does not see the response.
 const MAX_DISCARDED_BYTES: usize = 64 << 20;
@@ -29,17 +31,12 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// 413 if it is too large, 429 if there is no room for it, 400 if it breaks off.
-pub(super) async fn read<B>(
+pub(super) async fn read(
     env: &Env,
-    body: B,
+    mut body: Incoming,
     mut charge: Option<&mut Charge>,
     is_lease: bool,
-) -> Result<Bytes>
-where
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let mut body = Box::pin(body);
+) -> Result<Bytes> {
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     let mut admit = |added: usize, size: usize| {
         let reserve = match size.max(declared) {
@@ -65,7 +62,7 @@ where
     while admitted.is_ok() {
         let frame = match body.frame().await {
             Some(Ok(frame)) => frame,
-            Some(Err(error)) => return Err(Status::bad_request(error.into().to_string())),
+            Some(Err(error)) => return Err(Status::bad_request(error.to_string())),
             None if all.is_empty() => return Ok(first),
             None => {
                 all.shrink_to_fit();
@@ -89,7 +86,7 @@ where
     admitted.map(|()| Bytes::new())
 }
 
-async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<Box<B>>) {
+async fn discard(mut body: Incoming) {
     let mut discarded = 0;
     while discarded <= MAX_DISCARDED_BYTES {
         let Some(Ok(frame)) = body.frame().await else {

@@ -1,13 +1,13 @@
 //! Serves a socket: TLS, HTTP/1.1 and HTTP/2, connection limits and graceful shutdown.
 
 use super::{
-    Mount,
+    Mount, Router,
     connection::{Activity, CloseReason},
-    handle,
-    handle::MAX_HEADER_BYTES,
+    handle::{MAX_HEADER_BYTES, Peer},
 };
-use crate::server::Server;
+use crate::dial::nodes::Duplex;
 use bytes::Bytes;
+use futures::FutureExt;
 use hyper::service::service_fn;
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -16,7 +16,7 @@ use hyper_util::{
 use luthier_env::{Cancel, Env};
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader},
+    io::{AsyncBufReadExt, BufReader},
     net::TcpListener,
 };
 use tokio_rustls::TlsAcceptor;
@@ -26,8 +26,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of the HTTP/2 preface, which hyper recognizes only in one piece. These first bytes
 /// show that a client has started.
 const PREFACE_BYTES: usize = 24;
-/// The time that a client has from one HTTP/1 response to the end of the next request's head.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time that responses in flight have to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent requests on one HTTP/2 connection.
@@ -53,15 +51,15 @@ where
 
 /// Serves `listener` until `cancel`, then drains the responses in flight.
 pub(crate) async fn serve(
-    server: Arc<Server>,
+    router: Arc<Router>,
     listener: TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
     mounts: Arc<[Mount]>,
     cancel: Cancel,
 ) {
-    let env = server.env.clone();
+    let env = router.cx.env.clone();
     let acceptor = tls.map(TlsAcceptor::from);
-    let closing = server.closing.child();
+    let closing = router.cx.closing.child();
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     let mut was_full = false;
     let accepting = env.check("accept", "the API's port", luthier_env::Impact::Advisory);
@@ -72,8 +70,8 @@ pub(crate) async fn serve(
             () = closing.cancelled() => break,
             accepted = listener.accept() => accepted,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 // Usually the process is out of file descriptors, until other connections close.
                 accepting.failed(format!("cannot accept a connection: {error}"));
@@ -94,22 +92,33 @@ pub(crate) async fn serve(
             continue;
         }
         let _ = stream.set_nodelay(true);
-        let (server, closing, alive) = (server.clone(), closing.clone(), alive.clone());
-        let (acceptor, mounts) = (acceptor.clone(), mounts.clone());
+        let mut peer = Peer {
+            router: router.clone(),
+            identity: None,
+            certificate: None,
+            address: Some(address.ip().to_canonical()),
+            closing: closing.clone(),
+        };
+        let (acceptor, mounts, alive) = (acceptor.clone(), mounts.clone(), alive.clone());
         let work = async move {
             let _alive = alive;
             let Some(acceptor) = acceptor else {
-                return converse(server, stream, None, mounts, closing).await;
+                return converse(peer, Box::new(stream), mounts).await;
             };
-            let shaken = server
+            if let Ok(Ok(stream)) = peer
+                .router
+                .cx
                 .env
                 .timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
-                .await;
-            if let Ok(Ok(stream)) = shaken {
-                let shown = stream.get_ref().1.peer_certificates();
-                let first = shown.and_then(<[_]>::first);
-                let certificate = first.map(|c| Bytes::copy_from_slice(c));
-                converse(server, stream, certificate, mounts, closing).await;
+                .await
+            {
+                let leaf = stream
+                    .get_ref()
+                    .1
+                    .peer_certificates()
+                    .and_then(<[_]>::first);
+                peer.certificate = leaf.map(|leaf| Bytes::copy_from_slice(leaf));
+                converse(peer, Box::new(stream), mounts).await;
             }
         };
         env.spawn("apiserver/connection", work).detach();
@@ -119,14 +128,9 @@ pub(crate) async fn serve(
     let _ = env.timeout(DRAIN_TIMEOUT, ended.recv()).await;
 }
 
-pub(super) async fn converse(
-    server: Arc<Server>,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    certificate: Option<Bytes>,
-    mounts: Arc<[Mount]>,
-    closing: Cancel,
-) {
-    let env = server.env.clone();
+/// Serves one connection. Its type is erased, so that hyper's server is compiled once.
+pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[Mount]>) {
+    let (env, closing) = (peer.router.cx.env.clone(), peer.closing.clone());
     // A silent client gets no buffers, and the wait for it is bounded.
     let mut stream = BufReader::with_capacity(PREFACE_BYTES, stream);
     let begun = luthier_env::select! {
@@ -138,11 +142,10 @@ pub(super) async fn converse(
     }
     let mut builder = auto::Builder::new(Tasks(env.clone()));
     // `pipeline_flush` must stay off: with it hyper buffers a response that is not read without
-    // bound.
+    // bound. The watchdog bounds the time for a head, without a timer for each request.
     builder
         .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
+        .header_read_timeout(None)
         .max_buf_size(BUFFER_BYTES);
     builder
         .http2()
@@ -152,27 +155,26 @@ pub(super) async fn converse(
         .max_send_buf_size(BUFFER_BYTES)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(30));
-    let (end, activity) = (closing.clone(), Arc::new(Activity::default()));
-    let watchdog = activity.clone().watch(server.clone());
+    let (peer, activity) = (Arc::new(peer), Arc::new(Activity::default()));
+    let watchdog = activity.clone().watch(peer.router.clone());
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let path = request.uri().path();
-        let mount = mounts.iter().find(|mount| mount.serves(path)).cloned();
-        let (server, closing) = (server.clone(), closing.clone());
-        let certificate = certificate.clone();
-        let exchange = activity.begin();
-        async move {
-            let response = match mount {
-                Some(mount) => (mount.handler)(request, certificate).await,
-                None => handle(server, request, None, certificate, closing).await,
-            };
-            Ok::<_, Infallible>(exchange.respond(response))
-        }
+        let open = activity.begin();
+        let work = match mounts
+            .iter()
+            .find(|mount| mount.serves(request.uri().path()))
+        {
+            Some(mount) => (mount.handler)(request, peer.certificate.clone())
+                .map(|response| (response, None))
+                .boxed(),
+            None => peer.clone().handle(request),
+        };
+        work.map(|handled| Ok::<_, Infallible>(open.respond(handled)))
     });
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     let ended = luthier_env::select! {
         done = connection.as_mut() => Some(done),
-        () = end.cancelled() => None,
+        () = closing.cancelled() => None,
         verdict = watchdog => match verdict {
             CloseReason::Idle => None,
             CloseReason::Stalled => return,

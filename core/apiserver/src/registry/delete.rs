@@ -1,390 +1,344 @@
 //! The verb `delete`: immediate, after a grace period, or when the last finalizer is removed.
 
 use super::{
-    Call,
-    commit::{Claims, Committed},
-    create::{metadata, text},
-    definitions,
-    options::{DeleteOptions, Policy},
-    service,
+    Call, Reply,
+    admission::mutate_and_admit,
+    metadata::{has_finalizers, is_terminating, metadata, number, set_revision},
 };
 use crate::{
-    cache::Object,
-    hooks::{self, Operation},
-    http::ApiResponse,
-    request::Request,
-    server::key_of,
-    status::{Details, Result, Status},
-    tree::{Tree, Value},
+    extend::{Deletion, Outcome},
+    request::{DeleteOptions, Operation, Policy},
+    storage::{Claims, Committed},
 };
 use bytes::Bytes;
-use std::{sync::Arc, time::Duration};
+use luthier_object::{
+    limits::Attempts,
+    status::{Details, Result, Status},
+    tree::Tree,
+};
+use std::time::Duration;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 
-/// The effect of a deletion on an object.
-enum Step {
-    /// The object is already terminating and stays unchanged.
-    Wait,
-    /// The object is marked as terminating and stays until its grace period and finalizers end.
-    Mark(Tree),
-    /// The object is marked, so that watchers see the mark, and then removed.
-    MarkAndGo(Tree),
-    /// The object is removed.
-    Go,
+/// The effect of a deletion on an object. With neither part, the object is already terminating.
+#[derive(Default)]
+struct Step {
+    /// The object marked as terminating. It is stored first, so that watchers see the mark.
+    mark: Option<Tree>,
+    removes: bool,
 }
 
 /// The outcome of a delete request.
-pub(super) struct Deleted {
-    /// The object's last state, in the requested version.
+pub(crate) struct Deleted {
+    /// The object's last state.
     object: Tree,
-    gone: bool,
+    is_gone: bool,
 }
 
 impl Call {
-    pub(super) async fn delete(&self, body: Bytes) -> Result<ApiResponse> {
-        let mut options = DeleteOptions::read(&self.request.query, &body)?;
-        options.dry_run |= self.request.dry_run();
-        let deleted = self.delete_one(self.name(), &options).await?;
-        if !deleted.gone || self.kind.behaviour.returns_deleted {
-            let accepted = !deleted.gone && options.orphan == Some(false);
-            return self.answer(if accepted { 202 } else { 200 }, deleted.object);
+    pub(super) async fn delete(&self, body: Bytes) -> Result<Reply> {
+        let options = self.delete_options(&body)?;
+        let Deleted { object, is_gone } = self.delete_one(self.name(), &options).await?;
+        if !is_gone || self.kind.behaviour.returns_deleted {
+            let code = if !is_gone && options.orphan == Some(false) {
+                202
+            } else {
+                200
+            };
+            return Ok(Reply::Outcome(Outcome::Object(code, object)));
         }
-        let mut object = deleted.object;
-        let at = metadata(&mut object);
-        self.succeeded(self.success(&text(&object, at, "uid")))
-    }
-
-    fn success(&self, uid: &str) -> Status {
         let mut status = Status::new(200, "", "");
-        let details = Details {
-            name: self.name().to_owned(),
-            group: self.kind.group.to_string(),
-            kind: self.kind.plural.to_string(),
-            uid: uid.to_owned(),
-            ..Details::default()
-        };
-        status.details = Some(Box::new(details));
-        status
+        let details: &mut Details = status.details.get_or_insert_default();
+        (details.name, details.uid) = (self.name().to_owned(), uid_of(&object));
+        (details.group, details.kind) = (self.kind.group.to_string(), self.kind.plural.to_string());
+        Ok(Reply::Outcome(Outcome::Success(status)))
     }
 
     /// Deletes the objects that the selectors match, and returns their list from before the
     /// deletion.
-    pub(super) async fn delete_collection(&self, body: Bytes) -> Result<ApiResponse> {
-        let mut options = DeleteOptions::read(&self.request.query, &body)?;
-        options.dry_run |= self.request.dry_run();
-        let (answer, objects) = self.collect().await?;
+    pub(super) async fn delete_collection(&self, body: Bytes) -> Result<Reply> {
+        let options = self.delete_options(&body)?;
+        let (reply, objects) = self.collect().await?;
         for object in objects {
-            let call = self.for_object(&object);
+            let mut info = self.request.info.clone();
+            object.name().clone_into(&mut info.name);
+            if self.kind.namespaced {
+                object.namespace().clone_into(&mut info.namespace);
+            }
+            let call = Self::new(
+                self.cx.clone(),
+                self.request.retarget(info),
+                self.resource.clone(),
+            );
             match call.delete_one(object.name(), &options).await {
                 Err(e) if e.code != 404 => return Err(e),
                 _ => {}
             }
         }
-        Ok(answer)
+        Ok(reply)
     }
 
-    /// Returns a copy of this request that targets one object.
-    fn for_object(&self, object: &Arc<Object>) -> Self {
-        let mut info = self.request.info.clone();
-        object.name().clone_into(&mut info.name);
-        if self.kind.namespaced {
-            object.namespace().clone_into(&mut info.namespace);
+    fn delete_options(&self, body: &Bytes) -> Result<DeleteOptions> {
+        let options = DeleteOptions::of(&self.request, body)?;
+        if let (None, None, Some(warning)) = (
+            options.policy,
+            options.orphan,
+            self.resource.propagation_warning,
+        ) {
+            self.request.warn(warning);
         }
-        let request = Request::new(
-            self.request.identity.clone(),
-            info,
-            self.request.query.clone(),
-            self.request.headers.clone(),
-        );
-        Self {
-            server: self.server.clone(),
-            request,
-            kind: self.kind.clone(),
-            stored: self.stored.clone(),
-            resource: self.resource.clone(),
-            format: self.format,
-            closing: self.closing.clone(),
-            upgrade: None,
-            defined: self.defined,
-        }
+        Ok(options)
     }
 
-    pub(super) async fn delete_one(&self, name: &str, options: &DeleteOptions) -> Result<Deleted> {
-        let key = key_of(self.namespace(), name);
-        let mut found = self
-            .server
-            .read(&self.stored, self.namespace(), name)
-            .await?;
+    /// Admits and performs the deletion of one object.
+    pub(crate) async fn delete_one(&self, name: &str, options: &DeleteOptions) -> Result<Deleted> {
+        let unconverted = self.without_conversion(name).await?;
+        unconverted
+            .as_ref()
+            .unwrap_or(self)
+            .remove(name, options, true)
+            .await
+    }
+
+    /// Performs a deletion without admission, as the effect of an admitted request.
+    pub(crate) async fn delete_admitted(
+        &self,
+        name: &str,
+        options: &DeleteOptions,
+    ) -> Result<Deleted> {
+        let unconverted = self.without_conversion(name).await?;
+        unconverted
+            .as_ref()
+            .unwrap_or(self)
+            .remove(name, options, false)
+            .await
+    }
+
+    async fn remove(&self, name: &str, options: &DeleteOptions, admits: bool) -> Result<Deleted> {
+        let (mut found, mut attempts) = (self.newest(name).await?, Attempts::default());
         // The object as this request marked it. Another client may see the mark and remove it
         // first.
         let mut marked: Option<Tree> = None;
-        let mut attempts = crate::limits::Attempts::default();
         loop {
             attempts.count()?;
-            let uid = |tree: &Tree| tree.text(tree.root(), &["metadata", "uid"]).into_owned();
-            let is_gone =
-                |ours: &mut Tree| found.as_ref().is_none_or(|o| uid(&o.tree()) != uid(ours));
+            let is_gone = |ours: &mut Tree| found.as_ref().is_none_or(|o| *o.uid() != uid_of(ours));
             if let Some(object) = marked.take_if(is_gone) {
-                return Ok(Deleted { object, gone: true });
+                return Ok(Deleted {
+                    object,
+                    is_gone: true,
+                });
             }
-            let Some(object) = &found else {
-                return Err(self.not_found(name));
-            };
-            let mut old = self.tree(object).await?;
+            let stored = found.as_ref().ok_or_else(|| self.not_found(name))?;
+            let (mut object, mut revision) = (self.tree(stored).await?, stored.revision());
             if marked.is_none() {
-                self.check_preconditions(name, &mut old, options)?;
+                self.check_preconditions(name, &object, options)?;
             }
-            let write = self.write(Operation::Delete, name, Some(&old));
-            hooks::admit(&self.server, &write, None).await?;
-            let step = self.step(&old, options);
-            let (mark, go) = match step {
-                Step::Wait => {
-                    return Ok(Deleted {
-                        object: old,
-                        gone: false,
-                    });
-                }
-                Step::Mark(new) => (Some(new), false),
-                Step::MarkAndGo(new) => (Some(new), true),
-                Step::Go => (None, true),
-            };
-            let mut revision = object.revision();
-            let mut last = old;
-            if let Some(new) = mark {
-                last = new;
-                if !options.dry_run {
-                    let text = self.encode(&last).await?;
-                    let none = Claims::default();
-                    match self.commit(&key, revision, Some(text), &none).await? {
-                        Committed::Done(now) => revision = now,
-                        Committed::Otherwise(now) => {
-                            found = now;
-                            continue;
-                        }
-                        Committed::Taken => continue,
-                    }
-                    let at = metadata(&mut last);
-                    last.set(at, "resourceVersion", &revision.to_string());
-                    marked = go.then(|| last.clone());
-                }
+            if admits {
+                self.admit_deletion(name, &object, options).await?;
             }
-            if go && !options.dry_run {
-                let claims = service::release(self, &last);
-                match self.commit(&key, revision, None, &claims).await? {
-                    Committed::Done(now) => {
-                        let at = metadata(&mut last);
-                        last.set(at, "resourceVersion", &now.to_string());
+            let Step { mark, removes } = self.step(&object, options)?;
+            if options.dry_run {
+                return Ok(Deleted {
+                    object: mark.unwrap_or(object),
+                    is_gone: removes,
+                });
+            }
+            let mut claims = Claims::default();
+            if let Some(mark) = mark {
+                let encoded = self.encode(name, &mark).await?;
+                match self.commit(name, revision, Some(encoded), &claims).await? {
+                    Committed::Done(now, _) => (object, revision) = (mark, now),
+                    Committed::Otherwise(newer) => {
+                        found = newer;
+                        continue;
                     }
-                    Committed::Otherwise(now) => {
-                        found = now;
+                    Committed::Taken => continue,
+                }
+                set_revision(&mut object, revision);
+                marked = removes.then(|| object.clone());
+            }
+            if removes {
+                self.strategy()?.release(&self.cx, &object, &mut claims);
+                match self.commit(name, revision, None, &claims).await? {
+                    Committed::Done(now, _) => set_revision(&mut object, now),
+                    Committed::Otherwise(newer) => {
+                        found = newer;
                         continue;
                     }
                     Committed::Taken => continue,
                 }
             }
             return Ok(Deleted {
-                object: last,
-                gone: go,
+                object,
+                is_gone: removes,
             });
         }
     }
 
-    pub(super) fn check_preconditions(
+    pub(crate) async fn admit_deletion(
         &self,
         name: &str,
-        old: &mut Tree,
+        old: &Tree,
         options: &DeleteOptions,
     ) -> Result<()> {
-        let at = metadata(old);
-        let (uid, version) = (text(old, at, "uid"), text(old, at, "resourceVersion"));
-        let namespace = self.resource == "/namespaces";
-        let refuse = |what: &str, wanted: &str, is: &str, end: &str| {
-            let (group, kind, why) = match namespace {
-                true => (
-                    "",
-                    "namespaces",
-                    format!(
-                        "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {is}"
-                    ),
-                ),
-                false => (
-                    &*self.stored.group,
-                    &*self.kind.kind,
-                    format!(
-                        "the {what} in the precondition ({wanted}) does not match the {what} in record ({is}). The object might have been {end}"
-                    ),
-                ),
+        let mut review = self.review(Operation::Delete, name, Some(old));
+        review.delete_options = Some(options);
+        mutate_and_admit(&self.cx, &review, None).await
+    }
+
+    pub(crate) fn check_preconditions(
+        &self,
+        name: &str,
+        old: &Tree,
+        options: &DeleteOptions,
+    ) -> Result<()> {
+        let preconditions = [
+            (&options.uid, "uid", "UID", "deleted and then recreated"),
+            (
+                &options.version,
+                "resourceVersion",
+                "ResourceVersion",
+                "modified",
+            ),
+        ];
+        for (wanted, field, what, cause) in preconditions {
+            let is = old.text(old.root(), &["metadata", field]);
+            let Some(wanted) = wanted.as_ref().filter(|wanted| **wanted != is) else {
+                continue;
             };
-            Err(Status::conflict(group, kind, name, why))
-        };
-        match (&options.uid, &options.version) {
-            (Some(u), _) if *u != uid => refuse("UID", u, &uid, "deleted and then recreated"),
-            (_, Some(v)) if *v != version => refuse("ResourceVersion", v, &version, "modified"),
-            _ => Ok(()),
+            return Err(match self.strategy()?.deletion(old, options) {
+                Deletion::Marked(_) => self.conflict(name, format!("Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {is}")),
+                _ => {
+                    let why = format!(
+                        "the {what} in the precondition ({wanted}) does not match the {what} in record ({is}). The object might have been {cause}"
+                    );
+                    Status::conflict(&self.resource.stored.group, &self.kind.kind, name, why)
+                }
+            });
         }
+        Ok(())
     }
 
     /// Decides what a deletion does to an object as it is now.
-    fn step(&self, old: &Tree, options: &DeleteOptions) -> Step {
-        let mut new = old.clone();
+    fn step(&self, old: &Tree, options: &DeleteOptions) -> Result<Step> {
+        let (strategy, mut new) = (self.strategy()?, old.clone());
         let at = metadata(&mut new);
-        let marked = is_marked(&new);
-        let grace_now = new.get(at, "deletionGracePeriodSeconds");
-        let grace_now = grace_now.and_then(|g| new.i64(g)).unwrap_or(0);
-        if self.resource == "apiextensions.k8s.io/customresourcedefinitions" && !marked {
-            definitions::mark(&mut new, &self.server.time());
-            return Step::Mark(new);
-        }
-        if self.resource == "/namespaces" {
-            if !marked {
-                new.set(at, "deletionTimestamp", &self.server.time());
-                let status = new.object_at(new.root(), "status");
-                new.set(status, "phase", "Terminating");
-                self.set_finalizers(&mut new, options, false);
-                return Step::Mark(new);
+        let (is_first, granted) = (
+            !is_terminating(old),
+            number(old, "deletionGracePeriodSeconds"),
+        );
+        self.set_finalizers(&mut new, options);
+        let is_free = !has_finalizers(&new) && !strategy.is_held(old);
+        let (grace, end) = match strategy.deletion(old, options) {
+            Deletion::Marked(mark) if is_first => {
+                let now = self.cx.time();
+                new.set(at, "deletionTimestamp", &now);
+                mark(&mut new, &now);
+                return Ok(Step {
+                    mark: Some(new),
+                    removes: false,
+                });
             }
-            let finalizers = new.path(&["spec", "finalizers"]);
-            if finalizers.is_some_and(|f| !new.is_empty(f)) {
-                return Step::Wait;
+            Deletion::Marked(_) if strategy.is_held(old) => return Ok(Step::default()),
+            Deletion::Graceful(grace) if is_first => {
+                let grace = valid_grace(grace);
+                (
+                    grace,
+                    self.cx.time_in(Duration::from_secs(grace.unsigned_abs())),
+                )
             }
-        }
-        let grace = match self.resource.as_str() {
-            "/pods" => Some(pod_grace(&new, options)),
-            _ => None,
+            // A later request can only shorten the time that is left.
+            Deletion::Graceful(_) if granted > 0 => match options.grace.map(valid_grace) {
+                Some(grace) if grace < granted => self.shorten(old, granted, grace),
+                _ => return Ok(Step::default()),
+            },
+            _ if is_free => {
+                return Ok(Step {
+                    mark: None,
+                    removes: true,
+                });
+            }
+            _ if is_first => (0, self.cx.time()),
+            _ => (
+                0,
+                old.text(old.root(), &["metadata", "deletionTimestamp"])
+                    .into_owned(),
+            ),
         };
-        if let Some(grace) = grace {
-            if marked && grace_now > 0 {
-                // A later request can only shorten the time that is left.
-                match options.grace.map(|g| if g < 0 { 1 } else { g }) {
-                    Some(g) if g < grace_now => {
-                        let end = self.end_of_grace(&new, grace_now, g);
-                        new.set(at, "deletionTimestamp", &end);
-                        new.set(at, "deletionGracePeriodSeconds", g);
-                        return match g == 0 && !has_finalizers(&new) {
-                            true => Step::MarkAndGo(new),
-                            false => Step::Mark(new),
-                        };
-                    }
-                    _ => return Step::Wait,
-                }
-            }
-            if !marked {
-                let end = self.server.time_in(Duration::from_secs(grace as u64));
-                new.set(at, "deletionTimestamp", &end);
-                new.set(at, "deletionGracePeriodSeconds", grace);
-                raise_generation(&mut new);
-                self.set_finalizers(&mut new, options, true);
-                return match grace == 0 && !has_finalizers(&new) {
-                    true => Step::MarkAndGo(new),
-                    false => Step::Mark(new),
-                };
-            }
+        new.set(at, "deletionTimestamp", &end);
+        new.set(at, "deletionGracePeriodSeconds", grace);
+        let generation = number(old, "generation");
+        if is_first && generation > 0 {
+            new.set(at, "generation", generation.saturating_add(1));
         }
-        self.set_finalizers(&mut new, options, true);
-        if !has_finalizers(&new) {
-            return Step::Go;
-        }
-        if !marked {
-            raise_generation(&mut new);
-            new.set(at, "deletionTimestamp", &self.server.time());
-        }
-        new.set(at, "deletionGracePeriodSeconds", 0);
-        if new.equal(new.root(), old, old.root()) {
-            return Step::Wait;
-        }
-        Step::Mark(new)
+        let is_changed = !new.equal(new.root(), old, old.root());
+        Ok(Step {
+            mark: is_changed.then_some(new),
+            removes: grace == 0 && is_free,
+        })
     }
 
-    fn end_of_grace(&self, new: &Tree, was: i64, is: i64) -> String {
-        let end = new.path(&["metadata", "deletionTimestamp"]);
-        let end = end.and_then(|at| new.str(at)?.parse::<jiff::Timestamp>().ok());
-        let now = self.server.time();
-        let moved = end.and_then(|e| {
-            let seconds = e.as_second() - was + is;
-            jiff::Timestamp::from_second(seconds).ok()
+    /// Returns the grace period and its end, once the period is cut from `granted` to `grace`.
+    fn shorten(&self, old: &Tree, granted: i64, grace: i64) -> (i64, String) {
+        let end = old.text(old.root(), &["metadata", "deletionTimestamp"]);
+        let end = end.parse::<jiff::Timestamp>().ok().and_then(|end| {
+            jiff::Timestamp::from_second(end.as_second().saturating_sub(granted - grace)).ok()
         });
-        moved.map_or(now.clone(), |m| m.to_string().max(now))
+        let now = self.cx.time();
+        match end.map(|end| end.to_string()).filter(|end| *end >= now) {
+            Some(end) => (grace, end),
+            None => (grace.min(1), now),
+        }
     }
 
     /// Sets the garbage collector's finalizers according to the propagation policy.
-    fn set_finalizers(&self, new: &mut Tree, options: &DeleteOptions, collected: bool) {
-        if collected && matches!(self.resource.as_str(), "/events") {
+    fn set_finalizers(&self, new: &mut Tree, options: &DeleteOptions) {
+        let Some(default) = self.resource.propagation else {
             return;
-        }
+        };
         let at = metadata(new);
-        let had = |name: &str, new: &Tree| {
+        let has = |name: &str| {
             let all = new.get(at, "finalizers");
             all.is_some_and(|all| new.items(all).any(|f| new.str(f).as_deref() == Some(name)))
         };
-        let (orphaned, foreground) = (had(ORPHAN, new), had(FOREGROUND, new));
-        let by_default = !foreground
-            && matches!(
-                self.resource.as_str(),
-                "batch/jobs" | "/replicationcontrollers"
-            );
-        let orphan = match (options.orphan, options.policy) {
-            (Some(o), _) => o,
-            (_, Some(p)) => p == Policy::Orphan,
-            _ => orphaned || by_default,
+        let present = [ORPHAN, FOREGROUND].map(has);
+        let policy = match (options.orphan, options.policy, present) {
+            (Some(true), ..) | (None, None, [true, _]) => Policy::Orphan,
+            (Some(false), ..) => Policy::Background,
+            (None, Some(policy), _) => policy,
+            (None, None, [false, true]) => Policy::Foreground,
+            (None, None, [false, false]) => default,
         };
-        let foreground = match (options.orphan, options.policy) {
-            (Some(_), _) => false,
-            (_, Some(p)) => p == Policy::Foreground,
-            _ => foreground && !orphaned,
-        };
-        if (orphan, foreground) == (had(ORPHAN, new), had(FOREGROUND, new)) {
+        if present == [policy == Policy::Orphan, policy == Policy::Foreground] {
             return;
         }
         let all = new.array_at(at, "finalizers");
-        new.retain(all, |t, f| {
-            !matches!(t.str(f).as_deref(), Some(ORPHAN | FOREGROUND))
+        new.retain(all, |tree, f| {
+            !matches!(tree.str(f).as_deref(), Some(ORPHAN | FOREGROUND))
         });
-        if orphan {
-            new.push(all, ORPHAN);
-        }
-        if foreground {
-            new.push(all, FOREGROUND);
-        }
-        if new.is_empty(all) {
+        if policy != Policy::Background {
+            new.push(
+                all,
+                if policy == Policy::Orphan {
+                    ORPHAN
+                } else {
+                    FOREGROUND
+                },
+            );
+        } else if new.is_empty(all) {
             new.remove(at, "finalizers");
         }
     }
 }
 
-fn is_marked(object: &Tree) -> bool {
-    object.path(&["metadata", "deletionTimestamp"]).is_some()
+/// Kubernetes reads a negative grace period as one second.
+fn valid_grace(seconds: i64) -> i64 {
+    if seconds < 0 { 1 } else { seconds }
 }
 
-fn has_finalizers(object: &Tree) -> bool {
-    let all = object.path(&["metadata", "finalizers"]);
-    all.is_some_and(|all| !object.is_empty(all))
-}
-
-fn raise_generation(new: &mut Tree) {
-    let at = metadata(new);
-    if let Some(g) = new.get(at, "generation").and_then(|g| new.i64(g)) {
-        new.set(at, "generation", Value::Int(g + 1));
-    }
-}
-
-/// Returns a pod's grace period. A pod that no node runs needs none.
-fn pod_grace(pod: &Tree, options: &DeleteOptions) -> i64 {
-    let text = |path: &[&str]| {
-        pod.path(path)
-            .and_then(|at| pod.str(at))
-            .unwrap_or_default()
-    };
-    if text(&["spec", "nodeName"]).is_empty()
-        || matches!(&*text(&["status", "phase"]), "Failed" | "Succeeded")
-    {
-        return 0;
-    }
-    let own = pod.path(&["spec", "terminationGracePeriodSeconds"]);
-    let grace = options
-        .grace
-        .or(own.and_then(|at| pod.i64(at)))
-        .unwrap_or(0);
-    if grace < 0 { 1 } else { grace }
+fn uid_of(object: &Tree) -> String {
+    object
+        .text(object.root(), &["metadata", "uid"])
+        .into_owned()
 }

@@ -4,10 +4,8 @@
 //! environments, commands and annotations may hold secrets. The view is authorized as the
 //! subresource `pods/network`.
 
-use crate::{
-    request::Info,
-    tree::{NodeId, Tree},
-};
+use crate::request::Info;
+use luthier_object::tree::{NodeId, Tree};
 
 /// The field selector that asks for the view. It combines with no other term, because a selector
 /// would reveal the value of a field that the view omits.

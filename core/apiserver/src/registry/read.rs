@@ -1,37 +1,69 @@
-//! Reads one object directly from the store.
+//! The verb `get`, and the conversion of objects that are read.
 
-use super::Call;
-use crate::{
-    http::ApiResponse,
-    status::{Result, Status, go_quote},
-};
+use super::{Call, Reply};
+use crate::storage::{Encoded, Object};
+use luthier_object::status::{Result, Status, go_quote};
 use std::sync::Arc;
 
+/// The number of objects that are parsed at once, unless a converter takes the whole list.
+const MAX_CONVERTED_OBJECTS: usize = 256;
+
 impl Call {
-    pub(super) async fn get(&self) -> Result<ApiResponse> {
-        if let Some(computed) = self
-            .server
-            .computed
-            .iter()
-            .find(|c| Arc::ptr_eq(&c.kind, &self.kind))
-        {
-            let object = computed.get(&self.server, self.namespace(), self.name());
-            return self.answer(200, object.await?);
+    pub(crate) async fn get(&self) -> Result<Reply> {
+        let (query, name) = (&self.request.query, self.name());
+        if query.is_on("export") {
+            let why = "the export parameter, deprecated since v1.14, is no longer supported";
+            return Err(Status::bad_request(why));
         }
-        if let Some(asked) = self.request.query.some("resourceVersion") {
-            let revision = version(asked).map_err(|message| Status::new(500, "", message))?;
-            self.server.reached(revision).await?;
+        let found = match query.some("resourceVersion") {
+            None => self.newest(name).await?,
+            Some(asked) => {
+                let revision = version(asked).map_err(|message| Status::new(500, "", message))?;
+                let view = self.cx.storage.reached(revision).await?;
+                view.collection(&self.resource.collection)
+                    .get(self.namespace(), name)
+                    .cloned()
+            }
+        };
+        Ok(Reply::Stored(
+            200,
+            found.ok_or_else(|| self.not_found(name))?,
+        ))
+    }
+
+    /// Returns whether an object's text differs from what the client must receive.
+    pub(crate) fn needs_conversion(&self, object: &Object) -> bool {
+        !object.is_converted && (!self.is_current(object) || self.is_network_view())
+    }
+
+    /// Replaces objects by copies in the requested version and view, where they differ.
+    pub(crate) async fn convert_all(&self, objects: &mut [Arc<Object>]) -> Result<()> {
+        let mut outdated = Vec::from_iter(
+            objects
+                .iter_mut()
+                .filter(|object| self.needs_conversion(object)),
+        );
+        let is_one_call = self.kind.custom && self.resource.converter.is_some();
+        for batch in outdated.chunks_mut(if is_one_call {
+            usize::MAX
+        } else {
+            MAX_CONVERTED_OBJECTS
+        }) {
+            let stored = Vec::from_iter(batch.iter().map(|object| Arc::clone(object)));
+            let trees = self.trees(&stored).await?;
+            for (object, tree) in batch.iter_mut().zip(trees) {
+                let encoded = Encoded::new("", object.key(), &tree);
+                let encoded = encoded
+                    .ok_or_else(|| Status::internal("a converted object has no metadata"))?;
+                let mut converted = encoded.at(object.revision());
+                converted.is_converted = true;
+                **object = Arc::new(converted);
+            }
+            if batch.len() == MAX_CONVERTED_OBJECTS {
+                tokio::task::yield_now().await;
+            }
         }
-        let name = self.name();
-        let found = self
-            .server
-            .read(&self.stored, self.namespace(), name)
-            .await?;
-        let object = found.ok_or_else(|| self.not_found(name))?;
-        if self.sends_stored() && !self.is_older(&object) {
-            return Ok(ApiResponse::json(200, object.json()));
-        }
-        self.answer(200, self.tree(&object).await?)
+        Ok(())
     }
 }
 

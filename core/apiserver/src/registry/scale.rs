@@ -1,117 +1,66 @@
-//! The `scale` subresource, which has the same form forevery scalable kind.
+//! The `scale` subresource, which has the same form for every scalable kind.
 
-use super::{
-    Call, Selector,
-    create::{metadata, text},
-    options,
-    update::Change,
-};
 use crate::{
-    hooks,
-    http::ApiResponse,
-    kinds::Kind,
-    status::{FieldError, Result, Status},
-    tree::{NodeId, Tree, Value},
+    extend::{Projection, Resource, Subresource},
+    request::Selector,
 };
-use async_trait::async_trait;
-use bytes::Bytes;
-use http::{Method, header};
+use luthier_object::{
+    kinds::{Kind, ScalePaths, subresource_kind},
+    status::{FieldError, Result, Status},
+    tree::Tree,
+};
+use std::sync::Arc;
 
-/// The paths of the fields that a kind's scale subresource exposes.
-struct Paths {
-    spec: Vec<String>,
-    status: Vec<String>,
-    selector: Vec<String>,
+/// The mapping between an object and its Scale.
+pub(crate) struct Scale {
+    parent: Arc<Kind>,
+    paths: ScalePaths,
 }
 
-struct Scaled {
-    kind: Kind,
-    body: Bytes,
-    whole: bool,
-}
-
-impl Call {
-    pub(super) async fn scale(&self, method: &Method, body: Bytes) -> Result<ApiResponse> {
-        let kind = self.kind_of("scale")?;
-        let changed = match *method {
-            Method::GET => {
-                let found = self
-                    .server
-                    .read(&self.stored, self.namespace(), self.name())
-                    .await?;
-                let found = found.ok_or_else(|| self.not_found(self.name()))?;
-                self.tree(&found).await?
-            }
-            _ => {
-                let whole = *method == Method::PUT;
-                let options = if whole {
-                    "UpdateOptions"
-                } else {
-                    "PatchOptions"
-                };
-                options::check_write(&self.request.query, options)?;
-                let change = Scaled { kind, body, whole };
-                self.update(&change).await?.object
-            }
+impl Scale {
+    /// Serves `scale` if the resource's kind lists it. A custom kind's definition has the paths.
+    pub(crate) fn add_to(resource: Resource) -> Resource {
+        let parent = resource.kind.clone();
+        let Some(kind) = subresource_kind(&parent, "scale") else {
+            return resource;
         };
-        self.answer(200, self.scale_of(&changed, true)?)
+        let paths = parent.definition.as_ref().and_then(|own| own.scale.clone());
+        let paths = paths.unwrap_or_else(|| ScalePaths {
+            spec: vec!["spec".into(), "replicas".into()],
+            status: vec!["status".into(), "replicas".into()],
+            selector: vec!["spec".into(), "selector".into()],
+        });
+        let scale = Subresource::Projection(Arc::new(kind), Arc::new(Self { parent, paths }));
+        resource.with_subresource("scale", scale)
     }
+}
 
-    fn scale_paths(&self) -> Paths {
-        let own = self.kind.definition.as_ref().and_then(|d| d.scale.as_ref());
-        let path = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect();
-        match own {
-            Some(own) => Paths {
-                spec: own.spec.clone(),
-                status: own.status.clone(),
-                selector: own.selector.clone(),
-            },
-            None => Paths {
-                spec: path(&["spec", "replicas"]),
-                status: path(&["status", "replicas"]),
-                selector: path(&["spec", "selector"]),
-            },
-        }
-    }
-
-    /// Returns the Scale of an object. `strict` rejects an object without a replica count.
-    fn scale_of(&self, object: &Tree, strict: bool) -> Result<Tree> {
-        let paths = self.scale_paths();
+impl Projection for Scale {
+    fn project(&self, object: &Tree, for_update: bool) -> Result<Tree> {
         let find = |path: &[String]| {
-            let names: Vec<&str> = path.iter().map(String::as_str).collect();
-            object.path(&names)
+            path.iter()
+                .try_fold(object.root(), |at, name| object.get(at, name))
         };
-        let number = |path: &[String]| find(path).and_then(|at| object.i64(at));
-        let replicas = number(&paths.spec);
-        if strict && self.kind.custom && replicas.is_none() {
-            let path = paths.spec.join(".");
-            let why = format!("the spec replicas field \".{path}\" does not exist");
-            return Err(Status::internal(why));
+        let number = |path| find(path).and_then(|at| object.i64(at));
+        let replicas = number(&self.paths.spec);
+        if !for_update && self.parent.custom && replicas.is_none() {
+            let path = self.paths.spec.join(".");
+            return Err(Status::internal(format!(
+                "the spec replicas field \".{path}\" does not exist"
+            )));
         }
         let mut scale = Tree::object();
         let root = scale.root();
         scale.set(root, "kind", "Scale");
         scale.set(root, "apiVersion", "autoscaling/v1");
-        let own = scale.object_at(root, "metadata");
-        let from = object.path(&["metadata"]);
-        for name in [
-            "name",
-            "namespace",
-            "uid",
-            "resourceVersion",
-            "creationTimestamp",
-        ] {
-            if let Some(value) = from.and_then(|m| object.get(m, name)) {
-                scale.graft(own, name, object, value);
-            }
-        }
+        scale.object_at(root, "metadata");
         let spec = scale.object_at(root, "spec");
-        if let Some(n) = replicas.filter(|n| *n != 0) {
-            scale.set(spec, "replicas", n);
+        if let Some(replicas) = replicas.filter(|replicas| *replicas != 0) {
+            scale.set(spec, "replicas", replicas);
         }
         let status = scale.object_at(root, "status");
-        scale.set(status, "replicas", number(&paths.status).unwrap_or(0));
-        if let Some(selector) = find(&paths.selector).filter(|_| !paths.selector.is_empty()) {
+        scale.set(status, "replicas", number(&self.paths.status).unwrap_or(0));
+        if let Some(selector) = find(&self.paths.selector).filter(|at| *at != object.root()) {
             let text = match object.str(selector) {
                 Some(text) => text.into_owned(),
                 None => Selector::of_labels(object, selector).to_string(),
@@ -122,111 +71,25 @@ impl Call {
         }
         Ok(scale)
     }
-}
 
-#[async_trait]
-impl Change for Scaled {
-    async fn apply(&self, call: &Call, old: Option<&Tree>) -> Result<Tree> {
-        let old = old.ok_or_else(|| call.not_found(call.name()))?;
-        let scale = call.scale_of(old, false)?;
-        let media = call.request.header(header::CONTENT_TYPE).unwrap_or("");
-        let mut new = if self.whole {
-            hooks::decode(&call.server, &call.request, &self.kind, self.body.clone())?
-        } else if media.starts_with("application/apply-patch") {
-            return self.applied(call, old);
-        } else {
-            hooks::patch(
-                &call.server,
-                &call.request,
-                &self.kind,
-                Some(&scale),
-                &self.body,
-            )?
+    fn merge(&self, view: &Tree, object: &mut Tree, is_partial: bool) -> Result<()> {
+        let replicas = match view.path(&["spec", "replicas"]).and_then(|at| view.i64(at)) {
+            None if is_partial => return Ok(()),
+            replicas => replicas.unwrap_or(0),
         };
-        let at = metadata(&mut new);
-        if text(&new, at, "name") != call.name() {
-            let (given, wanted) = (text(&new, at, "name"), call.name());
-            return Err(Status::bad_request(format!(
-                "the name of the object ({given}) does not match the name on the URL ({wanted})"
-            )));
+        // A custom kind's own validation checks its replicas.
+        if replicas < 0 && !self.parent.custom {
+            let why = "must be greater than or equal to 0";
+            let errors = vec![FieldError::invalid("spec.replicas", replicas, why)];
+            let name = view.text(view.root(), &["metadata", "name"]);
+            return Err(Status::invalid("autoscaling", "Scale", &name, errors));
         }
-        call.match_namespace(&mut new)?;
-        let (wanted, uid) = (
-            text(&new, at, "uid"),
-            old.text(old.root(), &["metadata", "uid"]),
-        );
-        if !wanted.is_empty() && wanted != uid {
-            let why = format!(
-                "Precondition failed: UID in precondition: {wanted}, UID in object meta: {uid}"
-            );
-            return Err(call.conflict(call.name(), why));
+        if let Some((last, parents)) = self.paths.spec.split_last() {
+            let at = parents
+                .iter()
+                .fold(object.root(), |at, name| object.object_at(at, name));
+            object.set(at, last, replicas);
         }
-        let replicas = new.path(&["spec", "replicas"]).and_then(|at| new.i64(at));
-        let replicas = replicas.unwrap_or(0);
-        if replicas < 0 {
-            return Err(self.negative(call, replicas));
-        }
-        let mut changed = old.clone();
-        let (root, paths) = (changed.root(), call.scale_paths());
-        set_path(&mut changed, root, &paths.spec, replicas);
-        let version = text(&new, at, "resourceVersion");
-        if !version.is_empty() {
-            let own = metadata(&mut changed);
-            changed.set(own, "resourceVersion", &version);
-        }
-        Ok(changed)
-    }
-}
-
-impl Scaled {
-    fn negative(&self, call: &Call, replicas: i64) -> Status {
-        let (group, kind, field, why) = match call.kind.custom {
-            true => (
-                &*call.kind.group,
-                &*call.kind.kind,
-                ".spec.replicas",
-                "should be a non-negative integer",
-            ),
-            false => (
-                "autoscaling",
-                "Scale",
-                "spec.replicas",
-                "must be greater than or equal to 0",
-            ),
-        };
-        let error = FieldError::invalid(field, replicas, why);
-        Status::invalid(group, kind, call.name(), vec![error])
-    }
-
-    /// Applies a Scale as a configuration of the object that has only its replicas.
-    fn applied(&self, call: &Call, old: &Tree) -> Result<Tree> {
-        let given =
-            Tree::parse(self.body.clone()).map_err(|e| Status::bad_request(e.to_string()))?;
-        let mut patch = Tree::object();
-        let root = patch.root();
-        patch.set(root, "kind", &*call.kind.kind);
-        patch.set(root, "apiVersion", &call.kind.api_version());
-        let at = patch.object_at(root, "metadata");
-        patch.set(at, "name", call.name());
-        if let Some(version) = given.path(&["metadata", "resourceVersion"]) {
-            patch.graft(at, "resourceVersion", &given, version);
-        }
-        if let Some(n) = given
-            .path(&["spec", "replicas"])
-            .and_then(|at| given.i64(at))
-        {
-            set_path(&mut patch, root, &call.scale_paths().spec, n);
-        }
-        let body = patch.bytes().into();
-        hooks::patch(&call.server, &call.request, &call.kind, Some(old), &body)
-    }
-}
-
-fn set_path(tree: &mut Tree, mut at: NodeId, path: &[String], value: i64) {
-    if let Some((last, parents)) = path.split_last() {
-        for name in parents {
-            at = tree.object_at(at, name);
-        }
-        tree.set(at, last, Value::Int(value));
+        Ok(())
     }
 }

@@ -1,71 +1,68 @@
-//! Custom resources whose definition names a conversion webhook. Webhooks are not called.
+//! Writes that go on while the converter of a custom kind fails.
 //!
-//! A request that needs a conversion is rejected. Metadata is the same in every version, so
-//! reading it, patching it and deleting an object work through any version and leave the object in
-//! the version that it is stored in. The garbage collector and namespace deletion rely on that.
+//! Metadata is the same in every version. So a deletion or a patch of metadata can leave the object
+//! in the version in which it is stored. The garbage collector relies on that when the namespace of
+//! a conversion webhook is deleted.
 
 use super::Call;
-use crate::{
-    custom::{self, Definition},
-    http::{ApiResponse, Shape},
-    kinds::Kind,
-    request::Request,
-    status::Result,
-    tree::Tree,
-};
+use crate::{extend::Resource, request::Info};
 use bytes::Bytes;
 use http::header;
+use luthier_object::{status::Result, tree::Tree};
 use std::sync::Arc;
 
 impl Call {
-    /// Returns whether this request leaves objects in their stored version.
-    pub(super) fn skips_conversion(&self) -> bool {
-        self.webhook_definition().is_some()
-            && match &*self.request.info.verb {
-                "delete" | "deletecollection" => true,
-                "get" | "list" | "watch" => {
-                    self.format.shape == Shape::Metadata && self.subresource().is_empty()
-                }
-                _ => false,
-            }
-    }
-
-    /// Performs a patch of metadata in the object's stored version, and rejects any other write
-    /// that is not in the storage version. Returns none for a request that goes on as usual.
-    pub(super) async fn write_without_webhook(&self, body: &Bytes) -> Result<Option<ApiResponse>> {
-        let verb = &*self.request.info.verb;
-        let (Some(definition), "create" | "update" | "patch") = (self.webhook_definition(), verb)
-        else {
+    /// Returns this request in the version in which the object is stored, if the object cannot be
+    /// converted. Admission sees it as a request in that version.
+    pub(super) async fn without_conversion(&self, name: &str) -> Result<Option<Self>> {
+        if !self.has_fallible_converter() {
+            return Ok(None);
+        }
+        let Some(object) = self.newest(name).await? else {
             return Ok(None);
         };
-        if verb == "patch" && self.subresource().is_empty() && self.patches_only_metadata(body) {
-            let found = self.server.read(&self.kind, self.namespace(), self.name());
-            let object = found.await?.ok_or_else(|| self.not_found(self.name()))?;
-            let object = object.tree();
-            let version = object.text(object.root(), &["apiVersion"]);
-            let version = version.rsplit('/').next().unwrap_or_default();
-            // The response is in the stored version, which the client must be able to read.
-            if (self.format.shape == Shape::Metadata || self.kind.version == version)
-                && let Some(kind) = definition.version(&self.server.kinds(), &self.kind, version)
-            {
-                return self.patch_in(kind, body.clone()).await.map(Some);
-            }
-        }
-        if self.kind.version == self.stored.version {
+        if let Ok(tree) = self.tree(&object).await
+            && self.encode(name, &tree).await.is_ok()
+        {
             return Ok(None);
         }
-        Err(custom::needs_webhook(
-            &self.stored,
-            &self.kind.api_version(),
-        ))
+        let tree = object.tree();
+        let version = tree.text(tree.root(), &["apiVersion"]);
+        let version = version.rsplit('/').next().unwrap_or_default();
+        let mut resource = match self
+            .cx
+            .catalog
+            .get(&self.kind.group, version, &self.kind.plural)
+        {
+            Some(served) => Resource::clone(&served),
+            None => return Ok(None),
+        };
+        resource.stored = resource.kind.clone();
+        let request = self.request.retarget(Info {
+            version: version.into(),
+            ..self.request.info.clone()
+        });
+        Ok(Some(Self::new(
+            self.cx.clone(),
+            request,
+            Arc::new(resource),
+        )))
     }
 
-    fn webhook_definition(&self) -> Option<&Definition> {
-        let definition = self.kind.definition.as_deref();
-        definition.filter(|definition| definition.has_conversion_webhook())
+    fn has_fallible_converter(&self) -> bool {
+        self.kind.custom && self.resource.converter.is_some()
     }
 
-    fn patches_only_metadata(&self, body: &Bytes) -> bool {
+    /// Returns whether the client can read a response in the version of `other`.
+    pub(super) fn can_read(&self, other: &Self) -> bool {
+        let accept = self.request.header(header::ACCEPT).unwrap_or("");
+        other.kind.version == self.kind.version || accept.contains("as=PartialObjectMetadata")
+    }
+
+    pub(super) fn patches_only_metadata(&self, body: &Bytes) -> bool {
+        if !self.has_fallible_converter() {
+            return false;
+        }
         // A malformed patch is reported by the usual path.
         let Ok(patch) = Tree::parse(body.clone()) else {
             return false;
@@ -81,24 +78,5 @@ impl Call {
                 let mut paths = paths.into_iter().flatten();
                 paths.all(|path| path.starts_with("/metadata/"))
             })
-    }
-
-    /// Repeats this patch with `kind` as both the requested version and the storage version.
-    async fn patch_in(&self, kind: Arc<Kind>, body: Bytes) -> Result<ApiResponse> {
-        let request = Request::new(
-            self.request.identity.clone(),
-            self.request.info.clone(),
-            self.request.query.clone(),
-            self.request.headers.clone(),
-        );
-        // A copy, so that the object's version is checked again when it is read.
-        let stored = Arc::new(Kind::clone(&kind));
-        let mut call = Self::new(self.server.clone(), request, kind, self.format);
-        call.stored = stored;
-        let answer = call.patch(body).await;
-        for warning in call.request.warnings() {
-            self.request.warn(warning);
-        }
-        answer
     }
 }

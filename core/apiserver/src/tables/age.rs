@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 
 /// Formats the age of `time`, or returns `<unknown>`.
-pub(super) fn since(time: Option<&str>, now: Timestamp) -> String {
+pub(crate) fn since(time: Option<&str>, now: Timestamp) -> String {
     match time.and_then(|time| time.parse::<Timestamp>().ok()) {
         Some(time) => human(now.as_second() - time.as_second()),
         None => "<unknown>".to_owned(),
@@ -11,7 +11,7 @@ pub(super) fn since(time: Option<&str>, now: Timestamp) -> String {
 }
 
 /// Formats seconds in at most two units, with less precision for longer durations.
-pub(super) fn human(seconds: i64) -> String {
+pub(crate) fn human(seconds: i64) -> String {
     let (minutes, hours) = (seconds / 60, seconds / 3600);
     let (days, years) = (hours / 24, hours / 24 / 365);
     let two = |whole: i64, unit: char, rest: i64, smaller: char| match rest {

@@ -1,16 +1,14 @@
-//! A cursor into the object under validation, and the list of errors found.
+//! A cursor into the object under validation.
 
-use super::name::Faults;
-use crate::{
-    limits::MAX_CAUSES,
-    status::{BadValue, FieldError},
-    tree::{Kind, NodeId, Tree},
+use luthier_object::{
+    status::BadValue,
+    tree::{FieldIndex, Kind, NodeId, Tree},
 };
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeSet};
 
 /// A field or item, present or absent, with its path. The path is formatted only for an error.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct Field<'a> {
+pub(crate) struct Field<'a> {
     tree: &'a Tree,
     at: Option<NodeId>,
     step: Step<'a>,
@@ -27,7 +25,7 @@ enum Step<'a> {
 }
 
 impl<'a> Field<'a> {
-    pub(super) fn root(tree: &'a Tree) -> Self {
+    pub(crate) fn root(tree: &'a Tree) -> Self {
         Self {
             tree,
             at: Some(tree.root()),
@@ -36,7 +34,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the field at `at`, which has `path` in messages.
-    pub(super) fn at(tree: &'a Tree, at: NodeId, path: &'a str) -> Self {
+    pub(crate) fn at(tree: &'a Tree, at: NodeId, path: &'a str) -> Self {
         Self {
             tree,
             at: Some(at),
@@ -45,19 +43,19 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the tree, and the field's node if it is present.
-    pub(super) fn position(&self) -> (&'a Tree, Option<NodeId>) {
+    pub(crate) fn position(&self) -> (&'a Tree, Option<NodeId>) {
         (self.tree, self.at)
     }
 
     /// Returns the same field with another path in messages.
-    pub(super) fn called(self, path: &'a str) -> Self {
+    pub(crate) fn called(self, path: &'a str) -> Self {
         Self {
             step: Step::Named(path),
             ..self
         }
     }
 
-    pub(super) fn get(&'a self, name: &'a str) -> Self {
+    pub(crate) fn get(&'a self, name: &'a str) -> Self {
         let at = self.at.and_then(|at| self.tree.get(at, name));
         Self {
             tree: self.tree,
@@ -66,8 +64,103 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Returns the field at a dotted path, such as `spec.selector`.
+    pub(crate) fn dig(&'a self, path: &'a str) -> Self {
+        Self {
+            step: Step::Field(self, path),
+            ..self.peek(path)
+        }
+    }
+
+    /// Like [`dig`](Self::dig), but the result can outlive `self`, and its whole path is `path`.
+    pub(crate) fn peek(&self, path: &'a str) -> Self {
+        let (mut at, mut rest) = (self.at, path);
+        while let Some(parent) = at.filter(|_| !rest.is_empty()) {
+            let end = rest.bytes().position(|b| b == b'.').unwrap_or(rest.len());
+            at = self.tree.get(parent, &rest[..end]);
+            rest = rest.get(end + 1..).unwrap_or_default();
+        }
+        Self {
+            tree: self.tree,
+            at: at.filter(|at| !self.tree.is_null(*at)),
+            step: Step::Named(path),
+        }
+    }
+
+    /// Returns the items of a list without their paths, so that they can outlive `self`.
+    pub(crate) fn each(self) -> impl Iterator<Item = Self> {
+        let items = self.at.into_iter().flat_map(move |at| self.tree.items(at));
+        items.map(move |at| Self {
+            at: Some(at),
+            ..self
+        })
+    }
+
+    /// Returns the entry of a map, whose path is `path[key]`.
+    pub(crate) fn key(&'a self, key: &'a str) -> Self {
+        Self {
+            step: Step::Key(self, key),
+            ..self.get(key)
+        }
+    }
+
+    /// Returns a function that finds the entries of a map, without paths, in logarithmic time.
+    pub(crate) fn indexed(self) -> impl Fn(&str) -> Field<'a> {
+        let index = self.at.map(|at| FieldIndex::new(self.tree, at));
+        move |key| Self {
+            at: index.as_ref().and_then(|index| index.get(self.tree, key)),
+            ..self
+        }
+    }
+
+    /// Returns the same value at the path of `other`.
+    pub(crate) fn reported_at(self, other: &Self) -> Self {
+        Self {
+            step: other.step,
+            ..self
+        }
+    }
+
+    /// Returns the field `name` at the path of the field `alias`.
+    pub(crate) fn get_as(&'a self, name: &'a str, alias: &'a str) -> Self {
+        Self {
+            step: Step::Field(self, alias),
+            ..self.get(name)
+        }
+    }
+
+    /// Returns an absent field at the same path.
+    pub(crate) fn absent(self) -> Self {
+        Self { at: None, ..self }
+    }
+
+    /// Returns the field if it is present.
+    pub(crate) fn present(self) -> Option<Self> {
+        self.exists().then_some(self)
+    }
+
+    /// Returns whether the value is the string `text`. An absent one is the empty string.
+    pub(crate) fn is(&self, text: &str) -> bool {
+        self.text() == text
+    }
+
+    /// Returns whether the value is one of these strings.
+    pub(crate) fn is_in(&self, texts: &[&str]) -> bool {
+        texts.contains(&&*self.text())
+    }
+
+    /// Returns whether the value is `false`, which an absent one is not.
+    pub(crate) fn is_false(&self) -> bool {
+        self.exists() && !self.flag()
+    }
+
+    /// Returns the integer; 0 if there is none.
+    pub(crate) fn int(&self) -> i64 {
+        self.number().unwrap_or(0)
+    }
+
     /// Returns the items of a list.
-    pub(super) fn items(&'a self) -> impl Iterator<Item = Self> {
+    pub(crate) fn items(&'a self) -> impl Iterator<Item = Self> {
         let items = self.at.into_iter().flat_map(|at| self.tree.items(at));
         items.enumerate().map(|(i, at)| Self {
             tree: self.tree,
@@ -77,7 +170,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the entries of a map: key and value, whose path is `path[key]`.
-    pub(super) fn entries(&'a self) -> impl Iterator<Item = (&'a str, Self)> {
+    pub(crate) fn entries(&'a self) -> impl Iterator<Item = (&'a str, Self)> {
         let fields = self.at.into_iter().flat_map(|at| self.tree.fields(at));
         fields.map(|(key, at)| {
             let field = Self {
@@ -90,17 +183,17 @@ impl<'a> Field<'a> {
     }
 
     /// Returns whether the field is present and not null.
-    pub(super) fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.at.is_some()
     }
 
     /// Returns the number of items or fields.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.at.map_or(0, |at| self.tree.len(at))
     }
 
     /// Returns whether it is absent, an empty string, or has no items or fields.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         match self.at {
             None => true,
             Some(at) => match self.tree.kind(at) {
@@ -112,27 +205,27 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the string; empty if there is none.
-    pub(super) fn text(&self) -> Cow<'a, str> {
+    pub(crate) fn text(&self) -> Cow<'a, str> {
         let text = self.at.and_then(|at| self.tree.str(at));
         text.unwrap_or_default()
     }
 
-    pub(super) fn number(&self) -> Option<i64> {
+    pub(crate) fn number(&self) -> Option<i64> {
         self.tree.i64(self.at?)
     }
 
-    pub(super) fn flag(&self) -> bool {
+    pub(crate) fn flag(&self) -> bool {
         self.at.and_then(|at| self.tree.bool(at)).unwrap_or(false)
     }
 
     /// Returns the strings of a list.
-    pub(super) fn texts(&'a self) -> Vec<Cow<'a, str>> {
+    pub(crate) fn texts(&self) -> Vec<Cow<'a, str>> {
         let items = self.at.into_iter().flat_map(|at| self.tree.items(at));
         items.filter_map(|at| self.tree.str(at)).collect()
     }
 
     /// Returns whether both are semantically equal. As in Kubernetes, absent equals empty.
-    pub(super) fn same(&self, other: &Field<'_>) -> bool {
+    pub(crate) fn same(&self, other: &Field<'_>) -> bool {
         match (self.at, other.at) {
             (Some(a), Some(b)) => self.tree.equal(a, other.tree, b),
             _ => self.is_empty() && other.is_empty(),
@@ -140,12 +233,12 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the JSON type, or `None` if the field is absent.
-    pub(super) fn kind(&self) -> Option<Kind> {
+    pub(crate) fn kind(&self) -> Option<Kind> {
         self.at.map(|at| self.tree.kind(at))
     }
 
     /// Returns the field's JSON, or `null` if it is absent.
-    pub(super) fn json(&self) -> String {
+    pub(crate) fn json(&self) -> String {
         let bytes = self.at.map(|at| self.tree.bytes_at(at));
         bytes.map_or_else(
             || "null".into(),
@@ -154,7 +247,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the field's path, such as `spec.containers[0].name`.
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         match self.step {
             Step::Root => String::new(),
             Step::Field(up, name) => match up.path() {
@@ -168,17 +261,15 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the value as messages show it: an absent one as the empty string.
-    pub(super) fn shown(&self) -> BadValue {
+    pub(crate) fn shown(&self) -> BadValue {
         match self.at {
             Some(at) => BadValue::node(self.tree, at),
             None => "".into(),
         }
     }
-}
 
-impl Field<'_> {
     /// Returns the value as messages show it: an absent one as `null`.
-    pub(super) fn shown_or_null(&self) -> BadValue {
+    pub(crate) fn shown_or_null(&self) -> BadValue {
         match self.exists() {
             true => self.shown(),
             false => BadValue::plain("null"),
@@ -186,150 +277,47 @@ impl Field<'_> {
     }
 }
 
-/// Once the errors have this many bytes of text, no more are collected.
-const MAX_ERROR_BYTES: usize = 1 << 20;
+/// The number of values that [`Seen`] holds without allocating.
+const INLINE_VALUES: usize = 8;
 
-/// The errors found so far, up to [`MAX_CAUSES`].
-#[derive(Debug, Default)]
-pub(super) struct Errors(pub(super) Vec<FieldError>, Tally);
-
-#[derive(Debug, Default)]
-struct Tally {
-    /// Errors about loopback addresses. A server may allow those, so they must not fill the list.
-    loopback: usize,
-    bytes: usize,
+/// A set for finding duplicates.
+pub(crate) struct Seen<T> {
+    first: [Option<T>; INLINE_VALUES],
+    rest: BTreeSet<T>,
 }
 
-impl Errors {
-    pub(super) fn push(&mut self, error: FieldError) {
-        if self.is_full() {
-            return;
-        }
-        let body = error.body();
-        if !body.ends_with(super::LOOPBACK) {
-            self.1.bytes += body.len();
-        } else if self.1.loopback < MAX_CAUSES {
-            self.1.loopback += 1;
-        } else {
-            return;
-        }
-        self.0.push(error);
-    }
-
-    fn is_full(&self) -> bool {
-        self.0.len() - self.1.loopback >= MAX_CAUSES || self.1.bytes >= MAX_ERROR_BYTES
-    }
-
-    pub(super) fn required(&mut self, field: &Field<'_>, detail: &str) {
-        self.push(FieldError::required(field.path(), detail));
-    }
-
-    pub(super) fn forbidden(&mut self, field: &Field<'_>, detail: impl Into<String>) {
-        self.push(FieldError::forbidden(field.path(), detail));
-    }
-
-    /// Records an invalid value.
-    pub(super) fn invalid(&mut self, field: &Field<'_>, detail: impl Into<String>) {
-        if !self.is_full() {
-            // The whole value is formatted, however little of it the error keeps.
-            let shown = field.shown();
-            let omitted_bytes = shown.omitted_bytes();
-            self.push(FieldError::invalid(field.path(), shown, detail));
-            self.1.bytes += omitted_bytes;
+impl<T: Ord> Seen<T> {
+    pub(crate) fn new() -> Self {
+        Self {
+            first: [const { None }; INLINE_VALUES],
+            rest: BTreeSet::new(),
         }
     }
 
-    /// Records an invalid field, with `shown` as the value in the message.
-    pub(super) fn invalid_as(
-        &mut self,
-        field: &Field<'_>,
-        shown: impl Into<BadValue>,
-        detail: impl Into<String>,
-    ) {
-        self.push(FieldError::invalid(field.path(), shown, detail));
+    pub(crate) fn contains(&self, value: &T) -> bool {
+        self.first.iter().flatten().any(|other| other == value) || self.rest.contains(value)
     }
 
-    /// Records one error for each of the `faults` of the field's value.
-    pub(super) fn faults(&mut self, field: &Field<'_>, faults: Faults) {
-        for fault in faults {
-            self.invalid(field, fault);
+    /// Adds a value, and returns whether it is new.
+    pub(crate) fn insert(&mut self, value: T) -> bool {
+        for slot in &mut self.first {
+            match slot {
+                Some(other) if *other == value => return false,
+                Some(_) => {}
+                None => return slot.replace(value).is_none(),
+            }
         }
+        self.rest.insert(value)
     }
+}
 
-    /// Records one error for each of the `faults` of `value`.
-    pub(super) fn faults_of(&mut self, field: &Field<'_>, value: &str, faults: Faults) {
-        for fault in faults {
-            self.invalid_as(field, value, fault);
+impl<'a> Seen<Cow<'a, str>> {
+    /// Collects the string at `path` in each item of a list.
+    pub(crate) fn of(list: Field<'a>, path: &'a str) -> Self {
+        let mut seen = Self::new();
+        for item in list.each() {
+            seen.insert(item.peek(path).text());
         }
-    }
-
-    pub(super) fn duplicate(&mut self, field: &Field<'_>) {
-        if !self.is_full() {
-            self.push(FieldError::duplicate(field.path(), field.shown()));
-        }
-    }
-
-    pub(super) fn not_found(&mut self, field: &Field<'_>) {
-        self.push(FieldError::not_found(field.path(), field.shown()));
-    }
-
-    pub(super) fn not_supported(&mut self, field: &Field<'_>, supported: &[&str]) {
-        self.push(FieldError::not_supported(
-            field.path(),
-            field.shown(),
-            supported,
-        ));
-    }
-
-    pub(super) fn too_long(&mut self, field: &Field<'_>, most: usize) {
-        self.push(FieldError::too_long(field.path(), most));
-    }
-
-    pub(super) fn too_many(&mut self, field: &Field<'_>, most: usize) {
-        self.push(FieldError::too_many(field.path(), field.len(), most));
-    }
-
-    /// Rejects a negative number.
-    pub(super) fn not_negative(&mut self, field: &Field<'_>) {
-        if field.number().is_some_and(|n| n < 0) {
-            self.invalid(field, "must be greater than or equal to 0");
-        }
-    }
-
-    /// Rejects zero or a negative number. An absent value passes.
-    pub(super) fn positive(&mut self, field: &Field<'_>) {
-        if field.number().is_some_and(|n| n <= 0) {
-            self.invalid(field, "must be greater than zero");
-        }
-    }
-
-    /// Rejects a value that is missing or not in `supported`.
-    pub(super) fn one_of(&mut self, field: &Field<'_>, supported: &[&str]) {
-        if field.is_empty() {
-            self.required(field, "");
-        } else if !supported.contains(&&*field.text()) {
-            self.not_supported(field, supported);
-        }
-    }
-
-    /// Rejects a change, and prints the value as the Go type `of`: see
-    /// [`internal`](super::internal). Without a type it is printed as it is, and as `null` if it is
-    /// absent.
-    pub(super) fn unchanged_as(&mut self, new: &Field<'_>, old: &Field<'_>, of: &str) {
-        if !new.same(old) {
-            let shown = match of {
-                "" => new.shown_or_null(),
-                _ if !new.exists() => BadValue::plain("null"),
-                of => super::internal::show(new, of),
-            };
-            self.invalid_as(new, shown, "field is immutable");
-        }
-    }
-
-    /// Rejects a change.
-    pub(super) fn unchanged(&mut self, new: &Field<'_>, old: &Field<'_>) {
-        if !new.same(old) {
-            self.invalid(new, "field is immutable");
-        }
+        seen
     }
 }

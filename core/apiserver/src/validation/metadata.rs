@@ -1,97 +1,167 @@
 //! Validates the object metadata that all kinds share.
 
 use super::{
-    field::{Errors, Field},
+    Errors, Field,
     name::{self, Faults},
 };
-use crate::{kinds::Kind, status::go_quote};
+use luthier_object::{
+    kinds::Kind,
+    status::{FieldError, go_quote},
+    tree::Tree,
+};
+use std::collections::BTreeSet;
 
 /// The maximum total size of an object's annotations, keys included.
 const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
+const MAX_MANAGER_BYTES: usize = 128;
+const MAX_SUBRESOURCE_BYTES: usize = 256;
+const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
-/// Returns the name validation of a kind.
-fn form(kind: &Kind) -> fn(&str) -> Faults {
-    match (&*kind.group, &*kind.plural) {
-        _ if kind.custom => name::subdomain,
-        ("", "namespaces") => name::label,
-        ("", "services") => name::label_1035,
-        ("rbac.authorization.k8s.io", _)
-        | ("", "events")
-        | ("events.k8s.io", _)
-        | ("networking.k8s.io", "ipaddresses")
-        | ("apiregistration.k8s.io", _) => name::path_segment,
-        _ => name::subdomain,
+/// Validates the metadata of a new object, or of an update through `subresource`.
+pub(crate) fn validate(
+    kind: &Kind,
+    subresource: &str,
+    name_rule: fn(&str) -> Faults,
+    new: &Tree,
+    old: Option<&Tree>,
+) -> Vec<FieldError> {
+    let new = Field::root(new).peek("metadata");
+    let old = old.map(|old| Field::root(old).peek("metadata"));
+    let run = |[objects, changes, domains]: [usize; 3]| {
+        let mut errors = Errors::default();
+        for pass in 0..objects {
+            // The name of a stored object cannot be corrected.
+            let rule = if old.is_some() {
+                name::path_segment
+            } else {
+                name_rule
+            };
+            names(&new, kind.namespaced, rule, &mut errors);
+            common(&new, &mut errors);
+            if pass == 0 && old.is_none() && errors.0.is_empty() {
+                errors.format(&new.get("name"), name::path_segment);
+            }
+            if old.is_none_or(|old| adds_finalizers(&new, &old)) {
+                finalizers(&new, &mut errors);
+            }
+        }
+        for old in old.iter().cycle().take(changes) {
+            let has_errors = !errors.0.is_empty();
+            change(&new, old, &mut errors);
+            if has_errors {
+                common(&new, &mut errors);
+            }
+        }
+        for _ in 0..domains {
+            for finalizer in new.get("finalizers").items() {
+                finalizer_domain(&finalizer, &mut errors);
+            }
+        }
+        errors.0
+    };
+    match run([1, 1, 1]).is_empty() {
+        true => Vec::new(),
+        false => run(passes(kind, subresource, old.is_some())),
     }
 }
 
-pub(super) fn create(kind: &Kind, object: &Field<'_>, errors: &mut Errors) {
-    let metadata = object.get("metadata");
-    let form = form(kind);
-    let generate = metadata.get("generateName");
-    if !generate.is_empty() {
-        // A trailing dash is valid, because a suffix follows it.
-        let text = generate.text();
-        let mut whole = text.into_owned();
-        if whole.len() > 1 && whole.ends_with('-') {
-            whole.pop();
-            // Kubernetes replaces one more byte, which leaves part of a longer character.
-            if whole.ends_with(|last: char| last.is_ascii()) {
-                whole.pop();
-            }
-            whole.push('a');
-        }
-        errors.faults(&generate, form(&whole));
+/// Returns how often Kubernetes checks the metadata itself, its change and the domains of
+/// finalizers. Each check reports its errors again.
+fn passes(kind: &Kind, subresource: &str, is_update: bool) -> [usize; 3] {
+    let resource = if kind.custom { "custom" } else { &*kind.plural };
+    let rows = include_str!("passes.txt")
+        .lines()
+        .filter_map(|line| line.split_once(": "));
+    let mut rows = rows.filter_map(|(head, names)| {
+        Some((
+            head.strip_prefix(if is_update { "update " } else { "create " })?,
+            names,
+        ))
+    });
+    let qualified = format!("{resource}.{}", kind.group);
+    let is_named = |name: &str| {
+        name == "*"
+            || name == qualified
+            || name.split_once('/').unwrap_or((name, "")) == (resource, subresource)
+    };
+    let counts = rows
+        .find(|(_, names)| names.split(' ').any(is_named))
+        .unwrap_or_default()
+        .0;
+    let mut counts = counts.split(' ').flat_map(str::parse);
+    std::array::from_fn(|_| counts.next().unwrap_or(1))
+}
+
+/// Validates an `ObjectMeta` inside another object, as that of a new object.
+pub(crate) fn object(
+    metadata: &Field<'_>,
+    namespaced: bool,
+    name_rule: fn(&str) -> Faults,
+    errors: &mut Errors,
+) {
+    names(metadata, namespaced, name_rule, errors);
+    common(metadata, errors);
+    finalizers(metadata, errors);
+}
+
+fn names(metadata: &Field<'_>, namespaced: bool, rule: fn(&str) -> Faults, errors: &mut Errors) {
+    let prefix = metadata.get("generateName");
+    if !prefix.is_empty() {
+        errors.faults(&prefix, prefix_faults(&prefix.text(), rule));
     }
     let name = metadata.get("name");
     match name.is_empty() {
         true => errors.required(&name, "name or generateName is required"),
-        false => errors.faults(&name, form(&name.text())),
+        false => errors.format(&name, rule),
     }
     let namespace = metadata.get("namespace");
-    match (kind.namespaced, namespace.is_empty()) {
-        (true, true) => errors.required(&namespace, ""),
-        (true, false) => errors.faults(&namespace, name::label(&namespace.text())),
-        (false, false) => errors.forbidden(&namespace, "not allowed on this type"),
-        (false, true) => {}
+    if namespaced {
+        errors.required_format(&namespace, name::label);
+    } else if !namespace.is_empty() {
+        errors.forbidden(&namespace, "not allowed on this type");
     }
     errors.not_negative(&metadata.get("generation"));
-    finalizers(&metadata, errors);
-    if !kind.custom {
-        finalizers_are_qualified(&metadata, errors);
-    }
-    common(&metadata, errors);
 }
 
-/// Validates the metadata of an update. Kubernetes checks it once generically and again for the
-/// kind, so most errors are reported more than once.
-pub(super) fn update(kind: &Kind, new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
-    let (new, old) = (new.get("metadata"), old.get("metadata"));
-    common(&new, errors);
-    change(&new, &old, errors);
-    change(&new, &old, errors);
-    if !kind.custom {
-        finalizers_are_qualified(&new, errors);
+/// Validates the start of a name. It may end in a dash, because a suffix follows.
+pub(crate) fn prefix_faults(prefix: &str, rule: fn(&str) -> Faults) -> Faults {
+    match prefix.strip_suffix('-').filter(|start| !start.is_empty()) {
+        Some(start) if rule(start).is_empty() => Faults::new(),
+        // Kubernetes replaces the byte before the dash too.
+        Some(start) => rule(&format!(
+            "{}a",
+            start.get(..start.len() - 1).unwrap_or(start)
+        )),
+        None if matches!(prefix, "." | "..") => rule(&format!("{prefix}a")),
+        None => rule(prefix),
     }
+}
+
+/// Returns the finalizers that only `new` has, in order of name and quoted.
+fn added_finalizers(new: &Field<'_>, old: &Field<'_>) -> Vec<String> {
+    let (new, old) = (new.get("finalizers"), old.get("finalizers"));
+    if new.same(&old) {
+        return Vec::new();
+    }
+    let (new, old) = (
+        BTreeSet::from_iter(new.texts()),
+        BTreeSet::from_iter(old.texts()),
+    );
+    new.difference(&old).map(|name| go_quote(name)).collect()
+}
+
+/// Earlier releases stored malformed finalizers, which must be removable one by one.
+fn adds_finalizers(new: &Field<'_>, old: &Field<'_>) -> bool {
+    !added_finalizers(new, old).is_empty()
 }
 
 fn change(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
-    if old.get("deletionTimestamp").exists() {
-        let before = old.get("finalizers");
-        let before = std::collections::BTreeSet::from_iter(before.texts());
-        let finalizers = new.get("finalizers");
-        let mut added = finalizers.texts();
-        added.retain(|f| !before.contains(f));
-        if !added.is_empty() {
-            added.sort();
-            let added: Vec<String> = added.iter().map(|f| go_quote(f)).collect();
-            errors.forbidden(
-                &finalizers,
-                format!(
-                    "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",
-                    added.join(", ")
-                ),
-            );
-        }
+    if old.get("deletionTimestamp").exists() && adds_finalizers(new, old) {
+        let added = added_finalizers(new, old).join(", ");
+        let detail = format!(
+            "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{added}}}"
+        );
+        errors.forbidden(&new.get("finalizers"), detail);
     }
     let version = new.get("resourceVersion");
     if version.is_empty() {
@@ -107,17 +177,34 @@ fn change(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     ] {
         errors.unchanged(&new.get(field), &old.get(field));
     }
-    common(new, errors);
 }
 
 fn common(metadata: &Field<'_>, errors: &mut Errors) {
     labels(&metadata.get("labels"), errors);
     annotations(&metadata.get("annotations"), errors);
-    owners(metadata, errors);
+    owners(&metadata.get("ownerReferences"), errors);
+    for entry in metadata.get("managedFields").items() {
+        let (operation, format, manager) = (
+            entry.get("operation"),
+            entry.get("fieldsType"),
+            entry.get("manager"),
+        );
+        if !operation.is_in(&["Apply", "Update"]) {
+            errors.invalid(&operation, "must be Apply or Update");
+        }
+        if !format.is_in(&["", "FieldsV1"]) {
+            errors.invalid(&format, "must be FieldsV1");
+        }
+        errors.max_bytes(&manager, MAX_MANAGER_BYTES);
+        for _ in manager.text().matches(char::is_control) {
+            errors.invalid(&manager, "must have only printable characters");
+        }
+        errors.max_bytes(&entry.get("subresource"), MAX_SUBRESOURCE_BYTES);
+    }
 }
 
 /// Validates labels, or another map of the same format.
-pub(super) fn labels(labels: &Field<'_>, errors: &mut Errors) {
+pub(crate) fn labels(labels: &Field<'_>, errors: &mut Errors) {
     for (key, value) in labels.entries() {
         errors.faults_of(labels, key, name::qualified(key));
         let value = value.text();
@@ -125,10 +212,12 @@ pub(super) fn labels(labels: &Field<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn annotations(annotations: &Field<'_>, errors: &mut Errors) {
+pub(crate) fn annotations(annotations: &Field<'_>, errors: &mut Errors) {
     let mut size = 0;
     for (key, value) in annotations.entries() {
-        errors.faults_of(annotations, key, name::qualified(&key.to_lowercase()));
+        if !name::qualified(key).is_empty() {
+            errors.faults_of(annotations, key, name::qualified(&key.to_lowercase()));
+        }
         size += key.len() + value.text().len();
     }
     if size > MAX_ANNOTATIONS_BYTES {
@@ -136,40 +225,25 @@ pub(super) fn annotations(annotations: &Field<'_>, errors: &mut Errors) {
     }
 }
 
-fn owners(metadata: &Field<'_>, errors: &mut Errors) {
-    let owners = metadata.get("ownerReferences");
-    let mut controller: Option<String> = None;
-    for owner in owners.items() {
-        // These errors name the list, not the item.
-        let list = "metadata.ownerReferences";
-        let text = |field| owner.get(field).text().into_owned();
-        let version = text("apiVersion");
-        let mut empty = |field: &str, detail: &str| {
-            let path = format!("{list}.{field}");
-            errors.push(crate::status::FieldError::invalid(path, "", detail));
-        };
-        if version.is_empty() || version.ends_with('/') {
-            empty("apiVersion", "version must not be empty");
+fn owners(owners: &Field<'_>, errors: &mut Errors) {
+    let mut has_controller = false;
+    // These errors name the list, not the item.
+    for owner in owners.each() {
+        let version = owner.get("apiVersion");
+        let text = version.text();
+        if text.is_empty() || text.ends_with('/') || text.matches('/').count() > 1 {
+            errors.invalid(&version, "version must not be empty");
         }
-        for field in ["kind", "name", "uid"] {
-            if owner.get(field).is_empty() {
-                empty(field, "must not be empty");
+        for field in ["kind", "name", "uid"].map(|name| owner.get(name)) {
+            if field.is_empty() {
+                errors.invalid(&field, "must not be empty");
             }
         }
-        if version == "v1" && text("kind") == "Event" {
-            let detail = "/v1, Kind=Event is disallowed from being an owner";
-            errors.invalid_as(&owners, owner.shown(), detail);
+        if version.is_in(&["v1", "/v1"]) && owner.get("kind").is("Event") {
+            errors.invalid(&owner, "an Event cannot be an owner");
         }
-        if owner.get("controller").flag() {
-            let this = format!("{}/{}", text("kind"), text("name"));
-            if let Some(first) = &controller {
-                let detail = format!(
-                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
-                );
-                errors.invalid(&owners, detail);
-            } else {
-                controller = Some(this);
-            }
+        if owner.get("controller").flag() && std::mem::replace(&mut has_controller, true) {
+            errors.invalid(owners, "Only one reference can have Controller set to true");
         }
     }
 }
@@ -187,13 +261,12 @@ fn finalizers(metadata: &Field<'_>, errors: &mut Errors) {
     }
 }
 
-fn finalizers_are_qualified(metadata: &Field<'_>, errors: &mut Errors) {
-    for finalizer in metadata.get("finalizers").items() {
-        let name = finalizer.text();
-        let standard = ["kubernetes", "orphan", "foregroundDeletion"].contains(&&*name);
-        if !name.contains('/') && !standard {
-            let detail = "name is neither a standard finalizer name nor is it fully qualified";
-            errors.invalid(&finalizer, detail);
-        }
+/// Rejects a finalizer that is not one of Kubernetes' own and has no domain.
+pub(crate) fn finalizer_domain(finalizer: &Field<'_>, errors: &mut Errors) {
+    if !finalizer.text().contains('/') && !finalizer.is_in(&STANDARD_FINALIZERS) {
+        errors.invalid(
+            finalizer,
+            "name is neither a standard finalizer name nor is it fully qualified",
+        );
     }
 }

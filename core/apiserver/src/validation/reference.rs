@@ -1,16 +1,13 @@
 //! Validates references to other objects.
 
-use super::{
-    field::{Errors, Field},
-    name,
-};
+use super::{Errors, Field, name};
 
 const NO_PATH: &str = r#"must be a domain-prefixed path (such as "acme.io/foo")"#;
 const BAD_PATH: &str =
     r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')";
 
 /// Validates a domain-prefixed path such as `acme.io/foo`.
-pub(super) fn prefixed_path(target: &Field<'_>, errors: &mut Errors) {
+pub(crate) fn prefixed_path(target: &Field<'_>, errors: &mut Errors) {
     let text = target.text();
     let Some((host, path)) = text.split_once('/') else {
         return match text.is_empty() {
@@ -29,7 +26,7 @@ pub(super) fn prefixed_path(target: &Field<'_>, errors: &mut Errors) {
 }
 
 /// Validates a required field that must be a valid path segment.
-pub(super) fn segment(target: &Field<'_>, errors: &mut Errors) {
+pub(crate) fn segment(target: &Field<'_>, errors: &mut Errors) {
     match target.is_empty() {
         true => errors.required(target, ""),
         false => errors.faults(target, name::path_segment(&target.text())),
@@ -37,7 +34,7 @@ pub(super) fn segment(target: &Field<'_>, errors: &mut Errors) {
 }
 
 /// Validates a typed reference, such as a `TypedLocalObjectReference`.
-pub(super) fn object(target: &Field<'_>, errors: &mut Errors) {
+pub(crate) fn object(target: &Field<'_>, errors: &mut Errors) {
     let group = target.get("apiGroup");
     if group.exists() {
         errors.faults(&group, name::subdomain(&group.text()));

@@ -1,16 +1,17 @@
 //! Validates label selectors and other selectors of objects or nodes.
 
-use super::{
-    field::{Errors, Field},
-    metadata::labels,
-    name,
-};
+use super::{Errors, Field, metadata::labels, name};
 
 /// Validates a `LabelSelector`. An absent one is valid.
-pub(super) fn label_selector(selector: &Field<'_>, errors: &mut Errors) {
+pub(crate) fn label_selector(selector: &Field<'_>, errors: &mut Errors) {
+    label_selector_with(selector, true, errors);
+}
+
+/// Validates a `LabelSelector`, and the values of its expressions only if `check_values`.
+pub(crate) fn label_selector_with(selector: &Field<'_>, check_values: bool, errors: &mut Errors) {
     labels(&selector.get("matchLabels"), errors);
     for term in selector.get("matchExpressions").items() {
-        expression(&term, false, true, errors);
+        expression(&term, false, check_values, errors);
     }
 }
 
@@ -42,7 +43,7 @@ fn expression(term: &Field<'_>, numbers: bool, check_values: bool, errors: &mut 
 }
 
 /// Returns whether a label selector matches a map of labels.
-pub(super) fn selects(selector: &Field<'_>, labels: &Field<'_>) -> bool {
+pub(crate) fn selects(selector: &Field<'_>, labels: &Field<'_>) -> bool {
     let label = |key: &str| {
         let found = labels.entries().find(|(k, _)| *k == key);
         found.map(|(_, v)| v.text().into_owned())
@@ -72,7 +73,7 @@ pub(super) fn selects(selector: &Field<'_>, labels: &Field<'_>) -> bool {
 }
 
 /// Validates a `NodeSelector`.
-pub(super) fn node_selector(selector: &Field<'_>, errors: &mut Errors) {
+pub(crate) fn node_selector(selector: &Field<'_>, errors: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
         return errors.required(&terms, "must have at least one node selector term");
@@ -82,7 +83,7 @@ pub(super) fn node_selector(selector: &Field<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn node_selector_term(term: &Field<'_>, check_values: bool, errors: &mut Errors) {
+pub(crate) fn node_selector_term(term: &Field<'_>, check_values: bool, errors: &mut Errors) {
     for one in term.get("matchExpressions").items() {
         expression(&one, true, check_values, errors);
     }
@@ -104,4 +105,13 @@ pub(super) fn node_selector_term(term: &Field<'_>, check_values: bool, errors: &
             errors.invalid(&key, "not a valid field selector key");
         }
     }
+}
+
+/// Returns whether an expression of a label selector or node selector term has a malformed value.
+pub(crate) fn has_invalid_value(selector: &Field<'_>) -> bool {
+    let mut values = selector
+        .peek("matchExpressions")
+        .each()
+        .flat_map(|term| term.peek("values").each());
+    values.any(|value| !name::label_value(&value.text()).is_empty())
 }

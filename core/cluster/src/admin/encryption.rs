@@ -1,23 +1,10 @@
 //! The key that encrypts Secrets at rest.
 
-use super::socket::SecretsCommand;
-use crate::Error;
-use serde::{Deserialize, Serialize};
+use crate::{
+    Error,
+    server::socket::{EncryptionStatus, secrets::SecretsCommand},
+};
 use std::path::Path;
-
-/// The stored Secrets, counted by the key that encrypts them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
-pub struct EncryptionStatus {
-    /// The ID of the key for new writes.
-    pub active_key: String,
-    /// The number of Secrets under the active key.
-    pub current: usize,
-    /// The number of Secrets under an earlier key, or in plaintext.
-    pub stale: usize,
-    /// The number of Secrets that the server cannot decrypt. A rotation leaves them unchanged.
-    pub unreadable: usize,
-}
 
 /// Counts the Secrets through the server that is running in the data directory `dir`.
 ///

@@ -1,9 +1,9 @@
 //! The container images in a node's data directory.
 
-use super::failed;
 use crate::{
     Error, ErrorKind,
     data_dir::{create_private_dir, explain},
+    server::store::failed,
 };
 use luthier_runtime::Image;
 use luthier_runtime_oci::ImageStore;

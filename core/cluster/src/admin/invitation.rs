@@ -1,7 +1,10 @@
 //! Invitations, with which another machine joins a cluster as a server.
 
-use super::{JoinTokens, Members, NAMESPACE, authority_pem, failed, socket};
-use crate::{Error, ErrorKind, server::peers};
+use super::{JoinTokens, Members, NAMESPACE, authority_pem};
+use crate::{
+    Error, ErrorKind,
+    server::{peers, socket, store::failed},
+};
 use k8s_openapi::{
     ByteString, NamespaceResourceScope,
     api::{

@@ -1,9 +1,12 @@
 //! The servers of a cluster, managed through the ConfigMaps that represent them.
 
-use super::{NAMESPACE, failed};
+use super::NAMESPACE;
 use crate::{
     Error, ErrorKind,
-    server::peers::{self, LABEL, NEW_ADDRESS, PROMOTE},
+    server::{
+        peers::{self, LABEL, NEW_ADDRESS, PROMOTE},
+        store::failed,
+    },
 };
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{

@@ -1,7 +1,7 @@
 //! Join tokens, which the cluster keeps as bootstrap token Secrets.
 
-use super::{NAMESPACE, failed};
-use crate::{Error, ErrorKind};
+use super::NAMESPACE;
+use crate::{Error, ErrorKind, server::store::failed};
 use k8s_openapi::{ByteString, api::core::v1::Secret, jiff::Timestamp};
 use kube::{
     Api, Client,

@@ -185,7 +185,7 @@ impl Builder {
         self.components.prepare_controllers()?;
         #[cfg(feature = "server")]
         if self.server.is_used() {
-            return Box::pin(crate::server::start(self)).await;
+            return Box::pin(super::start::start(self)).await;
         }
         let store = match self.store.take() {
             Some(store) => store,
@@ -219,6 +219,7 @@ impl Builder {
         let mut api = api.with_metrics(metrics.clone());
         if let Some(authority) = &self.authority {
             let trusting = api.with_node_authority(authority);
+            let trusting = trusting.and_then(|api| api.with_front_proxy(authority));
             api = trusting.map_err(|e| Error::new(ErrorKind::ApiServer, e))?;
         }
         let api = api.build().await;

@@ -246,6 +246,7 @@ impl Components {
             let creates_accounts = |o: &mut Options| o.is_enabled("serviceaccount-controller");
             let creates_accounts = self.controllers.settings().is_some_and(creates_accounts);
             api = api.with_optional_service_accounts(!creates_accounts);
+            api = api.with_policy_type_checking(self.controllers.settings().is_some());
         }
         #[cfg(feature = "scheduler")]
         if let Some(profiles) = self.scheduler.settings() {

@@ -18,7 +18,7 @@ const SERVER_DISCOVERY: &str = "luthier:server-discovery";
 
 /// Adds the ClusterRoleBindings that nodes need beyond the Kubernetes defaults: to request and
 /// renew their certificates, to read Services and their endpoints, and to enforce NetworkPolicies.
-pub(super) async fn apply(admin: Client) -> Result<(), Error> {
+pub(crate) async fn apply(admin: Client) -> Result<(), Error> {
     let read = ["get", "list", "watch"];
     let role = json!({"rules": [
         { "apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": read },

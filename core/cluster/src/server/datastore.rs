@@ -55,7 +55,7 @@ impl Choice {
     }
 
     /// Returns the datastore that the builder selects, if any.
-    pub(super) fn requested(options: &Options, has_store: bool) -> Result<Option<Self>, Error> {
+    pub(crate) fn requested(options: &Options, has_store: bool) -> Result<Option<Self>, Error> {
         Ok(match &options.datastore {
             _ if has_store => Some(Self::Custom),
             #[cfg(feature = "etcd")]
@@ -68,7 +68,7 @@ impl Choice {
 
     /// Returns the `requested` datastore, or else the saved one. Rejects a choice that would
     /// abandon the cluster's state.
-    pub(super) fn of(
+    pub(crate) fn of(
         requested: Option<Self>,
         options: &Options,
         data: &DataDir,
@@ -131,7 +131,7 @@ impl Choice {
     }
 
     /// Rejects an empty etcd if this server previously kept a cluster in etcd.
-    pub(super) async fn check_content(
+    pub(crate) async fn check_content(
         &self,
         options: &Options,
         data: &DataDir,

@@ -49,7 +49,7 @@ impl ExternalEtcd {
     }
 
     /// Returns the TCP port of each endpoint.
-    pub(super) fn ports(&self) -> impl Iterator<Item = u16> {
+    pub(crate) fn ports(&self) -> impl Iterator<Item = u16> {
         self.endpoints.iter().map(|url| {
             let given = url.trim_end_matches('/').rsplit_once(':');
             let default = if url.starts_with("https:") { 443 } else { 80 };

@@ -36,7 +36,7 @@ struct State {
 }
 
 impl Keyring {
-    pub(super) fn open(env: &Env, pki: &PkiDir, dir: &Path) -> Result<Arc<Self>, Error> {
+    pub(crate) fn open(env: &Env, pki: &PkiDir, dir: &Path) -> Result<Arc<Self>, Error> {
         let file = dir.join(FILE);
         let saved = match std::fs::read(&file) {
             Ok(json) => serde_json::from_slice(&json).map_err(|_| {
@@ -61,7 +61,7 @@ impl Keyring {
     }
 
     /// Returns an encryptor that follows this keyring.
-    pub(super) fn encryptor(self: &Arc<Self>) -> Encryptor {
+    pub(crate) fn encryptor(self: &Arc<Self>) -> Encryptor {
         Encryptor::new(self.env.clone(), self.pki.sealing_key()).with_key_source(self.clone())
     }
 

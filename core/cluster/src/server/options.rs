@@ -1,11 +1,10 @@
 //! The builder's methods for a real server.
 
 use super::{Datastore, Setting};
-use crate::{Builder, ClusterNetwork, DataDirSource, Error, ErrorKind};
+use crate::{ClusterNetwork, DataDirSource, Error, ErrorKind};
 use luthier_pki::JoinToken;
-use rustls::pki_types::ServerName;
 use std::{
-    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
     path::PathBuf,
 };
@@ -13,33 +12,33 @@ use std::{
 /// The settings of a real server. There is no `Debug`, because it holds a password.
 #[derive(Default)]
 pub(crate) struct Options {
-    pub(super) data: Option<DataDirSource>,
-    pub(super) listen: Option<SocketAddr>,
-    pub(super) node_name: Option<String>,
-    pub(super) node_ip: Option<IpAddr>,
-    pub(super) advertise: Option<IpAddr>,
-    pub(super) tls_sans: Vec<String>,
-    pub(super) kubeconfigs: Vec<PathBuf>,
-    pub(super) kubeconfig_mode: Option<u32>,
+    pub(crate) data: Option<DataDirSource>,
+    pub(crate) listen: Option<SocketAddr>,
+    pub(crate) node_name: Option<String>,
+    pub(crate) node_ip: Option<IpAddr>,
+    pub(crate) advertise: Option<IpAddr>,
+    pub(crate) tls_sans: Vec<String>,
+    pub(crate) kubeconfigs: Vec<PathBuf>,
+    pub(crate) kubeconfig_mode: Option<u32>,
     #[cfg(feature = "etcd")]
-    pub(super) snapshots: Option<super::SnapshotSchedule>,
-    pub(super) service_cidrs: Vec<String>,
-    pub(super) cluster_cidrs: Vec<String>,
-    pub(super) node_ports: Option<RangeInclusive<u16>>,
-    pub(super) domain: Option<String>,
-    pub(super) network: Option<ClusterNetwork>,
-    pub(super) changes: Vec<Setting>,
-    pub(super) datastore: Option<Datastore>,
-    pub(super) quota: Option<Option<u64>>,
+    pub(crate) snapshots: Option<super::SnapshotSchedule>,
+    pub(crate) service_cidrs: Vec<String>,
+    pub(crate) cluster_cidrs: Vec<String>,
+    pub(crate) node_ports: Option<RangeInclusive<u16>>,
+    pub(crate) domain: Option<String>,
+    pub(crate) network: Option<ClusterNetwork>,
+    pub(crate) changes: Vec<Setting>,
+    pub(crate) datastore: Option<Datastore>,
+    pub(crate) quota: Option<Option<u64>>,
     #[cfg(feature = "etcd")]
-    pub(super) etcd_user: Option<(String, String)>,
+    pub(crate) etcd_user: Option<(String, String)>,
     #[cfg(feature = "etcd")]
-    pub(super) etcd_compaction: Option<std::time::Duration>,
-    pub(super) join: Option<String>,
-    pub(super) token: Option<JoinToken>,
-    pub(super) peer_port: Option<u16>,
-    pub(super) cluster_init: bool,
-    pub(super) learner: bool,
+    pub(crate) etcd_compaction: Option<std::time::Duration>,
+    pub(crate) join: Option<String>,
+    pub(crate) token: Option<JoinToken>,
+    pub(crate) peer_port: Option<u16>,
+    pub(crate) cluster_init: bool,
+    pub(crate) learner: bool,
     /// The calls that have no effect without another.
     requirements: Vec<(&'static str, Requirement)>,
 }
@@ -65,12 +64,12 @@ impl Options {
     }
 
     /// Returns the IP of the API's listener, unless it listens on all.
-    pub(super) fn bound_ip(&self) -> Option<IpAddr> {
+    pub(crate) fn bound_ip(&self) -> Option<IpAddr> {
         Some(self.listen?.ip()).filter(|ip| !ip.is_unspecified())
     }
 
     /// Rejects calls that contradict each other, or that would have no effect.
-    pub(super) fn check(&self, has_store: bool, has_authority: bool) -> Result<(), Error> {
+    pub(crate) fn check(&self, has_store: bool, has_authority: bool) -> Result<(), Error> {
         let conflict = |text: &str| Err(Error::message(ErrorKind::Config, text));
         let (data, listens) = (self.data.is_some(), self.listen.is_some());
         if has_store && self.datastore.is_some() {
@@ -114,272 +113,5 @@ impl Options {
             return conflict(&format!("`{method}` requires {missing}"));
         }
         Ok(())
-    }
-}
-
-/// # A real server
-///
-/// These methods need the feature `server`. The [`server`](crate::server) module has an overview.
-impl Builder {
-    /// Keeps the cluster in a directory, which is created if it is missing and locked until
-    /// [`stop`](crate::ControlPlane::stop). Takes a path or a [`DataDir`](crate::DataDir).
-    ///
-    /// The directory holds the Raft store, the CA, and the keys that sign tokens and encrypt
-    /// Secrets. With [`with_store`](Self::with_store) or an external etcd, it holds only the keys.
-    /// This opens no port: see [`listen`](Self::listen). Both need `Env::real()`.
-    pub fn data_dir(self, dir: impl Into<DataDirSource>) -> Self {
-        self.set("data_dir", |b| &mut b.server.data, dir.into())
-    }
-
-    /// Serves the API over HTTPS at `address`, such as `"0.0.0.0:6443"`. Port 0 picks a free port,
-    /// and a name stands for its first address. Every caller must authenticate, as
-    /// [`kubeconfig`](crate::ControlPlane::kubeconfig) does.
-    ///
-    /// Without [`data_dir`](Self::data_dir), the CA and the keys are new at each start, and no file
-    /// is written. A CA from [`with_authority`](Self::with_authority) is kept, and the kubeconfig
-    /// that it signs is then valid for up to ten years, also after this server has stopped.
-    pub fn listen(self, address: impl ToSocketAddrs) -> Self {
-        let why = match address.to_socket_addrs().map(|mut all| all.next()) {
-            Ok(Some(address)) => return self.set("listen", |b| &mut b.server.listen, address),
-            Ok(None) => "the name has no address".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        self.reject(format!(
-            "invalid value for `listen`: {why}; expected an IP address and a port, such as \
-             127.0.0.1:6443"
-        ))
-    }
-
-    /// Sets this server's name, for its certificate, the elections and the member list. The default
-    /// is the hostname.
-    pub fn with_node_name(self, name: impl Into<String>) -> Self {
-        let name = name.into();
-        if name.contains(char::is_control) {
-            return self.reject(format!("invalid node name {name:?}: expected a DNS name"));
-        }
-        self.requires("with_node_name", Requirement::DataDirOrListen)
-            .set("with_node_name", |b| &mut b.server.node_name, name)
-    }
-
-    /// Sets the address of this machine, at which other servers reach it. The default is the source
-    /// address of the default route.
-    pub fn with_node_ip(self, ip: impl Into<IpAddr>) -> Self {
-        self.requires("with_node_ip", Requirement::DataDirOrListen)
-            .set("with_node_ip", |b| &mut b.server.node_ip, ip.into())
-    }
-
-    /// Sets the IP address at which pods and other machines reach the API. The default is that of
-    /// [`listen`](Self::listen) if it is a specific one, and otherwise the machine's.
-    pub fn with_advertise_address(self, ip: impl Into<IpAddr>) -> Self {
-        let method = "with_advertise_address";
-        self.requires(method, Requirement::Listen).set(
-            method,
-            |b| &mut b.server.advertise,
-            ip.into(),
-        )
-    }
-
-    /// Adds a DNS name, a wildcard such as `*.example.com`, or an IP address to the API's
-    /// certificate.
-    pub fn with_tls_san(mut self, name: impl Into<String>) -> Self {
-        let name = name.into();
-        if ServerName::try_from(name.strip_prefix("*.").unwrap_or(&name)).is_err() {
-            return self.reject(format!(
-                "invalid value `{name}` for `with_tls_san`: expected a DNS name or an IP address"
-            ));
-        }
-        self.server.tls_sans.push(name);
-        self.requires("with_tls_san", Requirement::Listen)
-    }
-
-    /// Also writes the administrator's kubeconfig to `file`, with mode 0600. Calls add up.
-    pub fn with_kubeconfig(mut self, file: impl Into<PathBuf>) -> Self {
-        self.server.kubeconfigs.push(file.into());
-        self.requires("with_kubeconfig", Requirement::Listen)
-    }
-
-    /// Sets the permission bits of the kubeconfig files, such as `0o640`. Whoever can read one has
-    /// full control of the cluster.
-    pub fn with_kubeconfig_mode(self, mode: u32) -> Self {
-        let method = "with_kubeconfig_mode";
-        if mode > 0o777 {
-            return self.reject(format!(
-                "invalid value {mode:#o} for `{method}`: expected at most 0o777"
-            ));
-        }
-        self.requires(method, Requirement::Listen).set(
-            method,
-            |b| &mut b.server.kubeconfig_mode,
-            mode,
-        )
-    }
-
-    /// Saves [snapshots](crate::admin::Snapshot) of the Raft store on a schedule. With another
-    /// store, the default schedule has no effect and any other is rejected.
-    #[cfg(feature = "etcd")]
-    pub fn with_snapshots(self, schedule: super::SnapshotSchedule) -> Self {
-        let method = "with_snapshots";
-        self.requires(method, Requirement::DataDir).set(
-            method,
-            |b| &mut b.server.snapshots,
-            schedule,
-        )
-    }
-
-    /// Adds a range of Service addresses, one for each IP family. The first is of the default
-    /// family. A new cluster's default is `10.43.0.0/16`. The cluster
-    /// [records](crate::server#recorded-settings) it.
-    pub fn with_service_cidr(mut self, cidr: impl ToString) -> Self {
-        self.server.service_cidrs.push(cidr.to_string());
-        self.requires("with_service_cidr", Requirement::DataDirOrListen)
-    }
-
-    /// Adds a range of pod addresses, one for each IP family. A new cluster's default is
-    /// `10.42.0.0/16`. The cluster [records](crate::server#recorded-settings) it.
-    pub fn with_cluster_cidr(mut self, cidr: impl ToString) -> Self {
-        self.server.cluster_cidrs.push(cidr.to_string());
-        self.requires("with_cluster_cidr", Requirement::DataDirOrListen)
-    }
-
-    /// Sets the ports of NodePort Services. A new cluster's default is `30000..=32767`. The cluster
-    /// [records](crate::server#recorded-settings) it.
-    pub fn with_service_node_port_range(self, ports: RangeInclusive<u16>) -> Self {
-        let method = "with_service_node_port_range";
-        self.requires(method, Requirement::DataDirOrListen).set(
-            method,
-            |b| &mut b.server.node_ports,
-            ports,
-        )
-    }
-
-    /// Sets the cluster's DNS domain. A new cluster's default is `cluster.local`. The cluster
-    /// [records](crate::server#recorded-settings) it.
-    pub fn with_cluster_domain(self, domain: impl AsRef<str>) -> Self {
-        let (method, text) = ("with_cluster_domain", domain.as_ref());
-        let domain = text.trim_end_matches('.').to_ascii_lowercase();
-        if ServerName::try_from(format!("kubernetes.default.svc.{domain}")).is_err()
-            || domain.is_empty()
-        {
-            return self.reject(format!(
-                "invalid value `{text}` for `{method}`: expected a DNS name, such as cluster.local"
-            ));
-        }
-        self.requires(method, Requirement::DataDirOrListen).set(
-            method,
-            |b| &mut b.server.domain,
-            domain,
-        )
-    }
-
-    /// Sets the network settings of all nodes. The cluster
-    /// [records](crate::server#recorded-settings) them.
-    ///
-    /// LoadBalancer Services get their addresses from the server that holds the Lease
-    /// `luthier-load-balancers`. A server without controllers is a candidate only after this call.
-    pub fn with_cluster_network(self, network: ClusterNetwork) -> Self {
-        let method = "with_cluster_network";
-        self.requires(method, Requirement::DataDirOrListen).set(
-            method,
-            |b| &mut b.server.network,
-            network,
-        )
-    }
-
-    /// Overwrites a [recorded](crate::server#recorded-settings) setting with the value given now.
-    /// Restart the other servers afterwards. Calls add up.
-    pub fn with_changed_setting(mut self, setting: Setting) -> Self {
-        self.server.changes.push(setting);
-        self.requires("with_changed_setting", Requirement::DataDir)
-    }
-
-    /// Selects a built-in store. The default is the one that the data directory last used, and
-    /// [`Datastore::Raft`] for a new one.
-    pub fn with_datastore(self, datastore: Datastore) -> Self {
-        self.requires("with_datastore", Requirement::DataDirOrListen)
-            .set("with_datastore", |b| &mut b.server.datastore, datastore)
-    }
-
-    /// Sets the size of the Raft store, including history, above which it accepts only reads and
-    /// deletions. The default is 2 GiB, and `None` is no limit.
-    pub fn with_quota_bytes(self, bytes: impl Into<Option<u64>>) -> Self {
-        match bytes.into() {
-            Some(0) => self.reject("`with_quota_bytes` is 0: pass `None` for no limit".to_owned()),
-            bytes => self.requires("with_quota_bytes", Requirement::DataDir).set(
-                "with_quota_bytes",
-                |b| &mut b.server.quota,
-                bytes,
-            ),
-        }
-    }
-
-    /// Sets the user as which this server connects, if its store is an external etcd.
-    #[cfg(feature = "etcd")]
-    pub fn with_etcd_user(self, name: impl Into<String>, password: impl Into<String>) -> Self {
-        let user = (name.into(), password.into());
-        self.requires("with_etcd_user", Requirement::Etcd).set(
-            "with_etcd_user",
-            |b| &mut b.server.etcd_user,
-            user,
-        )
-    }
-
-    /// Sets the interval between compactions, if the store is an external etcd. The default is
-    /// 5 minutes, and zero disables them.
-    #[cfg(feature = "etcd")]
-    pub fn with_etcd_compaction_interval(self, interval: std::time::Duration) -> Self {
-        let method = "with_etcd_compaction_interval";
-        self.requires(method, Requirement::Etcd).set(
-            method,
-            |b| &mut b.server.etcd_compaction,
-            interval,
-        )
-    }
-
-    /// Joins the cluster at `url` (`https://host:port`) as a further server, which replicates the
-    /// Raft store. The first start also needs [`with_token`](Self::with_token); later ones need
-    /// neither. `url` may list several servers, with commas between them.
-    pub fn join(self, url: impl Into<String>) -> Self {
-        self.requires("join", Requirement::Peers)
-            .set("join", |b| &mut b.server.join, url.into())
-    }
-
-    /// Sets the token for [`join`](Self::join), from
-    /// [`invite_server`](crate::ControlPlane::invite_server) or `luthier member add`.
-    pub fn with_token(self, token: JoinToken) -> Self {
-        self.requires("with_token", Requirement::Join).set(
-            "with_token",
-            |b| &mut b.server.token,
-            token,
-        )
-    }
-
-    /// Joins as a Raft learner, which does not vote until it is promoted.
-    pub fn with_learner(mut self) -> Self {
-        self.server.learner = true;
-        self.requires("with_learner", Requirement::Join)
-    }
-
-    /// Sets the port for Raft traffic between servers, on the IP of [`listen`](Self::listen). The
-    /// default is that of the previous run, or 2380. Port 0 picks a free port, and keeps it at
-    /// later starts while it is free.
-    ///
-    /// The port stays closed until this server joins a cluster or invites another.
-    pub fn with_peer_port(self, port: u16) -> Self {
-        self.requires("with_peer_port", Requirement::Peers).set(
-            "with_peer_port",
-            |b| &mut b.server.peer_port,
-            port,
-        )
-    }
-
-    /// Opens the peer port at once, instead of when the first server is invited.
-    pub fn with_cluster_init(mut self) -> Self {
-        self.server.cluster_init = true;
-        self.requires("with_cluster_init", Requirement::Peers)
-    }
-
-    fn requires(mut self, method: &'static str, requirement: Requirement) -> Self {
-        self.server.requirements.push((method, requirement));
-        self
     }
 }

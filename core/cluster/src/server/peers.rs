@@ -2,8 +2,8 @@
 
 use super::{Options, members};
 use crate::{
-    DataDir, Error, ErrorKind, Join, admin::socket::PeerRequests, data_dir::write_atomically,
-    https::certificate_error, join::check_authority,
+    DataDir, Error, ErrorKind, Join, data_dir::write_atomically, https::certificate_error,
+    join::check_authority, server::socket::PeerRequests,
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
@@ -20,7 +20,7 @@ use std::{
 
 pub(crate) use super::members::{LABEL, NEW_ADDRESS, PROMOTE, name};
 
-pub(super) const DEFAULT_PORT: u16 = 2380;
+pub(crate) const DEFAULT_PORT: u16 = 2380;
 /// The DNS name in peer certificates.
 const PEER_DNS_NAME: &str = "store.luthier";
 /// The group that a peer certificate must belong to.
@@ -35,7 +35,7 @@ pub(crate) fn keys_secret_name(id: &str) -> String {
 
 /// Fetches the shared keys if this server is joining for the first time, and returns the peer
 /// addresses of the existing members. Returns an empty list otherwise.
-pub(super) async fn join(
+pub(crate) async fn join(
     env: &Env,
     options: &Options,
     data: &DataDir,
@@ -99,7 +99,7 @@ fn recorded_address(file: &Path) -> Option<SocketAddr> {
 pub(super) struct TransportSlot(Arc<Mutex<Weak<TcpTransport>>>);
 
 impl TransportSlot {
-    pub(super) fn get(&self) -> Option<Arc<TcpTransport>> {
+    pub(crate) fn get(&self) -> Option<Arc<TcpTransport>> {
         self.lock().upgrade()
     }
 
@@ -109,7 +109,7 @@ impl TransportSlot {
 }
 
 /// The listener for Raft peer traffic. It stays closed until the cluster is to have more servers.
-pub(super) struct PeerPort {
+pub(crate) struct PeerPort {
     env: Env,
     pki: PkiDir,
     /// The IP of the API's listener. A server without one has no peer port either.
@@ -124,7 +124,7 @@ pub(super) struct PeerPort {
 }
 
 impl PeerPort {
-    pub(super) fn new(
+    pub(crate) fn new(
         env: &Env,
         options: &Options,
         data: &DataDir,
@@ -146,7 +146,7 @@ impl PeerPort {
     }
 
     /// Returns the peer network to open the store with, or `None` if the port stays closed.
-    pub(super) async fn at_start(
+    pub(crate) async fn at_start(
         &mut self,
         options: &Options,
         join: Vec<String>,
@@ -162,7 +162,7 @@ impl PeerPort {
 
     /// Spawns a task that opens the port when a server is invited, and keeps the member list in
     /// sync while it is open. Runs until `stop` is cancelled.
-    pub(super) async fn serve(
+    pub(crate) async fn serve(
         mut self,
         data: &DataDir,
         raft: Arc<RaftStore>,

@@ -20,15 +20,15 @@ use std::{
 const AUTHORITY_WARNING_NANOS: u64 = 90 * 24 * 3600 * 1_000_000_000;
 
 /// The administrator's kubeconfig, and the files that hold it.
-pub(super) struct Kubeconfigs {
-    pub(super) address: SocketAddr,
-    pub(super) text: String,
-    pub(super) files: Vec<PathBuf>,
-    pub(super) mode: Option<u32>,
+pub(crate) struct Kubeconfigs {
+    pub(crate) address: SocketAddr,
+    pub(crate) text: String,
+    pub(crate) files: Vec<PathBuf>,
+    pub(crate) mode: Option<u32>,
 }
 
 impl Kubeconfigs {
-    pub(super) fn write_all(&self) -> Result<(), Error> {
+    pub(crate) fn write_all(&self) -> Result<(), Error> {
         let write = |file: &PathBuf| self.write(file, &self.text).map_err(|e| explain(file, &e));
         self.files.iter().try_for_each(write)
     }
@@ -71,7 +71,7 @@ pub(super) struct Renewal {
 }
 
 impl Renewal {
-    pub(super) fn new(
+    pub(crate) fn new(
         env: &Env,
         keys: &PkiDir,
         dir: PathBuf,
@@ -88,7 +88,7 @@ impl Renewal {
         })
     }
 
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let env = self.env.clone();
         let renewing = env.check(
             "certificates",
@@ -151,7 +151,7 @@ fn remove_certificates(dir: &Path) -> io::Result<()> {
     const NAMES: [&str; 5] = [
         "admin",
         "kube-apiserver",
-        super::start::KUBELET_CLIENT_USER,
+        KUBELET_CLIENT_USER,
         "store-client",
         "store-server",
     ];
@@ -168,3 +168,6 @@ fn remove_certificates(dir: &Path) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// The user as which the API server calls kubelets. They accept no other.
+pub(crate) const KUBELET_CLIENT_USER: &str = "kube-apiserver-kubelet-client";

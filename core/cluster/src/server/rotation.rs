@@ -9,9 +9,9 @@ mod tests;
 use super::{keyring::Keyring, keys::SECRETS_PREFIX};
 use crate::{
     Error, ErrorKind,
-    admin::{
+    server::socket::{
         EncryptionStatus,
-        socket::{SecretsCommand, SecretsRequests},
+        secrets::{SecretsCommand, SecretsRequests},
     },
 };
 use futures::StreamExt;

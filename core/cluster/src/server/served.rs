@@ -1,14 +1,14 @@
 //! A running server: its addresses, its credentials and its shutdown.
 
 use super::{peers::TransportSlot, settings::Settings};
-use crate::{ControlPlane, DataDir, Error, ErrorKind, data_dir::Claim, https::Pki};
+use crate::{DataDir, data_dir::Claim, https::Pki};
 use luthier_apiserver::ApiServer;
 use luthier_env::{Cancel, Env, Task};
 use luthier_store_raft::RaftStore;
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, OnceLock},
 };
 
@@ -24,9 +24,9 @@ pub(crate) struct Served {
     pub(crate) node_address: IpAddr,
     pub(crate) data: Option<DataDir>,
     pub(crate) settings: Settings,
-    pub(super) kubeconfig: Option<String>,
-    pub(super) kubeconfig_path: Option<PathBuf>,
-    pub(super) resources: Resources,
+    pub(crate) kubeconfig: Option<String>,
+    pub(crate) kubeconfig_path: Option<PathBuf>,
+    pub(crate) resources: Resources,
 }
 
 impl fmt::Debug for Served {
@@ -51,21 +51,21 @@ impl Served {
 }
 
 /// The things that a server has opened. A task owns them, so that they outlive a dropped
-/// [`ControlPlane`], and are closed after a start that was abandoned.
-pub(super) struct Resources {
+/// [`ControlPlane`](crate::ControlPlane), and are closed after a start that was abandoned.
+pub(crate) struct Resources {
     /// Ends the listener and the other tasks that use the store.
-    pub(super) serving: Cancel,
-    pub(super) listener: Option<Task<()>>,
-    pub(super) raft: Arc<OnceLock<Arc<RaftStore>>>,
-    pub(super) transport: TransportSlot,
+    pub(crate) serving: Cancel,
+    pub(crate) listener: Option<Task<()>>,
+    pub(crate) raft: Arc<OnceLock<Arc<RaftStore>>>,
+    pub(crate) transport: TransportSlot,
     closing: Cancel,
     owner: Option<Task<()>>,
     /// Whether the server has started, and so keeps running if this is dropped.
-    pub(super) is_started: bool,
+    pub(crate) is_started: bool,
 }
 
 impl Resources {
-    pub(super) fn new(env: &Env, claim: Option<Claim>) -> Self {
+    pub(crate) fn new(env: &Env, claim: Option<Claim>) -> Self {
         let (closing, transport) = (Cancel::new(), TransportSlot::default());
         let raft = Arc::<OnceLock<Arc<RaftStore>>>::default();
         let (closed, store, peers) = (closing.cancelled(), raft.clone(), transport.clone());
@@ -92,7 +92,7 @@ impl Resources {
     }
 
     /// Runs `work` until the server stops.
-    pub(super) fn spawn(&self, env: &Env, name: &'static str, work: impl Future + Send + 'static) {
+    pub(crate) fn spawn(&self, env: &Env, name: &'static str, work: impl Future + Send + 'static) {
         let stopped = self.serving.cancelled();
         let work = async move {
             luthier_env::select! {
@@ -103,7 +103,7 @@ impl Resources {
         env.spawn(name, work).detach();
     }
 
-    pub(super) async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         self.closing.cancel();
         for task in [self.listener.take(), self.owner.take()]
             .into_iter()
@@ -119,53 +119,5 @@ impl Drop for Resources {
         if !self.is_started {
             self.closing.cancel();
         }
-    }
-}
-
-/// # A real server
-///
-/// These methods need the feature `server`. The [`server`](crate::server) module has an overview.
-impl ControlPlane {
-    /// Returns the address at which clients on this machine reach the API, or `None` without
-    /// [`listen`](crate::Builder::listen).
-    pub fn address(&self) -> Option<SocketAddr> {
-        self.served()?.address
-    }
-
-    /// Returns the URL at which other machines reach the API, or `None` without
-    /// [`listen`](crate::Builder::listen).
-    pub fn url(&self) -> Option<String> {
-        Some(format!("https://{}", self.served()?.advertised?))
-    }
-
-    /// Returns the text of a kubeconfig with full permissions, for clients on this machine, or
-    /// `None` without [`listen`](crate::Builder::listen).
-    ///
-    /// It is the text as of the start. With a data directory its certificate is valid for at least
-    /// 73 days, and the one in [`kubeconfig_path`](Self::kubeconfig_path) is renewed.
-    pub fn kubeconfig(&self) -> Option<&str> {
-        self.served()?.kubeconfig.as_deref()
-    }
-
-    /// Returns the absolute path of a file that holds [`kubeconfig`](Self::kubeconfig): the last
-    /// one given to [`with_kubeconfig`](crate::Builder::with_kubeconfig), or else the one in the
-    /// data directory.
-    pub fn kubeconfig_path(&self) -> Option<&Path> {
-        self.served()?.kubeconfig_path.as_deref()
-    }
-
-    /// Waits until the Raft store stops, because its disk failed or this server was removed from
-    /// the cluster, and returns the reason. Call [`stop`](Self::stop) afterwards. With any other
-    /// store it waits for ever.
-    pub async fn failed(&self) -> Error {
-        let Some(raft) = self.served().and_then(|served| served.resources.raft.get()) else {
-            return std::future::pending().await;
-        };
-        let text = format!("the store has stopped: {}", raft.stopped().await);
-        Error::message(ErrorKind::Store, text).with_op("run")
-    }
-
-    pub(crate) fn served(&self) -> Option<&Served> {
-        self.served.as_deref()
     }
 }

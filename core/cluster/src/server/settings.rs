@@ -1,7 +1,7 @@
 //! The settings that all servers of a cluster must share. They are recorded in the store at the
 //! first start and checked at every later one.
 
-pub(super) mod publish;
+pub(crate) mod publish;
 #[cfg(test)]
 mod tests;
 

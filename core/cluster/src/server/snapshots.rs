@@ -1,6 +1,6 @@
 //! Snapshots of the Raft store on a schedule.
 
-use crate::{Error, ErrorKind, admin::Snapshot, data_dir::explain, join::expiry::timestamp};
+use crate::{Error, ErrorKind, data_dir::explain, join::expiry::timestamp, server::snapshot_file};
 use k8s_openapi::jiff::{Timestamp, tz::TimeZone};
 use luthier_apimachinery::cron::Schedule;
 use luthier_env::{Env, Impact, error_chain};
@@ -59,7 +59,7 @@ impl SnapshotSchedule {
     }
 
     /// Checks the settings, and returns the task of the server `node` in the directory `data`.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         &self,
         env: &Env,
         data: &Path,
@@ -126,7 +126,7 @@ pub(super) struct Snapshotter {
 }
 
 impl Snapshotter {
-    pub(super) async fn run(self) {
+    pub(crate) async fn run(self) {
         let check = self
             .env
             .check("snapshots", "the scheduled snapshot", Impact::Advisory);
@@ -159,7 +159,8 @@ impl Snapshotter {
     async fn save(&self, now: Timestamp) -> Result<(), Error> {
         create(&self.dir).map_err(|e| explain(&self.dir, &e))?;
         let file = self.dir.join(format!("{}{}", self.prefix, now.as_second()));
-        Snapshot::save(&self.env, &self.data, &file).await?;
+        let saved = snapshot_file::save(&self.env, self.data.as_ref(), &file).await;
+        saved.map_err(|e| e.with_op("save"))?;
         // Not a failure of the snapshot: retries would fill the directory.
         let pruned = prune(&self.dir, &self.prefix, &file, self.retention);
         if let Err(error) = pruned.and(remove_partial(&self.dir, &self.prefix)) {

@@ -6,11 +6,11 @@ use crate::{
 };
 use luthier_env::{Env, RealDisk, error_chain};
 use luthier_store::{self as store, Limits, MemberRefusal};
-use luthier_store_raft::{Network, Options, RaftStore};
-use std::sync::Arc;
+use luthier_store_raft::{DataDirReport, Network, Options, RaftStore};
+use std::{path::Path, sync::Arc};
 
 /// The quota of a server's store, unless the builder sets another.
-pub(super) const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+pub(crate) const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// History limit in a cluster with several servers. Watches on a server that was disconnected
 /// resume only if the history still covers the gap.
@@ -18,7 +18,7 @@ const REPLICATED_HISTORY_BYTES: u64 = 128 << 20;
 
 /// Returns the store's limits. No client compacts a server's store, so history is capped at a
 /// quarter of the quota and cannot raise the NOSPACE alarm by itself.
-pub(super) fn limits(quota: Option<u64>, replicated: bool) -> Limits {
+pub(crate) fn limits(quota: Option<u64>, replicated: bool) -> Limits {
     let limits = Limits::default();
     let history = match replicated {
         true => REPLICATED_HISTORY_BYTES,
@@ -78,9 +78,47 @@ pub(crate) async fn open(
         // Not fatal: on a full disk, only a running store can free space.
         tracing::error!("cannot save the cluster ID, which detects a swapped store: {why}");
     }
-    if let Err(why) = crate::admin::socket::serve(env, data, store.clone()) {
+    if let Err(why) = crate::server::socket::serve(env, data, store.clone()) {
         // Not fatal: some file systems do not support Unix sockets.
         tracing::error!("no admin socket, so snapshots require a stopped store: {why}");
     }
     Ok(store)
+}
+
+/// Returns a function that converts the cause of a failure of the operation `op`.
+pub(crate) fn failed<E: std::error::Error>(
+    kind: ErrorKind,
+    op: &'static str,
+) -> impl Fn(E) -> Error + Copy {
+    move |cause| Error::caused(kind, &cause).with_op(op)
+}
+
+/// Reads and verifies the whole store in a stopped server's data directory. Changes nothing.
+///
+/// # Errors
+/// Fails if the store is missing, in use or corrupt, or belongs to another cluster than the rest of
+/// the directory.
+pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Error> {
+    const OP: &str = "check";
+    let dir = dir.as_ref();
+    let (store, record) = (dir.join("store"), dir.join(CLUSTER_ID_FILE));
+    let invalid = |text: String| Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
+    if !store.is_dir() {
+        return invalid(format!(
+            "{} is not a server's data directory",
+            dir.display()
+        ));
+    }
+    let found = RaftStore::read(env, store).await;
+    let found = found.map_err(failed(ErrorKind::Store, OP))?;
+    match recorded_cluster(&record).filter(|own| *own != found.cluster) {
+        None => Ok(found),
+        Some(own) => invalid(format!(
+            "the store in {} belongs to another cluster: {:x}, not {own:x}. If the whole store was \
+             replaced on purpose, remove {}",
+            dir.display(),
+            found.cluster,
+            record.display()
+        )),
+    }
 }

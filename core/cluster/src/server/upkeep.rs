@@ -6,7 +6,7 @@ use super::{
     rotation::Rotation,
     served::Resources,
 };
-use crate::{DataDir, Error, admin::socket::SecretsRequests};
+use crate::{DataDir, Error, server::socket::secrets::SecretsRequests};
 use luthier_apiserver::encryption::Encryptor;
 use luthier_env::Env;
 use luthier_pki::PkiDir;
@@ -14,7 +14,7 @@ use luthier_store::Store;
 use std::sync::Arc;
 
 /// The tasks, before they are started.
-pub(super) struct Upkeep {
+pub(crate) struct Upkeep {
     data: DataDir,
     keys: PkiDir,
     rotation: Rotation,
@@ -22,7 +22,7 @@ pub(super) struct Upkeep {
 
 impl Upkeep {
     /// Loads the active key for Secrets.
-    pub(super) async fn load(
+    pub(crate) async fn load(
         env: &Env,
         data: &DataDir,
         keys: &PkiDir,
@@ -43,11 +43,11 @@ impl Upkeep {
         })
     }
 
-    pub(super) fn encryptor(&self) -> Encryptor {
+    pub(crate) fn encryptor(&self) -> Encryptor {
         self.rotation.keyring.encryptor()
     }
 
-    pub(super) fn start(
+    pub(crate) fn start(
         self,
         resources: &Resources,
         kubeconfigs: Option<Kubeconfigs>,

@@ -127,6 +127,22 @@ impl Builder {
         self
     }
 
+    /// Customizes each master's API server, for example with the traits in
+    /// [`extend`](luthier_apiserver::extend). Calls add up.
+    pub fn with_api(
+        self,
+        configure: impl Fn(luthier_apiserver::Builder) -> luthier_apiserver::Builder
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self {
+        let configure = Arc::new(configure);
+        self.with_control_plane(move |builder| {
+            let configure = configure.clone();
+            builder.with_api(move |api| configure(api))
+        })
+    }
+
     /// Changes the options of the built-in controllers. Calls add up.
     pub fn with_controllers(
         mut self,

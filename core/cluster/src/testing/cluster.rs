@@ -130,6 +130,12 @@ impl TestCluster {
         &self.shared().network
     }
 
+    /// Returns the table of webhooks and aggregated APIs. Each is a tower service that the masters
+    /// call in place of a Service or URL, without a socket or a certificate.
+    pub fn services(&self) -> &luthier_apiserver::LocalServices {
+        &self.shared().services
+    }
+
     /// Returns the rules that make requests of processes and actors fail.
     pub fn faults(&self) -> &Faults {
         &self.owner.faults

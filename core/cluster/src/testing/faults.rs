@@ -10,7 +10,7 @@ pub(super) use traffic::Traffic;
 
 use super::{Request, Result, TestCluster, report::failure, shared::lock};
 use kube::Client;
-use luthier_apiserver::{ApiServer, kinds::Kind, server::Server};
+use luthier_apiserver::{ApiServer, extend::Kind, server::Server};
 use luthier_env::Env;
 use rule::{Effect, Rule, Selector};
 use std::{

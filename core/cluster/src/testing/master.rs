@@ -45,11 +45,13 @@ pub(super) async fn start(
         env: boot.env.clone(),
     };
     let authenticator = Authenticator::new(shared.token_key.clone());
+    let services = shared.services.clone();
     let mut builder = ControlPlane::builder(boot.env.clone())
         .with_store(store)
         .with_api(|api| {
             api.with_authenticator(authenticator)
                 .with_dialer(dialer)
+                .with_local_services(services)
                 .without_pod_proxy()
         });
     if plan.api_only {

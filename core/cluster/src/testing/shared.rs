@@ -1,7 +1,7 @@
 //! The state that all handles, clients and hosts of one cluster share.
 
 use super::{Result, builder::Plan, images::Scripts, settle::Tally};
-use luthier_apiserver::ApiServer;
+use luthier_apiserver::{ApiServer, LocalServices};
 use luthier_env::{Cancel, Env, Task, WallTime};
 use luthier_kubelet::Kubelet;
 use luthier_pki::TokenKey;
@@ -30,6 +30,7 @@ pub(super) struct Shared {
     pub(super) store: Arc<dyn Store>,
     pub(super) plan: Plan,
     pub(super) scripts: Scripts,
+    pub(super) services: LocalServices,
     /// Signs service account tokens, which therefore outlive a master.
     pub(super) token_key: Arc<TokenKey>,
     pub(super) started_at: WallTime,
@@ -97,6 +98,7 @@ impl Shared {
         plan.masters.iter().for_each(|name| network.add_node(name));
         Ok(Arc::new(Self {
             scripts: Scripts::default(),
+            services: LocalServices::default(),
             token_key: Arc::new(TokenKey::generate()?),
             started_at: env.wall(),
             stopped: Cancel::new(),

@@ -311,9 +311,13 @@ fn summarize<'a>(
         .filter(|p| is_tracked(p) && t.counts(p))
         .collect::<Vec<_>>()
     {
+        // An index keeps its first result: the API server rejects one that is in both sets.
+        let is_in = |set: &Option<Indexes>, i| set.as_ref().is_some_and(|set| set.contains(i));
+        let undecided = index(pod)
+            .filter(|i| !is_in(&t.succeeded_indexes, *i) && !is_in(&t.failed_indexes, *i));
         if phase(pod) == "Succeeded" && !succeeded.contains(uid(pod)) {
             t.succeeded += 1;
-            if let (Some(succeeded_indexes), Some(i)) = (&mut t.succeeded_indexes, index(pod)) {
+            if let (Some(succeeded_indexes), Some(i)) = (&mut t.succeeded_indexes, undecided) {
                 succeeded_indexes.insert(i);
             }
         } else if t.has_failed(pod) && !failed.contains(uid(pod)) {
@@ -323,7 +327,7 @@ fn summarize<'a>(
                 .saturating_add(i32::from(action != FailureAction::Ignored));
             if let (Some(failed_indexes), Some(i), Some(limit)) = (
                 &mut t.failed_indexes,
-                index(pod),
+                undecided,
                 spec.backoff_limit_per_index,
             ) && (action == FailureAction::Index
                 || (action != FailureAction::Ignored && failures(pod) >= limit))

@@ -317,3 +317,14 @@ fn long_job_name_is_cut_before_the_index() {
         Some("x".repeat(55) + "-0-")
     );
 }
+
+#[test]
+fn late_success_of_a_failed_index_does_not_also_complete_it() {
+    let mut w = Harness::new(limited_per_index(0));
+    w.reconcile();
+    w.job.status.as_mut().unwrap().failed_indexes = Some("0".into());
+    w.set_phase(0, "Succeeded");
+    let status = w.reconcile().status;
+    assert_eq!(status.failed_indexes.as_deref(), Some("0"));
+    assert_eq!(status.completed_indexes, None);
+}

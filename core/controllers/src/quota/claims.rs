@@ -1,16 +1,19 @@
 //! The quota usage of PersistentVolumeClaims and ResourceClaims.
 
-use super::usage::{scopes, selects};
+use super::usage::{compute_usage, scopes, selects};
 use crate::volumes::class_of;
 use k8s_openapi::api::{
-    core::v1::{PersistentVolumeClaim, ResourceQuotaSpec},
-    resource::v1::ResourceClaim,
+    core::v1::{PersistentVolumeClaim, Pod, ResourceQuotaSpec},
+    resource::v1::{DeviceClass, ResourceClaim},
 };
+use kube::ResourceExt;
 use luthier_kube::{ParsedQuantity, VersionedField};
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The charge for a request for all matching devices: the most that one allocation can hold.
 const MAX_DEVICES: i64 = 32;
+/// The annotation of a claim that provides the extended resources of its pod.
+const EXTENDED_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 
 /// Returns the claims' usage of the resource `name`, or `None` if it is not a claim resource.
 pub(super) fn volume_claim_usage(
@@ -65,6 +68,49 @@ fn covers(quota: &ResourceQuotaSpec, claim: &PersistentVolumeClaim) -> bool {
     })
 }
 
+/// Returns the devices that claims hold as the extended resource `name`. A pod's own request is
+/// counted with the pod, and covers one of its claims.
+pub(super) fn extended_usage(
+    name: &str,
+    claims: &[Arc<ResourceClaim>],
+    classes: &[Arc<DeviceClass>],
+    pods: &[Arc<Pod>],
+) -> ParsedQuantity {
+    let named = classes.iter().filter(|class| {
+        class
+            .spec
+            .optional()
+            .and_then(|spec| spec.extended_resource_name.as_deref())
+            == name.strip_prefix("requests.")
+    });
+    let implicit = name.strip_prefix("requests.deviceclass.resource.kubernetes.io/");
+    let classes = Vec::from_iter(
+        named
+            .filter_map(|class| class.metadata.name.as_deref())
+            .chain(implicit),
+    );
+    let mut covered = BTreeMap::from_iter(
+        pods.iter()
+            .filter_map(|pod| pod.uid().zip(compute_usage(pod, name))),
+    );
+    let each = claims.iter().map(|claim| {
+        let held: ParsedQuantity = classes.iter().map(|class| devices(claim, class)).sum();
+        let is_of_pod = claim
+            .annotations()
+            .get(EXTENDED_CLAIM)
+            .is_some_and(|mark| mark == "true");
+        let owner = claim
+            .owner_references()
+            .iter()
+            .find(|owner| is_of_pod && owner.controller == Some(true));
+        let counted = owner
+            .and_then(|owner| covered.remove(&owner.uid))
+            .unwrap_or_default();
+        ParsedQuantity::whole((held.to_whole() - counted.to_whole()).max(0))
+    });
+    each.sum()
+}
+
 /// Returns how many devices of a class a claim may get. Of alternatives, the largest counts.
 pub(super) fn devices(claim: &ResourceClaim, class: &str) -> ParsedQuantity {
     let requests = claim
@@ -90,4 +136,35 @@ pub(super) fn devices(claim: &ResourceClaim, class: &str) -> ParsedQuantity {
         ParsedQuantity::whole(counts.max().unwrap_or(0))
     });
     each.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read<K: serde::de::DeserializeOwned>(json: &str) -> Arc<K> {
+        Arc::new(serde_json::from_str(json).unwrap())
+    }
+
+    #[test]
+    fn claims_count_as_extended_resources_beyond_the_request_of_their_pod() {
+        let classes = [read(
+            r#"{"metadata":{"name":"gpu"},"spec":{"extendedResourceName":"a.io/gpu"}}"#,
+        )];
+        let pods = [read(
+            r#"{"metadata":{"uid":"u"},"spec":{"containers":[
+                {"name":"c","resources":{"requests":{"a.io/gpu":"2"}}}]}}"#,
+        )];
+        let claim = read(
+            r#"{"metadata":{
+                "annotations":{"resource.kubernetes.io/extended-resource-claim":"true"},
+                "ownerReferences":[{"uid":"u","controller":true}]},
+            "spec":{"devices":{"requests":[{"exactly":{"deviceClassName":"gpu","count":3}}]}}}"#,
+        );
+        let claims = [Arc::clone(&claim), claim];
+        let usage = |name| extended_usage(name, &claims, &classes, &pods).to_whole();
+        assert_eq!(usage("requests.a.io/gpu"), 4);
+        assert_eq!(usage("requests.deviceclass.resource.kubernetes.io/gpu"), 6);
+        assert_eq!(usage("requests.a.io/other"), 0);
+    }
 }

@@ -1,7 +1,6 @@
 //! Generates `docs/cli.md` from the clap definitions and checks that the page is up to date.
 
-use super::Cli;
-use crate::logging::DEFAULT_LOG_FILTER;
+use crate::{cli::Cli, logging::DEFAULT_LOG_FILTER};
 use clap::{Arg, Command, CommandFactory, builder::StyledStr};
 use std::{env, fs, path::Path};
 

@@ -1,9 +1,10 @@
 //! Flags of `luthier etcd` and `luthier snapshot`. Names and meanings follow etcd.
 
 use super::{DataDir, duration};
+use crate::kubeconfig::Kubeconfig;
 use clap::{Args, Subcommand, ValueEnum, builder::RangedU64ValueParser};
 use luthier::store::Limits;
-use std::{path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
 pub(crate) struct Etcd {
@@ -161,4 +162,20 @@ pub(crate) struct Restore {
     /// relist; 0 keeps the revision and history
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) bump_revision: u64,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Update {
+    #[command(flatten)]
+    api: Kubeconfig,
+    /// Member ID, as shown by `luthier member list`
+    pub(crate) id: String,
+    /// New IP address and peer port of the server
+    #[arg(value_parser = peer_address)]
+    pub(crate) address: SocketAddr,
+}
+
+fn peer_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.strip_prefix("https://").unwrap_or(text).parse();
+    address.map_err(|_| "expected an IP address and the peer port, such as 192.0.2.7:2380")
 }

@@ -1,9 +1,6 @@
 //! Tests of configuration files, through the parser of the command line.
 
-use crate::{
-    args::{Command, Server},
-    invocation::Invocation,
-};
+use crate::{args::Server, cli::Command, invocation::Invocation};
 use std::fs;
 
 /// Parses `luthier WORDS --config FILE`. The texts after the first are drop-ins.

@@ -33,3 +33,4 @@ mod store;
 mod test_server;
 mod testbed;
 mod traffic;
+mod webhooks;

@@ -1,4 +1,5 @@
 use super::*;
+use luthier_net::Protocol;
 use serde_json::{Value, json};
 
 const CLUSTER_IP: &str = "10.43.0.5";

@@ -5,7 +5,7 @@ use super::{
     cluster::{self, Cluster, Host, Port, Slices},
     status::{self, Origin},
 };
-use crate::endpoints::family_name;
+use crate::service::family_name;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use luthier_kube::{ObjectKey, Objects, key_of};
 use luthier_net::{IpFamily, Protocol};
@@ -48,7 +48,7 @@ type Refusal = (&'static str, String);
 pub(super) fn plan(
     settings: &Settings,
     cluster: &Cluster,
-    pods: &Objects<Pod>,
+    pods: Option<&Objects<Pod>>,
 ) -> Vec<(Arc<Service>, Outcome)> {
     let all = cluster.services.list();
     let (mut own, others): (Vec<_>, Vec<_>) = all
@@ -71,6 +71,10 @@ pub(super) fn plan(
         external_ips: all.iter().flat_map(|s| external_ips(s)).collect(),
     };
     if settings.pool.is_empty() {
+        // A Service that appeared after `needs_pods` wakes the loop again.
+        let Some(pods) = pods else {
+            return outcomes;
+        };
         for pod in pods.list() {
             for port in cluster::host_ports(&pod) {
                 let users = planner.host_ports.entry(port).or_default();
@@ -331,4 +335,11 @@ fn external_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
     let spec = service.spec.iter();
     let texts = spec.flat_map(|spec| spec.external_ips.iter().flatten());
     texts.filter_map(|text| text.parse().ok())
+}
+
+/// Returns whether [`plan`] reads the host ports of pods.
+pub(super) fn needs_pods(settings: &Settings, cluster: &Cluster) -> bool {
+    !settings.disabled
+        && settings.pool.is_empty()
+        && cluster.services.list().iter().any(|s| is_own(s))
 }

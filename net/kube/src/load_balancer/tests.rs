@@ -92,7 +92,7 @@ impl Harness {
         let env = Env::simulated(1);
         let pods: Objects<Pod> = self.pods.clone();
         let pass = || {
-            let plan = plan::plan(&self.settings, &self.cluster(), &pods).into_iter();
+            let plan = plan::plan(&self.settings, &self.cluster(), Some(&pods)).into_iter();
             Vec::from_iter(plan.filter_map(|(s, outcome)| status::updated(&env, &s, &outcome)))
         };
         for service in pass() {

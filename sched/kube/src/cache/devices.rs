@@ -6,6 +6,7 @@
 
 use super::{Action, SchedulerCache};
 use crate::devices;
+use crate::reservation::{Deallocation, Reservation, Reservations, WriteState};
 use crate::resource_slice::ResourceSlice;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use kube::ResourceExt;
@@ -16,7 +17,7 @@ use luthier_sched::{
     ClaimRef, Event, PodInfo, Rejection, devices::Allocation, plugins::DynamicResources,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::Mutex;
 
 /// A write without a response counts as lost after this time, twice the API server's request
 /// timeout.
@@ -35,44 +36,6 @@ struct PendingWrites {
     writes: Arc<Mutex<WriteState>>,
     /// The time since which no action has had a clone.
     idle_since: Option<MonotonicTime>,
-}
-
-/// The results of writes to a claim, which the cache may not have observed yet.
-#[derive(Debug, Default)]
-pub(crate) struct WriteState {
-    /// A resourceVersion at which the claim was allocated.
-    allocated_at: u64,
-    /// The resourceVersion that a write with an unknown outcome was based on. Any later version
-    /// reveals the outcome.
-    pub(crate) unconfirmed: Option<u64>,
-}
-
-impl WriteState {
-    /// Records that the claim was allocated at this resourceVersion.
-    pub(crate) fn seen(&mut self, version: u64) {
-        (self.allocated_at, self.unconfirmed) = (version, None);
-    }
-}
-
-/// The claims to reserve before a pod is bound. `None` if the pod has claims that were not
-/// allocated.
-pub(crate) type Reservations = Option<Vec<Reservation>>;
-
-/// A claim to reserve for a pod. Its devices stay in use until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Reservation {
-    pub(crate) claim: ClaimRef,
-    pub(crate) allocation: Arc<Allocation>,
-    /// Whether this scheduler made the allocation, so that it may still have to be written.
-    pub(crate) is_new: bool,
-    pub(crate) writes: Arc<Mutex<WriteState>>,
-}
-
-/// A claim that a pod releases. Later reservations of the claim wait until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Deallocation {
-    pub(crate) claim: Arc<ResourceClaim>,
-    _guard: OwnedMutexGuard<WriteState>,
 }
 
 impl DeviceClaims {

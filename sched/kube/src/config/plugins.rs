@@ -1,15 +1,13 @@
 //! Builds a scheduling framework from the plugin names and arguments of a profile.
 
-use super::{
-    Plugin, PluginFactory,
-    file::{
+use super::{Plugin, PluginFactory};
+use crate::{
+    affinity::default_spread,
+    config_file::{
         BalancedArgs, FitArgs, NodeAffinityArgs, PluginRef, PluginSet, PodAffinityArgs, Point,
         PreemptionArgs, ProfileFile, ScoringStrategy, SpreadArgs, weights,
     },
-};
-use crate::{
-    affinity::default_spread,
-    pod::{node_selector, term},
+    node::{node_selector, term},
 };
 use luthier_sched::{
     Event, FilterPlugin, Framework, NodeId, NodeSet, PodInfo, PodUid, PreFilterResult,

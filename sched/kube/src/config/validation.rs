@@ -1,11 +1,9 @@
 //! Validates a configuration by kube-scheduler's rules.
 
-use super::{
-    errors::ValidationErrors,
-    file::{
-        BalancedArgs, DeviceArgs, ExtenderFile, File, FitArgs, NodeAffinityArgs, PodAffinityArgs,
-        Point, PreemptionArgs, ProfileFile, ResourceWeight, SpreadArgs, VolumeArgs, weights,
-    },
+use super::errors::ValidationErrors;
+use crate::config_file::{
+    BalancedArgs, DeviceArgs, ExtenderFile, File, FitArgs, NodeAffinityArgs, PodAffinityArgs,
+    Point, PreemptionArgs, ProfileFile, ResourceWeight, SpreadArgs, VolumeArgs, weights,
 };
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm};
 use luthier_apimachinery::duration;

@@ -1,7 +1,7 @@
 //! JSON requests to an extender over HTTP or HTTPS.
 
 use super::field;
-use crate::config::{ExtenderFile, TlsFile};
+use crate::config_file::{ExtenderFile, TlsFile};
 use http::{Request, StatusCode, Uri, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Limited};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};

@@ -1,14 +1,12 @@
 //! Executes the scheduler's actions against the API server and the extenders.
 
-use super::{
-    caches::InformerCaches,
-    session::{CacheUpdate, InFlight},
-};
+use super::session::{CacheUpdate, InFlight};
 use crate::{
     Profiles,
     action::{Action, BindRequest, Preemption, SchedulingFailure},
     cache::node_deleted_message,
     device_binding::deallocate,
+    informer_caches::InformerCaches,
     metrics::AttemptResult,
     pod::{PREEMPTED, scheduler_name},
     volume_binding::provision,

@@ -2,12 +2,14 @@
 //! as after a restart.
 
 use super::{Scheduling, executor::Executor};
-use crate::{action::Action, cache::SchedulerCache, sync::lock};
+use crate::{action::Action, cache::SchedulerCache, informer_caches::InformerCaches, sync::lock};
 use futures::{
     StreamExt,
     stream::{BoxStream, SelectAll},
 };
+use luthier_core::Delta;
 use luthier_env::{Cancel, MonotonicTime};
+use luthier_kube::Objects;
 use luthier_sched::PodInfo;
 use std::{
     fmt,
@@ -172,4 +174,41 @@ impl Session {
             }
         }
     }
+}
+
+impl InformerCaches {
+    /// Returns a stream of all existing objects, followed by each change.
+    pub(super) fn subscribe(&self) -> UpdateStream {
+        let informers = &self.informers;
+        let kinds = [
+            updates(&self.nodes, SchedulerCache::node_changed),
+            updates(&informers.all(), SchedulerCache::namespace_changed),
+            updates(&informers.all(), SchedulerCache::budget_changed),
+            updates(&self.claims, SchedulerCache::claim_changed),
+            updates(&self.volumes, SchedulerCache::volume_changed),
+            updates(&informers.all(), SchedulerCache::class_changed),
+            updates(&informers.all(), SchedulerCache::pool_changed),
+            updates(&informers.all(), SchedulerCache::driver_changed),
+            updates(&informers.all(), SchedulerCache::attachment_changed),
+            updates(&informers.all(), SchedulerCache::node_drivers_changed),
+            updates(&self.devices.classes, SchedulerCache::device_class_changed),
+            updates(&self.devices.slices, SchedulerCache::device_slice_changed),
+            updates(&self.devices.claims, SchedulerCache::device_claim_changed),
+            updates(&self.pods, SchedulerCache::pod_changed),
+        ];
+        let groups = self
+            .groups
+            .iter()
+            .map(|groups| updates(groups, SchedulerCache::group_changed));
+        kinds.into_iter().chain(groups).collect()
+    }
+}
+
+fn updates<T: Send + Sync + 'static>(
+    objects: &Objects<T>,
+    apply: fn(&mut SchedulerCache, MonotonicTime, Delta<T>),
+) -> BoxStream<'static, CacheUpdate> {
+    let updates =
+        move |delta| -> CacheUpdate { Box::new(move |cache, now| apply(cache, now, delta)) };
+    objects.subscribe().map(updates).boxed()
 }

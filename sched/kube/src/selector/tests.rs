@@ -48,9 +48,9 @@ fn invalid_expressions_return_an_error() {
         ("device.driver ==", "CEL compile error"),
         ("device.driver", "not bool"),
         ("device.attributes['gpu.io'].colour == 'red'", "colour"),
-        ("quantity('much').sign() == 1", "is not a quantity"),
+        ("quantity('much').sign() == 1", "quantities must match"),
         ("quantity('1').isLessThan(semver('1.0.0'))", "overload"),
-        ("isURL('x')", "isURL"),
+        ("isOdd(1)", "isOdd"),
     ] {
         let message = matches_gpu(source).unwrap_err();
         assert!(message.contains(error), "{source}: {message}");
@@ -66,7 +66,7 @@ fn expressions_over_the_limits_return_an_error() {
         (format!("{loops} || true"), "cost limit"),
         (growing("cel.bind(s, s.replace('a', s), "), "cost limit"),
         (
-            growing("cel.bind(s, optional.of([s, s, s]), "),
+            growing("cel.bind(s, dyn([s, s, s]), ").replace("true", "s == s"),
             "cost limit",
         ),
         (nested("(", 4_000), "compile error"),

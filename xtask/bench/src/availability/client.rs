@@ -101,7 +101,7 @@ async fn text(body: Incoming) -> Outcome<String> {
 }
 
 /// Returns the first string field called `name` in compact JSON. Its value must have no escapes.
-pub(super) fn field<'a>(json: &'a str, name: &str) -> Outcome<&'a str> {
+pub(crate) fn field<'a>(json: &'a str, name: &str) -> Outcome<&'a str> {
     let rest = json.split_once(&format!(r#""{name}":""#));
     let value = rest.and_then(|(_, rest)| rest.split('"').next());
     value.ok_or_else(|| format!("no {name} in {json:.300}").into())

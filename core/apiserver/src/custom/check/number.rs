@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::tree::{NodeId, Tree};
+use luthier_object::tree::{NodeId, Tree};
 
 /// Above this a float64 does not hold every integer.
 const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_991.0;
@@ -33,6 +33,7 @@ impl Number {
     pub(super) fn fits(self, of: &str, format: &str) -> bool {
         let value = self.to_f64();
         match (of, format) {
+            ("integer", _) if matches!(self, Self::Float(_)) && !self.is_integer() => false,
             ("integer", "int32") => (f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&value),
             ("number", "float") => (value as f32).is_finite(),
             _ => value.is_finite(),

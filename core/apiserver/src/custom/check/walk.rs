@@ -1,345 +1,421 @@
-//! Checks a value against a compiled schema, with Kubernetes' error messages.
+//! The pass for OpenAPI's keywords, with Kubernetes' error messages.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use super::{Check, Count, Limits, Path, Place, number::Number};
+use crate::custom::json::{canonical, shown};
+use luthier_object::{
+    limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged},
+    status::{BadValue, FieldError, FieldErrorKind, go_quote},
+    tree::{Kind as Form, NodeId, Tree},
+};
+use std::{cmp::Ordering, collections::BTreeSet, mem};
 
-use super::number::Number;
-use super::{Check, Count};
-use crate::custom::{embedded, shown};
-use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
-use crate::status::{BadValue, FieldError, FieldErrorKind};
-use crate::tree::{Kind as Form, NodeId, Tree};
-
-/// The counterpart of a value in the object that is being replaced.
-type Old<'a> = Option<(&'a Tree, NodeId)>;
-
-pub(super) struct Walk<'a> {
-    tree: &'a Tree,
-    /// The path of the value that the walk starts at. Names in messages begin below it.
-    base: &'a str,
-    errors: Vec<FieldError>,
-    /// Values that a rule cannot be applied to. They fail under `not` and `anyOf` too.
-    undecided: Vec<FieldError>,
-}
-
-impl<'a> Walk<'a> {
-    pub(super) fn run(
-        tree: &'a Tree,
-        base: &'a str,
-        check: &Check,
-        old: Old<'_>,
-        at: NodeId,
-    ) -> Vec<FieldError> {
-        let mut walk = Self {
-            tree,
+/// Checks a value whose path is `base`. An unchanged part of it passes.
+pub(in crate::custom) fn values(place: Place<'_>, base: &str) -> Vec<FieldError> {
+    let run = |place| {
+        let mut walk = Walk {
             base,
             errors: Vec::new(),
             undecided: Vec::new(),
+            score: 0,
         };
-        walk.value(check, old, at, "");
+        walk.value(place, &Path::Root(""));
         walk.undecided.append(&mut walk.errors);
         walk.undecided
+    };
+    // Comparing costs more than checking, and most objects are valid.
+    match run(place.without_old()) {
+        errors if errors.is_empty() || place.old.is_none() => errors,
+        _ => run(place),
     }
+}
 
+struct Walk<'a> {
+    /// The path of the value that the walk starts at. Names in messages begin below it.
+    base: &'a str,
+    errors: Vec<FieldError>,
+    /// Values that a keyword cannot be applied to. They fail under `not` and `anyOf` too.
+    undecided: Vec<FieldError>,
+    /// The amount of checking so far, as Kubernetes counts it. Among failed alternatives, it reports
+    /// the one with the highest.
+    score: usize,
+}
+
+impl Walk<'_> {
     fn is_full(&self) -> bool {
         self.errors.len() + self.undecided.len() >= MAX_CAUSES
     }
 
-    fn path(&self, name: &str) -> String {
-        match name {
-            "" => self.base.to_owned(),
-            name => below(self.base, name),
+    fn field(&self, path: &Path<'_>) -> String {
+        Path::Field(&Path::Root(self.base), &path.dotted()).field()
+    }
+
+    fn push(&mut self, error: FieldError) {
+        if !self.is_full() && !self.errors.contains(&error) {
+            self.errors.push(error);
         }
     }
 
-    fn fail(&mut self, kind: FieldErrorKind, at: NodeId, name: &str, why: &str) {
-        let detail = format!("{name} in body {why}");
-        let value = match self.tree.kind(at) {
-            Form::Array | Form::Object => {
-                BadValue::plain(abridged(&shown(self.tree, at), MAX_PATH_BYTES))
-            }
-            _ => BadValue::node(self.tree, at),
-        };
-        let error = FieldError::new(kind, self.path(name), Some(value), detail);
-        self.errors.push(error);
+    fn invalid(&mut self, path: &Path<'_>, value: BadValue, why: &str) {
+        let detail = format!("{} in body {why}", path.dotted());
+        self.push(FieldError::invalid(self.field(path), value, detail));
     }
 
-    fn invalid(&mut self, at: NodeId, name: &str, why: &str) {
-        self.fail(FieldErrorKind::Invalid, at, name, why);
+    fn mistyped(&mut self, path: &Path<'_>, wanted: &str, found: &str) {
+        let quoted = go_quote(&abridged(found, MAX_PATH_BYTES));
+        let detail = format!(
+            "{} in body must be of type {wanted}: {quoted}",
+            path.dotted()
+        );
+        self.push(FieldError::new(
+            FieldErrorKind::TypeInvalid,
+            self.field(path),
+            Some(found.into()),
+            detail,
+        ));
     }
 
-    /// Adds an error that Kubernetes reports without a field.
+    /// Adds an error that Kubernetes reports without a field of its own.
     fn unplaced(&mut self, why: String) {
-        self.errors.push(FieldError::invalid("<nil>", "", why));
+        self.push(FieldError::invalid(Path::Root(self.base).field(), "", why));
     }
 
-    fn value(&mut self, check: &Check, old: Old<'_>, at: NodeId, name: &str) {
-        let tree = self.tree;
-        if self.is_full() || old.is_some_and(|(old, there)| tree.equal(at, old, there)) {
+    fn value(&mut self, place: Place<'_>, path: &Path<'_>) {
+        // These look unchanged in every version.
+        let is_type_field = || {
+            self.base.is_empty()
+                && matches!(path, Path::Field(Path::Root(_), "apiVersion" | "kind"))
+        };
+        if self.is_full() || place.is_unchanged() && !is_type_field() {
             return;
         }
-        if !self.has_type(check, at, name) {
-            return;
+        let (form, limits) = (place.tree.kind(place.at), place.check.limits.as_deref());
+        self.score += match form {
+            Form::Null => 1,
+            Form::Bool => 4,
+            Form::String if limits.is_some_and(|limits| limits.string_format.is_some()) => 8,
+            Form::String | Form::Object | Form::Raw => 5,
+            Form::Number | Form::Array => 6,
+        };
+        self.check_type(place, path);
+        if let Some(limits) = limits.filter(|_| form != Form::Null) {
+            self.junctors(limits, place, path);
         }
-        if !tree.is_null(at) {
-            self.junctors(check, at, name);
-        }
-        self.enumeration(check, at, name);
-        match tree.kind(at) {
-            Form::String => self.string(check, at, name),
-            Form::Number => self.number(check, at, name),
-            Form::Array => self.array(check, old, at, name),
-            Form::Object => self.object(check, old, at, name),
+        match (form, limits) {
+            (Form::String, Some(limits)) => self.string(limits, place, path),
+            (Form::Number, _) => self.number(place, path),
+            (Form::Array, _) => self.array(place, path),
             _ => {}
         }
+        if let Some(values) = limits.and_then(|limits| limits.values.as_deref()) {
+            self.enumeration(values, place, path);
+        }
+        if form == Form::Object {
+            self.object(place, path);
+        }
     }
 
-    fn has_type(&mut self, check: &Check, at: NodeId, name: &str) -> bool {
-        let found = type_of(self.tree, at);
-        let fits = |wanted: &String| wanted == found || wanted == "number" && found == "integer";
-        if found == "null" && check.nullable
-            || check.types.is_empty()
-            || check.types.iter().any(fits)
-        {
-            return true;
-        }
-        let types = check.types.join(",");
-        self.errors.push(FieldError::new(
-            FieldErrorKind::TypeInvalid,
-            self.path(name),
-            Some(found.into()),
-            format!("{name} in body must be of type {types}: {found:?}"),
-        ));
-        if found == "number" && types == "integer" {
-            self.out_of_range(check, name);
-        }
-        false
-    }
-
-    fn out_of_range(&mut self, check: &Check, name: &str) {
-        let of = check.types.join(",");
-        let format = match &*check.format {
-            format @ ("int32" | "int64" | "float") => format!("with format {format}"),
-            _ => "(default format)".to_owned(),
+    fn check_type(
+        &mut self,
+        Place {
+            check, tree, at, ..
+        }: Place<'_>,
+        path: &Path<'_>,
+    ) {
+        let (found, format) = (type_of(tree, at), format_of(check));
+        let fits = match (&*check.types, found) {
+            (wanted, _) if wanted == found => true,
+            ("number", "integer")
+            | ("integer,string", "integer" | "string")
+            | ("", "null" | "string" | "array") => true,
+            ("", _) => format.is_empty(),
+            _ => found == "null" && check.nullable,
         };
-        self.unplaced(format!(
-            "Checked value must be of type {of} {format} in {name}"
-        ));
+        match found {
+            _ if fits => self.score += usize::from(!check.types.is_empty()),
+            "integer" if !format.is_empty() => self.mistyped(path, format, "int64"),
+            "number" if !format.is_empty() => self.mistyped(path, format, "float64"),
+            "boolean" | "object" if !format.is_empty() => self.mistyped(path, format, ""),
+            _ => self.mistyped(path, &check.types, found),
+        }
     }
 
-    fn enumeration(&mut self, check: &Check, at: NodeId, name: &str) {
-        let tree = self.tree;
-        let is_equal = |value: &Tree| tree.equal(at, value, value.root());
-        if check.values.is_empty() || check.values.iter().any(is_equal) {
+    /// As in Kubernetes, `null` is in no enumeration.
+    fn enumeration(&mut self, values: &Tree, Place { tree, at, .. }: Place<'_>, path: &Path<'_>) {
+        let all = || values.items(values.root());
+        if !tree.is_null(at) && all().any(|value| tree.equal(at, values, value)) {
             return;
         }
-        let text = |value: &Tree| match value.str(value.root()) {
-            Some(text) => text.into_owned(),
-            None => shown(value, value.root()),
-        };
-        let values: Vec<String> = check.values.iter().map(text).collect();
-        let values: Vec<&str> = values.iter().map(String::as_str).collect();
-        let error = FieldError::not_supported(self.path(name), BadValue::node(tree, at), &values);
-        self.errors.push(error);
+        let texts = Vec::from_iter(all().map(|value| {
+            values
+                .str(value)
+                .unwrap_or_else(|| canonical(values, value).into())
+        }));
+        let texts = Vec::from_iter(texts.iter().map(|text| &**text));
+        self.push(FieldError::not_supported(
+            self.field(path),
+            shown(tree, at),
+            &texts,
+        ));
     }
 
-    /// Returns the errors of a value under another schema, without recording them.
-    fn errors_under(&mut self, check: &Check, at: NodeId, name: &str) -> Vec<FieldError> {
-        let outer = std::mem::take(&mut self.errors);
-        self.value(check, None, at, name);
-        std::mem::replace(&mut self.errors, outer)
+    /// Returns the errors and the score of a value under another schema, without recording them.
+    fn attempt(
+        &mut self,
+        check: &Check,
+        place: Place<'_>,
+        path: &Path<'_>,
+    ) -> (Vec<FieldError>, usize) {
+        let outer = (mem::take(&mut self.errors), mem::take(&mut self.score));
+        self.value(
+            Place {
+                check,
+                tree: place.tree,
+                at: place.at,
+                old: None,
+            },
+            path,
+        );
+        (
+            mem::replace(&mut self.errors, outer.0),
+            mem::replace(&mut self.score, outer.1),
+        )
     }
 
-    /// Returns how many alternatives hold, and the errors of the one with the fewest.
+    /// Returns how many alternatives hold, and the errors of the closest one.
     fn alternatives(
         &mut self,
         checks: &[Check],
-        at: NodeId,
-        name: &str,
+        place: Place<'_>,
+        path: &Path<'_>,
     ) -> (usize, Vec<FieldError>) {
-        let (mut holding, mut best) = (0, None::<Vec<FieldError>>);
+        let (mut holding, mut best) = (0, (Vec::new(), 0));
         for check in checks {
-            let errors = self.errors_under(check, at, name);
-            holding += usize::from(errors.is_empty());
-            if best.as_ref().is_none_or(|best| errors.len() < best.len()) {
-                best = Some(errors);
+            let (errors, score) = self.attempt(check, place, path);
+            let holds = errors.is_empty();
+            if holding == 0 && (holds || score > best.1) {
+                best = (errors, score);
             }
+            holding += usize::from(holds);
         }
-        (holding, best.unwrap_or_default())
+        self.score += best.1;
+        (holding, best.0)
     }
 
-    fn junctors(&mut self, check: &Check, at: NodeId, name: &str) {
-        let (holding, errors) = self.alternatives(&check.any, at, name);
-        if !check.any.is_empty() && holding == 0 {
+    fn junctors(&mut self, limits: &Limits, place: Place<'_>, path: &Path<'_>) {
+        let name = || go_quote(&path.dotted());
+        let (holding, errors) = self.alternatives(&limits.any, place, path);
+        if !limits.any.is_empty() && holding == 0 {
             self.unplaced(format!(
-                "{name:?} must validate at least one schema (anyOf)"
+                "{} must validate at least one schema (anyOf)",
+                name()
             ));
-            self.errors.extend(errors);
+            errors.into_iter().for_each(|error| self.push(error));
         }
-        let (holding, errors) = self.alternatives(&check.one, at, name);
-        if !check.one.is_empty() && holding != 1 {
+        let (holding, errors) = self.alternatives(&limits.one, place, path);
+        if !limits.one.is_empty() && holding != 1 {
             let found = match holding {
                 0 => "none valid".to_owned(),
                 _ => format!("{holding} valid alternatives"),
             };
             self.unplaced(format!(
-                "{name:?} must validate one and only one schema (oneOf). Found {found}"
+                "{} must validate one and only one schema (oneOf). Found {found}",
+                name()
             ));
-            self.errors.extend(errors);
+            errors.into_iter().for_each(|error| self.push(error));
         }
-        let before = self.errors.len();
-        for check in &check.all {
-            self.value(check, None, at, name);
+        let mut holding = 0;
+        for check in &limits.all {
+            let (errors, score) = self.attempt(check, place, path);
+            holding += usize::from(errors.is_empty());
+            self.score += score;
+            errors.into_iter().for_each(|error| self.push(error));
         }
-        if self.errors.len() > before {
-            self.unplaced(format!("{name:?} must validate all the schemas (allOf)"));
+        if holding < limits.all.len() {
+            let none = if holding == 0 { ". None validated" } else { "" };
+            self.unplaced(format!(
+                "{} must validate all the schemas (allOf){none}",
+                name()
+            ));
         }
-        if let Some(not) = &check.not
-            && self.errors_under(not, at, name).is_empty()
+        if let Some(not) = &limits.not
+            && self.attempt(not, place, path).0.is_empty()
         {
-            self.unplaced(format!("{name:?} must not validate the schema (not)"));
+            self.unplaced(format!("{} must not validate the schema (not)", name()));
         }
     }
 
-    fn string(&mut self, check: &Check, at: NodeId, name: &str) {
-        let text = self.tree.str(at).unwrap_or_default();
-        let length = text.chars().count() as i64;
-        if let Some(max) = check.length.max.filter(|max| length > *max) {
-            let error = FieldError::too_long(self.path(name), max.max(0) as usize);
-            self.errors.push(error);
-        } else if let Some(min) = check.length.min.filter(|min| length < *min) {
-            self.invalid(at, name, &format!("should be at least {min} chars long"));
-        } else if let Some(pattern) = &check.pattern {
+    fn string(&mut self, limits: &Limits, place: Place<'_>, path: &Path<'_>) {
+        let text = &*place.tree.str(place.at).unwrap_or_default();
+        let (length, Count { min, max }) = (text.chars().count() as i64, limits.length);
+        if length > max {
+            self.push(FieldError::too_long(self.field(path), max.max(0) as usize));
+        } else if length < min {
+            self.invalid(
+                path,
+                text.into(),
+                &format!("should be at least {min} chars long"),
+            );
+        } else if let Some(pattern) = &limits.pattern {
             let source = pattern.source();
-            match pattern.is_match(&text) {
+            match pattern.is_match(text) {
                 Ok(true) => {}
-                Ok(false) => self.invalid(at, name, &format!("should match '{source}'")),
+                Ok(false) => self.invalid(path, text.into(), &format!("should match '{source}'")),
                 Err(cause) => {
                     let why = format!(
-                        "should match '{source}', but that pattern is invalid ({cause}); \
-                         correct it in the CustomResourceDefinition"
+                        "{} in body should match '{source}', but that pattern is invalid ({cause}); \
+                         correct it in the CustomResourceDefinition",
+                        path.dotted()
                     );
-                    self.invalid(at, name, &why);
-                    self.undecided.extend(self.errors.pop());
+                    self.undecided
+                        .push(FieldError::invalid(self.field(path), text, why));
                 }
             }
         }
-        if check.string_format.is_some_and(|fits| !fits(&text)) {
-            let text = abridged(&text, MAX_PATH_BYTES);
-            let why = format!("must be of type {}: {text:?}", check.format);
-            self.fail(FieldErrorKind::TypeInvalid, at, name, &why);
+        if limits.string_format.is_some_and(|fits| !fits(text)) {
+            self.mistyped(path, &limits.format, text);
         }
     }
 
-    fn number(&mut self, check: &Check, at: NodeId, name: &str) {
-        let Some(number) = Number::read(self.tree, at) else {
+    fn number(
+        &mut self,
+        Place {
+            check, tree, at, ..
+        }: Place<'_>,
+        path: &Path<'_>,
+    ) {
+        let Some(number) = Number::read(tree, at) else {
             return;
         };
-        if matches!(&check.types[..], [of] if !number.fits(of, &check.format)) {
-            self.out_of_range(check, name);
+        if !number.fits(&check.types, format_of(check)) {
+            let format = match format_of(check) {
+                "" => "(default format)".to_owned(),
+                format => format!("with format {format}"),
+            };
+            self.unplaced(format!(
+                "Checked value must be of type {} {format} in {}",
+                check.types,
+                path.dotted()
+            ));
+        }
+        let Some(limits) = &check.limits else {
+            return;
+        };
+        match limits.multiple {
+            Some(factor) if factor <= 0.0 => {
+                self.invalid(
+                    path,
+                    shown(tree, at),
+                    &format!("has a multipleOf that is not positive: {factor}"),
+                );
+            }
+            Some(factor) if !number.is_multiple_of(factor) => {
+                self.invalid(
+                    path,
+                    shown(tree, at),
+                    &format!("should be a multiple of {factor}"),
+                );
+            }
+            _ => {}
         }
         for (bound, beyond, than) in [
-            (&check.maximum, Ordering::Greater, "less than"),
-            (&check.minimum, Ordering::Less, "greater than"),
+            (limits.minimum, Ordering::Less, "greater than"),
+            (limits.maximum, Ordering::Greater, "less than"),
         ] {
             let Some(bound) = bound else { continue };
             let order = number.compare(bound.value);
             if order == beyond || bound.exclusive && order.is_eq() {
                 let equal = if bound.exclusive { "" } else { " or equal to" };
-                let why = format!("should be {than}{equal} {}", bound.shown);
-                self.invalid(at, name, &why);
+                self.invalid(
+                    path,
+                    shown(tree, at),
+                    &format!("should be {than}{equal} {}", bound.value),
+                );
             }
-        }
-        match &check.multiple {
-            Some(factor) if factor.value <= 0.0 => {
-                let why = format!("has a multipleOf that is not positive: {}", factor.shown);
-                self.invalid(at, name, &why);
-            }
-            Some(factor) if !number.is_multiple_of(factor.value) => {
-                let why = format!("should be a multiple of {}", factor.shown);
-                self.invalid(at, name, &why);
-            }
-            _ => {}
         }
     }
 
     /// Checks the number of a list's items or an object's properties.
-    fn count(&mut self, limits: Count, at: NodeId, name: &str, of: &str) {
-        let count = self.tree.len(at);
-        if let Some(max) = limits.max.filter(|max| count as i64 > *max) {
-            let error = FieldError::too_many(self.path(name), count, max.max(0) as usize);
-            self.errors.push(error);
+    fn count(&mut self, Count { min, max }: Count, count: usize, path: &Path<'_>, of: &str) {
+        if (count as i64) < min {
+            self.invalid(
+                path,
+                (count as i64).into(),
+                &format!("should have at least {min} {of}"),
+            );
         }
-        if let Some(min) = limits.min.filter(|min| (count as i64) < *min) {
-            self.invalid(at, name, &format!("should have at least {min} {of}"));
-        }
-    }
-
-    fn array(&mut self, check: &Check, old: Old<'_>, at: NodeId, name: &str) {
-        let tree = self.tree;
-        self.count(check.item_count, at, name, "items");
-        let mut seen = BTreeSet::new();
-        if check.unique && !tree.items(at).all(|item| seen.insert(shown(tree, item))) {
-            self.invalid(at, name, "shouldn't contain duplicates");
-        }
-        let Some(items) = &check.items else {
-            return;
-        };
-        // Only the items of a list of type map have counterparts, which are found by their keys.
-        let key = |tree: &Tree, item| -> Vec<Option<String>> {
-            let values = check.keys.iter().map(|key| tree.get(item, key));
-            values.map(|at| at.map(|at| shown(tree, at))).collect()
-        };
-        let before: BTreeMap<_, _> = old
-            .filter(|_| !check.keys.is_empty())
-            .into_iter()
-            .flat_map(|(old, list)| old.items(list).map(move |at| (key(old, at), (old, at))))
-            .collect();
-        for (i, item) in tree.items(at).enumerate() {
-            let old = old.and_then(|_| before.get(&key(tree, item)).copied());
-            self.value(items, old, item, &format!("{name}[{i}]"));
+        if count as i64 > max {
+            self.push(FieldError::too_many(
+                self.field(path),
+                count,
+                max.max(0) as usize,
+            ));
         }
     }
 
-    fn object(&mut self, check: &Check, old: Old<'_>, at: NodeId, name: &str) {
-        let tree = self.tree;
-        self.count(check.field_count, at, name, "properties");
-        if check.embedded {
-            let errors = embedded::check(tree, at, &self.path(name));
-            self.errors.extend(errors);
-        }
-        if !check.required.is_empty() {
-            let present: BTreeSet<&str> = tree.fields(at).map(|(field, _)| field).collect();
-            let missing = check.required.iter().filter(|f| !present.contains(&***f));
-            for field in missing.take(MAX_CAUSES) {
-                let error = FieldError::required(self.path(&below(name, field)), "");
-                self.errors.push(error);
+    fn array(&mut self, place: Place<'_>, path: &Path<'_>) {
+        let Place {
+            check, tree, at, ..
+        } = place;
+        place.children(path, |_| true, &mut |item, path| self.value(item, path));
+        if let Some(limits) = &check.limits {
+            self.count(limits.item_count, tree.len(at), path, "items");
+            let mut seen = BTreeSet::new();
+            if limits.unique
+                && !tree
+                    .items(at)
+                    .all(|item| seen.insert(canonical(tree, item)))
+            {
+                self.invalid(path, "".into(), "shouldn't contain duplicates");
             }
         }
-        let before: BTreeMap<_, _> = old
-            .into_iter()
-            .flat_map(|(old, there)| old.fields(there).map(move |(field, at)| (field, (old, at))))
-            .collect();
-        let is_resource = at == tree.root() || check.embedded;
-        for (field, child) in tree.fields(at) {
-            let is_implied = is_resource && matches!(field, "apiVersion" | "kind" | "metadata");
-            let others = check.others.as_ref().filter(|_| !is_implied);
-            if let Some(check) = check.fields.get(field).or(others) {
-                let old = before.get(field).copied();
-                self.value(check, old, child, &below(name, field));
-            } else if check.closed && !is_implied && !self.is_full() {
-                let why = format!("{} in body is a forbidden property", below(name, field));
-                let error = FieldError::invalid(self.path(name), field, why);
-                self.errors.push(error);
+    }
+
+    fn object(&mut self, place: Place<'_>, path: &Path<'_>) {
+        /// More required fields than this are looked up in an index, so that the check stays linear.
+        const MAX_SEARCHES: usize = 16;
+        let Place {
+            check, tree, at, ..
+        } = place;
+        if let Some(limits) = &check.limits {
+            self.count(limits.field_count, tree.len(at), path, "properties");
+        }
+        let names = || tree.fields(at).map(|(name, _)| name);
+        if check.closed {
+            for name in names()
+                .filter(|name| check.field(name).is_none() && !place.is_implied(name))
+                .take(MAX_CAUSES)
+            {
+                let why = format!(
+                    "{} in body is a forbidden property",
+                    Path::Field(path, name).dotted()
+                );
+                self.push(FieldError::invalid(self.field(path), name, why));
             }
+        }
+        place.children(path, |_| true, &mut |child, path| self.value(child, path));
+        let index = (check.required.len() > MAX_SEARCHES).then(|| BTreeSet::from_iter(names()));
+        let has = |name: &str| {
+            index.as_ref().map_or_else(
+                || tree.get(at, name).is_some(),
+                |index| index.contains(name),
+            )
+        };
+        for name in check
+            .required
+            .iter()
+            .filter(|name| !has(name))
+            .take(MAX_CAUSES)
+        {
+            self.push(FieldError::required(
+                self.field(&Path::Field(path, name)),
+                "",
+            ));
         }
     }
 }
 
-/// Returns the path of a field, abridged so that a long key does not multiply.
-fn below(path: &str, field: &str) -> String {
-    let dot = if path.is_empty() { "" } else { "." };
-    abridged(&format!("{path}{dot}{field}"), MAX_PATH_BYTES).into_owned()
+fn format_of(check: &Check) -> &str {
+    check.limits.as_ref().map_or("", |limits| &limits.format)
 }
 
 fn type_of(tree: &Tree, at: NodeId) -> &'static str {

@@ -1,6 +1,6 @@
 //! One rule: the requests that it selects, its effect and its counters.
 
-use luthier_apiserver::{kinds::Kind, request::Info};
+use luthier_apiserver::{extend::Kind, request::Info};
 use std::{fmt, sync::Arc, time::Duration};
 
 const VERBS: [&str; 9] = [

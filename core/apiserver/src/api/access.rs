@@ -1,0 +1,310 @@
+//! The settings of external authentication and authorization, and of audit.
+
+pub use crate::plugins::audit::AuditLog;
+
+use super::Builder;
+use crate::{
+    dial::Dialer,
+    error::{BuildError, BuildErrorKind},
+    extend::Extensions,
+    plugins::{
+        access::{Cache, Remote, file},
+        audit::{Auditor, Policy},
+        authentication::{TokenWebhook, configuration},
+        authorization::AccessWebhook,
+    },
+};
+use luthier_env::{Env, Impact};
+use serde_json::{Value, json};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+const TOKEN_TTL: Duration = Duration::from_secs(120);
+const AUTHORIZED_TTL: Duration = Duration::from_secs(300);
+const UNAUTHORIZED_TTL: Duration = Duration::from_secs(30);
+
+impl Builder {
+    /// Sets OpenID Connect, the authentication and authorization webhooks, and audit. By default
+    /// there are none.
+    pub fn with_access(mut self, access: Access) -> Self {
+        self.access = access;
+        self
+    }
+}
+
+/// The external sources of identities and permissions, and the audit log, for
+/// [`Builder::with_access`].
+///
+/// The files are those of kube-apiserver: see `docs/authentication.md` and `docs/audit.md`.
+/// [`Builder::build`] reads them, and fails on a field that is invalid or not supported.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Access {
+    oidc: Option<Oidc>,
+    authentication_config: Option<PathBuf>,
+    authentication_webhook: Option<ReviewWebhook>,
+    authorization_webhook: Option<ReviewWebhook>,
+    audit: Option<(PathBuf, AuditLog)>,
+}
+
+impl Access {
+    /// Accepts the ID tokens of one OpenID Connect issuer.
+    pub fn with_oidc(mut self, oidc: Oidc) -> Self {
+        self.oidc = Some(oidc);
+        self
+    }
+
+    /// Reads issuers, their CEL rules and the limits on anonymous requests from an
+    /// AuthenticationConfiguration file. It excludes [`with_oidc`](Self::with_oidc).
+    pub fn with_authentication_config(mut self, path: impl Into<PathBuf>) -> Self {
+        self.authentication_config = Some(path.into());
+        self
+    }
+
+    /// Sends a TokenReview for each bearer token that no other authenticator accepts.
+    pub fn with_authentication_webhook(mut self, webhook: ReviewWebhook) -> Self {
+        self.authentication_webhook = Some(webhook);
+        self
+    }
+
+    /// Sends a SubjectAccessReview for each request on which no other authorizer has an opinion.
+    pub fn with_authorization_webhook(mut self, webhook: ReviewWebhook) -> Self {
+        self.authorization_webhook = Some(webhook);
+        self
+    }
+
+    /// Logs the requests that the audit Policy in the file `policy` selects.
+    pub fn with_audit(mut self, policy: impl Into<PathBuf>, log: AuditLog) -> Self {
+        self.audit = Some((policy.into(), log));
+        self
+    }
+
+    /// Appends the authenticators and the authorizer to their chains.
+    pub(super) async fn install(
+        &self,
+        env: &Env,
+        extensions: &mut Extensions,
+        dialer: &Arc<Dialer>,
+    ) -> Result<Option<Arc<Auditor>>, BuildError> {
+        if let Some(oidc) = &self.oidc {
+            let config = match self.authentication_config {
+                Some(_) => Err(
+                    "an authentication configuration is given too; list the issuer there".into(),
+                ),
+                None => oidc.to_config(),
+            };
+            let installed = config.and_then(|config| {
+                configuration::install(env, extensions, dialer, &config, &oidc.algorithms)
+            });
+            installed.map_err(invalid("use the OIDC issuer", Path::new(&oidc.issuer)))?;
+        }
+        if let Some(path) = &self.authentication_config {
+            let installed = file::read(path)
+                .and_then(|config| configuration::install(env, extensions, dialer, &config, &[]));
+            installed.map_err(invalid("read the authentication configuration", path))?;
+        }
+        if let Some(webhook) = &self.authentication_webhook {
+            let (accepted_ttl, rejected_ttl) = webhook.ttls.unwrap_or((TOKEN_TTL, TOKEN_TTL));
+            let remote = webhook.remote(env, dialer, "authentication-webhook")?;
+            extensions.add_authenticator(Arc::new(TokenWebhook {
+                remote,
+                version: webhook.version.clone(),
+                accepted_ttl,
+                rejected_ttl,
+                cache: Cache::default(),
+            }));
+        }
+        if let Some(webhook) = &self.authorization_webhook {
+            let (accepted_ttl, rejected_ttl) =
+                webhook.ttls.unwrap_or((AUTHORIZED_TTL, UNAUTHORIZED_TTL));
+            let remote = webhook.remote(env, dialer, "authorization-webhook")?;
+            extensions.add_authorizer(Arc::new(AccessWebhook {
+                remote,
+                version: webhook.version.clone(),
+                accepted_ttl,
+                rejected_ttl,
+                cache: Cache::default(),
+            }));
+        }
+        let Some((path, log)) = &self.audit else {
+            return Ok(None);
+        };
+        let policy = file::read(path)
+            .and_then(|policy| Policy::read(&policy))
+            .map_err(invalid("read the audit policy", path))?;
+        let auditor = Auditor::install(env, extensions, policy, log.clone())
+            .map_err(|error| error.to_string());
+        auditor
+            .map(Some)
+            .map_err(invalid("open the audit log", &log.path))
+    }
+}
+
+fn invalid(op: &'static str, subject: &Path) -> impl FnOnce(String) -> BuildError {
+    move |why| {
+        BuildError::new(BuildErrorKind::InvalidConfig, op, subject.display()).with_detail(why)
+    }
+}
+
+/// An OpenID Connect issuer, with the settings and defaults of kube-apiserver's `--oidc-*` flags.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Oidc {
+    issuer: String,
+    client_id: String,
+    ca_file: Option<PathBuf>,
+    username_claim: String,
+    username_prefix: Option<String>,
+    groups: (String, String),
+    required: Vec<(String, String)>,
+    algorithms: Vec<String>,
+}
+
+impl Oidc {
+    /// Accepts the tokens that the issuer at this https URL made for `client_id`.
+    pub fn new(issuer_url: impl Into<String>, client_id: impl Into<String>) -> Self {
+        Self {
+            issuer: issuer_url.into(),
+            client_id: client_id.into(),
+            ca_file: None,
+            username_claim: "sub".into(),
+            username_prefix: None,
+            groups: Default::default(),
+            required: Vec::new(),
+            algorithms: vec!["RS256".into()],
+        }
+    }
+
+    /// Verifies the issuer's certificate with the PEM in this file, in place of the system's roots.
+    pub fn with_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.ca_file = Some(path.into());
+        self
+    }
+
+    /// Sets the claim that holds the user name. The default is `sub`.
+    pub fn with_username_claim(mut self, claim: impl Into<String>) -> Self {
+        self.username_claim = claim.into();
+        self
+    }
+
+    /// Sets the prefix of user names. The default is `ISSUER#`, or none for the claim `email`.
+    pub fn with_username_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.username_prefix = Some(prefix.into());
+        self
+    }
+
+    /// Takes groups from a claim. Without a prefix, the issuer can name `system:masters`.
+    pub fn with_groups_claim(
+        mut self,
+        claim: impl Into<String>,
+        prefix: impl Into<String>,
+    ) -> Self {
+        self.groups = (claim.into(), prefix.into());
+        self
+    }
+
+    /// Rejects the tokens that lack this claim and value. Calls add up.
+    pub fn with_required_claim(
+        mut self,
+        claim: impl Into<String>,
+        value: impl Into<String>,
+    ) -> Self {
+        self.required.push((claim.into(), value.into()));
+        self
+    }
+
+    /// Sets the accepted algorithms, of RS256 to RS512, PS256 to PS512, ES256 and ES384. The default is
+    /// RS256.
+    pub fn with_signing_algorithms(
+        mut self,
+        names: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        self.algorithms = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Returns the equivalent AuthenticationConfiguration.
+    fn to_config(&self) -> Result<Value, String> {
+        if self.algorithms.is_empty() {
+            return Err("it needs at least one signing algorithm".into());
+        }
+        let authority = self.ca_file.as_deref().map(file::read_named).transpose()?;
+        let prefix = match &self.username_prefix {
+            Some(prefix) => prefix.clone(),
+            None if self.username_claim == "email" => String::new(),
+            None => format!("{}#", self.issuer),
+        };
+        let rule =
+            |(claim, value): &(String, String)| json!({"claim": claim, "requiredValue": value});
+        let entry = json!({
+            "issuer": {
+                "url": self.issuer,
+                "audiences": [self.client_id],
+                "certificateAuthority": authority,
+            },
+            "claimValidationRules": Value::from_iter(self.required.iter().map(rule)),
+            "claimMappings": {
+                "username": {"claim": self.username_claim, "prefix": prefix},
+                "groups": {"claim": self.groups.0, "prefix": self.groups.1},
+            },
+        });
+        let version = configuration::VERSIONS[0];
+        Ok(json!({"apiVersion": version, "kind": configuration::KIND, "jwt": [entry]}))
+    }
+}
+
+/// A service that decides TokenReviews or SubjectAccessReviews.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct ReviewWebhook {
+    kubeconfig: PathBuf,
+    version: String,
+    ttls: Option<(Duration, Duration)>,
+}
+
+impl ReviewWebhook {
+    /// Calls the server in a kubeconfig file, with the credentials of its user.
+    pub fn new(kubeconfig: impl Into<PathBuf>) -> Self {
+        Self {
+            kubeconfig: kubeconfig.into(),
+            version: "v1beta1".into(),
+            ttls: None,
+        }
+    }
+
+    /// Sets the version of the reviews: `v1`, or `v1beta1`, which is the default as in Kubernetes.
+    pub fn with_version(mut self, version: impl Into<String>) -> Self {
+        self.version = version.into();
+        self
+    }
+
+    /// Sets the times for which results are cached. The defaults are 2 min for tokens, and 5 min and
+    /// 30 s for permissions.
+    pub fn with_cache_ttls(mut self, accepted: Duration, rejected: Duration) -> Self {
+        self.ttls = Some((accepted, rejected));
+        self
+    }
+
+    fn remote(
+        &self,
+        env: &Env,
+        dialer: &Arc<Dialer>,
+        check: &'static str,
+    ) -> Result<Remote, BuildError> {
+        let health = env
+            .check(
+                check,
+                self.kubeconfig.display().to_string(),
+                Impact::Advisory,
+            )
+            .with_grace(Duration::ZERO);
+        let remote = match &*self.version {
+            "v1" | "v1beta1" => Remote::from_kubeconfig(&self.kubeconfig, dialer.clone(), health),
+            other => Err(format!("its version is {other:?}; expected v1 or v1beta1")),
+        };
+        remote.map_err(invalid("use the webhook in", &self.kubeconfig))
+    }
+}

@@ -1,0 +1,61 @@
+//! The kinds of the core group, and the Events of `events.k8s.io`.
+
+mod advertiser;
+mod binding;
+pub(crate) mod claim;
+mod component_status;
+mod config_map;
+mod endpoints;
+mod event;
+mod eviction;
+mod limit_range;
+mod namespace;
+pub(crate) mod node;
+pub(crate) mod pod;
+mod quota;
+mod replication_controller;
+pub(crate) mod resources;
+mod secret;
+pub(crate) mod service;
+mod service_account;
+pub(crate) mod volume;
+
+use crate::extend::Extensions;
+pub(crate) use advertiser::{Advertiser, is_own_endpoints};
+use ipnet::IpNet;
+pub(crate) use service::ServiceRanges;
+
+/// The settings of the cluster that the rules of Services and endpoints depend on.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Settings {
+    pub(crate) ranges: ServiceRanges,
+    /// The cluster IPs of the other family, in a dual-stack cluster.
+    pub(crate) secondary_range: Option<IpNet>,
+    /// Whether endpoints and external IPs may be loopback addresses.
+    pub(crate) loopback: bool,
+}
+
+pub(crate) fn install(extensions: &mut Extensions, settings: &Settings) {
+    extensions.add_builtin("", "componentstatuses", &component_status::resource);
+    extensions.add_builtin("", "configmaps", &config_map::resource);
+    extensions.add_builtin("", "endpoints", &|kind| endpoints::resource(kind, settings));
+    extensions.add_builtin("", "limitranges", &limit_range::resource);
+    extensions.add_builtin("", "namespaces", &namespace::resource);
+    extensions.add_builtin("", "nodes", &node::resource);
+    extensions.add_builtin("", "persistentvolumeclaims", &claim::resource);
+    extensions.add_builtin("", "persistentvolumes", &volume::resource);
+    extensions.add_builtin("", "pods", &pod::resource);
+    extensions.add_builtin("", "podtemplates", &pod::template::resource);
+    extensions.add_builtin(
+        "",
+        "replicationcontrollers",
+        &replication_controller::resource,
+    );
+    extensions.add_builtin("", "resourcequotas", &quota::resource);
+    extensions.add_builtin("", "secrets", &secret::resource);
+    extensions.add_builtin("", "serviceaccounts", &service_account::resource);
+    extensions.add_builtin("", "services", &|kind| service::resource(kind, settings));
+    binding::install(extensions);
+    event::install(extensions);
+    eviction::install(extensions);
+}

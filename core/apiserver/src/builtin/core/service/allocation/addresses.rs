@@ -1,0 +1,255 @@
+//! The IP families and the cluster IPs of a Service.
+
+use super::{ADDRESSES, Allocator, list, texts};
+use crate::{
+    builtin::core::service::validation::cluster_addresses,
+    registry::text,
+    storage::{Claims, store_key},
+    validation::{Errors, Field},
+};
+use ipnet::IpNet;
+use luthier_object::{
+    status::{BadValue, FieldError, Result, Status},
+    tree::{NodeId, Tree, Value, quote},
+};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// Returns whether an update leaves the addresses of a `PreferDualStack` Service as they are. Such
+/// a Service does not gain or lose an address because the cluster's ranges have changed.
+pub(super) fn keeps_preferred_families(
+    new: &Tree,
+    spec: NodeId,
+    before: Option<(&Tree, NodeId)>,
+) -> bool {
+    before.is_some_and(|(old, old_spec)| {
+        let same_text = |field: &&str| text(new, spec, field) == text(old, old_spec, field);
+        let same_list = |field: &&str| texts(new, spec, field) == texts(old, old_spec, field);
+        text(new, spec, "ipFamilyPolicy") == "PreferDualStack"
+            && ["type", "ipFamilyPolicy"].iter().all(same_text)
+            && ["clusterIPs", "ipFamilies"].iter().all(same_list)
+    })
+}
+
+/// Sets the IP families of a Service from its policy, its cluster IPs and the cluster's ranges.
+pub(super) fn families(
+    allocator: &Allocator<'_>,
+    new: &mut Tree,
+    spec: NodeId,
+    before: Option<(&Tree, NodeId)>,
+) -> Result<()> {
+    let (own, other) = match allocator.settings.ranges.addresses.addr() {
+        IpAddr::V4(_) => ("IPv4", "IPv6"),
+        IpAddr::V6(_) => ("IPv6", "IPv4"),
+    };
+    let selects = new.get(spec, "selector").is_some_and(|s| !new.is_empty(s));
+    let headless = text(new, spec, "clusterIP") == "None" && !selects;
+    if text(new, spec, "ipFamilyPolicy").is_empty() {
+        let had = before.map(|(old, spec)| text(old, spec, "ipFamilyPolicy"));
+        let policy = match had.filter(|had| !had.is_empty()) {
+            Some(had) => had,
+            None if headless => "RequireDualStack".into(),
+            None => "SingleStack".into(),
+        };
+        new.set(spec, "ipFamilyPolicy", &policy);
+    }
+    let policy = text(new, spec, "ipFamilyPolicy");
+    let refuse = |errors: Vec<FieldError>| match errors.is_empty() {
+        true => Ok(()),
+        false => Err(allocator.invalid(errors)),
+    };
+    let mut malformed = Errors::default();
+    cluster_addresses(&Field::at(new, spec, "spec"), &mut malformed);
+    refuse(malformed.0)?;
+    let mut errors = Vec::new();
+    let mut wrong = |detail: &str| {
+        errors.push(FieldError::invalid("spec.ipFamilyPolicy", &policy, detail));
+    };
+    let lists = [("clusterIPs", "cluster IP"), ("ipFamilies", "IP family")];
+    if let Some((old, old_spec)) = before {
+        for (field, what) in lists {
+            let (is, was) = (texts(new, spec, field), texts(old, old_spec, field));
+            let keep = was.first().filter(|_| is.len() > 1 && is == was);
+            if let Some(first) = keep.filter(|_| policy == "SingleStack") {
+                let all = new.set(spec, field, Value::Array);
+                new.push(all, first);
+            } else if policy != "SingleStack" && !is.is_empty() && is.len() < was.len() {
+                wrong(&format!(
+                    "must be 'SingleStack' to release the secondary {what}"
+                ));
+            }
+        }
+    }
+    for (field, what) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
+        if policy == "SingleStack" && list(new, spec, field).len() == 2 {
+            wrong(&format!(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
+            ));
+        }
+    }
+    let given = texts(new, spec, "clusterIPs");
+    let mut families = texts(new, spec, "ipFamilies");
+    for (i, ip) in given.iter().enumerate().skip(families.len()) {
+        let Ok(ip) = ip.parse::<IpAddr>() else { break };
+        let family = family_of(ip);
+        if range_of(allocator, family).is_some() {
+            families.push(family.into());
+        } else {
+            let shown = new
+                .get(spec, "clusterIPs")
+                .map(|at| BadValue::node(new, at));
+            errors.push(FieldError::invalid(
+                format!("spec.clusterIPs[{i}]"),
+                shown.unwrap_or_else(|| BadValue::plain("null")),
+                format!("{family} is not configured on this cluster"),
+            ));
+        }
+    }
+    refuse(std::mem::take(&mut errors))?;
+    let is_dual = allocator.settings.secondary_range.is_some();
+    if !headless {
+        if policy == "RequireDualStack" && !is_dual {
+            let why = "this cluster is not configured for dual-stack services";
+            errors.push(FieldError::invalid("spec.ipFamilyPolicy", &policy, why));
+        }
+        for (i, family) in families
+            .iter()
+            .enumerate()
+            .filter(|(_, f)| range_of(allocator, f).is_none())
+        {
+            let path = format!("spec.ipFamilies[{i}]");
+            let why = "not configured on this cluster";
+            errors.push(FieldError::invalid(path, family, why));
+        }
+        refuse(errors)?;
+    }
+    if families.is_empty() {
+        families.push(own.into());
+    }
+    if families.len() == 1 && policy != "SingleStack" && (headless || is_dual) {
+        families.push(if families[0] == own { other } else { own }.into());
+    }
+    let all = new.set(spec, "ipFamilies", Value::Array);
+    for family in &families {
+        new.push(all, family);
+    }
+    Ok(())
+}
+
+/// Returns the range of an IP family, if the cluster has one.
+fn range_of(allocator: &Allocator<'_>, family: &str) -> Option<IpNet> {
+    let settings = allocator.settings;
+    let mut ranges = std::iter::once(settings.ranges.addresses).chain(settings.secondary_range);
+    ranges.find(|range| family_of(range.addr()) == family)
+}
+
+fn family_of(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "IPv4" } else { "IPv6" }
+}
+
+/// Allocates a cluster IP for each family of a Service but the first `kept`, which have theirs.
+pub(super) fn cluster_ips(
+    allocator: &Allocator<'_>,
+    new: &mut Tree,
+    spec: NodeId,
+    kept: usize,
+    claims: &mut Claims,
+) -> Result<()> {
+    let mut ips = texts(new, spec, "clusterIPs");
+    let families = texts(new, spec, "ipFamilies");
+    // A headless Service has no address, and a malformed one is left for validation to reject.
+    let is_other = |ip: &String| !ip.is_empty() && ip.parse::<IpAddr>().is_err();
+    if families.len() <= kept || ips.iter().any(is_other) {
+        return Ok(());
+    }
+    ips.resize(ips.len().max(families.len()), String::new());
+    for (i, family) in families.iter().enumerate().skip(kept) {
+        let chosen = choose_address(allocator, family, ips[i].parse().ok()).map_err(|why| {
+            if ips[i].is_empty() {
+                return Status::internal(format!(
+                    "failed to allocate a serviceIP for Service {:?}: {why}",
+                    allocator.write.name
+                ));
+            }
+            let shown = BadValue::plain(serde_json::json!(ips).to_string());
+            let error = FieldError::invalid("spec.clusterIPs", shown, why);
+            allocator.invalid(vec![error])
+        })?;
+        take_address(allocator, allocator.write.name, chosen, claims);
+        ips[i] = chosen.to_string();
+    }
+    if kept == 0 {
+        new.set(spec, "clusterIP", &ips[0]);
+    }
+    let all = new.set(spec, "clusterIPs", Value::Array);
+    for ip in &ips {
+        new.push(all, ip);
+    }
+    Ok(())
+}
+
+/// Chooses the requested cluster IP, or a free one of `family`.
+fn choose_address(
+    allocator: &Allocator<'_>,
+    family: &str,
+    wanted: Option<IpAddr>,
+) -> std::result::Result<IpAddr, String> {
+    let range = range_of(allocator, family);
+    let range = range.ok_or_else(|| format!("{family} is not configured on this cluster"))?;
+    let view = allocator.cx.view();
+    let taken = view.collection(ADDRESSES);
+    let is_taken = |ip: IpAddr| taken.get("", &ip.to_string()).is_some();
+    let is_reserved = |ip: IpAddr| ip == range.network() || ip.is_ipv4() && ip == range.broadcast();
+    match wanted {
+        Some(ip) if !range.contains(&ip) || is_reserved(ip) => Err(format!(
+            "failed to allocate IP {ip}: the provided IP ({ip}) is not in the valid range. The range of valid IPs is {range}"
+        )),
+        Some(ip) if is_taken(ip) => Err(format!(
+            "failed to allocate IP {ip}: provided IP is already allocated"
+        )),
+        Some(ip) => Ok(ip),
+        None if allocator.write.request.dry_run() => Ok(range.network()),
+        None => free_address(allocator, range, is_taken).ok_or_else(|| "range is full".to_owned()),
+    }
+}
+
+/// Claims the IPAddress object of a cluster IP for the Service `name`.
+fn take_address(allocator: &Allocator<'_>, name: &str, address: IpAddr, claims: &mut Claims) {
+    let (chosen, family) = (address.to_string(), family_of(address));
+    let (uid, time) = (allocator.cx.uid(), allocator.cx.time());
+    let mut parent = Vec::new();
+    quote(name, &mut parent);
+    let parent = String::from_utf8_lossy(&parent).into_owned();
+    let object = format!(
+        r#"{{"kind":"IPAddress","apiVersion":"networking.k8s.io/v1","metadata":{{"name":"{chosen}","uid":"{uid}","creationTimestamp":"{time}","labels":{{"ipaddress.kubernetes.io/ip-family":"{family}","ipaddress.kubernetes.io/managed-by":"ipallocator.k8s.io"}}}},"spec":{{"parentRef":{{"resource":"services","namespace":"{}","name":{parent}}}}}}}"#,
+        allocator.write.namespace,
+    );
+    claims
+        .take
+        .push((store_key(ADDRESSES, &chosen), object.into()));
+}
+
+/// Returns a free address from the upper part of the range. The lower part is left for explicit
+/// requests (KEP-3070).
+fn free_address(
+    allocator: &Allocator<'_>,
+    range: IpNet,
+    is_taken: impl Fn(IpAddr) -> bool,
+) -> Option<IpAddr> {
+    let bits = u32::from(range.max_prefix_len() - range.prefix_len()).min(31);
+    // Excludes the network and broadcast addresses.
+    let size = (1u64 << bits).saturating_sub(2);
+    if size == 0 {
+        return None;
+    }
+    let low = match size / 16 {
+        0 => 0,
+        part => part.clamp(16, 256).min(size - 1),
+    };
+    let nth = |i: u64| match range.network() {
+        IpAddr::V4(a) => IpAddr::V4(Ipv4Addr::from(u32::from(a) + 1 + i as u32)),
+        IpAddr::V6(a) => IpAddr::V6((u128::from(a) + 1 + u128::from(i)).into()),
+    };
+    let start = allocator.cx.draw(size - low);
+    let upper = (0..size - low).map(|i| low + (start + i) % (size - low));
+    upper.chain(0..low).map(nth).find(|ip| !is_taken(*ip))
+}

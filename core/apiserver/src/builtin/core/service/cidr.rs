@@ -1,0 +1,103 @@
+//! The ServiceCIDR `kubernetes`, which shows the ranges that services get their addresses from.
+
+use crate::{
+    builtin::{
+        core::Settings,
+        initial::{self, Initial},
+    },
+    extend::Context,
+    registry::{Call, Given},
+};
+use luthier_object::{
+    status::Result,
+    tree::{Tree, Value},
+};
+use serde_json::json;
+use std::sync::Arc;
+
+const RESOURCE: (&str, &str, &str) = ("networking.k8s.io", "v1", "servicecidrs");
+const NAME: &str = "kubernetes";
+
+/// Creates the object again if it was deleted.
+pub(crate) async fn restore(cx: &Arc<Context>, settings: &Settings) -> Result<()> {
+    let (group, _, resource) = RESOURCE;
+    if cx.view().get(group, resource, "", NAME).is_some() {
+        return Ok(());
+    }
+    ensure(cx, settings).await
+}
+
+/// Creates the object if it is missing, and marks it Ready unless it already has that condition.
+pub(crate) async fn ensure(cx: &Arc<Context>, settings: &Settings) -> Result<()> {
+    let (group, version, resource) = RESOURCE;
+    let range = settings.ranges.addresses.trunc().to_string();
+    let second = settings.secondary_range.map(|r| r.trunc().to_string());
+    let cidrs: Vec<_> = [&range].into_iter().chain(&second).collect();
+    let new = Initial {
+        group,
+        version,
+        resource,
+        namespace: String::new(),
+        object: json!({"metadata": {"name": NAME}, "spec": {"cidrs": cidrs}}),
+    };
+    initial::ensure(cx, &new).await?;
+    if let Some(second) = &second {
+        append(cx, &range, second).await?;
+    }
+    let Some(mut cidr) = cx.view().get(group, resource, "", NAME).map(|o| o.tree()) else {
+        return Ok(()); // the group is not served, or another server is creating it
+    };
+    let ranges = cidr.path(&["spec", "cidrs"]);
+    let first = ranges
+        .and_then(|all| cidr.str(cidr.first(all)?))
+        .unwrap_or_default();
+    if first != range {
+        tracing::warn!(stored = %first, configured = %range, "the ServiceCIDR kubernetes differs from this server's service range");
+        return Ok(());
+    }
+    let status = cidr.object_at(cidr.root(), "status");
+    let conditions = cidr.array_at(status, "conditions");
+    if cidr
+        .items(conditions)
+        .any(|at| cidr.text(at, &["type"]) == "Ready")
+    {
+        return Ok(());
+    }
+    let ready = cidr.push(conditions, Value::Object);
+    for (field, value) in [
+        ("type", "Ready"),
+        ("status", "True"),
+        ("lastTransitionTime", &cx.time()),
+        ("reason", ""),
+        ("message", "Kubernetes default Service CIDR is ready"),
+    ] {
+        cidr.set(ready, field, value);
+    }
+    write(cx, "status", cidr).await
+}
+
+/// Adds the second range to the object of a cluster that was single-stack.
+async fn append(cx: &Arc<Context>, first: &str, second: &str) -> Result<()> {
+    let (group, _, resource) = RESOURCE;
+    let stored = cx.view().get(group, resource, "", NAME).map(|o| o.tree());
+    let Some(mut cidr) = stored else {
+        return Ok(());
+    };
+    let is_single = |all: &_| cidr.items(*all).map(|at| cidr.text(at, &[])).eq([first]);
+    let Some(ranges) = cidr.path(&["spec", "cidrs"]).filter(is_single) else {
+        return Ok(());
+    };
+    cidr.push(ranges, second);
+    write(cx, "", cidr).await
+}
+
+async fn write(cx: &Arc<Context>, subresource: &str, cidr: Tree) -> Result<()> {
+    match Call::internal(cx, "update", RESOURCE, subresource, "", NAME)?
+        .update(&Given::new(cidr, false))
+        .await
+    {
+        // Another server wrote it first.
+        Err(error) if matches!(error.code, 404 | 409) => Ok(()),
+        done => done.map(drop),
+    }
+}

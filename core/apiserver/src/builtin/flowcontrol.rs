@@ -1,0 +1,53 @@
+//! The group `flowcontrol.apiserver.k8s.io`: FlowSchema and PriorityLevelConfiguration.
+
+pub(crate) mod defaults;
+mod level;
+mod schema;
+
+use super::Rules;
+use crate::{
+    extend::{Extensions, FieldMask, Subresource},
+    validation::{Errors, Field},
+};
+use std::{collections::BTreeSet, sync::Arc};
+
+pub(crate) const GROUP: &str = "flowcontrol.apiserver.k8s.io";
+
+pub(super) fn install(extensions: &mut Extensions) {
+    let fixed = &[
+        "generateName",
+        "labels",
+        "annotations",
+        "ownerReferences",
+        "finalizers",
+    ];
+    let status = Subresource::Part(
+        FieldMask::STATUS.with_fixed_metadata(fixed),
+        Arc::new(Rules::new(validate_status)),
+    );
+    for (plural, rules, columns) in [
+        ("flowschemas", Rules::new(schema::validate), schema::COLUMNS),
+        (
+            "prioritylevelconfigurations",
+            Rules::new(level::validate),
+            level::COLUMNS,
+        ),
+    ] {
+        extensions.add_builtin(GROUP, plural, &|kind| {
+            rules
+                .resource(kind, columns)
+                .with_subresource("status", status.clone())
+        });
+    }
+}
+
+fn validate_status(object: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Errors) {
+    let mut seen = BTreeSet::new();
+    for condition in object.dig("status.conditions").items() {
+        let kind = condition.get("type");
+        if !seen.insert(kind.text().into_owned()) {
+            errors.duplicate(&kind);
+        }
+        errors.require(&kind);
+    }
+}

@@ -1,0 +1,274 @@
+//! Outgoing connections: to webhooks, aggregated API servers, kubelets and proxied applications.
+
+mod endpoints;
+pub(crate) mod exchange;
+mod local;
+pub mod nodes;
+mod pool;
+mod target;
+mod tls;
+
+pub(crate) use endpoints::{Unresolved, is_global, ready_endpoints};
+pub use local::LocalServices;
+pub(crate) use target::Target;
+pub(crate) use tls::check_authorities;
+
+use crate::{extend::Context, response::Incoming};
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
+use http_body_util::{BodyExt, Full};
+use luthier_env::{Env, error_chain};
+use luthier_object::limits::abridged;
+use nodes::{NodeDialer, NodeStream};
+use pool::{Pool, Route};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+use tokio::net::TcpStream;
+
+/// The time for a TCP connection and its TLS handshake together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of a Service's endpoints that one request tries to connect to.
+const MAX_ENDPOINT_ATTEMPTS: usize = 3;
+/// The part of an error response that is quoted.
+const MAX_QUOTED_BYTES: usize = 1 << 10;
+
+/// The targets that a [`Dialer`] may reach.
+#[derive(Debug, Default)]
+pub(crate) struct Settings {
+    pub(crate) local: LocalServices,
+    pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
+    /// Whether endpoints may have loopback addresses.
+    pub(crate) loopback: bool,
+    /// Whether sockets may be opened to pods, Services and nodes.
+    pub(crate) pod_proxy: bool,
+}
+
+/// An HTTP/1.1 client with pooled connections. It follows no redirect and uses no proxy.
+#[derive(Debug, Default)]
+pub(crate) struct Dialer {
+    pub(crate) settings: Settings,
+    pool: Pool,
+    configs: tls::Configs,
+}
+
+impl Dialer {
+    pub(crate) fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            ..Self::default()
+        }
+    }
+
+    /// Posts JSON, and returns the body of a 2xx response. The target may receive the request twice
+    /// if it closes a pooled connection. The error names the URL and the cause.
+    pub(crate) fn post<'a>(
+        &'a self,
+        cx: &'a Context,
+        target: &'a Target,
+        json: Bytes,
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> BoxFuture<'a, Result<Bytes, String>> {
+        self.fetch(cx, target, Some(json), timeout, max_bytes)
+            .boxed()
+    }
+
+    /// Gets JSON, like [`post`](Self::post).
+    pub(crate) fn get<'a>(
+        &'a self,
+        cx: &'a Context,
+        target: &'a Target,
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> BoxFuture<'a, Result<Bytes, String>> {
+        self.fetch(cx, target, None, timeout, max_bytes).boxed()
+    }
+
+    async fn fetch(
+        &self,
+        cx: &Context,
+        target: &Target,
+        json: Option<Bytes>,
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Result<Bytes, String> {
+        let mut headers = HeaderMap::new();
+        headers.insert(
+            header::ACCEPT,
+            HeaderValue::from_static("application/json, */*"),
+        );
+        headers.insert(
+            header::USER_AGENT,
+            HeaderValue::from_static("kube-apiserver"),
+        );
+        let (method, verb) = if json.is_some() {
+            headers.insert(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("application/json"),
+            );
+            (Method::POST, "Post")
+        } else {
+            (Method::GET, "Get")
+        };
+        let work = async {
+            let request =
+                exchange::request(&method, &target.path, headers, json.unwrap_or_default());
+            let response = self
+                .send(cx, target, request.map_err(|status| status.message)?, true)
+                .await?;
+            let code = response.status();
+            if code.is_success() {
+                return read_body(response.into_body(), max_bytes).await;
+            }
+            let mut chunks = Box::pin(exchange::chunks(response.into_body()));
+            let (text, _) = exchange::read_up_to(&mut chunks, MAX_QUOTED_BYTES).await;
+            let text = String::from_utf8_lossy(&text);
+            Err(format!(
+                "the server responded with {code}: {:?}",
+                abridged(text.trim(), MAX_QUOTED_BYTES)
+            ))
+        };
+        // Clients match on Go's text for a timeout.
+        let done = cx.env.timeout(timeout, work).await;
+        let done = done.unwrap_or_else(|_| Err("context deadline exceeded".into()));
+        done.map_err(|cause| format!("{verb} \"{target}\": {cause}"))
+    }
+
+    /// Sends a request to the host of `target`, and returns the head of the response. The caller
+    /// bounds the time. A request that `is_repeatable` is sent again if a pooled connection breaks.
+    pub(crate) async fn send(
+        &self,
+        cx: &Context,
+        target: &Target,
+        mut request: Request<Full<Bytes>>,
+        is_repeatable: bool,
+    ) -> Result<Response<Incoming>, String> {
+        target.add_headers(request.headers_mut())?;
+        if let Some(service) = self.settings.local.find(target) {
+            return local::call(&service, request).await;
+        }
+        let mut addresses = self.resolve(cx, target).map_err(|why| why.message)?;
+        let first = cx.draw(addresses.len() as u64);
+        addresses.rotate_left(first as usize);
+        let broken = |error: hyper::Error| error_chain(&error);
+        let mut failure = String::new();
+        for (host, port) in addresses.into_iter().take(MAX_ENDPOINT_ATTEMPTS) {
+            let route = Route {
+                host,
+                port,
+                is_service: target.service.is_some(),
+                tls: target.tls.clone(),
+            };
+            if let Some(mut sender) = self.pool.take(&route, cx.env.now()) {
+                match sender.try_send_request(request.clone()).await {
+                    Ok(response) => {
+                        self.pool.put(route, sender, cx.env.now());
+                        return Ok(response.map(crate::response::erase));
+                    }
+                    Err(error) if is_repeatable || error.message().is_some() => {}
+                    Err(error) => return Err(broken(error.into_error())),
+                }
+            }
+            match self.connect(&cx.env, &route).await {
+                Ok(stream) => {
+                    let mut sender = exchange::handshake(&cx.env, stream).await.map_err(broken)?;
+                    let response = sender.send_request(request).await.map_err(broken)?;
+                    self.pool.put(route, sender, cx.env.now());
+                    return Ok(response.map(crate::response::erase));
+                }
+                Err(cause) => failure = cause,
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns whether `target` is served in this process.
+    pub(crate) fn is_local(&self, target: &Target) -> bool {
+        self.settings.local.find(target).is_some()
+    }
+
+    /// Connects to an application behind a proxy. As in Kubernetes, its certificate is not verified:
+    /// it comes from no authority that the server knows.
+    pub(crate) async fn connect_application(
+        &self,
+        env: &Env,
+        address: SocketAddr,
+        is_tls: bool,
+    ) -> Result<NodeStream, String> {
+        if !self.settings.pod_proxy {
+            return Err(
+                "pods of this cluster are simulated and cannot be proxied to; use port-forward"
+                    .into(),
+            );
+        }
+        let host = address.ip().to_string();
+        let tls = is_tls.then(|| tls::Options {
+            is_unverified: true,
+            ..tls::Options::new(&host)
+        });
+        self.connect(
+            env,
+            &Route {
+                host,
+                port: address.port(),
+                is_service: true,
+                tls,
+            },
+        )
+        .await
+    }
+
+    async fn connect(&self, env: &Env, route: &Route) -> Result<NodeStream, String> {
+        let name = target::authority(&route.host, route.port);
+        let failed = |error: std::io::Error| {
+            format!("dial tcp {name}: {}", error.to_string().to_lowercase())
+        };
+        let work = async {
+            let config = route
+                .tls
+                .as_ref()
+                .map(|tls| self.configs.get(env, tls))
+                .transpose()?;
+            let found = tokio::net::lookup_host((&*route.host, route.port)).await;
+            let mut addresses = Vec::from_iter(found.map_err(failed)?);
+            // An ExternalName can resolve to anything. `localhost` is usual in development.
+            addresses.retain(|at| !route.is_service || is_global(at.ip()) || at.ip().is_loopback());
+            if addresses.is_empty() {
+                return Err(format!("dial tcp {name}: address not allowed"));
+            }
+            let stream = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
+            stream.set_nodelay(true).map_err(failed)?;
+            match route.tls.as_ref().zip(config) {
+                Some((options, config)) => tls::connect(options, config, stream).await,
+                None => Ok(Box::new(stream) as NodeStream),
+            }
+        };
+        let done = env.timeout(CONNECT_TIMEOUT, Box::pin(work)).await;
+        done.unwrap_or_else(|_| Err(format!("dial tcp {name}: timeout")))
+    }
+}
+
+/// Reads a whole body of at most `max_bytes`.
+pub(crate) async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<Bytes, String> {
+    let mut all = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame =
+            frame.map_err(|error| format!("the response broke off: {}", error_chain(&*error)))?;
+        let data = frame.into_data().unwrap_or_default();
+        if all.len() + data.len() > max_bytes {
+            return Err(format!(
+                "the response is too large: limit is {max_bytes} bytes"
+            ));
+        }
+        all.extend_from_slice(&data);
+    }
+    Ok(all.into())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

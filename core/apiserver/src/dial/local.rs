@@ -1,0 +1,151 @@
+//! Webhooks and aggregated APIs that run in the server's own process.
+
+use super::{Target, lock};
+use crate::response::{Incoming, erase};
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use kube::client::Body;
+use luthier_env::error_chain;
+use std::{
+    collections::BTreeMap,
+    fmt,
+    panic::AssertUnwindSafe,
+    sync::{Arc, Mutex},
+};
+use tower::{BoxError, Service, ServiceExt};
+
+type Handler = Arc<
+    dyn Fn(Request<Body>) -> BoxFuture<'static, Result<Response<Incoming>, String>> + Send + Sync,
+>;
+
+/// A table of tower services that take the place of Services and URLs, for webhooks and aggregated
+/// APIs. The server calls them without a socket, TLS or a Service object.
+///
+/// Clones share one table, which can change while the server runs. Pass one to
+/// [`Builder::with_local_services`](crate::Builder::with_local_services). The limits on time and
+/// size are those of a remote call. An error or a panic of a service is a failed call.
+#[derive(Clone, Default)]
+pub struct LocalServices(Arc<Mutex<BTreeMap<Key, Handler>>>);
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Service(String, String),
+    /// A host, a port and a path without its final slash.
+    Url(String, u16, String),
+}
+
+impl LocalServices {
+    /// Serves all ports and paths of a Service, in place of an earlier entry.
+    pub fn insert_service<S, B>(&self, namespace: &str, name: &str, service: S)
+    where
+        S: Service<Request<Body>, Response = Response<B>, Error: Into<BoxError>, Future: Send>
+            + Clone
+            + Send
+            + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+    {
+        lock(&self.0).insert(
+            Key::Service(namespace.into(), name.into()),
+            handler(service),
+        );
+    }
+
+    /// Serves a URL and the paths below it. The longest match wins, and receives the whole path.
+    ///
+    /// # Panics
+    /// If `url` does not have the form `https://HOST[:PORT][/PATH]`.
+    pub fn insert_url<S, B>(&self, url: &str, service: S)
+    where
+        S: Service<Request<Body>, Response = Response<B>, Error: Into<BoxError>, Future: Send>
+            + Clone
+            + Send
+            + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+    {
+        let key = url_key(url).unwrap_or_else(|why| panic!("{why}"));
+        lock(&self.0).insert(key, handler(service));
+    }
+
+    /// Removes the entry of a Service, and returns whether there was one.
+    pub fn remove_service(&self, namespace: &str, name: &str) -> bool {
+        lock(&self.0)
+            .remove(&Key::Service(namespace.into(), name.into()))
+            .is_some()
+    }
+
+    /// Removes the entry of a URL, and returns whether there was one. Later calls of that URL open
+    /// a socket.
+    pub fn remove_url(&self, url: &str) -> bool {
+        url_key(url).is_ok_and(|key| lock(&self.0).remove(&key).is_some())
+    }
+
+    pub(super) fn find(&self, target: &Target) -> Option<Handler> {
+        let all = lock(&self.0);
+        let found = all.iter().rfind(|(key, _)| match key {
+            Key::Service(namespace, name) => target
+                .service
+                .as_ref()
+                .is_some_and(|to| (&to.0, &to.1) == (namespace, name)),
+            Key::Url(host, port, prefix) => {
+                let rest = target.path.strip_prefix(prefix);
+                (host, *port) == (&target.host, target.port)
+                    && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
+            }
+        });
+        found.map(|(_, handler)| handler.clone())
+    }
+}
+
+pub(super) async fn call(
+    handler: &Handler,
+    request: Request<Full<Bytes>>,
+) -> Result<Response<Incoming>, String> {
+    let (mut head, body) = request.into_parts();
+    let Ok(body) = body.collect().await.map(|body| body.to_bytes());
+    if !body.is_empty() {
+        head.headers
+            .insert(http::header::CONTENT_LENGTH, body.len().into());
+    }
+    let work = AssertUnwindSafe(handler(Request::from_parts(head, body.into())));
+    work.catch_unwind()
+        .await
+        .unwrap_or_else(|_| Err("the service panicked".into()))
+}
+
+fn url_key(url: &str) -> Result<Key, String> {
+    let target = Target::url(url)?;
+    Ok(Key::Url(
+        target.host,
+        target.port,
+        target.path.trim_end_matches('/').into(),
+    ))
+}
+
+fn handler<S, B>(service: S) -> Handler
+where
+    S: Service<Request<Body>, Response = Response<B>, Error: Into<BoxError>, Future: Send>
+        + Clone
+        + Send
+        + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    // The mutex spares the service a `Sync` bound.
+    let service = Mutex::new(service);
+    Arc::new(move |request| {
+        let response = lock(&service).clone().oneshot(request);
+        response
+            .map(|done| match done {
+                Ok(response) => Ok(response.map(erase)),
+                Err(error) => Err(error_chain(&*error.into())),
+            })
+            .boxed()
+    })
+}
+
+impl fmt::Debug for LocalServices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(lock(&self.0).keys()).finish()
+    }
+}

@@ -1,0 +1,279 @@
+//! Connections from the API server to kubelets, for logs, exec, attach and port-forward.
+
+use async_trait::async_trait;
+use luthier_object::tree::Tree;
+use luthier_pki::{CertificateAuthority, Subject};
+use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
+use std::{fmt, io, sync::Arc};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+/// A bidirectional byte stream.
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// A connection to a kubelet.
+pub type NodeStream = Box<dyn Duplex>;
+
+/// A source of connections to kubelets. The server sends HTTP/1.1 requests over them that it has
+/// already authorized.
+///
+/// For a kubelet in the same process, a dialer can return one end of a pipe. For one behind a
+/// firewall, it can return a connection that the kubelet opened earlier.
+///
+/// ```
+/// use luthier_apiserver::nodes::{NodeAddress, NodeDialer, NodeStream};
+/// use tokio::io::{AsyncReadExt, AsyncWriteExt};
+///
+/// #[derive(Debug)]
+/// struct Pipe;
+///
+/// #[async_trait::async_trait]
+/// impl NodeDialer for Pipe {
+///     async fn dial(&self, _node: &NodeAddress) -> std::io::Result<NodeStream> {
+///         let (client, mut kubelet) = tokio::io::duplex(1024);
+///         kubelet.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?;
+///         Ok(Box::new(client))
+///     }
+/// }
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+/// let mut response = String::new();
+/// Pipe.dial(&NodeAddress::default()).await?.read_to_string(&mut response).await?;
+/// assert!(response.starts_with("HTTP/1.1 204"));
+/// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+/// ```
+#[async_trait]
+pub trait NodeDialer: fmt::Debug + Send + Sync + 'static {
+    /// Opens a connection to the node's kubelet. The implementation is responsible for encrypting
+    /// and authenticating it where that is needed.
+    async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream>;
+}
+
+/// The address of a kubelet, as reported in its Node's status.
+///
+/// ```
+/// use luthier_apiserver::{nodes::NodeAddress, tree::Tree};
+///
+/// let node = r#"{"metadata": {"name": "n1"}, "status": {"addresses": [
+///     {"type": "Hostname", "address": "n1"}, {"type": "InternalIP", "address": "10.0.0.1"}]}}"#;
+/// let address = NodeAddress::of(&Tree::parse(node.into()).unwrap());
+/// assert_eq!(address.hosts, ["10.0.0.1", "n1"]);
+/// assert_eq!(address.port, 10250);
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeAddress {
+    /// The node's name.
+    pub name: String,
+    /// The IP addresses and host names, in order of preference: `InternalIP` comes first.
+    pub hosts: Vec<String>,
+    /// The kubelet's port.
+    pub port: u16,
+    /// The CA certificates (PEM) that issue the nodes' serving certificates, if the server was
+    /// built with `with_node_authority`. A dialer that uses TLS should trust these.
+    pub authorities_pem: Option<Arc<str>>,
+}
+
+impl NodeAddress {
+    /// Reads the address from a Node object. The port defaults to 10250.
+    pub fn of(node: &Tree) -> Self {
+        let all = node.path(&["status", "addresses"]);
+        let all = all.into_iter().flat_map(|all| node.items(all));
+        let mut hosts: Vec<(usize, String)> = all
+            .filter_map(|a| {
+                let order = [
+                    "InternalIP",
+                    "ExternalIP",
+                    "InternalDNS",
+                    "Hostname",
+                    "ExternalDNS",
+                ];
+                let kind = node.field_str(a, "type")?;
+                let rank = order.iter().position(|k| *k == kind)?;
+                Some((rank, node.field_str(a, "address")?.into_owned()))
+            })
+            .collect();
+        hosts.sort_by_key(|(rank, _)| *rank);
+        let port = node.path(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"]);
+        let port = port
+            .and_then(|at| node.i64(at))
+            .and_then(|p| u16::try_from(p).ok());
+        let name = node.path(&["metadata", "name"]).and_then(|at| node.str(at));
+        Self {
+            name: name.unwrap_or_default().into_owned(),
+            hosts: hosts.into_iter().map(|(_, host)| host).collect(),
+            port: port.filter(|p| *p > 0).unwrap_or(10250),
+            authorities_pem: None,
+        }
+    }
+}
+
+/// A dialer that passes the issuers of the nodes' certificates to another.
+#[derive(Debug)]
+pub(crate) struct NodeCaDialer {
+    inner: Arc<dyn NodeDialer>,
+    authorities_pem: Arc<str>,
+}
+
+impl NodeCaDialer {
+    pub(crate) fn wrap(
+        inner: Arc<dyn NodeDialer>,
+        cluster: &CertificateAuthority,
+    ) -> luthier_pki::Result<Arc<dyn NodeDialer>> {
+        // Nodes that joined under an earlier release have certificates from the cluster CA.
+        let pem = [
+            cluster.for_nodes()?.certificate_pem(),
+            cluster.certificate_pem(),
+        ]
+        .concat();
+        Ok(Arc::new(Self {
+            inner,
+            authorities_pem: pem.into(),
+        }))
+    }
+}
+
+#[async_trait]
+impl NodeDialer for NodeCaDialer {
+    async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
+        let mut node = node.clone();
+        node.authorities_pem = Some(self.authorities_pem.clone());
+        self.inner.dial(&node).await
+    }
+}
+
+/// A dialer over TCP and TLS.
+///
+/// It trusts [`NodeAddress::authorities_pem`] and the CAs of its own configuration. Nodes report
+/// their own addresses, so a certificate for `system:node:NAME` is accepted only from the node of
+/// that name, whatever addresses it has.
+#[derive(Clone)]
+pub struct TlsDialer(Arc<ClientConfig>);
+
+impl TlsDialer {
+    /// Creates a dialer. `config` has the client certificate that authenticates the API server to
+    /// kubelets; `luthier_pki::client_config` builds one.
+    pub fn new(config: ClientConfig) -> Self {
+        Self(Arc::new(config))
+    }
+}
+
+impl fmt::Debug for TlsDialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TlsDialer")
+    }
+}
+
+#[async_trait]
+impl NodeDialer for TlsDialer {
+    async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
+        let stream = match &node.authorities_pem {
+            Some(pem) => {
+                let verifier = luthier_pki::server_verifier(pem)
+                    .map_err(|e| io::Error::other(luthier_env::error_chain(&e)))?;
+                let mut config = ClientConfig::clone(&self.0);
+                config.dangerous().set_certificate_verifier(verifier);
+                match connect(node, Arc::new(config)).await {
+                    Err(error) if is_unknown_issuer(&error) => {
+                        connect(node, self.0.clone()).await?
+                    }
+                    connected => connected?,
+                }
+            }
+            None => connect(node, self.0.clone()).await?,
+        };
+        if let Some([leaf, ..]) = stream.get_ref().1.peer_certificates()
+            && let Ok(subject) = Subject::of(leaf)
+            && let Some(other) = subject.user.strip_prefix("system:node:")
+            && other != node.name
+        {
+            let why = format!("the server at its address has the certificate of node {other}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
+        Ok(Box::new(stream))
+    }
+}
+
+async fn connect(
+    node: &NodeAddress,
+    config: Arc<ClientConfig>,
+) -> io::Result<TlsStream<TcpStream>> {
+    // The preferred address comes first, so its error is the one to report.
+    let mut first = None;
+    for host in &node.hosts {
+        match TcpStream::connect((host.as_str(), node.port)).await {
+            Ok(stream) => {
+                let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
+                let _ = stream.set_nodelay(true);
+                return TlsConnector::from(config).connect(name, stream).await;
+            }
+            Err(e) => first = first.or(Some(e)),
+        }
+    }
+    let none = || io::Error::new(io::ErrorKind::NotFound, "the Node has no address");
+    Err(first.unwrap_or_else(none))
+}
+
+fn is_unknown_issuer(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    cause
+        == Some(&rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer,
+        ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_env::Env;
+    use luthier_pki::{CertificateTemplate, ServerIdentity, client_config, server_config};
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsAcceptor;
+
+    #[tokio::test]
+    async fn dialer_accepts_only_the_certificate_of_the_node_it_dials() {
+        let env = Env::real();
+        let [cluster, own, foreign] =
+            ["a", "b", "c"].map(|name| CertificateAuthority::create(&env, name).unwrap());
+        let nodes = cluster.for_nodes().unwrap();
+        let config = client_config(&env, own.certificate_pem(), None).unwrap();
+        let dialer = NodeCaDialer::wrap(Arc::new(TlsDialer::new(config)), &cluster).unwrap();
+        for (issuer, name, accepted) in [
+            (&nodes, "n1", true),
+            (&cluster, "n1", true),
+            (&own, "n1", true),
+            (&foreign, "n1", false),
+            (&nodes, "n2", false),
+            (&cluster, "n2", false),
+        ] {
+            let shown = issuer.issue(
+                &env,
+                &CertificateTemplate::kubelet_server(name, ["127.0.0.1"]),
+            );
+            let shown = ServerIdentity::new(&shown.unwrap()).unwrap();
+            let tls = server_config(&env, &shown, cluster.certificate_pem()).unwrap();
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let node = NodeAddress {
+                name: "n1".into(),
+                hosts: vec!["127.0.0.1".into()],
+                port: listener.local_addr().unwrap().port(),
+                ..NodeAddress::default()
+            };
+            let serve = async {
+                loop {
+                    let (stream, _) = listener.accept().await.unwrap();
+                    drop(TlsAcceptor::from(tls.clone()).accept(stream).await);
+                }
+            };
+            let dialed = luthier_env::select! {
+                dialed = dialer.dial(&node) => dialed,
+                () = serve => unreachable!(),
+            };
+            assert_eq!(dialed.is_ok(), accepted, "{name}: {:?}", dialed.err());
+        }
+    }
+}

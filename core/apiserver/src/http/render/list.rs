@@ -1,0 +1,261 @@
+//! Lists and Tables, encoded in chunks as the connection takes them.
+
+use super::{
+    Encoder, gzip,
+    object::{Item, open},
+};
+use crate::{
+    registry::List,
+    response::{ApiResponse, Body, Media, Shape},
+    storage::Object,
+};
+use bytes::Bytes;
+use luthier_object::{
+    status::{Result, Status},
+    tree::Tree,
+    wire::protobuf::{self, field},
+};
+use std::{mem, vec};
+
+/// The size at which a chunk ends. Small chunks cost HTTP/2 most of its throughput.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Room for the item that fills a chunk.
+const SPARE_BYTES: usize = 32 << 10;
+/// The part of a list in protobuf that is encoded before the response begins.
+const PROTOBUF_HEAD_BYTES: usize = 1 << 20;
+/// The number of objects that are measured before other tasks get a turn.
+const OBJECTS_PER_TURN: usize = 128;
+/// The number of the field `items` in every list, and of `raw` in the envelope.
+const CONTENT: u32 = 2;
+
+/// The rest of a list.
+struct Chunks {
+    encoder: Encoder,
+    /// The beginning of the next chunk.
+    head: Vec<u8>,
+    items: vec::IntoIter<Item>,
+    /// The bytes after the last item, until they are sent.
+    tail: Option<&'static [u8]>,
+    is_protobuf: bool,
+}
+
+impl Encoder {
+    pub(super) async fn stored_list(self, mut list: List) -> Result<ApiResponse> {
+        let items = self.items(mem::take(&mut list.objects)).await?;
+        let (is_custom, is_whole) = (self.call.kind.custom, self.format.shape == Shape::Whole);
+        if self.format.media == Media::Protobuf && is_whole && !is_custom {
+            return Ok(self.protobuf_chunks(&list, items).await.respond());
+        }
+        let mut metadata = format!(r#"{{"resourceVersion":"{}""#, list.revision);
+        // Kubernetes writes the field in every list of custom resources.
+        if let Some(token) = list
+            .next
+            .as_deref()
+            .or((is_custom && is_whole).then_some(""))
+        {
+            metadata += &format!(r#","continue":"{token}""#);
+        }
+        if let Some(count) = list.remaining {
+            metadata += &format!(r#","remainingItemCount":{count}"#);
+        }
+        self.list(metadata + "}", items)
+    }
+
+    pub(super) fn computed_list(self, trees: Vec<Tree>) -> Result<ApiResponse> {
+        let items = trees.into_iter().map(|tree| Item::Tree(tree.into()));
+        self.list("{}".into(), items.collect())
+    }
+
+    fn list(self, metadata: String, items: Vec<Item>) -> Result<ApiResponse> {
+        if (self.format.media, self.format.shape) == (Media::Protobuf, Shape::Metadata) {
+            let parse = |json: Vec<u8>| Tree::parse_stored(json.into()).map_err(Status::internal);
+            let metadata = parse(metadata.into())?;
+            let mut list = protobuf::List::new(&metadata, Some(metadata.root()));
+            for item in items {
+                let mut partial = Vec::with_capacity(item.size_hint());
+                self.write_partial(&item, &mut partial);
+                let partial = parse(partial)?;
+                list.push_metadata(&partial, partial.root());
+            }
+            return Ok(self.respond(
+                200,
+                list.finish(self.meta_version, "PartialObjectMetadataList"),
+            ));
+        }
+        let mut chunks = self.clone().json_chunks(metadata.as_bytes(), items);
+        if self.format.media == Media::Json && !self.format.pretty {
+            return Ok(chunks.respond());
+        }
+        Ok(self.respond(200, self.reencode(chunks.fill(usize::MAX))?))
+    }
+
+    fn json_chunks(self, metadata: &[u8], items: Vec<Item>) -> Chunks {
+        let (kind, mut head) = (&self.call.kind, Vec::new());
+        match self.format.shape {
+            Shape::Whole => open(&kind.list_kind, &kind.api_version(), &mut head),
+            Shape::Metadata => open("PartialObjectMetadataList", self.meta_version, &mut head),
+            Shape::Table => self.open_table(metadata, true, &mut head),
+        }
+        if self.format.shape != Shape::Table {
+            head.extend_from_slice(metadata);
+            head.extend_from_slice(br#","items":"#);
+        }
+        // In these cases Kubernetes encodes a nil slice.
+        let is_null = items.is_empty()
+            && match self.format.shape {
+                Shape::Whole => false,
+                Shape::Metadata => true,
+                Shape::Table => memchr::memmem::find(&head, br#""Created At""#).is_some(),
+            };
+        head.extend((!is_null).then_some(b'['));
+        Chunks {
+            encoder: self,
+            head,
+            items: items.into_iter(),
+            tail: Some(if is_null { b"null}" } else { b"]}" }),
+            is_protobuf: false,
+        }
+    }
+
+    /// The envelope begins with the size of the list. So objects beyond the head are measured
+    /// first, which each needs once, and a large list is never in memory as a whole.
+    async fn protobuf_chunks(self, list: &List, items: Vec<Item>) -> Chunks {
+        let (mut content, mut scratch) = (Vec::new(), Vec::new());
+        field::bytes(2, list.revision.to_string().as_bytes(), &mut scratch);
+        field::bytes(
+            3,
+            list.next.as_deref().unwrap_or("").as_bytes(),
+            &mut scratch,
+        );
+        if let Some(count) = list.remaining {
+            field::integer(4, count as i64, &mut scratch);
+        }
+        field::bytes(1, &scratch, &mut content);
+        let mut items = items.into_iter();
+        while content.len() < PROTOBUF_HEAD_BYTES
+            && let Some(Item::Stored(object, _)) = items.next()
+        {
+            self.write_message(&object, &mut content);
+        }
+        let mut size = content.len();
+        for turn in items.as_slice().chunks(OBJECTS_PER_TURN) {
+            scratch.clear();
+            for item in turn {
+                if let Item::Stored(object, _) = item {
+                    let known = object.protobuf_bytes.get().copied();
+                    let bytes = known.unwrap_or_else(|| self.write_message(object, &mut scratch));
+                    // The tag, the length as a varint, and the message.
+                    size += (1 + (bytes | 1).ilog2() / 7 + 1 + bytes) as usize;
+                }
+            }
+            if !scratch.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        }
+        let (kind, mut names, mut head) = (&self.call.kind, Vec::new(), b"k8s\0".to_vec());
+        field::bytes(1, kind.api_version().as_bytes(), &mut names);
+        field::bytes(2, kind.list_kind.as_bytes(), &mut names);
+        field::bytes(1, &names, &mut head);
+        open_content(size, &mut head);
+        head.extend_from_slice(&content);
+        // The envelope ends with an empty content encoding and content type.
+        Chunks {
+            encoder: self,
+            head,
+            items,
+            tail: Some(b"\x1a\0\x22\0"),
+            is_protobuf: true,
+        }
+    }
+
+    /// Appends an item in protobuf, and returns the size of its message.
+    fn write_message(&self, object: &Object, out: &mut Vec<u8>) -> u32 {
+        let transcode = |out: &mut Vec<u8>| {
+            protobuf::transcode(&self.call.kind, object.stored(), object.revision(), out)
+        };
+        if let Some(&bytes) = object.protobuf_bytes.get() {
+            open_content(bytes as usize, out);
+            transcode(out);
+            return bytes;
+        }
+        let mut message = Vec::with_capacity(object.stored().len());
+        transcode(&mut message);
+        field::bytes(CONTENT, &message, out);
+        *object.protobuf_bytes.get_or_init(|| message.len() as u32)
+    }
+
+    fn write_item(&self, item: Item, out: &mut Vec<u8>) {
+        match (self.format.shape, item) {
+            (Shape::Table, item) => self.write_row(&item, out),
+            (Shape::Metadata, item) => self.write_partial(&item, out),
+            (Shape::Whole, item) if self.call.kind.custom => item.write(out),
+            (Shape::Whole, Item::Stored(object, _)) => object.write_item(out),
+            (Shape::Whole, Item::Tree(mut tree)) => {
+                let root = tree.root();
+                tree.remove(root, "kind");
+                tree.remove(root, "apiVersion");
+                tree.write(out);
+            }
+        }
+    }
+}
+
+/// Appends the tag and length of the field [`CONTENT`].
+fn open_content(bytes: usize, out: &mut Vec<u8>) {
+    let tag = out.len();
+    field::integer(CONTENT, bytes as i64, out);
+    out[tag] |= 2; // the wire type of a length
+}
+
+impl Chunks {
+    /// Returns more than `bytes`, or all that is left.
+    fn fill(&mut self, bytes: usize) -> Vec<u8> {
+        let mut chunk = mem::take(&mut self.head);
+        while chunk.len() <= bytes
+            && let Some(item) = self.items.next()
+        {
+            match item {
+                Item::Stored(object, _) if self.is_protobuf => {
+                    _ = self.encoder.write_message(&object, &mut chunk)
+                }
+                item => {
+                    self.encoder.write_item(item, &mut chunk);
+                    chunk.extend((self.items.len() > 0).then_some(b','));
+                }
+            }
+        }
+        if self.items.len() == 0 {
+            chunk.extend_from_slice(self.tail.take().unwrap_or_default());
+        }
+        chunk
+    }
+
+    fn respond(mut self) -> ApiResponse {
+        // Most lists fit the first chunk, and then have a known length.
+        let first = self.fill(gzip::MIN_BYTES);
+        if self.tail.is_none() {
+            return self.encoder.respond(200, first);
+        }
+        let media = self.encoder.format.media.name();
+        let is_compressed = gzip::is_accepted(&self.encoder.call.request.headers);
+        let mut chunks = std::iter::once(first).chain(self);
+        match is_compressed {
+            true => gzip::response(200, media, gzip::stream(chunks)),
+            false => ApiResponse::new(
+                200,
+                media,
+                Body::pieces(move || chunks.next().map(Bytes::from)),
+            ),
+        }
+    }
+}
+
+impl Iterator for Chunks {
+    type Item = Vec<u8>;
+
+    fn next(&mut self) -> Option<Vec<u8>> {
+        self.tail?;
+        self.head.reserve(CHUNK_BYTES + SPARE_BYTES);
+        Some(self.fill(CHUNK_BYTES))
+    }
+}

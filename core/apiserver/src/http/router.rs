@@ -1,0 +1,72 @@
+//! The state of the HTTP layer.
+
+use super::{
+    MetricsSource, client, discovery, flow::Flow, metrics::Metrics, openapi::Publisher,
+    render::Renderer,
+};
+use crate::{
+    extend::Context,
+    plugins::{
+        aggregation::Aggregator,
+        audit::Auditor,
+        authentication::Authenticator,
+        fairness::{self, Fairness},
+    },
+};
+use std::{fmt, sync::Arc};
+
+/// The plugins that the filters call.
+pub(crate) struct Settings {
+    pub(crate) authenticator: Authenticator,
+    pub(crate) auditor: Option<Arc<Auditor>>,
+    pub(crate) aggregator: Arc<Aggregator>,
+    pub(crate) fairness: Fairness,
+    /// The metrics of other components of this process.
+    pub(crate) metrics: Vec<Box<dyn MetricsSource>>,
+}
+
+/// The receiver of one server's requests, from sockets and from its own process.
+pub(crate) struct Router {
+    pub(super) cx: Arc<Context>,
+    pub(super) settings: Settings,
+    pub(super) flow: Flow,
+    pub(super) metrics: Metrics,
+    pub(super) renderer: Renderer,
+    pub(super) publisher: Publisher,
+    pub(super) discovery: discovery::Cache,
+}
+
+impl Router {
+    /// Creates the router, and lets `cx` make clients of it.
+    pub(crate) fn new(cx: Arc<Context>, settings: Settings) -> Arc<Self> {
+        let router = Arc::new(Self {
+            cx,
+            settings,
+            flow: Flow::default(),
+            metrics: Metrics::default(),
+            renderer: Renderer::default(),
+            publisher: Publisher::default(),
+            discovery: discovery::Cache::default(),
+        });
+        let weak = Arc::downgrade(&router);
+        router
+            .cx
+            .connect
+            .get_or_init(|| Box::new(move |identity| Some(client(weak.upgrade()?, identity, ()))));
+        router
+    }
+
+    /// Starts to maintain the objects of fairness and aggregation. A failure is logged and retried.
+    pub(crate) async fn start(&self) {
+        futures::join!(
+            fairness::start(&self.cx),
+            self.settings.aggregator.start(&self.cx)
+        );
+    }
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").finish_non_exhaustive()
+    }
+}

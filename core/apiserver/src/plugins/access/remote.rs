@@ -1,0 +1,178 @@
+//! The webhook that a kubeconfig file describes.
+
+use super::file::{self, Result, Setting, read_named};
+use crate::{
+    dial::{self, Dialer, Target},
+    extend::Context,
+};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use luthier_env::{Check, error_chain};
+use luthier_object::tree::Tree;
+use luthier_pki::Credentials;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+/// The time for all attempts of a call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_ATTEMPTS: usize = 3;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+const CLUSTER_FIELDS: [&str; 7] = [
+    "server",
+    "certificate-authority",
+    "certificate-authority-data",
+    "insecure-skip-tls-verify",
+    "tls-server-name",
+    "disable-compression",
+    "extensions",
+];
+const USER_FIELDS: [&str; 7] = [
+    "client-certificate",
+    "client-certificate-data",
+    "client-key",
+    "client-key-data",
+    "token",
+    "tokenFile",
+    "extensions",
+];
+
+/// A service that fills in the status of reviews.
+pub(crate) struct Remote {
+    dialer: Arc<Dialer>,
+    target: Target,
+    /// Read for each call, because such tokens are rotated.
+    token_file: Option<PathBuf>,
+    health: Check,
+}
+
+impl Remote {
+    pub(crate) fn from_kubeconfig(path: &Path, dialer: Arc<Dialer>, health: Check) -> Result<Self> {
+        let (config, folder) = (file::read(path)?, path.parent().unwrap_or(path));
+        let config = Setting::root(&config);
+        let context = entry(&config, "context", &config.get("current-context"))?;
+        let cluster = entry(&config, "cluster", &context.get("cluster"))?;
+        let user = entry(&config, "user", &context.get("user"))?;
+        config.require(
+            cluster.exists(),
+            "current-context must name a context that has a cluster",
+        )?;
+        user.only(&USER_FIELDS)?;
+
+        let mut target = read_cluster(&cluster, folder)?;
+        let (chain, key) = (
+            pem(&user, "client-certificate", folder)?,
+            pem(&user, "client-key", folder)?,
+        );
+        if !chain.is_empty() || !key.is_empty() {
+            let credentials =
+                Credentials::new(chain, key).map_err(|error| user.fault(error_chain(&error)))?;
+            target = target.with_credentials(credentials);
+        }
+        let token = user.get("token").text()?;
+        if !token.is_empty() {
+            target = target.with_token(token);
+        }
+        let name = user.get("tokenFile").text()?;
+        let token_file = (!name.is_empty()).then(|| folder.join(name));
+        token_file.as_deref().map(read_named).transpose()?;
+        Ok(Self {
+            dialer,
+            target,
+            token_file,
+            health,
+        })
+    }
+
+    /// Posts a review, and returns the response with its size.
+    pub(crate) async fn review(&self, cx: &Context, review: Bytes) -> Result<(Tree, usize)> {
+        let response = self.post(cx, review).await.and_then(|body| {
+            let bytes = body.len();
+            Ok((
+                Tree::parse(body)
+                    .map_err(|why| format!("the response of {} is not JSON: {why}", self.target))?,
+                bytes,
+            ))
+        });
+        response
+            .inspect(|_| self.health.passed())
+            .inspect_err(|why| self.health.failed(why))
+    }
+
+    async fn post(&self, cx: &Context, review: Bytes) -> Result<Bytes> {
+        let mut target = self.target.clone();
+        if let Some(path) = self.token_file.clone() {
+            let token = cx.env.blocking(move || read_named(&path)).await;
+            target = target.with_token(token.map_err(|error| error.to_string())??.trim());
+        }
+        let (end, mut attempts) = (cx.env.now() + CALL_TIMEOUT, 0);
+        loop {
+            let left = end.0.saturating_sub(cx.env.now().0);
+            let response = self
+                .dialer
+                .post(cx, &target, review.clone(), left, MAX_RESPONSE_BYTES)
+                .await;
+            attempts += 1;
+            if response.is_ok() || attempts == MAX_ATTEMPTS || cx.env.now() + RETRY_DELAY >= end {
+                return response;
+            }
+            cx.env.sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Returns the context, cluster or user of a name. As in client-go, no name selects an unnamed entry,
+/// if there is one.
+fn entry<'a>(config: &Setting<'a>, kind: &str, name: &Setting<'a>) -> Result<Setting<'a>> {
+    let wanted = name.text()?;
+    for item in config.get(&format!("{kind}s")).items()? {
+        if item.get("name").text()? == wanted {
+            return Ok(item.get(kind));
+        }
+    }
+    name.require(wanted.is_empty(), &format!("there is no {kind} {wanted:?}"))?;
+    Ok(Setting::root(&serde_json::Value::Null))
+}
+
+fn read_cluster(cluster: &Setting<'_>, folder: &Path) -> Result<Target> {
+    cluster.only(&CLUSTER_FIELDS)?;
+    let server = cluster.get("server");
+    let mut target = Target::url(server.required_text()?).map_err(|why| server.fault(why))?;
+    let authorities = pem(cluster, "certificate-authority", folder)?;
+    if !authorities.is_empty() {
+        dial::check_authorities(authorities.as_bytes()).map_err(|why| cluster.fault(why))?;
+        target = target.with_authorities(authorities.as_bytes());
+    }
+    let insecure = cluster.get("insecure-skip-tls-verify");
+    if insecure.flag()? == Some(true) {
+        insecure.require(
+            authorities.is_empty(),
+            "cannot be combined with a certificate authority",
+        )?;
+        target = target.without_verification();
+    }
+    Ok(match cluster.get("tls-server-name").text()? {
+        "" => target,
+        name => target.with_server_name(name),
+    })
+}
+
+/// Returns the PEM in `FIELD-data`, or in the file that `FIELD` names.
+fn pem(parent: &Setting<'_>, field: &str, folder: &Path) -> Result<String> {
+    let (name, data) = (parent.get(field), parent.get(&format!("{field}-data")));
+    match (name.text()?, data.text()?) {
+        ("", encoded) => {
+            let bytes = STANDARD.decode(String::from_iter(encoded.split_whitespace()));
+            Ok(
+                String::from_utf8_lossy(&bytes.map_err(|_| data.fault("must be base64"))?)
+                    .into_owned(),
+            )
+        }
+        (path, "") => read_named(&folder.join(path)).map_err(|why| name.fault(why)),
+        _ => Err(data.fault(format!("cannot be combined with {field}"))),
+    }
+}

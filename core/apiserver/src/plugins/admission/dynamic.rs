@@ -1,0 +1,78 @@
+//! The admission webhooks and policies that objects of `admissionregistration.k8s.io` configure.
+
+mod call;
+mod expression;
+mod matching;
+mod mutating;
+mod policy;
+mod reinvocation;
+mod subject;
+mod type_checking;
+mod validating;
+mod webhook;
+
+pub(crate) use type_checking::check_types;
+
+use crate::{
+    dial::Dialer,
+    extend::{Admission, Context},
+    storage::{Derived, Object},
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+const GROUP: &str = "admissionregistration.k8s.io";
+
+pub(super) fn mutating(dialer: Arc<Dialer>) -> [Arc<dyn Admission>; 2] {
+    [
+        Arc::new(mutating::MutatingPolicies::new()),
+        Arc::new(webhook::Webhooks::new(dialer, true)),
+    ]
+}
+
+pub(super) fn validating(dialer: Arc<Dialer>) -> [Arc<dyn Admission>; 2] {
+    [
+        Arc::new(validating::ValidatingPolicies::new()),
+        Arc::new(webhook::Webhooks::new(dialer, false)),
+    ]
+}
+
+/// Compiled objects by name, each with its revision.
+type Entries<T> = BTreeMap<Arc<str>, (u64, Arc<T>)>;
+
+/// The objects of one resource, each compiled once for each of its revisions.
+struct Compiled<T> {
+    collection: String,
+    compile: fn(&Context, &Object) -> T,
+    entries: Derived<Entries<T>>,
+}
+
+impl<T> Compiled<T> {
+    fn new(plural: &str, compile: fn(&Context, &Object) -> T) -> Self {
+        Self {
+            collection: format!("{GROUP}/{plural}"),
+            compile,
+            entries: Derived::default(),
+        }
+    }
+
+    fn is_empty(&self, cx: &Context) -> bool {
+        cx.view().collection(&self.collection).is_empty()
+    }
+
+    fn get(&self, cx: &Context) -> Arc<Entries<T>> {
+        let view = cx.view();
+        self.entries.get(&view, &[&self.collection], |before| {
+            let mut all = Entries::new();
+            for object in view.collection(&self.collection).iter() {
+                let known = before
+                    .and_then(|all| all.get(object.key()))
+                    .filter(|(revision, _)| *revision == object.revision());
+                let entry = known
+                    .cloned()
+                    .unwrap_or_else(|| (object.revision(), Arc::new((self.compile)(cx, object))));
+                all.insert(object.key().clone(), entry);
+            }
+            all
+        })
+    }
+}

@@ -1,0 +1,215 @@
+//! ResourceQuota admission: enforces the limits on a namespace's total usage.
+//!
+//! The usage of a new object is added to the quota's `status.used` by compare-and-swap, so that two
+//! concurrent requests cannot both take the remainder. The quota controller recounts the usage,
+//! which releases the charges for deleted objects and failed requests.
+
+mod scope;
+mod usage;
+
+use super::{
+    forbidden, is_core, is_create, is_pod_part, is_to,
+    totals::{Quantities, quantities, sum},
+};
+use crate::{
+    extend::{Admission, Context, Review},
+    request::{Operation, Write},
+    storage::{Claims, Commit, Committed, Encoded, Object},
+};
+use async_trait::async_trait;
+use luthier_object::{
+    limits::Attempts,
+    status::{Result, Status},
+    tree::{NodeId, Tree},
+};
+use std::{collections::BTreeSet, sync::Arc};
+
+const COLLECTION: &str = "/resourcequotas";
+/// The groups and plurals that no quota counts.
+const UNCOUNTED: [(&str, &str); 4] = [
+    ("", "bindings"),
+    ("", "events"),
+    ("events.k8s.io", "events"),
+    ("authorization.k8s.io", "localsubjectaccessreviews"),
+];
+/// The resources that every container must specify if a quota counts them.
+const REQUIRED_RESOURCES: [&str; 6] = [
+    "cpu",
+    "memory",
+    "requests.cpu",
+    "requests.memory",
+    "limits.cpu",
+    "limits.memory",
+];
+
+pub(super) struct ResourceQuota;
+
+#[async_trait]
+impl Admission for ResourceQuota {
+    fn name(&self) -> &str {
+        "ResourceQuota"
+    }
+
+    fn applies(&self, cx: &Context, review: &Review<'_>) -> bool {
+        !review.namespace.is_empty()
+            && match review.operation {
+                Operation::Create => {
+                    review.subresource.is_empty()
+                        && !UNCOUNTED
+                            .iter()
+                            .any(|(group, plural)| is_to(review, group, plural, ""))
+                }
+                Operation::Update => usage::can_grow(review),
+                Operation::Delete | Operation::Connect => false,
+            }
+            && !cx.view().collection(COLLECTION).is_empty()
+    }
+
+    async fn validate(&self, cx: &Context, review: &Review<'_>, new: Option<&Tree>) -> Result<()> {
+        let Some(new) = new.filter(|new| !is_neutral(review, new)) else {
+            return Ok(());
+        };
+        let quotas = Vec::from_iter(
+            cx.view()
+                .collection(COLLECTION)
+                .namespace(review.namespace)
+                .cloned(),
+        );
+        // Every quota is checked before the first is written, so that a rejection charges nothing.
+        let mut charged = Vec::new();
+        for quota in quotas {
+            charged.extend(charge(cx, review, new, &quota)?.map(|tree| (quota, tree)));
+        }
+        if !review.is_dry_run() {
+            for (quota, tree) in charged {
+                commit(cx, review, new, quota, tree).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the update of a pod leaves it in the scope Terminating, or out of it.
+fn is_neutral(write: &Write<'_>, new: &Tree) -> bool {
+    let ends = |pod: &Tree| pod.path(&["spec", "activeDeadlineSeconds"]).is_some();
+    !is_create(write) && is_core(write, "pods") && write.old.is_some_and(ends) == ends(new)
+}
+
+/// Stores a charged quota, and charges it anew whenever a concurrent write was first.
+async fn commit(
+    cx: &Context,
+    write: &Write<'_>,
+    new: &Tree,
+    mut quota: Arc<Object>,
+    mut charged: Tree,
+) -> Result<()> {
+    let (mut attempts, claims, key) = (Attempts::default(), Claims::default(), quota.key().clone());
+    loop {
+        attempts.count()?;
+        let encoded = Encoded::new(COLLECTION, &key, &charged)
+            .ok_or_else(|| Status::internal("a quota has no metadata"))?;
+        let commit = Commit {
+            resource: COLLECTION,
+            key: &key,
+            expected: quota.revision(),
+            new: Some(encoded),
+            claims: &claims,
+            fence: None,
+            ttl: None,
+        };
+        match cx.storage.commit(commit).await? {
+            Committed::Done(..) | Committed::Otherwise(None) => return Ok(()),
+            Committed::Otherwise(Some(newer)) => quota = newer,
+            Committed::Taken => {}
+        }
+        match charge(cx, write, new, &quota)? {
+            Some(tree) => charged = tree,
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Returns the quota with the write's usage added, or `None` if the write uses none of it.
+fn charge(cx: &Context, write: &Write<'_>, new: &Tree, stored: &Object) -> Result<Option<Tree>> {
+    let (mut quota, name, view) = (stored.tree(), stored.name(), cx.view());
+    let reject = |why: String| Err(forbidden(write, Some(new), why));
+    let [mut hard, used] =
+        ["hard", "used"].map(|field| quantities(&quota, quota.root(), &["status", field]));
+    let mut requested = usage::of(&view, write, new);
+    hard.retain(|resource, _| requested.contains_key(resource) || usage::tracks(write, resource));
+    if hard.is_empty() || !scope::covers(&quota, write, new) {
+        return Ok(None);
+    }
+    if is_pod_part(write, write.subresource) {
+        let missing = missing_resources(new, &hard);
+        if !missing.is_empty() {
+            return reject(format!("failed quota: {name}: must specify {missing}"));
+        }
+    }
+    if !hard.keys().all(|resource| used.contains_key(resource)) {
+        let resources = Vec::from_iter(hard.into_keys()).join(",");
+        return reject(format!(
+            "status unknown for quota: {name}, resources: {resources}"
+        ));
+    }
+    if let Some(old) = write.old.filter(|old| scope::covers(&quota, write, old)) {
+        usage::subtract(&mut requested, usage::of(&view, write, old));
+    }
+    requested.retain(|resource, amount| amount.nano() > 0 && hard.contains_key(resource));
+    let status = quota.object_at(quota.root(), "status");
+    let (at, mut exceeded) = (quota.object_at(status, "used"), Vec::new());
+    for (resource, amount) in &requested {
+        let total = sum(&used[resource], amount);
+        quota.set(at, resource, &*total.to_string());
+        // A status reports what is already allocated, so it is charged and never rejected.
+        if total.nano() > hard[resource].nano() && write.subresource != "status" {
+            exceeded.push(resource);
+        }
+    }
+    if exceeded.is_empty() {
+        return Ok((!requested.is_empty()).then_some(quota));
+    }
+    let list = |of: &Quantities| {
+        Vec::from_iter(exceeded.iter().map(|name| format!("{name}={}", of[*name]))).join(",")
+    };
+    let [requested, used, hard] = [&requested, &used, &hard].map(list);
+    reject(format!(
+        "exceeded quota: {name}, requested: {requested}, used: {used}, limited: {hard}"
+    ))
+}
+
+/// Lists the containers that omit a required resource, as `limits.cpu for: a,b; memory for: a`.
+fn missing_resources(pod: &Tree, limits: &Quantities) -> String {
+    let is_set = |list| {
+        pod.path(&["spec", "resources", list])
+            .is_some_and(|at| !pod.is_empty(at))
+    };
+    if is_set("requests") || is_set("limits") {
+        return String::new();
+    }
+    let lists = ["containers", "initContainers"].into_iter();
+    let lists = lists.filter_map(|list| pod.path(&["spec", list]));
+    let containers: Vec<NodeId> = lists.flat_map(|l| pod.items(l)).collect();
+    let mut parts = Vec::new();
+    for name in limits
+        .keys()
+        .filter(|n| REQUIRED_RESOURCES.contains(&n.as_str()))
+    {
+        let (list, resource) = match name.split_once('.') {
+            Some((list, resource)) => (list, resource),
+            None => ("requests", name.as_str()),
+        };
+        let silent = containers.iter().filter(|c| {
+            let path = ["resources", list, resource];
+            pod.path_from(**c, &path).is_none()
+        });
+        let names: BTreeSet<String> = silent
+            .map(|c| pod.text(*c, &["name"]).into_owned())
+            .collect();
+        if !names.is_empty() {
+            let names: Vec<String> = names.into_iter().collect();
+            parts.push(format!("{name} for: {}", names.join(",")));
+        }
+    }
+    parts.join("; ")
+}

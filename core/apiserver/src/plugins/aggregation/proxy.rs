@@ -1,0 +1,120 @@
+//! Passes an authorized request on to an aggregated API server.
+
+use super::{Aggregator, Backend};
+use crate::{
+    dial::exchange::{self, end_to_end_headers, escape, with_query},
+    extend::{Context, Input},
+    request::{Identity, Request, decode},
+    response::ApiResponse,
+};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use luthier_object::status::{Result, Status};
+use std::net::IpAddr;
+
+impl Aggregator {
+    /// Returns once the head of the response has arrived. `peer` is the client's address.
+    pub(crate) async fn proxy(
+        &self,
+        cx: &Context,
+        backend: &Backend,
+        request: &Request,
+        peer: Option<IpAddr>,
+        input: Input,
+    ) -> Result<ApiResponse> {
+        let (name, path) = (backend.name(), &request.info.path);
+        let unavailable = |cause: String| {
+            Status::new(
+                503,
+                "ServiceUnavailable",
+                format!("service unavailable: APIService {name}: {cause}"),
+            )
+        };
+        if let Some(fault) = &backend.state().fault {
+            return Err(unavailable(fault.clone()));
+        }
+        // A backend that resolves them would serve another path than the authorized one.
+        if decode(path)
+            .split('/')
+            .any(|segment| matches!(segment, "." | ".."))
+        {
+            return Err(Status::bad_request(
+                "the path of an aggregated API may not have the segments '.' and '..'",
+            ));
+        }
+        let mut headers = end_to_end_headers(&request.headers);
+        add_identity(&mut headers, &request.identity)?;
+        if let Some(peer) = peer {
+            let earlier = request.header("x-forwarded-for");
+            headers.remove("x-forwarded-for");
+            append(
+                &mut headers,
+                "x-forwarded-for",
+                &earlier.map_or(peer.to_string(), |earlier| format!("{earlier}, {peer}")),
+            )?;
+        }
+        let is_repeatable = input.method.is_safe() && !headers.contains_key(header::UPGRADE);
+        let mut outgoing = exchange::request(
+            &input.method,
+            &with_query(path, request.query.raw()),
+            headers,
+            input.body.clone(),
+        )?;
+        if let Some(upgrade) = &input.upgrade {
+            outgoing.extensions_mut().insert(upgrade.clone());
+        }
+        let target = self.target(cx, backend).map_err(unavailable)?;
+        let response = self
+            .dialer
+            .send(cx, &target, outgoing, is_repeatable)
+            .await
+            .map_err(unavailable)?;
+        // A client would follow a redirect with its credentials. OpenAPI redirects to its current hash.
+        if let Some(location) = response.headers().get(header::LOCATION)
+            && response.status().is_redirection()
+            && !(path.starts_with("/openapi/")
+                && location
+                    .as_bytes()
+                    .starts_with(format!("{path}?").as_bytes()))
+        {
+            return Err(Status::new(
+                502,
+                "",
+                format!("APIService {name} responded with a redirect, which is not permitted"),
+            ));
+        }
+        Ok(exchange::relay(&cx.env, &input, response))
+    }
+}
+
+fn add_identity(headers: &mut HeaderMap, user: &Identity) -> Result<()> {
+    append(headers, "x-remote-user", &user.name)?;
+    if !user.uid.is_empty() {
+        append(headers, "x-remote-uid", &user.uid)?;
+    }
+    for group in &user.groups {
+        append(headers, "x-remote-group", group)?;
+    }
+    for (key, values) in &user.extra {
+        for value in values {
+            append(
+                headers,
+                &format!("x-remote-extra-{}", escape(key, b"")),
+                value,
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn append(headers: &mut HeaderMap, name: &str, text: &str) -> Result<()> {
+    // The receiver would trim the value, and take " admin" for "admin".
+    if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_str(text))
+        && text.trim_ascii() == text
+        && headers.try_append(name, value).is_ok()
+    {
+        return Ok(());
+    }
+    Err(Status::bad_request(format!(
+        "{text:?} cannot be sent in the header {name}"
+    )))
+}

@@ -1,0 +1,87 @@
+//! Kubernetes' AuthenticationConfiguration: issuers of JWTs, and limits on anonymous requests.
+
+use super::{oidc::Issuer, rejected};
+use crate::{
+    dial::Dialer,
+    extend::{Authenticator, Context, Credentials, Extensions},
+    plugins::access::file::{Result, Setting},
+    request::Identity,
+};
+use async_trait::async_trait;
+use luthier_env::Env;
+use serde_json::Value;
+use std::sync::Arc;
+
+pub(crate) const KIND: &str = "AuthenticationConfiguration";
+pub(crate) const VERSIONS: [&str; 3] = [
+    "apiserver.config.k8s.io/v1",
+    "apiserver.config.k8s.io/v1beta1",
+    "apiserver.config.k8s.io/v1alpha1",
+];
+const MAX_ISSUERS: usize = 64;
+
+/// Adds the authenticators of a configuration. Without `algorithms`, all supported ones are accepted.
+pub(crate) fn install(
+    env: &Env,
+    extensions: &mut Extensions,
+    dialer: &Arc<Dialer>,
+    config: &Value,
+    algorithms: &[String],
+) -> Result<()> {
+    let [version, kind, jwt, anonymous] =
+        Setting::root(config).fields(["apiVersion", "kind", "jwt", "anonymous"])?;
+    kind.one_of(&[KIND])?;
+    version.one_of(&VERSIONS)?;
+    let (entries, mut urls) = (jwt.items()?, Vec::new());
+    jwt.require(
+        entries.len() <= MAX_ISSUERS,
+        &format!("has more than {MAX_ISSUERS} issuers"),
+    )?;
+    for entry in entries {
+        let issuer = Arc::new(Issuer::read(env, dialer, &entry, algorithms)?);
+        let url = entry.get("issuer").get("url");
+        url.require(
+            !urls.contains(&url.text()?),
+            "is already used by another entry",
+        )?;
+        urls.push(url.text()?);
+        extensions.add_authenticator(issuer.clone());
+        extensions.add_task(move |cx| async move { issuer.keys.follow(&cx).await });
+    }
+    if let Some(paths) = anonymous_paths(&anonymous)? {
+        extensions.add_authenticator(Arc::new(paths));
+    }
+    Ok(())
+}
+
+/// Returns `None` if anonymous requests are not limited.
+fn anonymous_paths(anonymous: &Setting<'_>) -> Result<Option<AnonymousPaths>> {
+    let [enabled, conditions] = anonymous.fields(["enabled", "conditions"])?;
+    let (is_enabled, mut paths) = (enabled.flag()?.unwrap_or(!anonymous.exists()), Vec::new());
+    for condition in conditions.items()? {
+        condition.only(&["path"])?;
+        paths.push(condition.get("path").required_text()?.to_owned());
+    }
+    enabled.require(
+        is_enabled || paths.is_empty(),
+        "must be true if there are conditions",
+    )?;
+    Ok((!is_enabled || !paths.is_empty()).then_some(AnonymousPaths(paths)))
+}
+
+/// The only paths that need no credentials.
+struct AnonymousPaths(Vec<String>);
+
+#[async_trait]
+impl Authenticator for AnonymousPaths {
+    async fn authenticate(
+        &self,
+        _: &Context,
+        credentials: &Credentials<'_>,
+    ) -> crate::extend::Result<Option<Identity>> {
+        match credentials.token.is_some() || self.0.iter().any(|path| path == credentials.path) {
+            true => Ok(None),
+            false => Err(rejected("anonymous requests are not allowed for this path")),
+        }
+    }
+}

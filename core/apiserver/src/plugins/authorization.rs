@@ -1,0 +1,232 @@
+//! Authorization: Kubernetes RBAC over the live objects, and the Node authorizer.
+//!
+//! The chain is: `system:masters`, the embedder's authorizers, Node, RBAC, the webhook. Node and RBAC
+//! read an index that follows the store, so their cost depends on the user's bindings and not on
+//! all bindings.
+//!
+//! # Guarantees
+//! - Members of `system:masters` may do everything, whatever the roles and bindings are.
+//! - A user cannot grant a permission that they lack, unless a rule allows `escalate` or `bind`.
+
+mod bootstrap;
+pub(crate) mod grant;
+mod node;
+mod rbac;
+mod references;
+pub(crate) mod review;
+mod rule;
+mod selectors;
+mod webhook;
+
+pub(crate) use bootstrap::initial_objects;
+pub(crate) use node::node_of;
+pub(crate) use references::refers_to;
+pub use rule::Rule;
+pub(crate) use rule::path_covers;
+pub(crate) use webhook::AccessWebhook;
+
+use crate::{
+    extend::{self, Attributes, Context, Extensions, Resource},
+    request::{Identity, Info},
+    storage::{Object, Observer},
+};
+use async_trait::async_trait;
+use luthier_object::{status::Result, tree::Tree};
+use std::sync::{Arc, LazyLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+const MASTERS: &str = "system:masters";
+/// The length of the chain without a webhook or an embedder's authorizer.
+const BUILTIN_AUTHORIZERS: usize = 2;
+const RBAC: &str = "rbac.authorization.k8s.io";
+
+/// Adds the authorizers, with `first` before Node and RBAC, and serves the access reviews.
+pub(crate) fn install(
+    extensions: &mut Extensions,
+    authorizer: &Authorizer,
+    first: Vec<Arc<dyn extend::Authorizer>>,
+) {
+    extensions.add_authorizer(Arc::new(allow_masters));
+    first
+        .into_iter()
+        .for_each(|other| extensions.add_authorizer(other));
+    extensions.add_authorizer(Arc::new(authorizer.clone()));
+    extensions.add_observer(Arc::new(authorizer.clone()));
+    for plural in [
+        "subjectaccessreviews",
+        "selfsubjectaccessreviews",
+        "localsubjectaccessreviews",
+    ] {
+        extensions.add_builtin(review::GROUP, plural, &|kind| {
+            Resource::computed(kind.clone(), review::AccessReviews(kind))
+        });
+    }
+    extensions.add_builtin(review::GROUP, "selfsubjectrulesreviews", &|kind| {
+        Resource::computed(kind, review::RulesReviews(authorizer.clone()))
+    });
+}
+
+fn allow_masters(attributes: &Attributes<'_>) -> extend::Decision {
+    match attributes.user.is_in(MASTERS) {
+        true => extend::Decision::Allow(String::new()),
+        false => extend::Decision::ABSTAIN,
+    }
+}
+
+/// The Node and RBAC authorizers, over an index of the live roles, bindings and pods. Clones share
+/// the index.
+#[derive(Clone, Debug, Default)]
+pub struct Authorizer {
+    state: Arc<RwLock<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    rbac: rbac::Rbac,
+    nodes: node::NodeGraph,
+}
+
+/// An authorization decision and its reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Decision {
+    /// Whether the request is allowed.
+    pub allowed: bool,
+    /// The binding that allows the request, or the cause of the denial. Often empty.
+    pub reason: String,
+}
+
+/// The permissions of every kubelet, besides those that depend on its pods.
+static NODE_RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| bootstrap::rules_of("system:node"));
+
+impl Authorizer {
+    /// Returns whether decisions depend on objects of this resource.
+    pub fn observes(group: &str, resource: &str) -> bool {
+        matches!(
+            (group, resource),
+            (
+                RBAC,
+                "roles" | "clusterroles" | "rolebindings" | "clusterrolebindings"
+            ) | ("", "pods" | "persistentvolumes")
+                | ("storage.k8s.io", "volumeattachments")
+                | ("resource.k8s.io", "resourceslices")
+        )
+    }
+
+    /// Updates the index with the new state of an object, or `None` if it was deleted. Resources
+    /// that [`observes`](Self::observes) does not select are ignored.
+    pub fn observe(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+        new: Option<&Tree>,
+    ) {
+        if !Self::observes(group, resource) {
+            return;
+        }
+        let mut state = self.state_mut();
+        match resource {
+            "roles" | "clusterroles" => state.rbac.set_role(namespace, name, new),
+            "rolebindings" | "clusterrolebindings" => state.rbac.set_binding(namespace, name, new),
+            _ => state.nodes.set(resource, namespace, name, new),
+        }
+    }
+
+    /// Decides whether the user may make the request, and returns the reason too.
+    pub fn decide(&self, who: &Identity, what: &Info) -> Decision {
+        let decision = match who.is_in(MASTERS) {
+            true => extend::Decision::Allow(String::new()),
+            false => self.evaluate(&Attributes::new(who, what)),
+        };
+        Decision {
+            allowed: decision.is_allowed(),
+            reason: decision.reason().to_owned(),
+        }
+    }
+
+    /// Checks that the user may make the request.
+    ///
+    /// # Errors
+    /// 403, with Kubernetes' message.
+    pub fn check(&self, who: &Identity, what: &Info) -> Result<()> {
+        let decision = self.decide(who, what);
+        match decision.allowed {
+            true => Ok(()),
+            false => Err(Attributes::new(who, what).forbidden(&decision.reason)),
+        }
+    }
+
+    fn evaluate(&self, attributes: &Attributes<'_>) -> extend::Decision {
+        let (user, info, state) = (attributes.user, attributes.info, self.state());
+        let mut reasons = Vec::new();
+        let is_allowed_as_node =
+            node_of(user).is_some_and(|node| match state.nodes.decide(node, info) {
+                Some(decided) => decided.map_err(|reason| reasons.push(reason)).is_ok(),
+                None => NODE_RULES.iter().any(|rule| rule.allows(info)),
+            });
+        if is_allowed_as_node || !attributes.wants_reason && state.rbac.allows(user, info) {
+            return extend::Decision::Allow(String::new());
+        }
+        match state.rbac.decide(user, info) {
+            Ok(reason) => extend::Decision::Allow(reason),
+            Err(reason) => {
+                reasons.push(reason);
+                reasons.retain(|reason| !reason.is_empty());
+                extend::Decision::NoOpinion(reasons.join("\n"))
+            }
+        }
+    }
+
+    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn state(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[async_trait]
+impl extend::Authorizer for Authorizer {
+    fn try_now(&self, attributes: &Attributes<'_>) -> Option<extend::Decision> {
+        Some(self.evaluate(attributes))
+    }
+
+    async fn authorize(&self, _: &Context, attributes: &Attributes<'_>) -> extend::Decision {
+        self.evaluate(attributes)
+    }
+}
+
+impl Observer for Authorizer {
+    fn observes(&self, resource: &str) -> bool {
+        resource
+            .split_once('/')
+            .is_some_and(|(group, plural)| Self::observes(group, plural))
+    }
+
+    fn observe(
+        &self,
+        resource: &str,
+        key: &str,
+        old: Option<&Arc<Object>>,
+        new: Option<&Arc<Object>>,
+    ) {
+        if resource == "/pods" {
+            return self.state_mut().nodes.set_pod(old, new);
+        }
+        let (group, plural) = resource.split_once('/').unwrap_or_default();
+        let (namespace, name) = key.split_once('/').unwrap_or(("", key));
+        Self::observe(
+            self,
+            group,
+            plural,
+            namespace,
+            name,
+            new.map(|new| new.tree()).as_ref(),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests;

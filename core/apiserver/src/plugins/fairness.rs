@@ -1,0 +1,149 @@
+//! API priority and fairness: FlowSchemas assign each request to a priority level, which has a
+//! number of seats and shares them among its flows by fair queuing.
+
+mod borrowing;
+mod config;
+mod level;
+mod matching;
+mod metrics;
+mod objects;
+mod pacing;
+mod queues;
+
+pub(crate) use level::Seats;
+pub(crate) use objects::start;
+
+use crate::{
+    extend::{Context, Extensions},
+    request::Request,
+    storage::{Derived, View},
+};
+use config::{Config, Schema};
+use http::{HeaderMap, HeaderName};
+use luthier_env::{Env, MonotonicTime};
+use std::sync::{
+    Arc, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+/// The seats of a server, as in Kubernetes.
+pub(crate) const DEFAULT_SEATS: usize = 600;
+/// A list takes one more seat for each multiple of this size.
+const LIST_BYTES_PER_SEAT: usize = 16 << 10;
+const BORROWING_PERIOD_SECONDS: u64 = 10;
+
+const SCHEMAS: &str = "flowcontrol.apiserver.k8s.io/flowschemas";
+const LEVELS: &str = "flowcontrol.apiserver.k8s.io/prioritylevelconfigurations";
+
+/// The priority levels of one server.
+pub(crate) struct Fairness {
+    env: Env,
+    seats: usize,
+    /// Whether the API group is served. If not, the suggested objects apply.
+    is_configurable: bool,
+    config: Derived<Config>,
+    /// The number of the period for which the seats are divided.
+    period: AtomicU64,
+}
+
+/// The classification of a request.
+#[derive(Clone)]
+pub(crate) struct Ticket {
+    schema: Arc<Schema>,
+    /// The hash of the FlowSchema's name and the distinguisher.
+    flow: u64,
+    /// The seats that the work is worth, before the level's cap.
+    width: usize,
+}
+
+pub(crate) fn install(extensions: &mut Extensions, env: &Env, seats: usize) -> Fairness {
+    let (group, version, plural) = objects::SCHEMA_PATH;
+    Fairness {
+        env: env.clone(),
+        seats,
+        is_configurable: extensions
+            .enabled
+            .resource(group, version, plural)
+            .is_some(),
+        config: Derived::default(),
+        period: AtomicU64::new(0),
+    }
+}
+
+impl Fairness {
+    pub(crate) fn classify(&self, cx: &Context, request: &Request, now: MonotonicTime) -> Ticket {
+        let view = cx.view();
+        let config = self.config(&view);
+        // Requests drive the borrowing, so that an idle server has no timer.
+        let period = now.0.as_secs() / BORROWING_PERIOD_SECONDS;
+        if self.period.load(Relaxed) < period {
+            let elapsed = period.saturating_sub(self.period.fetch_max(period, Relaxed));
+            config.divide_seats(elapsed);
+        }
+        let matching = config.schemas.iter().find(|schema| {
+            schema
+                .rules
+                .iter()
+                .any(|rule| rule.matches(&request.identity, &request.info))
+        });
+        let schema = matching.unwrap_or(&config.catch_all).clone();
+        Ticket {
+            flow: schema.flow(request),
+            width: width(cx, &view, request),
+            schema,
+        }
+    }
+
+    fn config(&self, view: &View) -> Arc<Config> {
+        self.config.get(view, &[SCHEMAS, LEVELS], |previous| {
+            Config::new(self, view, previous)
+        })
+    }
+}
+
+impl Ticket {
+    /// Adds the response headers with the UIDs of the FlowSchema and the priority level.
+    pub(crate) fn add_headers(&self, headers: &mut HeaderMap) {
+        static NAMES: [HeaderName; 2] = [
+            HeaderName::from_static("x-kubernetes-pf-flowschema-uid"),
+            HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid"),
+        ];
+        for (name, uid) in NAMES.iter().zip(&self.schema.uids) {
+            headers.insert(name, uid.clone());
+        }
+    }
+}
+
+/// Estimates the seats of a request from the bytes that it reads.
+fn width(cx: &Context, view: &View, Request { info, query, .. }: &Request) -> usize {
+    let reads_many = info.name.is_empty()
+        && match &*info.verb {
+            "list" | "deletecollection" => true,
+            "watch" => {
+                query.is_on("sendInitialEvents")
+                    || matches!(query.some("resourceVersion"), None | Some("0"))
+            }
+            _ => false,
+        };
+    let Some(resource) = reads_many
+        .then(|| cx.catalog.get(&info.group, &info.version, &info.resource))
+        .flatten()
+    else {
+        return 1;
+    };
+    let all = view.collection(&resource.collection);
+    let is_filtered = !info.fields.is_empty() || query.some("labelSelector").is_some();
+    let limit = query.get("limit").and_then(|limit| limit.parse().ok());
+    let limit = limit
+        .filter(|limit| *limit > 0 && !is_filtered && query.get("resourceVersion") != Some("0"));
+    let count = all.count(&info.namespace).min(limit.unwrap_or(usize::MAX));
+    let sample = all
+        .namespace(&info.namespace)
+        .take(4)
+        .map(|object| object.stored().len());
+    1 + count * sample.max().unwrap_or(0) / LIST_BYTES_PER_SEAT
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,81 @@
+//! The identity of the user who makes a request.
+
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The user that a request runs as, like Kubernetes' `UserInfo`.
+///
+/// ```
+/// use luthier_apiserver::Identity;
+///
+/// let user = Identity::new("ann").group("developers");
+/// assert!(user.is_in("developers") && user.is_in("system:authenticated"));
+/// assert!(Identity::admin().is_in("system:masters"));
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Identity {
+    /// The user name, such as `system:kube-scheduler`.
+    pub name: String,
+    /// The user's UID; empty if the credential has none.
+    pub uid: String,
+    /// The user's groups, such as `system:masters`.
+    pub groups: Vec<String>,
+    /// Additional attributes from the authenticator, such as the pod that a token is bound to.
+    pub extra: BTreeMap<String, Vec<String>>,
+}
+
+impl Identity {
+    /// Creates an authenticated user, who is a member of `system:authenticated`.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            groups: vec!["system:authenticated".into()],
+            ..Self::default()
+        }
+    }
+
+    /// Returns `system:admin`, a member of `system:masters`, who has every permission.
+    pub fn admin() -> Self {
+        Self::new("system:admin").group("system:masters")
+    }
+
+    /// Returns `system:anonymous`, the identity of a request without credentials.
+    pub fn anonymous() -> Self {
+        Self {
+            name: "system:anonymous".into(),
+            groups: vec!["system:unauthenticated".into()],
+            ..Self::default()
+        }
+    }
+
+    /// Adds the user to a group.
+    #[must_use]
+    pub fn group(mut self, group: impl Into<String>) -> Self {
+        let group = group.into();
+        if !self.is_in(&group) {
+            self.groups.insert(0, group);
+        }
+        self
+    }
+
+    /// Returns the identity as a `UserInfo` of `authentication.k8s.io/v1`.
+    pub(crate) fn user_info(&self) -> Value {
+        let mut info = Value::from_iter([("username", &*self.name)]);
+        if !self.uid.is_empty() {
+            info["uid"] = self.uid.as_str().into();
+        }
+        if !self.groups.is_empty() {
+            info["groups"] = self.groups.clone().into();
+        }
+        if !self.extra.is_empty() {
+            info["extra"] = Value::from_iter(self.extra.clone());
+        }
+        info
+    }
+
+    /// Returns whether the user is in a group.
+    pub fn is_in(&self, group: &str) -> bool {
+        self.groups.iter().any(|g| g == group)
+    }
+}

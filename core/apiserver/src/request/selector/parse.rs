@@ -1,0 +1,291 @@
+//! The grammars of label and field selectors.
+
+use super::{Operator, Requirement};
+
+#[derive(Clone, Debug, PartialEq)]
+enum Token {
+    Word(String),
+    Symbol(&'static str),
+    End,
+}
+
+const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
+const SYMBOLS: [&str; 9] = ["!=", "==", "=", "!", "<", ">", "(", ")", ","];
+
+impl Token {
+    fn text(&self) -> &str {
+        match self {
+            Self::Word(w) => w,
+            Self::Symbol(s) => s,
+            Self::End => "",
+        }
+    }
+}
+
+fn tokens(text: &str) -> Vec<Token> {
+    let mut rest = text.trim_start_matches(SPACES);
+    let mut out = Vec::new();
+    while !rest.is_empty() {
+        let token = if let Some(s) = SYMBOLS.iter().find(|s| rest.starts_with(**s)) {
+            rest = &rest[s.len()..];
+            Token::Symbol(s)
+        } else {
+            let special = |c: char| SPACES.contains(&c) || "=!(),<>".contains(c);
+            let end = rest.find(special).unwrap_or(rest.len());
+            let (word, after) = rest.split_at(end);
+            rest = after;
+            Token::Word(word.to_owned())
+        };
+        out.push(token);
+        rest = rest.trim_start_matches(SPACES);
+    }
+    out.push(Token::End);
+    out
+}
+
+struct Parser {
+    tokens: Vec<Token>,
+    at: usize,
+}
+
+impl Parser {
+    fn peek(&self) -> &Token {
+        &self.tokens[self.at.min(self.tokens.len() - 1)]
+    }
+
+    fn take(&mut self) -> Token {
+        let token = self.peek().clone();
+        self.at += 1;
+        token
+    }
+
+    fn requirement(&mut self) -> Result<Requirement, String> {
+        let mut token = self.take();
+        let negated = token == Token::Symbol("!");
+        if negated {
+            token = self.take();
+        }
+        let Token::Word(key) = token else {
+            return Err(format!("found '{}', expected: identifier", token.text()));
+        };
+        if let Some(why) = bad_key(&key) {
+            return Err(why);
+        }
+        if let (true, _) | (_, Token::End | Token::Symbol(",")) = (negated, self.peek()) {
+            let is = if negated {
+                Operator::DoesNotExist
+            } else {
+                Operator::Exists
+            };
+            return Ok(Requirement {
+                key,
+                is,
+                values: Vec::new(),
+            });
+        }
+        let operator = self.take();
+        let (is, values) = match operator.text() {
+            "in" => (Operator::In, self.values()?),
+            "notin" => (Operator::NotIn, self.values()?),
+            "=" | "==" => (Operator::Equals, self.value()?),
+            "!=" => (Operator::NotIn, self.value()?),
+            ">" => (Operator::Greater, self.value()?),
+            "<" => (Operator::Less, self.value()?),
+            other => {
+                let known = "in, notin, =, ==, !=, gt, lt";
+                return Err(format!("found '{other}', expected: {known}"));
+            }
+        };
+        if let Operator::Greater | Operator::Less = is
+            && let Some(v) = values.iter().find(|v| v.parse::<i64>().is_err())
+        {
+            return Err(format!(
+                "values[0]: Invalid value: \"{v}\": for 'Gt', 'Lt' operators, the value must be an integer"
+            ));
+        }
+        if let Some((i, why)) = values
+            .iter()
+            .enumerate()
+            .find_map(|(i, v)| Some((i, bad_value(v)?)))
+        {
+            return Err(format!(
+                "values[{i}][{key}]: Invalid value: \"{}\": {why}",
+                values[i]
+            ));
+        }
+        Ok(Requirement { key, is, values })
+    }
+
+    fn value(&mut self) -> Result<Vec<String>, String> {
+        match self.peek() {
+            Token::End | Token::Symbol(",") => Ok(vec![String::new()]),
+            Token::Word(_) => Ok(vec![self.take().text().to_owned()]),
+            other => Err(format!("found '{}', expected: identifier", other.text())),
+        }
+    }
+
+    fn values(&mut self) -> Result<Vec<String>, String> {
+        let open = self.take();
+        if open != Token::Symbol("(") {
+            return Err(format!("found '{}' expected: '('", open.text()));
+        }
+        let mut all = Vec::new();
+        loop {
+            all.push(match self.peek() {
+                Token::Word(_) => self.take().text().to_owned(),
+                Token::Symbol("," | ")") => String::new(),
+                other => {
+                    let symbols = if all.is_empty() { "',', ')'" } else { "','," };
+                    return Err(format!(
+                        "found '{}', expected: {symbols} or identifier",
+                        other.text()
+                    ));
+                }
+            });
+            match self.take() {
+                Token::Symbol(",") => {}
+                Token::Symbol(")") => break,
+                other => return Err(format!("found '{}', expected: ',' or ')'", other.text())),
+            }
+        }
+        all.sort();
+        all.dedup();
+        Ok(all)
+    }
+}
+
+pub(super) fn parse_labels(text: &str) -> Result<Vec<Requirement>, String> {
+    let mut parser = Parser {
+        tokens: tokens(text),
+        at: 0,
+    };
+    let mut all = Vec::new();
+    loop {
+        match parser.peek() {
+            Token::End => return Ok(all),
+            Token::Word(_) | Token::Symbol("!") => {}
+            other => {
+                let found = other.text();
+                return Err(format!(
+                    "found '{found}', expected: !, identifier, or 'end of string'"
+                ));
+            }
+        }
+        let requirement = parser.requirement();
+        all.push(requirement.map_err(|e| format!("unable to parse requirement: {e}"))?);
+        match parser.take() {
+            Token::End => return Ok(all),
+            Token::Symbol(",") => match parser.peek() {
+                Token::Word(_) | Token::Symbol("!") => {}
+                other => {
+                    let found = other.text();
+                    return Err(format!("found '{found}', expected: identifier after ','"));
+                }
+            },
+            other => {
+                let found = other.text();
+                return Err(format!("found '{found}', expected: ',' or 'end of string'"));
+            }
+        }
+    }
+}
+
+const NAME: &str = "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
+const VALUE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
+
+fn is_name(text: &str) -> bool {
+    let ends = |c: Option<u8>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let bytes = text.as_bytes();
+    ends(bytes.first().copied())
+        && ends(bytes.last().copied())
+        && bytes
+            .iter()
+            .all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(c))
+}
+
+fn bad_key(key: &str) -> Option<String> {
+    let is_label =
+        |label: &str| is_name(label) && !label.contains(|c| matches!(c, '_' | 'A'..='Z'));
+    let why = match key
+        .split_once('/')
+        .map_or((None, key), |(prefix, name)| (Some(prefix), name))
+    {
+        (Some(""), _) => "prefix part must be non-empty",
+        (Some(prefix), _) if prefix.len() > 253 => "prefix part must be no more than 253 bytes",
+        (Some(prefix), _) if !prefix.split('.').all(is_label) => {
+            "prefix part must be a lowercase RFC 1123 subdomain"
+        }
+        (_, name) if name.len() > 63 => "name part must be no more than 63 bytes",
+        (_, name) if !is_name(name) => NAME,
+        _ => return None,
+    };
+    Some(format!("<nil>: Invalid value: \"{key}\": {why}"))
+}
+
+fn bad_value(value: &str) -> Option<String> {
+    if value.len() > 63 {
+        return Some("must be no more than 63 bytes".into());
+    }
+    (!value.is_empty() && !is_name(value)).then(|| VALUE.to_owned())
+}
+
+pub(super) fn parse_fields(text: &str) -> Result<Vec<(String, bool, String)>, String> {
+    let mut terms = vec![String::new()];
+    let mut escaped = false;
+    for c in text.chars() {
+        if c == ',' && !escaped {
+            terms.push(String::new());
+            continue;
+        }
+        escaped = c == '\\' && !escaped;
+        terms.last_mut().expect("never empty").push(c);
+    }
+    terms.sort();
+    let mut all = Vec::new();
+    for term in terms.iter().filter(|t| !t.is_empty()) {
+        let found = term.char_indices().find_map(|(i, _)| {
+            ["!=", "==", "="]
+                .map(|op| (i, op))
+                .into_iter()
+                .find(|(i, op)| term[*i..].starts_with(op))
+        });
+        let Some((i, op)) = found else {
+            return Err(format!(
+                "invalid selector: '{text}'; can't understand '{term}'"
+            ));
+        };
+        let (name, value) = (&term[..i], &term[i + op.len()..]);
+        let value = unescape(value)?;
+        if name.is_empty() && value.is_empty() {
+            continue;
+        }
+        all.push((name.to_owned(), op != "!=", value));
+    }
+    Ok(all)
+}
+
+fn unescape(value: &str) -> Result<String, String> {
+    let mut out = String::new();
+    let mut chars = value.chars();
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => match chars.next() {
+                Some(c @ ('\\' | ',' | '=')) => out.push(c),
+                other => {
+                    let sequence: String = std::iter::once('\\').chain(other).collect();
+                    return Err(format!(
+                        "invalid field selector: invalid escape sequence: {sequence}"
+                    ));
+                }
+            },
+            ',' | '=' => {
+                let code = c as u32;
+                return Err(format!(
+                    "invalid field selector: unescaped character in value: {code}"
+                ));
+            }
+            c => out.push(c),
+        }
+    }
+    Ok(out)
+}

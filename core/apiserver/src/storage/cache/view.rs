@@ -1,0 +1,231 @@
+//! Immutable snapshots of the cache. A clone copies one pointer.
+
+use super::{Object, Scope};
+use imbl::OrdMap;
+use std::{ops::Bound, sync::Arc};
+
+/// A snapshot of all objects at one revision.
+#[derive(Clone, Debug, Default)]
+pub struct View(Arc<Snapshot>);
+
+#[derive(Clone, Debug, Default)]
+struct Snapshot {
+    revision: u64,
+    /// The number of changes so far. Unlike a revision, it does not repeat after a restore.
+    generation: u64,
+    resources: OrdMap<Arc<str>, Arc<Collection>>,
+}
+
+/// All objects of one resource, as of one revision, in key order.
+#[derive(Clone, Debug, Default)]
+pub struct Collection {
+    changed: u64,
+    /// The generation of the view at the last change.
+    generation: u64,
+    /// The number of objects in each namespace.
+    counts: OrdMap<Arc<str>, usize>,
+    objects: OrdMap<Arc<str>, Arc<Object>>,
+    /// Pods by `NODE/KEY`, because each kubelet lists its own.
+    by_node: OrdMap<Arc<str>, Arc<Object>>,
+}
+
+/// The resource that has an index by `spec.nodeName`.
+pub(super) const INDEXED_BY_NODE: &str = "/pods";
+
+static NOTHING: std::sync::LazyLock<Collection> = std::sync::LazyLock::new(Collection::default);
+
+impl View {
+    /// Returns the revision of the snapshot.
+    pub fn revision(&self) -> u64 {
+        self.0.revision
+    }
+
+    pub(in crate::storage) fn generation(&self) -> u64 {
+        self.0.generation
+    }
+
+    /// Returns the objects of a resource.
+    pub fn resource(&self, group: &str, plural: &str) -> &Collection {
+        self.collection(&[group, "/", plural].concat())
+    }
+
+    /// Returns the objects of a resource called `GROUP/PLURAL`.
+    pub fn collection(&self, resource: &str) -> &Collection {
+        self.0.resources.get(resource).map_or(&NOTHING, |all| all)
+    }
+
+    /// Looks up an object. `namespace` is empty for a cluster-scoped one.
+    pub fn get(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<&Arc<Object>> {
+        self.resource(group, plural).get(namespace, name)
+    }
+
+    pub(super) fn set_revision(&mut self, revision: u64) {
+        Arc::make_mut(&mut self.0).revision = revision;
+    }
+
+    /// Forgets a resource that has no objects.
+    pub(super) fn forget(&mut self, resource: &str) {
+        if self.collection(resource).is_empty() {
+            Arc::make_mut(&mut self.0).resources.remove(resource);
+        }
+    }
+
+    /// Writes or deletes an object, and returns its previous state.
+    pub(super) fn change(
+        &mut self,
+        resource: &Arc<str>,
+        key: &str,
+        revision: u64,
+        new: Option<Arc<Object>>,
+    ) -> Option<Arc<Object>> {
+        let snapshot = Arc::make_mut(&mut self.0);
+        snapshot.generation += 1;
+        let all = Arc::make_mut(snapshot.resources.entry(resource.clone()).or_default());
+        (all.changed, all.generation) = (all.changed.max(revision), snapshot.generation);
+        let old = match &new {
+            Some(new) => all.objects.insert(new.key().clone(), new.clone()),
+            None => all.objects.remove(key),
+        };
+        if old.is_some() != new.is_some()
+            && let Some((namespace, _)) = key.split_once('/')
+        {
+            match all.counts.get_mut(namespace) {
+                Some(count) if new.is_some() => *count += 1,
+                Some(1) => _ = all.counts.remove(namespace),
+                Some(count) => *count -= 1,
+                None => _ = all.counts.insert(namespace.into(), 1),
+            }
+        }
+        if &**resource == INDEXED_BY_NODE {
+            let place = |o: &Object| match &*o.field("spec.nodeName") {
+                "" => None,
+                node => Some(Arc::<str>::from([node, "/", o.key()].concat())),
+            };
+            let after = new.as_deref().and_then(place);
+            if let Some(place) = old.as_deref().and_then(place)
+                && after.as_ref() != Some(&place)
+            {
+                all.by_node.remove(&place);
+            }
+            if let Some((place, new)) = after.zip(new) {
+                all.by_node.insert(place, new);
+            }
+        }
+        old
+    }
+
+    /// Returns all resources by name, `GROUP/PLURAL`.
+    pub fn resources(&self) -> impl Iterator<Item = (&Arc<str>, &Collection)> {
+        self.0.resources.iter().map(|(name, all)| (name, &**all))
+    }
+}
+
+impl Collection {
+    /// Returns the revision of the last change to the collection. Data derived from the collection
+    /// stays valid until this changes.
+    pub fn changed(&self) -> u64 {
+        self.changed
+    }
+
+    pub(in crate::storage) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Returns the number of objects in a namespace, or of all if `namespace` is empty.
+    pub(crate) fn count(&self, namespace: &str) -> usize {
+        match namespace {
+            "" => self.len(),
+            _ => self.counts.get(namespace).copied().unwrap_or(0),
+        }
+    }
+
+    /// Iterates over the objects in a scope, from the key `start` on.
+    pub(crate) fn scan<'a>(
+        &'a self,
+        scope: &Scope,
+        start: &str,
+    ) -> Box<dyn Iterator<Item = &'a Arc<Object>> + Send + 'a> {
+        match scope {
+            Scope::All => Box::new(self.after("", start)),
+            Scope::Namespace(namespace) => Box::new(self.after(namespace, start)),
+            Scope::Object(key) => {
+                Box::new(self.get_key(key).filter(|_| **key >= *start).into_iter())
+            }
+            Scope::Node(node) => {
+                Box::new(within(&self.by_node, node, &[&**node, "/", start].concat()))
+            }
+        }
+    }
+
+    /// Returns the number of objects.
+    pub fn len(&self) -> usize {
+        self.objects.len()
+    }
+
+    /// Returns whether the collection has no objects.
+    pub fn is_empty(&self) -> bool {
+        self.objects.is_empty()
+    }
+
+    /// Looks up an object. `namespace` is empty for a cluster-scoped one.
+    pub fn get(&self, namespace: &str, name: &str) -> Option<&Arc<Object>> {
+        if namespace.is_empty() {
+            return self.objects.get(name);
+        }
+        self.objects.get([namespace, "/", name].concat().as_str())
+    }
+
+    /// Returns the object called `NAMESPACE/NAME` or `NAME`.
+    pub fn get_key(&self, key: &str) -> Option<&Arc<Object>> {
+        self.objects.get(key)
+    }
+
+    /// Iterates over all objects in key order.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Object>> {
+        self.objects.values()
+    }
+
+    /// Iterates over the objects in a namespace, or over all if `namespace` is empty.
+    pub fn namespace<'a>(
+        &'a self,
+        namespace: &str,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        self.after(namespace, "")
+    }
+
+    /// Iterates like [`namespace`](Self::namespace), starting at the key `start` (inclusive).
+    pub fn after<'a>(
+        &'a self,
+        namespace: &str,
+        start: &str,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        within(&self.objects, namespace, start)
+    }
+
+    /// Iterates over the pods bound to `node`.
+    pub fn node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        within(&self.by_node, node, "")
+    }
+}
+
+/// Iterates over the objects whose key begins with `folder/`, from `start` on.
+fn within<'a>(
+    map: &'a OrdMap<Arc<str>, Arc<Object>>,
+    folder: &str,
+    start: &str,
+) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+    let prefix = match folder {
+        "" => String::new(),
+        folder => format!("{folder}/"),
+    };
+    let start = start.max(prefix.as_str());
+    map.range::<_, str>((Bound::Included(start), Bound::Unbounded))
+        .take_while(move |(place, _)| place.starts_with(&prefix))
+        .map(|(_, object)| object)
+}

@@ -1,0 +1,224 @@
+//! Commits a change to the store by compare-and-swap.
+
+use super::{Encoded, Object, Storage, is_same, lock, store_failed, store_key};
+use bytes::Bytes;
+use luthier_env::{HashMap, error_chain};
+use luthier_object::{
+    limits::Attempts,
+    status::{Result, Status},
+};
+use luthier_store::{
+    Compare, Delete, ErrorKind, KeyRange, KeyValue, LeaseId, OpResponse, Put, RangeRequest,
+    Revision, Txn,
+};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+const LEASES: &str = "coordination.k8s.io/leases";
+/// Expiring objects that are written within this time share a lease of the store.
+const LEASE_REUSE: Duration = Duration::from_secs(60);
+
+/// A change to one object.
+pub(crate) struct Commit<'a> {
+    pub(crate) resource: &'a str,
+    pub(crate) key: &'a str,
+    /// The revision that the object must have; 0 if it must not exist.
+    pub(crate) expected: u64,
+    /// `None` deletes the object.
+    pub(crate) new: Option<Encoded>,
+    pub(crate) claims: &'a Claims,
+    /// The term that must still last: `NAMESPACE/LEASE;HOLDER;TRANSITIONS`.
+    pub(crate) fence: Option<&'a str>,
+    /// The time after which the object expires.
+    pub(crate) ttl: Option<Duration>,
+}
+
+/// The outcome of a commit.
+pub(crate) enum Committed {
+    /// The change was committed at this revision. Holds the object, unless it was deleted.
+    Done(u64, Option<Arc<Object>>),
+    /// The object has another revision. Holds its current state.
+    Otherwise(Option<Arc<Object>>),
+    /// A claim belongs to another object.
+    Taken,
+}
+
+/// Keys that are written or deleted in one transaction with an object, such as the cluster IPs and
+/// node ports of a Service.
+#[derive(Debug, Default)]
+pub struct Claims {
+    /// Keys to create, which must not exist.
+    pub(crate) take: Vec<(String, Bytes)>,
+    /// Keys to delete.
+    pub(crate) free: Vec<String>,
+}
+
+impl Storage {
+    /// Runs one transaction. After a success, the cache has the change.
+    pub(crate) async fn commit(&self, commit: Commit<'_>) -> Result<Committed> {
+        let Commit {
+            resource,
+            key,
+            expected,
+            ..
+        } = commit;
+        let at = Bytes::from(store_key(resource, key));
+        let new = commit
+            .new
+            .as_ref()
+            .map(|new| (self.seal(resource, &at, new.text().clone()), new.clone()));
+        let _offer = new.clone().map(|new| self.in_flight.offer(&at, new));
+        let operation = match (&new, expected) {
+            (None, _) => "delete",
+            (Some(_), 0) => "create",
+            (Some(_), _) => "update",
+        };
+        let mut attempts = Attempts::default();
+        loop {
+            attempts.count()?;
+            let txn = self
+                .transaction(&commit, &at, new.as_ref().map(|(value, _)| value))
+                .await?;
+            let done = self
+                .measured(operation, resource, self.store.txn(txn))
+                .await;
+            let done = done.map_err(|error| self.write_failed(error))?;
+            let revision = done.revision.0;
+            if done.succeeded {
+                // A full store still accepts deletions.
+                if new.is_some() {
+                    self.store_space.passed();
+                }
+                match self.reached(revision).await {
+                    Ok(_) => self.cache_lag.passed(),
+                    Err(error) => {
+                        let at = store_key(resource, key);
+                        let cause = format!("{at} is stored, but reads do not see it yet: {error}");
+                        self.cache_lag.failed(cause);
+                    }
+                }
+                return Ok(Committed::Done(
+                    revision,
+                    new.map(|(_, new)| Arc::new(new.at(revision))),
+                ));
+            }
+            let found = done.first_kv();
+            if found.map_or(0, |kv| kv.modified.0) != expected {
+                let object = found.map(|kv| self.object(resource, key, kv));
+                return object.transpose().map(Committed::Otherwise);
+            }
+            let is_taken = |r: &OpResponse| matches!(r, OpResponse::Range(r) if !r.kvs.is_empty());
+            if done.responses.iter().skip(1).any(is_taken) {
+                // The next attempt is more likely to succeed if the cache has the other object.
+                let _ = self.reached(revision).await;
+                return Ok(Committed::Taken);
+            }
+            // Only the Lease changed: its holder renewed it, or lost it.
+        }
+    }
+
+    async fn transaction(
+        &self,
+        commit: &Commit<'_>,
+        at: &Bytes,
+        value: Option<&Bytes>,
+    ) -> Result<Txn> {
+        let mut txn = Txn::new().when(Compare::modified(at.clone(), Revision(commit.expected)));
+        if let Some(fence) = commit.fence {
+            txn = txn.when(self.term(fence).await?);
+        }
+        txn = match value {
+            Some(value) => {
+                let lease = self.lease(commit.ttl).await?;
+                txn.then(Put::new(at.clone(), value.clone()).with_lease(lease))
+            }
+            None => txn.then(Delete::new(KeyRange::one(at.clone()))),
+        };
+        txn = txn.otherwise(RangeRequest::new(KeyRange::one(at.clone())));
+        for (key, value) in &commit.claims.take {
+            txn = txn
+                .when(Compare::modified(key.clone(), Revision(0)))
+                .then(Put::new(key.clone(), value.clone()))
+                .otherwise(RangeRequest::new(KeyRange::one(key.clone())));
+        }
+        for key in &commit.claims.free {
+            txn = txn.then(Delete::new(KeyRange::one(key.clone())));
+        }
+        Ok(txn)
+    }
+
+    fn write_failed(&self, error: luthier_store::Error) -> Status {
+        if *error.kind() == ErrorKind::NoSpace {
+            self.store_space.failed(error_chain(&error));
+        }
+        store_failed(error)
+    }
+
+    /// Checks a leader's term, and returns the comparison that holds while its Lease is unchanged.
+    async fn term(&self, fence: &str) -> Result<Compare> {
+        let stale = |why: &str| Status::new(409, "StaleLeader", format!("not the leader: {why}"));
+        let mut parts = fence.split(';');
+        let (lease, holder) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
+        let transitions = parts.next().and_then(|t| t.parse::<i64>().ok());
+        let found = self.read(LEASES, lease).await?;
+        let found = found.ok_or_else(|| stale("the lease is gone"))?;
+        let tree = found.tree();
+        let now = tree.path(&["spec", "holderIdentity"]);
+        if now.and_then(|at| tree.str(at)).as_deref() != Some(holder) {
+            return Err(stale("another holds the lease"));
+        }
+        let now = tree.path(&["spec", "leaseTransitions"]);
+        if now.and_then(|at| tree.i64(at)).unwrap_or(0) != transitions.unwrap_or(-1) {
+            return Err(stale("the lease is of another term"));
+        }
+        Ok(Compare::modified(
+            store_key(LEASES, lease),
+            Revision(found.revision()),
+        ))
+    }
+
+    /// Returns a lease of the store that lasts at least `ttl`.
+    async fn lease(&self, ttl: Option<Duration>) -> Result<LeaseId> {
+        let (Some(ttl), Some(leases)) = (ttl, self.store.leases()) else {
+            return Ok(LeaseId::NONE);
+        };
+        let now = self.env.now().0;
+        let shared = lock(&self.leases).get(&ttl).copied();
+        if let Some((id, _)) = shared.filter(|(_, until)| now < *until) {
+            return Ok(id);
+        }
+        let lease = leases.grant(ttl + LEASE_REUSE, None).await;
+        let lease = lease.map_err(|error| self.write_failed(error))?;
+        lock(&self.leases).insert(ttl, (lease.id, now + LEASE_REUSE));
+        Ok(lease.id)
+    }
+}
+
+/// The values that this server is committing, by store key, so that the cache need not decode them.
+/// Of concurrent writes to one key at most one is here.
+#[derive(Default)]
+pub(super) struct InFlight(Mutex<HashMap<Bytes, (Bytes, Encoded)>>);
+
+/// An entry of [`InFlight`], which is removed when this is dropped.
+struct Offer<'a>(&'a InFlight, &'a Bytes);
+
+impl InFlight {
+    fn offer<'a>(&'a self, key: &'a Bytes, write: (Bytes, Encoded)) -> Offer<'a> {
+        lock(&self.0).insert(key.clone(), write);
+        Offer(self, key)
+    }
+
+    /// Returns the object in `kv`, if this server is writing that value.
+    pub(super) fn take(&self, kv: &KeyValue) -> Option<Object> {
+        let (value, encoded) = lock(&self.0).remove(&kv.key)?;
+        is_same(&value, &kv.value).then(|| encoded.at(kv.modified.0).sharing(&kv.value))
+    }
+}
+
+impl Drop for Offer<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.0).remove(self.1);
+    }
+}

@@ -1,0 +1,125 @@
+//! The rules of the core group's kinds.
+
+use crate::test_fixture::{json_of, send, simulated, write};
+use luthier_apiserver::ApiServer;
+use luthier_env::Env;
+use luthier_store::{MemoryStore, StoreExt};
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+const NAMESPACE: &str = "/api/v1/namespaces/core-rules";
+const CONTAINER: &str = r#""containers":[{"name":"c","image":"i"}]"#;
+
+async fn create_namespace(api: &ApiServer) {
+    write(
+        api,
+        "POST /api/v1/namespaces",
+        json!({"metadata": {"name": "core-rules"}}),
+    )
+    .await;
+    let account = json!({"metadata": {"name": "default"}, "automountServiceAccountToken": false});
+    write(api, &format!("POST {NAMESPACE}/serviceaccounts"), account).await;
+}
+
+/// Sends a request and compares the response, both in the form of `core_rules.txt`.
+async fn expect(api: &ApiServer, request: &str, expected: &str) {
+    let (method, rest) = request.split_once(' ').unwrap();
+    let (path, body) = rest.split_once(' ').unwrap();
+    let mut body: Value = serde_json::from_str(&body.replace("$C", CONTAINER)).unwrap();
+    if method == "POST" {
+        body["metadata"]["generateName"] = "a".into();
+    }
+    let media = if method == "PATCH" {
+        "application/merge-patch+json"
+    } else {
+        "application/json"
+    };
+    let response = send(
+        api,
+        &format!("{method} {NAMESPACE}/{path}"),
+        &[("content-type", media)],
+        body.to_string(),
+    )
+    .await;
+    let object = json_of(&response);
+    let mut words = vec![response.status().as_str().to_owned()];
+    words.extend(response.headers().get("warning").map(|_| "warning".into()));
+    let first_cause = words.len();
+    for cause in object["details"]["causes"].as_array().into_iter().flatten() {
+        let [field, reason] =
+            ["field", "reason"].map(|key| cause[key].as_str().unwrap_or_default());
+        words.push(format!(
+            "{field}:{}",
+            reason.trim_start_matches("FieldValue")
+        ));
+    }
+    words[first_cause..].sort();
+    if let Some((pointer, _)) = expected.split(' ').find_map(|word| word.split_once('=')) {
+        words.push(format!(
+            "{pointer}={}",
+            object.pointer(pointer).unwrap_or(&Value::Null)
+        ));
+    }
+    assert_eq!(words.join(" "), expected, "{request}\n{object}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn core_kinds_get_the_responses_of_kube_apiserver() {
+    let api = simulated().await;
+    create_namespace(&api).await;
+    let mut lines = include_str!("core_rules.txt")
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    while let Some(request) = lines.next() {
+        expect(&api, request, lines.next().unwrap().trim()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_stored_under_laxer_rules_is_updated_and_deleted_but_gains_no_fault() {
+    let env = Env::simulated(1);
+    let store = Arc::new(MemoryStore::new(&env));
+    let api = ApiServer::builder(env, store.clone())
+        .build()
+        .await
+        .unwrap();
+    create_namespace(&api).await;
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let mut pod = write(&api, &format!("POST {NAMESPACE}/pods"), pod).await;
+    pod["metadata"]
+        .as_object_mut()
+        .unwrap()
+        .remove("resourceVersion");
+    pod["metadata"]["finalizers"] = json!(["a/b c", "a/d"]);
+    pod["metadata"]["annotations"] = json!({"controller.kubernetes.io/pod-deletion-cost": "+1"});
+    pod["spec"]["hostname"] = "Not_Valid".into();
+    pod["status"]["conditions"] = json!([{"type": "not valid", "status": "True"}]);
+    store
+        .put("/registry/core/pods/core-rules/p", pod.to_string())
+        .await
+        .unwrap();
+    for (request, expected) in [
+        (
+            r#"PATCH pods/p {"spec":{"activeDeadlineSeconds":5}}"#,
+            r#"200 /spec/hostname="Not_Valid""#,
+        ),
+        (
+            r#"PATCH pods/p {"spec":{"activeDeadlineSeconds":0}}"#,
+            "422 spec.activeDeadlineSeconds:Invalid",
+        ),
+        (
+            r#"PATCH pods/p/status {"status":{"phase":"Failed"}}"#,
+            "200",
+        ),
+        ("DELETE pods/p {}", "200"),
+        (
+            r#"PATCH pods/p {"metadata":{"finalizers":["a/b c"]}}"#,
+            "200",
+        ),
+        (r#"PATCH pods/p {"metadata":{"finalizers":null}}"#, "200"),
+        ("DELETE pods/p {}", "404"),
+    ] {
+        expect(&api, request, expected).await;
+    }
+}

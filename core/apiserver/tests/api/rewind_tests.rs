@@ -1,0 +1,207 @@
+//! A server whose store is replaced under it, and the health endpoints.
+
+use super::test_fixture::{MAPS, get, open, send, write};
+use async_trait::async_trait;
+use futures::StreamExt;
+use http_body_util::BodyExt;
+use luthier_apiserver::ApiServer;
+use luthier_env::{Cancel, Env, Impact};
+use luthier_store::{
+    Error, ErrorKind, KeyRange, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision,
+    Store, StoreExt, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
+};
+use serde_json::json;
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// A store that can be exchanged for another, which ends its watches. While the flag is set, it
+/// has no space.
+#[derive(Debug)]
+struct Replaceable(Mutex<(Arc<MemoryStore>, Cancel)>, AtomicBool);
+
+impl Replaceable {
+    fn current(&self) -> Arc<MemoryStore> {
+        self.0.lock().unwrap().0.clone()
+    }
+
+    fn replace(&self, store: MemoryStore) {
+        let new = (Arc::new(store), Cancel::new());
+        std::mem::replace(&mut *self.0.lock().unwrap(), new)
+            .1
+            .cancel();
+    }
+
+    /// Returns a copy of all keys, at revision 2.
+    async fn copy(&self, env: &Env) -> MemoryStore {
+        let all = self
+            .range(RangeRequest::new(KeyRange::all()))
+            .await
+            .unwrap();
+        let puts = all.kvs.into_iter().map(|kv| Put::new(kv.key, kv.value));
+        let copy = MemoryStore::new(env);
+        copy.txn(puts.fold(Txn::new(), Txn::then)).await.unwrap();
+        copy
+    }
+}
+
+#[async_trait]
+impl Store for Replaceable {
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        self.current().range(request).await
+    }
+    async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
+        if self.1.load(Relaxed) {
+            return Err(Error::new(ErrorKind::NoSpace, "write"));
+        }
+        self.current().txn(txn).await
+    }
+    async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
+        let replaced = self.0.lock().unwrap().1.cancelled();
+        let changes = self.current().watch(request).await?;
+        Ok(Box::pin(changes.take_until(replaced)))
+    }
+    async fn compact(&self, revision: Revision) -> Result<()> {
+        self.current().compact(revision).await
+    }
+    async fn status(&self) -> Result<StoreStatus> {
+        self.current().status().await
+    }
+}
+
+async fn start() -> (Env, Arc<Replaceable>, ApiServer) {
+    let env = Env::simulated(1);
+    let first = (Arc::new(MemoryStore::new(&env)), Cancel::new());
+    let store = Arc::new(Replaceable(Mutex::new(first), AtomicBool::new(false)));
+    let api = ApiServer::builder(env.clone(), store.clone())
+        .build()
+        .await
+        .unwrap();
+    (env, store, api)
+}
+
+async fn create(api: &ApiServer, name: &str) {
+    write(
+        api,
+        &format!("POST {MAPS}"),
+        json!({"metadata": {"name": name}}),
+    )
+    .await;
+}
+
+async fn names(api: &ApiServer) -> Vec<String> {
+    let list = get(api, MAPS).await;
+    let items = list["items"].as_array().unwrap().iter();
+    items
+        .map(|item| item["metadata"]["name"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+async fn probe(api: &ApiServer, path: &str) -> (u16, String) {
+    let response = send(api, &format!("GET {path}"), &[], "").await;
+    (
+        response.status().as_u16(),
+        String::from_utf8_lossy(response.body()).into_owned(),
+    )
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_that_went_back_rebuilds_the_cache_and_expires_watches() {
+    let (env, store, api) = start().await;
+    create(&api, "kept").await;
+    let backup = store.copy(&env).await;
+    create(&api, "lost").await;
+    let watch = open(&api, &format!("GET {MAPS}?watch=true"), &[], "").await;
+    store.replace(backup);
+    env.sleep(Duration::from_secs(1)).await;
+
+    create(&api, "new").await;
+    assert_eq!(names(&api).await, ["kept", "new"]);
+    let version = &get(&api, MAPS).await["metadata"]["resourceVersion"];
+    assert_eq!(*version, store.list("none").await.unwrap().0.to_string());
+    let events = watch.into_body().collect().await.unwrap().to_bytes();
+    assert!(String::from_utf8_lossy(&events).contains(r#""code":410"#));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wiped_store_is_not_followed_and_fails_readyz_until_it_is_restored() {
+    let (env, store, api) = start().await;
+    create(&api, "kept").await;
+    let backup = store.copy(&env).await;
+    store.replace(MemoryStore::new(&env));
+    env.sleep(Duration::from_secs(6)).await;
+    assert_eq!(names(&api).await, ["kept"]);
+    assert_eq!(probe(&api, "/readyz").await.0, 500);
+    assert_eq!(probe(&api, "/livez").await.0, 200);
+    assert!(
+        probe(&api, "/readyz/store-cache")
+            .await
+            .1
+            .contains("lost all data")
+    );
+
+    store.replace(backup);
+    env.sleep(Duration::from_secs(1)).await;
+    assert_eq!(probe(&api, "/readyz").await.0, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_control_loop_fails_healthz_and_leaves_the_server_ready() {
+    let (env, _, api) = start().await;
+    let check = env
+        .check("watch", "pods", Impact::Unhealthy)
+        .with_grace(Duration::ZERO);
+    check.failed("the cause");
+    let (code, text) = probe(&api, "/readyz?verbose").await;
+    assert_eq!(code, 200);
+    assert!(
+        text.contains("[+]etcd ok\n") && text.contains("[-]watch failed"),
+        "{text}"
+    );
+    assert!(!text.contains("the cause"), "anybody may read this path");
+    assert_eq!(probe(&api, "/healthz").await.0, 500);
+    assert_eq!(probe(&api, "/healthz?exclude=a&exclude=watch").await.0, 200);
+    assert_eq!(
+        probe(&api, "/healthz/watch").await.1,
+        "watch failed: pods: the cause\n"
+    );
+    assert!(
+        probe(&api, "/metrics")
+            .await
+            .1
+            .contains("luthier_check_failing{check=\"watch\"} 1")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_whose_watches_end_at_once_fails_readyz_until_one_lasts() {
+    let (env, store, api) = start().await;
+    store.0.lock().unwrap().1.cancel();
+    env.sleep(Duration::from_secs(10)).await;
+    let (code, text) = probe(&api, "/readyz/store-cache").await;
+    assert!(code == 500 && text.contains("watching the store"), "{text}");
+
+    store.0.lock().unwrap().1 = Cancel::new();
+    env.sleep(Duration::from_secs(4)).await;
+    assert_eq!(probe(&api, "/readyz").await.0, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_store_fails_healthz_until_a_write_succeeds() {
+    let (_, store, api) = start().await;
+    store.1.store(true, Relaxed);
+    let body = r#"{"metadata":{"name":"a"}}"#;
+    let response = send(&api, &format!("POST {MAPS}"), &[], body).await;
+    assert_eq!(response.status(), 500);
+    assert_eq!(probe(&api, "/healthz/store-space").await.0, 500);
+    assert_eq!(probe(&api, "/healthz").await.0, 500);
+    assert_eq!(probe(&api, "/readyz").await.0, 200);
+
+    store.1.store(false, Relaxed);
+    create(&api, "a").await;
+    assert_eq!(probe(&api, "/healthz").await.0, 200);
+}

@@ -1,0 +1,262 @@
+//! Tests of admission webhooks.
+
+use crate::{
+    auth_tests::{builder, yaml},
+    guard_tests::{ADMIN, PODS, expect, plugin_tests::contains, pod},
+    test_fixture::{MAPS, get, json_of, send, write},
+};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use kube::client::Body;
+use luthier_apiserver::{ApiServer, LocalServices};
+use serde_json::{Value, json};
+use std::sync::{Arc, Mutex};
+
+const API: &str = "/apis/admissionregistration.k8s.io/v1";
+
+/// The path and the request of each call.
+type Calls = Arc<Mutex<Vec<(String, Value)>>>;
+
+/// A webhook whose behaviour is its path.
+async fn serve(
+    calls: Calls,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, &'static str> {
+    let path = request.uri().path()[1..].to_owned();
+    let mut review: Value =
+        serde_json::from_slice(&request.into_body().collect_bytes().await.unwrap()).unwrap();
+    let request = review["request"].take();
+    let mut response = json!({"uid": request["uid"], "allowed": true});
+    calls.lock().unwrap().push((path.clone(), request));
+    let mut patch = |operation: &str| {
+        response["patchType"] = "JSONPatch".into();
+        let text = yaml(operation).to_string();
+        response["patch"] = if path == "sidecar" {
+            text.as_bytes().into()
+        } else {
+            STANDARD.encode(text).into()
+        };
+    };
+    match &*path {
+        "hang" => std::future::pending().await,
+        "close" => return Err("closed"),
+        "huge" => return Ok(http::Response::new(vec![0; 100 << 20].into())),
+        "uid" => response["uid"] = "other".into(),
+        "deny" => {
+            response["allowed"] = false.into();
+            response["warnings"] = yaml("[careful]");
+            response["status"] = yaml("{code: 409, reason: Conflict, message: taken}");
+        }
+        "garbage" => patch("1"),
+        "misfit" => patch("[{op: add, path: /data, value: {a: b}}, {op: remove, path: /absent}]"),
+        "mistype" => patch("[{op: add, path: /data, value: 1}]"),
+        "label" => patch("[{op: add, path: /metadata/labels, value: {a: b}}]"),
+        "sidecar" => patch("[{op: add, path: /spec/containers/-, value: {name: s, image: s}}]"),
+        "escalate" => {
+            patch("[{op: add, path: /rules, value: [{verbs: ['*'], nonResourceURLs: ['*']}]}]")
+        }
+        _ => {}
+    }
+    review["response"] = response;
+    Ok(http::Response::new(review.to_string().into_bytes().into()))
+}
+
+async fn start() -> (ApiServer, Calls) {
+    let (services, calls) = (LocalServices::default(), Calls::default());
+    let log = calls.clone();
+    services.insert_service(
+        "a",
+        "hook",
+        tower::service_fn(move |request| serve(log.clone(), request)),
+    );
+    let api = builder()
+        .with_local_services(services)
+        .build()
+        .await
+        .unwrap();
+    write(
+        &api,
+        "POST /api/v1/namespaces/default/serviceaccounts",
+        yaml("metadata: {name: default}"),
+    )
+    .await;
+    (api, calls)
+}
+
+/// Replaces the webhooks of a kind. Each has a path and further fields, and selects every write.
+async fn configure(api: &ApiServer, kind: &str, hooks: &[(&str, &str)]) {
+    let hook = |(path, more): &(&str, &str)| {
+        let mut hook = yaml(more);
+        hook["name"] = format!("{path}.hook.test").into();
+        hook["clientConfig"] = yaml(&format!(
+            "service: {{namespace: a, name: hook, path: /{path}}}"
+        ));
+        hook["rules"] =
+            yaml("[{operations: ['*'], apiGroups: ['*'], apiVersions: ['*'], resources: ['*/*']}]");
+        (hook["sideEffects"], hook["admissionReviewVersions"]) = (yaml("None"), yaml("[v1]"));
+        hook
+    };
+    let (path, hooks) = (
+        format!("{API}/{kind}webhookconfigurations"),
+        Value::from_iter(hooks.iter().map(hook)),
+    );
+    expect(api, ADMIN, &format!("DELETE {path}"), Value::Null, 200).await;
+    write(
+        api,
+        &format!("POST {path}"),
+        json!({"metadata": {"name": "c"}, "webhooks": hooks}),
+    )
+    .await;
+}
+
+fn take(calls: &Calls) -> (Vec<String>, Vec<Value>) {
+    calls.lock().unwrap().drain(..).unzip()
+}
+
+#[tokio::test(start_paused = true)]
+async fn faulty_webhook_is_bounded_named_and_stores_nothing() {
+    let ((api, _), map) = (start().await, yaml("metadata: {name: m}"));
+    for (kind, path, cause, code_if_ignored) in [
+        ("validating", "hang", "deadline exceeded", 201),
+        ("validating", "label", "may not return", 201),
+        ("mutating", "close", "closed", 201),
+        ("mutating", "huge", "bytes", 201),
+        ("mutating", "uid", "response.uid", 201),
+        ("mutating", "garbage", "not a JSON patch", 201),
+        ("mutating", "misfit", "cannot be applied", 500),
+        ("mutating", "mistype", "invalid", 500),
+    ] {
+        configure(&api, kind, &[(path, "{}")]).await;
+        let message =
+            expect(&api, ADMIN, &format!("POST {MAPS}"), map.clone(), 500).await["message"]
+                .to_string();
+        assert!(
+            message.contains(&format!("{path}.hook.test")) && message.contains(cause),
+            "{message}"
+        );
+        assert_eq!(get(&api, &format!("{MAPS}/m")).await["code"], 404);
+        configure(&api, kind, &[(path, "failurePolicy: Ignore")]).await;
+        expect(
+            &api,
+            ADMIN,
+            &format!("POST {MAPS}?dryRun=All"),
+            map.clone(),
+            code_if_ignored,
+        )
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn mutation_is_defaulted_and_seen_by_plugins_selectors_and_webhooks_that_ask_for_it() {
+    let (api, calls) = start().await;
+    let (again, labelled) = (
+        "reinvocationPolicy: IfNeeded",
+        "objectSelector: {matchLabels: {a: b}}",
+    );
+    configure(
+        &api,
+        "mutating",
+        &[
+            ("early", labelled),
+            ("label", again),
+            ("sidecar", labelled),
+            ("late", again),
+        ],
+    )
+    .await;
+    configure(&api, "validating", &[("check", labelled)]).await;
+    let made = write(&api, &format!("POST {PODS}"), pod("p", json!({}))).await;
+    assert!(
+        contains(
+            &made["spec"]["containers"][1],
+            &yaml("{name: s, imagePullPolicy: Always, volumeMounts: [{}]}")
+        ),
+        "{made}"
+    );
+    // `late` runs again because the sidecar got its token.
+    assert_eq!(
+        take(&calls).0,
+        ["label", "sidecar", "late", "label", "late", "check"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn webhook_receives_the_kind_objects_and_options_of_each_operation() {
+    let (api, calls) = start().await;
+    write(&api, &format!("POST {PODS}"), pod("p", json!({}))).await;
+    configure(
+        &api,
+        "validating",
+        &[(
+            "deny",
+            "matchConditions: [{name: c, expression: request.name != 'free'}]",
+        )],
+    )
+    .await;
+    for (line, expected) in [
+        (
+            "POST ~?fieldManager=m",
+            "{oldObject: null, object: {kind: Pod}, options: {fieldManager: m}}",
+        ),
+        (
+            "DELETE ~/p?dryRun=All",
+            "{object: null, oldObject: {kind: Pod}, dryRun: true}",
+        ),
+        (
+            "PUT ~/p/status",
+            "{operation: UPDATE, subResource: status, namespace: default}",
+        ),
+        (
+            "POST ~/p/eviction",
+            "{kind: {kind: Eviction}, resource: {resource: pods}}",
+        ),
+        (
+            "POST ~/p/attach?stdin=1",
+            "{object: {kind: PodAttachOptions, stdin: true}}",
+        ),
+        (
+            "POST /api/v1/namespaces",
+            "{name: p, namespace: p, userInfo: {username: 'system:admin'}}",
+        ),
+    ] {
+        let body = if line.starts_with("DELETE") {
+            String::new()
+        } else {
+            pod("p", json!({})).to_string()
+        };
+        let response = send(&api, &line.replace('~', PODS), &[], body).await;
+        assert_eq!(
+            json_of(&response)["message"],
+            r#"admission webhook "deny.hook.test" denied the request: taken"#
+        );
+        assert!(response.status() == 409 && response.headers().contains_key("warning"));
+        let (_, requests) = take(&calls);
+        assert!(
+            requests.len() == 1 && contains(&requests[0], &yaml(expected)),
+            "{line}: {requests:?}"
+        );
+    }
+    write(
+        &api,
+        &format!("POST {MAPS}"),
+        yaml("metadata: {name: free}"),
+    )
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn role_that_a_webhook_widens_is_checked_for_escalation() {
+    let (api, _) = start().await;
+    crate::guard_tests::grant(
+        &api,
+        "ann",
+        "",
+        crate::guard_tests::rule(&["create"], "clusterroles"),
+    )
+    .await;
+    let line = "POST /apis/rbac.authorization.k8s.io/v1/clusterroles";
+    for (path, code) in [("escalate", 403), ("label", 201)] {
+        configure(&api, "mutating", &[(path, "{}")]).await;
+        expect(&api, "ann", line, yaml("metadata: {name: r}"), code).await;
+    }
+}

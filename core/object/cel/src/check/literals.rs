@@ -1,0 +1,73 @@
+//! Finds the calls that their literal arguments make fail for every input.
+
+use crate::{
+    declaration::Type,
+    error::Issue,
+    library::{Function, Meter},
+    syntax::{Expr, Node},
+    value::Value,
+};
+
+/// Tries a conversion, a pattern or a format string. `types` are those of all nodes, by their ID.
+pub(super) fn fault(
+    function: &Function,
+    args: &[Node],
+    types: &[Type],
+    meter: &mut Meter,
+) -> Option<Issue> {
+    let (literal, values) = match (function.name, args) {
+        ("bool" | "double" | "duration" | "int" | "timestamp" | "uint", [value]) => {
+            (value, vec![value.literal()?.clone()])
+        }
+        ("matches" | "find" | "findAll", [_, pattern, ..]) => {
+            (pattern, vec!["".into(), pattern.literal()?.clone()])
+        }
+        (
+            "format",
+            [
+                template,
+                Node {
+                    expr: Expr::List(items),
+                    ..
+                },
+            ],
+        ) => {
+            let (text, count) = (template.literal()?.as_str()?, items.len());
+            let clauses = text.replace("%%", "").matches('%').count();
+            if clauses != count {
+                let message = format!(
+                    "the format string has {clauses} clauses, but {count} arguments are supplied"
+                );
+                return Some(Issue {
+                    offset: template.offset,
+                    message,
+                });
+            }
+            let samples = items.iter().map(|(item, _)| sample(&types[item.id]));
+            (
+                template,
+                vec![text.into(), Value::list(samples.collect::<Option<_>>()?)],
+            )
+        }
+        _ => return None,
+    };
+    let error = function
+        .overloads
+        .iter()
+        .find_map(|own| (own.call)(&values, meter).err())?;
+    Some(Issue {
+        offset: literal.offset,
+        message: format!("invalid {} argument: {error}", function.name),
+    })
+}
+
+fn sample(of: &Type) -> Option<Value<'static>> {
+    Some(match of {
+        Type::Bool => true.into(),
+        Type::Int => Value::Int(0),
+        Type::Double => Value::Double(0.0),
+        // The clauses for doubles accept this string too.
+        Type::String => "NaN".into(),
+        _ => return None,
+    })
+}

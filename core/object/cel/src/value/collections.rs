@@ -1,0 +1,308 @@
+//! Lists and maps, which are parts of a tree or were computed.
+
+use super::{Text, Value, compare::Index, json::Node};
+use crate::{
+    declaration::{Declaration, Form},
+    error::Error,
+    meter::Meter,
+};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, btree_map::Entry},
+    sync::Arc,
+};
+
+/// A list. One that is declared as a set or as a map list has no order in `==` and merges in `+`.
+#[derive(Clone, Debug)]
+pub struct List<'a>(Items<'a>);
+
+#[derive(Clone, Debug)]
+enum Items<'a> {
+    Node(Node<'a>),
+    Computed(Arc<Vec<Value<'a>>>, Option<&'a Declaration>),
+}
+
+/// A map or an object.
+#[derive(Clone, Debug)]
+pub struct Map<'a>(Entries<'a>);
+
+#[derive(Clone, Debug)]
+enum Entries<'a> {
+    Node(Node<'a>),
+    Computed(Arc<Computed<'a>>),
+}
+
+#[derive(Clone, Debug)]
+struct Computed<'a> {
+    type_name: &'a str,
+    entries: BTreeMap<Key<'a>, (Value<'a>, Value<'a>)>,
+    /// The value of every key that is absent.
+    default: Option<Value<'a>>,
+}
+
+/// A scalar in a form in which equal values are the same.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key<'a> {
+    Bool(bool),
+    Integer(i128),
+    Fraction(u64),
+    Text(Text<'a>),
+}
+
+impl<'a> Key<'a> {
+    pub(super) fn of(value: &Value<'a>) -> Option<Self> {
+        Some(match value {
+            Value::Bool(value) => Self::Bool(*value),
+            Value::Int(value) => Self::Integer((*value).into()),
+            Value::Uint(value) => Self::Integer((*value).into()),
+            Value::Double(value) if value.fract() == 0.0 && value.abs() < 1e20 => {
+                Self::Integer(*value as i128)
+            }
+            Value::Double(value) => Self::Fraction(value.to_bits()),
+            Value::String(text) => Self::Text(text.clone()),
+            _ => return None,
+        })
+    }
+}
+
+impl PartialEq for Text<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl Eq for Text<'_> {}
+
+impl PartialOrd for Text<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Text<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        (**self).cmp(other)
+    }
+}
+
+impl<'a> Value<'a> {
+    /// Creates a list.
+    pub fn list(items: Vec<Self>) -> Self {
+        Self::List(List(Items::Computed(Arc::new(items), None)))
+    }
+
+    /// Creates a map. Of equal keys, the last counts.
+    ///
+    /// # Errors
+    /// If a key is not a bool, a number or a string.
+    pub fn map(pairs: Vec<(Self, Self)>) -> Result<Self, Error> {
+        let mut entries = BTreeMap::new();
+        for pair in pairs {
+            let key = Key::of(&pair.0).ok_or_else(|| {
+                Error::failed(format!("unsupported key type: {}", pair.0.type_name()))
+            })?;
+            entries.insert(key, pair);
+        }
+        Ok(Self::Map(Map::computed("map", entries)))
+    }
+
+    /// Creates an object of the type `name`.
+    pub fn object(name: &'a str, fields: Vec<(&'a str, Self)>) -> Self {
+        let mut map = Map::computed(name, BTreeMap::new());
+        for (name, value) in fields.into_iter().rev() {
+            map.insert(name.into(), value);
+        }
+        Self::Map(map)
+    }
+}
+
+impl<'a> List<'a> {
+    pub(super) fn of_node(node: Node<'a>) -> Self {
+        Self(Items::Node(node))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        match &self.0 {
+            Items::Node(node) => node.tree.len(node.at),
+            Items::Computed(items, _) => items.len(),
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Value<'a>> {
+        let (mut next, mut computed) = match &self.0 {
+            Items::Node(node) => (node.tree.first(node.at), [].iter()),
+            Items::Computed(items, _) => (None, items.iter()),
+        };
+        std::iter::from_fn(move || {
+            let Items::Node(node) = &self.0 else {
+                return computed.next().cloned();
+            };
+            let at = next?;
+            next = node.tree.next(at);
+            Some(node.child(at, node.declaration.and_then(Declaration::items)))
+        })
+    }
+
+    /// Returns an item. In a tree, that takes `index` steps.
+    pub(crate) fn get(&self, index: usize) -> Option<Value<'a>> {
+        match &self.0 {
+            Items::Node(node) => Some(node.child(
+                node.tree.items(node.at).nth(index)?,
+                node.declaration.and_then(Declaration::items),
+            )),
+            Items::Computed(items, _) => items.get(index).cloned(),
+        }
+    }
+
+    /// Appends an item, in place unless the list is shared.
+    pub(crate) fn push(&mut self, item: Value<'a>) {
+        match &mut self.0 {
+            Items::Computed(items, _) => Arc::make_mut(items).push(item),
+            Items::Node(_) => {
+                self.0 = Items::Computed(Arc::new(self.iter().chain([item]).collect()), None)
+            }
+        }
+    }
+
+    /// Returns `self + other`. A set skips the items that it has, and a map list replaces them.
+    pub(crate) fn concat(&self, other: &Self, meter: &mut Meter) -> Result<Value<'a>, Error> {
+        meter.reserve(((self.len() + other.len()) * size_of::<Value<'_>>()) as u64)?;
+        let Some(declaration) = self.unordered() else {
+            return Ok(Value::list(self.iter().chain(other.iter()).collect()));
+        };
+        let mut index = Index::new(declaration, self, meter)?;
+        for item in other.iter() {
+            match index.find(&item, meter, 0)? {
+                Some(place) => index.items[place] = item,
+                None => index.push(item, meter)?,
+            }
+        }
+        Ok(Value::List(Self(Items::Computed(
+            Arc::new(index.items),
+            Some(declaration),
+        ))))
+    }
+
+    /// Returns the declaration of a set or a map list.
+    pub(super) fn unordered(&self) -> Option<&'a Declaration> {
+        let (Items::Node(Node { declaration, .. }) | Items::Computed(_, declaration)) = &self.0;
+        declaration.filter(|declaration| matches!(declaration.form(), Form::Set | Form::MapList))
+    }
+}
+
+impl<'a> Map<'a> {
+    pub(super) fn of_node(node: Node<'a>) -> Self {
+        Self(Entries::Node(node))
+    }
+
+    fn computed(type_name: &'a str, entries: BTreeMap<Key<'a>, (Value<'a>, Value<'a>)>) -> Self {
+        Self(Entries::Computed(Arc::new(Computed {
+            type_name,
+            entries,
+            default: None,
+        })))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        match &self.0 {
+            Entries::Node(node) => node.tree.len(node.at),
+            Entries::Computed(map) => map.entries.len(),
+        }
+    }
+
+    pub(crate) fn type_name(&self) -> &'a str {
+        match &self.0 {
+            Entries::Node(_) => "map",
+            Entries::Computed(map) => map.type_name,
+        }
+    }
+
+    /// Returns the keys and values. Those of an object include the fields that its schema lacks.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Value<'a>, Value<'a>)> {
+        let (mut next, mut computed) = match &self.0 {
+            Entries::Node(node) => (node.tree.first(node.at), Default::default()),
+            Entries::Computed(map) => (None, map.entries.values()),
+        };
+        std::iter::from_fn(move || {
+            let Entries::Node(node) = &self.0 else {
+                return computed.next().cloned();
+            };
+            let (at, name) = next.map(|at| (at, node.tree.key(at)))?;
+            next = node.tree.next(at);
+            Some((
+                name.into(),
+                node.child(
+                    at,
+                    node.declaration
+                        .and_then(|own| own.property(name).or(own.values())),
+                ),
+            ))
+        })
+    }
+
+    pub(crate) fn get(&self, key: &Value<'_>) -> Option<Value<'a>> {
+        match &self.0 {
+            Entries::Node(_) => self.field(key.as_str()?),
+            Entries::Computed(map) => map.get(&Key::of(key)?),
+        }
+    }
+
+    /// Returns the value of a name as expressions spell it. A field of an object is absent if it is null.
+    pub(crate) fn field(&self, name: &str) -> Option<Value<'a>> {
+        match &self.0 {
+            Entries::Computed(map) => map.get(&Key::Text(Text::Borrowed(name))),
+            Entries::Node(node) if matches!(node.form(), Form::Object) => {
+                let (name, declaration) = node.declaration?.field(name)?;
+                Some(node.child(node.tree.get(node.at, name)?, Some(declaration)))
+                    .filter(|value| !value.is_null())
+            }
+            Entries::Node(node) => Some(node.child(
+                node.tree.get(node.at, name)?,
+                node.declaration.and_then(Declaration::values),
+            )),
+        }
+    }
+
+    /// Adds an entry, in place unless the map is shared. Returns false if the key is present or is no
+    /// scalar.
+    pub fn insert(&mut self, key: Value<'a>, value: Value<'a>) -> bool {
+        self.edit(
+            |map| match Key::of(&key).map(|key| map.entries.entry(key)) {
+                Some(Entry::Vacant(place)) => {
+                    place.insert((key, value));
+                    true
+                }
+                _ => false,
+            },
+        )
+    }
+
+    /// Sets the value of every absent key.
+    pub(crate) fn with_default(mut self, default: Value<'a>) -> Self {
+        self.edit(|map| map.default = Some(default));
+        self
+    }
+
+    fn edit<T>(&mut self, change: impl FnOnce(&mut Computed<'a>) -> T) -> T {
+        if let Entries::Computed(map) = &mut self.0 {
+            return change(Arc::make_mut(map));
+        }
+        *self = Self::computed(
+            "map",
+            self.iter()
+                .filter_map(|pair| Some((Key::of(&pair.0)?, pair)))
+                .collect(),
+        );
+        self.edit(change)
+    }
+}
+
+impl<'a> Computed<'a> {
+    fn get(&self, key: &Key<'_>) -> Option<Value<'a>> {
+        self.entries
+            .get(key)
+            .map(|(_, value)| value)
+            .or(self.default.as_ref())
+            .cloned()
+    }
+}

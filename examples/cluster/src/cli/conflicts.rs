@@ -1,0 +1,107 @@
+//! Flags whose values contradict each other. They are refused before anything is created.
+
+use crate::{
+    Outcome,
+    args::{Node, RuntimeKind, Server, StoreKind, install::Role},
+    cli::Command,
+    node,
+};
+
+impl Command {
+    /// Rejects flags that cannot all take effect.
+    pub(crate) fn check(&self) -> Outcome {
+        match self {
+            Self::Up(up) => check_server(&up.server),
+            Self::Server(server) => check_server(server),
+            Self::Agent(agent) => check_node(&agent.node),
+            Self::Install(install) => match &install.role {
+                Role::Server(server) => check_server(server),
+                Role::Agent(agent) => check_node(&agent.node),
+            },
+            _ => Ok(()),
+        }
+    }
+}
+
+fn check_server(args: &Server) -> Outcome {
+    let Server {
+        clustering, node, ..
+    } = args;
+    let in_memory = args.store == Some(StoreKind::Memory);
+    let has_peers = clustering.cluster_init || clustering.server.is_some();
+    let is_same = |a: u16, b: Option<u16>| a != 0 && Some(a) == b;
+    let kubelet_port = node.kubelet_port.filter(|_| !args.disable_agent);
+    let peer_port = has_peers.then_some(clustering.peer_port);
+    refuse(&[
+        (
+            in_memory && has_peers,
+            "--store memory cannot be replicated: remove it, or --cluster-init and --server",
+        ),
+        (
+            is_same(args.https_listen_port, peer_port),
+            "--https-listen-port and --peer-port name the same port",
+        ),
+        (
+            is_same(args.https_listen_port, kubelet_port),
+            "--https-listen-port and --kubelet-port name the same port",
+        ),
+        (
+            has_peers && is_same(clustering.peer_port, kubelet_port),
+            "--peer-port and --kubelet-port name the same port",
+        ),
+        (
+            args.disable_agent && (node.runtimes.is_set() || node.kubelet.is_set()),
+            "--disable-agent runs no pods here: remove it, or the flags of the kubelet and its runtimes",
+        ),
+    ])?;
+    match args.disable_agent {
+        true => Ok(()),
+        false => check_node(node),
+    }
+}
+
+fn check_node(args: &Node) -> Outcome {
+    let only_programs = args.runtime == Some(RuntimeKind::Process) && !args.runtimes.is_set();
+    refuse(&[
+        (
+            only_programs && !args.host_programs,
+            "--runtime process runs only host programs, which --host-programs=false forbids",
+        ),
+        (
+            args.registry.disable_default_registry_endpoint && args.runtimes.daemon().is_some(),
+            "--disable-default-registry-endpoint cannot restrict the pulls of containerd, CRI-O or \
+         Docker: configure the daemon instead",
+        ),
+    ])?;
+    node::check(args)
+}
+
+fn refuse(conflicts: &[(bool, &str)]) -> Outcome {
+    let found = conflicts.iter().find(|(is_present, _)| *is_present);
+    found.map_or(Ok(()), |(_, why)| Err((*why).into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::invocation::Invocation;
+
+    #[test]
+    fn contradicting_flags_are_refused_by_name() {
+        for (flags, expected) in [
+            ("--store=memory --cluster-init", "cannot be replicated"),
+            ("--kubelet-port=6443", "the same port"),
+            ("--cluster-init --peer-port=6443", "the same port"),
+            ("--docker --container-runtime-endpoint=/a", "--docker"),
+            ("--docker --runtime=oci", "--docker"),
+            ("--docker --disable-agent", "--disable-agent"),
+            ("--runtime=process --host-programs=false", "forbids"),
+            ("--eviction-soft=memory.available<1Gi", "grace"),
+            ("--pod-max-pids=1 --kubelet-arg=pod-max-pids=2", "twice"),
+            ("--runtime-handler=a=podman", "expected"),
+        ] {
+            let words = ["luthier", "up"].into_iter().chain(flags.split(' '));
+            let error = Invocation::parse(words.map(Into::into).collect()).unwrap_err();
+            assert!(error.to_string().contains(expected), "{flags}: {error}");
+        }
+    }
+}

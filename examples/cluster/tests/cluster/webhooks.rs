@@ -1,0 +1,56 @@
+//! The example operator with webhooks, in a pod on another node than the API server's.
+
+use crate::testbed::Testbed;
+use luthier_lab::Image;
+use std::path::Path;
+
+#[test]
+fn operator_behind_a_service_validates_converts_and_fails_closed_without_its_pod() {
+    let program =
+        Path::new(env!("CARGO_BIN_EXE_luthier")).with_file_name("luthier-example-webhooks");
+    let Some(program) = program.to_str().filter(|_| program.exists()) else {
+        return eprintln!("SKIPPED the example with webhooks: its package was not built");
+    };
+    let Some(mut testbed) = Testbed::new(2, &["openssl"]) else {
+        return;
+    };
+    let image = Image::busybox().unwrap().with_program(program).unwrap();
+    testbed.push(
+        "timers:1",
+        &image.with_command(&["/bin/luthier-example-webhooks"]),
+    );
+    testbed.cluster.start_all(&[]).unwrap();
+    testbed.file("timers.yaml", include_str!("../../../webhooks/timers.yaml"));
+    testbed.sh(r#"kubectl cordon node-0
+        openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.crt -subj /CN=timers \
+            -addext subjectAltName=DNS:timers.default.svc
+        kubectl create secret tls timers --cert tls.crt --key tls.key
+        sed "s|caBundle: \"\"|caBundle: $(base64 -w0 tls.crt)|" timers.yaml | kubectl apply -f -
+        until kubectl get endpointslices -l kubernetes.io/service-name=timers -o yaml |
+            grep 'ready: true'; do sleep 0.2; done"#);
+
+    testbed.apply(
+        "apiVersion: example.com/v1\nkind: Timer\nmetadata: {name: tea}\nspec: {minutes: 3}",
+    );
+    testbed.sh(
+        "kubectl wait timers.v1.example.com/tea --for jsonpath={.status.armed}=180 --timeout 1m",
+    );
+    let rejected = |version: &str, spec: &str| {
+        testbed.sh(&format!(
+            "! kubectl patch timers.{version}.example.com/tea --type merge -p 'spec: {spec}' 2>&1"
+        ))
+    };
+    let error = rejected("v1", "{minutes: 61}");
+    assert!(error.contains("at most an hour"), "{error}");
+
+    testbed.sh("kubectl delete deployment timers --cascade=foreground");
+    let error = rejected("v2", "{seconds: 60}");
+    assert!(
+        error.contains(r#"failed calling webhook "timers.example.com""#),
+        "{error}"
+    );
+    assert_eq!(
+        testbed.sh("kubectl get timer tea -o jsonpath={.spec.seconds}"),
+        "180"
+    );
+}

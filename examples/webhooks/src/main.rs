@@ -1,0 +1,38 @@
+//! Runs the operator in a pod, and serves its webhooks on port 8443 with the certificate in `/tls`.
+
+use futures::{StreamExt, stream};
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use luthier_example_webhooks::{Error, run, webhooks};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use std::sync::Arc;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Error> {
+    let chain = CertificateDer::pem_file_iter("/tls/tls.crt")?.collect::<Result<_, _>>()?;
+    let key = PrivateKeyDer::from_pem_file("/tls/tls.key")?;
+    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let tls = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key)?));
+    let listener = TcpListener::bind("0.0.0.0:8443").await?;
+    let connections = stream::poll_fn(|cx| listener.poll_accept(cx).map(Some));
+    let serving = connections.for_each_concurrent(None, async |accepted| {
+        if let Err(error) = async { serve(&tls, accepted?.0).await }.await {
+            eprintln!("a connection failed: {error}");
+        }
+    });
+    let operator = run(kube::Client::try_default().await?);
+    futures::try_join!(operator, async {
+        serving.await;
+        Ok(())
+    })
+    .map(drop)
+}
+
+async fn serve(tls: &TlsAcceptor, socket: TcpStream) -> Result<(), Error> {
+    let stream = TokioIo::new(tls.accept(socket).await?);
+    Ok(http1::Builder::new()
+        .serve_connection(stream, service_fn(webhooks))
+        .await?)
+}

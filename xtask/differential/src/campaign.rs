@@ -1,0 +1,239 @@
+//! The choice of cases. Each starts from an object that kube-apiserver has accepted, with one
+//! change. So objects grow deep, and an invalid one has one fault.
+
+use crate::{
+    case::{Edit, Step, Verb},
+    fixtures::{Fixtures, create_namespace},
+    generate::{Generator, Vocabulary},
+    known::Known,
+    options::Options,
+    report::Report,
+    servers::{Request, Servers},
+    session::Session,
+    subject::Subject,
+};
+use luthier_env::Rng;
+use luthier_lab::Outcome;
+use serde_json::{Value, json};
+
+/// The number of requests after which definitions and policies are replaced.
+const ROUND_REQUESTS: usize = 5000;
+const REQUESTS_PER_FIXTURE: usize = 25;
+/// The shares of custom resources and of policies in a round. A built-in kind has one for each seed.
+const FIXTURE_SHARES: [(&str, usize); 2] = [("custom", 14), ("policy", 8)];
+const MAX_WRITES: usize = 8;
+const MAX_CORPUS_OBJECT_BYTES: usize = 4000;
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+
+pub(crate) fn run(options: &Options) -> Outcome {
+    let servers = Servers::start(&options.program, options.reference.as_deref())?;
+    let mut document = servers.openapi();
+    let builtin = Subject::builtin(&document)?;
+    let vocabulary = Vocabulary::load(document["definitions"].take())?;
+    let names = builtin.iter().map(|subject| &*subject.name);
+    let names = Vec::from_iter(names.chain(FIXTURE_SHARES.map(|(name, _)| name)));
+    if let Some(kind) = options
+        .kinds
+        .iter()
+        .find(|kind| !names.contains(&kind.as_str()))
+    {
+        return Err(format!(
+            "--kinds: there is no {kind}; expected some of {}",
+            names.join(",")
+        )
+        .into());
+    }
+    let is_wanted =
+        |name: &str| options.kinds.is_empty() || options.kinds.iter().any(|kind| kind == name);
+    let subjects = builtin.iter().filter(|subject| is_wanted(&subject.name));
+    let mut subjects =
+        Vec::from_iter(subjects.map(|subject| (subject.clone(), subject.corpus.len())));
+    for namespace in subjects.iter().flat_map(|(subject, _)| &subject.namespace) {
+        create_namespace(&servers, namespace)?;
+    }
+    let [custom, policy] =
+        FIXTURE_SHARES.map(|(name, shares)| if is_wanted(name) { shares } else { 0 });
+    let shares = custom + policy + subjects.iter().map(|(_, shares)| shares).sum::<usize>();
+
+    println!("kube-apiserver 1.{}, seed {}", servers.minor, options.seed);
+    let mut report = Report::new(Known::load(servers.minor)?, options.shrink);
+    let mut rounds = Rng::new(options.seed);
+    while report.requests < options.count {
+        let share = ROUND_REQUESTS
+            .min(options.count - report.requests)
+            .div_ceil(shares);
+        let round = Rng::new(rounds.next_u64());
+        let mut generator = Generator {
+            vocabulary: &vocabulary,
+            rng: round.fork("fixtures"),
+        };
+        // These come first, because kube-apiserver delays creates under a new definition.
+        let mut fixtures = Fixtures::new(&servers, &builtin);
+        for _ in 0..(custom * share).div_ceil(REQUESTS_PER_FIXTURE) {
+            fixtures.add_definition(&mut generator, &mut report)?;
+        }
+        for _ in 0..(policy * share).div_ceil(REQUESTS_PER_FIXTURE) {
+            fixtures.add_policy("policy", &mut generator, &mut report)?;
+        }
+        if policy > 0 {
+            fixtures.add_sentinels(&mut generator, &mut report)?;
+        }
+        let mut explore = |subject: &mut Subject, mut seeds: Rng, count| {
+            let end = report.requests + count;
+            while report.requests < end {
+                let generator = Generator {
+                    vocabulary: &vocabulary,
+                    rng: Rng::new(seeds.next_u64()),
+                };
+                let accepted = run_case(&servers, subject, generator, &mut report);
+                subject.corpus.extend(accepted);
+            }
+        };
+        for (subject, shares) in &mut subjects {
+            let seeds = round.fork(&subject.path);
+            explore(subject, seeds, *shares * share);
+        }
+        fixtures.wait_until_effective()?;
+        for (index, subject) in fixtures.subjects.iter_mut().enumerate() {
+            explore(
+                subject,
+                round.fork(&index.to_string()),
+                REQUESTS_PER_FIXTURE,
+            );
+        }
+    }
+    report.finish()
+}
+
+/// Runs one case, and returns its object if later cases can start from it.
+fn run_case<'a>(
+    servers: &'a Servers,
+    subject: &'a Subject,
+    mut generator: Generator<'a>,
+    report: &mut Report,
+) -> Option<Value> {
+    let base = generator.pick(&subject.corpus);
+    let change = generator.edit(&subject.schema, base, &|pointer| {
+        !pointer.starts_with("/status")
+    });
+    let mut object = change.applied(base);
+    if subject.is_stored && generator.one_in(40) {
+        object["metadata"]["name"] = generator.word("wrong:string");
+        report.record(&mut Session::start(servers, subject, object, true));
+        return None;
+    }
+    let is_dry_run = subject.is_stored && !generator.one_in(4);
+    let mut session = Session::start(servers, subject, object.clone(), is_dry_run);
+    let is_accepted = session.accepted > 0 && session.differences.is_empty();
+    if session.can_continue() {
+        let status = run_steps(&mut session, &mut generator);
+        if let Some(status) = status {
+            object["status"] = status;
+        }
+    }
+    report.record(&mut session);
+    // Removals and empty values would make the corpus ever smaller.
+    let size = object.to_string().len();
+    let is_rich = (base.to_string().len() * 9 / 10..MAX_CORPUS_OBJECT_BYTES).contains(&size);
+    (is_accepted && is_rich).then_some(object)
+}
+
+/// Changes, reads and deletes a stored object. Returns the last status that was accepted.
+fn run_steps<'a>(session: &mut Session<'a>, generator: &mut Generator<'a>) -> Option<Value> {
+    let (subject, mut status) = (session.subject, None);
+    if let Some(initial) = session
+        .case
+        .object
+        .get("status")
+        .filter(|_| !subject.is_reconciled() && generator.one_in(2))
+    {
+        let edit = Edit {
+            pointer: "/status".into(),
+            value: Some(initial.clone()),
+        };
+        session.step(Step::Write(Verb::MergePatch, "/status".into(), edit));
+    }
+    for _ in 0..=generator.below(MAX_WRITES) {
+        let step = write(subject, &session.current, generator);
+        let is_status = step.title().ends_with("/status");
+        if session.step(step) && is_status && session.can_continue() {
+            status = session.current.get("status").cloned();
+        }
+    }
+    let mut read = Request::get("");
+    if !subject.is_reconciled() && generator.one_in(2) {
+        read.media = TABLE;
+    }
+    session.step(Step::Send(read));
+    if generator.one_in(2) {
+        session.step(Step::Send(Request::new(
+            "DELETE",
+            "",
+            generator.word("DeleteOptions"),
+        )));
+        if !subject.is_reconciled() && generator.one_in(2) {
+            session.step(write(subject, &session.current, generator));
+        }
+    }
+    status
+}
+
+fn write<'a>(subject: &'a Subject, current: &Value, generator: &mut Generator<'a>) -> Step {
+    use Verb::{ApplyAll, ApplyPart, JsonPatch, MergePatch, StrategicPatch, Update};
+    let verbs = [
+        Update,
+        Update,
+        JsonPatch,
+        MergePatch,
+        StrategicPatch,
+        ApplyPart,
+        ApplyAll,
+    ];
+    // An update would conflict at random with the server's own writes.
+    let mut verb = *generator.pick(&verbs[if subject.is_reconciled() { 2 } else { 0 }..]);
+    let subresource = match generator.below(4) {
+        _ if subject.is_reconciled() || subject.subresources.is_empty() => "",
+        0 => *generator.pick(&subject.subresources),
+        1 if subject.subresources.contains(&"status") => "status",
+        _ => "",
+    };
+    let suffix = if subresource.is_empty() {
+        String::new()
+    } else {
+        format!("/{subresource}")
+    };
+    let part = match subresource {
+        "binding" | "eviction" | "token" => {
+            return Step::Send(Request::new("POST", &suffix, generator.word(&suffix)));
+        }
+        "scale" => {
+            let scale = json!({
+                "apiVersion": "autoscaling/v1",
+                "kind": "Scale",
+                "metadata": {"name": current["metadata"]["name"]},
+                "spec": {"replicas": generator.pick(&[-1, 0, 1, 3])},
+            });
+            let method = *generator.pick(&["PUT", "PATCH"]);
+            return Step::Send(Request::new(method, &suffix, scale));
+        }
+        "finalize" => {
+            verb = Update;
+            "/spec"
+        }
+        "ephemeralcontainers" => "/ephemeralContainers",
+        "resize" => "/res",
+        "approval" | "status" => "/status",
+        _ => "",
+    };
+    // Some changes go to a part that this path must ignore.
+    let is_anywhere = generator.one_in(8) && !subject.is_reconciled();
+    let is_wanted = |pointer: &str| {
+        is_anywhere
+            || pointer.contains(part) && pointer.starts_with("/status") == (part == "/status")
+    };
+    Step::Write(
+        verb,
+        suffix,
+        generator.edit(&subject.schema, current, &is_wanted),
+    )
+}

@@ -1,0 +1,221 @@
+//! The comparison of two responses. Prose is left aside.
+
+use crate::{
+    json::{fields, items, text},
+    servers::Response,
+};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The columns whose cells depend on the clock or on an allocation.
+const VOLATILE_COLUMNS: [&str; 7] = [
+    "Age",
+    "Cluster-IP",
+    "Duration",
+    "First Seen",
+    "Last Schedule",
+    "Last Seen",
+    "Port(s)",
+];
+
+/// One way in which Luthier's response differs from kube-apiserver's.
+#[derive(Clone)]
+pub(crate) struct Difference {
+    /// The place and the nature of the difference, without values. It groups equal ones.
+    pub(crate) signature: String,
+    pub(crate) detail: String,
+}
+
+pub(crate) fn compare([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
+    let mut found = Vec::new();
+    if theirs.is_success() && theirs.code == ours.code {
+        match theirs.body["kind"] == "Table" {
+            true => values(
+                "table",
+                &table(&theirs.body),
+                &table(&ours.body),
+                &mut found,
+            ),
+            false => values("", &theirs.body, &ours.body, &mut found),
+        }
+        // A difference in a field brings one in its ownership with it.
+        found.sort_by_key(|difference| difference.signature.contains(" metadata."));
+        if let Some(warning) = theirs.warning.as_ref().xor(ours.warning.as_ref()) {
+            let side = if ours.warning.is_some() {
+                "extra"
+            } else {
+                "missing"
+            };
+            let topic = outline(warning.trim_start_matches("299 - \""));
+            found.push(Difference {
+                signature: format!("{side} warning {topic}"),
+                detail: warning.clone(),
+            });
+        }
+        return found;
+    }
+    let detail = format!(
+        "want {} {:.600}\n  got  {} {:.600}",
+        theirs.code,
+        theirs.message(),
+        ours.code,
+        ours.message()
+    );
+    let mut add = |signature| {
+        found.push(Difference {
+            signature,
+            detail: detail.clone(),
+        })
+    };
+    let mut balance = BTreeMap::<_, i64>::new();
+    for (response, weight) in [(theirs, -1), (ours, 1)] {
+        for cause in items(&response.body["details"]["causes"]) {
+            *balance
+                .entry((text(&cause["reason"]), text(&cause["field"])))
+                .or_default() += weight;
+        }
+    }
+    balance.retain(|_, count| *count != 0);
+    let are_validated = [theirs, ours]
+        .iter()
+        .all(|response| response.is_success() || response.code == 422);
+    if !balance.is_empty() && (are_validated || theirs.code == ours.code) {
+        for ((reason, field), count) in balance {
+            let side = if count > 0 { "extra" } else { "missing" };
+            add(format!("{side} {reason} {}", without_indexes(field)));
+        }
+    } else if theirs.code != ours.code || theirs.body["reason"] != ours.body["reason"] {
+        let failure = if theirs.is_success() || theirs.code == 422 && !ours.is_success() {
+            ours
+        } else {
+            theirs
+        };
+        add(format!(
+            "code {} for {}: {}",
+            ours.code,
+            theirs.code,
+            outline(failure.message())
+        ));
+    }
+    found
+}
+
+fn values(path: &str, theirs: &Value, ours: &Value, found: &mut Vec<Difference>) {
+    match (theirs, ours) {
+        _ if theirs == ours => {}
+        (Value::Object(_), Value::Object(_)) => {
+            for key in BTreeSet::from_iter(fields(theirs).chain(fields(ours)).map(|(key, _)| key)) {
+                let name = if key.starts_with("k:") { "k:" } else { key };
+                let path = format!("{path}.{name}");
+                match (theirs.get(key), ours.get(key)) {
+                    (Some(theirs), Some(ours)) => values(&path, theirs, ours, found),
+                    (Some(value), None) => {
+                        found.push(at("missing", &path, format!("want {value}")))
+                    }
+                    (None, _) => found.push(at("extra", &path, format!("got {}", ours[key]))),
+                }
+            }
+        }
+        (Value::Array(theirs), Value::Array(ours)) if theirs.len() == ours.len() => {
+            for (theirs, ours) in theirs.iter().zip(ours) {
+                values(&format!("{path}[]"), theirs, ours, found);
+            }
+        }
+        (Value::String(_), Value::String(_)) if is_prose(path) => {}
+        _ => found.push(at("other", path, format!("want {theirs}\n  got  {ours}"))),
+    }
+}
+
+fn is_prose(path: &str) -> bool {
+    matches!(
+        path,
+        ".status.conditions[].message"
+            | ".status.error"
+            | ".status.evaluationError"
+            | ".status.reason"
+    )
+}
+
+fn at(side: &str, path: &str, detail: String) -> Difference {
+    Difference {
+        signature: format!("{side} value {}", path.trim_start_matches('.')),
+        detail,
+    }
+}
+
+/// Returns the columns of a Table by name, each with its position and its cell in the first row.
+fn table(table: &Value) -> Value {
+    let columns = items(&table["columnDefinitions"]).iter().enumerate();
+    columns
+        .map(|(index, column)| {
+            let name = text(&column["name"]);
+            let cell =
+                (!VOLATILE_COLUMNS.contains(&name)).then_some(&table["rows"][0]["cells"][index]);
+            (
+                name,
+                json!([
+                    index,
+                    column["type"],
+                    column["format"],
+                    column["priority"],
+                    cell
+                ]),
+            )
+        })
+        .collect()
+}
+
+fn without_indexes(path: &str) -> String {
+    Vec::from_iter(path.split(['[', ']']).step_by(2)).join("[]")
+}
+
+/// Returns the first plain words of a message.
+fn outline(message: &str) -> String {
+    let words = message.split([' ', ':', ',']);
+    let plain =
+        words.filter(|word| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase()));
+    Vec::from_iter(plain.take(10)).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn signatures(responses: [(u16, Value); 2]) -> Vec<String> {
+        let responses = responses.map(|(code, body)| Response {
+            code,
+            body,
+            warning: None,
+        });
+        compare(&responses)
+            .into_iter()
+            .map(|found| found.signature)
+            .collect()
+    }
+
+    #[test]
+    fn causes_are_compared_by_field_reason_and_number_but_not_by_message() {
+        let rejection = |message: &str, count| {
+            let cause = json!({"field": "a[0].b", "reason": "Invalid", "message": message});
+            (422, json!({"details": {"causes": vec![cause; count]}}))
+        };
+        assert!(signatures([rejection("x", 1), rejection("y", 1)]).is_empty());
+        assert_eq!(
+            signatures([rejection("x", 1), rejection("x", 2)]),
+            ["extra Invalid a[].b"]
+        );
+        assert_eq!(
+            signatures([rejection("x", 1), (201, json!({}))]),
+            ["missing Invalid a[].b"]
+        );
+    }
+
+    #[test]
+    fn null_field_differs_from_an_absent_one() {
+        let found = signatures([
+            (200, json!({"a": [{"b": null}]})),
+            (200, json!({"a": [{}]})),
+        ]);
+        assert_eq!(found, ["missing value a[].b"]);
+    }
+}

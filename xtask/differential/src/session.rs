@@ -1,0 +1,156 @@
+//! One run of a case on both servers.
+
+use crate::{
+    aliases::{Aliases, NAME},
+    case::{Case, Step},
+    compare::{Difference, compare},
+    json::{edit, text},
+    servers::{Request, Response, Servers},
+    subject::Subject,
+};
+use serde_json::{Value, json};
+
+/// A case in progress. Dropping it removes the object.
+pub(crate) struct Session<'a> {
+    pub(crate) servers: &'a Servers,
+    pub(crate) subject: &'a Subject,
+    /// The requests so far.
+    pub(crate) case: Case,
+    /// The object as kube-apiserver last returned it; null if it was not created.
+    pub(crate) current: Value,
+    /// The responses to the last request, and their differences.
+    pub(crate) responses: [Response; 2],
+    pub(crate) differences: Vec<Difference>,
+    /// The path of the object, once either server has stored it.
+    pub(crate) stored: Option<String>,
+    /// The number of requests that kube-apiserver accepted.
+    pub(crate) accepted: usize,
+    aliases: [Aliases; 2],
+}
+
+impl<'a> Session<'a> {
+    /// Creates the object.
+    pub(crate) fn start(
+        servers: &'a Servers,
+        subject: &'a Subject,
+        object: Value,
+        is_dry_run: bool,
+    ) -> Self {
+        let name = servers.unused_name();
+        let path = format!(
+            "{}/{}",
+            subject.path,
+            text(&object["metadata"]["name"]).replace(NAME, &name)
+        );
+        let mut session = Self {
+            servers,
+            subject,
+            case: Case {
+                object: object.clone(),
+                is_dry_run,
+                steps: Vec::new(),
+            },
+            current: Value::Null,
+            responses: Default::default(),
+            differences: Vec::new(),
+            stored: None,
+            accepted: 0,
+            aliases: [Aliases::new(&name), Aliases::new(&name)],
+        };
+        let query = if is_dry_run { "?dryRun=All" } else { "" };
+        session.send(&Request::new(
+            "POST",
+            &format!("{}{query}", subject.path),
+            object,
+        ));
+        if subject.is_stored && !is_dry_run && session.responses.iter().any(Response::is_success) {
+            session.stored = Some(path);
+        }
+        session
+    }
+
+    /// Runs a case up to its first difference.
+    pub(crate) fn replay(servers: &'a Servers, subject: &'a Subject, case: &Case) -> Self {
+        let mut session = Self::start(servers, subject, case.object.clone(), case.is_dry_run);
+        for step in &case.steps {
+            session.step(step.clone());
+        }
+        session
+    }
+
+    /// Returns whether both servers have stored the object, and agree so far.
+    pub(crate) fn can_continue(&self) -> bool {
+        self.stored.is_some() && self.differences.is_empty()
+    }
+
+    /// Sends a request if the case can continue, and returns whether kube-apiserver accepts it.
+    pub(crate) fn step(&mut self, step: Step) -> bool {
+        let Some(path) = self.stored.as_ref().filter(|_| self.can_continue()) else {
+            return false;
+        };
+        let mut request = step.request(&self.current);
+        request.path.insert_str(0, path);
+        self.case.steps.push(step);
+        self.send(&request);
+        self.responses[0].is_success()
+    }
+
+    fn send(&mut self, request: &Request) {
+        let requests = self.aliases.each_ref().map(|aliases| {
+            let mut own = request.clone();
+            aliases.resolve(&mut own.body);
+            own
+        });
+        self.responses = self.servers.exchange(requests.each_ref());
+        for (response, aliases) in self.responses.iter_mut().zip(&mut self.aliases) {
+            if self.subject.is_reconciled() && response.is_success() {
+                drop_status(&mut response.body);
+            }
+            aliases.disguise(&mut response.body);
+        }
+        self.accepted += usize::from(self.responses[0].is_success());
+        self.differences = compare(&self.responses);
+        if self.responses[0].body["kind"] == self.case.object["kind"] {
+            self.current = self.responses[0].body.clone();
+        }
+    }
+
+    /// Removes the object from both servers.
+    pub(crate) fn clean_up(&mut self) {
+        if let Some(path) = self.stored.take() {
+            self.servers.remove(&path);
+        }
+    }
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        self.clean_up();
+    }
+}
+
+impl Servers {
+    /// Deletes an object in spite of its finalizers.
+    pub(crate) fn remove(&self, path: &str) {
+        let delete = Request::new(
+            "DELETE",
+            path,
+            json!({"gracePeriodSeconds": 0, "propagationPolicy": "Background"}),
+        );
+        let is_held = |response: &Response| response.body["metadata"]["finalizers"].is_array();
+        if self.exchange([&delete; 2]).iter().any(is_held) {
+            self.exchange(
+                [&Request::new("PATCH", path, json!({"metadata": {"finalizers": null}})); 2],
+            );
+        }
+    }
+}
+
+/// Removes the traces of writes to the status.
+fn drop_status(object: &mut Value) {
+    edit(object, "/status", None);
+    edit(object, "/metadata/resourceVersion", None);
+    if let Some(Value::Array(entries)) = object.pointer_mut("/metadata/managedFields") {
+        entries.retain(|entry| entry["subresource"] != "status");
+    }
+}
