@@ -27,11 +27,13 @@ pub(crate) fn validate(
 ) -> Vec<FieldError> {
     let new = Field::root(new).peek("metadata");
     let old = old.map(|old| Field::root(old).peek("metadata"));
+    let has_new_prefix =
+        old.is_some_and(|old| !old.get("generateName").same(&new.get("generateName")));
     let run = |[objects, changes, domains]: [usize; 3]| {
         let mut errors = Errors::default();
         for pass in 0..objects {
             // The name of a stored object cannot be corrected.
-            let rule = if old.is_some() {
+            let rule = if old.is_some() && (pass == 0 || !has_new_prefix) {
                 name::path_segment
             } else {
                 name_rule
@@ -59,7 +61,7 @@ pub(crate) fn validate(
         }
         errors.0
     };
-    match run([1, 1, 1]).is_empty() {
+    match !has_new_prefix && run([1, 1, 1]).is_empty() {
         true => Vec::new(),
         false => run(passes(kind, subresource, old.is_some())),
     }

@@ -4,14 +4,9 @@ use super::{Errors, Field, metadata::labels, name};
 
 /// Validates a `LabelSelector`. An absent one is valid.
 pub(crate) fn label_selector(selector: &Field<'_>, errors: &mut Errors) {
-    label_selector_with(selector, true, errors);
-}
-
-/// Validates a `LabelSelector`, and the values of its expressions only if `check_values`.
-pub(crate) fn label_selector_with(selector: &Field<'_>, check_values: bool, errors: &mut Errors) {
     labels(&selector.get("matchLabels"), errors);
     for term in selector.get("matchExpressions").items() {
-        expression(&term, false, check_values, errors);
+        expression(&term, false, true, errors);
     }
 }
 
@@ -44,10 +39,8 @@ fn expression(term: &Field<'_>, numbers: bool, check_values: bool, errors: &mut 
 
 /// Returns whether a label selector matches a map of labels.
 pub(crate) fn selects(selector: &Field<'_>, labels: &Field<'_>) -> bool {
-    let label = |key: &str| {
-        let found = labels.entries().find(|(k, _)| *k == key);
-        found.map(|(_, v)| v.text().into_owned())
-    };
+    let entry = labels.indexed();
+    let label = |key: &str| entry(key).present().map(|value| value.text());
     let wanted = selector.get("matchLabels");
     if !wanted
         .entries()
@@ -105,13 +98,4 @@ pub(crate) fn node_selector_term(term: &Field<'_>, check_values: bool, errors: &
             errors.invalid(&key, "not a valid field selector key");
         }
     }
-}
-
-/// Returns whether an expression of a label selector or node selector term has a malformed value.
-pub(crate) fn has_invalid_value(selector: &Field<'_>) -> bool {
-    let mut values = selector
-        .peek("matchExpressions")
-        .each()
-        .flat_map(|term| term.peek("values").each());
-    values.any(|value| !name::label_value(&value.text()).is_empty())
 }

@@ -175,7 +175,8 @@ pub(super) fn is_latest(image: &str) -> bool {
             .split_once('/')
             .filter(|(host, _)| is_registry(host) || host.starts_with(HOST_PROGRAM))
             .map_or(name, |(_, path)| path);
-        path.len() <= MAX_IMAGE_PATH_BYTES && path.split('/').all(is_path_component)
+        let implied = if name.contains('/') { "" } else { "library/" };
+        implied.len() + path.len() <= MAX_IMAGE_PATH_BYTES && path.split('/').all(is_path_component)
     })
 }
 

@@ -47,7 +47,9 @@ impl Handler for Binder {
         }
         validate(&Field::root(&binding))?;
         pod.modify(&|pod| {
-            check(&Field::root(pod), &Field::root(&binding))
+            preconditions(&Field::root(pod), &Field::root(&binding))
+                .map_err(|why| Status::conflict("", "pods", &name, why))?;
+            check(&Field::root(pod))
                 .map_err(|why| Status::conflict("", "pods/binding", &name, why))?;
             assign(pod, &binding, &cx.time());
             Ok(())
@@ -82,8 +84,7 @@ fn validate(binding: &Field<'_>) -> Result<()> {
     }
 }
 
-/// Returns the conflict that keeps a pod from being bound.
-fn check(pod: &Field<'_>, binding: &Field<'_>) -> std::result::Result<(), String> {
+fn preconditions(pod: &Field<'_>, binding: &Field<'_>) -> std::result::Result<(), String> {
     for (path, what) in [
         ("metadata.uid", "UID"),
         ("metadata.resourceVersion", "ResourceVersion"),
@@ -95,6 +96,11 @@ fn check(pod: &Field<'_>, binding: &Field<'_>) -> std::result::Result<(), String
             ));
         }
     }
+    Ok(())
+}
+
+/// Returns the conflict that keeps a pod from being bound.
+fn check(pod: &Field<'_>) -> std::result::Result<(), String> {
     let (name, node) = (
         pod.peek("metadata.name").text(),
         pod.peek("spec.nodeName").text(),

@@ -163,9 +163,10 @@ fn validate_change(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     let keeps_amounts = |path, is_resizable: bool| {
         let (new, old) = (spec.dig(path), before.dig(path));
         let is_resizable = is_resizable && new.exists();
-        new.entries().chain(old.entries()).all(|(key, _)| {
-            is_resizable && key == "storage" || new.get(key).nano() == old.get(key).nano()
-        })
+        let (is, was) = (new.indexed(), old.indexed());
+        new.entries()
+            .chain(old.entries())
+            .all(|(key, _)| is_resizable && key == "storage" || is(key).nano() == was(key).nano())
     };
     if !spec.same_except(&before, &mutable)
         || !keeps_amounts("resources.requests", is_bound)

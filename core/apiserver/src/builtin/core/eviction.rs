@@ -181,7 +181,7 @@ async fn spend(budget: &Call, pod: &Tree, dry_run: bool) -> Result<()> {
             let why = "pdb disruptions allowed is negative";
             return Err(Status::forbidden(
                 "policy",
-                "poddisruptionbudgets",
+                "poddisruptionbudget",
                 name,
                 why,
             ));
@@ -193,7 +193,7 @@ async fn spend(budget: &Call, pod: &Tree, dry_run: bool) -> Result<()> {
                 "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
             return Err(Status::forbidden(
                 "policy",
-                "poddisruptionbudgets",
+                "poddisruptionbudget",
                 name,
                 why,
             ));

@@ -73,19 +73,6 @@ pub(super) fn resource(kind: Arc<Kind>, settings: &Settings) -> Resource {
 struct Services(Settings);
 
 impl Strategy for Services {
-    fn set_defaults(&self, _: &Kind, service: &mut Tree) {
-        let root = Field::root(service);
-        if !root.peek("spec.type").is("LoadBalancer") {
-            return;
-        }
-        let entries = root.peek("status.loadBalancer.ingress").each();
-        let lacking =
-            entries.filter(|entry| !entry.get("ip").is_empty() && !entry.get("ipMode").exists());
-        for entry in Vec::from_iter(lacking.filter_map(|entry| entry.position().1)) {
-            service.set(entry, "ipMode", "VIP");
-        }
-    }
-
     fn prepare(
         &self,
         cx: &Context,

@@ -28,12 +28,17 @@ pub(super) struct Volumes<'a> {
 }
 
 impl<'a> Volumes<'a> {
-    /// Returns the volume with this name, valid or not.
+    /// Returns the first volume with this name, valid or not.
     pub(super) fn declared(&self, name: &str) -> Option<Field<'a>> {
         let entry = |volume: Field<'_>| Some((volume.get("name").string(), volume.position().1?));
         let at = self
             .by_name
-            .get_or_init(|| self.list.each().filter_map(entry).collect())
+            .get_or_init(|| {
+                Vec::from_iter(self.list.each().filter_map(entry))
+                    .into_iter()
+                    .rev()
+                    .collect()
+            })
             .get(name)?;
         Some(Field::at(self.list.position().0, *at, ""))
     }

@@ -68,7 +68,12 @@ pub(super) fn claim(allocator: &Allocator<'_>, new: &mut Tree) -> Result<Claims>
     if let Some((old, old_spec)) = before {
         drop_unneeded(new, spec, old, old_spec);
     }
-    if kind == "ExternalName" && text(new, spec, "internalTrafficPolicy") == "Cluster" {
+    if kind == "ExternalName"
+        && matches!(
+            &*text(new, spec, "internalTrafficPolicy"),
+            "Cluster" | "Local"
+        )
+    {
         new.remove(spec, "internalTrafficPolicy");
     }
     let (has, has_ports) = (addresses(new, spec), ports(new, spec));

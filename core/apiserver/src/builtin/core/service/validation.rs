@@ -127,8 +127,9 @@ fn external_name(spec: &Field<'_>, errors: &mut Errors) {
 
 fn service_ports(ports: &Field<'_>, errors: &mut Errors) {
     let mut names = BTreeSet::new();
+    let needs_names = ports.len() > 1;
     for port in ports.items() {
-        port_name(&port, ports.len() > 1, errors);
+        port_name(&port, needs_names, errors);
         let called = port.get("name");
         if !called.is_empty() && !names.insert(called.text().into_owned()) {
             errors.duplicate(&called);
@@ -180,10 +181,7 @@ fn port_numbers(ports: &Field<'_>, kind: &str, errors: &mut Errors) {
         let (protocol, number) = (port.get("protocol"), port.get("port"));
         let number = number.number().unwrap_or(0);
         if !seen.insert((protocol.text().into_owned(), number)) {
-            let shown = format!(
-                r#"{{"Name":"","Protocol":{},"AppProtocol":null,"Port":{number},"TargetPort":0,"NodePort":0}}"#,
-                protocol.json()
-            );
+            let shown = format!("{number}/{}", protocol.text());
             errors.push(FieldError::duplicate(port.path(), BadValue::plain(shown)));
         }
     }

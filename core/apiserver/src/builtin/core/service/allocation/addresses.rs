@@ -43,7 +43,7 @@ pub(super) fn families(
     };
     let selects = new.get(spec, "selector").is_some_and(|s| !new.is_empty(s));
     let headless = text(new, spec, "clusterIP") == "None" && !selects;
-    if text(new, spec, "ipFamilyPolicy").is_empty() {
+    if new.get(spec, "ipFamilyPolicy").is_none() {
         let had = before.map(|(old, spec)| text(old, spec, "ipFamilyPolicy"));
         let policy = match had.filter(|had| !had.is_empty()) {
             Some(had) => had,
