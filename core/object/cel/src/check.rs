@@ -84,10 +84,19 @@ impl<'a> Checker<'a> {
             Expr::Conditional(all) => {
                 self.call(node, "_?_:_", &["bool, A, A -> A"], false, &all[..])
             }
+            Expr::Call { function, .. }
+                if function.name == "jsonpatch.escapeKey" && !self.has_patch_types =>
+            {
+                self.fail(
+                    node,
+                    "undeclared reference to 'jsonpatch' (in container '')".into(),
+                )
+            }
             Expr::Call {
                 function,
                 is_method,
                 args,
+                ..
             } => {
                 let (signatures, outer) = (
                     Vec::from_iter(function.overloads.iter().map(|own| own.signatures)),
@@ -312,12 +321,7 @@ impl<'a> Checker<'a> {
                 self.mismatch(node, &first, &other);
             }
         }
-        let mut meter = Meter {
-            spent: 0,
-            limit: u64::MAX,
-            charges: 0,
-            work: MAX_TRIAL_BYTES,
-        };
+        let mut meter = Meter::new(u64::MAX, MAX_TRIAL_BYTES);
         self.issues.extend(
             self.calls
                 .iter()
@@ -330,3 +334,6 @@ impl<'a> Checker<'a> {
 fn is_configuration(name: &str) -> bool {
     name == "Object" || name.starts_with("Object.")
 }
+
+#[cfg(test)]
+mod tests;

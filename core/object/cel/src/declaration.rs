@@ -15,8 +15,8 @@ use std::{
 
 /// The bytes between the quotes or brackets of a value that fills a request.
 const MAX_CONTENT_BYTES: u64 = MAX_BODY_BYTES as u64 - 2;
-/// The name of every object in a schema. Each is a type of its own.
-const UNNAMED: &str = "object";
+/// The start of the name of an object in a schema. Each such object is a type of its own.
+const UNNAMED: &str = "object:";
 const RESERVED_WORDS: [&str; 21] = [
     "as",
     "break",
@@ -253,7 +253,7 @@ impl PartialEq for Declaration {
             || self.form == other.form
                 && self.of == other.of
                 && self.name == other.name
-                && self.name() != UNNAMED
+                && !self.name.starts_with(UNNAMED)
     }
 }
 
@@ -347,7 +347,7 @@ impl Schema<'_> {
 
     fn object(self, is_resource: bool) -> Declaration {
         let mut object = Declaration {
-            name: UNNAMED.into(),
+            name: [UNNAMED, self.tree.key(self.at)].concat().into(),
             ..Declaration::new(Form::Object, Type::Dyn, 0, 2)
         };
         let required = BTreeSet::from_iter(self.texts("required"));
@@ -375,7 +375,7 @@ impl Schema<'_> {
         {
             let string = || Declaration::sized(Type::String, &[MAX_CONTENT_BYTES]);
             let metadata = Declaration::object_of(
-                UNNAMED,
+                &format!("{UNNAMED}metadata"),
                 vec![("name", string()), ("generateName", string())],
             );
             for (name, of) in [

@@ -43,7 +43,9 @@ pub fn environment() -> Environment {
         ("attributes", by_domain(Type::Any)),
         ("capacity", by_domain(Type::Opaque("kubernetes.Quantity"))),
     ];
-    Environment::new().with_variable("device", Declaration::object_of(TYPE_NAME, fields))
+    Environment::new()
+        .with_bindings()
+        .with_variable("device", Declaration::object_of(TYPE_NAME, fields))
 }
 
 /// Returns the value of a capacity. If it is malformed, the expressions that read it fail.

@@ -54,6 +54,14 @@ impl Error {
         )
     }
 
+    /// Returns the error for a bound that Kubernetes does not have.
+    pub(crate) fn exceeded(bound: &str) -> Self {
+        Self::new(
+            ErrorKind::CostLimit,
+            &format!("{}: {bound}", Self::cost_limit()),
+        )
+    }
+
     pub(crate) fn pending() -> Self {
         Self::new(ErrorKind::Pending, "an authorization check is pending")
     }

@@ -146,6 +146,7 @@ impl<'a> Estimator<'a> {
                 function,
                 is_method,
                 args,
+                ..
             } => {
                 let estimates = Vec::from_iter(args.iter().map(|arg| self.node(arg)));
                 let own = calls::Call {
@@ -277,6 +278,9 @@ impl<'a> Estimator<'a> {
             Expr::List(_) | Expr::Map(_) => (Some(range.size()), step.entries),
             _ => (initial.size, None),
         };
+        if own.repeats_initial {
+            return Estimate::of(sum([result.cost - 2, initial.cost, initial.cost]), size);
+        }
         let rounds = range
             .size()
             .saturating_mul(sum([condition.cost, step.cost]));

@@ -1,7 +1,7 @@
 //! Evaluates an expression, and meters it by Kubernetes' model of cost.
 
 use crate::{
-    error::Error,
+    error::{Error, ErrorKind},
     library::{Function, Meter},
     syntax::{Access, Expr, Loop, Node},
     value::{Text, Value},
@@ -50,10 +50,15 @@ impl<'a> Evaluator<'a, '_> {
             Expr::Index(both, access) => self.select(&both[0], Err(&both[1]), *access),
             Expr::And(both) => self.logic(both, false),
             Expr::Or(both) => self.logic(both, true),
-            Expr::Conditional(all) => self.branch(all).and_then(|branch| self.value(branch)),
-            Expr::Call { function, args, .. } => {
+            Expr::Conditional(all) => self.branch(all).and_then(|branch| self.inner(branch)),
+            Expr::Call {
+                function,
+                args,
+                fixed_cost,
+                ..
+            } => {
                 let base = self.args.len();
-                let result = self.call(function, args, base);
+                let result = self.call(function, args, *fixed_cost, base);
                 self.args.truncate(base);
                 result
             }
@@ -96,19 +101,23 @@ impl<'a> Evaluator<'a, '_> {
     /// Selects a field by its name, or else an entry or item by an expression.
     fn select(
         &mut self,
-        operand: &'a Node,
+        from: &'a Node,
         key: Result<&'a str, &'a Node>,
         access: Access,
     ) -> Evaluated<'a> {
-        let operand = self.value(operand)?;
-        self.reserve_walk(&operand)?;
-        let key = key.map(Value::from).or_else(|index| self.value(index))?;
-        self.meter.charge(u64::from(access != Access::Presence))?;
+        let operand = self.value(from)?;
+        let key = key.map(Value::from).or_else(|index| self.inner(index))?;
         let (found, is_optional) = match &operand {
             Value::Optional(None) => (None, true),
-            Value::Optional(Some(inner)) => (find(inner, &key)?, true),
-            plain => (find(plain, &key)?, access == Access::Optional),
+            Value::Optional(Some(inner)) => (find(inner, &key, self.meter)?, true),
+            plain => (find(plain, &key, self.meter)?, access == Access::Optional),
         };
+        let starts_path = !from.is_path() && !matches!(from.expr, Expr::Conditional(_));
+        self.meter
+            .charge(u64::from(starts_path) + u64::from(found.is_some() || !is_optional))?;
+        if access == Access::Presence {
+            self.meter.refund();
+        }
         match found {
             found if access == Access::Presence => Ok(found.is_some().into()),
             found if is_optional => Ok(Value::optional(found.map(Value::checked).transpose()?)),
@@ -117,44 +126,58 @@ impl<'a> Evaluator<'a, '_> {
         }
     }
 
-    /// Accounts for a lookup or a count, which walks a list or map that is part of a tree.
-    fn reserve_walk(&mut self, value: &Value<'_>) -> Result<(), Error> {
-        match value {
-            Value::List(_) | Value::Map(_) | Value::Optional(_) => self.meter.reserve(value.size()),
-            _ => Ok(()),
+    /// Evaluates an index or a branch. If that is a path, only its selections have a cost.
+    fn inner(&mut self, node: &'a Node) -> Evaluated<'a> {
+        let result = self.value(node);
+        if node.is_path() && result.is_ok() {
+            self.meter.refund();
         }
+        result
     }
 
-    fn call(&mut self, function: &Function, args: &'a [Node], base: usize) -> Evaluated<'a> {
+    fn call(
+        &mut self,
+        function: &Function,
+        args: &'a [Node],
+        fixed_cost: Option<u64>,
+        base: usize,
+    ) -> Evaluated<'a> {
         if let ("or" | "orValue", [first, second]) = (function.name, args) {
             return match self.value(first)? {
                 Value::Optional(None) => self.value(second),
                 Value::Optional(Some(inner)) if function.name == "orValue" => {
                     Ok(Value::clone(&inner))
                 }
-                present @ Value::Optional(_) => Ok(present),
-                _ => Err(Error::no_such_overload()),
+                present => Ok(present),
             };
         }
         for arg in args {
             let value = self.value(arg)?;
-            self.reserve_walk(&value)?;
+            // Most functions walk a list to find its length.
+            if matches!(value, Value::List(_)) && function.name != "size" {
+                let items = value.count(self.meter)?;
+                self.meter.reserve(items)?;
+            }
             self.args.push(value);
         }
         let charges = self.meter.charges;
-        for overloads in &function.overloads {
-            if let Some(result) = (overloads.call)(&self.args[base..], self.meter)? {
-                self.meter
-                    .charge(u64::from(self.meter.charges == charges))?;
-                return result.checked();
-            }
-        }
-        Err(Error::no_such_overload())
+        self.meter.is_prepaid = fixed_cost.is_some();
+        let mut overloads = function.overloads.iter();
+        let result =
+            overloads.find_map(|own| (own.call)(&self.args[base..], self.meter).transpose());
+        self.meter.is_prepaid = false;
+        self.meter
+            .charge(fixed_cost.unwrap_or((self.meter.charges == charges).into()))?;
+        let result = result.unwrap_or_else(|| Err(no_overload(function, &self.args[base..])))?;
+        self.meter.reserve(result.read_work())?;
+        result.checked()
     }
 
     /// Evaluates a member of a literal. An optional one without a value is left out.
     fn member(&mut self, node: &'a Node, is_optional: bool) -> Result<Option<Value<'a>>, Error> {
-        match self.value(node)? {
+        let value = self.value(node)?;
+        value.measure(self.meter)?;
+        match value {
             value if !is_optional => Ok(Some(value)),
             Value::Optional(inner) => Ok(inner.as_deref().cloned()),
             other => Err(Error::failed(format!(
@@ -193,7 +216,15 @@ impl<'a> Evaluator<'a, '_> {
 
     /// Runs a loop whose accumulator is the local at `base`.
     fn fold(&mut self, own: &'a Loop, base: usize) -> Evaluated<'a> {
-        let (range, initial) = (self.value(&own.range)?, self.value(&own.initial)?);
+        let (range, before) = (self.value(&own.range)?, self.meter.spent);
+        let initial = self.value(&own.initial)?;
+        if own.repeats_initial {
+            if let Value::Optional(Some(_)) = initial {
+                self.meter
+                    .charge(self.meter.spent.saturating_sub(before + 1))?;
+            }
+            self.meter.refund();
+        }
         self.locals.push(initial);
         let entries: &mut dyn Iterator<Item = (Value<'a>, Value<'a>)> = match &range {
             Value::List(list) if own.has_two_variables => {
@@ -209,6 +240,7 @@ impl<'a> Evaluator<'a, '_> {
             }
         };
         for (first, second) in entries {
+            self.meter.reserve(first.read_work() + second.read_work())?;
             self.locals.truncate(base + 1);
             self.locals.push(first);
             self.locals.extend(own.has_two_variables.then_some(second));
@@ -228,12 +260,14 @@ impl<'a> Evaluator<'a, '_> {
                 return self.branch(all).and_then(|branch| self.step(branch, base));
             }
             (Expr::Call { args, .. }, Value::List(_) | Value::Map(_)) => args,
-            _ => return self.value(step),
+            _ => return self.inner(step),
         };
         let added = match &args[..] {
-            [_, key, value] => Value::map(vec![(self.value(key)?, self.value(value)?)])?,
+            [_, key, value] => Value::map(Vec::from_iter(
+                self.member(key, false)?.zip(self.member(value, false)?),
+            ))?,
             [_, added] => self.value(added)?,
-            _ => return self.value(step),
+            _ => return self.inner(step),
         };
         self.meter.charge(2)?;
         self.meter.reserve(added.size() * NODE_WORK_BYTES)?;
@@ -275,18 +309,29 @@ fn deferred(result: Evaluated<'_>) -> Evaluated<'_> {
     })
 }
 
-fn find<'a>(container: &Value<'a>, key: &Value<'a>) -> Result<Option<Value<'a>>, Error> {
-    let item = |index: Option<usize>| match container {
-        Value::List(list) => index.and_then(|index| list.get(index)),
-        _ => None,
-    };
+fn no_overload(function: &Function, args: &[Value<'_>]) -> Error {
+    if !function.name.starts_with(char::is_alphabetic) {
+        return Error::no_such_overload();
+    }
+    let types = Vec::from_iter(args.iter().map(Value::type_name)).join(", ");
+    Error::new(
+        ErrorKind::NoSuchOverload,
+        &format!("no such overload: {}({types})", function.name),
+    )
+}
+
+fn find<'a>(
+    container: &Value<'a>,
+    key: &Value<'a>,
+    meter: &mut Meter,
+) -> Result<Option<Value<'a>>, Error> {
     Ok(match (container, key) {
-        (Value::Map(map), Value::String(name)) => map.field(name),
-        (Value::Map(map), key) => map.get(key),
-        (_, Value::Int(index)) => item(usize::try_from(*index).ok()),
-        (_, Value::Uint(index)) => item(usize::try_from(*index).ok()),
-        (_, Value::Double(index)) if index.fract() == 0.0 => {
-            item((*index >= 0.0).then_some(*index as usize))
+        (Value::Map(map), key) => map.get(key, meter)?,
+        (Value::List(_), Value::Int(..0) | Value::Double(..0.0)) => None,
+        (Value::List(list), Value::Int(index)) => list.get(*index as usize, meter)?,
+        (Value::List(list), Value::Uint(index)) => list.get(*index as usize, meter)?,
+        (Value::List(list), Value::Double(index)) if index.fract() == 0.0 => {
+            list.get(*index as usize, meter)?
         }
         (Value::List(_), key) => {
             return Err(Error::failed(format!(

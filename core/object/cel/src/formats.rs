@@ -2,8 +2,11 @@
 //! requires nothing; the definition gets a warning for it.
 
 pub mod name;
+mod timestamp;
 
-use jiff::Timestamp;
+pub use timestamp::Timestamp;
+pub(crate) use timestamp::offset_seconds;
+
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, LazyLock};
 
@@ -137,22 +140,18 @@ pub fn is_duration(text: &str) -> bool {
 
 /// Returns the start of a date in UTC.
 pub fn parse_date(text: &str) -> Option<Timestamp> {
-    format!("{text}T00:00:00Z")
-        .parse()
-        .ok()
-        .filter(|_| is_date(text))
+    Timestamp::read(&format!("{text}T00:00:00Z")).filter(|_| is_date(text))
 }
 
 /// Parses a time. One without an offset is in UTC, and the empty text is the Unix epoch.
 pub fn parse_date_time(text: &str) -> Option<Timestamp> {
     if text.is_empty() {
-        return Some(Timestamp::UNIX_EPOCH);
+        return Some(Timestamp::default());
     }
-    let parsed = text.parse().or_else(|_| format!("{text}Z").parse());
-    parsed.ok().filter(|_| {
+    Timestamp::read(text).filter(|_| {
         is_match!(
             text,
-            r"^\d{4}-\d\d-\d\dT\d\d:\d\d:[0-5]\d([.,]\d+)?(Z|[+-]\d\d:\d\d)?$"
+            r"^\d{4}-\d\d-\d\dT\d\d:\d\d:[0-5]\d([.,]\d+)?(Z|[+-]([01]\d|2[0-4]):[0-5]\d)?$"
         )
     })
 }

@@ -26,6 +26,7 @@ mod evaluate;
 pub mod formats;
 mod library;
 mod meter;
+mod optimize;
 #[doc(hidden)]
 pub mod pattern;
 mod program;

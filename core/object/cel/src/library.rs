@@ -30,6 +30,13 @@ pub(crate) struct Function {
     pub(crate) overloads: Vec<Overloads>,
 }
 
+impl Function {
+    pub(crate) fn is_conversion(&self) -> bool {
+        let mut types = "bool bytes double duration dyn int string timestamp type uint".split(' ');
+        types.any(|name| name == self.name)
+    }
+}
+
 pub(crate) fn function(name: &str) -> Option<&'static Function> {
     static ALL: LazyLock<BTreeMap<&str, Function>> = LazyLock::new(|| {
         let mut all = BTreeMap::new();

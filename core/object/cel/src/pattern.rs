@@ -99,6 +99,13 @@ impl Pattern {
         Ok(matches.collect())
     }
 
+    /// Returns the size with repetitions written out; 0 for an invalid pattern.
+    pub(crate) fn instructions(&self) -> u64 {
+        self.translation
+            .as_ref()
+            .map_or(0, |valid| valid.instructions)
+    }
+
     fn compiled(&self) -> Result<(&Regex, &Alphabet), &str> {
         let translation = self.translation.as_ref().map_err(String::as_str)?;
         let regex = self.regex.get_or_init(|| translation.compile());

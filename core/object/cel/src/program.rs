@@ -7,6 +7,7 @@ use crate::{
     error::{CompileError, Error, ErrorKind},
     estimate, evaluate,
     meter::Meter,
+    optimize::optimize,
     syntax::{self, Expr, Node},
     value::Value,
 };
@@ -21,6 +22,8 @@ pub const MAX_EXPRESSION_COST: u64 = 1_000_000;
 pub const REQUEST_COST_BUDGET: u64 = 10_000_000;
 /// The bytes that one evaluation may allocate or scan, beyond what its cost accounts for.
 const MAX_WORK_BYTES: u64 = 256 << 20;
+/// The size of all results under one budget. A policy keeps those of its variables.
+const MAX_RESULT_BYTES: u64 = 64 << 20;
 
 /// The variables that expressions can use. All libraries are always present.
 #[derive(Clone, Debug, Default)]
@@ -46,6 +49,7 @@ pub struct Program {
 pub struct Budget {
     cost: u64,
     work: u64,
+    result_bytes: u64,
 }
 
 impl Environment {
@@ -86,8 +90,9 @@ impl Environment {
             .map_err(|issues| CompileError::new(source, checked(true).err().unwrap_or(issues)))?;
         let max_cost = estimate::max_cost(&root, &types, &self.variables);
         let mut uses = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut meter = Meter::new(u64::MAX, MAX_WORK_BYTES);
         root.walk(&mut |expr| {
-            fold_constants(expr);
+            optimize(expr, &types, &mut meter);
             let (operand, field) = match &*expr {
                 Expr::Select(operand, field, _) => (&operand.expr, Some(&**field)),
                 Expr::Index(both, _) => (&both[0].expr, both[1].literal().and_then(Value::as_str)),
@@ -104,32 +109,6 @@ impl Environment {
             max_cost,
             uses,
         })
-    }
-}
-
-/// Builds a list or map of literals once. As in Kubernetes, it then costs nothing.
-fn fold_constants(expr: &mut Expr) {
-    let constant =
-        |node: &Node, is_optional: bool| node.literal().filter(|_| !is_optional).cloned();
-    let value = match expr {
-        Expr::List(items) => {
-            let items = items
-                .iter()
-                .map(|(item, is_optional)| constant(item, *is_optional));
-            items.collect::<Option<_>>().map(Value::list)
-        }
-        Expr::Map(entries) => {
-            let entries = entries.iter().map(|(key, value, is_optional)| {
-                constant(key, false).zip(constant(value, *is_optional))
-            });
-            entries
-                .collect::<Option<_>>()
-                .and_then(|entries| Value::map(entries).ok())
-        }
-        _ => None,
-    };
-    if let Some(value) = value {
-        *expr = Expr::Literal(value);
     }
 }
 
@@ -170,13 +149,14 @@ impl Program {
             budget.cost.min(MAX_EXPRESSION_COST),
             budget.work.min(MAX_WORK_BYTES),
         );
-        let mut meter = Meter {
-            spent: 0,
-            limit,
-            charges: 0,
-            work,
-        };
-        let result = evaluate::evaluate(&self.root, variables, &mut meter);
+        let mut meter = Meter::new(limit, work);
+        let result = evaluate::evaluate(&self.root, variables, &mut meter).and_then(|value| {
+            budget.result_bytes += value.measure(&mut meter)?;
+            match budget.result_bytes {
+                ..=MAX_RESULT_BYTES => Ok(value),
+                _ => Err(Error::exceeded("the results are too large")),
+            }
+        });
         budget.work -= work - meter.work;
         budget.cost = budget.cost.saturating_sub(meter.spent);
         if meter.spent > limit && limit < MAX_EXPRESSION_COST {
@@ -196,6 +176,7 @@ impl Budget {
         Self {
             cost,
             work: MAX_WORK_BYTES.saturating_mul(evaluations),
+            result_bytes: 0,
         }
     }
 

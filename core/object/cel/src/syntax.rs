@@ -2,6 +2,7 @@
 
 mod lower;
 mod macros;
+mod source;
 
 pub(crate) use lower::parse;
 
@@ -34,6 +35,8 @@ pub(crate) enum Expr {
         function: &'static Function,
         is_method: bool,
         args: Vec<Node>,
+        /// The cost, if it does not depend on the arguments as the function's usually does.
+        fixed_cost: Option<u64>,
     },
     /// Each item, entry or field has a flag that is true if it is optional, as in `[?a]`.
     List(Vec<(Node, bool)>),
@@ -60,6 +63,8 @@ pub(crate) struct Loop {
     pub(crate) range: Node,
     pub(crate) has_two_variables: bool,
     pub(crate) initial: Node,
+    /// Whether cel-go has a copy of `initial` at both uses of the accumulator, as in `optMap`.
+    pub(crate) repeats_initial: bool,
     pub(crate) condition: Node,
     pub(crate) step: Node,
     pub(crate) result: Node,
@@ -92,6 +97,15 @@ impl Node {
             child.walk(visit);
         }
         visit(&mut self.expr);
+    }
+
+    /// Returns whether the node is a variable or a selection. cel-go prices a chain of them as one.
+    pub(crate) fn is_path(&self) -> bool {
+        match self.expr {
+            Expr::Select(.., access) => access != Access::Presence,
+            Expr::Variable(_) | Expr::Local(_) | Expr::Index(..) => true,
+            _ => false,
+        }
     }
 
     pub(crate) fn literal(&self) -> Option<&Value<'static>> {

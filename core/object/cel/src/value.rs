@@ -6,7 +6,7 @@ mod json;
 
 pub use collections::{List, Map};
 
-use crate::error::Error;
+use crate::{error::Error, formats::Timestamp};
 use std::{any::Any, fmt, ops::Deref, sync::Arc};
 
 /// The value of a variable or an expression. A clone shares its content.
@@ -30,7 +30,7 @@ pub enum Value<'a> {
     /// A duration in nanoseconds.
     Duration(i64),
     /// A timestamp.
-    Timestamp(jiff::Timestamp),
+    Timestamp(Timestamp),
     /// A type, by name.
     Type(Text<'a>),
     /// A list.

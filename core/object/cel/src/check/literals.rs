@@ -43,6 +43,18 @@ pub(super) fn fault(
                     message,
                 });
             }
+            if let Some((item, _)) = items.iter().find(|(item, _)| {
+                matches!(
+                    types[item.id],
+                    Type::Object(_) | Type::Opaque(_) | Type::Optional(_)
+                )
+            }) {
+                let message = format!("a value of type {} cannot be formatted", types[item.id]);
+                return Some(Issue {
+                    offset: item.offset,
+                    message,
+                });
+            }
             let samples = items.iter().map(|(item, _)| sample(&types[item.id]));
             (
                 template,
@@ -65,6 +77,14 @@ fn sample(of: &Type) -> Option<Value<'static>> {
     Some(match of {
         Type::Bool => true.into(),
         Type::Int => Value::Int(0),
+        Type::Uint => Value::Uint(0),
+        Type::Null => Value::Null,
+        Type::Bytes => Value::Bytes([].into()),
+        Type::Duration => Value::Duration(0),
+        Type::Timestamp => Value::Timestamp(Default::default()),
+        Type::List(_) => Value::list(Vec::new()),
+        Type::Map(..) => Value::object("map", Vec::new()),
+
         Type::Double => Value::Double(0.0),
         // The clauses for doubles accept this string too.
         Type::String => "NaN".into(),

@@ -76,9 +76,11 @@ impl<'a> Call<'_, 'a> {
             "distinct" => new_list(first.saturating_mul(first), 2.0),
             "sort" | "@sortByAssociatedKeys" => {
                 let keys = self.args.len() - 1;
+                let may_be_text = self.has_text_items(keys)
+                    || [Type::Dyn, Type::list(Type::Dyn)].contains(self.of(keys));
                 new_list(
                     self.size(keys).saturating_pow(2),
-                    if self.has_text_items(keys) { 2.1 } else { 2.0 },
+                    if may_be_text { 2.1 } else { 2.0 },
                 )
             }
             _ => (self.cost(name, is_method, is_text), None),

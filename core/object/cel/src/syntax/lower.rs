@@ -1,29 +1,18 @@
-//! Parses an expression with the `cel` crate, and resolves its names.
+//! Resolves the names of a parsed expression.
 
-use super::{Access, Expr, Loop, Node, macros};
+use super::{
+    Access, Expr, Loop, Node, macros,
+    source::{self, MAX_DEPTH, Positions, too_deep},
+};
 use crate::{
     declaration::Declaration,
     error::Issue,
     library::{self, kubernetes},
     value::{Text, Value},
 };
-use cel::{
-    common::ast::{self, CallExpr, EntryExpr, IdedExpr, LiteralValue, SourceInfo},
-    parser::{ParseErrors, Parser, PrattParser, pratt_parser::Lexer},
-};
+use cel::common::ast::{self, CallExpr, EntryExpr, IdedExpr, LiteralValue};
 use std::sync::Arc;
 
-/// The longest source, as in cel-go.
-const MAX_SOURCE_CHARS: usize = 100_000;
-/// The deepest expression. Checking and evaluation recurse.
-const MAX_DEPTH: usize = 100;
-/// The longest chain of operators and brackets that is parsed. The parser builds a chain without
-/// recursion, but clones and drops it recursively.
-const MAX_CHAIN_TOKENS: usize = 4 * MAX_DEPTH;
-/// The bounds within which positions are found. Only the generated parser keeps them, and it needs
-/// far more time and stack.
-const MAX_POSITIONED_BYTES: usize = 4 << 10;
-const MAX_POSITIONED_DEPTH: u16 = 16;
 const TYPE_NAMES: &str = "bool bytes double int list map null_type optional_type string type uint \
                           google.protobuf.Duration google.protobuf.Timestamp";
 
@@ -37,86 +26,27 @@ pub(crate) fn parse(
     has_bindings: bool,
     with_positions: bool,
 ) -> Result<Node, Vec<Issue>> {
-    check_size(source).map_err(|message| vec![Issue { offset: 0, message }])?;
-    let parser = PrattParser::new().enable_optional_syntax(true);
-    let parsed = parser
-        .parse(source)
-        .map_err(|errors| issues(source, errors))?;
-    let positioned = (with_positions && source.len() <= MAX_POSITIONED_BYTES).then(|| {
-        let parser = Parser::new().enable_optional_syntax(true);
-        parser
-            .max_recursion_depth(MAX_POSITIONED_DEPTH)
-            .parse_with_source_info(source)
-            .ok()
-    });
-    let (parsed, positions) = positioned
-        .flatten()
-        .unwrap_or((parsed, SourceInfo::default()));
+    let parsed = source::parse(source)?;
     let mut lowering = Lowering {
         variables,
         has_bindings,
-        positions,
+        positions: with_positions.then(|| Positions::new(source)),
+        undeclared: Vec::new(),
         locals: Vec::new(),
         nodes: 0,
         depth: 0,
     };
-    lowering.node(parsed).map_err(|issue| vec![issue])
-}
-
-fn issues(source: &str, errors: ParseErrors) -> Vec<Issue> {
-    let issues = errors.errors.into_iter().map(|error| {
-        let [line, column] =
-            [error.pos.0, error.pos.1].map(|n| usize::try_from(n - 1).unwrap_or(0));
-        let start: usize = source.split_inclusive('\n').take(line).map(str::len).sum();
-        Issue {
-            offset: start + column,
-            message: error.msg,
-        }
-    });
-    issues.collect()
-}
-
-fn too_deep() -> String {
-    format!("expression recursion limit exceeded: {MAX_DEPTH}")
-}
-
-fn check_size(source: &str) -> Result<(), String> {
-    let size = source.chars().count();
-    if size > MAX_SOURCE_CHARS {
-        return Err(format!(
-            "expression code point size exceeds limit: size: {size}, limit {MAX_SOURCE_CHARS}"
-        ));
+    match lowering.node(parsed) {
+        Ok(root) if lowering.undeclared.is_empty() => Ok(root),
+        other => Err(lowering.undeclared.into_iter().chain(other.err()).collect()),
     }
-    // For each open bracket: the operators of the current term, its deepest operand, and the depth
-    // of the deepest term so far.
-    let (mut lexer, mut outer, mut level) = (Lexer::new(source), Vec::new(), (0, 0, 0));
-    for _ in 0..size {
-        let token = lexer.lex();
-        match source.get(token.start..token.end).unwrap_or_default() {
-            "" if token.start >= source.len() => break,
-            "(" | "[" | "{" => outer.push(std::mem::take(&mut level)),
-            ")" | "]" | "}" => {
-                let (operators, operand, deepest) = outer.pop().unwrap_or_default();
-                level = (operators + 1, level.2.max(operand), deepest);
-            }
-            // The parser balances chains of these.
-            "," | "&&" | "||" => level = (0, 0, level.2),
-            "." | "+" | "-" | "*" | "/" | "%" | "!" | "?" | "<" | "<=" | ">" | ">=" | "=="
-            | "!=" | "in" => level.0 += 1,
-            _ => {}
-        }
-        level.2 = level.2.max(level.0 + level.1);
-        if level.2 + outer.len() > MAX_CHAIN_TOKENS {
-            return Err(too_deep());
-        }
-    }
-    Ok(())
 }
 
 struct Lowering<'a> {
     variables: &'a Variables,
     has_bindings: bool,
-    positions: SourceInfo,
+    positions: Option<Positions<'a>>,
+    undeclared: Vec<Issue>,
     locals: Vec<String>,
     nodes: usize,
     depth: usize,
@@ -126,8 +56,8 @@ impl Lowering<'_> {
     fn node(&mut self, parsed: IdedExpr) -> Lowered<Node> {
         let offset = self
             .positions
-            .offset_for(parsed.id)
-            .map_or(0, |(start, _)| start as usize);
+            .as_ref()
+            .map_or(0, |positions| positions.offset(parsed.id));
         let (id, issue) = (self.nodes, |message| Issue { offset, message });
         (self.nodes, self.depth) = (id + 1, self.depth + 1);
         if self.depth > MAX_DEPTH {
@@ -173,7 +103,10 @@ impl Lowering<'_> {
             }
             ast::Expr::Map(map) => self.entries(None, map.entries),
             ast::Expr::Struct(object) => self.entries(Some(object.type_name), object.entries),
-            ast::Expr::Ident(name) => Err(undeclared(&name, offset)),
+            ast::Expr::Ident(name) => {
+                self.undeclared.push(undeclared(&name, offset));
+                Ok(Expr::Literal(Value::Null))
+            }
             ast::Expr::Unspecified => Err(Issue {
                 offset,
                 message: "expected an expression".into(),
@@ -221,6 +154,7 @@ impl Lowering<'_> {
     fn comprehension(&mut self, parsed: ast::ComprehensionExpr) -> Lowered<Expr> {
         let (range, initial) = (self.node(parsed.iter_range)?, self.node(parsed.accu_init)?);
         let (base, has_two_variables) = (self.locals.len(), parsed.iter_var2.is_some());
+        let repeats_initial = parsed.accu_var == macros::OPTIONAL;
         self.locals.extend([parsed.accu_var, parsed.iter_var]);
         self.locals.extend(parsed.iter_var2);
         let (condition, step) = (self.node(parsed.loop_cond)?, self.node(parsed.loop_step)?);
@@ -230,6 +164,7 @@ impl Lowering<'_> {
         Ok(Expr::Loop(Box::new(Loop {
             range,
             has_two_variables,
+            repeats_initial,
             initial,
             condition,
             step,
@@ -246,10 +181,10 @@ impl Lowering<'_> {
         for entry in parsed {
             match entry.expr {
                 EntryExpr::MapEntry(own) => {
-                    entries.push((self.node(own.key)?, self.node(own.value)?, own.optional))
+                    entries.push((self.node(own.key)?, self.node(own.value)?, own.optional));
                 }
                 EntryExpr::StructField(own) => {
-                    fields.push((own.field, self.node(own.value)?, own.optional))
+                    fields.push((own.field, self.node(own.value)?, own.optional));
                 }
             }
         }
@@ -274,6 +209,7 @@ fn operation(name: &str, is_method: bool, mut args: Vec<Node>) -> Option<Expr> {
         },
         _ => Expr::Call {
             function: library::function(name)?,
+            fixed_cost: None,
             is_method,
             args,
         },

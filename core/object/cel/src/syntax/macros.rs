@@ -5,7 +5,8 @@ use cel::common::ast::{
 };
 
 const ACCUMULATOR: &str = "@result";
-const TARGET: &str = "@target";
+const LIST: &str = "@list";
+pub(super) const OPTIONAL: &str = "@optional";
 
 /// Returns the expansion of a macro's call, or any other expression as it is.
 pub(super) fn expand(parsed: IdedExpr, has_bindings: bool) -> Result<Expr, String> {
@@ -98,8 +99,9 @@ impl Build {
         mut args: Vec<IdedExpr>,
     ) -> Result<IdedExpr, String> {
         let (variable, body) = (variable(args.remove(0))?, args.remove(0));
+        let receiver = if name == "sortBy" { LIST } else { OPTIONAL };
         let method = |name: &str, args| {
-            let target = Some(self.name(TARGET).into());
+            let target = Some(self.name(receiver).into());
             self.node(Expr::Call(CallExpr {
                 func_name: name.into(),
                 target,
@@ -107,7 +109,7 @@ impl Build {
             }))
         };
         let result = if name == "sortBy" {
-            let mut keys = self.fold(self.name(TARGET), &variable);
+            let mut keys = self.fold(self.name(receiver), &variable);
             keys.loop_step = self.append(body);
             method(
                 "@sortByAssociatedKeys",
@@ -127,7 +129,7 @@ impl Build {
                 ],
             )
         };
-        Ok(self.bind(TARGET, target, result))
+        Ok(self.bind(receiver, target, result))
     }
 
     /// Returns a loop over all of `range` whose result is its accumulator, at first an empty list.

@@ -12,6 +12,15 @@ use std::{
     sync::Arc,
 };
 
+/// The levels of a computed value. Comparing, printing and dropping it recurse.
+const MAX_VALUE_DEPTH: usize = 120;
+/// The size of a computed list or map, in which a shared part counts each time.
+const MAX_VALUE_BYTES: u64 = 32 << 20;
+/// The memory of an entry in a small map.
+const ENTRY_BYTES: u64 = 512;
+/// The work of measuring one value.
+const MEASURE_WORK_BYTES: u64 = 8;
+
 /// A list. One that is declared as a set or as a map list has no order in `==` and merges in `+`.
 #[derive(Clone, Debug)]
 pub struct List<'a>(Items<'a>);
@@ -116,6 +125,69 @@ impl<'a> Value<'a> {
     }
 }
 
+impl Value<'_> {
+    /// Returns the [`size`](Self::size), and accounts for counting it.
+    pub(crate) fn count(&self, meter: &mut Meter) -> Result<u64, Error> {
+        match self {
+            Self::List(List(Items::Node(node))) | Self::Map(Map(Entries::Node(node))) => {
+                Ok(meter.count(node.tree, node.at)? as u64)
+            }
+            Self::Optional(Some(inner)) => inner.count(meter),
+            Self::String(text) => meter.reserve(text.len() as u64 / 16).map(|()| self.size()),
+            _ => Ok(self.size()),
+        }
+    }
+
+    /// Returns the work of having just read or built this value. A tree validates a string at each
+    /// read, and copies one that has escapes.
+    pub(crate) fn read_work(&self) -> u64 {
+        match self {
+            Self::String(Text::Borrowed(text)) => text.len() as u64 / 32,
+            Self::String(Text::Shared(text)) if Arc::strong_count(text) == 1 => text.len() as u64,
+            Self::Bytes(bytes) if Arc::strong_count(bytes) == 1 => bytes.len() as u64,
+            Self::List(List(Items::Computed(items, _))) if Arc::strong_count(items) == 1 => {
+                items.iter().map(Self::read_work).sum()
+            }
+            Self::Map(Map(Entries::Computed(map))) if Arc::strong_count(map) == 1 => map
+                .entries
+                .values()
+                .map(|(key, value)| ENTRY_BYTES + key.size() + value.read_work())
+                .sum(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the bytes that the value keeps outside of trees, unless it is too deep or large.
+    pub(crate) fn measure(&self, meter: &mut Meter) -> Result<u64, Error> {
+        self.measure_at(0, meter)
+    }
+
+    fn measure_at(&self, depth: usize, meter: &mut Meter) -> Result<u64, Error> {
+        meter.reserve(MEASURE_WORK_BYTES)?;
+        let parts: &mut dyn Iterator<Item = &Self> = match self {
+            _ if depth > MAX_VALUE_DEPTH => {
+                return Err(Error::exceeded("a value is nested too deeply"));
+            }
+            Self::String(Text::Shared(text)) => return Ok(text.len() as u64),
+            Self::Bytes(bytes) => return Ok(bytes.len() as u64),
+            Self::Optional(inner) => &mut inner.as_deref().into_iter(),
+            Self::List(List(Items::Computed(items, _))) => &mut items.iter(),
+            Self::Map(Map(Entries::Computed(map))) => {
+                &mut map.entries.values().flat_map(|(key, value)| [key, value])
+            }
+            _ => return Ok(0),
+        };
+        let mut bytes = 0;
+        for part in parts {
+            bytes += size_of::<Self>() as u64 + part.measure_at(depth + 1, meter)?;
+            if bytes > MAX_VALUE_BYTES {
+                return Err(Error::exceeded("a value is too large"));
+            }
+        }
+        Ok(bytes)
+    }
+}
+
 impl<'a> List<'a> {
     pub(super) fn of_node(node: Node<'a>) -> Self {
         Self(Items::Node(node))
@@ -143,15 +215,17 @@ impl<'a> List<'a> {
         })
     }
 
-    /// Returns an item. In a tree, that takes `index` steps.
-    pub(crate) fn get(&self, index: usize) -> Option<Value<'a>> {
-        match &self.0 {
-            Items::Node(node) => Some(node.child(
-                node.tree.items(node.at).nth(index)?,
-                node.declaration.and_then(Declaration::items),
-            )),
-            Items::Computed(items, _) => items.get(index).cloned(),
-        }
+    pub(crate) fn get(&self, index: usize, meter: &mut Meter) -> Result<Option<Value<'a>>, Error> {
+        let node = match &self.0 {
+            Items::Node(node) => node,
+            Items::Computed(items, _) => return Ok(items.get(index).cloned()),
+        };
+        let declaration = node.declaration.and_then(Declaration::items);
+        let item = meter
+            .item(node.tree, node.at, index)?
+            .map(|at| node.child(at, declaration));
+        meter.reserve(item.as_ref().map_or(0, Value::read_work))?;
+        Ok(item)
     }
 
     /// Appends an item, in place unless the list is shared.
@@ -159,7 +233,7 @@ impl<'a> List<'a> {
         match &mut self.0 {
             Items::Computed(items, _) => Arc::make_mut(items).push(item),
             Items::Node(_) => {
-                self.0 = Items::Computed(Arc::new(self.iter().chain([item]).collect()), None)
+                self.0 = Items::Computed(Arc::new(self.iter().chain([item]).collect()), None);
             }
         }
     }
@@ -240,27 +314,31 @@ impl<'a> Map<'a> {
         })
     }
 
-    pub(crate) fn get(&self, key: &Value<'_>) -> Option<Value<'a>> {
-        match &self.0 {
-            Entries::Node(_) => self.field(key.as_str()?),
-            Entries::Computed(map) => map.get(&Key::of(key)?),
-        }
-    }
-
-    /// Returns the value of a name as expressions spell it. A field of an object is absent if it is null.
-    pub(crate) fn field(&self, name: &str) -> Option<Value<'a>> {
-        match &self.0 {
-            Entries::Computed(map) => map.get(&Key::Text(Text::Borrowed(name))),
-            Entries::Node(node) if matches!(node.form(), Form::Object) => {
-                let (name, declaration) = node.declaration?.field(name)?;
-                Some(node.child(node.tree.get(node.at, name)?, Some(declaration)))
-                    .filter(|value| !value.is_null())
-            }
-            Entries::Node(node) => Some(node.child(
-                node.tree.get(node.at, name)?,
-                node.declaration.and_then(Declaration::values),
-            )),
-        }
+    /// Returns the value of a key as expressions spell it. A null field of an object is absent.
+    pub(crate) fn get(
+        &self,
+        key: &Value<'_>,
+        meter: &mut Meter,
+    ) -> Result<Option<Value<'a>>, Error> {
+        meter.reserve(key.as_str().map_or(0, |name| name.len() as u64))?;
+        let (node, name) = match (&self.0, key) {
+            (Entries::Computed(map), _) => return Ok(Key::of(key).and_then(|key| map.get(&key))),
+            (Entries::Node(node), Value::String(name)) => (node, &**name),
+            _ => return Ok(None),
+        };
+        let object = node
+            .declaration
+            .filter(|own| matches!(own.form(), Form::Object));
+        let (name, declaration) = match object.map(|own| own.field(name)) {
+            Some(Some((name, declaration))) => (name, Some(declaration)),
+            Some(None) => return Ok(None),
+            None => (name, node.declaration.and_then(Declaration::values)),
+        };
+        let value = meter
+            .field(node.tree, node.at, name)?
+            .map(|at| node.child(at, declaration));
+        meter.reserve(value.as_ref().map_or(0, Value::read_work))?;
+        Ok(value.filter(|value| object.is_none() || !value.is_null()))
     }
 
     /// Adds an entry, in place unless the map is shared. Returns false if the key is present or is no

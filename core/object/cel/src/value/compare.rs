@@ -31,8 +31,17 @@ impl Value<'_> {
             }
             (Value::String(a), Value::String(b)) => (**a).partial_cmp(&**b),
             (Value::Bytes(a), Value::Bytes(b)) => a.partial_cmp(b),
-            (Value::Timestamp(a), Value::Timestamp(b)) => a.partial_cmp(b),
+            (Value::Timestamp(a), Value::Timestamp(b)) => a.nanos().partial_cmp(&b.nanos()),
             _ => None,
+        }
+    }
+
+    /// Returns the work of reading an item from a tree. Lists are read lazily.
+    fn item_work(&self) -> u64 {
+        if let Self::List(_) = self {
+            0
+        } else {
+            self.read_work() / 8
         }
     }
 
@@ -47,7 +56,7 @@ impl Value<'_> {
 }
 
 fn equal<'a>(a: &Value<'a>, b: &Value<'a>, meter: &mut Meter, depth: usize) -> Result<bool, Error> {
-    meter.reserve(a.work().min(b.work()))?;
+    meter.reserve(a.work().min(b.work()) + a.item_work() + b.item_work())?;
     match (a, b) {
         _ if depth > MAX_DEPTH => Err(Error::cost_limit()),
         (Value::Invalid(error), _) | (_, Value::Invalid(error)) => Err(error.clone()),

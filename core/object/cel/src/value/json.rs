@@ -82,6 +82,9 @@ impl<'a> Node<'a> {
             (Kind::Array, Form::Dyn | Form::Untyped) => Some(Value::List(List::of_node(untyped))),
             (Kind::Object, Form::Map | Form::Object) => Some(Value::Map(Map::of_node(self))),
             (Kind::Object, Form::Dyn | Form::Untyped) => Some(Value::Map(Map::of_node(untyped))),
+            (Kind::Raw, _) => Tree::parse(tree.bytes_at(at).into())
+                .ok()
+                .and_then(|set| field_set(&set, set.root(), 0)),
             _ => None,
         };
         value.unwrap_or_else(|| {
@@ -90,6 +93,18 @@ impl<'a> Node<'a> {
             ))
         })
     }
+}
+
+/// Copies a `fieldsV1`, which a tree keeps as text. It consists of objects only.
+fn field_set(tree: &Tree, at: NodeId, depth: usize) -> Option<Value<'static>> {
+    if depth > MAX_JSON_DEPTH {
+        return None;
+    }
+    let mut entries = Vec::new();
+    for (name, inner) in tree.fields(at) {
+        entries.push((name.to_owned().into(), field_set(tree, inner, depth + 1)?));
+    }
+    Value::map(entries).ok()
 }
 
 impl<'a> Value<'a> {

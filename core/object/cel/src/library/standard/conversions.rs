@@ -31,7 +31,7 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
         [Uint(a)] => Int(signed((*a).try_into().ok())?),
         [Double(a)] => Int(signed((a.abs() < i64::MAX as f64).then_some(*a as i64))?),
         [Text(a)] => Int(parse(a, "int", meter, |text| text.parse().ok())?),
-        [Timestamp(a)] => Int(a.as_nanosecond().div_euclid(time::SECOND.into()) as i64),
+        [Timestamp(a)] => Int(a.seconds),
     ),
     overloads!("uint", "{int|uint|double|string} T -> uint", |meter|
         [Uint(a)] => Uint(*a),
@@ -69,10 +69,10 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
     ),
     overloads!("timestamp", "{timestamp|int|string} T -> timestamp", |meter|
         [Timestamp(a)] => Timestamp(*a),
-        [Int(a)] => time::at(i128::from(*a) * i128::from(time::SECOND))?,
+        [Int(a)] => time::after(Default::default(), i128::from(*a) * i128::from(time::SECOND))?,
         [Text(a)] => {
             let parsed = parse(a, "google.protobuf.Timestamp", meter, parse_timestamp)?;
-            time::at(parsed.as_nanosecond())?
+            time::after(parsed, 0)?
         },
     ),
 ];
@@ -84,8 +84,9 @@ pub(crate) fn parse_duration(text: &str) -> Option<i64> {
 }
 
 /// Parses RFC 3339. Unlike in the format `date-time` of schemas, the offset is required.
-pub(crate) fn parse_timestamp(text: &str) -> Option<jiff::Timestamp> {
-    formats::parse_date_time(text).and_then(|_| text.parse().ok())
+pub(crate) fn parse_timestamp(text: &str) -> Option<formats::Timestamp> {
+    let (_, time) = text.split_once('T')?;
+    formats::parse_date_time(text).filter(|_| time.contains(['Z', '+', '-']))
 }
 
 fn parse<T>(text: &str, to: &str, meter: &mut Meter, read: fn(&str) -> Option<T>) -> Result<T> {

@@ -19,7 +19,7 @@ pub(super) fn format(template: &str, arguments: &List<'_>, meter: &mut Meter) ->
             continue;
         }
         let argument = arguments
-            .get(index)
+            .get(index, meter)?
             .ok_or_else(|| Error::failed(format!("index {index} out of range")))?;
         index += 1;
         let mut precision = DEFAULT_PRECISION;
@@ -109,7 +109,7 @@ fn scientific(number: f64) -> String {
             .bytes()
             .map(|digit| SUPERSCRIPTS[usize::from(digit - b'0')]),
     );
-    format!("{digits}\u{202f}×\u{202f}10{sign}{exponent}")
+    format!("{digits}×10{sign}{exponent}")
 }
 
 /// Formats a value as it is written inside a list or map.

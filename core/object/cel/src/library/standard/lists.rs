@@ -29,9 +29,10 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
         },
     ),
     overloads!("sum", "{int|uint|double|duration} .list(T) -> T", |meter|
-        [List(list)] => match traverse(list, meter)?.split_first() {
+        // The compiler adds the zero of the items' type.
+        [List(list), zero] => match traverse(list, meter)?.split_first() {
             Some((first, rest)) => rest.iter().try_fold(first.clone(), |a, b| add(&a, b))?,
-            None => Int(0),
+            None => zero.clone(),
         },
     ),
     overloads!("min", EXTREME, |meter| [List(a)] => extreme(a, "min", Ordering::Less, meter)?,),
@@ -152,7 +153,10 @@ fn traverse<'a>(list: &value::List<'a>, meter: &mut Meter) -> Result<Vec<Value<'
 /// Charges the comparison of every item with every other, and returns the items.
 fn pair_up<'a>(list: &value::List<'a>, meter: &mut Meter) -> Result<Vec<Value<'a>>> {
     let pairs = (list.len() as u64).pow(2);
-    let is_text = matches!(list.get(0), Some(Value::String(_) | Value::Bytes(_)));
+    let is_text = matches!(
+        list.get(0, meter)?,
+        Some(Value::String(_) | Value::Bytes(_))
+    );
     meter.charge(CREATION_COST + 2 * pairs + if is_text { pairs / 10 } else { 0 })?;
     items(list)
 }
@@ -209,7 +213,10 @@ fn flatten<'a>(list: &value::List<'a>, depth: u64, meter: &mut Meter) -> Result<
         for item in list.iter() {
             match item {
                 List(inner) if depth > 0 => append(&inner, depth - 1, out, meter)?,
-                item => out.push(item),
+                item => {
+                    meter.reserve(item.read_work())?;
+                    out.push(item);
+                }
             }
         }
         Ok(())

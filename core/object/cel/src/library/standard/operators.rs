@@ -43,7 +43,7 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
         },
         [List(a), List(b)] => a.concat(b, meter)?,
         [Timestamp(a), Duration(b)] | [Duration(b), Timestamp(a)] => {
-            time::at(a.as_nanosecond() + i128::from(*b))?
+            time::after(*a, i128::from(*b))?
         },
         [a, b] => add(a, b)?,
     ),
@@ -53,9 +53,9 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
         [Uint(a), Uint(b)] => Uint(unsigned(a.checked_sub(*b))?),
         [Double(a), Double(b)] => Double(a - b),
         [Duration(a), Duration(b)] => Duration(signed(a.checked_sub(*b))?),
-        [Timestamp(a), Duration(b)] => time::at(a.as_nanosecond() - i128::from(*b))?,
+        [Timestamp(a), Duration(b)] => time::after(*a, -i128::from(*b))?,
         [Timestamp(a), Timestamp(b)] => {
-            Duration(signed((a.as_nanosecond() - b.as_nanosecond()).try_into().ok())?)
+            Duration(signed((a.nanos() - b.nanos()).try_into().ok())?)
         },
     ),
     overloads!("_*_", ARITHMETIC, |_|
@@ -79,11 +79,11 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
             meter.charge(list.len() as u64)?;
             Bool(lists::position(&mut list.iter(), item, meter)?.is_some())
         },
-        [key, Map(map)] => Bool(map.get(key).is_some()),
+        [key, Map(map)] => Bool(map.get(key, meter)?.is_some()),
     ),
     overloads!("size", "{string|bytes} T -> int; list(A) -> int; map(A, B) -> int; \
         {string|bytes} .T -> int; .list(A) -> int; .map(A, B) -> int", |meter|
-        [a @ (Text(_) | Bytes(_) | List(_) | Map(_))] => Int(size(a, meter)? as i64),
+        [a @ (Text(_) | Bytes(_) | List(_) | Map(_))] => Int(a.count(meter)? as i64),
     ),
     overloads!("cel.@mapInsert", "map(A, B), A, B -> map(A, B); \
         map(A, B), map(A, B) -> map(A, B)", |meter|
@@ -111,14 +111,8 @@ pub(super) fn add(a: &Value<'_>, b: &Value<'_>) -> Result<Value<'static>> {
     })
 }
 
-/// Returns the size, and accounts for counting it, which has no cost in Kubernetes.
-pub(super) fn size(value: &Value<'_>, meter: &mut Meter) -> Result<u64> {
-    let size = value.size();
-    meter.reserve(size / 16).map(|()| size)
-}
-
 fn charge_comparison(a: &Value<'_>, b: &Value<'_>, meter: &mut Meter) -> Result<()> {
-    let shorter = size(a, meter)?.min(size(b, meter)?);
+    let shorter = a.count(meter)?.min(b.count(meter)?);
     meter.traverse(shorter)
 }
 

@@ -12,11 +12,11 @@ use crate::{
 
 pub(super) const FUNCTIONS: &[Overloads] = &[
     overloads!("optional.none", "-> optional_type(A)", |_| [] => Optional(None),),
-    overloads!("optional.of", "A -> optional_type(A)", |_|
-        [a] => Value::optional(Some(a.clone())),
+    overloads!("optional.of", "A -> optional_type(A)", |meter|
+        [a] => a.measure(meter).map(|_| Value::optional(Some(a.clone())))?,
     ),
-    overloads!("optional.ofNonZeroValue", "A -> optional_type(A)", |_|
-        [a] => Value::optional((!is_zero(a)).then(|| a.clone())),
+    overloads!("optional.ofNonZeroValue", "A -> optional_type(A)", |meter|
+        [a] => a.measure(meter).map(|_| Value::optional((!is_zero(a)).then(|| a.clone())))?,
     ),
     overloads!("hasValue", ".optional_type(A) -> bool", |_| [Optional(a)] => Bool(a.is_some()),),
     overloads!("value", ".optional_type(A) -> A", |_|
@@ -28,11 +28,11 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
     overloads!("orValue", ".optional_type(A), A -> A", |_|
         [Optional(a), b] => a.as_deref().unwrap_or(b).clone(),
     ),
-    overloads!("first", ".list(A) -> optional_type(A)", |_|
-        [List(list)] => Value::optional(list.get(0)),
+    overloads!("first", ".list(A) -> optional_type(A)", |meter|
+        [List(list)] => Value::optional(list.get(0, meter)?),
     ),
-    overloads!("last", ".list(A) -> optional_type(A)", |_|
-        [List(list)] => Value::optional(list.get(list.len().saturating_sub(1))),
+    overloads!("last", ".list(A) -> optional_type(A)", |meter|
+        [List(list)] => Value::optional(list.get(list.len().saturating_sub(1), meter)?),
     ),
     overloads!("optional.unwrap", "list(optional_type(A)) -> list(A)", |meter|
         [List(list)] => present(list, meter)?,
@@ -51,7 +51,9 @@ fn is_zero(value: &Value<'_>) -> bool {
         | Value::Double(0.0)
         | Value::Duration(0) => true,
         Value::String(text) => text.is_empty(),
-        Value::Bytes(_) | List(_) | Value::Map(_) => value.size() == 0,
+        Value::Timestamp(time) => time.plus(-1).is_none(),
+        Value::Map(map) => map.iter().next().is_none(),
+        Value::Bytes(_) | List(_) => value.size() == 0,
         _ => false,
     }
 }

@@ -1,6 +1,6 @@
 //! Functions of strings, up to version 2 of cel-go's extension. Indexes count characters.
 
-use super::{ITEM_BYTES, Result, format, operators::size};
+use super::{ITEM_BYTES, Result, format};
 use crate::{
     error::Error,
     library::{Meter, Overloads},
@@ -17,7 +17,7 @@ const SEARCH: &str = ".string, string -> int; .string, string, int -> int";
 pub(super) const FUNCTIONS: &[Overloads] = &[
     overloads!("contains", TEST, |meter|
         [x @ Text(a), y @ Text(b)] => {
-            let cost = size(x, meter)?.div_ceil(10) * size(y, meter)?.div_ceil(10);
+            let cost = x.count(meter)?.div_ceil(10) * y.count(meter)?.div_ceil(10);
             meter.charge(cost).map(|()| Bool(a.contains(&**b)))?
         },
     ),
@@ -127,7 +127,7 @@ fn split(text: &str, separator: &str, limit: i64, meter: &mut Meter) -> Result<V
     meter.reserve(separator.len() as u64)?;
     // Rust splits at both ends by the empty string; Go only between characters.
     let ends = usize::from(separator.is_empty());
-    let limit = usize::try_from(limit).map_or(usize::MAX, |limit| limit + ends);
+    let limit = usize::try_from(limit).map_or(usize::MAX, |limit| limit + ends.min(limit));
     let parts = text
         .splitn(limit, separator)
         .filter(|part| ends == 0 || !part.is_empty());

@@ -3,19 +3,14 @@
 use super::{Result, or_fail};
 use crate::{
     error::Error,
+    formats::{Timestamp, offset_seconds},
     library::{Called, Meter, Overloads},
     value::Value,
 };
-use jiff::{
-    Timestamp,
-    civil::DateTime,
-    tz::{Offset, TimeZone},
-};
+use jiff::{civil::DateTime, tz::TimeZone};
 
 /// A second in nanoseconds.
 pub(super) const SECOND: i64 = 1_000_000_000;
-/// The start of the year 1, in Unix time.
-const MIN_SECONDS: i128 = -62_135_596_800;
 /// The work that is reserved for finding a time zone.
 const ZONE_LOOKUP_BYTES: u64 = 1024;
 const DATE: &str = ".timestamp -> int; .timestamp, string -> int";
@@ -52,14 +47,8 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
     ),
 ];
 
-/// Returns the timestamp at a Unix time in nanoseconds.
-pub(super) fn at(nanoseconds: i128) -> Result<Value<'static>> {
-    let is_valid =
-        (MIN_SECONDS * i128::from(SECOND)..=Timestamp::MAX.as_nanosecond()).contains(&nanoseconds);
-    let time = is_valid
-        .then(|| Timestamp::from_nanosecond(nanoseconds).ok())
-        .flatten();
-    or_fail(time, "timestamp overflow").map(Value::Timestamp)
+pub(super) fn after(time: Timestamp, nanos: i128) -> Result<Value<'static>> {
+    or_fail(time.plus(nanos), "timestamp overflow").map(Value::Timestamp)
 }
 
 /// Returns a part of a timestamp, or a duration in a `unit` of nanoseconds.
@@ -71,31 +60,23 @@ fn part<'a>(
 ) -> Called<'a> {
     let time = match arguments {
         [Value::Duration(duration)] => return Ok(unit.map(|unit| Value::Int(duration / unit))),
-        [Value::Timestamp(time)] => Offset::UTC.to_datetime(*time),
+        [Value::Timestamp(time)] => time.civil(0),
         [Value::Timestamp(time), Value::String(name)] => {
             meter.reserve(ZONE_LOOKUP_BYTES + name.len() as u64)?;
             let unknown = || Error::failed(format!("unknown time zone {}", &**name));
-            zone(name).ok_or_else(unknown)?.to_datetime(*time)
+            time.civil(offset(name, *time).ok_or_else(unknown)?)
         }
         _ => return Ok(None),
     };
     Ok(Some(Value::Int(part(time).into())))
 }
 
-/// Returns the zone of an IANA name, or of an offset such as `-08:00`.
-fn zone(name: &str) -> Option<TimeZone> {
-    let Some((hours, minutes)) = name.split_once(':') else {
-        return match name {
-            "" | "UTC" | "Local" => Some(TimeZone::UTC),
-            _ => TimeZone::get(name).ok(),
-        };
-    };
-    let [hours, minutes] = [hours, minutes].map(|part| part.parse::<i16>().ok().map(i32::from));
-    let minutes = hours? * 60
-        + if name.starts_with('-') {
-            -minutes?
-        } else {
-            minutes?
-        };
-    Offset::from_seconds(minutes * 60).ok().map(TimeZone::fixed)
+/// Returns the seconds by which a zone such as `Europe/Paris` or `-08:00` is ahead at a time.
+fn offset(zone: &str, time: Timestamp) -> Option<i32> {
+    let time = jiff::Timestamp::from_second(time.seconds).unwrap_or(jiff::Timestamp::MAX);
+    match zone {
+        "" | "UTC" | "Local" => Some(0),
+        _ if zone.contains(':') => offset_seconds(zone),
+        _ => Some(TimeZone::get(zone).ok()?.to_offset(time).seconds()),
+    }
 }
