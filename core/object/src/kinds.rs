@@ -198,8 +198,7 @@ pub fn published(name: &str, key: &str) -> Option<&'static str> {
 }
 
 /// Iterates over every published `GROUP/VERSION/KIND`, with the OpenAPI name of its type.
-#[doc(hidden)]
-pub fn published_kinds() -> impl Iterator<Item = (&'static str, String)> {
+pub(crate) fn published_kinds() -> impl Iterator<Item = (&'static str, String)> {
     read::published_kinds(KINDS)
 }
 

@@ -116,6 +116,8 @@ fn field_type(
 ) -> Option<(TypeId, bool)> {
     match schema.field_at(of, field.tree, field.at) {
         Some(field) => Some((field.of, field.granular)),
+        // A struct that declares no fields takes any, until they are pruned.
+        None if others.is_none() && schema.fields(of).is_empty() => Some((of, false)),
         None => others.map(|of| (of, false)),
     }
 }

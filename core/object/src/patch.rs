@@ -19,8 +19,7 @@ pub use strategic::strategic;
 use crate::tree::{Kind, NodeId, Tree};
 
 /// Returns a value as Go prints it, which some messages show: `map[a:1 b:[x y]]`.
-#[doc(hidden)]
-pub fn go_text(tree: &Tree, at: NodeId) -> String {
+pub(crate) fn go_text(tree: &Tree, at: NodeId) -> String {
     match tree.kind(at) {
         Kind::Null => "<nil>".to_owned(),
         Kind::Bool => tree.bool(at).unwrap_or_default().to_string(),

@@ -26,9 +26,10 @@ mod unchanged;
 pub use arena::Builder;
 #[doc(hidden)]
 pub use binary::{decode_base64, normal_base64};
-#[doc(hidden)]
-pub use decode::{MessageStyle, decode_in, drop_mistyped, word, zero};
+pub(crate) use decode::{MessageStyle, decode_in};
 pub use decode::{decode, decode_at};
+#[doc(hidden)]
+pub use decode::{drop_mistyped, word, zero};
 #[doc(hidden)]
 pub use defaults::{Condition, DefaultValue, Rule};
 pub use defaults::{fill, fill_changed};

@@ -210,8 +210,7 @@ impl Tree {
 
     /// Returns the offset in the text of the second key of each of
     /// [`duplicates`](Self::duplicates).
-    #[doc(hidden)]
-    pub fn duplicate_offsets(&self) -> &[u32] {
+    pub(crate) fn duplicate_offsets(&self) -> &[u32] {
         &self.duplicate_offsets
     }
 
@@ -390,8 +389,7 @@ impl Tree {
 
     /// Returns the offset and length of a node's key in the parsed text, or (0, 0) if the key has
     /// escapes.
-    #[doc(hidden)]
-    pub fn key_place(&self, at: NodeId) -> (u32, u32) {
+    pub(crate) fn key_place(&self, at: NodeId) -> (u32, u32) {
         let n = self.node(at);
         match n.key as usize >= self.text.len() {
             true => (0, 0),

@@ -1,6 +1,7 @@
 //! Label and field selectors.
 
-use luthier_apiserver::{extend::Object, request::Selector};
+#[allow(deprecated, reason = "a cached object has no other public path")]
+use luthier_apiserver::{cache::Object, request::Selector};
 
 const POD: &str = r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a","namespace":"b",
     "labels":{"app":"web","size":"3"}},"spec":{"nodeName":"n"},"status":{"phase":"Running"}}"#;

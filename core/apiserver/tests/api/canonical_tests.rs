@@ -5,7 +5,8 @@ use k8s_openapi::{
     api::{autoscaling, certificates, coordination, core::v1 as core, policy, resource},
     apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
 };
-use luthier_apiserver::{ApiServer, extend::Object};
+#[allow(deprecated, reason = "a cached object has no other public path")]
+use luthier_apiserver::{ApiServer, cache::Object};
 use luthier_env::{Env, Rng};
 use luthier_lab::oversized::nested;
 use luthier_object::{

@@ -300,8 +300,10 @@ impl<'a> Apply<'a> {
         {
             prune(&kind.schema, kind.root, &mut converted, last.set(), &all);
             if let Some((_, pruned)) = (self.convert)(&converted, version) {
-                *new = pruned;
-                return merge(&self.kind.schema, self.kind.root, new, self.config);
+                // Only the removals count: conversion also sets defaults.
+                let (Self { kind, manager, .. }, merged) = (self, new.clone());
+                let removed = Changes::owned(kind, &manager.subresource, &merged, &pruned).removed;
+                return prune(&kind.schema, kind.root, new, &removed, &all);
             }
         }
         prune(&self.kind.schema, self.kind.root, new, last.set(), &all);

@@ -34,7 +34,7 @@ fn merge_at(
     }
     let same_form = object.kind(at) == config.form();
     match relation(schema, of, granular, config.form()) {
-        Relation::Fields(others) if same_form => {
+        Relation::Fields(others) if same_form && config.form() == Form::Object => {
             let index = FieldIndex::new(object, at);
             for (name, value) in config.fields() {
                 let child = index.get_or_append(object, at, name);

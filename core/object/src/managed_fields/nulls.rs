@@ -4,7 +4,7 @@
 //! owner of a field that is not there, so Kubernetes rejects it.
 
 use super::{TypedValue, scope::Scope};
-use crate::kinds::Kind;
+use crate::kinds::{Definition, Kind};
 use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
 use crate::schema::{Schema, Shape, TypeId};
 use crate::status::{FieldError, FieldErrorKind, Result, Status};
@@ -15,6 +15,7 @@ pub(super) fn check(kind: &Kind, subresource: &str, name: &str, object: &Tree) -
     let scope = Scope::of(kind, subresource);
     let mut walk = Walk {
         schema: &kind.schema,
+        definition: kind.definition.as_deref(),
         path: String::new(),
         errors: Vec::new(),
     };
@@ -31,6 +32,7 @@ pub(super) fn check(kind: &Kind, subresource: &str, name: &str, object: &Tree) -
 
 struct Walk<'a> {
     schema: &'a Schema,
+    definition: Option<&'a Definition>,
     /// The current path, with a leading dot.
     path: String,
     errors: Vec<FieldError>,
@@ -53,6 +55,15 @@ impl Walk<'_> {
         match field {
             Some(field) if value.form() == Form::Null => {
                 if !field.pointer && field.default.is_none() {
+                    self.reject(of);
+                }
+            }
+            None if value.form() == Form::Null => {
+                if self
+                    .definition
+                    .and_then(|definition| definition.nulls.get(&parent))
+                    == Some(&None)
+                {
                     self.reject(of);
                 }
             }

@@ -17,7 +17,7 @@ const SYSTEM: [&str; 8] = [
     "selfLink",
 ];
 
-const ONLY_STATUS: Scope = Scope::Without(&[&["spec"], &["metadata"]]);
+const ONLY_STATUS: Scope = Scope(&[&["spec"], &["metadata"]]);
 
 /// The resources and subresources for which Kubernetes resets other fields than `spec` or `status`.
 const EXCEPTIONS: &[(&str, &str, Scope)] = &[
@@ -25,45 +25,32 @@ const EXCEPTIONS: &[(&str, &str, Scope)] = &[
     (
         "certificatesigningrequests",
         "",
-        Scope::Without(&[&["spec"], &["status"]]),
+        Scope(&[&["spec"], &["status"]]),
     ),
     (
         "certificatesigningrequests",
         "approval",
-        Scope::Without(&[&["spec"], &["status", "certificate"]]),
+        Scope(&[&["spec"], &["status", "certificate"]]),
     ),
     (
         "certificatesigningrequests",
         "status",
-        Scope::Without(&[&["spec"], &["status", "conditions"]]),
+        Scope(&[&["spec"], &["status", "conditions"]]),
     ),
     (
         "deployments",
         "status",
-        Scope::Without(&[&["spec"], &["metadata", "labels"]]),
+        Scope(&[&["spec"], &["metadata", "labels"]]),
     ),
     ("flowschemas", "status", ONLY_STATUS),
-    ("namespaces", "finalize", Scope::Without(&[&["status"]])),
+    ("namespaces", "finalize", Scope(&[&["status"]])),
     ("podgroups", "status", ONLY_STATUS),
-    (
-        "pods",
-        "ephemeralcontainers",
-        Scope::Only(&[&["spec"], &["ephemeralContainers"]]),
-    ),
-    (
-        "pods",
-        "resize",
-        Scope::Only(&[
-            &["spec"],
-            &["containers", "initContainers"],
-            &[],
-            &["resources", "resizePolicy"],
-        ]),
-    ),
+    ("pods", "ephemeralcontainers", Scope(&[&["status"]])),
+    ("pods", "resize", Scope(&[&["status"]])),
     (
         "pods",
         "status",
-        Scope::Without(&[
+        Scope(&[
             &["spec"],
             &["metadata", "deletionTimestamp"],
             &["metadata", "ownerReferences"],
@@ -76,14 +63,9 @@ const EXCEPTIONS: &[(&str, &str, Scope)] = &[
     ("volumeattachments", "status", ONLY_STATUS),
 ];
 
-/// The part of an object that a write through one subresource can change.
+/// The part of an object that a write through one subresource can own: all but these paths.
 #[derive(Clone, Copy)]
-pub(super) enum Scope {
-    /// All but these paths.
-    Without(Paths),
-    /// For each level, the allowed fields. Every list item is allowed.
-    Only(Paths),
-}
+pub(super) struct Scope(Paths);
 
 impl Scope {
     pub(super) fn of(kind: &Kind, subresource: &str) -> Self {
@@ -92,32 +74,21 @@ impl Scope {
             .find(|row| !kind.custom && row.1 == subresource && row.0 == kind.plural);
         match (exception, subresource) {
             (Some(row), _) => row.2,
-            (None, "") if kind.subresource("status").is_some() => Self::Without(&[&["status"]]),
+            (None, "") if kind.subresource("status").is_some() => Self(&[&["status"]]),
             (None, "status") if kind.custom => ONLY_STATUS,
-            (None, "status") => Self::Without(&[&["spec"]]),
-            (None, _) => Self::Without(&[]),
+            (None, "status") => Self(&[&["spec"]]),
+            (None, _) => Self(&[]),
         }
     }
 
     /// Returns whether a top-level field is outside as a whole.
     pub(super) fn excludes(self, name: &str) -> bool {
-        match self {
-            Self::Without(paths) => paths.contains(&&[name][..]),
-            Self::Only(levels) => !levels[0].contains(&name),
-        }
+        self.0.contains(&&[name][..])
     }
 
     /// Removes the paths outside.
     pub(super) fn restrict(self, set: &mut Set<'_>) {
-        match self {
-            Self::Without(paths) => paths.iter().for_each(|path| set.remove_below(path)),
-            Self::Only([]) => {}
-            Self::Only([names, deeper @ ..]) => set.children.retain_mut(|(element, inner)| {
-                Self::Only(deeper).restrict(inner);
-                !inner.is_empty()
-                    && !matches!(element, Element::Field(name) if !names.contains(&&**name))
-            }),
-        }
+        self.0.iter().for_each(|path| set.remove_below(path));
     }
 }
 

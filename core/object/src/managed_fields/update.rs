@@ -3,6 +3,7 @@
 use super::TypedValue;
 use super::compare::Changes;
 use super::entries::{self, Entry, Manager};
+use super::set::{Element, Set};
 use super::versions::{Convert, Transition};
 use crate::kinds::Kind;
 use crate::schema;
@@ -43,9 +44,22 @@ pub fn update_across(
     .each(&changes, &mut entries, &mut |entry, changes| {
         changes.release(entry);
     });
-    entries::add(&mut entries, Entry::new(manager, now, changes.written));
+    // A Scale omits 0 replicas, so that write removes the field instead of owning it.
+    if manager.subresource != "scale" || !is_zero_at(&changes.written, TypedValue::root(new)) {
+        entries::add(&mut entries, Entry::new(manager, now, changes.written));
+    }
     let text = entries::write(entries);
     entries::put(new, text);
+}
+
+/// Returns whether a set has one branch, which leads to the number 0.
+fn is_zero_at(path: &Set<'_>, value: TypedValue<'_>) -> bool {
+    match &path.children[..] {
+        [(Element::Field(name), rest)] => {
+            value.get(name).is_some_and(|inner| is_zero_at(rest, inner))
+        }
+        _ => value.tree.i64(value.at) == Some(0),
+    }
 }
 
 /// Returns the client's entries if it has sent valid ones, and otherwise those that are stored.

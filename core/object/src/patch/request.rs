@@ -82,6 +82,11 @@ pub fn patched(
         Status::invalid("", "", "", vec![FieldError::invalid("patch", &shown, why)])
     };
     if patch == Patch::Strategic {
+        if sent.has_floats() {
+            // Go reads this patch without types, so `2.0` fits an integer.
+            let numbers = new.normalise_numbers();
+            numbers.map_err(|number| Status::bad_request(limits::out_of_range(&number)))?;
+        }
         // Errors in the result have other messages than those in a body, and quote the patch.
         let shown = |why| invalid(go_text(&sent, sent.root()), why);
         let mut problems: Vec<String> = twice;
@@ -132,12 +137,7 @@ fn parse(patch: Patch, body: &Bytes, validation: Validation) -> Result<(Tree, Ve
         Patch::Strategic => Status::bad_request(why),
         _ => Status::bad_request(format!("error decoding patch: {why}")),
     };
-    let mut sent = Tree::parse(body.clone()).map_err(|error| fail(error.to_string()))?;
-    if patch == Patch::Strategic {
-        // Go reads this patch without types, so `2.0` fits an integer.
-        sent.normalise_numbers()
-            .map_err(|number| fail(limits::out_of_range(&number)))?;
-    }
+    let sent = Tree::parse(body.clone()).map_err(|error| fail(error.to_string()))?;
     let (wanted, into) = match patch {
         Patch::Json => (Form::Array, "[]handlers.jsonPatchOp"),
         _ => (Form::Object, "map[string]interface {}"),

@@ -10,7 +10,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use super::{Field, Schema, Shape, TypeId, normal_base64, quantity, time};
 use crate::bounds::{self, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES};
 use crate::status::go_quote;
-use crate::tree::{Kind as Form, NodeId, Pass, Tree, Value};
+use crate::tree::{Kind as Form, NodeId, Pass, Tree, Value, float_text};
 
 /// Normalizes `tree` as a round trip through Go structs would. Returns the problems that strict
 /// validation rejects and lenient validation warns of, such as `unknown field "spec.x"`.
@@ -58,8 +58,7 @@ pub fn decode_at(
 }
 
 /// Runs [`decode`] with the error messages of the chosen Kubernetes decoder.
-#[doc(hidden)]
-pub fn decode_in(
+pub(crate) fn decode_in(
     words: MessageStyle,
     schema: &Schema,
     root: TypeId,
@@ -83,8 +82,7 @@ pub fn drop_mistyped(schema: &Schema, root: TypeId, tree: &Tree) -> Option<Tree>
 
 /// The Kubernetes decoder whose message reports a wrong type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
-pub enum MessageStyle {
+pub(crate) enum MessageStyle {
     /// The decoder of JSON, for bodies.
     Json,
     /// The unstructured converter, for the results of strategic merge patches.
@@ -204,10 +202,12 @@ impl<'a> Walk<'a> {
         }
         match (self.schema.shape(of), form) {
             (Shape::String, Form::String) | (Shape::Bool, Form::Bool) => Ok(()),
-            (Shape::Double, Form::Number) => match tree.f64(at).is_some_and(f64::is_finite) {
-                true => Ok(()),
-                false => Err(self.mismatch(&number(tree, at), of)),
-            },
+            (Shape::Double, Form::Number) => {
+                let value = tree.f64(at).filter(|value| value.is_finite());
+                let normal = float_text(value.ok_or_else(|| self.mismatch(&number(tree, at), of))?);
+                tree.replace_json(at, normal.as_bytes())
+                    .map_err(|error| error.to_string())
+            }
             (Shape::Any, _) if self.is_union(of) => self.union(tree, at, of),
             (Shape::Any | Shape::Raw, _) => Ok(()),
             (Shape::Int32, Form::Number) => match tree.i64(at) {

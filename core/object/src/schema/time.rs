@@ -90,8 +90,7 @@ pub fn write(time: Timestamp) -> String {
 }
 
 /// Returns a duration in Go's form: `1h0m0s`, `1.5s`, `10ms`.
-#[doc(hidden)]
-pub fn normal_duration(text: &str) -> Result<String, String> {
+pub(crate) fn normal_duration(text: &str) -> Result<String, String> {
     duration(text).map(|length| from_nanos(length.as_nanos() as i64))
 }
 

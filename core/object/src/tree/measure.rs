@@ -108,14 +108,12 @@ impl Tree {
     }
 
     /// Returns the number of nodes in memory, unlinked ones included: an upper bound on the values.
-    #[doc(hidden)]
-    pub fn node_count(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// Returns the bytes of text that edits have added.
-    #[doc(hidden)]
-    pub fn added_bytes(&self) -> usize {
+    pub(crate) fn added_bytes(&self) -> usize {
         self.added.len()
     }
 
@@ -134,8 +132,7 @@ impl Tree {
     }
 
     /// Returns the number of values and the length of the longest list.
-    #[doc(hidden)]
-    pub fn count_values(&self) -> (usize, usize) {
+    pub(crate) fn count_values(&self) -> (usize, usize) {
         let all = self.descendants(self.root());
         all.fold((0, 0), |(values, longest), (at, _)| {
             (values + 1, self.items(at).count().max(longest))

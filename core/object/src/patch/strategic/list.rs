@@ -71,6 +71,7 @@ impl Merge<'_> {
             self.remove_items(object, at, Some(key), |key| deleted.contains(key))?;
         }
         let mut current: Vec<NodeId> = object.items(at).collect();
+        let before = current.clone();
         let mut positions = self.positions(object, &current, Some(key))?;
         for item in &plain {
             let value = identity(patch, *item, Some(key)).ok_or_else(|| self.no_key(*item, key))?;
@@ -175,39 +176,28 @@ impl Merge<'_> {
             return Err(self.no_key(*item, key));
         }
         let positions = self.positions(self.patch, wanted, key)?;
+        // Items that share a key move together, to the place of the first.
+        let before = self.positions(object, before, key)?;
         let (mut sent, mut others) = (Vec::new(), Vec::new());
         for item in object.items(at) {
-            match self
-                .identify(object, item, key)?
-                .and_then(|key| positions.get(&key))
-            {
-                Some(place) => sent.push((*place, item)),
-                None => others.push(item),
+            let identity = self.identify(object, item, key)?.unwrap_or_default();
+            match (positions.get(&identity), before.get(&identity)) {
+                (Some(place), was) => sent.push((place, was, item)),
+                (None, was) => others.push((was, item)),
             }
         }
-        sent.sort_by_key(|(place, _)| *place);
-        let before: BTreeMap<NodeId, usize> = before.iter().copied().zip(0..).collect();
-        let was = |item: NodeId| before.get(&item);
-        let (mut sent, mut others) = (
-            sent.into_iter().map(|(_, item)| item).peekable(),
-            others.into_iter().peekable(),
-        );
-        let mut order = Vec::new();
-        loop {
-            let other_first = match (others.peek(), sent.peek()) {
-                (Some(other), Some(item)) => {
-                    matches!((was(*other), was(*item)), (Some(a), Some(b)) if a < b)
-                }
-                (Some(_), None) => true,
-                (None, Some(_)) => false,
-                (None, None) => break,
-            };
-            order.extend(if other_first {
-                others.next()
-            } else {
-                sent.next()
-            });
+        sent.sort_by_key(|(place, ..)| *place);
+        others.sort_by_key(|(was, _)| *was);
+        let (mut others, mut order) = (others.into_iter().peekable(), Vec::new());
+        for (_, was, item) in sent {
+            while let Some((_, other)) =
+                others.next_if(|(other, _)| other.is_some() && *other < was)
+            {
+                order.push(other);
+            }
+            order.push(item);
         }
+        order.extend(others.map(|(_, other)| other));
         object.reorder(at, &order);
         Ok(())
     }
