@@ -36,6 +36,7 @@ pub use crate::compat::{
     custom_accepted as accepted, custom_validate as validate,
     custom_with_definitions as with_definitions,
 };
+pub(crate) use columns::scale_printer;
 #[doc(hidden)]
 pub use luthier_object::{
     kinds::{Definition, ScalePaths},

@@ -45,7 +45,7 @@ pub mod openapi {
 
     fn document(kinds: &Table, path: &str, dialect: Dialect) -> Option<Value> {
         let json = Publisher::default().document(kinds, path, dialect, &Remote::default())?;
-        serde_json::from_slice(&json).ok()
+        serde_json::from_slice(&Vec::from_iter(json).concat()).ok()
     }
 }
 

@@ -163,6 +163,7 @@ impl Definitions {
         let mut resources = version::resources(definition, object.stored(), true);
         for resource in &mut resources {
             resource.converter.clone_from(&converter);
+            resource.defined_at = object.revision();
             resource.current_since = match previous {
                 Some(previous) if stored_form(previous) == stored_form(resource) => {
                     previous.current_since

@@ -49,8 +49,37 @@ pub(super) fn printer(version: Json<'_>) -> Printer {
         )
     }));
     if columns.is_empty() {
-        columns.push((AGE.clone(), ".metadata.creationTimestamp".into()));
+        columns.push(age());
     }
+    with_columns(columns)
+}
+
+/// Returns the printer of a custom resource's Scale.
+pub(crate) fn scale_printer() -> Printer {
+    let count = |name: &str, which: &str, path: &str| {
+        let description = format!("Number of {which} replicas");
+        (
+            Heading {
+                name: name.into(),
+                kind: "integer".into(),
+                description,
+                ..AGE.clone()
+            },
+            path.to_owned(),
+        )
+    };
+    with_columns(vec![
+        count("Desired", "desired", ".spec.replicas"),
+        count("Available", "actual", ".status.replicas"),
+        age(),
+    ])
+}
+
+fn age() -> (Heading, String) {
+    (AGE.clone(), ".metadata.creationTimestamp".into())
+}
+
+fn with_columns(columns: Vec<(Heading, String)>) -> Printer {
     let parse = |(heading, path): (Heading, String)| {
         Some(((heading.kind.clone(), JsonPath::parse(&path)?), heading))
     };
@@ -78,7 +107,7 @@ fn write_cell(kind: &str, object: &Tree, at: NodeId, now: Timestamp, out: &mut V
             out.extend_from_slice(whole.unwrap_or(0).to_string().as_bytes());
         }
         ("number", Form::Number) | ("boolean", Form::Bool) | ("string", Form::String) => {
-            object.write_at(at, out)
+            object.write_at(at, out);
         }
         ("string", Form::Null) => quote("<no value>", out),
         ("string", _) => quote(&canonical(object, at), out),

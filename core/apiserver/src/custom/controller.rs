@@ -113,7 +113,7 @@ async fn finalize(cx: &Arc<Context>, definitions: &Definitions, entry: &Entry) -
         "its resources are being deleted",
     );
     write(cx, entry, &|definition, now| {
-        conditions::set(definition, TERMINATING, true, cause, now)
+        conditions::set(definition, TERMINATING, true, cause, now);
     })
     .await?;
     let (view, root) = (cx.storage.fresh().await?, Json::root(&entry.summary));

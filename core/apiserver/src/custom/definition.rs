@@ -21,14 +21,17 @@ use crate::{
 };
 use luthier_object::{
     kinds::Kind,
-    status::{FieldError, Result},
+    limits::out_of_range,
+    status::{FieldError, Result, Status},
     tree::Tree,
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn resource(kind: Arc<Kind>, reserved: Arc<Reserved>) -> Resource {
     let status = Subresource::Part(FieldMask::STATUS, Arc::new(StatusStrategy));
-    Resource::stored(kind, DefinitionStrategy(reserved)).with_subresource("status", status)
+    let mut resource = Resource::stored(kind, DefinitionStrategy(reserved));
+    resource.propagation = None;
+    resource.with_subresource("status", status)
 }
 
 /// Validates the spec of a definition that is not stored.
@@ -42,6 +45,9 @@ struct DefinitionStrategy(Arc<Reserved>);
 
 impl Strategy for DefinitionStrategy {
     fn prepare(&self, _: &Context, _: &Write<'_>, new: &mut Tree, _: &mut Claims) -> Result<()> {
+        // Generators write bounds as `0.0`, and Kubernetes stores `0`.
+        new.normalise_numbers()
+            .map_err(|number| Status::bad_request(out_of_range(&number)))?;
         let storage = versions(new).find(|version| version.flag("storage"));
         let storage = storage.map(|version| version.text("name").into_owned());
         if let Some(name) = storage.filter(|name| {
@@ -138,18 +144,16 @@ fn stored_versions(stored: &Field<'_>, definition: &Tree, errors: &mut Errors) {
             "must have at least one stored version",
         );
     }
-    let names = stored.texts();
-    for name in versions(definition)
-        .filter(|one| one.flag("storage"))
-        .map(|one| one.text("name"))
-    {
-        if !names.contains(&name) {
+    let mut names = BTreeSet::from_iter(stored.texts());
+    for version in versions(definition) {
+        let name = version.text("name");
+        if !names.remove(&*name) && version.flag("storage") {
             errors.invalid(stored, format!("must have the storage version {name}"));
         }
     }
     for item in stored.items() {
         let name = item.text();
-        if !versions(definition).any(|version| version.text("name") == name) {
+        if names.contains(&name) {
             let why = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must \
                  remain in spec.versions until a storage migration ensures no data remains \

@@ -9,7 +9,7 @@ pub(super) fn check(paths: &ScalePaths, status_only: bool, new: &Tree) -> Vec<Fi
     let find = |path: &[String]| {
         let steps: Vec<&str> = path.iter().map(String::as_str).collect();
         let at = new.path(&steps).filter(|_| !steps.is_empty())?;
-        (!new.is_null(at)).then(|| (format!(".{}", steps.join(".")), at))
+        Some((format!(".{}", steps.join(".")), at))
     };
     let mut errors = Vec::new();
     let spec = find(&paths.spec).filter(|_| !status_only);

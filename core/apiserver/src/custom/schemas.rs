@@ -23,7 +23,7 @@ pub(super) fn schemas_below(mut pending: Vec<Json<'_>>) -> impl Iterator<Item = 
             match keyword {
                 "items" | "additionalProperties" | "not" => pending.push(Json { at, ..schema }),
                 "allOf" | "anyOf" | "oneOf" | "properties" => {
-                    pending.extend(schema.children(keyword))
+                    pending.extend(schema.children(keyword));
                 }
                 _ => {}
             }

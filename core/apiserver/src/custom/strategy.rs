@@ -11,6 +11,7 @@ use crate::{
     registry::Scale,
     request::Write,
     storage::Claims,
+    validation::{metadata, name},
 };
 use luthier_cel::{Budget, REQUEST_COST_BUDGET};
 use luthier_object::{
@@ -144,7 +145,15 @@ impl Version {
         if !found.is_empty() && old.is_none_or(|old| duplicates(old).is_empty()) {
             errors.extend(found);
         }
-        if root.check.has_rules && errors.iter().any(blocks_rules) {
+        // The registry reports the errors of the metadata, but they block the rules too.
+        let is_blocked = || {
+            errors.iter().any(blocks_rules)
+                || !is_status
+                    && metadata::validate(kind, "", name::subdomain, new, old)
+                        .iter()
+                        .any(blocks_rules)
+        };
+        if root.check.has_rules && is_blocked() {
             let why = "some validation rules were not checked because the object was invalid; \
                        correct the existing errors to complete validation";
             errors.push(FieldError::invalid(

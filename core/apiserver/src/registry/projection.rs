@@ -86,7 +86,8 @@ impl Change for ViewChange<'_> {
             Some(given) => given.clone(),
             None if call.request.is_apply() => return self.apply_config(call, old),
             None => {
-                let view = view_of(self.projection, old, true)?;
+                let mut view = view_of(self.projection, old, true)?;
+                super::scale::mark_absent_replicas(call, old, &mut view);
                 patch(&call.cx, &call.request, self.kind, Some(&view), &self.body)?
             }
         };

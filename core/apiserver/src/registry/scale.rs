@@ -11,6 +11,28 @@ use luthier_object::{
 };
 use std::sync::Arc;
 
+/// The replicas in the Scale that a patch starts from, if the custom resource has none.
+const ABSENT_REPLICAS: i64 = i32::MIN as i64;
+
+/// Keeps a patch that does not set the replicas from scaling a custom resource to 0.
+pub(super) fn mark_absent_replicas(call: &super::Call, object: &Tree, view: &mut Tree) {
+    let paths = call
+        .kind
+        .definition
+        .as_ref()
+        .and_then(|own| own.scale.as_ref());
+    if let Some(paths) = paths.filter(|_| call.subresource() == "scale")
+        && paths
+            .spec
+            .iter()
+            .try_fold(object.root(), |at, name| object.get(at, name))
+            .is_none()
+    {
+        let spec = view.object_at(view.root(), "spec");
+        view.set(spec, "replicas", ABSENT_REPLICAS);
+    }
+}
+
 /// The mapping between an object and its Scale.
 pub(crate) struct Scale {
     parent: Arc<Kind>,
@@ -77,6 +99,12 @@ impl Projection for Scale {
             None if is_partial => return Ok(()),
             replicas => replicas.unwrap_or(0),
         };
+        if replicas == ABSENT_REPLICAS && self.parent.custom {
+            let path = self.paths.spec.join(".");
+            return Err(Status::bad_request(format!(
+                "the spec replicas field \".{path}\" cannot be empty"
+            )));
+        }
         // A custom kind's own validation checks its replicas.
         if replicas < 0 && !self.parent.custom {
             let why = "must be greater than or equal to 0";

@@ -56,7 +56,7 @@ impl Pass<'_, '_> {
             self.evaluate(set, place, anchor, path);
         }
         place.children(path, |check| check.has_rules, &mut |child, path| {
-            self.value(child, anchor, path)
+            self.value(child, anchor, path);
         });
     }
 
@@ -89,7 +89,7 @@ impl Pass<'_, '_> {
                 }
                 Err(Failure::Broken(why)) => {
                     self.errors
-                        .push(FieldError::invalid(path.field(), &set.type_name, why))
+                        .push(FieldError::invalid(path.field(), &set.type_name, why));
                 }
                 Err(Failure::TooExpensive(why)) => {
                     self.is_stopped = true;

@@ -121,7 +121,7 @@ fn walk(schema: &Field<'_>, scope: Scope<'_>, costs: &mut Costs, errors: &mut Er
         walk(&property, inner, costs, errors);
     }
     junctors::each(schema, false, &mut |alternative| {
-        walk(alternative, inner, costs, errors)
+        walk(alternative, inner, costs, errors);
     });
     let mut inner = Scope {
         check: scope.check.and_then(|check| check.items.as_deref()),

@@ -103,7 +103,7 @@ impl Costs {
             }
             match &rule.message_expression {
                 Some((_, Ok(program))) => {
-                    self.charge(&item, "messageExpression", program.max_cost())
+                    self.charge(&item, "messageExpression", program.max_cost());
                 }
                 Some((_, Err(why))) => self.errors.invalid(&item.get("messageExpression"), why),
                 None => {}

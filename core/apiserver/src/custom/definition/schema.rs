@@ -59,7 +59,7 @@ pub(super) fn validate(root: &Field<'_>, patterns: &mut Patterns, errors: &mut E
         errors,
     );
     costs.report(root, errors);
-    if let Some(keyword) = unsupported.filter(|_| errors.0.len() == count) {
+    if let Some(keyword) = unsupported.filter(|_| errors.0.is_empty()) {
         errors.invalid_as(root, "", format!("{keyword} is not supported"));
     }
 }

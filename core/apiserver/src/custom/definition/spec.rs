@@ -125,8 +125,16 @@ fn versions(versions: &Field<'_>, old: Option<&Tree>, errors: &mut Errors) {
         if let Some(columns) = columns {
             version::columns(&columns, errors);
         }
-        // Shared fields must fit each schema.
-        if let Some(selectable) =
+        // Kubernetes has no schema to check shared fields against. Earlier releases stored such.
+        if let Some(fields) = selectable
+            .filter(|fields| shared[3] && !shared[0] && !fields.is_empty() && old.is_none())
+        {
+            errors.invalid_as(
+                &fields,
+                "",
+                "can be the same in all versions only if their schemas are",
+            );
+        } else if let Some(selectable) =
             selectable.or_else(|| (!shared[0]).then(|| one.get("selectableFields")))
         {
             version::selectable_fields(&selectable, &schema, errors);

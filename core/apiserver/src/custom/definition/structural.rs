@@ -39,7 +39,7 @@ fn root_metadata(root: &Field<'_>, errors: &mut Errors) {
         "properties" => value
             .entries()
             .all(|(name, _)| matches!(name, "name" | "generateName")),
-        "additionalProperties" => false,
+        "additionalProperties" | "items" | "not" => false,
         _ => !is_set(&value),
     };
     if !metadata.entries().all(is_allowed) {

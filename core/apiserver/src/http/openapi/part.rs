@@ -1,17 +1,18 @@
 //! Encoded parts of a document, which are joined without being decoded.
 //!
-//! In JSON a part is a run of object members. In protobuf it is a run of documents, because
-//! concatenated messages are decoded as their merger.
+//! A part is a run of object members in JSON, and a run of repeated fields in protobuf.
 
 use super::protobuf;
-use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
-use serde_json::{Map, Value, json};
+use bytes::Bytes;
+use flate2::{Compression, bufread::DeflateDecoder, write::DeflateEncoder};
+use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
-    io::{Read, Write},
+    io::{Cursor, Read, Write},
     sync::Arc,
 };
 
+const CHUNK_BYTES: usize = 64 << 10;
 const IN_MEMORY: &str = "compression in memory does not fail";
 
 /// A version of OpenAPI and an encoding.
@@ -27,8 +28,8 @@ pub(crate) enum Dialect {
 #[derive(Debug)]
 pub(super) struct Part {
     /// The paths and the schemas, compressed.
-    sections: [Box<[u8]>; 2],
-    plain_bytes: usize,
+    sections: [Bytes; 2],
+    plain_bytes: [usize; 2],
     /// The names of its schemas.
     pub(super) defined: BTreeSet<String>,
     /// The names of the schemas that it refers to and lacks.
@@ -39,7 +40,7 @@ pub(super) struct Part {
 pub(super) struct Writer {
     dialect: Dialect,
     sections: [DeflateEncoder<Vec<u8>>; 2],
-    plain_bytes: usize,
+    plain_bytes: [usize; 2],
     defined: BTreeSet<String>,
 }
 
@@ -49,81 +50,119 @@ impl Dialect {
     }
 
     /// Returns the document that consists of `parts`.
-    pub(super) fn join(self, parts: &[Arc<Part>]) -> Vec<u8> {
-        let security =
-            json!({"BearerToken": {"type": "apiKey", "name": "authorization", "in": "header"}});
-        let frame = match self.is_v2() {
-            true => [
-                r#"{"swagger":"2.0","info":{"title":"Kubernetes","version":"v1.36.0"},"paths":{"#,
-                r#"},"definitions":{"#,
-                &format!(r#"}},"securityDefinitions":{security}}}"#),
-            ],
-            false => [
-                r#"{"openapi":"3.0.0","info":{"title":"Kubernetes","version":"unversioned"},"paths":{"#,
-                r#"},"components":{"schemas":{"#,
-                &format!(r#"}},"securitySchemes":{security}}}}}"#),
-            ],
-        };
-        let empty = frame.concat();
-        let mut out = Vec::with_capacity(
-            2 * empty.len() + parts.iter().map(|part| part.plain_bytes).sum::<usize>(),
-        );
-        match self.protobuf() {
-            Some(encode) => out.extend(encode(&serde_json::from_str(&empty).unwrap_or_default())),
-            None => out.extend_from_slice(frame[0].as_bytes()),
-        }
-        for (section, end) in frame[1..].iter().enumerate() {
-            for part in parts {
-                DeflateDecoder::new(&part.sections[section][..])
-                    .read_to_end(&mut out)
-                    .expect(IN_MEMORY);
-            }
-            if self.protobuf().is_none() {
-                out.pop_if(|last| *last == b',');
-                out.extend_from_slice(end.as_bytes());
+    pub(super) fn join(self, parts: &[Arc<Part>]) -> Document {
+        let lengths =
+            [0, 1].map(|section| parts.iter().map(|part| part.plain_bytes[section]).sum());
+        let (mut pieces, [start, middle, end]) = (Vec::new(), self.frame(lengths));
+        for (section, frame) in [start, middle].into_iter().enumerate() {
+            pieces.push(Piece::Plain(frame));
+            let filled = parts.iter().filter(|part| part.plain_bytes[section] > 0);
+            for (index, part) in filled.enumerate() {
+                if index > 0 && matches!(self, Self::V2 | Self::V3) {
+                    pieces.push(Piece::Plain(b",".into()));
+                }
+                pieces.push(Piece::Compressed(part.sections[section].clone()));
             }
         }
-        out
+        pieces.push(Piece::Plain(end));
+        Document {
+            pieces: pieces.into_iter(),
+            current: None,
+        }
     }
 
-    fn protobuf(self) -> Option<fn(&Value) -> Vec<u8>> {
-        match self {
-            Self::V2 | Self::V3 => None,
-            Self::V2Protobuf => Some(protobuf::document),
-            Self::V3Protobuf => Some(protobuf::v3::document),
+    /// Returns the bytes before, between and after the two sections, which have these lengths.
+    fn frame(self, [paths, schemas]: [usize; 2]) -> [Vec<u8>; 3] {
+        let security =
+            json!({"BearerToken": {"type": "apiKey", "name": "authorization", "in": "header"}});
+        let rest = match self.is_v2() {
+            true => {
+                json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": "v1.36.0"}, "securityDefinitions": security})
+            }
+            false => {
+                json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": "unversioned"}})
+            }
+        };
+        let (middle, end) = match self {
+            Self::V2 => (r#"},"definitions":{"#, String::new()),
+            Self::V3 => (
+                r#"},"components":{"schemas":{"#,
+                format!(r#"}},"securitySchemes":{security}"#),
+            ),
+            Self::V2Protobuf => return protobuf::frame(&rest, paths, schemas),
+            Self::V3Protobuf => return protobuf::v3::frame(&rest, &security, paths, schemas),
+        };
+        [
+            r#"{"paths":{"#.into(),
+            middle.into(),
+            format!("{end}}},{}", &rest.to_string()[1..]).into(),
+        ]
+    }
+}
+
+/// The chunks of a document. Each is decompressed when it is sent.
+pub(crate) struct Document {
+    pieces: std::vec::IntoIter<Piece>,
+    current: Option<DeflateDecoder<Cursor<Bytes>>>,
+}
+
+enum Piece {
+    Plain(Vec<u8>),
+    Compressed(Bytes),
+}
+
+impl Iterator for Document {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        while let room @ 1.. = CHUNK_BYTES.saturating_sub(chunk.len()) {
+            let read = |current: &mut DeflateDecoder<Cursor<Bytes>>| {
+                current
+                    .take(room as u64)
+                    .read_to_end(&mut chunk)
+                    .expect(IN_MEMORY)
+            };
+            if self.current.as_mut().map(read) == Some(room) {
+                break;
+            }
+            self.current = None;
+            match self.pieces.next() {
+                Some(Piece::Plain(bytes)) => chunk.extend(bytes),
+                Some(Piece::Compressed(bytes)) => {
+                    self.current = Some(DeflateDecoder::new(Cursor::new(bytes)));
+                }
+                None => break,
+            }
         }
+        (!chunk.is_empty()).then(|| chunk.into())
     }
 }
 
 impl Writer {
     pub(super) fn new(dialect: Dialect) -> Self {
-        let sections = [(); 2].map(|()| DeflateEncoder::new(Vec::new(), Compression::fast()));
+        let sections = [(); 2].map(|()| DeflateEncoder::new(Vec::new(), Compression::new(3)));
         Self {
             dialect,
             sections,
-            plain_bytes: 0,
+            plain_bytes: [0; 2],
             defined: BTreeSet::new(),
         }
     }
 
-    pub(super) fn add_path(&mut self, path: &str, operations: Value) {
-        self.add(0, &["paths"], path, operations);
+    pub(super) fn add_path(&mut self, path: &str, operations: &Value) {
+        self.add(0, path, operations);
     }
 
-    pub(super) fn add_schema(&mut self, name: String, schema: Value) {
-        let parents: &[&str] = if self.dialect.is_v2() {
-            &["definitions"]
-        } else {
-            &["components", "schemas"]
-        };
-        self.add(1, parents, &name, schema);
+    pub(super) fn add_schema(&mut self, name: String, schema: &Value) {
+        self.add(1, &name, schema);
         self.defined.insert(name);
     }
 
     pub(super) fn finish(self, missing: BTreeSet<String>) -> Part {
         let sections = self
             .sections
-            .map(|section| section.finish().expect(IN_MEMORY).into());
+            .map(|section| section.finish().expect(IN_MEMORY).into_boxed_slice().into());
         Part {
             sections,
             plain_bytes: self.plain_bytes,
@@ -132,14 +171,20 @@ impl Writer {
         }
     }
 
-    fn add(&mut self, section: usize, parents: &[&str], name: &str, value: Value) {
-        let wrap =
-            |value, name: &&str| Value::Object(Map::from_iter([((*name).to_owned(), value)]));
-        let bytes = match self.dialect.protobuf() {
-            Some(encode) => encode(&parents.iter().rfold(wrap(value, &name), wrap)),
-            None => format!("{}:{value},", Value::from(name)).into_bytes(),
+    fn add(&mut self, section: usize, name: &str, value: &Value) {
+        let comma = if self.plain_bytes[section] > 0 {
+            ","
+        } else {
+            ""
         };
-        self.plain_bytes += bytes.len();
+        let bytes = match self.dialect {
+            Dialect::V2 | Dialect::V3 => {
+                format!("{comma}{}:{value}", Value::from(name)).into_bytes()
+            }
+            Dialect::V2Protobuf => protobuf::entry(section == 0, name, value),
+            Dialect::V3Protobuf => protobuf::v3::entry(section == 0, name, value),
+        };
+        self.plain_bytes[section] += bytes.len();
         self.sections[section].write_all(&bytes).expect(IN_MEMORY);
     }
 }

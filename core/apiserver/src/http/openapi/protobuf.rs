@@ -9,10 +9,11 @@ use luthier_object::wire::protobuf::document::{
     Encoding::{self, Double, Message, Scalar, With},
     Fields, field, message,
 };
-use luthier_object::wire::protobuf::field::bytes;
+use luthier_object::wire::protobuf::field::{bytes, integer};
 
-/// Encodes a v2 document, or a part of one.
-pub(super) fn document(document: &Value) -> Vec<u8> {
+/// Returns the bytes before, between and after the entries of the paths and of the schemas, which
+/// have these lengths. `rest` has the document's other members.
+pub(super) fn frame(rest: &Value, paths: usize, schemas: usize) -> [Vec<u8>; 3] {
     const DOCUMENT: &Fields = &[
         ("swagger", 1, Scalar),
         (
@@ -21,18 +22,32 @@ pub(super) fn document(document: &Value) -> Vec<u8> {
             Message(&[("title", 1, Scalar), ("version", 2, Scalar)]),
         ),
         (
-            "paths",
-            8,
-            With(|n, v, out| named(n, 2, Message(PATH), v, out)),
-        ),
-        ("definitions", 9, With(schemas)),
-        (
             "securityDefinitions",
             13,
             With(|n, v, out| named(n, 1, With(api_key), v, out)),
         ),
     ];
-    message(DOCUMENT, document)
+    [head(8, paths), head(9, schemas), message(DOCUMENT, rest)]
+}
+
+/// Encodes one path or one schema.
+pub(super) fn entry(is_path: bool, name: &str, value: &Value) -> Vec<u8> {
+    let (number, encoding) = if is_path {
+        (2, Message(PATH))
+    } else {
+        (1, With(schema))
+    };
+    let mut out = Vec::new();
+    pair(number, name, encoding, value, &mut out);
+    out
+}
+
+/// Returns the tag and the length of a message. They differ from an integer only in the wire type.
+fn head(number: u32, length: usize) -> Vec<u8> {
+    let mut out = Vec::new();
+    integer(number, length as i64, &mut out);
+    out[0] |= 2;
+    out
 }
 
 const PATH: &Fields = &[

@@ -2,7 +2,7 @@
 
 use super::{
     OTHERS, Remote, kinds_at, operations,
-    part::{Dialect, Part, Writer},
+    part::{Dialect, Document, Part, Writer},
     path_of,
     schemas::{Schemas, schema_name},
     v2,
@@ -36,7 +36,7 @@ impl Publisher {
         path: &str,
         dialect: Dialect,
         remote: &Remote,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<Document> {
         if path.is_empty() != dialect.is_v2() {
             return None;
         }
@@ -101,7 +101,7 @@ impl Publisher {
             for (name, is_list) in [(&kind.list_kind, true), (&kind.kind, false)] {
                 let (name, schema) = (schema_name(kind, name), schemas.custom(kind, is_list));
                 schemas.wanted.remove(&name);
-                writer.add_schema(name, schema);
+                writer.add_schema(name, &schema);
             }
             writer.finish(schemas.wanted)
         })
@@ -182,7 +182,7 @@ fn builtin_part(
     if let Some((id, response)) = root {
         writer.add_path(
             &format!("/{path}/"),
-            operations::lone(&mut schemas, id, response),
+            &operations::lone(&mut schemas, id, response),
         );
     }
     for kind in kinds {
@@ -198,6 +198,6 @@ fn add_paths(schemas: &mut Schemas<'_>, kind: &Kind, dialect: Dialect, writer: &
         if dialect.is_v2() {
             v2::convert_path(&mut operations);
         }
-        writer.add_path(&path, operations);
+        writer.add_path(&path, &operations);
     }
 }

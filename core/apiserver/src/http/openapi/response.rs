@@ -94,7 +94,7 @@ impl Publisher {
             let document = self.document(table, path, dialect, remote);
             response = document.map_or_else(
                 || empty(404),
-                |bytes| ApiResponse::new(200, media, Body::full(bytes)),
+                |mut chunks| ApiResponse::new(200, media, Body::pieces(move || chunks.next())),
             );
         }
         with_header(

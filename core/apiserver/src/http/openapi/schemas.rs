@@ -120,7 +120,7 @@ impl<'a> Schemas<'a> {
                 Some((types, id)) => self.builtin(&name, types, id),
                 None => json!({"type": "object"}),
             };
-            writer.add_schema(name, schema);
+            writer.add_schema(name, &schema);
         }
         writer.finish(self.wanted)
     }

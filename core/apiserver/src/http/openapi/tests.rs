@@ -2,7 +2,7 @@ use super::*;
 
 fn render(kinds: &Table, path: &str, dialect: Dialect) -> Option<Value> {
     let json = Publisher::default().document(kinds, path, dialect, &Remote::default())?;
-    Some(serde_json::from_slice(&json).unwrap())
+    Some(serde_json::from_slice(&Vec::from_iter(json).concat()).unwrap())
 }
 
 /// Asserts that every reference resolves to a schema of the document.
@@ -83,7 +83,7 @@ fn v2_document_merges_only_the_registered_paths_of_complete_aggregated_documents
         ..Remote::default()
     };
     let json = Publisher::default().document(&Table::default(), "", Dialect::V2, &remote);
-    let document: Value = serde_json::from_slice(&json.unwrap()).unwrap();
+    let document: Value = serde_json::from_slice(&Vec::from_iter(json.unwrap()).concat()).unwrap();
     let names = |section: &str| Vec::from_iter(document[section].as_object().unwrap().keys());
     assert_eq!(names("paths"), ["/apis/a.io/v1/as"]);
     assert_eq!(names("definitions"), ["A", "B"]);

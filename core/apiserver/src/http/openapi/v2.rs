@@ -42,12 +42,12 @@ pub(super) fn aggregated(remote: &Remote, mut defined: BTreeSet<String>, dialect
             continue;
         }
         for (path, operations) in paths {
-            writer.add_path(&path, operations);
+            writer.add_path(&path, &operations);
             seen.insert(path);
         }
         for (name, schema) in schemas {
             defined.insert(name.clone());
-            writer.add_schema(name, schema);
+            writer.add_schema(name, &schema);
         }
     }
     writer.finish(BTreeSet::new())

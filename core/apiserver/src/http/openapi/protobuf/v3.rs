@@ -2,29 +2,33 @@
 
 use serde_json::Value;
 
-use super::{any, extended, inside, items, named};
+use super::{any, extended, head, inside, items, named, pair};
 use luthier_object::wire::protobuf::document::{
     Encoding::{Double, Message, Scalar, With},
     Fields, message,
 };
 
-/// Encodes a v3 document, or a part of one.
-pub(in crate::http::openapi) fn document(document: &Value) -> Vec<u8> {
+/// Returns the bytes around the entries of the paths and of the schemas, like [`super::frame`].
+pub(in crate::http::openapi) fn frame(
+    rest: &Value,
+    security: &Value,
+    paths: usize,
+    schemas: usize,
+) -> [Vec<u8>; 3] {
     const INFO: &Fields = &[("title", 1, Scalar), ("version", 6, Scalar)];
-    const COMPONENTS: &Fields = &[
-        ("schemas", 1, With(schemas)),
-        ("securitySchemes", 7, With(security_schemes)),
-    ];
-    const DOCUMENT: &Fields = &[
-        ("openapi", 1, Scalar),
-        ("info", 2, Message(INFO)),
-        ("paths", 4, With(paths)),
-        ("components", 5, Message(COMPONENTS)),
-    ];
-    message(DOCUMENT, document)
+    const DOCUMENT: &Fields = &[("openapi", 1, Scalar), ("info", 2, Message(INFO))];
+    let mut components = Vec::new();
+    security_schemes(7, security, &mut components);
+    components.extend(head(1, schemas));
+    [
+        head(4, paths),
+        [head(5, components.len() + schemas), components].concat(),
+        message(DOCUMENT, rest),
+    ]
 }
 
-fn paths(number: u32, value: &Value, out: &mut Vec<u8>) {
+/// Encodes one path or one schema.
+pub(in crate::http::openapi) fn entry(is_path: bool, name: &str, value: &Value) -> Vec<u8> {
     const PATH: &Fields = &[
         ("get", 4, With(operation)),
         ("put", 5, With(operation)),
@@ -35,7 +39,14 @@ fn paths(number: u32, value: &Value, out: &mut Vec<u8>) {
         ("patch", 10, With(operation)),
         ("parameters", 13, With(parameters)),
     ];
-    named(number, 1, Message(PATH), value, out);
+    let encoding = if is_path {
+        Message(PATH)
+    } else {
+        With(schema_or_reference)
+    };
+    let mut out = Vec::new();
+    pair(1, name, encoding, value, &mut out);
+    out
 }
 
 fn operation(number: u32, value: &Value, out: &mut Vec<u8>) {
