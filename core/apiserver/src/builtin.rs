@@ -11,6 +11,7 @@ pub(crate) mod connect;
 mod coordination;
 pub(crate) mod core;
 mod discovery;
+mod empty;
 pub(crate) mod flowcontrol;
 mod gated;
 pub(crate) mod initial;

@@ -13,7 +13,7 @@ mod observer;
 pub use cache::{Cache, Change, Collection, Lagged, Object, Scope, View, Watcher, encode};
 pub(crate) use cache::{Encoded, fill_required_times};
 pub use commit::Claims;
-pub(crate) use commit::{Commit, Committed};
+pub(crate) use commit::{Commit, Committed, Reservation};
 pub use keys::{key_of, resource_of, store_key};
 pub(crate) use metrics::BOUNDS_SECONDS;
 pub(crate) use observer::{Derived, Observer};

@@ -55,6 +55,7 @@ pub(crate) fn install(extensions: &mut Extensions, settings: &Settings) {
     extensions.add_builtin("", "secrets", &secret::resource);
     extensions.add_builtin("", "serviceaccounts", &service_account::resource);
     extensions.add_builtin("", "services", &|kind| service::resource(kind, settings));
+    extensions.add_task(service::repair::run);
     binding::install(extensions);
     event::install(extensions);
     eviction::install(extensions);

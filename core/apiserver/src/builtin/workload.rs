@@ -60,21 +60,8 @@ pub(super) fn prepare(_: &Context, write: &Write<'_>, new: &mut Tree) {
 pub(super) fn warnings(new: &Field<'_>, old: Option<&Field<'_>>, warnings: &mut Vec<String>) {
     name_warning(new, old, warnings);
     if is_changed(new, old, "metadata.generation") {
-        template_warnings(new, old, "spec.template", warnings);
+        template::warnings(&new.dig("spec.template"), warnings);
     }
-}
-
-pub(super) fn template_warnings(
-    new: &Field<'_>,
-    old: Option<&Field<'_>>,
-    path: &str,
-    warnings: &mut Vec<String>,
-) {
-    template::warnings(
-        &new.dig(path),
-        old.map(|old| old.dig(path)).as_ref(),
-        warnings,
-    );
 }
 
 pub(super) fn name_warning(new: &Field<'_>, old: Option<&Field<'_>>, warnings: &mut Vec<String>) {

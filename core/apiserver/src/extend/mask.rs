@@ -7,6 +7,8 @@ use luthier_object::tree::{NodeId, Tree};
 pub struct FieldMask {
     part: Part,
     fixed_metadata: &'static [&'static str],
+    /// Whether the writer also comes to own the changed fields that the mask drops.
+    pub(crate) owns_dropped: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +43,7 @@ impl FieldMask {
         Self {
             part,
             fixed_metadata: &[],
+            owns_dropped: false,
         }
     }
 

@@ -50,7 +50,7 @@ impl Call {
             new.set(at, "name", &name);
             match self.create_named(&name, &new).await {
                 Err(e) if e.reason == "AlreadyExists" && attempt < MAX_NAME_ATTEMPTS => {
-                    attempt += 1
+                    attempt += 1;
                 }
                 Err(mut e) if e.reason == "AlreadyExists" => {
                     e.message +=
@@ -77,6 +77,7 @@ impl Call {
                 return Err(Status::new(500, "", why));
             }
             let stored = if self.request.dry_run() {
+                tree = self.as_read_back(tree).await?;
                 match self.newest(name).await? {
                     Some(old) => return Err(self.exists(&old)),
                     None => None,

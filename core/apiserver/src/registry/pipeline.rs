@@ -80,8 +80,14 @@ impl Call {
             None => wipe(new),
         }
         deduplicate_owners(&self.request, new);
-        self.mask(new, old);
-        own_fields(&self.cx, &review, new);
+        let part = self.resource.subresource(self.subresource());
+        if matches!(part, Some(Subresource::Part(mask, _)) if mask.owns_dropped) {
+            own_fields(&self.cx, &review, new);
+            self.mask(new, old);
+        } else {
+            self.mask(new, old);
+            own_fields(&self.cx, &review, new);
+        }
         let edits = new.edits();
         admission::mutate(&self.cx, &review, Some(new)).await?;
         if new.edits() != edits {
@@ -165,6 +171,16 @@ impl Call {
             Encoded::new(&resource.collection, &key, &stored[0])
         };
         encoded.ok_or_else(|| Status::internal("the object has no metadata"))
+    }
+
+    /// Returns the object of a dry run without what a custom kind's storage version would lose.
+    pub(super) async fn as_read_back(&self, mut tree: Tree) -> Result<Tree> {
+        let (resource, trees) = (&self.resource, std::slice::from_mut(&mut tree));
+        if self.kind.custom && !resource.is_storage_version() {
+            resource.convert(&self.cx, &resource.stored, trees).await?;
+            resource.convert_stored(&self.cx, trees).await?;
+        }
+        Ok(tree)
     }
 
     fn review_of<'a>(&'a self, name: &'a str, old: Option<&'a Tree>) -> Review<'a> {

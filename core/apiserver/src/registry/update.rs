@@ -157,7 +157,7 @@ impl Call {
                 _ if self.request.dry_run() => {
                     return Ok(Written {
                         code,
-                        tree,
+                        tree: self.as_read_back(tree).await?,
                         stored: None,
                     });
                 }

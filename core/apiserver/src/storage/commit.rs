@@ -1,5 +1,7 @@
 //! Commits a change to the store by compare-and-swap.
 
+mod reservation;
+
 use super::{Encoded, Object, Storage, is_same, lock, store_failed, store_key};
 use bytes::Bytes;
 use luthier_env::{HashMap, error_chain};
@@ -11,6 +13,7 @@ use luthier_store::{
     Compare, Delete, ErrorKind, KeyRange, KeyValue, LeaseId, OpResponse, Put, RangeRequest,
     Revision, Txn,
 };
+pub(crate) use reservation::Reservation;
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
@@ -45,25 +48,35 @@ pub(crate) enum Committed {
     Taken,
 }
 
-/// Keys that are written or deleted in one transaction with an object, such as the cluster IPs and
-/// node ports of a Service.
+/// Keys that are written or deleted in one transaction with an object, such as the node ports of
+/// a Service.
 #[derive(Debug, Default)]
 pub struct Claims {
     /// Keys to create, which must not exist.
     pub(crate) take: Vec<(String, Bytes)>,
+    /// Keys to write in a transaction of their own, before the object.
+    pub(crate) reserve: Vec<Reservation>,
     /// Keys to delete.
     pub(crate) free: Vec<String>,
 }
 
 impl Storage {
-    /// Runs one transaction. After a success, the cache has the change.
+    /// Stores a change. After a success, the cache has the change.
     pub(crate) async fn commit(&self, commit: Commit<'_>) -> Result<Committed> {
+        match commit.claims.reserve.is_empty() {
+            true => self.commit_object(&commit, Revision(0)).await,
+            false => Box::pin(self.commit_reserving(&commit)).await,
+        }
+    }
+
+    /// Runs one transaction, if the reservations still have the revision `reserved`.
+    async fn commit_object(&self, commit: &Commit<'_>, reserved: Revision) -> Result<Committed> {
         let Commit {
             resource,
             key,
             expected,
             ..
-        } = commit;
+        } = *commit;
         let at = Bytes::from(store_key(resource, key));
         let new = commit
             .new
@@ -78,9 +91,12 @@ impl Storage {
         let mut attempts = Attempts::default();
         loop {
             attempts.count()?;
-            let txn = self
-                .transaction(&commit, &at, new.as_ref().map(|(value, _)| value))
+            let mut txn = self
+                .transaction(commit, &at, new.as_ref().map(|(value, _)| value))
                 .await?;
+            for reservation in &commit.claims.reserve {
+                txn = txn.when(Compare::modified(reservation.key.clone(), reserved));
+            }
             let done = self
                 .measured(operation, resource, self.store.txn(txn))
                 .await;
@@ -110,7 +126,7 @@ impl Storage {
                 return object.transpose().map(Committed::Otherwise);
             }
             let is_taken = |r: &OpResponse| matches!(r, OpResponse::Range(r) if !r.kvs.is_empty());
-            if done.responses.iter().skip(1).any(is_taken) {
+            if !commit.claims.reserve.is_empty() || done.responses.iter().skip(1).any(is_taken) {
                 // The next attempt is more likely to succeed if the cache has the other object.
                 let _ = self.reached(revision).await;
                 return Ok(Committed::Taken);

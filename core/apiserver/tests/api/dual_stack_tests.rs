@@ -138,3 +138,72 @@ async fn two_service_ranges_of_one_family_are_refused() {
     let error = server(&[V4, "10.44.0.0/16"]).await.unwrap_err();
     assert!(error.to_string().contains("10.44.0.0/16"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_reservation_is_taken_over_by_its_service_or_else_deleted() {
+    let api = server(&[V4]).await.unwrap();
+    let reservations = [
+        ("10.43.0.7", "retried", "ipallocator.k8s.io"),
+        ("10.43.0.8", "lost", "ipallocator.k8s.io"),
+        ("10.43.0.9", "foreign", "example.com"),
+    ];
+    for (ip, name, manager) in reservations {
+        let metadata =
+            json!({"name": ip, "labels": {"ipaddress.kubernetes.io/managed-by": manager}});
+        let parent = json!({"resource": "services", "namespace": "default", "name": name});
+        write(
+            &api,
+            &format!("POST {NETWORKING}/ipaddresses"),
+            json!({"metadata": metadata, "spec": {"parentRef": parent}}),
+        )
+        .await;
+    }
+    for (name, code) in [("other", 422), ("retried", 201)] {
+        let body = service(name, json!({"clusterIP": "10.43.0.7"})).to_string();
+        assert_eq!(
+            send(&api, &format!("POST {SERVICES}"), &[], body)
+                .await
+                .status(),
+            code
+        );
+    }
+    for (seconds, left) in [(59, 3), (62, 2), (600, 2)] {
+        api.server()
+            .env
+            .sleep(std::time::Duration::from_secs(seconds))
+            .await;
+        assert_eq!(allocated(&api).await, left);
+    }
+    assert_eq!(
+        get(&api, &format!("{NETWORKING}/ipaddresses/10.43.0.8")).await["code"],
+        404
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn racing_servers_store_one_service_and_leak_no_address() {
+    let env = Env::simulated(1);
+    let store = Arc::new(MemoryStore::new(&env));
+    let (a, b) = futures::join!(
+        start(&env, &store, &[V4, V6]),
+        start(&env, &store, &[V4, V6])
+    );
+    let (a, b, line) = (a.unwrap(), b.unwrap(), format!("POST {SERVICES}"));
+    // The loser has reserved its addresses when it finds the node port taken.
+    let body = |name, ip| {
+        let mut body = service(
+            name,
+            json!({"type": "NodePort", "ipFamilyPolicy": "RequireDualStack", "clusterIP": format!("10.43.0.{ip}"), "clusterIPs": [format!("10.43.0.{ip}"), format!("fd43::{ip}")]}),
+        );
+        body["spec"]["ports"][0]["nodePort"] = 30001.into();
+        body.to_string()
+    };
+    let (first, second) = futures::join!(
+        send(&a, &line, &[], body("a", 7)),
+        send(&b, &line, &[], body("b", 8))
+    );
+    let mut codes = [first.status(), second.status()];
+    codes.sort();
+    assert_eq!(codes, [201, 422]);
+    assert_eq!(allocated(&a).await, 2);
+}

@@ -2,7 +2,7 @@
 
 use super::{SELECTOR, validate_selector};
 use crate::{
-    builtin::{Rules, rules::is_changed, workload},
+    builtin::{Rules, core::pod::template, rules::is_changed, workload},
     extend::{Context, Resource},
     request::Write,
     tables::Column,
@@ -92,6 +92,6 @@ fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
 
 fn warnings(new: &Field<'_>, old: Option<&Field<'_>>, warnings: &mut Vec<String>) {
     if is_changed(new, old, "spec.template") {
-        workload::template_warnings(new, old, "spec.template", warnings);
+        template::warnings(&new.dig("spec.template"), warnings);
     }
 }

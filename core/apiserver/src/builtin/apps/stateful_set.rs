@@ -82,7 +82,10 @@ fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     workload::validate_long_running(spec, errors);
     match old {
         None => {
-            errors.optional_format(&spec.get("serviceName"), name::label);
+            let service = spec.get("serviceName");
+            if !service.is_empty() {
+                errors.format(&service, name::label);
+            }
             for claim in spec.get("volumeClaimTemplates").items() {
                 claim::validate_spec(&claim.get("spec"), errors);
             }
@@ -121,7 +124,7 @@ fn validate_strategy(strategy: &Field<'_>, errors: &mut Errors) {
 
 fn warnings(new: &Field<'_>, old: Option<&Field<'_>>, warnings: &mut Vec<String>) {
     if is_changed(new, old, "metadata.generation") {
-        workload::template_warnings(new, old, "spec.template", warnings);
+        template::warnings(&new.dig("spec.template"), warnings);
     }
     for claim in new.dig("spec.volumeClaimTemplates").items() {
         claim::spec_warnings(&claim.get("spec"), warnings);

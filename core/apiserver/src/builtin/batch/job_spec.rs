@@ -2,7 +2,7 @@
 
 use super::indexes;
 use crate::{
-    builtin::{rules::is_changed, workload},
+    builtin::{core::pod::template, rules::is_changed, workload},
     validation::{Errors, Field, name, reference},
 };
 use std::collections::BTreeSet;
@@ -180,5 +180,5 @@ pub(super) fn warnings(
     {
         warnings.push(format!("{path}: with so many completions and parallel pods, failures can make status.completedIndexes too large to store"));
     }
-    workload::template_warnings(new, old, &format!("{path}.template"), warnings);
+    template::warnings(&new.dig(path).get("template"), warnings);
 }

@@ -2,7 +2,7 @@
 
 use super::resources::{self, resource_name};
 use crate::{
-    builtin::Rules,
+    builtin::{Rules, empty::null_if_empty},
     extend::Resource,
     tables::Column,
     validation::{Errors, Field, name},
@@ -11,7 +11,9 @@ use luthier_object::kinds::Kind;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn resource(kind: Arc<Kind>) -> Resource {
-    Rules::of_spec(validate).resource(kind, Column::DEFAULT)
+    Rules::of_spec(validate)
+        .with_prepare(|_, write, new| null_if_empty(new, write.old, "spec.limits"))
+        .resource(kind, Column::DEFAULT)
 }
 
 fn validate(spec: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Errors) {

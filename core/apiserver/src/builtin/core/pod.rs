@@ -73,7 +73,11 @@ const RULES: Rules = Rules::new(validate).with_warnings(warnings::of_pod);
 
 pub(super) fn resource(kind: Arc<Kind>) -> Resource {
     let status = FieldMask::STATUS.with_fixed_metadata(&["ownerReferences", "deletionTimestamp"]);
-    let ephemeral = FieldMask::only(&["spec", "ephemeralContainers"]).without_metadata();
+    let of_spec = |mut mask: FieldMask| {
+        mask.owns_dropped = true;
+        mask.without_metadata()
+    };
+    let ephemeral = of_spec(FieldMask::only(&["spec", "ephemeralContainers"]));
     let mut resource = Resource::stored(kind, Pods)
         .with_part("status", status, status::RULES)
         .with_part(
@@ -83,7 +87,7 @@ pub(super) fn resource(kind: Arc<Kind>) -> Resource {
         )
         .with_part(
             "resize",
-            FieldMask::custom(resize::mask).without_metadata(),
+            of_spec(FieldMask::custom(resize::mask)),
             Rules::new(resize::validate),
         );
     resource.printer = Printer::new(COLUMNS).with_conditions(summary::conditions);

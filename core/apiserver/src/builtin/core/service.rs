@@ -2,6 +2,7 @@
 
 mod allocation;
 pub(crate) mod cidr;
+pub(super) mod repair;
 pub(super) mod validation;
 
 use super::Settings;

@@ -86,6 +86,16 @@ pub(crate) async fn ensure(cx: &Arc<Context>, new: &Initial) -> Result<()> {
     match call.insert(tree).await {
         // Another server of a new cluster created it first.
         Err(e) if e.reason == "AlreadyExists" => Ok(()),
+        // For a Service, that shows as an address in use.
+        Err(e)
+            if e.code == 422
+                && call
+                    .newest(new.object["metadata"]["name"].as_str().unwrap_or_default())
+                    .await?
+                    .is_some() =>
+        {
+            Ok(())
+        }
         done => done.map(drop),
     }
 }

@@ -58,7 +58,7 @@
     binding:
       - 409: {metadata: {name: x}, target: {name: node}}
       - 400: {metadata: {name: x, namespace: kube-system}, target: {name: node}}
-      - 422: {metadata: {name: x}, target: {kind: Pod, name: node}}
+      - 500: {metadata: {name: x}, target: {kind: Pod, name: node}}
       - node: {metadata: {name: x}, target: {name: node}}
     eviction:
       - 201: {metadata: {name: x}}

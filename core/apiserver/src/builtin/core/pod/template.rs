@@ -2,7 +2,7 @@
 
 use super::{annotations, profile, spec};
 use crate::{
-    builtin::{Rules, gated::drop_gated},
+    builtin::{Rules, empty::null_if_empty, gated::drop_gated},
     extend::Resource,
     tables::Column,
     validation::{Errors, Field, metadata},
@@ -41,7 +41,7 @@ pub(crate) fn resource(kind: Arc<Kind>) -> Resource {
     .with_prepare(|_, write, new| drop_disabled(new, write.old, &["template"]))
     .with_warnings(|new, old, found| {
         if old.is_none_or(|old| !old.get("template").same(&new.get("template"))) {
-            warnings(&new.get("template"), None, found);
+            warnings(&new.get("template"), found);
         }
     })
     .resource(kind, COLUMNS)
@@ -112,7 +112,7 @@ fn check_metadata(template: &Field<'_>, errors: &mut Errors) {
 }
 
 /// Adds the warnings for a valid template.
-pub(crate) fn warnings(new: &Field<'_>, _old: Option<&Field<'_>>, warnings: &mut Vec<String>) {
+pub(crate) fn warnings(new: &Field<'_>, warnings: &mut Vec<String>) {
     super::warnings::of_content(new, warnings);
     profile::app_armor_warnings(new, warnings);
 }
@@ -120,16 +120,18 @@ pub(crate) fn warnings(new: &Field<'_>, _old: Option<&Field<'_>>, warnings: &mut
 /// Drops the fields of features that are off from the pod or template at `path`.
 pub(crate) fn drop_disabled(new: &mut Tree, old: Option<&Tree>, path: &[&str]) {
     let Some(at) = new.path(path) else { return };
-    for field in GATED_SOURCES {
-        let volumes = Field::at(new, at, "").peek("spec.volumes").each();
-        let is_used = volumes
-            .flat_map(|volume| volume.peek("projected.sources").each())
-            .any(|source| source.get(field).exists());
-        if is_used {
-            let sources = [path, &["spec.volumes.*.projected.sources.*"]]
-                .concat()
-                .join(".");
-            drop_gated(new, old, &sources, &[field]);
+    let is_gated = |source: Field<'_>| GATED_SOURCES.iter().any(|field| source.get(field).exists());
+    let volumes = Field::at(new, at, "").peek("spec.volumes").each();
+    let is_affected = volumes
+        .filter_map(|volume| volume.peek("projected.sources").present())
+        .any(|sources| sources.is_empty() || sources.each().any(is_gated));
+    if is_affected {
+        let sources = [path, &["spec.volumes.*.projected.sources"]]
+            .concat()
+            .join(".");
+        null_if_empty(new, old, &sources);
+        for field in GATED_SOURCES {
+            drop_gated(new, old, &format!("{sources}.*"), &[field]);
         }
     }
 }

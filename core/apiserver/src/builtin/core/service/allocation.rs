@@ -1,6 +1,6 @@
-//! Allocates cluster IPs and node ports. Each allocation is a key of its own, written in one
-//! transaction with the Service, so two servers cannot allocate the same value and a crash leaks
-//! none.
+//! Allocates cluster IPs and node ports. Each allocation is a key of its own, so two servers
+//! cannot allocate the same value. A node port is written in the Service's transaction. An
+//! IPAddress is reserved before it, and `repair` deletes those that a crash leaves behind.
 
 mod addresses;
 mod node_ports;
@@ -19,7 +19,7 @@ use luthier_object::{
 };
 use std::{collections::BTreeSet, net::IpAddr};
 
-const ADDRESSES: &str = "networking.k8s.io/ipaddresses";
+pub(super) const ADDRESSES: &str = "networking.k8s.io/ipaddresses";
 /// The resource of node port allocations. It is not served and exists only as a key prefix.
 const PORTS: &str = "luthier/nodeports";
 

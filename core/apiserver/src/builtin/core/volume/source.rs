@@ -61,7 +61,7 @@ pub(crate) fn storage_system(
         }
         "nfs" if !path.text().starts_with('/') => errors.invalid(&path, "must start with a slash"),
         "gcePersistentDisk" | "awsElasticBlockStore" => {
-            errors.between(&source.get("partition"), 0, 255)
+            errors.between(&source.get("partition"), 0, 255);
         }
         "glusterfs" => errors.optional_format(&source.get("endpointsNamespace"), name::label),
         "azureFile" if source.get("secretNamespace").exists() => {

@@ -2,9 +2,9 @@
 
 use super::{ADDRESSES, Allocator, list, texts};
 use crate::{
-    builtin::core::service::validation::cluster_addresses,
+    builtin::core::service::{repair::missing_owner, validation::cluster_addresses},
     registry::text,
-    storage::{Claims, store_key},
+    storage::{Claims, Reservation, key_of, store_key},
     validation::{Errors, Field},
 };
 use ipnet::IpNet;
@@ -203,7 +203,7 @@ fn choose_address(
         Some(ip) if !range.contains(&ip) || is_reserved(ip) => Err(format!(
             "failed to allocate IP {ip}: the provided IP ({ip}) is not in the valid range. The range of valid IPs is {range}"
         )),
-        Some(ip) if is_taken(ip) => Err(format!(
+        Some(ip) if is_taken(ip) && unfinished(allocator, ip).is_none() => Err(format!(
             "failed to allocate IP {ip}: provided IP is already allocated"
         )),
         Some(ip) => Ok(ip),
@@ -223,9 +223,19 @@ fn take_address(allocator: &Allocator<'_>, name: &str, address: IpAddr, claims: 
         r#"{{"kind":"IPAddress","apiVersion":"networking.k8s.io/v1","metadata":{{"name":"{chosen}","uid":"{uid}","creationTimestamp":"{time}","labels":{{"ipaddress.kubernetes.io/ip-family":"{family}","ipaddress.kubernetes.io/managed-by":"ipallocator.k8s.io"}}}},"spec":{{"parentRef":{{"resource":"services","namespace":"{}","name":{parent}}}}}}}"#,
         allocator.write.namespace,
     );
-    claims
-        .take
-        .push((store_key(ADDRESSES, &chosen), object.into()));
+    claims.reserve.push(Reservation {
+        key: store_key(ADDRESSES, &chosen),
+        value: object.into(),
+        replaces: unfinished(allocator, address).unwrap_or(0),
+    });
+}
+
+/// Returns the revision of a reservation that another write of this Service has not completed.
+fn unfinished(allocator: &Allocator<'_>, address: IpAddr) -> Option<u64> {
+    let (view, write) = (allocator.cx.view(), allocator.write);
+    let reserved = view.collection(ADDRESSES).get("", &address.to_string())?;
+    let (service, _) = missing_owner(&view, reserved)?;
+    (service == key_of(write.namespace, write.name)).then(|| reserved.revision())
 }
 
 /// Returns a free address from the upper part of the range. The lower part is left for explicit
