@@ -171,7 +171,11 @@ impl Encoder {
 
     async fn items(&self, mut objects: Vec<Arc<Object>>) -> Result<Vec<Item>> {
         if self.converts() {
-            self.call.convert_all(&mut objects).await?;
+            let converted = self.call.convert_all(&mut objects).await;
+            // The objects are already deleted, so they are reported in the version that they have.
+            if self.call.request.info.verb != "deletecollection" {
+                converted?;
+            }
         }
         Ok(objects.into_iter().map(Item::stored).collect())
     }

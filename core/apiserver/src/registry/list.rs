@@ -27,6 +27,15 @@ struct Source {
     cached: Option<Collection>,
 }
 
+/// The objects of a page.
+struct Selection {
+    objects: Vec<Arc<Object>>,
+    /// Whether objects follow. As in Kubernetes, none of them may match the selector.
+    has_more: bool,
+    /// Their number, unless an index was read.
+    remaining: Option<u64>,
+}
+
 impl Call {
     pub(crate) async fn list(&self) -> Result<Reply> {
         self.page().await.map(Reply::List)
@@ -88,37 +97,44 @@ impl Call {
     async fn page(&self) -> Result<List> {
         let options = self.list_options(false)?;
         let source = self.source(&options).await?;
-        let (mut objects, total) = self.select(&source, &options).await?;
-        let (mut next, mut remaining) = (None, None);
-        if options.limit > 0 && objects.len() > options.limit {
-            objects.truncate(options.limit);
+        let Selection {
+            objects,
+            has_more,
+            remaining,
+        } = self.select(&source, &options).await?;
+        let next = objects.last().filter(|_| has_more).map(|last| {
+            let mut issued = self.unix_seconds();
             if let Some(all) = &source.cached {
-                self.cx
-                    .storage
-                    .cache
-                    .keep(&self.resource.collection, source.revision, all);
+                issued = self.cx.storage.cache.keep(
+                    &self.resource.collection,
+                    source.revision,
+                    all,
+                    issued,
+                );
             }
-            remaining = total.map(|total| total.saturating_sub(options.limit) as u64);
-            let last = &objects[options.limit - 1];
             let last = if self.namespace().is_empty() {
                 last.key()
             } else {
                 last.name()
             };
-            let issued = options.next.as_ref().and_then(|token| token.issued);
-            let token = ContinueToken {
+            let issued = options
+                .next
+                .as_ref()
+                .and_then(|token| token.issued)
+                .or(Some(issued));
+            ContinueToken {
                 revision: Some(source.revision),
                 start: format!("{last}\0"),
-                issued: issued.or_else(|| Some(self.unix_seconds())),
+                issued,
                 remaining,
-            };
-            next = Some(token.write());
-        }
+            }
+            .write()
+        });
         Ok(List {
             objects,
             revision: source.revision,
             next,
-            remaining,
+            remaining: remaining.filter(|_| has_more && options.selector.is_empty()),
         })
     }
 
@@ -129,7 +145,10 @@ impl Call {
             None => (options.version, options.exact),
         };
         let view = match least {
-            Some(revision) => storage.reached(revision).await?,
+            Some(revision) => storage
+                .reached(revision)
+                .await
+                .map_err(|status| status.with_retry_after((!is_exact).into()))?,
             None => storage.fresh().await?,
         };
         let Some(revision) = least.filter(|_| is_exact) else {
@@ -149,13 +168,7 @@ impl Call {
         })
     }
 
-    /// Returns the objects of a page, and at least one more if there is one. Without a selector it
-    /// also counts all objects from the start of the page on.
-    async fn select(
-        &self,
-        source: &Source,
-        options: &ListOptions,
-    ) -> Result<(Vec<Arc<Object>>, Option<usize>)> {
+    async fn select(&self, source: &Source, options: &ListOptions) -> Result<Selection> {
         let (selector, namespace) = (&options.selector, self.namespace());
         let scope = self.scope(selector);
         let mut start = key_of(
@@ -165,7 +178,7 @@ impl Call {
         let mut total = source
             .cached
             .as_ref()
-            .filter(|_| selector.is_empty())
+            .filter(|_| scope == self.scope(&Selector::default()))
             .map(
                 |all| match options.next.as_ref().map(|token| token.remaining) {
                     None => all.count(namespace),
@@ -174,7 +187,7 @@ impl Call {
                 },
             );
         let mut batch = (options.limit > 0).then(|| options.limit.min(MAX_KEYS_PER_READ) + 1);
-        let mut selected = Vec::new();
+        let (mut objects, mut passed) = (Vec::new(), 0);
         loop {
             let mut candidates = match &source.cached {
                 Some(all) => Vec::from_iter(
@@ -191,7 +204,7 @@ impl Call {
                         batch.unwrap_or(0),
                     );
                     let (found, following) = past.await?.ok_or_else(|| self.too_old(options))?;
-                    total = total.or(selector.is_empty().then_some(found.len() + following));
+                    total = total.or(Some(found.len() + following));
                     found
                 }
             };
@@ -200,14 +213,27 @@ impl Call {
                 .filter(|_| batch == Some(candidates.len()));
             let next = last.map(|last| format!("{}\0", last.key()));
             self.make_selectable(selector, &mut candidates).await?;
-            selected.extend(
-                candidates
-                    .into_iter()
-                    .filter(|object| self.selects(selector, object)),
-            );
+            for object in candidates {
+                if options.limit > 0 && objects.len() == options.limit {
+                    let has_more = !matches!(scope, Scope::Object(_));
+                    return Ok(Selection {
+                        objects,
+                        has_more,
+                        remaining: total.map(|total| total.saturating_sub(passed) as u64),
+                    });
+                }
+                passed += 1;
+                objects.extend(self.selects(selector, &object).then_some(object));
+            }
             match next {
-                Some(next) if selected.len() <= options.limit => start = next,
-                _ => return Ok((selected, total)),
+                Some(next) => start = next,
+                None => {
+                    return Ok(Selection {
+                        objects,
+                        has_more: false,
+                        remaining: None,
+                    });
+                }
             }
             batch = batch.map(|batch| MAX_KEYS_PER_READ.min(2 * batch));
         }

@@ -69,7 +69,7 @@ impl Call {
 
 /// Returns a `resourceVersion` as a number; Kubernetes' wording if it is none.
 pub(super) fn version(text: &str) -> std::result::Result<u64, String> {
-    text.parse().map_err(|_| {
+    text.parse().ok().filter(|_| !text.starts_with('+')).ok_or_else(|| {
         let shown = go_quote(text);
         format!(
             "resourceVersion: Invalid value: {shown}: strconv.ParseUint: parsing {shown}: invalid syntax"

@@ -114,8 +114,8 @@ impl Call {
             .get(&kind.group, &kind.version, &kind.plural);
         let since = match successor {
             Some(same) if Arc::ptr_eq(&same, &self.resource) => return Ok(None),
-            Some(other) if other.current_since > self.resource.current_since => other.current_since,
-            _ => u64::MAX,
+            Some(other) => other.defined_at,
+            None => u64::MAX,
         };
         // The catalog changes before the log has the changes of the same batch.
         Ok(Some(since.min(self.cx.storage.fresh().await?.revision())))

@@ -119,24 +119,27 @@ async fn streamed_list_is_the_same_in_json_protobuf_and_gzip() {
     let line = format!("GET {MAPS}?limit=7");
     let json = send(&api, &line, &[], "").await.into_body();
     let kind = BUILTIN.resource("", "v1", "configmaps").unwrap();
-    let protobuf = wire::any_to_protobuf(kind, &Tree::parse(json.clone()).unwrap()).unwrap();
+    let (list, _) = kind
+        .schema
+        .types()
+        .find(|(_, of)| of.name.ends_with(".ConfigMapList"))
+        .unwrap();
+    let expected = Tree::parse(json).unwrap();
     // The second list in protobuf uses the sizes that the first one measured.
-    for (media, expected) in [
-        ("*/*", &json[..]),
-        (PROTOBUF, &protobuf),
-        (PROTOBUF, &protobuf),
-    ] {
+    for media in ["*/*", PROTOBUF, PROTOBUF] {
         let headers = [("accept", media), ("accept-encoding", "br, gzip")];
         let (response, mut plain) = (send(&api, &line, &headers, "").await, Vec::new());
         assert_eq!(response.headers()["content-encoding"], "gzip");
         flate2::read::GzDecoder::new(&response.body()[..])
             .read_to_end(&mut plain)
             .unwrap();
+        let found = match media {
+            PROTOBUF => wire::from_protobuf(&kind.schema, list, &plain).unwrap(),
+            _ => Tree::parse(plain.into()).unwrap(),
+        };
         assert!(
-            plain == expected,
-            "{media}: {} bytes, expected {}",
-            plain.len(),
-            expected.len()
+            found.equal(found.root(), &expected, expected.root()),
+            "{media}"
         );
     }
     let small = send(

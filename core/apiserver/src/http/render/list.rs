@@ -171,7 +171,7 @@ impl Encoder {
     /// Appends an item in protobuf, and returns the size of its message.
     fn write_message(&self, object: &Object, out: &mut Vec<u8>) -> u32 {
         let transcode = |out: &mut Vec<u8>| {
-            protobuf::transcode(&self.call.kind, object.stored(), object.revision(), out)
+            protobuf::transcode(&self.call.kind, object.stored(), object.revision(), out);
         };
         if let Some(&bytes) = object.protobuf_bytes.get() {
             open_content(bytes as usize, out);
@@ -216,7 +216,7 @@ impl Chunks {
         {
             match item {
                 Item::Stored(object, _) if self.is_protobuf => {
-                    _ = self.encoder.write_message(&object, &mut chunk)
+                    _ = self.encoder.write_message(&object, &mut chunk);
                 }
                 item => {
                     self.encoder.write_item(item, &mut chunk);

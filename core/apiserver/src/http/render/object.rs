@@ -147,7 +147,7 @@ impl Encoder {
                     .path(&["metadata", "annotations", INITIAL_EVENTS_END])
                     .is_none() =>
             {
-                out.extend_from_slice(b"null")
+                out.extend_from_slice(b"null");
             }
             _ => self.write_partial(item, out),
         }
@@ -157,7 +157,10 @@ impl Encoder {
     pub(super) fn printer(&self) -> Cow<'_, Printer> {
         match self.call.resource.subresource(self.call.subresource()) {
             Some(Subresource::Projection(kind, _)) if kind.kind == "Scale" => {
-                Cow::Owned(Printer::scale())
+                Cow::Owned(match self.call.kind.custom {
+                    true => crate::custom::scale_printer(),
+                    false => Printer::scale(),
+                })
             }
             Some(Subresource::Projection(..) | Subresource::Action(..)) => Cow::default(),
             _ => Cow::Borrowed(&self.call.resource.printer),

@@ -35,7 +35,7 @@ impl Layout {
                 (Some("kind"), b"kind") => _ = scanner.skip()?,
                 (Some("apiVersion"), b"apiVersion") => layout.api_version = scanner.skip()?,
                 (Some("metadata"), b"metadata") => {
-                    layout.metadata = layout.read_metadata(scanner, text)?
+                    layout.metadata = layout.read_metadata(scanner, text)?;
                 }
                 (Some(_), _) | (_, b"kind" | b"apiVersion" | b"metadata") => return None,
                 (None, b"spec") => layout.spec = layout.read_fields(scanner, name, selectable)?,
@@ -55,7 +55,7 @@ impl Layout {
                 b"resourceVersion" => return None,
                 b"uid" => self.uid = scanner.skip()?,
                 b"deletionTimestamp" => {
-                    self.is_terminating = text[scanner.skip()?.0 as usize] == b'"'
+                    self.is_terminating = text[scanner.skip()?.0 as usize] == b'"';
                 }
                 b"labels" => {
                     let mut labels = Vec::new();

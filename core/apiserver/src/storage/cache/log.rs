@@ -57,6 +57,7 @@ const CHANGE_BYTES: usize = 256;
 const MAX_TAKEN_BYTES: usize = 256 << 10;
 /// The number of revisions of a resource that are kept for paged lists.
 const MAX_KEPT_REVISIONS: usize = 32;
+const TOKEN_REUSE_SECONDS: u64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Log {
@@ -69,9 +70,9 @@ pub(super) struct Log {
     dropped: u64,
     waiting: BTreeMap<Scope, Watchers>,
     next_watcher: u64,
-    /// The collections of paged lists, by revision. Each goes with the first change after it, so
-    /// that it holds no object which the log has dropped.
-    kept: BTreeMap<u64, Collection>,
+    /// The collections of paged lists and their times, by revision. Each goes with the first change
+    /// after it, so that it holds no object which the log has dropped.
+    kept: BTreeMap<u64, (Collection, u64)>,
 }
 
 /// The watchers of one scope.
@@ -333,16 +334,28 @@ impl Cache {
         }
     }
 
-    /// Keeps a collection for the later pages of a list at `revision`.
-    pub(crate) fn keep(&self, resource: &str, revision: u64, collection: &Collection) {
+    /// Keeps a collection for the later pages of a list at `revision`. Returns the Unix time for
+    /// its tokens: `now`, or that of a recent list, so that equal requests get equal tokens.
+    pub(crate) fn keep(
+        &self,
+        resource: &str,
+        revision: u64,
+        collection: &Collection,
+        now: u64,
+    ) -> u64 {
         let mut state = self.lock();
         let log = state.log(resource.into());
+        let earlier = log.kept.get(&revision).map(|(_, issued)| *issued);
+        let issued = earlier
+            .filter(|issued| now < issued + TOKEN_REUSE_SECONDS)
+            .unwrap_or(now);
         if revision >= log.dropped {
-            log.kept.insert(revision, collection.clone());
+            log.kept.insert(revision, (collection.clone(), issued));
         }
         if log.kept.len() > MAX_KEPT_REVISIONS {
             log.kept.pop_first();
         }
+        issued
     }
 
     /// Returns a collection as of a revision that the cache has reached, if it still has that state.
@@ -352,7 +365,7 @@ impl Cache {
         if latest.changed().max(state.floor) <= revision {
             return Some(latest.clone());
         }
-        state.logs.get(resource)?.kept.get(&revision).cloned()
+        Some(state.logs.get(resource)?.kept.get(&revision)?.0.clone())
     }
 
     fn register(

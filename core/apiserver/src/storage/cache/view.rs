@@ -87,7 +87,7 @@ impl View {
         let snapshot = Arc::make_mut(&mut self.0);
         snapshot.generation += 1;
         let all = Arc::make_mut(snapshot.resources.entry(resource.clone()).or_default());
-        (all.changed, all.generation) = (all.changed.max(revision), snapshot.generation);
+        (all.changed, all.generation) = (revision, snapshot.generation);
         let old = match &new {
             Some(new) => all.objects.insert(new.key().clone(), new.clone()),
             None => all.objects.remove(key),
