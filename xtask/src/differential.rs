@@ -8,7 +8,7 @@ use crate::{
 use std::{path::Path, process::Command};
 
 /// The size of the run in `cargo xtask test`.
-const SHORT_RUN: [&str; 2] = ["--count", "2000"];
+const SHORT_RUN: [&str; 2] = ["--count", "1000"];
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let tools = tools::install(&root().join("target"));

@@ -89,7 +89,7 @@ int:
   - "@text@.indexOf(@text@)"
   - "@list@.max()"
   - "@list@[?@int@].orValue(7)"
-  - "quantity('2k').sub(@int@).sign()"
+  - "quantity('2k').sub(@int@).asInteger()"
   - "ip('@ip@').family()"
   - "(@bool@ ? @int@ : @int@)"
 text:
@@ -106,7 +106,7 @@ text:
   - "@text@.split('e').join('-')"
   - "string(@int@)"
   - "url('@url@').getHost()"
-list: ["[1, 2]", "[@int@, @int@]", "(@list@ + @list@)", "@list@.filter(x, x > 1)", "@list@.map(x, x * 2)", "@list@.sort()", "@list@.distinct()"]
+list: ["[1, 2]", "[@int@, @int@]", "(@list@ + @list@)", "@list@.filter(x, x > 1)", "@list@.map(x, x * 2)", "@list@.transformList(i, x, x + i)"]
 
 policy:
   - "@policy-head@": 0

@@ -111,6 +111,7 @@ StatefulSet:
   - spec: {selector: *selector, template: *template, volumeClaimTemplates: [{metadata: {name: data}, spec: *claim}]}
 Job:
   - spec: {suspend: true, template: &once {spec: {restartPolicy: Never, containers: [{name: a, image: web}]}}}
+  - spec: {template: {metadata: {labels: {app: web}}, spec: {restartPolicy: OnFailure, containers: [{name: a, image: web}]}}}
   - spec: {template: *once, podFailurePolicy: {rules: [{action: Ignore, onExitCodes: {operator: In, values: [1, 2]}}]}}
     status: {startTime: "2020-01-02T03:04:05Z", failed: 1, conditions: [{type: FailureTarget, status: "True"}, {type: Failed, status: "True"}]}
   - spec: {template: *once, completionMode: Indexed, completions: 4, backoffLimitPerIndex: 1, successPolicy: {rules: [{succeededIndexes: 0-1}]}}

@@ -3,12 +3,13 @@
 //! They are numbered in order of appearance, so a server that keeps a value which the other changes,
 //! such as the resourceVersion in a write without effect, still differs.
 
-use crate::json::text;
+use crate::json::{items, text};
 use serde_json::Value;
 
 /// The stand-in for the name of a case's object, which is new in each run.
 pub(crate) const NAME: &str = "specimen";
 const UID: &str = "00000000-0000-4000-8000-000000000000";
+const TOKEN_VOLUME: &str = "kube-api-access-0";
 /// The stand-in for the current time. Generated times are earlier.
 const NOW: &str = "2021-01-01T00:00:00Z";
 /// The only address and port in the servers' ranges that generated objects request.
@@ -49,6 +50,14 @@ impl Aliases {
         if !uid.is_empty() && self.parts.iter().all(|(known, _)| known != uid) {
             self.parts.push((uid.into(), UID));
         }
+        for volume in items(&body["spec"]["volumes"]) {
+            let name = text(&volume["name"]);
+            if name.starts_with("kube-api-access-")
+                && self.parts.iter().all(|(known, _)| known != name)
+            {
+                self.parts.push((name.into(), TOKEN_VOLUME));
+            }
+        }
         if let Some(version) = body.pointer_mut("/metadata/resourceVersion") {
             self.number(version, |index| (900_000_000 + index).to_string().into());
         }
@@ -63,9 +72,6 @@ impl Aliases {
                 "nodePort" | "healthCheckNodePort" if *value != FIXED_PORT => {
                     self.number(value, |index| (32_000 + index).into())
                 }
-                "name" if string.starts_with("kube-api-access-") => {
-                    self.number(value, |index| format!("kube-api-access-{index}").into())
-                }
                 "token" => *value = "token".into(),
                 _ if string.len() == NOW.len() && string.ends_with('Z') && string > NOW => {
                     *value = NOW.into()
@@ -76,6 +82,11 @@ impl Aliases {
                 replace(value, actual, alias);
             }
         });
+        for pointer in ["/status/resourceRules", "/status/nonResourceRules"] {
+            if let Some(Value::Array(rules)) = body.pointer_mut(pointer) {
+                rules.sort_by_key(Value::to_string);
+            }
+        }
         // The order of the entries depends on the second in which each was written.
         if let Some(Value::Array(entries)) = body.pointer_mut("/metadata/managedFields") {
             entries.sort_by_key(|entry| {
@@ -100,13 +111,16 @@ fn replace(value: &mut Value, from: &str, to: &str) {
         && string.contains(from)
     {
         *string = string.replace(from, to);
+    } else if value.is_object() && [from, to].contains(&TOKEN_VOLUME) {
+        let renamed = value.to_string().replace(from, to).parse();
+        *value = renamed.expect("a name has no quotes");
     }
 }
 
-/// Calls `change` with each scalar and the name of its field.
+/// Calls `change` with each scalar or `fieldsV1`, and the name of its field.
 fn visit(key: &str, value: &mut Value, change: &mut dyn FnMut(&str, &mut Value)) {
     match value {
-        _ if key == "fieldsV1" => {}
+        _ if key == "fieldsV1" => change(key, value),
         Value::Object(map) => map
             .iter_mut()
             .for_each(|(key, value)| visit(key, value, change)),

@@ -3,7 +3,7 @@
 
 use crate::{
     case::{Edit, Step, Verb},
-    fixtures::{Fixtures, create_namespace},
+    fixtures::{Fixtures, create_namespace, create_node},
     generate::{Generator, Vocabulary},
     known::Known,
     options::Options,
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 /// The number of requests after which definitions and policies are replaced.
 const ROUND_REQUESTS: usize = 5000;
-const REQUESTS_PER_FIXTURE: usize = 25;
+const REQUESTS_PER_FIXTURE: usize = 35;
 /// The shares of custom resources and of policies in a round. A built-in kind has one for each seed.
 const FIXTURE_SHARES: [(&str, usize); 2] = [("custom", 14), ("policy", 8)];
 const MAX_WRITES: usize = 8;
@@ -51,6 +51,7 @@ pub(crate) fn run(options: &Options) -> Outcome {
     for namespace in subjects.iter().flat_map(|(subject, _)| &subject.namespace) {
         create_namespace(&servers, namespace)?;
     }
+    create_node(&servers)?;
     let [custom, policy] =
         FIXTURE_SHARES.map(|(name, shares)| if is_wanted(name) { shares } else { 0 });
     let shares = custom + policy + subjects.iter().map(|(_, shares)| shares).sum::<usize>();

@@ -104,6 +104,7 @@ impl Step {
                 let mut body = part(&desired, &keys, true);
                 body["apiVersion"] = current["apiVersion"].clone();
                 body["kind"] = current["kind"].clone();
+                body["metadata"]["name"] = current["metadata"]["name"].clone();
                 (apply, "?fieldManager=applier", body)
             }
             Verb::ApplyAll => {

@@ -67,21 +67,26 @@ pub(crate) fn compare([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
             detail: detail.clone(),
         })
     };
-    let mut balance = BTreeMap::<_, i64>::new();
-    for (response, weight) in [(theirs, -1), (ours, 1)] {
+    let mut balance = BTreeMap::<_, [usize; 2]>::new();
+    for (side, response) in [theirs, ours].into_iter().enumerate() {
         for cause in items(&response.body["details"]["causes"]) {
-            *balance
+            balance
                 .entry((text(&cause["reason"]), text(&cause["field"])))
-                .or_default() += weight;
+                .or_default()[side] += 1;
         }
     }
-    balance.retain(|_, count| *count != 0);
+    balance.retain(|_, [theirs, ours]| theirs != ours);
     let are_validated = [theirs, ours]
         .iter()
         .all(|response| response.is_success() || response.code == 422);
     if !balance.is_empty() && (are_validated || theirs.code == ours.code) {
         for ((reason, field), count) in balance {
-            let side = if count > 0 { "extra" } else { "missing" };
+            let side = match count {
+                [0, _] => "extra",
+                [_, 0] => "missing",
+                [theirs, ours] if ours > theirs => "more",
+                _ => "fewer",
+            };
             add(format!("{side} {reason} {}", without_indexes(field)));
         }
     } else if theirs.code != ours.code || theirs.body["reason"] != ours.body["reason"] {
@@ -202,7 +207,7 @@ mod tests {
         assert!(signatures([rejection("x", 1), rejection("y", 1)]).is_empty());
         assert_eq!(
             signatures([rejection("x", 1), rejection("x", 2)]),
-            ["extra Invalid a[].b"]
+            ["more Invalid a[].b"]
         );
         assert_eq!(
             signatures([rejection("x", 1), (201, json!({}))]),

@@ -117,9 +117,10 @@ impl<'a> Fixtures<'a> {
     }
 
     pub(crate) fn wait_until_effective(&self) -> Outcome {
-        self.probes
-            .iter()
-            .try_for_each(|(request, code)| self.servers.wait_for(request, *code))
+        self.probes.iter().try_for_each(|(request, code)| {
+            self.servers
+                .wait_for(request, &|response| response.code == *code)
+        })
     }
 
     /// Creates an object as a case. If both servers accept it, returns it with its actual name.
@@ -157,12 +158,28 @@ impl Drop for Fixtures<'_> {
 /// Creates a namespace with the service account that no controller is there to add.
 pub(crate) fn create_namespace(servers: &Servers, name: &str) -> Outcome {
     let accounts = format!("/api/v1/namespaces/{name}/serviceaccounts");
-    for (path, name) in [("/api/v1/namespaces", name), (&accounts, "default")] {
-        let request = Request::new("POST", path, json!({"metadata": {"name": name}}));
-        for response in servers.exchange([&request; 2]) {
-            if !matches!(response.code, 201 | 409) {
-                return Err(format!("POST {path}: {}", response.message()).into());
-            }
+    ensure(
+        servers,
+        "/api/v1/namespaces",
+        json!({"metadata": {"name": name}}),
+    )?;
+    ensure(servers, &accounts, json!({"metadata": {"name": "default"}}))
+}
+
+/// Creates the node of the generated pods, which admission reads when one is resized.
+pub(crate) fn create_node(servers: &Servers) -> Outcome {
+    let status = json!({"allocatable": {"cpu": "1T", "memory": "1Ti"}});
+    ensure(
+        servers,
+        "/api/v1/nodes",
+        json!({"metadata": {"name": "a"}, "status": status}),
+    )
+}
+
+fn ensure(servers: &Servers, path: &str, object: Value) -> Outcome {
+    for response in servers.exchange([&Request::new("POST", path, object); 2]) {
+        if !matches!(response.code, 201 | 409) {
+            return Err(format!("POST {path}: {}", response.message()).into());
         }
     }
     Ok(())

@@ -67,9 +67,9 @@ impl Report {
         session.clean_up();
         let mut differs = |case: &Case| {
             let again = Session::replay(session.servers, session.subject, case);
-            let found = self
-                .first_unlisted(&again)
-                .filter(|_| again.case.steps.len() == case.steps.len());
+            let found = self.first_unlisted(&again).filter(|_| {
+                again.case.steps.len() == case.steps.len() && again.severity() <= session.severity()
+            });
             let found = found.filter(|found| found.signature == difference.signature);
             found.map(|found| difference = found).is_some()
         };

@@ -12,14 +12,14 @@ use tokio::runtime::{Builder, Runtime};
 /// The minor version of Kubernetes that Luthier implements.
 const MINOR: u64 = 36;
 const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REFERENCE_FLAGS: &str = "--etcd-servers=http://127.0.0.1:2379 --bind-address=127.0.0.1
     --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir=certs
     --token-auth-file=tokens.csv --authorization-mode=Node,RBAC --allow-privileged
     --enable-admission-plugins=NodeRestriction --service-cluster-ip-range=10.96.0.0/12
     --service-account-issuer=https://kubernetes.default.svc.cluster.local
     --service-account-key-file=key.pem --service-account-signing-key-file=key.pem
-    --enable-priority-and-fairness=false --watch-cache=false";
+    --enable-priority-and-fairness=false --watch-cache=false --feature-gates=ContainerStopSignals=true";
 /// The features of the API that are off by default in 1.34, and on in 1.36.
 const GATES: &str = "ClearingNominatedNodeNameAfterBinding ContainerRestartRules
     DeploymentReplicaSetTerminatingReplicas DRAConsumableCapacity DRADeviceBindingConditions
@@ -164,7 +164,7 @@ impl Servers {
             _daemons: [ours, theirs, etcd],
             _directory: directory,
         };
-        servers.wait_for(&Request::get("/readyz"), 200)?;
+        servers.wait_for(&Request::get("/readyz"), &Response::is_success)?;
         Ok(servers)
     }
 
@@ -186,15 +186,19 @@ impl Servers {
             .body
     }
 
-    /// Repeats a request until both servers respond with `code`.
-    pub(crate) fn wait_for(&self, request: &Request, code: u16) -> Outcome {
+    /// Repeats a request until the responses of both servers are ready.
+    pub(crate) fn wait_for(
+        &self,
+        request: &Request,
+        is_ready: &dyn Fn(&Response) -> bool,
+    ) -> Outcome {
         let mut last = String::new();
         for _ in 0..TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
             let mut responses = self
                 .exchange([request; 2])
                 .into_iter()
                 .zip(["kube-apiserver", "Luthier"]);
-            let Some((response, server)) = responses.find(|(response, _)| response.code != code)
+            let Some((response, server)) = responses.find(|(response, _)| !is_ready(response))
             else {
                 return Ok(());
             };
@@ -203,7 +207,7 @@ impl Servers {
                 .block_on(async { self.env.sleep(POLL_INTERVAL).await });
         }
         Err(format!(
-            "{} {}: expected {code}, but {last}",
+            "{} {}: after {TIMEOUT:?}, {last}",
             request.method, request.path
         )
         .into())

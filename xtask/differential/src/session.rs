@@ -4,7 +4,7 @@ use crate::{
     aliases::{Aliases, NAME},
     case::{Case, Step},
     compare::{Difference, compare},
-    json::{edit, text},
+    json::{edit, items, text},
     servers::{Request, Response, Servers},
     subject::Subject,
 };
@@ -78,6 +78,14 @@ impl<'a> Session<'a> {
         session
     }
 
+    /// Returns the number of faults in the last responses, which shrinking must not raise.
+    pub(crate) fn severity(&self) -> usize {
+        let faults = |response: &Response| {
+            usize::from(!response.is_success()) + items(&response.body["details"]["causes"]).len()
+        };
+        self.responses.iter().map(faults).sum()
+    }
+
     /// Returns whether both servers have stored the object, and agree so far.
     pub(crate) fn can_continue(&self) -> bool {
         self.stored.is_some() && self.differences.is_empty()
@@ -88,6 +96,21 @@ impl<'a> Session<'a> {
         let Some(path) = self.stored.as_ref().filter(|_| self.can_continue()) else {
             return false;
         };
+        if self.case.steps.is_empty() && self.subject.name == "CustomResourceDefinition" {
+            // The names of a definition become immutable when it is established.
+            let is_established = |response: &Response| {
+                items(&response.body["status"]["conditions"])
+                    .iter()
+                    .any(|it| it["type"] == "Established" && it["status"] == "True")
+            };
+            if let Err(error) = self.servers.wait_for(&Request::get(path), &is_established) {
+                self.differences.push(Difference {
+                    signature: "not established".into(),
+                    detail: error.to_string(),
+                });
+                return false;
+            }
+        }
         let mut request = step.request(&self.current);
         request.path.insert_str(0, path);
         self.case.steps.push(step);

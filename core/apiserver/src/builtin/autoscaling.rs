@@ -5,7 +5,7 @@ mod conversion;
 mod spec;
 
 use crate::{
-    builtin::{Rules, gated::drop_gated},
+    builtin::{Rules, empty::null_if_empty, gated::drop_gated},
     extend::{Context, Extensions},
     request::Write,
     tables::{Column, Row, or_none},
@@ -41,7 +41,8 @@ const V1: Rules = Rules::new(validate_v1)
 const STATUS: Rules = Rules::new(|new, _, errors| {
     errors.not_negative(&new.dig("status.currentReplicas"));
     errors.not_negative(&new.dig("status.desiredReplicas"));
-});
+})
+.with_prepare(|_, write, new| null_if_empty(new, write.old, "status.currentMetrics"));
 
 const COLUMNS: &[Column] = &[
     Column::NAME,

@@ -2,7 +2,7 @@
 
 use super::core::{Settings, is_own_endpoints};
 use crate::{
-    builtin::{gated::drop_gated, rules::is_changed},
+    builtin::{empty::null_if_empty, gated::drop_gated, rules::is_changed},
     extend::{Context, Extensions, Resource, Strategy, is_changed_outside},
     request::Write,
     storage::Claims,
@@ -69,6 +69,8 @@ impl Strategy for EndpointSlices {
         ) {
             drop_gated(new, None, "endpoints.*", &["deprecatedTopology"]);
         }
+        null_if_empty(new, write.old, "endpoints");
+        null_if_empty(new, write.old, "ports");
         Ok(())
     }
 
@@ -112,7 +114,9 @@ impl Strategy for EndpointSlices {
 fn validate_ports(ports: &Field<'_>, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for port in errors.bounded(ports, MAX_PORTS) {
-        errors.optional_format(&port.get("name"), name::label);
+        if !port.get("name").is_empty() {
+            errors.format(&port.get("name"), name::label);
+        }
         errors.unique(&port.get("name"), &mut names);
         errors.optional_one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"]);
         errors.optional_format(&port.get("appProtocol"), name::qualified);

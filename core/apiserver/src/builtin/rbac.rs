@@ -1,7 +1,7 @@
 //! The group `rbac.authorization.k8s.io`. The authorizer checks writes for escalation.
 
 use crate::{
-    builtin::{Rules, rules::is_changed, workload},
+    builtin::{Rules, empty::null_if_empty, rules::is_changed, workload},
     extend::Extensions,
     tables::{Column, Row},
     validation::{Errors, Field, name},
@@ -10,7 +10,9 @@ use crate::{
 const GROUP: &str = "rbac.authorization.k8s.io";
 
 pub(super) fn install(extensions: &mut Extensions) {
-    let (role, binding) = (Rules::new(validate_role), Rules::new(validate_binding));
+    let role = Rules::new(validate_role)
+        .with_prepare(|_, write, new| null_if_empty(new, write.old, "rules"));
+    let binding = Rules::new(validate_binding);
     for (plural, rules, columns) in [
         ("roles", role, Column::DEFAULT),
         ("clusterroles", role, Column::DEFAULT),

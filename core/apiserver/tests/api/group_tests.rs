@@ -251,3 +251,20 @@ async fn only_semantic_versions_and_exact_time_zones_are_accepted() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn job_gets_the_labels_of_its_pods_only_if_it_has_none() {
+    let api = simulated().await;
+    let spec = r#"{"template":{"metadata":{"labels":{"a":"b"}},
+        "spec":{"restartPolicy":"Never","containers":[{"name":"c","image":"i"}]}}}"#;
+    for (labels, count) in [("null", 5), (r#"{"a":"b"}"#, 1)] {
+        let job = format!(r#"{{"metadata":{{"name":"a","labels":{labels}}},"spec":{spec}}}"#);
+        let job = write(
+            &api,
+            "POST /apis/batch/v1/namespaces/default/jobs?dryRun=All",
+            parse(&job),
+        )
+        .await;
+        assert_eq!(job["metadata"]["labels"].as_object().unwrap().len(), count);
+    }
+}

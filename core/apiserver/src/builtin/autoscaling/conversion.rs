@@ -260,7 +260,11 @@ fn to_v2(object: &mut Value) {
     let behavior =
         take_annotation(object, BEHAVIOR).map(|behavior| renamed(behavior, &RULES, true));
     for (section, field, value) in [
-        ("status", "currentMetrics", Some(current.into())),
+        (
+            "status",
+            "currentMetrics",
+            (!current.is_empty()).then(|| current.into()),
+        ),
         ("status", "conditions", take_annotation(object, CONDITIONS)),
         ("spec", "behavior", behavior),
     ] {

@@ -82,6 +82,15 @@ fn prepare(cx: &Context, write: &Write<'_>, new: &mut Tree) {
     if write.old.is_some() || job.dig("spec.manualSelector").flag() {
         return;
     }
+    // In Kubernetes, labels that default to the template's are the same map. Nodes are numbered in
+    // order of creation, so a default comes after all that the client sent.
+    let [metadata, spec, labels] =
+        ["metadata", "spec", "metadata.labels"].map(|path| job.dig(path).position().1);
+    let shares_labels = metadata < spec
+        && spec < labels
+        && job
+            .dig("metadata.labels")
+            .same(&job.dig("spec.template.metadata.labels"));
     for (key, value) in LABELS.map(|(key, source)| (key, job.dig(source).string())) {
         let mut add_to = |path: &str| {
             let map = path
@@ -92,6 +101,10 @@ fn prepare(cx: &Context, write: &Write<'_>, new: &mut Tree) {
             }
         };
         add_to("spec.template.metadata.labels");
+        // A name that is no label value is reported for the template only.
+        if shares_labels || labels.is_none() && name::label_value(&value).is_empty() {
+            add_to("metadata.labels");
+        }
         if key == UID_LABEL {
             add_to("spec.selector.matchLabels");
         }

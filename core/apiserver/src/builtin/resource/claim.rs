@@ -2,7 +2,7 @@
 
 use super::{MAX_ITEMS, TAINT_EFFECTS, claim_status, class, distinct, names};
 use crate::{
-    builtin::Rules,
+    builtin::{Rules, empty::null_if_empty},
     extend::{FieldMask, Resource},
     tables::{Column, Row},
     validation::{Errors, Field, metadata, name},
@@ -18,12 +18,15 @@ const MAX_SUBREQUESTS: usize = 8;
 pub(super) fn claims(kind: Arc<Kind>) -> Resource {
     let mask = FieldMask::STATUS.without_metadata();
     Rules::of_spec(validate)
+        .with_prepare(|_, write, new| null_if_empty(new, write.old, "spec.devices.requests"))
         .resource(kind, COLUMNS)
         .with_part("status", mask, claim_status::RULES)
 }
 
 pub(super) fn templates(kind: Arc<Kind>) -> Resource {
-    Rules::of_spec(validate_template).resource(kind, &[Column::NAME, Column::AGE])
+    Rules::of_spec(validate_template)
+        .with_prepare(|_, write, new| null_if_empty(new, write.old, "spec.spec.devices.requests"))
+        .resource(kind, &[Column::NAME, Column::AGE])
 }
 
 const COLUMNS: &[Column] = &[

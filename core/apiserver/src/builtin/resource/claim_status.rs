@@ -2,7 +2,7 @@
 
 use super::{MAX_ITEMS, claim::Requests, class, distinct, names};
 use crate::{
-    builtin::{Rules, core::volume},
+    builtin::{Rules, core::volume, empty::null_if_empty},
     extend::Context,
     request::Write,
     validation::{Errors, Field, condition, name, selector},
@@ -10,7 +10,7 @@ use crate::{
 use luthier_object::tree::Tree;
 use std::collections::BTreeSet;
 
-pub(super) const RULES: Rules = Rules::new(validate).with_prepare(drop_deallocated);
+pub(super) const RULES: Rules = Rules::new(validate).with_prepare(prepare);
 
 const MAX_CONSUMERS: usize = 256;
 const MAX_CONDITIONS: usize = 8;
@@ -30,7 +30,8 @@ fn allocated(claim: &Field<'_>) -> BTreeSet<DeviceId> {
 }
 
 /// Removes the drivers' status of the devices that this write deallocates.
-fn drop_deallocated(_: &Context, write: &Write<'_>, new: &mut Tree) {
+fn prepare(_: &Context, write: &Write<'_>, new: &mut Tree) {
+    null_if_empty(new, write.old, "status.devices.*.conditions");
     if let Some((old, list)) = write.old.zip(new.path(&["status", "devices"])) {
         let freed = &allocated(&Field::root(old)) - &allocated(&Field::root(new));
         new.retain(list, |tree, at| {

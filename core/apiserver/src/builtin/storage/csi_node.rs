@@ -1,7 +1,7 @@
 //! CSINode.
 
 use crate::{
-    builtin::{Rules, core::volume},
+    builtin::{Rules, core::volume, empty::null_if_empty},
     extend::Resource,
     tables::Column,
     validation::{Errors, Field, name},
@@ -15,7 +15,12 @@ use std::{
 const MAX_NODE_ID_BYTES: usize = 256;
 
 pub(super) fn resource(kind: Arc<Kind>) -> Resource {
-    Rules::of_spec(validate).resource(kind, COLUMNS)
+    Rules::of_spec(validate)
+        .with_prepare(|_, write, new| {
+            null_if_empty(new, write.old, "spec.drivers");
+            null_if_empty(new, write.old, "spec.drivers.*.topologyKeys");
+        })
+        .resource(kind, COLUMNS)
 }
 
 const COLUMNS: &[Column] = &[
