@@ -67,6 +67,8 @@
 //! | protobuf | built-in kinds, Status and discovery; the metadata of every kind; OpenAPI v2 and v3 |
 //! | WebSocket | watches and logs; exec, attach and port-forward are passed to the node |
 //!
+//! Objects and lists over 128 KiB are sent in gzip if the client accepts it.
+//!
 //! The format of a response is chosen before anything is written, so a 406 leaves no change behind.
 //! A watch event is encoded once for all watchers that use the same format, except for Tables. A
 //! WebSocket may carry its bearer token as a subprotocol. Exec, attach and port-forward need the
@@ -96,11 +98,11 @@
 //! |---|---|---|
 //! | a body, also through a proxy; a stored object | 3 MiB | 413 |
 //! | JSON values in an object or a patch | 250,000 | 413 |
-//! | depth of a body; of a stored object | [`tree::MAX_DEPTH`]; 120 | 400 |
+//! | depth of a body; of a stored object | [`luthier_object::tree::MAX_DEPTH`]; 120 | 400 |
 //! | YAML aliases | 3 MiB, and 99% of the nodes | 400 |
 //! | copies of a JSON patch | 3 MiB | 422 |
 //! | a request that is not long-running | 60 s, or its `timeout` | 504; 408 if its body stalls |
-//! | requests in flight, for each user | 512 seats in each lane, 48 MiB of bodies | a queue, then 429 |
+//! | requests in flight | 600 seats, by priority level; 48 MiB of bodies for each user | a queue, then 429 |
 //! | the changes of a resource kept for watches | 64 MiB for 1 min, 8 MiB for 5 min | a watch that lags further ends with 410 |
 //! | encoded watch events that are shared | the latest 4 MiB | a watch that lags further encodes its own |
 //! | age of a paged list | 5 min | 410, with a token that continues at the newest revision |
@@ -110,6 +112,12 @@
 //! | requests at a time on an HTTP/2 connection | 1000 | the client waits |
 //! | an idle connection | 90 s | it is closed |
 //! | reading resource metrics | 64 kubelets at a time, 4 MiB each; a request waits 3 s | the node is left out |
+//! | an admission webhook | its `timeoutSeconds`; a response of 8 MiB | its failure policy |
+//! | a conversion webhook | 30 s; a response of 8 times the request and 3 MiB | 500 |
+//! | the cost of CEL | 1 million an expression, 10 million an object or a policy | 422, or the failure policy |
+//! | a discovery or OpenAPI document of an aggregated API | 5 s, 16 MiB | it is left out |
+//! | each cache of tokens, certificates and reviews | 16 MiB | the oldest are verified again |
+//! | audit events not yet written | 32 MiB | events are dropped, and a health check fails |
 //! | one call of an admission hook | 10 s | 500 |
 //! | waiting for the store to reach a revision | 3 s | 504 |
 

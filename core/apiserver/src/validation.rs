@@ -7,6 +7,7 @@
 pub(crate) mod address;
 pub(crate) mod condition;
 mod constraint;
+mod equality;
 mod errors;
 mod field;
 pub(crate) mod metadata;

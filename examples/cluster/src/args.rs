@@ -16,7 +16,7 @@ pub(crate) mod test_server;
 pub(crate) use crate::kubeconfig::Kubeconfig;
 pub(crate) use controllers::ControllerOptions;
 pub(crate) use node::{Component, NetworkKind};
-pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Snapshot};
+pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Snapshot, Update};
 
 use crate::discovery::LOCAL_DATA_DIR;
 use clap::{Args, Subcommand, ValueEnum};
@@ -529,6 +529,7 @@ mod tests {
     use super::*;
     use crate::cli::Cli;
     use clap::CommandFactory;
+    use clap::Parser;
 
     #[test]
     fn clap_definitions_are_consistent() {

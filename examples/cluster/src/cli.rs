@@ -4,10 +4,8 @@ mod conflicts;
 
 use crate::{
     args::{
-        Agent, Check, Controllers, Down, Explain, Member, Scheduler, Server, Simulate, Token, Up,
-        install::Install,
-        store::{Etcd, Snapshot},
-        test_server,
+        Agent, Check, Controllers, Down, Etcd, Explain, Member, Scheduler, Server, Simulate,
+        Snapshot, Token, Up, install::Install, test_server,
     },
     logging::Logging,
 };

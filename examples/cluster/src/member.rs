@@ -3,7 +3,7 @@
 
 use crate::{
     Outcome,
-    args::{Kubeconfig, Member, store::Update},
+    args::{Kubeconfig, Member, Update},
 };
 use luthier::{
     admin::{self, Invitation, MemberId, Members, Removal},

@@ -13,7 +13,12 @@ use tokio_rustls::TlsAcceptor;
 async fn main() -> Result<(), Error> {
     let chain = CertificateDer::pem_file_iter("/tls/tls.crt")?.collect::<Result<_, _>>()?;
     let key = PrivateKeyDer::from_pem_file("/tls/tls.key")?;
-    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider);
+    let config = config
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth();
     let tls = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key)?));
     let listener = TcpListener::bind("0.0.0.0:8443").await?;
     let connections = stream::poll_fn(|cx| listener.poll_accept(cx).map(Some));

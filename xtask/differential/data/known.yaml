@@ -1,7 +1,7 @@
 # Expected differences. `difference` is a regular expression for the whole headline of a report, and
 # `context` one that must occur in the case or the responses. `source` is a file of Kubernetes 1.36.
 
-# Luthier differs on purpose.
+# Luthier differs from 1.36 too.
 - reason: A required time that is null is stored as the zero time, which typed clients can decode.
   source: staging/src/k8s.io/apimachinery/pkg/apis/meta/v1/time.go
   difference: '.*: other value \S*Time'
@@ -64,6 +64,21 @@
   source: staging/src/k8s.io/apiserver/pkg/admission/plugin/policy/mutating/patch/smd.go
   difference: 'policy .*'
   context: 'want .*failed to convert original object to typed object.*duplicate entries'
+- reason: A scale that adds spec.replicas to a custom resource owns it. In Kubernetes nobody does.
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/registry/customresource/etcd.go
+  difference: 'custom \S+: ((other|extra) value metadata.managedFields|code 409 .*)'
+  context: '(?s)/scale .*got .*"scale"'
+- reason: The response to a TokenReview has no managedFields.
+  source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/create.go
+  difference: 'TokenReview Create: missing value metadata.managedFields'
+- reason: The rules of system:masters are listed even without its binding, and so twice with it.
+  source: pkg/registry/authorization/selfsubjectrulesreview/rest.go
+  difference: 'SelfSubjectRulesReview Create: other value status.(nonR|r)esourceRules'
+  context: 'got  .*\["\*"\],"verbs":\["\*"\]\},\{[^}]*\["\*"\],"verbs":\["\*"\]'
+- reason: A definition keeps an empty conversion webhook, and fields inside `subresources.status`.
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1/conversion.go
+  difference: 'CustomResourceDefinition \w+: (extra value \S*(conversion.(f:)?webhook|subresources.status)\S*|missing warning unknown field)'
+  context: '(webhook(":| = )\{\}|status(":| = )\{"\w+":)'
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.

@@ -70,11 +70,11 @@ impl Aliases {
                     self.number(value, |index| format!("10.111.255.{index}").into());
                 }
                 "nodePort" | "healthCheckNodePort" if *value != FIXED_PORT => {
-                    self.number(value, |index| (32_000 + index).into())
+                    self.number(value, |index| (32_000 + index).into());
                 }
                 "token" => *value = "token".into(),
                 _ if string.len() == NOW.len() && string.ends_with('Z') && string > NOW => {
-                    *value = NOW.into()
+                    *value = NOW.into();
                 }
                 _ => {}
             }

@@ -65,7 +65,7 @@ pub(crate) fn compare([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
         found.push(Difference {
             signature,
             detail: detail.clone(),
-        })
+        });
     };
     let mut balance = BTreeMap::<_, [usize; 2]>::new();
     for (side, response) in [theirs, ours].into_iter().enumerate() {
@@ -115,7 +115,7 @@ fn values(path: &str, theirs: &Value, ours: &Value, found: &mut Vec<Difference>)
                 match (theirs.get(key), ours.get(key)) {
                     (Some(theirs), Some(ours)) => values(&path, theirs, ours, found),
                     (Some(value), None) => {
-                        found.push(at("missing", &path, format!("want {value}")))
+                        found.push(at("missing", &path, format!("want {value}")));
                     }
                     (None, _) => found.push(at("extra", &path, format!("got {}", ours[key]))),
                 }

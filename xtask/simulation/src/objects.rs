@@ -83,7 +83,7 @@ impl fmt::Display for Object {
 
 /// All objects but Leases and Events, by uid.
 #[derive(Debug, Default)]
-pub(crate) struct Objects(BTreeMap<String, Object>);
+pub(crate) struct Objects(pub(crate) BTreeMap<String, Object>);
 
 impl Objects {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Object> {

@@ -35,6 +35,8 @@ pub struct Resource {
     /// Objects of a lower revision may be of another version or schema, and are converted on read
     /// even if `kind` is the storage version.
     pub(crate) current_since: u64,
+    /// The revision at which the watches of the previous definition end.
+    pub(crate) defined_at: u64,
     pub(crate) mask: FieldMask,
     /// Whether a create drops the status.
     pub(crate) clears_status: bool,
@@ -127,6 +129,7 @@ impl Resource {
             stored: kind.clone(),
             converter: None,
             current_since: 0,
+            defined_at: 0,
             mask: FieldMask::except(if has_status { &["status"] } else { &[] }),
             clears_status: has_status,
             name_rule: name::subdomain,

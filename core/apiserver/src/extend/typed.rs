@@ -52,7 +52,7 @@ impl Resource {
 
     fn with_check(mut self, check: Check) -> Self {
         let add = |inner: &mut Arc<dyn Strategy>| {
-            *inner = Arc::new(Checked(inner.clone(), check.clone()))
+            *inner = Arc::new(Checked(inner.clone(), check.clone()));
         };
         add(self.strategy_mut());
         for (_, subresource) in &mut self.subresources {

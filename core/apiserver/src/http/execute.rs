@@ -37,7 +37,7 @@ pub(super) struct Exchange<'a> {
     pub(super) cx: &'a Arc<Context>,
     /// Without its headers, which the `Request` has.
     pub(super) head: &'a mut Parts,
-    pub(super) body: Option<Incoming>,
+    pub(super) body: &'a mut Option<Incoming>,
     pub(super) progress: &'a mut Progress,
     pub(super) deadline: Deadline,
     pub(super) ticket: Ticket,

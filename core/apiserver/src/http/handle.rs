@@ -7,7 +7,7 @@ use super::{
     execute::{Exchange, catch_panic},
     flow::Account,
     metrics::InFlight,
-    render, warnings,
+    receive, render, warnings,
 };
 use crate::{
     plugins::{
@@ -69,10 +69,15 @@ impl Peer {
             .boxed()
     }
 
-    async fn respond(self: Arc<Self>, mut head: Parts, body: Option<Incoming>) -> Handled {
+    async fn respond(self: Arc<Self>, mut head: Parts, mut body: Option<Incoming>) -> Handled {
         let accept = head.headers.get(header::ACCEPT).cloned();
         let mut progress = Progress::default();
-        let done = catch_panic(pin!(self.filter(&mut head, body, &mut progress))).await;
+        let done = catch_panic(pin!(self.filter(&mut head, &mut body, &mut progress))).await;
+        if let Some(unread) =
+            body.filter(|_| self.address.is_some() && head.version < http::Version::HTTP_2)
+        {
+            receive::abandon(&self.router.cx.env, unread);
+        }
         if let (Err(_), Some(record)) = (&done, &progress.record) {
             record.panicked();
         }
@@ -86,7 +91,7 @@ impl Peer {
     async fn filter(
         &self,
         head: &mut Parts,
-        body: Option<Incoming>,
+        body: &mut Option<Incoming>,
         progress: &mut Progress,
     ) -> Result<ApiResponse> {
         let Router {

@@ -78,12 +78,17 @@ pub(super) async fn read(
             all.extend_from_slice(&data);
         }
     }
-    if declared <= MAX_DISCARDED_BYTES {
+    abandon(env, body);
+    admitted.map(|()| Bytes::new())
+}
+
+/// Reads the rest of a body that is not needed, so that its connection can be used again.
+pub(super) fn abandon(env: &Env, body: Incoming) {
+    if body.size_hint().lower() <= MAX_DISCARDED_BYTES as u64 {
         let timer = env.clone();
         let work = async move { timer.timeout(DISCARD_TIMEOUT, discard(body)).await };
         env.spawn("apiserver/discard body", work).detach();
     }
-    admitted.map(|()| Bytes::new())
 }
 
 async fn discard(mut body: Incoming) {

@@ -98,15 +98,12 @@ pub(crate) fn install(extensions: &mut Extensions, authenticator: &Authenticator
             Resource::computed(kind.clone(), review::Reviews(authenticator.clone(), kind))
         });
     }
-    let tokens = Arc::new(token_request::Tokens(authenticator.clone()));
-    extensions.amend("", "serviceaccounts", &|accounts| match subresource_kind(
-        accounts.kind(),
-        "token",
-    ) {
-        Some(kind) => {
-            accounts.with_subresource("token", Subresource::Action(kind.into(), tokens.clone()))
-        }
-        None => accounts,
+    extensions.amend("", "serviceaccounts", &|accounts| {
+        let Some(kind) = subresource_kind(accounts.kind(), "token").map(Arc::new) else {
+            return accounts;
+        };
+        let tokens = Arc::new(token_request::Tokens(authenticator.clone(), kind.clone()));
+        accounts.with_subresource("token", Subresource::Action(kind, tokens))
     });
 }
 

@@ -227,7 +227,7 @@ impl<'a> Field<'a> {
     /// Returns whether both are semantically equal. As in Kubernetes, absent equals empty.
     pub(crate) fn same(&self, other: &Field<'_>) -> bool {
         match (self.at, other.at) {
-            (Some(a), Some(b)) => self.tree.equal(a, other.tree, b),
+            (Some(a), Some(b)) => super::equality::equal(self.tree, a, other.tree, b),
             _ => self.is_empty() && other.is_empty(),
         }
     }

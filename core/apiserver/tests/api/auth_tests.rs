@@ -33,7 +33,7 @@ async fn identify(
     certificate: Option<&[u8]>,
 ) -> Option<Identity> {
     let request = http::Request::post("/apis/authentication.k8s.io/v1/selfsubjectreviews")
-        .header("authorization", authorization);
+        .header("authorization", authorization.as_bytes());
     let client = api.authenticating_client(certificate.map(bytes::Bytes::copy_from_slice));
     let info = match client
         .request_text(request.body(b"{}".to_vec()).unwrap())

@@ -268,3 +268,42 @@ async fn job_gets_the_labels_of_its_pods_only_if_it_has_none() {
         assert_eq!(job["metadata"]["labels"].as_object().unwrap().len(), count);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn respelled_quantity_is_no_change_of_an_immutable_field() {
+    let api = simulated().await;
+    let set = r#"{"selector":{"matchLabels":{"a":"b"}},"template":{"metadata":{"labels":{"a":"b"}},
+        "spec":{"containers":[{"name":"c","image":"i"}]}},"volumeClaimTemplates":[{"metadata":
+        {"name":"v"},"spec":{"accessModes":["ReadWriteOnce"],
+        "resources":{"requests":{"storage":"1Gi"}}}}]}"#;
+    let job = r#"{"template":{"spec":{"restartPolicy":"Never",
+        "volumes":[{"name":"v","emptyDir":{"sizeLimit":"1Gi"}}],"containers":[{"name":"c",
+        "image":"i","args":["1Ki"],"resources":{"limits":{"memory":"1Gi"}}}]}}}"#;
+    for (path, spec, (from, to), field) in [
+        (
+            "/apis/apps/v1/namespaces/default/statefulsets",
+            set,
+            ("1Gi", "1G"),
+            "spec",
+        ),
+        (
+            "/apis/batch/v1/namespaces/default/jobs",
+            job,
+            ("1Ki", "1024"),
+            "spec.template",
+        ),
+    ] {
+        create(&api, path, spec).await;
+        for (spec, fields) in [
+            (spec.replace("1Gi", "1073741824"), ""),
+            (spec.replace(from, to), field),
+        ] {
+            let patch = format!(r#"{{"spec":{spec}}}"#);
+            assert_eq!(
+                faults(&api, "PATCH", &format!("{path}/a"), patch).await,
+                fields,
+                "{spec}"
+            );
+        }
+    }
+}

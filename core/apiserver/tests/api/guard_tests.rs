@@ -189,9 +189,12 @@ async fn generate_name_outside_ascii_is_rejected_with_422() {
 #[tokio::test(start_paused = true)]
 async fn object_with_thousands_of_faults_gets_a_bounded_response() {
     let api = server().await;
-    let owner =
-        json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true});
-    let map = json!({"metadata": {"name": "m", "ownerReferences": vec![owner; 5000]}});
+    let owner = |index: u32| {
+        let uid = index.to_string();
+        json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": true})
+    };
+    let owners = Value::from_iter((0..5000).map(owner));
+    let map = json!({"metadata": {"name": "m", "ownerReferences": owners}});
     let line = "POST /api/v1/namespaces/default/configmaps";
     let (code, status) = ask(&api, ADMIN, line, &map).await;
     assert_eq!(code, 422);

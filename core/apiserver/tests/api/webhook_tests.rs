@@ -52,7 +52,7 @@ async fn serve(
         "label" => patch("[{op: add, path: /metadata/labels, value: {a: b}}]"),
         "sidecar" => patch("[{op: add, path: /spec/containers/-, value: {name: s, image: s}}]"),
         "escalate" => {
-            patch("[{op: add, path: /rules, value: [{verbs: ['*'], nonResourceURLs: ['*']}]}]")
+            patch("[{op: add, path: /rules, value: [{verbs: ['*'], nonResourceURLs: ['*']}]}]");
         }
         _ => {}
     }
@@ -177,6 +177,18 @@ async fn mutation_is_defaulted_and_seen_by_plugins_selectors_and_webhooks_that_a
     assert_eq!(
         take(&calls).0,
         ["label", "sidecar", "late", "label", "late", "check"]
+    );
+    configure(&api, "mutating", &[("any", "{}")]).await;
+    write(
+        &api,
+        &format!("POST {PODS}/p/eviction"),
+        yaml("metadata: {name: p}"),
+    )
+    .await;
+    assert_eq!(
+        take(&calls).0,
+        ["any"],
+        "an eviction is not also a deletion"
     );
 }
 

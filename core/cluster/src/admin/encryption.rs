@@ -2,7 +2,7 @@
 
 use crate::{
     Error,
-    server::socket::{EncryptionStatus, secrets::SecretsCommand},
+    server::socket::{EncryptionStatus, SecretsCommand},
 };
 use std::path::Path;
 

@@ -511,7 +511,7 @@ mod tests {
     #[test]
     fn kubelets_accept_the_user_of_the_dialer() {
         assert_eq!(
-            crate::server::KUBELET_CLIENT_USER,
+            crate::server::renewal::KUBELET_CLIENT_USER,
             luthier_kubelet::API_SERVER_USER
         );
     }

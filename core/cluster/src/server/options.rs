@@ -40,12 +40,12 @@ pub(crate) struct Options {
     pub(crate) cluster_init: bool,
     pub(crate) learner: bool,
     /// The calls that have no effect without another.
-    requirements: Vec<(&'static str, Requirement)>,
+    pub(crate) requirements: Vec<(&'static str, Requirement)>,
 }
 
 /// The calls on which another depends.
 #[derive(Clone, Copy)]
-enum Requirement {
+pub(crate) enum Requirement {
     DataDir,
     Listen,
     DataDirOrListen,

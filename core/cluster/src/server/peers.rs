@@ -96,7 +96,7 @@ fn recorded_address(file: &Path) -> Option<SocketAddr> {
 
 /// The transport of an open peer port. It does not keep one alive that the store has rejected.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TransportSlot(Arc<Mutex<Weak<TcpTransport>>>);
+pub(crate) struct TransportSlot(Arc<Mutex<Weak<TcpTransport>>>);
 
 impl TransportSlot {
     pub(crate) fn get(&self) -> Option<Arc<TcpTransport>> {

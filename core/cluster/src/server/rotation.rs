@@ -9,10 +9,7 @@ mod tests;
 use super::{keyring::Keyring, keys::SECRETS_PREFIX};
 use crate::{
     Error, ErrorKind,
-    server::socket::{
-        EncryptionStatus,
-        secrets::{SecretsCommand, SecretsRequests},
-    },
+    server::socket::{EncryptionStatus, SecretsCommand, SecretsRequests},
 };
 use futures::StreamExt;
 use luthier_apiserver::encryption::{Encryptor, KeySource};

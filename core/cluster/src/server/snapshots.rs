@@ -115,7 +115,7 @@ impl SnapshotSchedule {
     }
 }
 
-pub(super) struct Snapshotter {
+pub(crate) struct Snapshotter {
     env: Env,
     schedule: Schedule,
     retention: usize,

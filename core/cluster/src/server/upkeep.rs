@@ -6,7 +6,7 @@ use super::{
     rotation::Rotation,
     served::Resources,
 };
-use crate::{DataDir, Error, server::socket::secrets::SecretsRequests};
+use crate::{DataDir, Error, server::socket::SecretsRequests};
 use luthier_apiserver::encryption::Encryptor;
 use luthier_env::Env;
 use luthier_pki::PkiDir;

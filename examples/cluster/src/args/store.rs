@@ -167,7 +167,7 @@ pub(crate) struct Restore {
 #[derive(clap::Args, Debug)]
 pub(crate) struct Update {
     #[command(flatten)]
-    api: Kubeconfig,
+    pub(crate) api: Kubeconfig,
     /// Member ID, as shown by `luthier member list`
     pub(crate) id: String,
     /// New IP address and peer port of the server

@@ -51,7 +51,7 @@ pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
                 &env,
                 &peer.insert(envtest(&env, &apiserver, &etcd).await?).client,
             )
-            .await?
+            .await?;
         }
         None => eprintln!("SKIPPED the comparison: kube-apiserver and etcd must be on the PATH"),
     }

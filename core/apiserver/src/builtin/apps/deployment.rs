@@ -52,7 +52,7 @@ fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match &*strategy.get("type").text() {
         "Recreate" if rolling.exists() => {
-            errors.forbidden(&rolling, "must be absent when `type` is Recreate")
+            errors.forbidden(&rolling, "must be absent when `type` is Recreate");
         }
         "Recreate" => {}
         "RollingUpdate" => {

@@ -108,7 +108,7 @@ fn validate_strategy(strategy: &Field<'_>, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match &*strategy.get("type").text() {
         "OnDelete" if rolling.exists() => {
-            errors.invalid(&rolling, "must be absent when `type` is OnDelete")
+            errors.invalid(&rolling, "must be absent when `type` is OnDelete");
         }
         "OnDelete" => {}
         "RollingUpdate" => {

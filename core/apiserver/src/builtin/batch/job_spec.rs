@@ -53,7 +53,7 @@ pub(super) fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut E
     match &*restart.text() {
         "" | "Always" => errors.required(&restart, "must be OnFailure or Never"),
         "OnFailure" if failure.exists() => {
-            errors.invalid(&restart, "must be Never under a `podFailurePolicy`")
+            errors.invalid(&restart, "must be Never under a `podFailurePolicy`");
         }
         _ => errors.optional_one_of(&restart, &["OnFailure", "Never"]),
     }

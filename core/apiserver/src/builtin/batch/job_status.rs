@@ -102,7 +102,7 @@ impl Change<'_> {
                 "status.conditions",
                 None,
                 detail,
-            ))
+            ));
         };
         for success in ["Complete", MET] {
             for failure in ["Failed", FAILING] {

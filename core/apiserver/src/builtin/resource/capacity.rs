@@ -12,7 +12,7 @@ pub(super) fn validate_policy(policy: &Field<'_>, capacity: i128, errors: &mut E
     match (!values.is_empty(), range.exists(), default.nano()) {
         (false, false, _) => {}
         (true, true, _) => {
-            errors.forbidden(policy, "must not have both `validValues` and `validRange`")
+            errors.forbidden(policy, "must not have both `validValues` and `validRange`");
         }
         (_, _, None) => errors.required(&default, ""),
         (true, false, Some(default)) => validate_values(&values, default, capacity, errors),

@@ -58,7 +58,15 @@ impl Encoder {
         if let Some(count) = list.remaining {
             metadata += &format!(r#","remainingItemCount":{count}"#);
         }
-        self.list(metadata + "}", items)
+        metadata.push('}');
+        let is_streamed = self.format.media == Media::Json && !self.format.pretty;
+        if is_streamed || items.iter().map(Item::size_hint).sum::<usize>() <= CHUNK_BYTES {
+            return self.list(metadata, items);
+        }
+        // The other formats are encoded in one piece, which would hold up this thread's requests.
+        let env = self.call.cx.env.clone();
+        let encoded = env.blocking(move || self.list(metadata, items)).await;
+        encoded.map_err(Status::internal)?
     }
 
     pub(super) fn computed_list(self, trees: Vec<Tree>) -> Result<ApiResponse> {

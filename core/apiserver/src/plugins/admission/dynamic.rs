@@ -15,7 +15,7 @@ pub(crate) use type_checking::check_types;
 
 use crate::{
     dial::Dialer,
-    extend::{Admission, Context},
+    extend::{Admission, Context, Operation, Review},
     storage::{Derived, Object},
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -34,6 +34,13 @@ pub(super) fn validating(dialer: Arc<Dialer>) -> [Arc<dyn Admission>; 2] {
         Arc::new(validating::ValidatingPolicies::new()),
         Arc::new(webhook::Webhooks::new(dialer, false)),
     ]
+}
+
+/// Returns whether no webhook or policy sees a write. An eviction has passed them as a create, and is
+/// not shown again as a deletion.
+fn is_hidden(review: &Review<'_>) -> bool {
+    super::is_own(review)
+        || review.operation == Operation::Delete && review.request.info.verb == "create"
 }
 
 /// Compiled objects by name, each with its revision.

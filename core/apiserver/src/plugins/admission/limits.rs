@@ -47,35 +47,9 @@ fn sizes_pod(write: &Write<'_>) -> bool {
     is_core(write, "pods") && is_create(write) || is_pod_part(write, "resize")
 }
 
-/// Gives a pod with limits of its own the requests that go with them: those of its containers, or
-/// else the limit. Quotas do not require requests of such a pod's containers.
-///
-/// This is not among the schema's defaults, because it would change the spec of stored pods.
-fn default_pod_requests(pod: &mut Tree) {
-    let Some(resources) = pod.path(&["spec", "resources"]) else {
-        return;
-    };
-    let mut defaults = amounts(pod, resources, &["limits"]);
-    if defaults.is_empty() {
-        return;
-    }
-    let mut of_containers = total(pod, "requests");
-    of_containers.retain(|name, _| name == "cpu" || name == "memory");
-    defaults.extend(of_containers);
-    let requests = pod.object_at(resources, "requests");
-    for (name, amount) in &defaults {
-        if pod.get(requests, name).is_none() {
-            pod.set(requests, name, amount.as_str());
-        }
-    }
-}
-
 fn fill(cx: &Context, write: &Write<'_>, pod: &mut Tree) {
     if !sizes_pod(write) {
         return;
-    }
-    if is_create(write) {
-        default_pod_requests(pod);
     }
     let root = pod.root();
     let spec = pod.object_at(root, "spec");

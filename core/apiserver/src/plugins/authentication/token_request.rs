@@ -11,6 +11,8 @@ use crate::{
 };
 use async_trait::async_trait;
 use luthier_object::{
+    kinds::Kind,
+    managed_fields::{self, Manager},
     status::{FieldError, Result, Status},
     tree::{NodeId, Tree},
 };
@@ -25,12 +27,19 @@ fn text(tree: &Tree, at: NodeId, field: &str) -> String {
     tree.field_str(at, field).unwrap_or_default().into_owned()
 }
 
-pub(super) struct Tokens(pub(super) Authenticator);
+pub(super) struct Tokens(pub(super) Authenticator, pub(super) Arc<Kind>);
 
 #[async_trait]
 impl Handler for Tokens {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
-        let body = input.object.ok_or_else(Status::method_not_allowed)?;
+        let mut body = input.object.ok_or_else(Status::method_not_allowed)?;
+        managed_fields::update(
+            &self.1,
+            None,
+            &mut body,
+            &Manager::of(request, &self.1, false),
+            &cx.time(),
+        );
         Ok(Outcome::Object(
             201,
             self.0.request_token(cx, request, &body).await?,

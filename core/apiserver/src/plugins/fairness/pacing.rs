@@ -11,7 +11,7 @@ use std::{task::Poll, time::Duration};
 
 const TIME_SLICE: Duration = Duration::from_millis(2);
 /// A response that has begun cannot be rejected, so after this time it goes on without seats.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 impl Ticket {
     /// Paces a body until it first has to wait for data: all of a list, and the initial events of a

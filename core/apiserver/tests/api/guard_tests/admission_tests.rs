@@ -147,7 +147,7 @@ async fn request_that_one_quota_rejects_is_charged_to_none() {
     )
     .await;
     let first = get(&api, &format!("{OWN}/resourcequotas/a")).await;
-    assert_eq!(first["status"]["used"], Value::Null);
+    assert_eq!(first["status"]["used"]["pods"], "0");
 }
 
 #[tokio::test(start_paused = true)]

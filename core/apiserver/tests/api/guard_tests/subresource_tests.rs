@@ -55,6 +55,8 @@ async fn guarded() -> ApiServer {
     let range = json!({"metadata": {"name": "range"}, "spec": {"limits": limits}});
     write(&api, &format!("POST {own}/limitranges"), range).await;
     admission_tests::quota(&api, "cpu", json!({"hard": {"requests.cpu": "1"}})).await;
+    let node = json!({"metadata": {"name": "other"}, "status": {"capacity": {"cpu": "8"}}});
+    write(&api, "POST /api/v1/nodes", node).await;
     grant(&api, NODE, "", rule(&["*"], "*")).await;
     settle(&api).await;
     api

@@ -248,11 +248,11 @@ impl<'a> Inputs<'a> {
             Cel::object("map", Vec::new()),
         ]);
 
-        let mut budget = if are_conditions {
+        let mut budget = Budget::new(if are_conditions {
             CONDITIONS_COST_BUDGET
         } else {
             REQUEST_COST_BUDGET
-        };
+        });
         for (name, expression) in variables {
             // The error of a variable counts only where its value is read.
             let failed = |why| {
@@ -294,20 +294,20 @@ impl<'a> Inputs<'a> {
         &self,
         expression: &'v Expression,
         values: &[Cel<'v>],
-        left: &mut u64,
+        left: &mut Budget,
     ) -> Result<Result<Cel<'v>, Error>, &'static str> {
         loop {
-            let mut budget = Budget::new(*left);
+            let mut budget = left.clone();
             let result = expression.run(values, &mut budget);
             if let Some(query) = self.decisions.take_pending() {
                 let decision = self.authorize(&query).await;
                 self.decisions.insert(query, decision);
                 continue;
             }
-            if *left - budget.remaining() > YIELD_COST {
+            if left.remaining() - budget.remaining() > YIELD_COST {
                 tokio::task::yield_now().await;
             }
-            *left = budget.remaining();
+            *left = budget;
             return match result {
                 Err(error) if matches!(error.kind(), ErrorKind::OutOfBudget) => Err(OUT_OF_BUDGET),
                 result => Ok(result),

@@ -3,6 +3,7 @@
 use super::{
     Compiled, GROUP,
     expression::{Compiler, Conditions, Expression, Variables},
+    is_hidden,
     matching::Criteria,
     subject::namespace_of,
 };
@@ -11,7 +12,7 @@ use crate::{
     extend::{Context, Review},
     plugins::{
         access::{lookup, strings},
-        admission::{is_own, items, served},
+        admission::{items, served},
     },
     request::Selector,
     storage::Object,
@@ -109,7 +110,7 @@ impl Policies {
             EXEMPT_GROUPS.contains(&&*kind.group)
                 || kind.group == GROUP && kind.plural.contains("admissionpolic")
         };
-        !self.bindings.is_empty(cx) && !is_exempt() && !is_own(review)
+        !self.bindings.is_empty(cx) && !is_exempt() && !is_hidden(review)
     }
 
     /// Returns the evaluations that a write needs, and the denials by policies that are misconfigured.

@@ -1,8 +1,8 @@
 //! A write in the version and the kind in which a webhook or a policy sees it.
 
 use crate::{
-    extend::{Context, Review},
-    plugins::admission::{convert, served},
+    extend::{Context, Review, restore},
+    plugins::admission::{convert, items, served},
     registry::view_of,
     request::{Operation, Policy},
 };
@@ -37,6 +37,15 @@ impl<'a> Subject<'a> {
             object: new.map(Cow::Borrowed),
             old: review.old.map(Cow::Borrowed),
         };
+        // The field mask has removed the status of a new object. Patches expect the empty one.
+        if subject.is_whole()
+            && !review.kind.custom
+            && review.kind.subresource("status").is_some()
+            && let Some(object) = &mut subject.object
+            && object.path(&["status"]).is_none()
+        {
+            served(cx, review.kind)?.normalize(object.to_mut())?;
+        }
         let is_converted = subject.is_converted();
         for object in [&mut subject.object, &mut subject.old] {
             match (object, review.projection) {
@@ -133,13 +142,19 @@ impl<'a> Subject<'a> {
                 false => schema::fill(&kind.schema, kind.root, &mut changed),
             }
         }
-        // Decoding adds an empty status where the field mask has removed it.
         let shown = self
             .object
             .as_deref()
             .ok_or_else(|| Status::internal("there is no object"))?;
-        if shown.path(&["status"]).is_none() && review.old.is_none() && !kind.custom {
-            changed.remove(changed.root(), "status");
+        if !has_valid_owners(&changed)
+            && has_valid_owners(shown)
+            && let Some(before) = shown.path(&["metadata"])
+        {
+            let metadata = changed.object_at(changed.root(), "metadata");
+            restore(&mut changed, metadata, shown, before, "managedFields");
+            review
+                .request
+                .warn("admission made metadata.managedFields invalid; that change is ignored");
         }
         if changed.equal(changed.root(), shown, shown.root()) {
             return Ok(None);
@@ -152,6 +167,16 @@ impl<'a> Subject<'a> {
         }
         Ok(Some(changed))
     }
+}
+
+/// A webhook that was built with older types drops parts of `managedFields`.
+fn has_valid_owners(object: &Tree) -> bool {
+    items(object, object.root(), &["metadata", "managedFields"]).all(|at| {
+        let text = |field| object.text(at, &[field]);
+        matches!(&*text("operation"), "Apply" | "Update")
+            && text("fieldsType") == "FieldsV1"
+            && !text("apiVersion").is_empty()
+    })
 }
 
 pub(super) fn is_namespace(review: &Review<'_>) -> bool {

@@ -4,6 +4,7 @@ use super::{
     Compiled, GROUP,
     call::{Endpoint, Verdict},
     expression::{Compiler, Conditions, Inputs},
+    is_hidden,
     matching::Criteria,
     reinvocation::{Owner, Repeats},
     subject::Subject,
@@ -11,7 +12,7 @@ use super::{
 use crate::{
     dial::Dialer,
     extend::{Admission, Context, Reinvocation, Review},
-    plugins::admission::{is_own, items},
+    plugins::admission::items,
     storage::Object,
 };
 use async_trait::async_trait;
@@ -58,7 +59,7 @@ impl Admission for Webhooks {
 
     /// The configurations are exempt, so that a broken webhook can always be removed.
     fn applies(&self, cx: &Context, review: &Review<'_>) -> bool {
-        !self.configurations.is_empty(cx) && review.kind.group != GROUP && !is_own(review)
+        !self.configurations.is_empty(cx) && review.kind.group != GROUP && !is_hidden(review)
     }
 
     async fn mutate(
