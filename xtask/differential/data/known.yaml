@@ -79,6 +79,14 @@
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1/conversion.go
   difference: 'CustomResourceDefinition \w+: (extra value \S*(conversion.(f:)?webhook|subresources.status)\S*|missing warning unknown field)'
   context: '(webhook(":| = )\{\}|status(":| = )\{"\w+":)'
+- reason: A Binding with invalid labels or annotations is rejected, because they are copied to the pod.
+  source: pkg/apis/core/validation/validation.go
+  difference: '(Binding Create|Pod POST/binding): (code 422 .*|extra \w+ metadata.(labels|annotations))'
+  context: 'got  422 .*metadata.(labels|annotations)'
+- reason: An unchanged autoscaler of version 1 is not rewritten with a current amount of 0.
+  source: pkg/apis/autoscaling/v1/conversion.go
+  difference: 'HorizontalPodAutoscaler \w+/status: other value metadata.resourceVersion'
+  context: 'currentCPUUtilizationPercentage'
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.
@@ -171,3 +179,8 @@
   before: 36
   source: pkg/apis/core/validation/validation.go
   difference: '.*: (extra|more) FieldValueInvalid \S*initContainers\[\].resizePolicy\[\].restartPolicy'
+- reason: A change of a running Job's startTime was reported as a missing value.
+  before: 36
+  source: pkg/apis/batch/validation/validation.go
+  difference: 'Job \w+/status: (extra FieldValueInvalid|(missing|fewer) FieldValueRequired) status.startTime'
+  context: 'startTime cannot be removed'
