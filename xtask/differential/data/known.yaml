@@ -68,9 +68,9 @@
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/registry/customresource/etcd.go
   difference: 'custom \S+: ((other|extra) value metadata.managedFields|code 409 .*)'
   context: '(?s)/scale .*got .*"scale"'
-- reason: The response to a TokenReview has no managedFields.
+- reason: The response to a token or access review has no managedFields.
   source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/create.go
-  difference: 'TokenReview Create: missing value metadata.managedFields'
+  difference: '(Token|\w*SubjectAccess)Review Create: missing value metadata.managedFields'
 - reason: The rules of system:masters are listed even without its binding, and so twice with it.
   source: pkg/registry/authorization/selfsubjectrulesreview/rest.go
   difference: 'SelfSubjectRulesReview Create: other value status.(nonR|r)esourceRules'
@@ -87,6 +87,10 @@
   source: pkg/apis/autoscaling/v1/conversion.go
   difference: 'HorizontalPodAutoscaler \w+/status: other value metadata.resourceVersion'
   context: 'currentCPUUtilizationPercentage'
+- reason: A scale up from 0 owns spec.replicas. In Kubernetes the field stays without an owner.
+  source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/scalehandler.go
+  difference: '\w+ \S+: (other value metadata.managedFields|code 409 .*)'
+  context: '(?s)/scale [^\n]*"replicas":0.*/scale .*got .*"scale"'
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.
