@@ -319,6 +319,12 @@ impl Request {
         }
     }
 
+    /// Returns whether the server itself sent this. A client can impersonate its name, but its
+    /// request has a path.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.info.path.is_empty() && self.identity.name == "system:apiserver"
+    }
+
     /// Returns whether this is a server-side apply.
     pub(crate) fn is_apply(&self) -> bool {
         let media = self.header(header::CONTENT_TYPE).unwrap_or_default();

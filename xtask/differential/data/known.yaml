@@ -9,6 +9,10 @@
 - reason: A pod keeps schedulingGroup, because the scheduler supports gangs.
   source: pkg/api/pod/util.go
   difference: '.*: extra \w+ \S*schedulingGroup\S*'
+- reason: A StatefulSet keeps maxUnavailable, which its controller honours.
+  source: pkg/registry/apps/statefulset/strategy.go
+  difference: 'StatefulSet .*'
+  context: 'maxUnavailable'
 - reason: An applied number beyond 32 bits is rejected instead of wrapped.
   source: staging/src/k8s.io/apimachinery/pkg/runtime/converter.go
   difference: '\w+ Apply\S*: code 500 .*'

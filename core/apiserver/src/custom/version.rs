@@ -79,18 +79,25 @@ pub fn kinds(definition: &Tree) -> Vec<Kind> {
 /// `is_stored` whether the definition is an object of the API.
 pub(super) fn resources(definition: &Tree, source: &Bytes, is_stored: bool) -> Vec<Resource> {
     let (mut served, mut stored) = (Vec::new(), None);
-    for version in versions(definition).filter(|one| one.flag("served") || one.flag("storage")) {
+    let has_webhook = Json::root(definition).text("spec.conversion.strategy") == "Webhook";
+    let mut unserved = Vec::new();
+    for version in
+        versions(definition).filter(|one| has_webhook || one.flag("served") || one.flag("storage"))
+    {
         let kind = Arc::new(kind(version, source));
         if version.flag("storage") {
             stored = Some(kind.clone());
         }
         if version.flag("served") {
             served.push(strategy::resource(kind, is_stored));
+        } else {
+            unserved.push(Arc::new(strategy::resource(kind, is_stored)));
         }
     }
     if let Some(stored) = stored {
         for resource in &mut served {
             resource.stored = stored.clone();
+            resource.unserved.clone_from(&unserved);
         }
     }
     served

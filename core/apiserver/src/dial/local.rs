@@ -26,6 +26,8 @@ type Handler = Arc<
 /// Clones share one table, which can change while the server runs. Pass one to
 /// [`Builder::with_local_services`](crate::Builder::with_local_services). The limits on time and
 /// size are those of a remote call. An error or a panic of a service is a failed call.
+///
+/// A service that holds a client of its server keeps that server alive until it is removed.
 #[derive(Clone, Default)]
 pub struct LocalServices(Arc<Mutex<BTreeMap<Key, Handler>>>);
 

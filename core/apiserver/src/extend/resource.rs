@@ -37,6 +37,8 @@ pub struct Resource {
     pub(crate) current_since: u64,
     /// The revision at which the watches of the previous definition end.
     pub(crate) defined_at: u64,
+    /// Versions that are not served, but in which objects may be stored.
+    pub(crate) unserved: Vec<Arc<Self>>,
     pub(crate) mask: FieldMask,
     /// Whether a create drops the status.
     pub(crate) clears_status: bool,
@@ -128,6 +130,7 @@ impl Resource {
             collection: resource_of(&kind).into(),
             stored: kind.clone(),
             converter: None,
+            unserved: Vec::new(),
             current_since: 0,
             defined_at: 0,
             mask: FieldMask::except(if has_status { &["status"] } else { &[] }),

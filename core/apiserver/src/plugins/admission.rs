@@ -125,8 +125,7 @@ fn is_create(write: &Write<'_>) -> bool {
 /// Returns whether the server itself writes. Hooks, webhooks and policies do not see these writes,
 /// so that none of them can keep a server from starting.
 fn is_own(write: &Write<'_>) -> bool {
-    let user = &write.request.identity;
-    user.name == "system:apiserver" && user.is_in("system:masters")
+    write.request.is_internal()
 }
 
 /// Returns the resource of a kind, unless it is no longer served.

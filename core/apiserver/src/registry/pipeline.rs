@@ -88,13 +88,10 @@ impl Call {
             self.mask(new, old);
             own_fields(&self.cx, &review, new);
         }
-        let edits = new.edits();
         admission::mutate(&self.cx, &review, Some(new)).await?;
-        if new.edits() != edits {
-            deduplicate_owners(&self.request, new);
-            self.match_namespace(new)?;
-            self.mask(new, old);
-        }
+        deduplicate_owners(&self.request, new);
+        self.match_namespace(new)?;
+        self.mask(new, old);
         Ok(())
     }
 

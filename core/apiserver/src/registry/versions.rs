@@ -29,14 +29,16 @@ impl Call {
         let tree = object.tree();
         let version = tree.text(tree.root(), &["apiVersion"]);
         let version = version.rsplit('/').next().unwrap_or_default();
-        let mut resource = match self
+        let served = self
             .cx
             .catalog
-            .get(&self.kind.group, version, &self.kind.plural)
-        {
-            Some(served) => Resource::clone(&served),
-            None => return Ok(None),
+            .get(&self.kind.group, version, &self.kind.plural);
+        let mut versions = served.iter().chain(&self.resource.unserved);
+        let Some(own) = versions.find(|own| own.kind.version == version) else {
+            return Ok(None);
         };
+        let mut resource = Resource::clone(own);
+        resource.converter.clone_from(&self.resource.converter);
         resource.stored = resource.kind.clone();
         let request = self.request.retarget(Info {
             version: version.into(),

@@ -4,7 +4,7 @@ use luthier_object::{
     schema::quantity,
     tree::{Kind, NodeId, Tree},
 };
-use std::iter::successors;
+use std::collections::BTreeMap;
 
 /// The maps of quantities that can be part of an immutable field.
 const QUANTITY_MAPS: [&str; 6] = [
@@ -20,7 +20,6 @@ const QUANTITIES: [(&str, &str); 2] = [("emptyDir", "sizeLimit"), ("resourceFiel
 /// The fields below which users choose the names.
 const OPAQUE: [&str; 3] = ["data", "openAPIV3Schema", "parameters"];
 
-/// Compares two values whose fields are in canonical order.
 pub(super) fn equal(new: &Tree, at: NodeId, old: &Tree, before: NodeId) -> bool {
     if new.equal(at, old, before) {
         return true;
@@ -34,15 +33,17 @@ pub(super) fn equal(new: &Tree, at: NodeId, old: &Tree, before: NodeId) -> bool 
         return false;
     }
     let amount = |tree: &Tree, at| Some(quantity::parse(&tree.str(at)?)?.nano());
-    let children = successors(new.first(at), |at| new.next(*at));
-    let mut pairs = children.zip(successors(old.first(before), |at| old.next(*at)));
-    pairs.all(|(at, before)| {
-        if kind == Kind::Array {
-            return equal(new, at, old, before);
-        }
-        let name = new.key(at);
+    if kind == Kind::Array {
+        let mut pairs = new.items(at).zip(old.items(before));
+        return pairs.all(|(at, before)| equal(new, at, old, before));
+    }
+    let previous = BTreeMap::from_iter(old.fields(before));
+    new.fields(at).all(|(name, at)| {
+        let Some(&before) = previous.get(name) else {
+            return false;
+        };
         let is_quantity = QUANTITY_MAPS.contains(&parent) || QUANTITIES.contains(&(parent, name));
         let is_respelled = || amount(new, at).is_some_and(|it| Some(it) == amount(old, before));
-        name == old.key(before) && (equal(new, at, old, before) || is_quantity && is_respelled())
+        equal(new, at, old, before) || is_quantity && is_respelled()
     })
 }

@@ -243,3 +243,39 @@ async fn delete_options_of_the_wrong_type_are_rejected_and_delete_nothing() {
     }
     assert_eq!(get(&api, &format!("{MAPS}/x")).await["kind"], "ConfigMap");
 }
+
+#[tokio::test(start_paused = true)]
+async fn hook_sees_an_added_part_and_a_client_with_the_servers_name() {
+    let parted = foos("v2").with_masked_subresource("time", FieldMask::only(&["spec"]));
+    let api = builder().with_resource(parted).admit::<v2::Foo>(|request| {
+        match request.object.spec.minutes {
+            1 => Ok(()),
+            _ => Err("too long".into()),
+        }
+    });
+    let (api, path) = (api.build().await.unwrap(), FOOS.replace("v1", "v2"));
+    write(
+        &api,
+        &format!("POST {path}"),
+        json!(v2::Foo::new("x", v2::FooSpec { minutes: 1 })),
+    )
+    .await;
+    let headers = [
+        ("content-type", "application/merge-patch+json"),
+        ("impersonate-user", "system:apiserver"),
+        ("impersonate-group", "system:masters"),
+    ];
+    let response = send(
+        &api,
+        &format!("PATCH {path}/x/time"),
+        &headers,
+        r#"{"spec":{"minutes":2}}"#,
+    )
+    .await;
+    assert!(
+        json_of(&response)["message"]
+            .to_string()
+            .contains("too long"),
+        "{response:?}"
+    );
+}

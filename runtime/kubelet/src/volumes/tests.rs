@@ -5,6 +5,7 @@ use super::{
     mounts::{MountPlan, MountSpec},
     *,
 };
+use crate::agent::volume_plugin::Warning;
 use luthier_runtime::Mount;
 use serde_json::{Value, from_value, json};
 use std::{os::unix::fs::MetadataExt, sync::Arc};

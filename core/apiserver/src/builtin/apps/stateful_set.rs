@@ -5,16 +5,14 @@ use crate::{
     builtin::{
         Rules,
         core::{claim, pod::template},
-        gated::drop_gated,
         rules::is_changed,
         workload,
     },
-    extend::{Context, Resource},
-    request::Write,
+    extend::Resource,
     tables::Column,
     validation::{Errors, Field, name},
 };
-use luthier_object::{kinds::Kind, tree::Tree};
+use luthier_object::kinds::Kind;
 use std::sync::Arc;
 
 /// The fields of the spec that an update can change.
@@ -33,7 +31,7 @@ pub(super) fn resource(kind: Arc<Kind>) -> Resource {
         workload::validate_status(new, old, &["currentReplicas", "updatedReplicas"], errors);
     });
     Rules::of_spec(validate)
-        .with_prepare(prepare)
+        .with_prepare(workload::prepare)
         .with_warnings(warnings)
         .resource(kind, COLUMNS)
         .with_name_rule(name::label)
@@ -47,16 +45,6 @@ const COLUMNS: &[Column] = &[
     Column::CONTAINERS,
     Column::IMAGES,
 ];
-
-fn prepare(cx: &Context, write: &Write<'_>, new: &mut Tree) {
-    workload::prepare(cx, write, new);
-    drop_gated(
-        new,
-        write.old,
-        "spec.updateStrategy.rollingUpdate",
-        &["maxUnavailable"],
-    );
-}
 
 fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let order = spec.get("podManagementPolicy");

@@ -45,8 +45,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns whether the server itself writes endpoints. They may have loopback addresses.
 pub(crate) fn is_own_endpoints(write: &Write<'_>) -> bool {
-    write.request.info.path.is_empty()
-        && write.request.identity.name == "system:apiserver"
+    write.request.is_internal()
         && [ENDPOINTS, SLICES].contains(&(&write.kind.group, &write.kind.plural))
 }
 

@@ -4,7 +4,7 @@ use crate::{
     extend::{Context, Extensions, Handler, Input, Outcome, Resource, Subresource},
     registry::{Call, admit, metadata, mutate},
     request::{Operation, Request},
-    validation::{Errors, Field},
+    validation::{self, Errors, Field},
 };
 use async_trait::async_trait;
 use luthier_object::{
@@ -52,10 +52,21 @@ impl Handler for Binder {
             check(&Field::root(pod))
                 .map_err(|why| Status::conflict("", "pods/binding", &name, why))?;
             assign(pod, &binding, &cx.time());
-            Ok(())
+            check_metadata(&Field::root(pod), &name)
         })
         .await?;
         Ok(Outcome::Success(Status::new(201, "", "")))
+    }
+}
+
+/// Rejects labels and annotations with which the pod could never be updated again.
+fn check_metadata(pod: &Field<'_>, name: &str) -> Result<()> {
+    let (metadata, mut errors) = (pod.get("metadata"), Errors::default());
+    validation::metadata::labels(&metadata.get("labels"), &mut errors);
+    validation::metadata::annotations(&metadata.get("annotations"), &mut errors);
+    match errors.0.is_empty() {
+        true => Ok(()),
+        false => Err(Status::invalid("", "Binding", name, errors.0)),
     }
 }
 

@@ -33,12 +33,13 @@ impl Aggregator {
             return Err(unavailable(fault.clone()));
         }
         // A backend that resolves them would serve another path than the authorized one.
-        if decode(path)
-            .split('/')
-            .any(|segment| matches!(segment, "." | ".."))
+        if decode(path).contains("//")
+            || decode(path)
+                .split('/')
+                .any(|segment| matches!(segment, "." | ".."))
         {
             return Err(Status::bad_request(
-                "the path of an aggregated API may not have the segments '.' and '..'",
+                "the path of an aggregated API may not have empty segments, '.' or '..'",
             ));
         }
         let mut headers = end_to_end_headers(&request.headers);
@@ -55,7 +56,8 @@ impl Aggregator {
         let is_repeatable = input.method.is_safe() && !headers.contains_key(header::UPGRADE);
         let mut outgoing = exchange::request(
             &input.method,
-            &with_query(path, request.query.raw()),
+            // Go drops a parameter with a semicolon, which may be the authorized selector.
+            &with_query(path, &request.query.raw().replace(';', "%3B")),
             headers,
             input.body.clone(),
         )?;

@@ -128,7 +128,7 @@ impl Hooks {
 /// Replaces `new` by the object that a hook returned.
 fn replace(
     cx: &Context,
-    write: &Write<'_>,
+    write: &Review<'_>,
     hook: &AdmissionHook,
     new: &mut Tree,
     object: &Value,
@@ -149,12 +149,11 @@ fn replace(
             .normalize(&mut changed)
             .map_err(|e| broken(hook, e.message))?;
     }
-    // An edit in place, which the pipeline notices.
     new.replace_with(new.root(), &changed, changed.root());
     Ok(())
 }
 
-fn selects(hook: &AdmissionHook, write: &Write<'_>) -> bool {
+fn selects(hook: &AdmissionHook, write: &Review<'_>) -> bool {
     let resource = hook.resource.as_ref().is_none_or(|(group, plural)| {
         // Events are one resource in two groups.
         let is_event = matches!(&**group, "" | "events.k8s.io") && plural == "events";
@@ -167,13 +166,19 @@ fn selects(hook: &AdmissionHook, write: &Write<'_>) -> bool {
     };
     let subresource = match &hook.subresources {
         Some(chosen) => chosen.iter().any(|s| s == "*" || s == write.subresource),
+        // Any part that an embedder adds may change the spec.
+        None if write.kind.custom && write.operation == Operation::Update => {
+            write.subresource != "status"
+        }
         None => DEFAULT_SUBRESOURCES.contains(&write.subresource),
     };
     resource && operation && subresource && !(hook.version.is_some() && is_foreign(write))
 }
 
-fn is_foreign(write: &Write<'_>) -> bool {
+fn is_foreign(write: &Review<'_>) -> bool {
     FOREIGN_SUBRESOURCES.contains(&write.subresource)
+        || write.operation == Operation::Connect
+        || write.object_kind.kind != write.kind.kind
 }
 
 /// Calls one hook. Returns the object in the request's version if the hook changed it.
@@ -191,7 +196,17 @@ async fn call(
     });
     let request = AdmissionRequest {
         object: match write.operation {
-            Operation::Connect => connect_options(write),
+            Operation::Connect => {
+                // A mutating webhook may have changed these.
+                let (mut options, admitted) = (connect_options(write), json_of(object)?);
+                for name in ["command", "container"] {
+                    let is_set = options.get(name).or(admitted.get(name)).is_some();
+                    if is_set && matches!(write.subresource, "exec" | "attach") {
+                        options[name] = admitted[name].clone();
+                    }
+                }
+                options
+            }
             _ => shown(object).await?,
         },
         old_object: match write.old {
