@@ -90,7 +90,7 @@ impl Harness {
     /// Writes the statuses, and checks that a second pass writes none.
     fn settle(&self) {
         let env = Env::simulated(1);
-        let pods = self.pods.clone();
+        let pods: luthier_kube::Objects<Pod> = self.pods.clone();
         let pass = || {
             let plan = plan::plan(&self.settings, &self.cluster(), Some(&pods)).into_iter();
             Vec::from_iter(plan.filter_map(|(s, outcome)| status::updated(&env, &s, &outcome)))

@@ -140,7 +140,7 @@ async fn policy_is_validated_and_basic_policy_blocks_no_pod() {
         ),
         (
             json!({ "gang": { "minCount": 0 } }),
-            "spec.schedulingPolicy.gang.minCount: Invalid value: 0",
+            "spec.schedulingPolicy.gang.minCount: Required value",
         ),
     ] {
         let error = cluster
