@@ -1,7 +1,7 @@
 //! Schema patterns, with the syntax and meaning of Go's `regexp` package (RE2 with Perl flags).
 //!
 //! The `regex` crate differs from Go in both, so a pattern is parsed here and written out again in
-//! a subset that has one meaning. That subset has no large Unicode classes (see [`alphabet`]), so
+//! a subset that has one meaning. That subset has no large Unicode classes (see `alphabet`), so
 //! the size of the compiled expression follows Go's count of instructions.
 
 mod alphabet;
