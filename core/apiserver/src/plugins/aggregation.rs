@@ -208,7 +208,7 @@ impl Service {
             .find(|item| item.get("type").is("Available"));
         let available = condition.filter(|condition| condition.get("status").is("True"));
         let group = spec.get("group").text().into_owned();
-        // Without these two groups, nobody could repair an APIService or its Service.
+        // These two groups stay local, so that an APIService or its Service can be repaired.
         let is_remote = spec.get("service").exists() && !["", GROUP].contains(&&*group);
         let backend = spec.position().1.filter(|_| is_remote).map(|at| {
             let mut target = Target::from_client_config(&tree, at);

@@ -1,8 +1,8 @@
 //! The declared type of a variable, with the sizes from which costs are estimated.
 
-mod types;
+mod static_type;
 
-pub use types::Type;
+pub use static_type::Type;
 
 use luthier_object::{
     limits::MAX_BODY_BYTES,

@@ -17,7 +17,7 @@ pub(crate) struct Meter {
     pub(crate) spent: u64,
     pub(crate) limit: u64,
     pub(crate) charges: u64,
-    /// Bytes that may still be allocated or scanned, whatever the cost says.
+    /// Bytes that may still be allocated or scanned, independent of the cost.
     pub(crate) work: u64,
     /// Whether the running call has a fixed cost, so that its charges count as work.
     pub(crate) is_prepaid: bool,

@@ -279,7 +279,7 @@ impl<'a> Apply<'a> {
         Ok(set)
     }
 
-    /// Removes the fields that the manager has applied `last`, and that nobody owns any more.
+    /// Removes the fields that the manager has applied `last`, and that have no owner left.
     fn prune<'s>(
         self,
         new: &mut Tree,

@@ -1,5 +1,5 @@
-//! A policy can reveal its parameters in messages, so whoever names them must be allowed to read
-//! them.
+//! The check that the writer of a policy or binding may read its parameters, which the policy's
+//! messages can reveal.
 
 use super::GROUP;
 use crate::{

@@ -83,8 +83,8 @@ impl Index {
     }
 }
 
-/// Hashes a type with the length and both ends of the name that `text` starts with. That tells the
-/// fields apart, and a stored object has no unknown ones. `text` must have eight bytes.
+/// Hashes a type with the length and both ends of the name that `text` starts with. That identifies
+/// a field, and a stored object has no unknown ones. `text` must have eight bytes.
 #[inline(always)]
 pub(super) fn signature(parent: TypeId, text: &[u8], len: usize) -> Option<u64> {
     let first = u64::from_le_bytes(*text.first_chunk()?);
