@@ -1,8 +1,8 @@
 //! Checks of Cargo features.
 
-use crate::{Outcome, changes, process::succeed};
+use crate::{Outcome, changes};
 use luthier_lab::output;
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, path::Path, process::Command};
 
 /// Members that are built without luthier-features, to start quickly or because they have no tests.
 const EXEMPT: &[&str] = &["xtask", "luthier-features", "luthier-fuzz", "luthier-lab"];
@@ -52,16 +52,15 @@ fn resolved(root: &Path, scope: &[&str]) -> Result<BTreeSet<String>, String> {
     Ok(packages.map(str::to_owned).collect())
 }
 
-/// Checks that the facade compiles without warnings with each of its features alone.
+/// Returns the commands that lint the facade with each of its features alone.
 ///
 /// The other crates keep the features of the workspace, so that only the facade is checked again.
-pub(crate) fn check_facade(root: &Path) -> Outcome {
+pub(crate) fn facade_checks(root: &Path) -> Result<Vec<Command>, String> {
     let facade = changes::package(root, "luthier")?;
     let features = facade["features"].as_object().into_iter().flatten();
     // `luthier/NAME` would select the dev-dependency on itself, which has every feature.
     let features = features.map(|(name, _)| name.clone());
-    for feature in [String::new()].into_iter().chain(features) {
-        println!("--no-default-features --features '{feature}'");
+    let checks = [String::new()].into_iter().chain(features).map(|feature| {
         let mut clippy = crate::cargo();
         clippy.args(["clippy", "--quiet", "--no-default-features"]);
         clippy.args(["--package=luthier", "--package=luthier-features"]);
@@ -70,7 +69,8 @@ pub(crate) fn check_facade(root: &Path) -> Outcome {
             clippy.args(features.iter().map(|f| format!("--features={package}/{f}")));
         }
         clippy.args(["--features", &feature, "--", "-D", "warnings"]);
-        succeed(clippy.current_dir(root))?;
-    }
-    Ok(())
+        clippy.current_dir(root);
+        clippy
+    });
+    Ok(checks.collect())
 }

@@ -1,5 +1,6 @@
 //! Developer commands: `cargo xtask test`, benchmarks, simulations and code generation.
 
+mod background;
 mod bench;
 mod changes;
 mod conformance;

@@ -9,14 +9,13 @@ use luthier_lab::{manual::block, output};
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
 };
 
 const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPENAPI_FEATURE]";
 /// The README's way to depend on Luthier, which each source replaces.
 const README_SOURCE: &str = r#"path = "../luthier/core/cluster""#;
 const README_VERSION_FEATURE: &str = r#"features = ["latest"]"#;
-const LOG_FILE: &str = "cargo.log";
 const PACKAGE: &str = "[package]\nname = 'outside'\nedition = '2024'\n[workspace]\n\
                        [profile.dev]\ndebug = false\nincremental = false";
 
@@ -31,52 +30,14 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     succeed(&mut project.test())
 }
 
-/// A run from packaged crates at the lowest priority, beside other work.
-pub(crate) struct Background {
-    cargo: Child,
-    project: Project,
-}
-
-impl Background {
-    pub(crate) fn start() -> Result<Self, String> {
-        let project = Project::create("packages", "latest")?;
-        let (test, mut nice) = (project.test(), Command::new("nice"));
-        nice.args(["-n", "19"]).arg(test.get_program());
-        nice.args(test.get_args()).current_dir(&project.0);
-        for (name, value) in test.get_envs() {
-            match value {
-                Some(value) => nice.env(name, value),
-                None => nice.env_remove(name),
-            };
-        }
-        let mut spawn = || {
-            let log = fs::File::create(project.0.join(LOG_FILE))?;
-            nice.stdin(Stdio::null()).stdout(log.try_clone()?);
-            nice.stderr(log).spawn()
-        };
-        let cargo = spawn().map_err(|e| format!("cannot start cargo with nice: {e}"))?;
-        Ok(Self { cargo, project })
-    }
-
-    /// Waits for the run to end, and prints its output.
-    pub(crate) fn wait(mut self) -> Outcome {
-        let status = self.cargo.wait().map_err(|e| e.to_string())?;
-        let log = fs::read_to_string(self.project.0.join(LOG_FILE)).map_err(|e| e.to_string())?;
-        for line in log.lines().filter(|line| !line.contains(" Compiling ")) {
-            println!("{line}");
-        }
-        status.success().then_some(()).ok_or(status.to_string())
-    }
-}
-
 /// A project in the temporary directory, so that the checkout's Cargo configuration does not apply.
 /// It is removed on drop. Its artifacts stay in `target/outside`.
-struct Project(PathBuf);
+pub(crate) struct Project(PathBuf);
 
 impl Project {
     /// Creates a project that takes Luthier from `source`, and selects this version feature of
     /// k8s-openapi. The source `git` is the checkout's last commit.
-    fn create(source: &str, feature: &str) -> Result<Self, String> {
+    pub(crate) fn create(source: &str, feature: &str) -> Result<Self, String> {
         let root = root();
         let name = format!("luthier-outside-{}", std::process::id());
         let project = Self(std::env::temp_dir().join(name));
@@ -115,11 +76,12 @@ impl Project {
     }
 
     /// Returns the command that builds the project and runs the examples.
-    fn test(&self) -> Command {
+    pub(crate) fn test(&self) -> Command {
         let mut cargo = crate::cargo();
         cargo.args(["test", "--doc"]).current_dir(&self.0);
         cargo.env("CARGO_TARGET_DIR", root().join("target/outside"));
         cargo.env_remove("K8S_OPENAPI_ENABLED_VERSION");
+        cargo.env_remove("RUSTFLAGS");
         cargo
     }
 

@@ -8,15 +8,19 @@ use std::{
 
 /// Runs a command on this terminal. The error names the command and its exit status.
 pub(crate) fn succeed(command: &mut Command) -> Outcome {
-    let arguments = command.get_args().map(|a| a.to_string_lossy());
-    let mut words = vec![command.get_program().to_string_lossy()];
-    words.extend(arguments);
-    let line = words.join(" ");
+    let line = describe(command);
     match command.status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("`{line}` failed: {status}")),
         Err(error) => Err(format!("cannot start `{line}`: {error}")),
     }
+}
+
+/// Returns the program and its arguments as one line.
+pub(crate) fn describe(command: &Command) -> String {
+    let mut words = vec![command.get_program().to_string_lossy()];
+    words.extend(command.get_args().map(|a| a.to_string_lossy()));
+    words.join(" ")
 }
 
 /// Returns the root directory of the workspace.

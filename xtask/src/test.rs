@@ -1,11 +1,19 @@
 //! `cargo xtask test`: runs every check that must pass before a change is merged.
 
-use crate::{Outcome, changes, differential, features, outside, process::root, scripts, tools};
+use crate::{
+    Outcome,
+    background::{Background, when_idle},
+    changes, differential, features,
+    outside::Project,
+    process::root,
+    scripts, tools,
+};
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    thread::{self, Scope},
     time::Instant,
 };
 
@@ -43,90 +51,92 @@ pub(crate) fn run(args: &[String]) -> Outcome {
             packages.iter().flat_map(|p| ["--package", p]).collect()
         }
     };
-    let tools = tools::install(&root.join("target"));
-    let mut skipped: Vec<String> = tools
-        .missing
-        .iter()
-        .map(|m| format!("not installed: {m}"))
-        .collect();
-    let mut failed = vec![];
+    thread::scope(|threads| run_steps(threads, &root, &scope, changed.is_some()))
+}
+
+/// Runs the checks of the packages that the cargo flags in `scope` select.
+///
+/// Most steps leave a core idle at times, so others run beside them. The duration printed for one
+/// of those is the time spent waiting for its end.
+fn run_steps<'s>(
+    threads: &'s Scope<'s, '_>,
+    root: &Path,
+    scope: &[&str],
+    is_quick: bool,
+) -> Outcome {
+    let target = root.join("target");
+    let tools_dir = tools::directory(&target);
+    let installation = threads.spawn(move || tools::install(&target));
+    let mut report = Report::default();
     let golden = std::env::var_os("LUTHIER_GOLDEN")
         .map_or_else(|| root.join("../shared/golden"), PathBuf::from);
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "measures the real duration of each step"
-    )]
-    let mut step = |name: &str, work: &mut dyn FnMut(&mut Vec<String>) -> Outcome| {
-        println!("\n== {name}");
-        let started = Instant::now();
-        let result = work(&mut skipped);
-        println!(
-            "== {name}: {} after {} s",
-            if result.is_ok() { "ok" } else { "FAILED" },
-            started.elapsed().as_secs()
-        );
-        failed.extend(result.err().map(|why| format!("{name}: {why}")));
-    };
     let cargo = |args: &[&str]| {
         let mut c = crate::cargo();
-        c.args(args).current_dir(&root);
-        c.env("LUTHIER_TOOLS", &tools.dir)
+        c.args(args).current_dir(root);
+        c.env("LUTHIER_TOOLS", &tools_dir)
             .env("LUTHIER_GOLDEN", &golden)
             // Keeps the tests away from a cluster that is installed on this machine.
             .env("LUTHIER_CONFIG_FILE", "/dev/null")
             .env("RUST_BACKTRACE", "1");
         c
     };
-    // This build shares nothing with the others, and uses the time in which they leave a core idle.
-    let mut outside = changed.is_none().then(outside::Background::start);
-    step("format", &mut |s| {
+    let start_when_idle =
+        |commands: &[Command]| Background::start(threads, commands.iter().map(when_idle).collect());
+    let outside = (!is_quick).then(|| {
+        Project::create("packages", "latest")
+            .map(|project| (start_when_idle(&[project.test()]), project))
+    });
+    report.step("format", |s| {
         run_command(&mut cargo(&["fmt", "--all", "--check"]), s)
     });
-    step("lints", &mut |s| {
+    report.step("lints", |s| {
         let mut clippy = cargo(&["clippy", "--all-targets"]);
-        run_command(clippy.args(&scope).args(["--", "-D", "warnings"]), s)
+        run_command(clippy.args(scope).args(["--", "-D", "warnings"]), s)
+    });
+    report.step("programs for the tests", |s| {
+        let tools = installation.join().expect("the thread should not panic");
+        s.extend(tools.missing.iter().map(|m| format!("not installed: {m}")));
+        Ok(())
+    });
+    // These need cargo's lock on the build directory, which is free once the tests are built.
+    let facade_and_docs = (!is_quick).then(|| {
+        let mut docs = cargo(&["doc", "--workspace", "--no-deps"]);
+        docs.env("RUSTDOCFLAGS", "-D warnings");
+        features::facade_checks(root).map(|mut commands| {
+            commands.push(docs);
+            start_when_idle(&commands)
+        })
     });
     let nextest = tools::on_path("cargo-nextest");
-    step("tests", &mut |s| {
+    report.step("tests", |s| {
         if !nextest {
             println!("cargo-nextest is not installed, so test binaries run one after another");
             let mut test = cargo(&["test", "--no-fail-fast"]);
-            return run_command(test.args(&scope), s);
+            return run_command(test.args(scope), s);
         }
-        let report = root.join("target/nextest/default/junit.xml");
-        let _ = fs::remove_file(&report);
+        let junit = root.join("target/nextest/default/junit.xml");
+        let _ = fs::remove_file(&junit);
         let mut nextest = cargo(&["nextest", "run", "--no-tests=warn"]);
         // Tests of real clusters mostly wait, so there is room for two more than there are cores.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cores = thread::available_parallelism().map_or(1, usize::from);
         nextest.arg(format!("--test-threads={}", cores + 2));
-        let result = run_command(nextest.args(&scope), s);
-        s.extend(skips(&fs::read_to_string(report).unwrap_or_default()));
+        let result = run_command(nextest.args(scope), s);
+        s.extend(skips(&fs::read_to_string(junit).unwrap_or_default()));
         result
     });
-    if changed.is_some() {
-        return summarize(skipped, &failed);
-    }
-    if nextest {
-        step("examples in the docs", &mut |s| {
-            let mut test = cargo(&["test", "--doc", "--workspace", "--no-fail-fast"]);
-            run_command(&mut test, s)
-        });
-    }
-    step("the console's script", &mut |s| scripts::check(&root, s));
-    step("dependencies of the trait crates", &mut |_| {
-        check_lightweight(&root)
+    let (Some(outside), Some(facade_and_docs)) = (outside, facade_and_docs) else {
+        return report.summarize();
+    };
+    let doctests = nextest.then(|| {
+        let test = cargo(&["test", "--doc", "--workspace", "--no-fail-fast"]);
+        Background::start(threads, vec![test])
     });
-    step("one set of features", &mut |_| features::check(&root));
-    step("each feature of the facade", &mut |_| {
-        features::check_facade(&root)
+    report.step("the console's script", |s| scripts::check(root, s));
+    report.step("dependencies of the trait crates", |_| {
+        check_lightweight(root)
     });
-    step("docs", &mut |s| {
-        run_command(
-            cargo(&["doc", "--workspace", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings"),
-            s,
-        )
-    });
-    step("recorded responses of Kubernetes", &mut |s| {
+    report.step("one set of features", |_| features::check(root));
+    report.step("recorded responses of Kubernetes", |s| {
         if !golden.join("apiserver/replay.py").is_file() {
             s.push(format!(
                 "the API server's replay: no recordings in {}",
@@ -144,10 +154,10 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         let args = ["--dir", &dir, "--program", &program, "--lenient"];
         crate::golden::apiserver(&args.map(str::to_owned))
     });
-    step("generated requests beside kube-apiserver", &mut |s| {
-        differential::check(&tools.dir, s)
+    report.step("generated requests beside kube-apiserver", |s| {
+        differential::check(&tools_dir, s)
     });
-    step("recorded decisions of kube-scheduler", &mut |s| {
+    report.step("recorded decisions of kube-scheduler", |s| {
         let dir = golden.join("scheduler");
         if !dir.is_dir() {
             let dir = dir.display();
@@ -158,26 +168,64 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         replay.arg("--dir").arg(dir);
         run_command(replay.args(["--at-least", MIN_MATCHING_DECISIONS]), s)
     });
-    step("the README's examples, from packaged crates", &mut |_| {
-        outside.take().map_or(Ok(()), |started| started?.wait())
+    if let Some(doctests) = doctests {
+        report.step("examples in the docs", |s| doctests.wait(s));
+    }
+    report.step("each feature of the facade, and rustdoc", |s| {
+        facade_and_docs?.wait(s)
     });
-    summarize(skipped, &failed)
+    report.step("the README's examples, from packaged crates", |s| {
+        let (examples, _project) = outside?;
+        examples.wait(s)
+    });
+    report.summarize()
 }
 
-fn summarize(mut skipped: Vec<String>, failed: &[String]) -> Outcome {
-    println!();
-    skipped.sort_unstable();
-    skipped.dedup();
-    for what in &skipped {
-        println!("skipped: {what}");
+/// The results of the steps so far.
+#[derive(Default)]
+struct Report {
+    skipped: Vec<String>,
+    failed: Vec<String>,
+}
+
+impl Report {
+    /// Runs a step, which appends the reasons for what it skips to its argument.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "measures the real duration of each step"
+    )]
+    fn step(&mut self, name: &str, work: impl FnOnce(&mut Vec<String>) -> Outcome) {
+        println!("\n== {name}");
+        let started = Instant::now();
+        let result = work(&mut self.skipped);
+        println!(
+            "== {name}: {} after {} s",
+            if result.is_ok() { "ok" } else { "FAILED" },
+            started.elapsed().as_secs()
+        );
+        self.failed
+            .extend(result.err().map(|why| format!("{name}: {why}")));
     }
-    if skipped.is_empty() {
-        println!("skipped: nothing");
-    }
-    if failed.is_empty() {
-        Ok(())
-    } else {
-        Err(failed.join("\nxtask test: "))
+
+    fn summarize(self) -> Outcome {
+        let Self {
+            mut skipped,
+            failed,
+        } = self;
+        println!();
+        skipped.sort_unstable();
+        skipped.dedup();
+        for what in &skipped {
+            println!("skipped: {what}");
+        }
+        if skipped.is_empty() {
+            println!("skipped: nothing");
+        }
+        if failed.is_empty() {
+            Ok(())
+        } else {
+            Err(failed.join("\nxtask test: "))
+        }
     }
 }
 

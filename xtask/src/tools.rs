@@ -85,10 +85,15 @@ pub(crate) struct Tools {
     pub(crate) missing: Vec<String>,
 }
 
+/// Returns the directory into which [`install`] puts programs.
+pub(crate) fn directory(target: &Path) -> PathBuf {
+    target.join("tools")
+}
+
 /// Installs the missing programs.
 pub(crate) fn install(target: &Path) -> Tools {
     let mut tools = Tools {
-        dir: target.join("tools"),
+        dir: directory(target),
         missing: vec![],
     };
     let wanted: Vec<&str> = DEBIAN
