@@ -158,6 +158,8 @@ impl Sandbox {
             .env("PATH", env::join_paths(path).unwrap())
             .env("HOME", self.path())
             .env("KUBECONFIG", self.data().join("kubeconfig"))
+            // kubectl would spend a fifth of its short life collecting garbage.
+            .env("GOGC", "800")
             .env("IP", &self.address)
             .env("LUTHIER_NETWORK", "none")
             .stdin(Stdio::null())

@@ -13,6 +13,9 @@ use std::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limit for what must succeed. Only failing tests wait this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause between attempts grows with the wait, because many of them start kubectl.
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// A network namespace from which requests are sent.
 #[derive(Debug)]
@@ -130,7 +133,7 @@ pub(super) fn within<T, E: Debug>(
         match attempt() {
             Ok(value) => return value,
             Err(why) if begun.elapsed() > limit => panic!("not in {limit:?}: {what}: {why:?}"),
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            Err(_) => std::thread::sleep((begun.elapsed() / 4).clamp(MIN_PAUSE, MAX_PAUSE)),
         }
     }
 }
