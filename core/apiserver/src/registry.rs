@@ -14,6 +14,7 @@ mod metadata;
 pub(crate) mod network_view;
 mod pipeline;
 mod projection;
+mod ratchet;
 mod read;
 mod reply;
 mod scale;

@@ -123,7 +123,12 @@ impl Strategy for Rules {
     fn is_new_generation(&self, kind: &Kind, new: &Tree, old: &Tree) -> bool {
         match self.is_new_generation {
             Some(is_new) => is_new(&Field::root(new), &Field::root(old)),
-            None => kind.behaviour.generation && is_changed_outside(kind, new, old),
+            // A quantity in another notation is no change.
+            None => {
+                kind.behaviour.generation
+                    && is_changed_outside(kind, new, old)
+                    && !Field::root(new).same_except(&Field::root(old), &["metadata", "status"])
+            }
         }
     }
 }

@@ -39,7 +39,10 @@ impl Extensions {
         make: &dyn Fn(Arc<Kind>) -> Resource,
     ) {
         for kind in Vec::from_iter(self.enabled.versions(group, plural).cloned()) {
-            self.add_resource(make(kind));
+            self.add_resource(Resource {
+                is_builtin: true,
+                ..make(kind)
+            });
         }
     }
 

@@ -40,6 +40,8 @@ pub struct Resource {
     /// Versions that are not served, but in which objects may be stored.
     pub(crate) unserved: Vec<Arc<Self>>,
     pub(crate) mask: FieldMask,
+    /// Whether the strategies are those of a built-in kind.
+    pub(crate) is_builtin: bool,
     /// Whether a create drops the status.
     pub(crate) clears_status: bool,
     /// Validates `metadata.name`.
@@ -134,6 +136,7 @@ impl Resource {
             current_since: 0,
             defined_at: 0,
             mask: FieldMask::except(if has_status { &["status"] } else { &[] }),
+            is_builtin: false,
             clears_status: has_status,
             name_rule: name::subdomain,
             subresources: Vec::new(),

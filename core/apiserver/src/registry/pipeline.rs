@@ -233,7 +233,7 @@ impl Call {
     }
 
     fn validate(&self, review: &Review<'_>, new: &Tree) -> Result<()> {
-        let (mut errors, mut name) = (self.resource.validate(review, new), review.name);
+        let (mut errors, mut name) = (self.new_faults(review, new), review.name);
         if errors.is_empty() && review.old.is_none() && name.len() > MAX_NAME_BYTES {
             errors.push(FieldError::too_long("metadata.name", MAX_NAME_BYTES));
             name = "";

@@ -1,4 +1,4 @@
-//! The rules of the core group's kinds.
+//! The rules of built-in kinds, as tables of requests and responses.
 
 use crate::test_fixture::{json_of, send, simulated, write};
 use luthier_apiserver::ApiServer;
@@ -29,14 +29,18 @@ async fn expect(api: &ApiServer, request: &str, expected: &str) {
     if method == "POST" {
         body["metadata"]["generateName"] = "a".into();
     }
-    let media = if method == "PATCH" {
-        "application/merge-patch+json"
-    } else {
-        "application/json"
+    let (method, media) = match method {
+        "PATCH" => (method, "application/merge-patch+json"),
+        "APPLY" => ("PATCH", "application/apply-patch+yaml"),
+        _ => (method, "application/json"),
+    };
+    let path = match path.split_once(':') {
+        Some((group, rest)) => format!("/apis/{group}/v1/namespaces/core-rules/{rest}"),
+        None => format!("{NAMESPACE}/{path}"),
     };
     let response = send(
         api,
-        &format!("{method} {NAMESPACE}/{path}"),
+        &format!("{method} {path}"),
         &[("content-type", media)],
         body.to_string(),
     )
@@ -63,16 +67,20 @@ async fn expect(api: &ApiServer, request: &str, expected: &str) {
     assert_eq!(words.join(" "), expected, "{request}\n{object}");
 }
 
+async fn expect_table(api: &ApiServer, table: &str) {
+    let mut lines = table
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    while let Some(request) = lines.next() {
+        expect(api, request, lines.next().unwrap().trim()).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn core_kinds_get_the_responses_of_kube_apiserver() {
     let api = simulated().await;
     create_namespace(&api).await;
-    let mut lines = include_str!("core_rules.txt")
-        .lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    while let Some(request) = lines.next() {
-        expect(&api, request, lines.next().unwrap().trim()).await;
-    }
+    expect_table(&api, include_str!("core_rules.txt")).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,5 +129,39 @@ async fn pod_stored_under_laxer_rules_is_updated_and_deleted_but_gains_no_fault(
         ("DELETE pods/p {}", "404"),
     ] {
         expect(&api, request, expected).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn object_stored_under_other_rules_is_finalized_but_gains_no_fault() {
+    let env = Env::simulated(1);
+    let store = Arc::new(MemoryStore::new(&env));
+    let api = ApiServer::builder(env, store.clone())
+        .build()
+        .await
+        .unwrap();
+    create_namespace(&api).await;
+    for section in include_str!("stored_rules.txt").split("\nSTORED ").skip(1) {
+        let (head, table) = section.split_once('\n').unwrap();
+        let (collection, json) = head.split_once(' ').unwrap();
+        let mut object: Value = serde_json::from_str(json).unwrap();
+        for (field, value) in [
+            ("name", json!("a")),
+            ("namespace", json!("core-rules")),
+            ("uid", json!("1")),
+            ("creationTimestamp", json!("2020-01-01T00:00:00Z")),
+            ("finalizers", json!(["a/b"])),
+        ] {
+            object["metadata"][field] = value;
+        }
+        let key = format!("/registry/{collection}/core-rules/a");
+        store.put(key, object.to_string()).await.unwrap();
+        expect_table(&api, table).await;
+        let path = collection.trim_start_matches("core/").replace('/', ":");
+        let delete = format!("DELETE {path}/a {{}}");
+        let finalize = format!(r#"PATCH {path}/a {{"metadata":{{"finalizers":null}}}}"#);
+        for (request, expected) in [(&delete, "200"), (&finalize, "200"), (&delete, "404")] {
+            expect(&api, request, expected).await;
+        }
     }
 }

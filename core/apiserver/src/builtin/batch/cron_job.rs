@@ -2,7 +2,7 @@
 
 use super::job_spec;
 use crate::{
-    builtin::{Rules, core::pod::template, rules::is_changed},
+    builtin::{Rules, core::pod::template, empty::null_if_empty, rules::is_changed},
     extend::{Context, Resource},
     request::Write,
     tables::Column,
@@ -61,6 +61,11 @@ const COLUMNS: &[Column] = &[
 
 fn prepare(_: &Context, write: &Write<'_>, new: &mut Tree) {
     template::drop_disabled(new, write.old, &["spec", "jobTemplate", "spec", "template"]);
+    null_if_empty(
+        new,
+        write.old,
+        "spec.jobTemplate.spec.podFailurePolicy.rules",
+    );
 }
 
 fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {

@@ -2,7 +2,7 @@
 
 use super::{job_spec, job_status};
 use crate::{
-    builtin::{Rules, rules::is_changed, workload},
+    builtin::{Rules, empty::null_if_empty, rules::is_changed, workload},
     extend::{Context, Resource},
     request::{Policy, Write},
     tables::{Column, Row, since},
@@ -78,19 +78,14 @@ fn duration(row: Row<'_>) -> String {
 /// Gives a new Job the labels that identify its pods, and a selector for them.
 fn prepare(cx: &Context, write: &Write<'_>, new: &mut Tree) {
     workload::prepare(cx, write, new);
+    null_if_empty(new, write.old, "spec.podFailurePolicy.rules");
     let job = Field::root(new);
     if write.old.is_some() || job.dig("spec.manualSelector").flag() {
         return;
     }
-    // In Kubernetes, labels that default to the template's are the same map. Nodes are numbered in
-    // order of creation, so a default comes after all that the client sent.
-    let [metadata, spec, labels] =
-        ["metadata", "spec", "metadata.labels"].map(|path| job.dig(path).position().1);
-    let shares_labels = metadata < spec
-        && spec < labels
-        && job
-            .dig("metadata.labels")
-            .same(&job.dig("spec.template.metadata.labels"));
+    // In Kubernetes, labels that default to the template's are the same map.
+    let shares_labels = has_default_labels(write, &job);
+    let has_labels = job.dig("metadata.labels").exists();
     for (key, value) in LABELS.map(|(key, source)| (key, job.dig(source).string())) {
         let mut add_to = |path: &str| {
             let map = path
@@ -102,13 +97,27 @@ fn prepare(cx: &Context, write: &Write<'_>, new: &mut Tree) {
         };
         add_to("spec.template.metadata.labels");
         // A name that is no label value is reported for the template only.
-        if shares_labels || labels.is_none() && name::label_value(&value).is_empty() {
+        if shares_labels || !has_labels && name::label_value(&value).is_empty() {
             add_to("metadata.labels");
         }
         if key == UID_LABEL {
             add_to("spec.selector.matchLabels");
         }
     }
+}
+
+/// Returns whether the labels of a new Job were copied from its template.
+fn has_default_labels(write: &Write<'_>, job: &Field<'_>) -> bool {
+    let labels = job.dig("metadata.labels");
+    if !labels.exists() || !labels.same(&job.dig("spec.template.metadata.labels")) {
+        return false;
+    }
+    if write.request.is_apply() {
+        let is_owner = |entry: Field<'_>| entry.peek("fieldsV1.f:metadata.f:labels").exists();
+        return !job.dig("metadata.managedFields").each().any(is_owner);
+    }
+    // Nodes are numbered in order of creation, so a default comes after all that the client sent.
+    [job.get("metadata"), job.get("spec"), labels].is_sorted_by_key(|field| field.position().1)
 }
 
 fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {

@@ -155,7 +155,8 @@ fn assign(pod: &mut Tree, binding: &Tree, now: &str) {
     );
 }
 
-/// Sets a condition in the object's status, in place of the one of its type.
+/// Sets a condition in the object's status, in place of the one of its type. The time of the last
+/// transition is kept if the status stays the same.
 pub(super) fn set_condition(tree: &mut Tree, kind: &str, values: &[(&str, &str)]) -> NodeId {
     let status = tree.object_at(tree.root(), "status");
     let all = tree.array_at(status, "conditions");
@@ -163,12 +164,15 @@ pub(super) fn set_condition(tree: &mut Tree, kind: &str, values: &[(&str, &str)]
     let found = same.find(|c| tree.field_str(*c, "type").as_deref() == Some(kind));
     drop(same);
     let condition = found.unwrap_or_else(|| tree.push(all, Value::Object));
-    for old in ["reason", "message"] {
-        tree.remove(condition, old); // they were about the old status
-    }
+    let is_same = values.contains(&("status", &*tree.text(condition, &["status"])));
+    tree.retain(condition, |tree, field| {
+        is_same && tree.key(field) == "lastTransitionTime"
+    });
     tree.set(condition, "type", kind);
     for (name, value) in values {
-        tree.set(condition, name, *value);
+        if tree.get(condition, name).is_none() {
+            tree.set(condition, name, *value);
+        }
     }
     condition
 }

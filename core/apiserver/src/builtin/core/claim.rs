@@ -188,7 +188,7 @@ fn validate_change(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     errors.unchanged(&spec.peek("volumeMode"), &before.get("volumeMode"));
     let path = "spec.volumeAttributesClassName";
     if new.dig(path).is_empty()
-        && is_changed(new, Some(old), path)
+        && (is_changed(new, Some(old), path) || new.dig(path).exists() != old.dig(path).exists())
         && old.dig("status.currentVolumeAttributesClassName").exists()
     {
         errors.forbidden(&new.dig(path), "cannot be removed once a class is applied");

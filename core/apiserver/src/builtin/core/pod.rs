@@ -29,7 +29,6 @@ use crate::{
 pub(crate) use container::PROTOCOLS;
 use luthier_object::{
     kinds::Kind,
-    schema,
     status::{FieldError, Result},
     tree::Tree,
 };
@@ -120,19 +119,7 @@ impl Strategy for Pods {
     }
 
     fn validate(&self, write: &Write<'_>, new: &Tree) -> Vec<FieldError> {
-        let errors = RULES.validate(write, new);
-        let Some(mut old) = write.old.filter(|_| !errors.is_empty()).cloned() else {
-            return errors;
-        };
-        // A default that an earlier release did not set is no change of the immutable spec.
-        schema::fill(&write.kind.schema, write.kind.root, &mut old);
-        RULES.validate(
-            &Write {
-                old: Some(&old),
-                ..*write
-            },
-            new,
-        )
+        RULES.validate(write, new)
     }
 
     fn warnings(&self, write: &Write<'_>, new: &Tree) -> Vec<String> {

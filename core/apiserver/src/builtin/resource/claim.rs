@@ -56,7 +56,7 @@ fn state(row: Row<'_>) -> String {
 fn validate_template(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let template = spec.get("metadata");
     for (name, _) in template.entries() {
-        let field = template.get(name);
+        let field = template.get_as(name, if name == "uid" { "uID" } else { name });
         match name {
             "labels" => metadata::labels(&field, errors),
             "annotations" => metadata::annotations(&field, errors),

@@ -43,7 +43,11 @@ async fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
         return Ok(());
     }
     let error = FieldError::forbidden(
-        format!("{}[{i}].adminAccess", list.join(".")),
+        // Kubernetes gives the request of a template the path that it has in a claim.
+        format!(
+            "{}[{i}].adminAccess",
+            list.join(".").replace("spec.spec.", "spec.")
+        ),
         format!(
             "admin access to devices requires the `{LABEL}: true` label on the containing namespace"
         ),

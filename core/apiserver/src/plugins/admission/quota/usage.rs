@@ -144,9 +144,11 @@ fn of_pod(_: &View, pod: &Tree) -> Quantities {
 }
 
 fn of_service(_: &View, service: &Tree) -> Quantities {
-    let is_balanced = service.text(service.root(), &["spec", "type"]) == "LoadBalancer";
+    let kind = service.text(service.root(), &["spec", "type"]);
+    let is_balanced = kind == "LoadBalancer";
+    // An ExternalName can name node ports, and does not hold them.
     let node_ports = items(service, service.root(), &["spec", "ports"])
-        .filter(|port| service.get(*port, "nodePort").is_some());
+        .filter(|port| kind != "ExternalName" && service.get(*port, "nodePort").is_some());
     let mut usage = count("services.loadbalancers", is_balanced.into());
     usage.extend(count("services.nodeports", node_ports.count() as i64));
     usage
