@@ -16,10 +16,6 @@ const USAGE: &str = "cargo xtask golden apiserver [--server URL] [--token T | --
     [--program FILE: the server alone, built before] [--at-least N: only so many must pass]
 cargo xtask golden scheduler [--dir DIR] [--feature NAME,..] [--json FILE] [--at-least N]";
 
-/// The one scenario that may fail. It was recorded from a server whose tokens are signed with RSA,
-/// and expects RS256 in the issuer's document. Luthier's key is for ES256.
-const RSA_SCENARIO: &str = "discovery/root";
-
 /// Runs `cargo xtask golden`.
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     match args.split_first() {
@@ -92,18 +88,17 @@ pub(crate) fn apiserver(args: &[String]) -> Outcome {
     if let Some(server) = &server {
         replay.args(["--server", &server.url, "--token", &server.token]);
     }
-    let (passed, failed, excused) = totals(replay.arg(&dir))?;
+    let (passed, failed) = totals(replay.arg(&dir))?;
     println!("golden: {passed} passed, {failed} failed");
-    match at_least.unwrap_or(passed + failed - excused) {
+    match at_least.unwrap_or(passed + failed) {
         _ if passed + failed == 0 => Err(format!("no such scenario in {}", dir.display())),
         least if passed < least => Err(format!("{passed} scenarios passed; expected {least}")),
         _ => Ok(()),
     }
 }
 
-/// Runs the replay on this terminal, and returns the numbers of scenarios that passed, that
-/// failed, and that failed only for the type of key.
-fn totals(replay: &mut Command) -> Result<(usize, usize, usize), String> {
+/// Runs the replay on this terminal, and returns the numbers of scenarios that passed and failed.
+fn totals(replay: &mut Command) -> Result<(usize, usize), String> {
     let parse = |line: &str| {
         let (passed, failed) = line.strip_suffix(" failed")?.split_once(" passed, ")?;
         passed.parse().ok().zip(failed.parse().ok())
@@ -111,18 +106,13 @@ fn totals(replay: &mut Command) -> Result<(usize, usize, usize), String> {
     let child = replay.stdout(Stdio::piped()).spawn();
     let mut child = child.map_err(|e| format!("python3: {e}"))?;
     let output = BufReader::new(child.stdout.take().expect("stdout should be piped"));
-    let (mut totals, mut scenario, mut excused) = (None, String::new(), 0);
+    let mut totals = None;
     for line in output.lines().map_while(Result::ok) {
         totals = parse(&line);
-        if let Some(name) = line.strip_prefix("FAIL ") {
-            scenario = name.to_owned();
-        }
-        excused += usize::from(scenario == RSA_SCENARIO && line.trim() == "want: RS256");
         if totals.is_none() {
             println!("{line}");
         }
     }
     let status = child.wait().map_err(|e| format!("python3: {e}"))?;
-    let totals = totals.map(|(passed, failed)| (passed, failed, excused));
     totals.ok_or(format!("replay.py ended without totals: {status}"))
 }

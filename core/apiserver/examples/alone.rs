@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut secret = [0; 16];
     env.secret("admin token", &mut secret);
     let token: String = secret.iter().map(|b| format!("{b:02x}")).collect();
-    let authenticator = Authenticator::new(Arc::new(TokenKey::generate()?))
+    let authenticator = Authenticator::new(Arc::new(TokenKey::generate_rsa()?))
         .with_issuer("https://kubernetes.default.svc.cluster.local")
         .with_token(&token, Identity::admin());
 

@@ -110,7 +110,7 @@ mod tests {
         let (env, dir) = (Env::simulated(1), tempfile::tempdir().unwrap());
         let (source, target) = (dir.path().join("here"), dir.path().join("there"));
         assert!(ControlPlaneKeys::load(&source).is_err());
-        let pki = PkiDir::open(env.clone(), &source).unwrap();
+        let pki = PkiDir::open_with(env.clone(), &source, crate::TokenKey::generate_rsa).unwrap();
         let sealed = ControlPlaneKeys::load(&source)
             .unwrap()
             .seal(&env, &[7; 32])

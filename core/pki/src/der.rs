@@ -1,4 +1,4 @@
-//! Minimal DER and PEM encoding, used to replace the subject of a certificate before signing.
+//! Minimal DER and PEM encoding, for RSA keys and to replace the subject of a certificate.
 //!
 //! rcgen holds one value per attribute type, but a Kubernetes user needs one organization per
 //! group.
@@ -9,6 +9,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const UTF8_STRING: u8 = 0x0c;
+const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
 const OBJECT_IDENTIFIER: u8 = 0x06;
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
@@ -51,6 +52,28 @@ pub(crate) fn with_subject(
     signature.extend(sign(&tbs)?);
     let parts = [tbs, algorithm.to_vec(), element(BIT_STRING, &signature)];
     Ok(element(SEQUENCE, &parts.concat()))
+}
+
+/// Encodes a sequence of unsigned big-endian integers.
+pub(crate) fn integers(all: &[Box<[u8]>]) -> Vec<u8> {
+    let mut parts = Vec::new();
+    for bytes in all {
+        let mut digits = Vec::from_iter(bytes.iter().copied().skip_while(|b| *b == 0));
+        if digits.first().is_none_or(|b| *b >= 0x80) {
+            digits.insert(0, 0);
+        }
+        parts.extend(element(INTEGER, &digits));
+    }
+    element(SEQUENCE, &parts)
+}
+
+/// Encodes a SubjectPublicKeyInfo. `algorithm` is the content of its AlgorithmIdentifier.
+pub(crate) fn public_key_info(algorithm: &[u8], key: &[u8]) -> Vec<u8> {
+    let parts = [
+        element(SEQUENCE, algorithm),
+        element(BIT_STRING, &[&[0], key].concat()),
+    ];
+    element(SEQUENCE, &parts.concat())
 }
 
 /// Encodes `der` as PEM with 64-character lines (RFC 7468).

@@ -50,12 +50,25 @@ impl fmt::Debug for PkiDir {
 }
 
 impl PkiDir {
-    /// Opens the directory, creating it and any missing keys.
+    /// Opens the directory, creating it and any missing keys. A new token key is ECDSA.
     ///
     /// # Errors
     /// `Io` if a file cannot be read or written. `Malformed` or `Mismatch` if a file is corrupt; it
     /// is not replaced.
     pub fn open(env: Env, path: impl Into<PathBuf>) -> Result<Self> {
+        Self::open_with(env, path, TokenKey::generate)
+    }
+
+    /// Opens the directory like [`open`](Self::open), but makes a missing token key with
+    /// `new_token_key`, such as [`TokenKey::generate_rsa`].
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_with(
+        env: Env,
+        path: impl Into<PathBuf>,
+        new_token_key: fn() -> Result<TokenKey>,
+    ) -> Result<Self> {
         let path = path.into();
         let failed = |e| io_error("create", &path, e);
         DirBuilder::new()
@@ -78,7 +91,7 @@ impl PkiDir {
         let token_key = match read(&file)? {
             Some(pem) => TokenKey::from_pem(&pem)?,
             None => {
-                let new = TokenKey::generate()?;
+                let new = new_token_key()?;
                 write(&file, new.pem())?;
                 new
             }
@@ -265,7 +278,7 @@ mod tests {
         let first = PkiDir::open(env.clone(), &path).unwrap();
         let admin = first.credentials("admin", &template).unwrap();
 
-        let reopened = PkiDir::open(env.clone(), &path).unwrap();
+        let reopened = PkiDir::open_with(env.clone(), &path, TokenKey::generate_rsa).unwrap();
         assert_eq!(
             reopened.authority().certificate_pem(),
             first.authority().certificate_pem()

@@ -1,24 +1,21 @@
 //! The signing key for service account tokens.
 
+mod rsa;
+
 use crate::{Error, ErrorKind, Result, der};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::{
     rand::SystemRandom,
     signature::{
         ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair,
+        RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, RsaKeyPair, RsaPublicKeyComponents,
         UnparsedPublicKey,
     },
 };
-use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
-use std::fmt;
+use rustls_pki_types::{PrivateKeyDer, alg_id, pem::PemObject};
+use std::{fmt, io};
 
-/// The DER prefix of a P-256 SubjectPublicKeyInfo (RFC 5480). The 65-byte point follows.
-const SPKI_P256: [u8; 26] = [
-    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
-    0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
-];
-
-/// The key that signs service account tokens, using ES256 (RFC 7518): ECDSA P-256 with SHA-256.
+/// The key that signs service account tokens: ECDSA P-256 for ES256, or RSA for RS256 (RFC 7518).
 ///
 /// ```
 /// let key = luthier_pki::TokenKey::generate()?;
@@ -27,9 +24,14 @@ const SPKI_P256: [u8; 26] = [
 /// # Ok::<(), luthier_pki::Error>(())
 /// ```
 pub struct TokenKey {
-    pair: EcdsaKeyPair,
+    pair: Pair,
     pem: String,
     id: String,
+}
+
+enum Pair {
+    Ecdsa(Box<EcdsaKeyPair>),
+    Rsa(Box<RsaKeyPair>),
 }
 
 impl fmt::Debug for TokenKey {
@@ -41,7 +43,7 @@ impl fmt::Debug for TokenKey {
 }
 
 impl TokenKey {
-    /// Generates a new key.
+    /// Generates an ECDSA key, which takes less than a millisecond.
     ///
     /// # Errors
     /// `Crypto` if the system random number generator fails.
@@ -52,19 +54,45 @@ impl TokenKey {
         Self::from_pem(&der::pem("PRIVATE KEY", document.as_ref()))
     }
 
-    /// Loads a PKCS #8 key from PEM.
+    /// Generates a 2048-bit RSA key, which blocks for some tenths of a second. RS256 is the one
+    /// algorithm that every relying party of OpenID Connect supports.
     ///
     /// # Errors
-    /// `Malformed` if it is not a P-256 key.
+    /// `Crypto` if the system random number generator fails.
+    pub fn generate_rsa() -> Result<Self> {
+        let key = rsa::generate()
+            .ok_or_else(|| Error::new(ErrorKind::Crypto, "generate", "token key"))?;
+        Self::from_pem(&der::pem("RSA PRIVATE KEY", &key))
+    }
+
+    /// Loads a key from PEM: P-256 in PKCS #8, or RSA of 2048, 3072 or 4096 bits in PKCS #8 or #1.
+    ///
+    /// # Errors
+    /// `Malformed` if it is none of these.
     pub fn from_pem(pem: &str) -> Result<Self> {
         let malformed = || Error::new(ErrorKind::Malformed, "read", "token key");
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
             .map_err(|e| malformed().with_source(e))?;
         let rng = SystemRandom::new();
-        let pair =
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.secret_der(), &rng)
-                .map_err(|_| malformed())?;
-        let spki = [&SPKI_P256, pair.public_key().as_ref()].concat();
+        let secret = key.secret_der();
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, secret, &rng)
+            .map(|pair| Pair::Ecdsa(pair.into()))
+            .or_else(|_| {
+                let pair = RsaKeyPair::from_pkcs8(secret).or_else(|_| RsaKeyPair::from_der(secret));
+                pair.map(|pair| Pair::Rsa(pair.into()))
+            })
+            .map_err(|_| {
+                let expected = "expected RSA of 2048, 3072 or 4096 bits, or P-256 in PKCS #8";
+                malformed().with_source(io::Error::other(expected))
+            })?;
+        let spki = match &pair {
+            Pair::Ecdsa(pair) => {
+                der::public_key_info(alg_id::ECDSA_P256.as_ref(), pair.public_key().as_ref())
+            }
+            Pair::Rsa(pair) => {
+                der::public_key_info(alg_id::RSA_ENCRYPTION.as_ref(), pair.public_key().as_ref())
+            }
+        };
         let digest = ring::digest::digest(&ring::digest::SHA256, &spki);
         Ok(Self {
             id: URL_SAFE_NO_PAD.encode(digest),
@@ -82,27 +110,77 @@ impl TokenKey {
         &self.id
     }
 
-    /// Returns the 32-byte x and y coordinates of the public key, for a JSON Web Key.
-    pub fn point(&self) -> (&[u8], &[u8]) {
-        self.pair.public_key().as_ref()[1..].split_at(32)
+    /// Returns the `alg` of its signatures: `ES256` or `RS256`.
+    pub fn algorithm(&self) -> &'static str {
+        match self.pair {
+            Pair::Ecdsa(_) => "ES256",
+            Pair::Rsa(_) => "RS256",
+        }
     }
 
-    /// Signs `message`, and returns the 64-byte concatenation of r and s.
+    /// Returns the members of the public JSON Web Key (RFC 7517).
+    pub fn jwk(&self) -> Vec<(&'static str, String)> {
+        let text = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+        let mut members = vec![
+            ("use", "sig".to_owned()),
+            ("kid", self.id.clone()),
+            ("alg", self.algorithm().to_owned()),
+        ];
+        match &self.pair {
+            Pair::Ecdsa(_) => {
+                let (x, y) = self.point();
+                members.extend([("kty", "EC".into()), ("crv", "P-256".into())]);
+                members.extend([("x", text(x)), ("y", text(y))]);
+            }
+            Pair::Rsa(pair) => {
+                let key = RsaPublicKeyComponents::<Vec<u8>>::from(pair.public());
+                members.extend([
+                    ("kty", "RSA".into()),
+                    ("n", text(&key.n)),
+                    ("e", text(&key.e)),
+                ]);
+            }
+        }
+        members
+    }
+
+    /// Returns the 32-byte x and y coordinates of an ECDSA public key. Both are empty for RSA;
+    /// [`jwk`](Self::jwk) describes either.
+    pub fn point(&self) -> (&[u8], &[u8]) {
+        match &self.pair {
+            Pair::Ecdsa(pair) => pair.public_key().as_ref()[1..].split_at(32),
+            Pair::Rsa(_) => (&[], &[]),
+        }
+    }
+
+    /// Signs `message`. An ECDSA signature is the 64-byte concatenation of r and s.
     ///
     /// # Errors
     /// `Crypto` if the system random number generator fails.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
-        let signature = self.pair.sign(&SystemRandom::new(), message);
-        let signature = signature
-            .map_err(|_| Error::new(ErrorKind::Crypto, "sign", "service account token"))?;
-        Ok(signature.as_ref().to_vec())
+        let rng = SystemRandom::new();
+        let signature = match &self.pair {
+            Pair::Ecdsa(pair) => pair.sign(&rng, message).map(|s| s.as_ref().to_vec()),
+            Pair::Rsa(pair) => {
+                let mut signature = vec![0; pair.public().modulus_len()];
+                pair.sign(&RSA_PKCS1_SHA256, &rng, message, &mut signature)
+                    .map(|()| signature)
+            }
+        };
+        signature.map_err(|_| Error::new(ErrorKind::Crypto, "sign", "service account token"))
     }
 
     /// Returns whether `signature` is a valid signature of `message` by this key.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key())
-            .verify(message, signature)
-            .is_ok()
+        let key = match &self.pair {
+            Pair::Ecdsa(pair) => {
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pair.public_key().as_ref())
+            }
+            Pair::Rsa(pair) => {
+                UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, pair.public_key().as_ref())
+            }
+        };
+        key.verify(message, signature).is_ok()
     }
 }
 
@@ -112,11 +190,43 @@ mod tests {
 
     #[test]
     fn signature_verifies_only_for_its_message_and_key() {
-        let (key, other) = (TokenKey::generate().unwrap(), TokenKey::generate().unwrap());
-        let signature = key.sign(b"a").unwrap();
-        let reloaded = TokenKey::from_pem(key.pem()).unwrap();
-        assert_eq!(reloaded.id(), key.id());
-        assert!(reloaded.verify(b"a", &signature));
-        assert!(!key.verify(b"b", &signature) && !other.verify(b"a", &signature));
+        let other = TokenKey::generate().unwrap();
+        for key in [
+            TokenKey::generate().unwrap(),
+            TokenKey::generate_rsa().unwrap(),
+        ] {
+            let signature = key.sign(b"a").unwrap();
+            let reloaded = TokenKey::from_pem(key.pem()).unwrap();
+            assert_eq!(reloaded.id(), key.id());
+            assert!(reloaded.verify(b"a", &signature));
+            assert!(!key.verify(b"b", &signature) && !other.verify(b"a", &signature));
+        }
+    }
+
+    /// Clusters record the id, so it must never change for a stored key.
+    #[test]
+    fn openssl_accepts_generated_keys_and_agrees_on_their_ids() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let openssl = |args: &[&str]| {
+            let mut command = std::process::Command::new("openssl");
+            command.args(["pkey", "-in"]).arg(file.path());
+            command.args(args).output().map(|output| output.stdout)
+        };
+        for key in [
+            TokenKey::generate().unwrap(),
+            TokenKey::generate_rsa().unwrap(),
+        ] {
+            std::fs::write(&file, key.pem()).unwrap();
+            let Ok(verdict) = openssl(&["-check", "-noout"]) else {
+                eprintln!("SKIPPED: openssl is not installed");
+                return;
+            };
+            assert_eq!(verdict, b"Key is valid\n");
+            let public = openssl(&["-pubout", "-outform", "DER"]).unwrap();
+            let digest = ring::digest::digest(&ring::digest::SHA256, &public);
+            assert_eq!(key.id(), URL_SAFE_NO_PAD.encode(digest));
+            let pkcs8 = String::from_utf8(openssl(&[]).unwrap()).unwrap();
+            assert_eq!(TokenKey::from_pem(&pkcs8).unwrap().jwk(), key.jwk());
+        }
     }
 }

@@ -209,17 +209,13 @@ impl Authenticator {
     pub(crate) fn configuration(&self, address: &str) -> Value {
         json!({
             "issuer": self.issuer, "jwks_uri": format!("https://{address}/openid/v1/jwks"), "response_types_supported": ["id_token"],
-            "subject_types_supported": ["public"], "id_token_signing_alg_values_supported": ["ES256"]
+            "subject_types_supported": ["public"], "id_token_signing_alg_values_supported": [self.key.algorithm()]
         })
     }
 
     /// Returns the body of `/openid/v1/jwks`: the public keys that verify tokens.
     pub(crate) fn key_set(&self) -> Value {
-        use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
-        let (x, y) = self.key.point();
-        json!({"keys": [{
-            "use": "sig", "kty": "EC", "kid": self.key.id(), "crv": "P-256", "alg": "ES256", "x": BASE64.encode(x), "y": BASE64.encode(y)
-        }]})
+        json!({"keys": [Value::from_iter(self.key.jwk())]})
     }
 }
 

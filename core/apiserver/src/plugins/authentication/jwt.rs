@@ -1,4 +1,4 @@
-//! JSON Web Tokens (RFC 7519) in compact form. The cluster's own are signed with ES256.
+//! JSON Web Tokens (RFC 7519) in compact form.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use luthier_pki::TokenKey;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 /// Signs `claims` and returns the token.
 pub(super) fn sign(key: &TokenKey, claims: &Value) -> Result<String, luthier_pki::Error> {
-    let header = json!({"alg": "ES256", "kid": key.id()});
+    let header = json!({"alg": key.algorithm(), "kid": key.id()});
     let part = |value: &Value| BASE64.encode(value.to_string());
     let signed = format!("{}.{}", part(&header), part(claims));
     let signature = key.sign(signed.as_bytes())?;
@@ -17,8 +17,9 @@ pub(super) fn sign(key: &TokenKey, claims: &Value) -> Result<String, luthier_pki
 pub(super) fn verify(key: &TokenKey, token: &str) -> Option<Value> {
     let token = Token::parse(token)?;
     // The key determines the algorithm, not the header. A token that names another is rejected.
-    (token.header["alg"] == "ES256" && key.verify(token.signed.as_bytes(), &token.signature))
-        .then_some(token.claims)
+    (token.header["alg"] == key.algorithm()
+        && key.verify(token.signed.as_bytes(), &token.signature))
+    .then_some(token.claims)
 }
 
 /// The parts of a token, not yet verified.
