@@ -6,7 +6,7 @@ mod extending;
 mod server;
 mod start;
 
-pub use access::{Access, AuditLog, Oidc, ReviewWebhook};
+pub use access::{Access, AuditLog, AuthenticatingProxy, Oidc, ReviewWebhook};
 pub use builder::Builder;
 pub use server::Server;
 
@@ -107,6 +107,12 @@ impl ApiServer {
         cancel: Cancel,
     ) {
         self.serve_with(listener, tls, Vec::new(), cancel).await;
+    }
+
+    /// Returns the CAs of the [`AuthenticatingProxy`]. The `tls` of [`serve`](Self::serve) must accept
+    /// their client certificates besides the cluster's.
+    pub fn proxy_authority_pem(&self) -> Option<&str> {
+        Some(&self.0.router.proxies()?.authority_pem)
     }
 
     /// Serves like [`serve`](Self::serve), but passes the requests for `mounts` to their handlers.

@@ -11,7 +11,7 @@ mod tls;
 pub(crate) use endpoints::{Unresolved, is_global, ready_endpoints};
 pub use local::LocalServices;
 pub(crate) use target::Target;
-pub(crate) use tls::check_authorities;
+pub(crate) use tls::{check_authorities, read_bundle};
 
 use crate::{extend::Context, response::Incoming};
 use bytes::Bytes;

@@ -144,7 +144,7 @@ pub mod tables;
 #[doc(hidden)]
 pub mod validation;
 
-pub use api::{Access, ApiServer, AuditLog, Builder, Oidc, ReviewWebhook};
+pub use api::{Access, ApiServer, AuditLog, AuthenticatingProxy, Builder, Oidc, ReviewWebhook};
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use compat::{

@@ -98,18 +98,24 @@ impl Pki {
         }
     }
 
-    /// Returns the API's TLS configuration, valid for `names` and the standard names.
+    /// Returns the API's TLS configuration, valid for `names` and the standard names. It accepts
+    /// the client certificates of the cluster's CA and of `proxy_authority_pem`.
     pub(crate) fn serving(
         &self,
         names: impl IntoIterator<Item = String>,
+        proxy_authority_pem: Option<&str>,
     ) -> Result<Arc<ServerConfig>, Error> {
         let mut names = Vec::from_iter(names.into_iter().chain(STANDARD_NAMES.map(String::from)));
         names.sort_unstable();
         names.dedup();
         let template = CertificateTemplate::server("kube-apiserver", names);
         let identity = self.identity("kube-apiserver", &template);
-        let authority = self.authority.certificate_pem();
-        let config = identity.and_then(|own| pki::server_config(&self.env, &own, authority));
+        let trusted = [
+            self.authority.certificate_pem(),
+            proxy_authority_pem.unwrap_or_default(),
+        ]
+        .join("\n");
+        let config = identity.and_then(|own| pki::server_config(&self.env, &own, &trusted));
         config.map_err(|e| {
             Error::worded(ErrorKind::Certificate, |w| {
                 let (option, why) = (w.pick("`with_tls_san`", "--tls-san"), error_chain(&e));

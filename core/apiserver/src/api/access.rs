@@ -1,6 +1,6 @@
 //! The settings of external authentication and authorization, and of audit.
 
-pub use crate::plugins::audit::AuditLog;
+pub use crate::plugins::{audit::AuditLog, authentication::proxy::AuthenticatingProxy};
 
 use super::Builder;
 use crate::{
@@ -9,8 +9,9 @@ use crate::{
     extend::Extensions,
     plugins::{
         access::{Cache, Remote, file},
+        aggregation::FrontProxy,
         audit::{Auditor, Policy},
-        authentication::{TokenWebhook, configuration},
+        authentication::{TokenWebhook, configuration, proxy::Proxies},
         authorization::AccessWebhook,
     },
 };
@@ -44,6 +45,7 @@ impl Builder {
 #[must_use]
 pub struct Access {
     oidc: Option<Oidc>,
+    proxy: Option<AuthenticatingProxy>,
     authentication_config: Option<PathBuf>,
     authentication_webhook: Option<ReviewWebhook>,
     authorization_webhook: Option<ReviewWebhook>,
@@ -80,6 +82,30 @@ impl Access {
     pub fn with_audit(mut self, policy: impl Into<PathBuf>, log: AuditLog) -> Self {
         self.audit = Some((policy.into(), log));
         self
+    }
+
+    /// Accepts the users that a proxy names in request headers.
+    ///
+    /// It needs the cluster's CA from [`Builder::with_front_proxy`]: from now on, only that CA's
+    /// certificates name users. The listener must also trust
+    /// [`ApiServer::proxy_authority_pem`](crate::ApiServer::proxy_authority_pem). A `ControlPlane`
+    /// that listens does both.
+    pub fn with_authenticating_proxy(mut self, proxy: AuthenticatingProxy) -> Self {
+        self.proxy = Some(proxy);
+        self
+    }
+
+    pub(super) fn proxies(&self, own: Option<&FrontProxy>) -> Result<Option<Proxies>, BuildError> {
+        let Some(proxy) = &self.proxy else {
+            return Ok(None);
+        };
+        let loaded = match own {
+            Some(own) => Proxies::load(proxy, &own.cluster_pem),
+            None => Err("the cluster's CA is unknown; call `with_front_proxy`".into()),
+        };
+        loaded
+            .map(Some)
+            .map_err(invalid("trust the proxies of", &proxy.ca_file))
     }
 
     /// Appends the authenticators and the authorizer to their chains.

@@ -21,7 +21,12 @@ use crate::{
 };
 use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, Env};
-use std::{fmt::Display, mem::take, net::SocketAddr, sync::Arc};
+use std::{
+    fmt::Display,
+    mem::take,
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+};
 
 impl Builder {
     /// Loads the store, creates any missing initial objects, and returns a server that is ready for
@@ -77,6 +82,7 @@ impl Builder {
         let auditor = self.access.install(&env, &mut extensions, &dialer).await?;
         self.install_admission(&mut extensions, &authorizer, &dialer)?;
         let filters = http::Settings {
+            proxies: self.access.proxies(self.front_proxy.as_ref())?,
             authenticator: authenticator.clone(),
             auditor: auditor.clone(),
             aggregator: aggregation::install(&mut extensions, dialer, self.front_proxy),
@@ -148,6 +154,7 @@ impl Builder {
                 work.boxed(),
             );
         }
+        cx.has_started.store(true, Ordering::Relaxed);
         Ok(api)
     }
 

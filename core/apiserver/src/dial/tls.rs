@@ -117,7 +117,9 @@ pub(crate) fn check_authorities(pem: &[u8]) -> Result<(), String> {
 }
 
 /// Reads a bundle as Go does, which skips the blocks that it cannot parse.
-fn read_bundle(pem: &[u8]) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
+pub(crate) fn read_bundle(
+    pem: &[u8],
+) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
     let blocks = memchr::memmem::find_iter(pem, b"-----BEGIN ").count();
     let all = Vec::from_iter(CertificateDer::pem_slice_iter(pem).take(blocks).flatten());
     let mut roots = RootCertStore::empty();

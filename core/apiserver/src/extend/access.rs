@@ -169,6 +169,18 @@ pub trait Authorizer: Send + Sync + 'static {
 
     /// Decides.
     async fn authorize(&self, cx: &Context, attributes: &Attributes<'_>) -> Decision;
+
+    /// Decides like [`authorize`](Self::authorize), which it calls by default, but can fail.
+    ///
+    /// # Errors
+    /// A cause that the user may read. The request gets 500, unless a later authorizer decides.
+    async fn try_authorize(
+        &self,
+        cx: &Context,
+        attributes: &Attributes<'_>,
+    ) -> std::result::Result<Decision, String> {
+        Ok(self.authorize(cx, attributes).await)
+    }
 }
 
 #[async_trait]
@@ -185,19 +197,28 @@ impl<F: Fn(&Attributes<'_>) -> Decision + Send + Sync + 'static> Authorizer for 
 impl Context {
     /// Asks the authorizers in order, until one has an opinion.
     pub async fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
-        let mut reasons = Vec::new();
+        match self.decide(attributes).await {
+            (Decision::NoOpinion(_), Some(error)) => Decision::NoOpinion(error),
+            (decision, _) => decision,
+        }
+    }
+
+    /// Returns the decision, and if no authorizer had an opinion, the first of their errors.
+    pub(crate) async fn decide(&self, attributes: &Attributes<'_>) -> (Decision, Option<String>) {
+        let (mut reasons, mut error) = (Vec::new(), None);
         for authorizer in &self.authorizers {
             let decision = match authorizer.try_now(attributes) {
-                Some(decision) => decision,
-                None => authorizer.authorize(self, attributes).await,
+                Some(decision) => Ok(decision),
+                None => authorizer.try_authorize(self, attributes).await,
             };
             match decision {
-                Decision::NoOpinion(reason) if reason.is_empty() => {}
-                Decision::NoOpinion(reason) => reasons.push(reason),
-                decided => return decided,
+                Ok(Decision::NoOpinion(reason)) if reason.is_empty() => {}
+                Ok(Decision::NoOpinion(reason)) => reasons.push(reason),
+                Ok(decided) => return (decided, None),
+                Err(why) => error = error.or(Some(why)),
             }
         }
-        Decision::NoOpinion(reasons.join("\n"))
+        (Decision::NoOpinion(reasons.join("\n")), error)
     }
 
     /// Returns whether `user` may do `info`.
@@ -207,7 +228,7 @@ impl Context {
             .is_allowed()
     }
 
-    /// Fails with 403 unless the request is allowed. An audited one gets the decision as
+    /// Fails with 403 or 500 unless the request is allowed. An audited one gets the decision as
     /// annotations.
     pub(crate) async fn authorize_request(
         &self,
@@ -227,7 +248,11 @@ impl Context {
             labels,
             wants_reason: is_audited,
         };
-        let decision = self.authorize(&attributes).await;
+        let (decision, error) = self.decide(&attributes).await;
+        if let Some(error) = error {
+            request.annotate("authorization.k8s.io/reason", "internal error");
+            return Err(Status::internal(error));
+        }
         if is_audited {
             let word = if decision.is_allowed() {
                 "allow"

@@ -13,7 +13,7 @@ use luthier_object::{
 };
 use std::{
     fmt,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -26,6 +26,8 @@ pub struct Context {
     pub(crate) catalog: Arc<Catalog>,
     /// Cancelled at shutdown.
     pub(crate) closing: Cancel,
+    /// Set once the server is ready for requests.
+    pub(crate) has_started: AtomicBool,
     pub(crate) authenticators: Vec<Arc<dyn Authenticator>>,
     pub(crate) authorizers: Vec<Arc<dyn Authorizer>>,
     pub(crate) admission: Vec<Arc<dyn Admission>>,
@@ -42,6 +44,7 @@ impl Context {
             storage,
             catalog: extensions.catalog.clone(),
             closing: Cancel::new(),
+            has_started: AtomicBool::new(false),
             authenticators: extensions.authenticators.clone(),
             authorizers: extensions.authorizers.clone(),
             admission: extensions.admission.clone(),

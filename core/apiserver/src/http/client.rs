@@ -37,6 +37,7 @@ pub(crate) fn client_with(
             router,
             identity,
             certificate,
+            holder: Default::default(),
             address: None,
             closing,
         }),

@@ -43,6 +43,7 @@ fn peer(server: &Arc<Router>) -> Peer {
         router: server.clone(),
         identity: None,
         certificate: None,
+        holder: Default::default(),
         address: Some([127, 0, 0, 1].into()),
         closing: server.cx.closing.clone(),
     }

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     plugins::{
         audit::{Origin, Record},
-        authentication::{identify, impersonate},
+        authentication::{identify, impersonate, proxy::Holder},
         fairness::Ticket,
     },
     registry::Call,
@@ -24,6 +24,7 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderValue, Method, Response, header, request::Parts};
 use luthier_env::Cancel;
 use luthier_object::status::{Result, Status};
+use rustls::pki_types::CertificateDer;
 use std::{net::IpAddr, pin::pin, sync::Arc};
 
 /// The maximum number of bytes in the names and values of a request's headers.
@@ -36,6 +37,7 @@ pub(super) struct Peer {
     pub(super) identity: Option<Identity>,
     /// The verified client certificate, in DER.
     pub(super) certificate: Option<Bytes>,
+    pub(super) holder: Holder,
     /// `None` in this process.
     pub(super) address: Option<IpAddr>,
     /// Cancelled when long-running responses must end.
@@ -57,6 +59,17 @@ pub(super) struct Progress {
 }
 
 impl Peer {
+    /// Records the client's certificate chain from the TLS handshake.
+    pub(super) fn set_certificates(&mut self, chain: &[CertificateDer<'_>]) {
+        if let Some(proxies) = self.router.proxies() {
+            self.holder = proxies.classify(&self.router.cx.env, chain);
+        }
+        let leaf = chain
+            .first()
+            .filter(|_| matches!(self.holder, Holder::User));
+        self.certificate = leaf.map(|leaf| Bytes::copy_from_slice(leaf));
+    }
+
     pub(super) fn handle<B>(
         self: Arc<Self>,
         request: http::Request<B>,
@@ -137,6 +150,21 @@ impl Peer {
         .await
     }
 
+    /// Authenticates by a proxy's headers, or else by a token. A client that has shown a certificate
+    /// is never anonymous.
+    async fn identify_proxied(&self, head: &Parts, info: &Info) -> Result<Identity> {
+        let (Router { cx, settings, .. }, headers) = (&*self.router, &head.headers);
+        if let Some(proxies) = &settings.proxies
+            && let Some(user) = proxies.identify(&cx.env, self.holder, headers)
+        {
+            return Ok(user);
+        }
+        match identify(cx, &settings.authenticator, headers, None, &info.path).await? {
+            user if user == Identity::anonymous() => Err(Status::unauthorized()),
+            user => Ok(user),
+        }
+    }
+
     /// Returns the user that a request acts as, and begins its audit record.
     async fn authenticate(
         &self,
@@ -147,6 +175,9 @@ impl Peer {
         let (Router { cx, settings, .. }, headers) = (&*self.router, &head.headers);
         let user = match &self.identity {
             Some(identity) => Ok(identity.clone()),
+            None if !matches!(self.holder, Holder::User) => {
+                Box::pin(self.identify_proxied(head, info)).await
+            }
             None => {
                 identify(
                     cx,

@@ -9,7 +9,7 @@ use crate::{
     plugins::{
         aggregation::Aggregator,
         audit::Auditor,
-        authentication::Authenticator,
+        authentication::{Authenticator, proxy::Proxies},
         fairness::{self, Fairness},
     },
 };
@@ -18,6 +18,7 @@ use std::{fmt, sync::Arc};
 /// The plugins that the filters call.
 pub(crate) struct Settings {
     pub(crate) authenticator: Authenticator,
+    pub(crate) proxies: Option<Proxies>,
     pub(crate) auditor: Option<Arc<Auditor>>,
     pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) fairness: Fairness,
@@ -54,6 +55,10 @@ impl Router {
             .connect
             .get_or_init(|| Box::new(move |identity| Some(client(weak.upgrade()?, identity, ()))));
         router
+    }
+
+    pub(crate) fn proxies(&self) -> Option<&Proxies> {
+        self.settings.proxies.as_ref()
     }
 
     /// Starts to maintain the objects of fairness and aggregation. A failure is logged and retried.

@@ -6,7 +6,6 @@ use super::{
     handle::{MAX_HEADER_BYTES, Peer},
 };
 use crate::dial::nodes::Duplex;
-use bytes::Bytes;
 use futures::FutureExt;
 use hyper::service::service_fn;
 use hyper_util::{
@@ -96,6 +95,7 @@ pub(crate) async fn serve(
             router: router.clone(),
             identity: None,
             certificate: None,
+            holder: Default::default(),
             address: Some(address.ip().to_canonical()),
             closing: closing.clone(),
         };
@@ -112,12 +112,7 @@ pub(crate) async fn serve(
                 .timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
                 .await
             {
-                let leaf = stream
-                    .get_ref()
-                    .1
-                    .peer_certificates()
-                    .and_then(<[_]>::first);
-                peer.certificate = leaf.map(|leaf| Bytes::copy_from_slice(leaf));
+                peer.set_certificates(stream.get_ref().1.peer_certificates().unwrap_or_default());
                 converse(peer, Box::new(stream), mounts).await;
             }
         };

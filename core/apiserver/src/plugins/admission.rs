@@ -122,8 +122,7 @@ fn is_create(write: &Write<'_>) -> bool {
     write.operation == Operation::Create
 }
 
-/// Returns whether the server itself writes. Hooks, webhooks and policies do not see these writes,
-/// so that none of them can keep a server from starting.
+/// Returns whether the server itself writes. Hooks do not see these writes.
 fn is_own(write: &Write<'_>) -> bool {
     write.request.is_internal()
 }

@@ -40,6 +40,7 @@ pub(crate) mod configuration;
 mod impersonation;
 mod jwt;
 mod oidc;
+pub(crate) mod proxy;
 mod review;
 mod token_request;
 mod webhook;

@@ -60,6 +60,7 @@ impl Call {
     pub(super) async fn delete_collection(&self, body: Bytes) -> Result<Reply> {
         let options = self.delete_options(&body)?;
         let (reply, objects) = self.collect().await?;
+        let mut converts = true;
         for object in objects {
             let mut info = self.request.info.clone();
             object.name().clone_into(&mut info.name);
@@ -71,12 +72,20 @@ impl Call {
                 self.request.retarget(info),
                 self.resource.clone(),
             );
-            match call.delete_one(object.name(), &options).await {
+            match call
+                .remove_in_any_version(object.name(), &options, true, &mut converts)
+                .await
+            {
                 Err(e) if e.code != 404 => return Err(e),
                 _ => {}
             }
         }
-        Ok(reply)
+        // The list would have to wait for the converter again.
+        Ok(if converts {
+            reply
+        } else {
+            Reply::Outcome(Outcome::Success(Status::new(200, "", "")))
+        })
     }
 
     fn delete_options(&self, body: &Bytes) -> Result<DeleteOptions> {
@@ -93,11 +102,7 @@ impl Call {
 
     /// Admits and performs the deletion of one object.
     pub(crate) async fn delete_one(&self, name: &str, options: &DeleteOptions) -> Result<Deleted> {
-        let unconverted = self.without_conversion(name).await?;
-        unconverted
-            .as_ref()
-            .unwrap_or(self)
-            .remove(name, options, true)
+        self.remove_in_any_version(name, options, true, &mut true)
             .await
     }
 
@@ -107,15 +112,41 @@ impl Call {
         name: &str,
         options: &DeleteOptions,
     ) -> Result<Deleted> {
-        let unconverted = self.without_conversion(name).await?;
-        unconverted
-            .as_ref()
-            .unwrap_or(self)
-            .remove(name, options, false)
+        self.remove_in_any_version(name, options, false, &mut true)
             .await
     }
 
-    async fn remove(&self, name: &str, options: &DeleteOptions, admits: bool) -> Result<Deleted> {
+    /// Deletes in the requested version, or else in the stored one. `converts` turns false when the
+    /// converter fails, so that one request waits for it only once.
+    async fn remove_in_any_version(
+        &self,
+        name: &str,
+        options: &DeleteOptions,
+        admits: bool,
+        converts: &mut bool,
+    ) -> Result<Deleted> {
+        if *converts {
+            let result = self.remove(name, options, admits, converts).await;
+            if *converts {
+                return result;
+            }
+        }
+        let stored = self.newest(name).await?;
+        let other = stored.and_then(|object| self.in_version_of(&object));
+        other
+            .as_ref()
+            .unwrap_or(self)
+            .remove(name, options, admits, converts)
+            .await
+    }
+
+    async fn remove(
+        &self,
+        name: &str,
+        options: &DeleteOptions,
+        admits: bool,
+        converts: &mut bool,
+    ) -> Result<Deleted> {
         let (mut found, mut attempts) = (self.newest(name).await?, Attempts::default());
         // The object as this request marked it. Another client may see the mark and remove it
         // first.
@@ -130,7 +161,8 @@ impl Call {
                 });
             }
             let stored = found.as_ref().ok_or_else(|| self.not_found(name))?;
-            let (mut object, mut revision) = (self.tree(stored).await?, stored.revision());
+            let object = self.tree(stored).await.inspect_err(|_| *converts = false);
+            let (mut object, mut revision) = (object?, stored.revision());
             if marked.is_none() {
                 self.check_preconditions(name, &object, options)?;
             }
@@ -146,7 +178,10 @@ impl Call {
             }
             let mut claims = Claims::default();
             if let Some(mark) = mark {
-                let encoded = self.encode(name, &mark).await?;
+                let encoded = self
+                    .encode(name, &mark)
+                    .await
+                    .inspect_err(|_| *converts = false)?;
                 match self.commit(name, revision, Some(encoded), &claims).await? {
                     Committed::Done(now, _) => (object, revision) = (mark, now),
                     Committed::Otherwise(newer) => {

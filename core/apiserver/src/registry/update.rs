@@ -105,7 +105,6 @@ impl Call {
             true => Box::pin(self.without_conversion(self.name())).await?,
             false => None,
         };
-        let unconverted = unconverted.filter(|other| self.can_read(other));
         let call = unconverted.as_ref().unwrap_or(self);
         let written = call.write(&Patch { body, creates }).await;
         written.map(Written::into_reply)

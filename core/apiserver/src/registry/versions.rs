@@ -5,38 +5,44 @@
 //! a conversion webhook is deleted.
 
 use super::Call;
-use crate::{extend::Resource, request::Info};
+use crate::{extend::Resource, request::Info, storage::Object};
 use bytes::Bytes;
 use http::header;
 use luthier_object::{status::Result, tree::Tree};
 use std::sync::Arc;
 
 impl Call {
-    /// Returns this request in the version in which the object is stored, if the object cannot be
-    /// converted. Admission sees it as a request in that version.
+    /// Returns this request in the version in which the object is stored, if the client can read that
+    /// and the object cannot be converted.
     pub(super) async fn without_conversion(&self, name: &str) -> Result<Option<Self>> {
-        if !self.has_fallible_converter() {
-            return Ok(None);
-        }
         let Some(object) = self.newest(name).await? else {
             return Ok(None);
         };
-        if let Ok(tree) = self.tree(&object).await
+        let other = self
+            .in_version_of(&object)
+            .filter(|other| self.can_read(other));
+        if other.is_some()
+            && let Ok(tree) = self.tree(&object).await
             && self.encode(name, &tree).await.is_ok()
         {
             return Ok(None);
         }
-        let tree = object.tree();
-        let version = tree.text(tree.root(), &["apiVersion"]);
-        let version = version.rsplit('/').next().unwrap_or_default();
+        Ok(other)
+    }
+
+    /// Returns this request in the version in which an object is stored. Admission sees it as a
+    /// request in that version.
+    pub(super) fn in_version_of(&self, object: &Object) -> Option<Self> {
+        if !self.has_fallible_converter() {
+            return None;
+        }
+        let version = object.version();
         let served = self
             .cx
             .catalog
             .get(&self.kind.group, version, &self.kind.plural);
         let mut versions = served.iter().chain(&self.resource.unserved);
-        let Some(own) = versions.find(|own| own.kind.version == version) else {
-            return Ok(None);
-        };
+        let own = versions.find(|own| own.kind.version == version)?;
         let mut resource = Resource::clone(own);
         resource.converter.clone_from(&self.resource.converter);
         resource.stored = resource.kind.clone();
@@ -44,11 +50,7 @@ impl Call {
             version: version.into(),
             ..self.request.info.clone()
         });
-        Ok(Some(Self::new(
-            self.cx.clone(),
-            request,
-            Arc::new(resource),
-        )))
+        Some(Self::new(self.cx.clone(), request, Arc::new(resource)))
     }
 
     fn has_fallible_converter(&self) -> bool {
@@ -56,7 +58,7 @@ impl Call {
     }
 
     /// Returns whether the client can read a response in the version of `other`.
-    pub(super) fn can_read(&self, other: &Self) -> bool {
+    fn can_read(&self, other: &Self) -> bool {
         let accept = self.request.header(header::ACCEPT).unwrap_or("");
         other.kind.version == self.kind.version || accept.contains("as=PartialObjectMetadata")
     }

@@ -272,3 +272,21 @@ async fn object_in_a_former_storage_version_can_be_collected_without_the_webhook
     write(&api, &format!("PATCH {FOOS}/a"), patch).await;
     assert_eq!(get(&api, &format!("{FOOS}/a")).await["code"], 404);
 }
+
+#[tokio::test(start_paused = true)]
+async fn deletion_converts_once_and_a_collection_gives_up_on_a_hanging_webhook() {
+    let (api, calls) = started().await;
+    store_v2(&api).await;
+    for (name, value) in [("a", "x"), ("b", "hang"), ("c", "hang"), ("d", "hang")] {
+        write(&api, &format!("POST {FOOS_V2}"), foo_v2(name, value)).await;
+    }
+    for path in ["/a", ""] {
+        write(&api, &format!("DELETE {FOOS}{path}"), json!({})).await;
+        assert_eq!(
+            std::mem::take(&mut *calls.lock().unwrap()).len(),
+            1,
+            "{path}"
+        );
+    }
+    assert_eq!(get(&api, FOOS_V2).await["items"], json!([]));
+}

@@ -1,6 +1,8 @@
 //! A server on a socket, with TLS.
 
-use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator};
+use luthier_apiserver::{
+    Access, ApiServer, AuthenticatingProxy, Identity, authentication::Authenticator,
+};
 use luthier_env::{Cancel, Env, Task};
 use luthier_pki::{
     CertificateAuthority, CertificateTemplate, Credentials, ServerIdentity, TokenKey,
@@ -27,6 +29,10 @@ const TOKEN: &str = "admin-token";
 
 impl TestServer {
     async fn start() -> Self {
+        Self::start_with(Access::default()).await
+    }
+
+    async fn start_with(access: Access) -> Self {
         let env = Env::real();
         let authority = CertificateAuthority::create(&env, "test").unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -36,12 +42,21 @@ impl TestServer {
             &CertificateTemplate::server("kube-apiserver", ["127.0.0.1"]),
         );
         let shown = ServerIdentity::new(&shown.unwrap()).unwrap();
-        let tls = luthier_pki::server_config(&env, &shown, authority.certificate_pem()).unwrap();
         let authenticator = Authenticator::new(Arc::new(TokenKey::generate().unwrap()))
             .with_token(TOKEN, Identity::admin());
         let store = Arc::new(MemoryStore::new(&env));
         let builder = ApiServer::builder(env.clone(), store).with_authenticator(authenticator);
+        let builder = builder
+            .with_access(access)
+            .with_front_proxy(&authority)
+            .unwrap();
         let api = builder.build().await.unwrap();
+        let trusted = [
+            authority.certificate_pem(),
+            api.proxy_authority_pem().unwrap_or_default(),
+        ]
+        .concat();
+        let tls = luthier_pki::server_config(&env, &shown, &trusted).unwrap();
         let cancel = Cancel::new();
         let end = cancel.clone();
         let task = env.spawn("serve", async move {
@@ -252,4 +267,47 @@ async fn watch_ends_at_server_shutdown() {
         .await;
     assert!(end.is_ok(), "the connection is closed");
     assert_eq!(server.env.timeout(limit, server.task).await, Ok(Ok(())));
+}
+
+#[tokio::test]
+async fn request_headers_name_the_user_only_with_an_allowed_certificate_of_the_proxy_ca() {
+    let (env, file) = (Env::real(), tempfile::NamedTempFile::new().unwrap());
+    // It has the name of the cluster's CA.
+    let proxies = CertificateAuthority::create(&env, "test").unwrap();
+    std::fs::write(&file, proxies.certificate_pem()).unwrap();
+    let proxy = AuthenticatingProxy::new(file.path())
+        .with_allowed_names(["proxy"])
+        .with_group_headers(["X-Group"])
+        .with_extra_prefixes(["X-Extra-"]);
+    let server = TestServer::start_with(Access::default().with_authenticating_proxy(proxy)).await;
+    let ann = "X-Remote-User: ann\r\nX-Group: a\r\nX-Group: b\r\nX-Extra-A%2Fb: c\r\n";
+    let token = format!("Authorization: Bearer {TOKEN}\r\n");
+    for (authority, name, headers, expected) in [
+        (Some(&proxies), "proxy", ann, r#""username":"ann""#),
+        (
+            Some(&proxies),
+            "proxy",
+            ann,
+            r#"["a","b","system:authenticated"]"#,
+        ),
+        (Some(&proxies), "proxy", ann, r#"{"a/b":["c"]}"#),
+        (Some(&proxies), "proxy", &*token, "system:admin"),
+        (Some(&proxies), "proxy", "", "401 Unauthorized"),
+        (Some(&proxies), "other", ann, "401 Unauthorized"),
+        (
+            Some(&server.authority),
+            "proxy",
+            ann,
+            r#""username":"proxy""#,
+        ),
+        (None, "", ann, "system:anonymous"),
+    ] {
+        let shown = authority.map(|ca| ca.issue(&env, &CertificateTemplate::client(name)).unwrap());
+        let request = format!(
+            "POST /apis/authentication.k8s.io/v1/selfsubjectreviews HTTP/1.1\r\nHost: x\r\n\
+             {headers}Connection: close\r\nContent-Length: 2\r\n\r\n{{}}"
+        );
+        let response = server.send(shown.as_ref(), request.as_bytes()).await;
+        assert!(response.contains(expected), "{expected}: {response}");
+    }
 }

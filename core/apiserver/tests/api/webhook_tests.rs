@@ -3,7 +3,7 @@
 use crate::{
     auth_tests::{builder, yaml},
     guard_tests::{ADMIN, PODS, expect, plugin_tests::contains, pod},
-    test_fixture::{MAPS, get, json_of, send, write},
+    test_fixture::{MAPS, get, json_of, send, settle, write},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kube::client::Body;
@@ -270,5 +270,53 @@ async fn role_that_a_webhook_widens_is_checked_for_escalation() {
     for (path, code) in [("escalate", 403), ("label", 201)] {
         configure(&api, "mutating", &[(path, "{}")]).await;
         expect(&api, "ann", line, yaml("metadata: {name: r}"), code).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn servers_own_writes_pass_webhooks_except_during_its_start() {
+    let (api, calls) = start().await;
+    let role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/view";
+    let schema = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas/probes";
+    configure(&api, "validating", &[("any", "{}")]).await;
+    for path in [role, schema] {
+        write(&api, &format!("DELETE {path}"), json!({})).await;
+    }
+    settle(&api).await;
+    let own = yaml("{operation: CREATE, name: probes, userInfo: {username: 'system:apiserver'}}");
+    assert!(take(&calls).1.iter().any(|call| contains(call, &own)));
+
+    // This server cannot reach the webhook.
+    let second = ApiServer::builder(api.server().env.clone(), api.server().store.clone());
+    let second = second.build().await.unwrap();
+    assert_eq!(get(&second, role).await["kind"], "ClusterRole");
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_requests_go_on_while_a_webhook_hangs() {
+    let (api, calls) = start().await;
+    configure(
+        &api,
+        "mutating",
+        &[("hang", "objectSelector: {matchLabels: {a: b}}")],
+    )
+    .await;
+    let line = format!("POST {MAPS}");
+    let held = expect(
+        &api,
+        ADMIN,
+        &line,
+        yaml("metadata: {name: m, labels: {a: b}}"),
+        500,
+    );
+    let others = async {
+        settle(&api).await;
+        assert_eq!(take(&calls).0, ["hang"]);
+        write(&api, &line, yaml("metadata: {name: m}")).await;
+        get(&api, &format!("{MAPS}/m")).await
+    };
+    luthier_env::select! {
+        _ = held => panic!("the other requests waited for the webhook"),
+        map = others => assert_eq!(map["kind"], "ConfigMap"),
     }
 }

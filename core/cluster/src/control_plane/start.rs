@@ -175,7 +175,7 @@ impl Starting {
             }));
         }
         let https = match port {
-            Some(port) => Some((port.listen()?, state.pki.serving(self.names(&state))?)),
+            Some(port) => Some((port.listen()?, state.pki.serving(self.names(&state), None)?)),
             None => None,
         };
         self.configure_components(&mut builder, &state);
@@ -192,7 +192,10 @@ impl Starting {
             port.serve(data, raft.clone(), cluster.admin(), stop.clone())
                 .await;
         }
-        if let Some((listener, tls)) = https {
+        if let Some((listener, mut tls)) = https {
+            if let Some(pem) = cluster.api().proxy_authority_pem() {
+                tls = state.pki.serving(self.names(&state), Some(pem))?;
+            }
             let (api, stop) = (cluster.api().clone(), stop.clone());
             let mounts = vec![
                 #[cfg(feature = "console")]
@@ -256,7 +259,8 @@ impl Starting {
             return Err(keys::refusal(&pki_dir, &request.missing_keys));
         }
         let generated = keys::Generated::in_dir(&pki_dir);
-        let keys = PkiDir::open(env.clone(), &pki_dir).map_err(certificate_error)?;
+        let keys = PkiDir::open_with(env.clone(), &pki_dir, TokenKey::generate_rsa)
+            .map_err(certificate_error)?;
         let validity = keys.authority().validity().map_err(certificate_error)?;
         expiry::require_unexpired(validity, env.wall())?;
 

@@ -112,7 +112,7 @@ impl TestCluster {
             });
         }
         let pki = Pki::ephemeral(env)?;
-        let tls = pki.serving([local.ip().to_string()])?;
+        let tls = pki.serving([local.ip().to_string()], None)?;
         let kubeconfig = pki.admin_kubeconfig(local)?;
 
         let closed = Cancel::new();

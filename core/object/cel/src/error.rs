@@ -24,6 +24,8 @@ pub enum ErrorKind {
     OutOfBudget,
     /// The evaluation needs a decision of the authorizer, and must be repeated with it.
     Pending,
+    /// The evaluation read a value from [`Error::unevaluated`], and must be repeated with the real one.
+    Unevaluated(usize),
     /// A dynamic value has a type that an operator or function does not accept.
     NoSuchOverload,
     /// Any other cause, such as a missing key.
@@ -41,6 +43,15 @@ impl Error {
     /// Creates an error of the kind `Failed`.
     pub fn failed(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Failed, &message.into())
+    }
+
+    /// Creates the placeholder of a value that is computed when it is first read. No operator absorbs
+    /// this error.
+    pub fn unevaluated(key: usize) -> Self {
+        Self::new(
+            ErrorKind::Unevaluated(key),
+            "a variable is not evaluated yet",
+        )
     }
 
     pub(crate) fn no_such_overload() -> Self {

@@ -1,7 +1,7 @@
 //! The flags for authentication, authorization and audit, with kube-apiserver's names.
 
 use crate::args::duration;
-use luthier::apiserver::{Access, AuditLog, Oidc, ReviewWebhook};
+use luthier::apiserver::{Access, AuditLog, AuthenticatingProxy, Oidc, ReviewWebhook};
 use std::{path::PathBuf, time::Duration};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -49,6 +49,32 @@ pub(crate) struct AccessArgs {
     /// An AuthenticationConfiguration, with issuers and their CEL rules
     #[arg(long, value_name = "FILE")]
     authentication_config: Option<PathBuf>,
+    /// Accept the users that a proxy with a certificate of this CA names in headers
+    #[arg(long, value_name = "FILE")]
+    requestheader_client_ca_file: Option<PathBuf>,
+    /// The common names that the proxy's certificate may have. The default is any
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(requires = "requestheader_client_ca_file")]
+    requestheader_allowed_names: Vec<String>,
+    /// The headers that hold the user name
+    #[arg(long, value_name = "HEADERS", value_delimiter = ',')]
+    #[arg(
+        default_value = "X-Remote-User",
+        requires = "requestheader_client_ca_file"
+    )]
+    requestheader_username_headers: Vec<String>,
+    /// The headers that hold the UID
+    #[arg(long, value_name = "HEADERS", value_delimiter = ',')]
+    #[arg(requires = "requestheader_client_ca_file")]
+    requestheader_uid_headers: Vec<String>,
+    /// The headers that hold groups
+    #[arg(long, value_name = "HEADERS", value_delimiter = ',')]
+    #[arg(requires = "requestheader_client_ca_file")]
+    requestheader_group_headers: Vec<String>,
+    /// The prefixes of the headers that hold extra attributes
+    #[arg(long, value_name = "PREFIXES", value_delimiter = ',')]
+    #[arg(requires = "requestheader_client_ca_file")]
+    requestheader_extra_headers_prefix: Vec<String>,
     /// A kubeconfig of a service that decides TokenReviews
     #[arg(long, value_name = "FILE")]
     authentication_token_webhook_config_file: Option<PathBuf>,
@@ -112,6 +138,15 @@ impl AccessArgs {
         let mut access = Access::default();
         if let Some(oidc) = self.oidc() {
             access = access.with_oidc(oidc);
+        }
+        if let Some(path) = &self.requestheader_client_ca_file {
+            let proxy = AuthenticatingProxy::new(path)
+                .with_allowed_names(&self.requestheader_allowed_names)
+                .with_username_headers(&self.requestheader_username_headers)
+                .with_uid_headers(&self.requestheader_uid_headers)
+                .with_group_headers(&self.requestheader_group_headers)
+                .with_extra_prefixes(&self.requestheader_extra_headers_prefix);
+            access = access.with_authenticating_proxy(proxy);
         }
         if let Some(path) = &self.authentication_config {
             access = access.with_authentication_config(path);

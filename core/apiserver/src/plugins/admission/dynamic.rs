@@ -18,7 +18,10 @@ use crate::{
     extend::{Admission, Context, Operation, Review},
     storage::{Derived, Object},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
@@ -37,9 +40,14 @@ pub(super) fn validating(dialer: Arc<Dialer>) -> [Arc<dyn Admission>; 2] {
 }
 
 /// Returns whether no webhook or policy sees a write. An eviction has passed them as a create, and is
-/// not shown again as a deletion.
-fn is_hidden(review: &Review<'_>) -> bool {
-    super::is_own(review)
+/// not shown again as a deletion. The server's own writes are hidden where a webhook that is down
+/// could not come up without them: during the start, and for the API's endpoints.
+fn is_hidden(cx: &Context, review: &Review<'_>) -> bool {
+    let is_vital = || {
+        !cx.has_started.load(Ordering::Relaxed)
+            || matches!(&*review.kind.plural, "endpoints" | "endpointslices")
+    };
+    review.request.is_internal() && is_vital()
         || review.operation == Operation::Delete && review.request.info.verb == "create"
 }
 

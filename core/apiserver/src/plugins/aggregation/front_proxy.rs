@@ -28,7 +28,7 @@ const LISTS: [(&str, &str); 5] = [
 #[derive(Debug)]
 pub(crate) struct FrontProxy {
     authority: CertificateAuthority,
-    cluster_pem: String,
+    pub(crate) cluster_pem: String,
     issued: Mutex<Option<(Credentials, Validity)>>,
 }
 

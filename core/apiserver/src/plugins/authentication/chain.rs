@@ -93,13 +93,17 @@ impl Authenticator {
         if audiences.is_empty() {
             return Err(rejected("the token is for other audiences"));
         }
-        if !user.is_in(AUTHENTICATED)
-            && !user.is_in("system:unauthenticated")
-            && user.name != "system:anonymous"
-        {
-            user.groups.push(AUTHENTICATED.into());
-        }
+        mark_authenticated(&mut user);
         Ok((user, audiences))
+    }
+}
+
+pub(super) fn mark_authenticated(user: &mut Identity) {
+    if !user.is_in(AUTHENTICATED)
+        && !user.is_in("system:unauthenticated")
+        && user.name != "system:anonymous"
+    {
+        user.groups.push(AUTHENTICATED.into());
     }
 }
 

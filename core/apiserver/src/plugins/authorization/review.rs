@@ -24,12 +24,13 @@ pub(super) struct AccessReviews(pub(super) Arc<Kind>);
 impl Handler for AccessReviews {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
         let review = input.object.ok_or_else(Status::method_not_allowed)?;
-        let spec = AccessSpec::read(request, &self.0.kind, &review)?;
+        let mut spec = AccessSpec::read(request, &self.0.kind, &review)?;
         let attributes = Attributes {
             labels: &spec.labels,
             ..Attributes::new(&spec.user, &spec.info)
         };
-        let decision = cx.authorize(&attributes).await;
+        let (decision, error) = cx.decide(&attributes).await;
+        spec.errors.splice(0..0, error);
         Ok(Outcome::Object(201, spec.respond(review, &decision)))
     }
 }
@@ -54,8 +55,8 @@ pub(crate) struct AccessSpec {
     pub(crate) user: Identity,
     pub(crate) info: Info,
     labels: String,
-    /// Descriptions of the selectors that could not be used.
-    ignored: Vec<String>,
+    /// The failure of an authorizer, and the selectors that could not be used.
+    errors: Vec<String>,
 }
 
 impl AccessSpec {
@@ -76,14 +77,14 @@ impl AccessSpec {
             "SelfSubjectAccessReview" => request.identity.clone(),
             _ => read_user(review, spec, "user"),
         };
-        let mut ignored = Vec::new();
-        info.fields = selectors::read(review, selectors::FIELDS, &mut ignored);
-        let labels = selectors::read(review, selectors::LABELS, &mut ignored);
+        let mut errors = Vec::new();
+        info.fields = selectors::read(review, selectors::FIELDS, &mut errors);
+        let labels = selectors::read(review, selectors::LABELS, &mut errors);
         Ok(Self {
             user,
             info,
             labels,
-            ignored,
+            errors,
         })
     }
 
@@ -97,7 +98,7 @@ impl AccessSpec {
         }
         for (field, text) in [
             ("reason", decision.reason()),
-            ("evaluationError", &self.ignored.join("; ")),
+            ("evaluationError", &self.errors.join("; ")),
         ] {
             if !text.is_empty() {
                 review.set(status, field, text);

@@ -25,6 +25,16 @@ pub(crate) struct AccessWebhook {
 #[async_trait]
 impl Authorizer for AccessWebhook {
     async fn authorize(&self, cx: &Context, attributes: &Attributes<'_>) -> Decision {
+        self.try_authorize(cx, attributes)
+            .await
+            .unwrap_or_else(Decision::NoOpinion)
+    }
+
+    async fn try_authorize(
+        &self,
+        cx: &Context,
+        attributes: &Attributes<'_>,
+    ) -> Result<Decision, String> {
         let (review, now) = (
             Bytes::from(self.review(attributes).to_string()),
             cx.env.now(),
@@ -36,14 +46,12 @@ impl Authorizer for AccessWebhook {
                 self.rejected_ttl
             };
             if now.0.saturating_sub(since.0) < ttl {
-                return decision.clone();
+                return Ok(decision.clone());
             }
         }
         // The cause names the webhook's URL, which is not for every user.
         let Ok((response, _)) = self.remote.review(cx, review.clone()).await else {
-            return Decision::NoOpinion(
-                "the authorization webhook failed; see the API server's log".into(),
-            );
+            return Err("the authorization webhook failed; see the API server's log".into());
         };
         let is = |field| {
             response
@@ -61,7 +69,7 @@ impl Authorizer for AccessWebhook {
         };
         self.cache
             .insert(&review, (now, decision.clone()), decision.reason().len());
-        decision
+        Ok(decision)
     }
 }
 

@@ -385,5 +385,15 @@ async fn authorization_webhook_decides_after_rbac_is_cached_and_fails_closed() {
     );
     peer.responds("null");
     wait(&api, 300).await;
-    expect(&api, "ann", &list, Value::Null, 403).await;
+    expect(&api, "ann", &list, Value::Null, 500).await;
+    let review = expect(
+        &api,
+        "ann",
+        line,
+        yaml("spec: {resourceAttributes: {verb: get}}"),
+        201,
+    )
+    .await;
+    assert_eq!(review["status"]["allowed"], false);
+    assert!(review["status"]["evaluationError"].is_string());
 }

@@ -84,6 +84,34 @@ cost limit:
           variables.l.all(a, variables.l.all(b, variables.l.all(c, variables.l.all(d,
           variables.l.all(e, variables.l.all(f, f in variables.l))))))
   steps: [{do: *post, with: *none, fails: cost limit exceeded}]
+variables cost only where they are read:
+  policy:
+    variables:
+      - name: a
+        expression: &costly >-
+          authorizer.path('/a').check('get').allowed() && authorizer.path('/b').check('get').allowed()
+      - {name: "b", expression: *costly}
+      - {name: "c", expression: *costly}
+      - {name: "d", expression: *costly}
+      - {name: "e", expression: *costly}
+      - {name: "f", expression: *costly}
+      - {name: "g", expression: *costly}
+      - {name: "h", expression: *costly}
+      - {name: "i", expression: *costly}
+      - {name: "j", expression: *costly}
+      - {name: "k", expression: *costly}
+      - {name: "l", expression: *costly}
+      - {name: "m", expression: *costly}
+      - {name: "n", expression: *costly}
+      - {name: "o", expression: *costly}
+    validations:
+      - expression: >-
+          !has(object.data) || [variables.a, variables.b, variables.c, variables.d, variables.e,
+          variables.f, variables.g, variables.h, variables.i, variables.j,
+          variables.k, variables.l, variables.m, variables.n, variables.o].all(v, v)
+  steps:
+    - {do: *post, with: *none}
+    - {do: *post, with: *one, fails: out of cost budget}
 apply configuration:
   policy:
     matchConstraints: &pods

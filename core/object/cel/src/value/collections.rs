@@ -355,6 +355,15 @@ impl<'a> Map<'a> {
         )
     }
 
+    /// Changes the value of a key that is present.
+    pub fn replace(&mut self, key: &Value<'a>, value: Value<'a>) {
+        self.edit(|map| {
+            if let Some(entry) = Key::of(key).and_then(|key| map.entries.get_mut(&key)) {
+                entry.1 = value;
+            }
+        });
+    }
+
     /// Sets the value of every absent key.
     pub(crate) fn with_default(mut self, default: Value<'a>) -> Self {
         self.edit(|map| map.default = Some(default));

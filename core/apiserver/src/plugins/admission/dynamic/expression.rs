@@ -242,10 +242,15 @@ impl<'a> Inputs<'a> {
             name: review.name.into(),
             ..Query::default()
         };
+        let placeholders =
+            Vec::from_iter(variables.iter().enumerate().map(|(index, (name, _))| {
+                (name.as_str(), Cel::Invalid(Error::unevaluated(index)))
+            }));
+        let mut unread = Vec::from_iter(variables.into_iter().map(Some));
         values.extend([
             self.decisions.authorizer(),
             self.decisions.resource(target),
-            Cel::object("map", Vec::new()),
+            Cel::object("map", placeholders),
         ]);
 
         let mut budget = Budget::new(if are_conditions {
@@ -253,25 +258,13 @@ impl<'a> Inputs<'a> {
         } else {
             REQUEST_COST_BUDGET
         });
-        for (name, expression) in variables {
-            // The error of a variable counts only where its value is read.
-            let failed = |why| {
-                Cel::Invalid(Error::failed(format!(
-                    "composited variable {name:?} fails to evaluate: {why}"
-                )))
-            };
-            let value = self
-                .run_one(expression, &values, &mut budget)
-                .await?
-                .unwrap_or_else(failed);
-            if let Some(Cel::Map(all)) = values.last_mut() {
-                all.insert(name.as_str().into(), value);
-            }
-        }
         let mut results = Vec::new();
         for expression in expressions {
             results.push(
-                match self.run_one(expression, &values, &mut budget).await? {
+                match self
+                    .run_lazily(expression, &mut unread, &mut values, &mut budget)
+                    .await?
+                {
                     Ok(Cel::Bool(value)) => Ok(value.into()),
                     Ok(value) => value
                         .to_json()
@@ -287,6 +280,41 @@ impl<'a> Inputs<'a> {
             );
         }
         Ok(results)
+    }
+
+    /// Evaluates an expression anew after each variable that it is the first to read. So a variable
+    /// behind a false guard costs nothing, and a chain of variables needs no recursion.
+    async fn run_lazily<'v>(
+        &self,
+        expression: &'v Expression,
+        unread: &mut [Option<&'v (String, Expression)>],
+        values: &mut [Cel<'v>],
+        budget: &mut Budget,
+    ) -> Result<Result<Cel<'v>, Error>, &'static str> {
+        let mut waiting: Vec<&'v (String, Expression)> = Vec::new();
+        loop {
+            let next = waiting.last().copied().map_or(expression, |(_, one)| one);
+            let before = budget.clone();
+            let result = self.run_one(next, values, budget).await?;
+            if let Err(ErrorKind::Unevaluated(index)) = result.as_ref().map_err(Error::kind)
+                && let Some(variable) = unread[index].take()
+            {
+                *budget = before;
+                waiting.push(variable);
+                continue;
+            }
+            let Some((name, _)) = waiting.pop() else {
+                return Ok(result);
+            };
+            let value = result.unwrap_or_else(|why| {
+                Cel::Invalid(Error::failed(format!(
+                    "composited variable {name:?} fails to evaluate: {why}"
+                )))
+            });
+            if let Some(Cel::Map(all)) = values.last_mut() {
+                all.replace(&name.as_str().into(), value);
+            }
+        }
     }
 
     /// Evaluates an expression anew after each permission that it asks about. Their cost allows two.
@@ -350,9 +378,9 @@ impl<'a> Inputs<'a> {
             fields: fields.into(),
             ..Info::default()
         };
-        let decision = self
+        let (decision, error) = self
             .cx
-            .authorize(&Attributes {
+            .decide(&Attributes {
                 labels,
                 ..Attributes::new(user, &info)
             })
@@ -360,7 +388,7 @@ impl<'a> Inputs<'a> {
         Ok(Decision {
             is_allowed: decision.is_allowed(),
             reason: decision.reason().to_owned(),
-            error: String::new(),
+            error: error.unwrap_or_default(),
         })
     }
 }

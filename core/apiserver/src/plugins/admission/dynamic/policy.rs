@@ -110,7 +110,7 @@ impl Policies {
             EXEMPT_GROUPS.contains(&&*kind.group)
                 || kind.group == GROUP && kind.plural.contains("admissionpolic")
         };
-        !self.bindings.is_empty(cx) && !is_exempt() && !is_hidden(review)
+        !self.bindings.is_empty(cx) && !is_exempt() && !is_hidden(cx, review)
     }
 
     /// Returns the evaluations that a write needs, and the denials by policies that are misconfigured.

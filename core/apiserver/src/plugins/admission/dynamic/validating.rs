@@ -76,10 +76,15 @@ impl Admission for ValidatingPolicies {
                     )
                     .await
                 }
-                Err(status) => Err(format!(
-                    "failed to convert object version: {}",
-                    status.message
-                )),
+                // Like any fault of configuration, this denies whatever the binding's actions are.
+                Err(status) => {
+                    let why = format!(
+                        "failed to configure binding: failed to convert object version: {}",
+                        status.message
+                    );
+                    denials.extend((!policy.fails_open).then(|| invocation.denial(why, "")));
+                    continue;
+                }
             };
             let findings = findings.unwrap_or_else(|why| Findings {
                 failures: Vec::from_iter((!policy.fails_open).then_some((0, why, ""))),

@@ -59,7 +59,7 @@ impl Admission for Webhooks {
 
     /// The configurations are exempt, so that a broken webhook can always be removed.
     fn applies(&self, cx: &Context, review: &Review<'_>) -> bool {
-        !self.configurations.is_empty(cx) && review.kind.group != GROUP && !is_hidden(review)
+        !self.configurations.is_empty(cx) && review.kind.group != GROUP && !is_hidden(cx, review)
     }
 
     async fn mutate(

@@ -1,0 +1,192 @@
+//! Authentication by the request headers of a proxy that shows a client certificate.
+
+use super::chain::mark_authenticated;
+use crate::{
+    dial::read_bundle,
+    plugins::access::file,
+    request::{Identity, decode},
+};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use luthier_env::Env;
+use luthier_pki::{Subject, Validity, provider};
+use rustls::{
+    pki_types::{CertificateDer, UnixTime},
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+};
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+/// A proxy in front of the server that authenticates users and names them in headers, as for
+/// kube-apiserver's `--requestheader-*` flags.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct AuthenticatingProxy {
+    pub(crate) ca_file: PathBuf,
+    names: Vec<String>,
+    users: Vec<String>,
+    uids: Vec<String>,
+    groups: Vec<String>,
+    extras: Vec<String>,
+}
+
+impl AuthenticatingProxy {
+    /// Trusts the headers of clients whose certificate was issued by a CA in this PEM file.
+    pub fn new(ca_file: impl Into<PathBuf>) -> Self {
+        Self {
+            ca_file: ca_file.into(),
+            names: Vec::new(),
+            users: vec!["X-Remote-User".into()],
+            uids: Vec::new(),
+            groups: Vec::new(),
+            extras: Vec::new(),
+        }
+    }
+
+    /// Requires one of these common names in the certificate. Without any, all are accepted.
+    pub fn with_allowed_names(mut self, all: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.names = all.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the headers of the user's name; the first with a value counts. The default is
+    /// `X-Remote-User`.
+    pub fn with_username_headers(
+        mut self,
+        all: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        self.users = all.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the headers of the UID. By default there are none.
+    pub fn with_uid_headers(mut self, all: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.uids = all.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the headers of which each value is a group. By default there are none.
+    pub fn with_group_headers(mut self, all: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.groups = all.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the prefixes of the headers for [`Identity::extra`]. By default there are none.
+    pub fn with_extra_prefixes(mut self, all: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.extras = all.into_iter().map(Into::into).collect();
+        self
+    }
+}
+
+/// The loaded settings of an [`AuthenticatingProxy`].
+pub(crate) struct Proxies {
+    settings: AuthenticatingProxy,
+    pub(crate) authority_pem: String,
+    of_proxies: Arc<dyn ClientCertVerifier>,
+    of_users: Arc<dyn ClientCertVerifier>,
+}
+
+/// The role of a connection's client certificate.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum Holder {
+    /// The certificate, if there is one, names a user.
+    #[default]
+    User,
+    Proxy(Validity),
+    /// It passed the handshake, but is neither from the cluster's CA nor for an allowed name.
+    Unknown,
+}
+
+impl Proxies {
+    pub(crate) fn load(settings: &AuthenticatingProxy, cluster_pem: &str) -> Result<Self, String> {
+        let mut settings = settings.clone();
+        if settings.users.is_empty() {
+            return Err("it needs at least one header for the user's name".into());
+        }
+        let headers = [
+            &mut settings.users,
+            &mut settings.uids,
+            &mut settings.groups,
+            &mut settings.extras,
+        ];
+        for name in headers.into_iter().flatten() {
+            let lowercase = HeaderName::try_from(name.trim())
+                .map_err(|_| format!("{name:?} is not a header name"))?;
+            *name = lowercase.to_string();
+        }
+        let authority_pem = file::read_named(&settings.ca_file)?;
+        let (proxies, _) = read_bundle(authority_pem.as_bytes())?;
+        let (users, _) = read_bundle(cluster_pem.as_bytes())?;
+        if proxies.roots.iter().any(|root| users.roots.contains(root)) {
+            return Err("it holds the cluster's CA; a proxy needs a CA of its own".into());
+        }
+        let [of_proxies, of_users] = [proxies, users].map(|roots| {
+            let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+            builder.build().map_err(|error| error.to_string())
+        });
+        Ok(Self {
+            settings,
+            authority_pem,
+            of_proxies: of_proxies?,
+            of_users: of_users?,
+        })
+    }
+
+    /// Verifies a chain again, because the handshake does not report which CA it accepted.
+    pub(crate) fn classify(&self, env: &Env, chain: &[CertificateDer<'_>]) -> Holder {
+        let Some((leaf, rest)) = chain.split_first() else {
+            return Holder::User;
+        };
+        let now = UnixTime::since_unix_epoch(Duration::from_nanos(env.wall().0));
+        let names = &self.settings.names;
+        if self.of_proxies.verify_client_cert(leaf, rest, now).is_ok()
+            && let Ok((subject, validity)) = Subject::with_validity(leaf)
+            && (names.is_empty() || names.contains(&subject.user))
+        {
+            return Holder::Proxy(validity);
+        }
+        match self.of_users.verify_client_cert(leaf, rest, now) {
+            Ok(_) => Holder::User,
+            Err(_) => Holder::Unknown,
+        }
+    }
+
+    /// Returns the user that the headers name, if they come from a proxy.
+    pub(crate) fn identify(
+        &self,
+        env: &Env,
+        holder: Holder,
+        headers: &HeaderMap,
+    ) -> Option<Identity> {
+        if !matches!(holder, Holder::Proxy(validity) if validity.contains(env.wall())) {
+            return None;
+        }
+        let first = |names: &[String]| names.iter().find_map(|name| text(headers.get(name)?));
+        let groups = self
+            .settings
+            .groups
+            .iter()
+            .flat_map(|name| headers.get_all(name));
+        let mut user = Identity {
+            name: first(&self.settings.users)?,
+            uid: first(&self.settings.uids).unwrap_or_default(),
+            groups: groups.filter_map(text).collect(),
+            ..Identity::default()
+        };
+        for prefix in &self.settings.extras {
+            for (name, value) in headers {
+                if let Some(key) = name.as_str().strip_prefix(prefix.as_str()) {
+                    user.extra
+                        .entry(decode(key))
+                        .or_default()
+                        .push(text(value).unwrap_or_default());
+                }
+            }
+        }
+        mark_authenticated(&mut user);
+        Some(user)
+    }
+}
+
+fn text(value: &HeaderValue) -> Option<String> {
+    let text = str::from_utf8(value.as_bytes()).ok()?;
+    (!text.is_empty()).then(|| text.to_owned())
+}
