@@ -82,19 +82,35 @@ pub fn uri_host(text: &str) -> Option<&str> {
     if !is_match!(text, "^[a-zA-Z][a-zA-Z0-9+.-]*:") {
         return (text == "*" || text.starts_with('/') && is_escaped(text)).then_some("");
     }
-    let (_, rest) = text.split_once(':')?;
+    let (scheme, rest) = text.split_once(':')?;
     let Some(rest) = rest.strip_prefix("//") else {
         return (!rest.starts_with('/') || is_escaped(rest)).then_some("");
     };
     let authority = rest.split('/').next()?;
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-    let valid = is_escaped(rest)
-        && is_match!(user, r"^[\w.:~!$&'()*+,;=%@-]*$")
-        && is_match!(
-            host,
-            r#"^(\[[[:xdigit:]:.]+(%25[^\]]+)?\]|([\w.~!$&'()*+,;=<>"\x{80}-\x{10FFFF}-]|%[89a-fA-F].|%25)*)(:\d*)?$"#
-        );
+    let valid =
+        is_escaped(rest) && is_match!(user, r"^[\w.:~!$&'()*+,;=%@-]*$") && is_host(scheme, host);
     valid.then_some(host)
+}
+
+/// Checks the host of a URI, with its optional port.
+fn is_host(scheme: &str, host: &str) -> bool {
+    if let Some(literal) = host.strip_prefix('[') {
+        let address = literal.split(['%', ']']).next().unwrap_or_default();
+        return address.parse::<std::net::Ipv6Addr>().is_ok()
+            && is_match!(literal, r"^[^%\]]+(%25[^\[\] ]+)?\](:\d*)?$");
+    }
+    // Other schemes may list several hosts, as in `mongodb://a:1,b:2`.
+    let parts = match is_match!(scheme, "^[hH][tT][tT][pP][sS]?$") {
+        true => host.split_once(':'),
+        false => host.rsplit_once(':'),
+    };
+    let (name, port) = parts.unwrap_or((host, ""));
+    port.bytes().all(|byte| byte.is_ascii_digit())
+        && is_match!(
+            name,
+            r#"^([\w.~!$&'()*+,;=<>":\]\x{80}-\x{10FFFF}-]|%[89a-fA-F].|%25)*$"#
+        )
 }
 
 fn is_hex(text: &str) -> bool {

@@ -4,6 +4,7 @@ pub(crate) mod kubernetes;
 mod standard;
 
 pub(crate) use crate::meter::Meter;
+pub(crate) use standard::constant_pattern;
 
 use crate::{error::Error, value::Value};
 use std::{collections::BTreeMap, sync::LazyLock};

@@ -1,8 +1,8 @@
 //! The accounting of one evaluation.
 
-use crate::error::Error;
+use crate::{error::Error, pattern::Pattern};
 use luthier_object::tree::{Kind, NodeId, Tree, hash};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Larger arrays and objects are indexed, because a tree links its children in a list.
 const MAX_SCANNED_CHILDREN: usize = 48;
@@ -21,6 +21,8 @@ pub(crate) struct Meter {
     pub(crate) work: u64,
     /// Whether the running call has a fixed cost, so that its charges count as work.
     pub(crate) is_prepaid: bool,
+    /// The patterns compiled so far, by source. The work reserved for each bounds them.
+    pub(crate) patterns: BTreeMap<String, Arc<Pattern>>,
     /// By the address of the tree, which is borrowed for longer than the meter lives.
     indexes: BTreeMap<(usize, NodeId), Vec<NodeId>>,
 }

@@ -2,6 +2,7 @@
 
 use crate::{
     declaration::Type,
+    library::constant_pattern,
     meter::Meter,
     syntax::{Expr, Node},
     value::Value,
@@ -40,6 +41,13 @@ pub(crate) fn optimize(expr: &mut Expr, types: &[Type], meter: &mut Meter) {
         ("matches", _) if !*is_method => Some(1),
         _ => None,
     };
+    if let ("matches" | "find" | "findAll", [_, source, ..]) = (function.name, &mut args[..])
+        && let Some(pattern) = source
+            .literal()
+            .and_then(|text| constant_pattern(text, meter))
+    {
+        source.expr = Expr::Literal(pattern);
+    }
     if function.name == "sum" {
         let expr = Expr::Literal(empty_sum(&types[args[0].id]));
         args.push(Node { expr, ..args[0] });

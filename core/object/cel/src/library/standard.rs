@@ -20,6 +20,8 @@ mod patterns;
 mod strings;
 mod time;
 
+pub(crate) use patterns::constant_pattern;
+
 use super::Overloads;
 use crate::{error::Error, value::Value};
 

@@ -6,14 +6,17 @@ use luthier_apimachinery::quantity;
 use std::cmp::Ordering;
 
 const ONE: i128 = 1_000_000_000;
+const NANO_SCALE: i64 = -9;
 
 /// A quantity. It is exact up to 10^29.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Quantity {
     nano: Option<i128>,
     approximate: f64,
-    /// Whether Kubernetes holds it as an integer. That depends on its form: `1000m` is none.
-    is_integral: bool,
+    /// Kubernetes holds it as an integer times 10 to this power, which depends on its form.
+    scale: i64,
+    /// Whether that integer has 64 bits, and not an arbitrary precision.
+    is_compact: bool,
 }
 
 opaque!(Quantity, "kubernetes.Quantity");
@@ -35,7 +38,7 @@ pub(super) const FUNCTIONS: &[Overloads] = &[
         "kubernetes.Quantity -> int; .kubernetes.Quantity -> int",
         |args, _| {
             get(args, |own: &Quantity| {
-                Value::Int(own.compare(&Quantity::exact(0, true)) as i64)
+                Value::Int(own.compare(&Quantity::exact(0, 0, true)) as i64)
             })
         },
     ),
@@ -81,22 +84,19 @@ pub(crate) fn parse(text: &str) -> Result<Quantity, String> {
         fraction.len() as i64,
         i64::from(exponent),
     );
-    let is_integral = match suffix.ends_with('i') {
-        true => fraction == 0 && whole + exponent <= 14,
-        false => fraction <= exponent && whole + fraction <= 18,
+    let (scale, fits) = match suffix.ends_with('i') {
+        true => (0, fraction == 0 && whole + exponent <= 14),
+        false => (exponent - fraction, whole + fraction <= 18),
     };
-    Ok(match parsed.checked_nano() {
-        Some(nano) => Quantity::exact(nano, is_integral),
-        None => {
-            let approximate = format!("{number}e{exponent}")
+    let is_zero = digits.trim_matches(['0', '.']).is_empty();
+    Ok(match parsed.checked_nano().or(is_zero.then_some(0)) {
+        Some(nano) if fits && scale >= NANO_SCALE => Quantity::exact(nano, scale, true),
+        Some(nano) => Quantity::exact(nano, NANO_SCALE, false),
+        None => Quantity::huge(
+            format!("{number}e{exponent}")
                 .parse()
-                .map_err(|_| quantity::FORMAT)?;
-            Quantity {
-                nano: None,
-                approximate,
-                is_integral: false,
-            }
-        }
+                .map_err(|_| quantity::FORMAT)?,
+        ),
     })
 }
 
@@ -104,7 +104,7 @@ fn add(args: &[Value<'_>], sign: i8) -> Called<'static> {
     let operands = match args {
         [a, Value::Int(b)] => (
             a.downcast::<Quantity>(),
-            Some(Quantity::exact(i128::from(*b) * ONE, true)),
+            Some(Quantity::exact(i128::from(*b) * ONE, 0, true)),
         ),
         [a, b] => (a.downcast(), b.downcast().copied()),
         _ => (None, None),
@@ -112,38 +112,50 @@ fn add(args: &[Value<'_>], sign: i8) -> Called<'static> {
     let (Some(a), Some(b)) = operands else {
         return Ok(None);
     };
+    let is_compact = a.is_compact && b.is_compact;
+    let scale = match (a.nano, b.nano) {
+        (_, Some(0)) if is_compact => a.scale,
+        (Some(0), _) if is_compact => b.scale,
+        _ => a.scale.min(b.scale),
+    };
     let sum = match a
         .nano
         .and_then(|a| a.checked_add(b.nano?.checked_mul(sign.into())?))
     {
-        Some(nano) => Quantity::exact(nano, a.is_integral && b.is_integral),
-        None => Quantity {
-            nano: None,
-            approximate: a.approximate + f64::from(sign) * b.approximate,
-            is_integral: false,
-        },
+        Some(nano) => Quantity::exact(nano, scale, is_compact),
+        None => Quantity::huge(a.approximate + f64::from(sign) * b.approximate),
     };
     Ok(Some(Value::opaque(sum)))
 }
 
 impl Quantity {
-    fn exact(nano: i128, is_integral: bool) -> Self {
-        let approximate = if nano % ONE == 0 {
-            (nano / ONE) as f64
-        } else {
-            nano as f64 / ONE as f64
-        };
+    fn exact(nano: i128, scale: i64, is_compact: bool) -> Self {
+        // Only zero can have a scale whose power overflows.
+        let power = |exponent: i64| 10_i128.saturating_pow(exponent.unsigned_abs() as u32);
+        let unscaled = nano / power(scale - NANO_SCALE);
+        // This rounds twice, as Kubernetes does, so that a rule has the same result at its bound.
+        let factor = power(scale) as f64;
         Self {
             nano: Some(nano),
+            approximate: unscaled as f64 * if scale < 0 { factor.recip() } else { factor },
+            scale,
+            is_compact: is_compact && i64::try_from(unscaled).is_ok(),
+        }
+    }
+
+    fn huge(approximate: f64) -> Self {
+        Self {
+            nano: None,
             approximate,
-            is_integral,
+            scale: 0,
+            is_compact: false,
         }
     }
 
     fn integer(&self) -> Option<i64> {
         i64::try_from(self.nano? / ONE)
             .ok()
-            .filter(|_| self.is_integral)
+            .filter(|_| self.is_compact && self.scale >= 0)
     }
 
     pub(super) fn compare(&self, other: &Self) -> Ordering {

@@ -22,6 +22,8 @@ struct Url {
     path: Arc<str>,
     /// The text after a scheme that no slash follows, as in `mailto:`.
     opaque: String,
+    /// Whether there is a `?`, even with nothing after it.
+    has_query: bool,
     query: String,
     fragment: Vec<u8>,
 }
@@ -79,6 +81,7 @@ fn is_url<'a>(args: &[Value<'a>], meter: &mut Meter) -> Called<'a> {
 fn parse(text: &str) -> Option<Url> {
     let text = Some(text).filter(|text| is_uri(text))?;
     let (text, fragment) = text.split_once('#').unwrap_or((text, ""));
+    let has_query = text.contains('?');
     let (text, query) = text.split_once('?').unwrap_or((text, ""));
     let (scheme, mut path) = text
         .split_once(':')
@@ -86,11 +89,16 @@ fn parse(text: &str) -> Option<Url> {
         .unwrap_or(("", text));
     let mut url = Url {
         scheme: scheme.to_ascii_lowercase().into(),
+        has_query,
         query: query.into(),
         fragment: unescape(fragment)?,
         ..Url::default()
     };
     if let Some(rest) = path.strip_prefix("//").filter(|_| !text.starts_with("///")) {
+        // Without a scheme, `is_uri` has checked the authority only as a path.
+        if scheme.is_empty() && !is_uri(&format!("any:{text}")) {
+            return None;
+        }
         let authority;
         (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let (user, host) = authority.rsplit_once('@').unzip();
@@ -99,7 +107,10 @@ fn parse(text: &str) -> Option<Url> {
             .rsplit_once(':')
             .filter(|_| !host.ends_with(']'))
             .unwrap_or((&host, ""));
-        (url.hostname, url.port) = (name.trim_matches(['[', ']']).into(), port.into());
+        let address = name
+            .strip_prefix('[')
+            .and_then(|name| name.strip_suffix(']'));
+        (url.hostname, url.port) = (address.unwrap_or(name).into(), port.into());
         (url.user, url.host) = (user.map(str::to_owned), host.into());
     } else if !scheme.is_empty() && !path.starts_with('/') {
         url.opaque = std::mem::take(&mut path).into();

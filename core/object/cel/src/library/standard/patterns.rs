@@ -5,15 +5,15 @@ use crate::{
     error::Error,
     library::{Meter, Overloads},
     pattern::{Pattern, Patterns},
-    value::Value::{self, Bool, Int, String as Text},
+    value::{
+        Opaque,
+        Value::{self, Bool, Int, String as Text},
+    },
 };
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{any::Any, sync::Arc};
 
-/// The size of the compiled patterns that are kept. Beyond it, all are dropped.
-const MAX_CACHED_INSTRUCTIONS: u64 = 200_000;
+/// The largest pattern that a program keeps. A larger one is compiled in each evaluation.
+const MAX_KEPT_INSTRUCTIONS: u64 = 10_000;
 /// The work that is reserved for each instruction of a pattern that must be compiled.
 const COMPILE_BYTES: u64 = 512;
 /// The pairs of an instruction and a character that count as one byte of work. The cost follows the
@@ -22,22 +22,57 @@ const PAIRS_PER_BYTE: u64 = 4;
 
 pub(super) const FUNCTIONS: &[Overloads] = &[
     overloads!("matches", "string, string -> bool; .string, string -> bool", |meter|
-        [Text(text), Text(source)] => {
+        [Text(text), source] if is_pattern(source) => {
             Bool(prepare(text, source, meter)?.is_match(text).map_err(Error::failed)?)
         },
     ),
     overloads!("find", ".string, string -> string", |meter|
-        [Text(text), Text(source)] => find(text, source, 1, meter)?.pop().unwrap_or("".into()),
+        [Text(text), source] if is_pattern(source) => {
+            find(text, source, 1, meter)?.pop().unwrap_or("".into())
+        },
     ),
     overloads!("findAll", ".string, string -> list(string); .string, string, int -> list(string)",
         |meter|
-        [Text(text), Text(source)] => Value::list(find(text, source, -1, meter)?),
-        [Text(text), Text(source), Int(limit)] => Value::list(find(text, source, *limit, meter)?),
+        [Text(text), source] if is_pattern(source) => Value::list(find(text, source, -1, meter)?),
+        [Text(text), source, Int(limit)] if is_pattern(source) => {
+            Value::list(find(text, source, *limit, meter)?)
+        },
     ),
 ];
 
+/// A pattern that a program holds in place of its string literal.
+#[derive(Debug)]
+struct Constant(Arc<Pattern>);
+
+impl Opaque for Constant {
+    fn type_name(&self) -> &'static str {
+        "string"
+    }
+
+    fn equals(&self, other: &dyn Any) -> bool {
+        other
+            .downcast_ref::<Self>()
+            .is_some_and(|other| other.0.source() == self.0.source())
+    }
+}
+
+/// Returns the argument that replaces a literal pattern, so that it is compiled only once.
+pub(crate) fn constant_pattern(source: &Value<'_>, meter: &mut Meter) -> Option<Value<'static>> {
+    let pattern = compile(source.as_str()?, meter).ok()?;
+    (pattern.instructions() <= MAX_KEPT_INSTRUCTIONS).then(|| Value::opaque(Constant(pattern)))
+}
+
+fn is_pattern(value: &Value<'_>) -> bool {
+    value.as_str().is_some() || value.downcast::<Constant>().is_some()
+}
+
 /// Returns the first `limit` matches, or all if it is negative.
-fn find(text: &str, source: &str, limit: i64, meter: &mut Meter) -> Result<Vec<Value<'static>>> {
+fn find(
+    text: &str,
+    source: &Value<'_>,
+    limit: i64,
+    meter: &mut Meter,
+) -> Result<Vec<Value<'static>>> {
     let pattern = prepare(text, source, meter)?;
     // Each search may read to the end of the text.
     let match_bytes = ITEM_BYTES + text.len() as u64 / 16;
@@ -51,30 +86,26 @@ fn find(text: &str, source: &str, limit: i64, meter: &mut Meter) -> Result<Vec<V
 }
 
 /// Charges a search in `text`, and returns the pattern.
-fn prepare(text: &str, source: &str, meter: &mut Meter) -> Result<Arc<Pattern>> {
+fn prepare(text: &str, source: &Value<'_>, meter: &mut Meter) -> Result<Arc<Pattern>> {
+    let constant = source.downcast::<Constant>().map(|constant| &constant.0);
+    let source = constant.map_or(source.as_str().unwrap_or_default(), |own| own.source());
     let [length, size] = [text, source].map(|text| text.chars().count() as u64);
     meter.charge((1 + length).div_ceil(10) * size.div_ceil(4))?;
-    let pattern = compile(source, meter)?;
+    let pattern = constant
+        .cloned()
+        .map_or_else(|| compile(source, meter), Ok)?;
     meter.reserve(length * pattern.instructions().max(1) / PAIRS_PER_BYTE)?;
     Ok(pattern)
 }
 
 fn compile(source: &str, meter: &mut Meter) -> Result<Arc<Pattern>> {
-    /// The patterns by their source, and their total size.
-    static CACHE: Mutex<(BTreeMap<String, Arc<Pattern>>, u64)> = Mutex::new((BTreeMap::new(), 0));
-    let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(known) = cache().0.get(source) {
+    if let Some(known) = meter.patterns.get(source) {
         return Ok(known.clone());
     }
     let mut patterns = Patterns::default();
     let pattern = patterns.get(source);
     let instructions = patterns.size() + source.len() as u64;
     meter.reserve(instructions * COMPILE_BYTES)?;
-    let (all, total) = &mut *cache();
-    *total += instructions;
-    if *total > MAX_CACHED_INSTRUCTIONS {
-        (*all, *total) = (BTreeMap::new(), instructions);
-    }
-    all.insert(source.to_owned(), pattern.clone());
+    meter.patterns.insert(source.to_owned(), pattern.clone());
     Ok(pattern)
 }
