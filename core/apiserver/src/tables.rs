@@ -21,6 +21,8 @@ type Cells = dyn Fn(&Tree, Timestamp) -> Vec<u8> + Send + Sync;
 pub(crate) struct Printer {
     source: Source,
     conditions: fn(Row<'_>) -> Option<String>,
+    /// The path of an integer by which the rows of a page are sorted before their names.
+    pub(crate) sorted_by: Option<&'static str>,
     /// Rendered on first use, because the descriptions take a millisecond to load.
     definitions: OnceLock<Arc<[u8]>>,
 }
@@ -57,6 +59,7 @@ impl Printer {
         Self {
             source: Source::Builtin(columns),
             conditions: |_| None,
+            sorted_by: None,
             definitions: OnceLock::new(),
         }
     }

@@ -191,7 +191,7 @@ pub static BUILTIN: LazyLock<Table> =
     LazyLock::new(|| read::table(KINDS, include_str!("kinds/defaults.txt")));
 
 /// Returns a published attribute of a type, given its OpenAPI name: `gvk=`
-/// (`apps/v1/DeploymentList`) or `unions=` (JSON).
+/// (`apps/v1/DeploymentList`) or `unions=` (JSON). `TYPE/FIELD` names a field.
 #[doc(hidden)]
 pub fn published(name: &str, key: &str) -> Option<&'static str> {
     read::published(KINDS, name, key)

@@ -13,6 +13,10 @@ pub(crate) struct Declarations {
     named: BTreeMap<String, String>,
     /// Values of constants, by their type.
     values: BTreeMap<String, Vec<String>>,
+    /// Values of constants, by their name.
+    constants: BTreeMap<String, String>,
+    /// The type of each constant that converts another, and the name of that other.
+    conversions: Vec<(String, String)>,
     enums: Vec<String>,
 }
 
@@ -76,6 +80,14 @@ impl Declarations {
             } else if let (None, Some((of, value))) = (&open, constant(line)) {
                 let values = self.values.entry(format!("{package}.{of}")).or_default();
                 values.push(value.to_owned());
+                let name = line.trim_start_matches("const ").split(' ').next();
+                self.constants.insert(
+                    qualified(name.unwrap_or_default(), &package),
+                    value.to_owned(),
+                );
+            } else if let (None, Some((of, other))) = (&open, conversion(line)) {
+                self.conversions
+                    .push((qualified(of, &package), qualified(other, &package)));
             }
             enumeration = false;
         }
@@ -153,6 +165,8 @@ impl Declarations {
             return Vec::new();
         }
         let mut values = self.values.get(&target).cloned().unwrap_or_default();
+        let converted = self.conversions.iter().filter(|(of, _)| *of == target);
+        values.extend(converted.filter_map(|(_, other)| self.constants.get(other).cloned()));
         values.sort();
         values.dedup();
         values
@@ -169,6 +183,11 @@ fn constant(line: &str) -> Option<(&str, &str)> {
         None => return None,
     };
     Some((of, value.split('"').next()?))
+}
+
+/// Parses the type and the operand of `Name = Type(OtherConstant)`.
+fn conversion(line: &str) -> Option<(&str, &str)> {
+    line.split_once(" = ")?.1.strip_suffix(')')?.split_once('(')
 }
 
 /// Parses a field declaration: its name (none if embedded), type and tag.
@@ -218,7 +237,9 @@ fn qualified(kind: &str, package: &str) -> String {
     }
     match kind.split_once('.') {
         Some(("metav1", name)) => format!("meta.v1.{name}"),
-        Some(("v1" | "corev1", name)) if package != "core.v1" => format!("core.v1.{name}"),
+        Some(("v1" | "corev1" | "apiv1", name)) if package != "core.v1" => {
+            format!("core.v1.{name}")
+        }
         Some(_) => kind.to_owned(),
         None if kind.starts_with(|c: char| c.is_ascii_uppercase()) => format!("{package}.{kind}"),
         None => kind.to_owned(),

@@ -39,6 +39,10 @@ pub(super) fn install(extensions: &mut Extensions) {
                 .with_subresource("status", status.clone())
         });
     }
+    extensions.amend(GROUP, "flowschemas", &|mut schemas| {
+        schemas.printer.sorted_by = Some("spec.matchingPrecedence");
+        schemas
+    });
 }
 
 fn validate_status(object: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Errors) {

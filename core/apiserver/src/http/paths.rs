@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// The Kubernetes version whose API is served.
 const VERSION: (&str, &str, &str) = ("1", "36", "v1.36.2");
+/// The minor version before it, which Kubernetes reports as the oldest compatible one.
+const MIN_COMPATIBILITY_MINOR: &str = "35";
 
 /// The time that `/readyz` waits for the store.
 const READYZ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -150,6 +152,7 @@ async fn health(
     // `/livez` ignores the store, but its check can be requested by name, as in Kubernetes.
     let parts = match parts {
         ["livez", "etcd"] => &["readyz", "etcd"],
+        ["readyz", "informer-sync"] => &["readyz", "store-cache"],
         other => other,
     };
     let store = cx.env.check("etcd", "the store", Impact::Unready);
@@ -185,6 +188,8 @@ fn version() -> Value {
     let (major, minor, git) = VERSION;
     json!({
         "major": major, "minor": minor, "gitVersion": git, "gitCommit": "", "gitTreeState": "clean", "buildDate": "1970-01-01T00:00:00Z",
+        "emulationMajor": major, "emulationMinor": minor,
+        "minCompatibilityMajor": major, "minCompatibilityMinor": MIN_COMPATIBILITY_MINOR,
         "goVersion": "", "compiler": "rustc", "platform": format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH)
     })
 }

@@ -177,8 +177,14 @@ fn from_query(query: &Query) -> Result<Tree> {
     if query.get("orphanDependents").is_some() {
         tree.set(root, "orphanDependents", query.is_on("orphanDependents"));
     }
-    if let Some(policy) = query.some("propagationPolicy") {
+    if let Some(policy) = query.get("propagationPolicy") {
         tree.set(root, "propagationPolicy", policy);
+    }
+    for name in ["uid", "resourceVersion"] {
+        if let Some(value) = query.get(name) {
+            let preconditions = tree.object_at(root, "preconditions");
+            tree.set(preconditions, name, value);
+        }
     }
     for value in query.all("dryRun") {
         let all = tree.array_at(root, "dryRun");

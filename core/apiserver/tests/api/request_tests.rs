@@ -235,3 +235,59 @@ async fn watch_ends_after_the_earlier_events_when_its_definition_changes_or_is_d
     let (seen, ()) = futures::join!(events(watch().await), delete);
     assert_eq!(seen, json!([["DELETED", "a"], ["DELETED", "b"]]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn delete_obeys_the_preconditions_in_its_query() {
+    let api = simulated().await;
+    let map = write(
+        &api,
+        &format!("POST {MAPS}"),
+        json!({"metadata": {"name": "a"}}),
+    )
+    .await;
+    let own = format!("/a?uid={}", map["metadata"]["uid"].as_str().unwrap());
+    for (rest, code) in [
+        ("/a?uid=other", 409),
+        ("/a?resourceVersion=1", 409),
+        ("?uid=other", 409),
+        ("/a?propagationPolicy=", 422),
+        (&own, 200),
+    ] {
+        let response = send(&api, &format!("DELETE {MAPS}{rest}"), &[], "").await;
+        assert_eq!(response.status(), code, "{rest}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn table_of_flow_schemas_is_sorted_by_precedence() {
+    let api = simulated().await;
+    settle(&api).await;
+    let line = "GET /apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
+    let accept = [("accept", "application/json;as=Table;g=meta.k8s.io;v=v1")];
+    let table = json_of(&send(&api, line, &accept, "").await);
+    let rows = table["rows"].as_array().unwrap();
+    assert_eq!(rows[0]["cells"][0], "exempt");
+    assert!(rows.is_sorted_by_key(|row| row["cells"][2].as_i64().unwrap()));
+}
+
+/// The expected values are those of kube-apiserver 1.36.
+#[tokio::test(start_paused = true)]
+async fn documents_have_the_values_that_generated_clients_need() {
+    let api = simulated().await;
+    let slices = "/openapi/v3/apis/discovery.k8s.io/v1";
+    for (path, pointer, wanted) in [
+        ("/version", "/emulationMinor", json!("36")),
+        (
+            slices,
+            "/components/schemas/io.k8s.api.discovery.v1.EndpointSlice/properties/addressType/enum",
+            json!(["FQDN", "IPv4", "IPv6"]),
+        ),
+        (
+            slices,
+            "/paths/~1apis~1discovery.k8s.io~1v1~1endpointslices/get/tags",
+            json!(["discovery_v1"]),
+        ),
+    ] {
+        assert_eq!(get(&api, path).await.pointer(pointer), Some(&wanted));
+    }
+}

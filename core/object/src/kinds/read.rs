@@ -68,10 +68,17 @@ pub(super) fn table(text: &'static str, defaults: &'static str) -> Table {
 /// Returns an attribute of a type that only documents need, such as `gvk=`: it is looked up in the
 /// text.
 pub(super) fn published(text: &'static str, name: &str, key: &str) -> Option<&'static str> {
-    let types = text.lines().filter_map(|line| line.strip_prefix("T "));
-    let mut named = types
-        .filter(|line| name.ends_with(first_word(line)) && full_name(first_word(line)) == name);
-    attribute(named.next()?, key)
+    let (name, field) = name.split_once('/').unwrap_or((name, ""));
+    let mut lines = text.lines();
+    let head = lines
+        .by_ref()
+        .filter_map(|line| line.strip_prefix("T "))
+        .find(|line| name.ends_with(first_word(line)) && full_name(first_word(line)) == name)?;
+    if field.is_empty() {
+        return attribute(head, key);
+    }
+    let mut fields = lines.map_while(|line| line.strip_prefix(' '));
+    attribute(fields.find(|line| first_word(line) == field)?, key)
 }
 
 /// Returns the attribute `gvk` of each type that has one, and the type's full name.

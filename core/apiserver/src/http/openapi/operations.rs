@@ -73,7 +73,23 @@ pub(super) fn camel(group: &str, version: &str) -> String {
     } else {
         group.strip_suffix(".k8s.io").unwrap_or(group)
     };
-    group.split('.').chain([version]).map(capital).collect()
+    [group, version]
+        .into_iter()
+        .flat_map(|name| name.split(['.', '-']))
+        .map(capital)
+        .collect()
+}
+
+/// Returns the tag by which generated clients group operations: `rbacAuthorization_v1`.
+fn tag(kind: &Kind) -> String {
+    let [mut group, mut version] = [&kind.group, &kind.version].map(|name| camel(name, ""));
+    for first in [group.get_mut(..1), version.get_mut(..1)]
+        .into_iter()
+        .flatten()
+    {
+        first.make_ascii_lowercase();
+    }
+    format!("{group}_{version}")
 }
 
 fn capital(word: &str) -> String {
@@ -475,6 +491,7 @@ impl<'a, 's> Path<'a, 's> {
         responses.insert("401".into(), json!({"description": "Unauthorized"}));
         let mut operation = json!({
             "operationId": id,
+            "tags": [tag(self.kind)],
             "x-kubernetes-action": action,
             "x-kubernetes-group-version-kind": {"group": group, "version": version, "kind": kind},
             "responses": responses,

@@ -62,6 +62,7 @@ const PATH: &Fields = &[
 ];
 
 const OPERATION: &Fields = &[
+    ("tags", 1, Scalar),
     ("operationId", 5, Scalar),
     ("produces", 6, Scalar),
     ("consumes", 7, Scalar),

@@ -185,10 +185,36 @@ fn builtin_part(
             &operations::lone(&mut schemas, id, response),
         );
     }
+    if dialect.is_v2() && !kinds.is_empty() {
+        add_v2_discovery(&mut schemas, table, kinds, &mut writer);
+    }
     for kind in kinds {
         add_paths(&mut schemas, kind, dialect, &mut writer);
     }
     schemas.finish(writer)
+}
+
+/// Adds the paths of which each v3 document has one: those of groups, versions and the server.
+fn add_v2_discovery(
+    schemas: &mut Schemas<'_>,
+    table: &Table,
+    kinds: &[&Arc<Kind>],
+    writer: &mut Writer,
+) {
+    let mut paths = BTreeMap::from(OTHERS.map(|(path, ..)| (path.to_owned(), None)));
+    for kind in kinds {
+        paths.insert(path_of(&kind.group, &kind.version), Some(*kind));
+        if !kind.group.is_empty() {
+            paths.insert(format!("apis/{}", kind.group), None);
+        }
+    }
+    for (path, kind) in paths {
+        if let Some((id, response)) = root_operation(table, &path, kind.as_slice()) {
+            let mut operations = operations::lone(schemas, &id, response);
+            v2::convert_path(&mut operations);
+            writer.add_path(&format!("/{path}/"), &operations);
+        }
+    }
 }
 
 fn add_paths(schemas: &mut Schemas<'_>, kind: &Kind, dialect: Dialect, writer: &mut Writer) {

@@ -149,6 +149,13 @@ impl<'a> Schemas<'a> {
                 fields.sort_by(|a, b| a.name.cmp(&b.name));
                 let properties = fields.into_iter().map(|field| {
                     let mut property = self.property(schema, field);
+                    // Bytes are a slice in Go, so they can have a list type.
+                    if matches!(schema.shape(field.of), Shape::Bytes)
+                        && let Some(list) =
+                            kinds::published(&format!("{name}/{}", field.name), "list=")
+                    {
+                        property["x-kubernetes-list-type"] = list.into();
+                    }
                     if let (Some(text), Some(property)) = (
                         self.texts.of_field(name, &field.name),
                         property.as_object_mut(),

@@ -69,6 +69,10 @@ fn v2_document_has_all_kinds() {
     let document = render(&kinds, "", Dialect::V2).unwrap();
     check_references(&document, &document["definitions"], "#/definitions/");
     assert!(document["definitions"]["io.k8s.api.apps.v1.Deployment"].is_object());
+    assert_eq!(
+        document["paths"]["/apis/apps/v1/"]["get"]["operationId"],
+        "getAppsV1APIResources"
+    );
 }
 
 #[test]

@@ -8,6 +8,7 @@ use crate::{
     registry::List,
     response::{ApiResponse, Body, Media, Shape},
     storage::Object,
+    tables::Row,
 };
 use bytes::Bytes;
 use luthier_object::{
@@ -97,7 +98,13 @@ impl Encoder {
         Ok(self.respond(200, self.reencode(chunks.fill(usize::MAX))?))
     }
 
-    fn json_chunks(self, metadata: &[u8], items: Vec<Item>) -> Chunks {
+    fn json_chunks(self, metadata: &[u8], mut items: Vec<Item>) -> Chunks {
+        if let (Shape::Table, Some(path)) =
+            (self.format.shape, self.call.resource.printer.sorted_by)
+        {
+            items
+                .sort_by_cached_key(|item| Row::new(&item.tree(), Default::default()).number(path));
+        }
         let (kind, mut head) = (&self.call.kind, Vec::new());
         match self.format.shape {
             Shape::Whole => open(&kind.list_kind, &kind.api_version(), &mut head),

@@ -51,6 +51,7 @@ pub(in crate::http::openapi) fn entry(is_path: bool, name: &str, value: &Value) 
 
 fn operation(number: u32, value: &Value, out: &mut Vec<u8>) {
     const OPERATION: &Fields = &[
+        ("tags", 1, Scalar),
         ("operationId", 5, Scalar),
         ("parameters", 6, With(parameters)),
         ("requestBody", 7, With(request_body)),
