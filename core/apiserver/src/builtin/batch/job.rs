@@ -113,7 +113,11 @@ fn has_default_labels(write: &Write<'_>, job: &Field<'_>) -> bool {
         return false;
     }
     if write.request.is_apply() {
-        let is_owner = |entry: Field<'_>| entry.peek("fieldsV1.f:metadata.f:labels").exists();
+        let is_owner = |entry: Field<'_>| {
+            // A tree keeps `fieldsV1` as unparsed text.
+            Tree::parse(entry.get("fieldsV1").json().into())
+                .is_ok_and(|set| set.path(&["f:metadata", "f:labels"]).is_some())
+        };
         return !job.dig("metadata.managedFields").each().any(is_owner);
     }
     // Nodes are numbered in order of creation, so a default comes after all that the client sent.
