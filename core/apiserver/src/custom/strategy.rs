@@ -53,7 +53,14 @@ struct CustomStrategy {
 }
 
 impl Strategy for CustomStrategy {
-    fn prepare(&self, cx: &Context, write: &Write<'_>, _: &mut Tree, _: &mut Claims) -> Result<()> {
+    fn prepare(
+        &self,
+        cx: &Context,
+        write: &Write<'_>,
+        new: &mut Tree,
+        _: &mut Claims,
+    ) -> Result<()> {
+        complete_type(write, new)?;
         if let (Some(name), None) = (&self.definition, write.old)
             && cx
                 .view()
@@ -171,6 +178,34 @@ impl Version {
         }
         errors
     }
+}
+
+/// Keeps an object from being stored without its type, which clients need to decode a watch event.
+/// One that an earlier release stored without it is repaired.
+fn complete_type(write: &Write<'_>, new: &mut Tree) -> Result<()> {
+    let lacks = |object: &Tree, field: &str| object.text(object.root(), &[field]).is_empty();
+    if lacks(new, "kind") {
+        if write.old.is_some_and(|old| !lacks(old, "kind")) {
+            let why = format!("the result must have the kind {}", write.kind.kind);
+            return Err(Status::invalid(
+                "",
+                "",
+                "",
+                vec![FieldError::invalid("patch", "", why)],
+            ));
+        }
+        new.set(new.root(), "kind", &*write.kind.kind);
+    }
+    if lacks(new, "apiVersion") {
+        if write.old.is_none_or(|old| !lacks(old, "apiVersion")) {
+            let version = write.kind.api_version();
+            return Err(Status::bad_request(format!(
+                "apiVersion is missing, and must be {version}"
+            )));
+        }
+        new.set(new.root(), "apiVersion", &write.kind.api_version());
+    }
+    Ok(())
 }
 
 /// Returns whether an error breaks the types or sizes from which the rules' cost was estimated.

@@ -291,3 +291,19 @@ async fn documents_have_the_values_that_generated_clients_need() {
         assert_eq!(get(&api, path).await.pointer(pointer), Some(&wanted));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn custom_resource_without_its_kind_or_version_is_rejected() {
+    let api = simulated().await;
+    define(&api, anything()).await;
+    write(&api, &format!("POST {FOOS}"), foo("a")).await;
+    let merge = [("content-type", "application/merge-patch+json")];
+    for kind in [Value::Null, json!(""), json!(1)] {
+        let patch = json!({"kind": kind}).to_string();
+        let response = send(&api, &format!("PATCH {FOOS}/a"), &merge, patch).await;
+        assert_eq!(response.status(), 422, "{kind}");
+    }
+    let body = r#"{"kind": "Foo", "metadata": {"name": "b"}}"#;
+    let response = send(&api, &format!("POST {FOOS}"), &[], body).await;
+    assert_eq!(response.status(), 400);
+}
