@@ -46,7 +46,13 @@ pub fn impersonate(
     headers: &HeaderMap,
     info: &Info,
 ) -> Result<Identity> {
-    let other = at_once(authentication::impersonate(&server.cx, &who, info, headers))?;
+    let other = at_once(authentication::impersonate(
+        &server.cx,
+        &server.authenticator,
+        &who,
+        info,
+        headers,
+    ))?;
     Ok(other.unwrap_or(who))
 }
 

@@ -204,7 +204,7 @@ impl Peer {
             progress.audit_id = HeaderValue::try_from(id).ok();
         }
         let user = user?;
-        let other = impersonate(cx, &user, info, headers).await?;
+        let other = impersonate(cx, &settings.authenticator, &user, info, headers).await?;
         if let (Some(record), Some(other)) = (&progress.record, &other) {
             record.impersonated(other);
         }

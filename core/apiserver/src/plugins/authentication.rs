@@ -78,6 +78,8 @@ pub struct Authenticator {
     tokens: Vec<([u8; 32], Identity)>,
     verified: Arc<Cache<account::Verified>>,
     certificates: Arc<Cache<(Identity, Validity)>>,
+    /// The mode of each user's last impersonation; `None` is the legacy mode.
+    impersonation_modes: Arc<Cache<Option<&'static str>>>,
 }
 
 impl fmt::Debug for Authenticator {
@@ -130,6 +132,7 @@ impl Authenticator {
             tokens: Vec::new(),
             verified: Arc::default(),
             certificates: Arc::default(),
+            impersonation_modes: Arc::default(),
         }
         .with_issuer("https://kubernetes.default.svc.cluster.local")
     }

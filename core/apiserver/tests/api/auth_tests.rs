@@ -3,7 +3,7 @@
 mod external_tests;
 
 use crate::{
-    guard_tests::{ADMIN, PODS, expect},
+    guard_tests::{ADMIN, PODS, expect, grant, rule},
     test_fixture::{bound_pod, json_of, send, simulated, write},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -167,6 +167,10 @@ async fn cached_token_is_rejected_once_its_pod_or_account_is_gone() {
 
     holder(&api, &plain).await.unwrap();
     delete(&api, &format!("{ACCOUNTS}/p")).await;
+    assert_eq!(
+        review(&api, &plain, &[]).await["error"],
+        r#"[invalid bearer token, serviceaccounts "p" not found]"#
+    );
     bound_pod(&api, "p").await;
     assert_eq!(
         holder(&api, &plain).await,
@@ -309,4 +313,20 @@ async fn impersonation_sets_the_user_or_reports_the_first_missing_permission() {
             "{error}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_impersonation_is_reported_in_the_mode_that_last_succeeded() {
+    let api = simulated().await;
+    let mut only_bob = rule(&["impersonate"], "users");
+    only_bob["resourceNames"] = json!(["bob"]);
+    grant(&api, "ann", "", only_bob).await;
+    let client = api.client(Identity::new("ann"));
+    let act_as = |whom: &str| {
+        let request = http::Request::get("/api").header("impersonate-user", whom);
+        client.request_text(request.body(Vec::new()).unwrap())
+    };
+    act_as("bob").await.unwrap();
+    let error = act_as("eve").await.unwrap_err().to_string();
+    assert!(error.contains("cannot impersonate resource"), "{error}");
 }

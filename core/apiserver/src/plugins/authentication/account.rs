@@ -120,13 +120,19 @@ impl Verified {
             let found = lookup(cx, collection, namespace, &wanted.name)
                 .await
                 .map_err(|status| status.message)?;
-            let Some(object) =
-                found.filter(|object| object.uid() == wanted.uid && !is_deleted(object, now))
-            else {
-                let (plural, name) = (&collection[1..], &wanted.name);
-                return Err(format!(
-                    "service account token has been invalidated: {plural} {name:?} is gone"
-                ));
+            // These texts are all that the client of a TokenReview has to distinguish the causes.
+            let object = match (found, *collection == "/serviceaccounts") {
+                (Some(object), _) if object.uid() == wanted.uid && !is_deleted(&object, now) => {
+                    object
+                }
+                (Some(object), true) if object.uid() != wanted.uid => {
+                    let (uid, claim) = (object.uid(), &wanted.uid);
+                    return Err(format!(
+                        "service account UID ({uid}) does not match claim ({claim})"
+                    ));
+                }
+                (None, true) => return Err(format!("serviceaccounts {:?} not found", wanted.name)),
+                _ => return Err("service account token has been invalidated".into()),
             };
             if *collection == "/secrets"
                 && self

@@ -7,7 +7,7 @@ use crate::{
     response::websocket,
 };
 use http::{HeaderMap, header};
-use luthier_object::status::{Result, Status, aggregate};
+use luthier_object::status::{Result, Status, aggregate, go_quote};
 
 const AUTHENTICATED: &str = "system:authenticated";
 
@@ -89,10 +89,14 @@ impl Authenticator {
         if audiences.is_empty() {
             audiences.clone_from(&self.audiences);
         }
-        audiences.retain(|audience| wanted.contains(audience));
-        if audiences.is_empty() {
-            return Err(rejected("the token is for other audiences"));
+        if !audiences.iter().any(|audience| wanted.contains(audience)) {
+            let [own, wanted] = [&audiences[..], wanted]
+                .map(|all| Vec::from_iter(all.iter().map(|one| go_quote(one))).join(" "));
+            return Err(rejected(format!(
+                "token audiences [{own}] is invalid for the target audiences [{wanted}]"
+            )));
         }
+        audiences.retain(|audience| wanted.contains(audience));
         mark_authenticated(&mut user);
         Ok((user, audiences))
     }

@@ -3,8 +3,10 @@
 //! The constrained modes are tried first. They need a permission for the action under that mode
 //! (`impersonate-on:user-info:list` on configmaps) and a permission for the identity
 //! (`impersonate:user-info` on users). The legacy mode follows: it needs the verb `impersonate` on
-//! each part of the identity, whatever the action. The first denial is the one reported.
+//! each part of the identity, whatever the action. A failure reports the denial of the mode that
+//! last succeeded for the user, or else the first denial.
 
+use super::Authenticator;
 use crate::{
     extend::Context,
     request::{Identity, Info},
@@ -18,6 +20,7 @@ const NODE: &str = "authentication.kubernetes.io/node-name";
 /// Returns the identity after impersonation, or `None` if the request has no impersonation headers.
 pub(crate) async fn impersonate(
     cx: &Context,
+    authenticator: &Authenticator,
     who: &Identity,
     what: &Info,
     headers: &HeaderMap,
@@ -25,15 +28,23 @@ pub(crate) async fn impersonate(
     let Some(wanted) = wanted(headers)? else {
         return Ok(None);
     };
-    let mut first = None;
+    let last_modes = &authenticator.impersonation_modes;
+    let last = last_modes.get(who.name.as_bytes()).map(|mode| *mode);
+    let mut denial = None;
     let constrained = Vec::from_iter(modes(who, &wanted).into_iter().map(Some));
     for mode in constrained.into_iter().chain([None]) {
         match Box::pin(Check { cx, who, mode }.run(what, &wanted)).await {
-            Ok(identity) => return Ok(Some(identity)),
-            Err(refused) => first = first.or(Some(refused)),
+            Ok(identity) => {
+                if last != Some(mode) {
+                    last_modes.insert(who.name.as_bytes(), mode, 0);
+                }
+                return Ok(Some(identity));
+            }
+            Err(refused) if denial.is_none() || last == Some(mode) => denial = Some(refused),
+            Err(_) => {}
         }
     }
-    Err(first.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
+    Err(denial.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
 }
 
 fn wanted(headers: &HeaderMap) -> Result<Option<Identity>> {

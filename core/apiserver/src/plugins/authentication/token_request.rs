@@ -180,6 +180,9 @@ async fn bind(
     let version = text(body, reference, "apiVersion");
     let namespace = &request.info.namespace;
     let mut bound = BoundObjects::default();
+    if name.is_empty() {
+        return Err(Status::bad_request("spec.boundObjectRef.name is required"));
+    }
     let core = !version.contains('/');
     let found = match kind.as_str() {
         "Pod" if core => {

@@ -106,10 +106,17 @@ impl Authorizer {
                 _ => ("clusterrole", ""),
             };
             let rules = self.state().rbac.role(namespace, &role("name"));
-            self.missing(
-                request,
-                &rules.ok_or_else(|| Status::not_found(RBAC, kind, &role("name")))?,
-            )
+            let rules = rules.ok_or_else(|| {
+                // In Kubernetes, the details have the resource of the request.
+                let mut status = Status::not_found(RBAC, kind, &role("name"));
+                status
+                    .details
+                    .get_or_insert_default()
+                    .kind
+                    .clone_from(&info.resource);
+                status
+            })?;
+            self.missing(request, &rules)
         } else {
             self.missing(request, &Rule::all(new))
                 .or_else(|| self.missing_to_aggregate(request, new, old))

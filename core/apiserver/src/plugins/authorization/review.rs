@@ -64,7 +64,10 @@ impl AccessSpec {
         let spec = review.get(review.root(), "spec");
         let errors = validate(kind, review, spec);
         if !errors.is_empty() {
-            return Err(Status::invalid(GROUP, kind, "", errors));
+            // Kubernetes leaves the kind out of the details.
+            let mut status = Status::invalid(GROUP, kind, "", errors);
+            status.details.get_or_insert_default().kind.clear();
+            return Err(status);
         }
         let spec = spec.unwrap_or(review.root());
         let (mut info, namespace) = (asked(review, spec), &request.info.namespace);

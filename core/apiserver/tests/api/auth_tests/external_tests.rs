@@ -329,7 +329,7 @@ async fn token_webhook_is_cached_held_to_audiences_and_fails_closed() {
     wait(&api, 120).await;
     assert_rejected(&api, "a", URL).await;
     peer.responds("status: {authenticated: true, user: {username: ann}, audiences: [vault]}");
-    assert_rejected(&api, "a", "other audiences").await;
+    assert_rejected(&api, "a", "invalid for the target audiences").await;
     assert_eq!(review(&api, "a", &["vault"]).await["authenticated"], true);
     peer.responds("status: {user: {username: ann}}");
     assert_eq!(holder(&api, "b").await, None);
