@@ -42,7 +42,7 @@ pub use luthier_object::{
 };
 pub use mask::FieldMask;
 pub(crate) use mask::restore;
-pub(crate) use resource::{Backend, is_changed_outside};
+pub(crate) use resource::{Backend, Redaction, is_changed_outside};
 pub use resource::{Converter, Projection, Resource, Subresource};
 pub use strategy::{Deletion, Strategy};
 pub use typed::{action, converter};

@@ -11,7 +11,6 @@ mod decode;
 mod delete;
 mod list;
 mod metadata;
-pub(crate) mod network_view;
 mod pipeline;
 mod projection;
 mod ratchet;

@@ -2,7 +2,7 @@
 
 use super::{Context, FieldMask, Handler, Strategy};
 use crate::{
-    request::{Policy, Write},
+    request::{Info, Policy, Write},
     storage::resource_of,
     tables::Printer,
     validation::{
@@ -55,6 +55,18 @@ pub struct Resource {
     pub(crate) propagation_warning: Option<&'static str>,
     /// The time after its last write at which an object expires.
     pub(crate) ttl: Option<Duration>,
+    pub(crate) redaction: Option<&'static Redaction>,
+}
+
+/// A list or watch that returns only a part of each object, under a permission of its own.
+pub(crate) struct Redaction {
+    /// The field selector that requests it. It combines with no other term, because that would
+    /// reveal the value of an omitted field.
+    pub(crate) selector: &'static str,
+    /// The subresource as which it is authorized.
+    pub(crate) subresource: &'static str,
+    /// Removes the omitted fields.
+    pub(crate) reduce: fn(&mut Tree),
 }
 
 #[derive(Clone)]
@@ -144,6 +156,7 @@ impl Resource {
             propagation: Some(Policy::Background),
             propagation_warning: None,
             ttl: None,
+            redaction: None,
             kind,
         }
     }
@@ -176,6 +189,15 @@ impl Resource {
     pub(crate) fn subresource(&self, name: &str) -> Option<&Subresource> {
         let found = self.subresources.iter().find(|(other, _)| other == name);
         found.map(|(_, subresource)| subresource)
+    }
+
+    /// Returns the redaction that a request selects.
+    pub(crate) fn redaction_for(&self, info: &Info) -> Option<&'static Redaction> {
+        self.redaction.filter(|redaction| {
+            info.fields == redaction.selector
+                && matches!(&*info.verb, "list" | "watch")
+                && info.subresource.is_empty()
+        })
     }
 
     /// Returns the strategy for writes to a subresource, or to the object itself for `""`.

@@ -10,12 +10,12 @@ use super::{
     route,
 };
 use crate::{
-    extend::{Context, Input, Subresource},
+    extend::{Context, Input, Redaction, Subresource},
     plugins::{
         aggregation::Backend,
         fairness::{Seats, Ticket},
     },
-    registry::{Call, Reply, network_view},
+    registry::{Call, Reply},
     request::{Info, Request},
     response::{ApiResponse, Incoming},
 };
@@ -69,10 +69,19 @@ impl Exchange<'_> {
         if !is_stream && (is_read || !info.is_resource) {
             self.take_seats().await?;
         }
+        let redaction = resource
+            .as_ref()
+            .ok()
+            .and_then(|found| found.as_ref()?.redaction_for(info));
         let authorized = deadline
             .run(
                 &cx.env,
-                pin!(authorize(cx, &request, self.progress.record.is_some())),
+                pin!(authorize(
+                    cx,
+                    &request,
+                    redaction,
+                    self.progress.record.is_some()
+                )),
             )
             .await;
         authorized.ok_or_else(|| deadline.exceeded())??;
@@ -273,11 +282,21 @@ impl Exchange<'_> {
     }
 }
 
-async fn authorize(cx: &Context, request: &Request, is_audited: bool) -> Result<()> {
-    if let Some(view) = network_view::attributes(&request.info)
-        && cx.allows(&request.identity, &view).boxed().await
-    {
-        return Ok(());
+async fn authorize(
+    cx: &Context,
+    request: &Request,
+    redaction: Option<&Redaction>,
+    is_audited: bool,
+) -> Result<()> {
+    if let Some(redaction) = redaction {
+        let part = Info {
+            subresource: redaction.subresource.into(),
+            fields: String::new(),
+            ..request.info.clone()
+        };
+        if cx.allows(&request.identity, &part).boxed().await {
+            return Ok(());
+        }
     }
     cx.authorize_request(request, is_audited).await
 }

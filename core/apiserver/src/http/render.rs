@@ -162,7 +162,7 @@ pub(crate) fn encode(media: Media, kind: &Kind, json: Vec<u8>) -> Result<Vec<u8>
 impl Encoder {
     /// Metadata is the same in every version, so it can be read while a converter is down.
     fn converts(&self) -> bool {
-        self.format.shape != Shape::Metadata || self.call.is_network_view()
+        self.format.shape != Shape::Metadata || self.call.is_redacted()
     }
 
     fn needs_conversion(&self, object: &Object) -> bool {

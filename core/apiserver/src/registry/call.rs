@@ -1,6 +1,6 @@
 //! A request for a resource, and its dispatch by verb and subresource.
 
-use super::{Reply, network_view};
+use super::Reply;
 use crate::{
     extend::{Backend, Context, Input, Resource, Review, Strategy, Subresource},
     request::{Identity, Info, Operation, Query, Request, Write},
@@ -139,9 +139,9 @@ impl Call {
         &self.request.info.subresource
     }
 
-    /// Returns whether the response may hold only the [`network_view`] of pods.
-    pub(crate) fn is_network_view(&self) -> bool {
-        network_view::is_requested(&self.request.info)
+    /// Returns whether the response may hold only a part of each object.
+    pub(crate) fn is_redacted(&self) -> bool {
+        self.resource.redaction_for(&self.request.info).is_some()
     }
 
     /// Describes a write to admission and to the strategy.
@@ -230,8 +230,8 @@ impl Call {
 
     fn parse(&self, object: &Object) -> Tree {
         let mut tree = object.tree();
-        if self.is_network_view() {
-            network_view::reduce(&mut tree);
+        if let Some(redaction) = self.resource.redaction_for(&self.request.info) {
+            (redaction.reduce)(&mut tree);
         }
         tree
     }

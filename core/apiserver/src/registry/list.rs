@@ -52,7 +52,7 @@ impl Call {
     pub(super) fn list_options(&self, is_watch: bool) -> Result<ListOptions> {
         let mut options = ListOptions::read(&self.request.query, is_watch)?;
         let selector = &mut options.selector;
-        if self.is_network_view() {
+        if self.is_redacted() {
             let labels = self.request.query.some("labelSelector");
             *selector = Selector::parse(labels.unwrap_or(""), "")?;
         }

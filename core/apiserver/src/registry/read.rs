@@ -33,7 +33,7 @@ impl Call {
 
     /// Returns whether an object's text differs from what the client must receive.
     pub(crate) fn needs_conversion(&self, object: &Object) -> bool {
-        !object.is_converted && (!self.is_current(object) || self.is_network_view())
+        !object.is_converted && (!self.is_current(object) || self.is_redacted())
     }
 
     /// Replaces objects by copies in the requested version and view, where they differ.

@@ -4,6 +4,7 @@ mod annotations;
 mod container;
 mod environment;
 mod mounts;
+mod network_view;
 mod placement;
 mod prepare;
 mod probe;
@@ -90,6 +91,7 @@ pub(super) fn resource(kind: Arc<Kind>) -> Resource {
             Rules::new(resize::validate),
         );
     resource.printer = Printer::new(COLUMNS).with_conditions(summary::conditions);
+    resource.redaction = Some(&network_view::REDACTION);
     resource
 }
 

@@ -45,7 +45,7 @@ struct Key {
     addresses: (usize, usize),
     is_protobuf: bool,
     is_metadata: bool,
-    is_network_view: bool,
+    is_redacted: bool,
     meta_version: &'static str,
 }
 
@@ -93,7 +93,7 @@ impl Encodings {
             addresses: (Arc::as_ptr(object).addr(), Arc::as_ptr(resource).addr()),
             is_protobuf: encoder.format.media == Media::Protobuf,
             is_metadata: encoder.format.shape == Shape::Metadata,
-            is_network_view: encoder.call.is_network_view(),
+            is_redacted: encoder.call.is_redacted(),
             meta_version: encoder.meta_version,
         };
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
