@@ -50,6 +50,10 @@ impl Aliases {
         if !uid.is_empty() && self.parts.iter().all(|(known, _)| known != uid) {
             self.parts.push((uid.into(), UID));
         }
+        // A LimitRange without a name gets a UUID.
+        if body["kind"] == "LimitRange" && text(&body["metadata"]["name"]).len() == UID.len() {
+            body["metadata"]["name"] = UID.into();
+        }
         for volume in items(&body["spec"]["volumes"]) {
             let name = text(&volume["name"]);
             if name.starts_with("kube-api-access-")

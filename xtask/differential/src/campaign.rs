@@ -8,6 +8,7 @@ use crate::{
     known::Known,
     options::Options,
     report::Report,
+    saved::Saved,
     servers::{Request, Servers},
     session::Session,
     subject::Subject,
@@ -15,6 +16,7 @@ use crate::{
 use luthier_env::Rng;
 use luthier_lab::Outcome;
 use serde_json::{Value, json};
+use std::{collections::BTreeSet, fs::File};
 
 /// The number of requests after which definitions and policies are replaced.
 const ROUND_REQUESTS: usize = 5000;
@@ -26,6 +28,12 @@ const MAX_CORPUS_OBJECT_BYTES: usize = 4000;
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
 pub(crate) fn run(options: &Options) -> Outcome {
+    let saved = options.rerun.as_deref().map(Saved::read).transpose()?;
+    let file = options
+        .save
+        .as_ref()
+        .map(|path| File::create(path).map_err(|e| format!("{}: {e}", path.display())))
+        .transpose()?;
     let servers = Servers::start(&options.program, options.reference.as_deref())?;
     let mut document = servers.openapi();
     let builtin = Subject::builtin(&document)?;
@@ -46,97 +54,160 @@ pub(crate) fn run(options: &Options) -> Outcome {
     let is_wanted =
         |name: &str| options.kinds.is_empty() || options.kinds.iter().any(|kind| kind == name);
     let subjects = builtin.iter().filter(|subject| is_wanted(&subject.name));
-    let mut subjects =
-        Vec::from_iter(subjects.map(|subject| (subject.clone(), subject.corpus.len())));
+    let mut subjects = Vec::from_iter(subjects.map(|subject| (subject, Corpus::new(subject))));
     for namespace in subjects.iter().flat_map(|(subject, _)| &subject.namespace) {
         create_namespace(&servers, namespace)?;
     }
     create_node(&servers)?;
     let [custom, policy] =
         FIXTURE_SHARES.map(|(name, shares)| if is_wanted(name) { shares } else { 0 });
-    let shares = custom + policy + subjects.iter().map(|(_, shares)| shares).sum::<usize>();
+    let shares = custom
+        + policy
+        + subjects
+            .iter()
+            .map(|(subject, _)| subject.corpus.len())
+            .sum::<usize>();
 
     println!("kube-apiserver 1.{}, seed {}", servers.minor, options.seed);
-    let mut report = Report::new(Known::load(servers.minor)?, options.shrink);
+    let mut report = Report::new(Known::load(servers.minor)?, options.shrink, file);
+    if let Some(saved) = saved {
+        rerun(&servers, &builtin, &vocabulary, &saved, &mut report)?;
+        return report.finish();
+    }
+    let round_count = options.count.div_ceil(ROUND_REQUESTS).max(1);
+    let share = options.count.div_ceil(round_count * shares);
     let mut rounds = Rng::new(options.seed);
     while report.requests < options.count {
-        let share = ROUND_REQUESTS
-            .min(options.count - report.requests)
-            .div_ceil(shares);
         let round = Rng::new(rounds.next_u64());
-        let mut generator = Generator {
-            vocabulary: &vocabulary,
-            rng: round.fork("fixtures"),
-        };
+        let mut seeds = round.fork("fixtures");
         // These come first, because kube-apiserver delays creates under a new definition.
-        let mut fixtures = Fixtures::new(&servers, &builtin);
+        let mut fixtures = Fixtures::new(&servers, &builtin, &vocabulary);
         for _ in 0..(custom * share).div_ceil(REQUESTS_PER_FIXTURE) {
-            fixtures.add_definition(&mut generator, &mut report)?;
+            fixtures.add_definition(seeds.next_u64(), &mut report)?;
         }
         for _ in 0..(policy * share).div_ceil(REQUESTS_PER_FIXTURE) {
-            fixtures.add_policy("policy", &mut generator, &mut report)?;
+            fixtures.add_policy("policy", seeds.next_u64(), &mut report)?;
         }
         if policy > 0 {
-            fixtures.add_sentinels(&mut generator, &mut report)?;
+            fixtures.add_sentinels(&mut report)?;
         }
-        let mut explore = |subject: &mut Subject, mut seeds: Rng, count| {
-            let end = report.requests + count;
-            while report.requests < end {
-                let generator = Generator {
-                    vocabulary: &vocabulary,
-                    rng: Rng::new(seeds.next_u64()),
-                };
-                let accepted = run_case(&servers, subject, generator, &mut report);
-                subject.corpus.extend(accepted);
+        let mut explore = |subject: &Subject, corpus: &mut Corpus, count: usize| {
+            let mut seeds = subject
+                .fixture_seed
+                .map_or_else(|| round.fork(&subject.path), Rng::new);
+            let end = report.generated + count;
+            while report.generated < end {
+                let seed = seeds.next_u64();
+                let accepted = run_case(
+                    &servers,
+                    subject,
+                    corpus.pick(seed),
+                    vocabulary.generator(seed),
+                    &mut report,
+                )?;
+                corpus.0.extend(accepted.map(|object| (seed, object)));
             }
+            Outcome::Ok(())
         };
-        for (subject, shares) in &mut subjects {
-            let seeds = round.fork(&subject.path);
-            explore(subject, seeds, *shares * share);
+        for (subject, corpus) in &mut subjects {
+            explore(subject, corpus, subject.corpus.len() * share)?;
         }
         fixtures.wait_until_effective()?;
-        for (index, subject) in fixtures.subjects.iter_mut().enumerate() {
-            explore(
-                subject,
-                round.fork(&index.to_string()),
-                REQUESTS_PER_FIXTURE,
-            );
+        for subject in &fixtures.subjects {
+            explore(subject, &mut Corpus::new(subject), REQUESTS_PER_FIXTURE)?;
+        }
+        if report.requests < options.count {
+            println!("{} requests so far", report.requests);
         }
     }
     report.finish()
+}
+
+fn rerun(
+    servers: &Servers,
+    builtin: &[Subject],
+    vocabulary: &Vocabulary,
+    cases: &[Saved],
+    report: &mut Report,
+) -> Outcome {
+    let mut fixtures = Fixtures::new(servers, builtin, vocabulary);
+    let needed = cases
+        .iter()
+        .filter_map(|saved| Some((&*saved.kind, saved.fixture_seed?)));
+    for (kind, seed) in BTreeSet::from_iter(needed) {
+        match kind {
+            "custom" => fixtures.add_definition(seed, report)?,
+            _ => fixtures.add_policy("policy", seed, report)?,
+        }
+    }
+    fixtures.add_sentinels(report)?;
+    fixtures.wait_until_effective()?;
+    for saved in cases {
+        let subject = builtin
+            .iter()
+            .chain(&fixtures.subjects)
+            .find(|subject| saved.belongs_to(subject));
+        let subject = subject.ok_or(format!(
+            "--rerun: the servers do not both serve the kind or fixture of\n{}",
+            saved.case
+        ))?;
+        let mut case = saved.case.clone();
+        // The group of a custom resource is new in each run.
+        case.object["apiVersion"] = subject.corpus[0]["apiVersion"].clone();
+        report.record(&mut Session::replay(servers, subject, &case))?;
+    }
+    Ok(())
+}
+
+/// The objects from which cases start, each with the seed of the case that made it.
+struct Corpus(Vec<(u64, Value)>);
+
+impl Corpus {
+    fn new(subject: &Subject) -> Self {
+        Self((0..).zip(subject.corpus.iter().cloned()).collect())
+    }
+
+    /// Picks by rendezvous hashing, so that an object that only one run accepts changes few cases.
+    fn pick(&self, seed: u64) -> &Value {
+        let best = self
+            .0
+            .iter()
+            .max_by_key(|(own, _)| Rng::new(!own ^ seed).next_u64());
+        best.map_or(&Value::Null, |(_, object)| object)
+    }
 }
 
 /// Runs one case, and returns its object if later cases can start from it.
 fn run_case<'a>(
     servers: &'a Servers,
     subject: &'a Subject,
+    base: &Value,
     mut generator: Generator<'a>,
     report: &mut Report,
-) -> Option<Value> {
-    let base = generator.pick(&subject.corpus);
+) -> Outcome<Option<Value>> {
     let change = generator.edit(&subject.schema, base, &|pointer| {
         !pointer.starts_with("/status")
     });
     let mut object = change.applied(base);
     if subject.is_stored && generator.one_in(40) {
         object["metadata"]["name"] = generator.word("wrong:string");
-        report.record(&mut Session::start(servers, subject, object, true));
-        return None;
+        report.record(&mut Session::start(servers, subject, object, true))?;
+        return Ok(None);
     }
     let is_dry_run = subject.is_stored && !generator.one_in(4);
     let mut session = Session::start(servers, subject, object.clone(), is_dry_run);
-    let is_accepted = session.accepted > 0 && session.differences.is_empty();
+    let is_accepted = session.accepted > 0;
     if session.can_continue() {
         let status = run_steps(&mut session, &mut generator);
         if let Some(status) = status {
             object["status"] = status;
         }
     }
-    report.record(&mut session);
+    report.record(&mut session)?;
     // Removals and empty values would make the corpus ever smaller.
     let size = object.to_string().len();
     let is_rich = (base.to_string().len() * 9 / 10..MAX_CORPUS_OBJECT_BYTES).contains(&size);
-    (is_accepted && is_rich).then_some(object)
+    Ok((is_accepted && is_rich).then_some(object))
 }
 
 /// Changes, reads and deletes a stored object. Returns the last status that was accepted.
@@ -157,13 +228,13 @@ fn run_steps<'a>(session: &mut Session<'a>, generator: &mut Generator<'a>) -> Op
     for _ in 0..=generator.below(MAX_WRITES) {
         let step = write(subject, &session.current, generator);
         let is_status = step.title().ends_with("/status");
-        if session.step(step) && is_status && session.can_continue() {
+        if session.step(step) && is_status {
             status = session.current.get("status").cloned();
         }
     }
     let mut read = Request::get("");
     if !subject.is_reconciled() && generator.one_in(2) {
-        read.media = TABLE;
+        read.media = TABLE.into();
     }
     session.step(Step::Send(read));
     if generator.one_in(2) {

@@ -4,10 +4,11 @@ use crate::{
     json::{edit, unescape},
     servers::{JSON, Request},
 };
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::fmt;
 
-#[derive(Clone)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Case {
     /// The object that is created first.
     pub(crate) object: Value,
@@ -15,7 +16,7 @@ pub(crate) struct Case {
     pub(crate) steps: Vec<Step>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) enum Step {
     /// A change of the current object, through the subresource at this suffix of its path.
     Write(Verb, String, Edit),
@@ -24,13 +25,13 @@ pub(crate) enum Step {
 }
 
 /// A new value at a JSON pointer, or its removal.
-#[derive(Clone)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Edit {
     pub(crate) pointer: String,
     pub(crate) value: Option<Value>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) enum Verb {
     Update,
     JsonPatch,
@@ -121,9 +122,9 @@ impl Step {
         };
         let method = if media == JSON { "PUT" } else { "PATCH" };
         Request {
-            method,
+            method: method.into(),
             path: format!("{suffix}{query}"),
-            media,
+            media: media.into(),
             body,
         }
     }

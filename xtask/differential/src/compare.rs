@@ -55,9 +55,9 @@ pub(crate) fn compare([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
         return found;
     }
     let detail = format!(
-        "want {} {:.600}\n  got  {} {:.600}",
+        "want {} {}\n  got  {} {}",
         theirs.code,
-        theirs.message(),
+        theirs.message().replace('\n', " "),
         ours.code,
         ours.message()
     );

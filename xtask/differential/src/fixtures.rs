@@ -2,7 +2,7 @@
 
 use crate::{
     aliases::NAME,
-    generate::Generator,
+    generate::Vocabulary,
     json::text,
     report::Report,
     servers::{POLICIES, Request, Servers},
@@ -17,38 +17,37 @@ pub(crate) struct Fixtures<'a> {
     pub(crate) subjects: Vec<Subject>,
     servers: &'a Servers,
     builtin: &'a [Subject],
+    vocabulary: &'a Vocabulary,
     paths: Vec<String>,
     /// Requests, each with the code that it gets once a fixture is in effect.
     probes: Vec<(Request, u16)>,
 }
 
 impl<'a> Fixtures<'a> {
-    pub(crate) fn new(servers: &'a Servers, builtin: &'a [Subject]) -> Self {
+    pub(crate) fn new(
+        servers: &'a Servers,
+        builtin: &'a [Subject],
+        vocabulary: &'a Vocabulary,
+    ) -> Self {
         Self {
             subjects: Vec::new(),
             servers,
             builtin,
+            vocabulary,
             paths: Vec::new(),
             probes: Vec::new(),
         }
     }
 
-    pub(crate) fn add_definition(
-        &mut self,
-        generator: &mut Generator<'_>,
-        report: &mut Report,
-    ) -> Outcome {
+    pub(crate) fn add_definition(&mut self, seed: u64, report: &mut Report) -> Outcome {
+        let mut generator = self.vocabulary.generator(seed);
         let Some(definition) = self.create(generator.word("definition"), report)? else {
             return Ok(());
         };
         let (_, group) = definition.0.split_once('.').unwrap_or_default();
         let schema = definition.1["spec"]["versions"][0]["schema"]["openAPIV3Schema"].clone();
         let path = format!("/apis/{group}/v1/namespaces/default/widgets");
-        let mut own = Generator {
-            vocabulary: generator.vocabulary,
-            rng: generator.rng.fork("instances"),
-        };
-        let specs = [json!({}), own.instance(&schema["properties"]["spec"])];
+        let specs = [json!({}), generator.instance(&schema["properties"]["spec"])];
         let corpus =
             specs.map(|spec| identified(json!({"spec": spec}), &format!("{group}/v1"), "Widget"));
         self.probes.push((Request::get(&path), 200));
@@ -57,6 +56,7 @@ impl<'a> Fixtures<'a> {
             path,
             namespace: None,
             fixture: schema.clone(),
+            fixture_seed: Some(seed),
             schema,
             subresources: vec!["scale", "status"],
             is_stored: true,
@@ -66,12 +66,8 @@ impl<'a> Fixtures<'a> {
     }
 
     /// Binds a policy, made from `symbol` of the grammar, to the Deployments of a new namespace.
-    pub(crate) fn add_policy(
-        &mut self,
-        symbol: &str,
-        generator: &mut Generator<'_>,
-        report: &mut Report,
-    ) -> Outcome {
+    pub(crate) fn add_policy(&mut self, symbol: &str, seed: u64, report: &mut Report) -> Outcome {
+        let mut generator = self.vocabulary.generator(seed);
         let Some((name, policy)) = self.create(generator.word(symbol), report)? else {
             return Ok(());
         };
@@ -91,6 +87,7 @@ impl<'a> Fixtures<'a> {
         subject.name = "policy".into();
         subject.path = format!("/apis/apps/v1/namespaces/{name}/deployments");
         subject.fixture = json!([policy["spec"], spec["validationActions"]]);
+        subject.fixture_seed = Some(seed);
         subject.corpus.truncate(1);
         let binding = identified(json!({"spec": spec}), POLICIES, &format!("{kind}Binding"));
         if self.create(binding, report)?.is_some() {
@@ -100,14 +97,10 @@ impl<'a> Fixtures<'a> {
     }
 
     /// Adds policies that reject everything. Once they do, the earlier ones are in effect too.
-    pub(crate) fn add_sentinels(
-        &mut self,
-        generator: &mut Generator<'_>,
-        report: &mut Report,
-    ) -> Outcome {
+    pub(crate) fn add_sentinels(&mut self, report: &mut Report) -> Outcome {
         let count = self.subjects.len();
-        self.add_policy("validating-sentinel", generator, report)?;
-        self.add_policy("mutating-sentinel", generator, report)?;
+        self.add_policy("validating-sentinel", 0, report)?;
+        self.add_policy("mutating-sentinel", 0, report)?;
         for mut subject in self.subjects.split_off(count) {
             let path = subject.path + "?dryRun=All";
             self.probes
@@ -131,8 +124,8 @@ impl<'a> Fixtures<'a> {
             object.clone(),
             false,
         );
-        report.record(&mut session);
-        let is_usable = session.can_continue();
+        report.record(&mut session)?;
+        let is_usable = session.can_continue() && session.differences.is_empty();
         Ok(session.stored.take_if(|_| is_usable).map(|path| {
             let name = path.rsplit('/').next().unwrap_or(NAME).to_owned();
             self.paths.push(path);

@@ -34,6 +34,13 @@ impl Vocabulary {
         }
         Ok(Self { definitions, words })
     }
+
+    pub(crate) fn generator(&self, seed: u64) -> Generator<'_> {
+        Generator {
+            vocabulary: self,
+            rng: Rng::new(seed),
+        }
+    }
 }
 
 /// The schema of a value, with the names of its type, its field and the field above that.
@@ -46,8 +53,8 @@ struct Place<'a> {
 }
 
 pub(crate) struct Generator<'a> {
-    pub(crate) vocabulary: &'a Vocabulary,
-    pub(crate) rng: Rng,
+    vocabulary: &'a Vocabulary,
+    rng: Rng,
 }
 
 impl<'a> Generator<'a> {

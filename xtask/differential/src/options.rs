@@ -25,4 +25,10 @@ pub(crate) struct Options {
     /// The number of smaller cases to try for each difference
     #[arg(long, default_value_t = 40)]
     pub(crate) shrink: usize,
+    /// Write each case with a difference, listed or not, to this file as a line of JSON
+    #[arg(long, value_name = "FILE")]
+    pub(crate) save: Option<PathBuf>,
+    /// Run the cases in a file of --save instead of generating any
+    #[arg(long, value_name = "FILE", conflicts_with = "kinds")]
+    pub(crate) rerun: Option<PathBuf>,
 }

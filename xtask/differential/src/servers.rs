@@ -5,6 +5,7 @@ use crate::json::text;
 use kube::{Client, Config, client::Body};
 use luthier_env::Env;
 use luthier_lab::{Daemon, Outcome, find_program, isolate, output};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{cell::Cell, fs, path::Path, process::Command, time::Duration};
 use tokio::runtime::{Builder, Runtime};
@@ -32,26 +33,26 @@ pub(crate) const POLICIES: &str = "admissionregistration.k8s.io/v1";
 pub(crate) const BETA_POLICIES: &str = "admissionregistration.k8s.io/v1beta1";
 pub(crate) const JSON: &str = "application/json";
 
-#[derive(Clone)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Request {
-    pub(crate) method: &'static str,
+    pub(crate) method: String,
     pub(crate) path: String,
     /// The type of the body or, in a GET, of the response.
-    pub(crate) media: &'static str,
+    pub(crate) media: String,
     pub(crate) body: Value,
 }
 
 impl Request {
-    pub(crate) fn new(method: &'static str, path: &str, body: Value) -> Self {
+    pub(crate) fn new(method: &str, path: &str, body: Value) -> Self {
         let media = if method == "PATCH" {
             "application/merge-patch+json"
         } else {
             JSON
         };
         Self {
-            method,
+            method: method.into(),
             path: path.into(),
-            media,
+            media: media.into(),
             body,
         }
     }
@@ -109,7 +110,10 @@ impl Servers {
                 .args(["--pdeathsig", "KILL"])
                 .arg(program)
                 .args(flags.split_whitespace());
-            command.current_dir(at).env("GOGC", "400");
+            // One request is in flight at a time, so further threads of Go would only spin.
+            command
+                .current_dir(at)
+                .envs([("GOGC", "400"), ("GOMAXPROCS", "1")]);
             Daemon::start(command, &at.join(log), ready)
         };
         let ours = start(&program, "127.0.0.1:7443", "luthier.log", "token: ")?;
@@ -234,10 +238,10 @@ impl Servers {
             "content-type"
         };
         let message = http::Request::builder()
-            .method(request.method)
+            .method(&*request.method)
             .uri(translate(&request.path, POLICIES, BETA_POLICIES))
             .header("user-agent", "differential")
-            .header(header, request.media)
+            .header(header, &request.media)
             .body(Body::from(
                 translate(&body, POLICIES, BETA_POLICIES).into_bytes(),
             ));

@@ -4,6 +4,7 @@ use crate::{
     aliases::{Aliases, NAME},
     case::{Case, Step},
     compare::{Difference, compare},
+    effects::cel_effect,
     json::{edit, items, text},
     servers::{Request, Response, Servers},
     subject::Subject,
@@ -14,17 +15,22 @@ use serde_json::{Value, json};
 pub(crate) struct Session<'a> {
     pub(crate) servers: &'a Servers,
     pub(crate) subject: &'a Subject,
-    /// The requests so far.
+    /// The requests up to the first difference.
     pub(crate) case: Case,
+    /// The later requests. They are sent but not compared, so that what is generated next does not
+    /// depend on Luthier's responses.
+    pub(crate) uncompared: Vec<Step>,
     /// The object as kube-apiserver last returned it; null if it was not created.
     pub(crate) current: Value,
-    /// The responses to the last request, and their differences.
+    /// The responses to the last compared request, and their differences.
     pub(crate) responses: [Response; 2],
     pub(crate) differences: Vec<Difference>,
     /// The path of the object, once either server has stored it.
     pub(crate) stored: Option<String>,
     /// The number of requests that kube-apiserver accepted.
     pub(crate) accepted: usize,
+    /// The effects that CEL expressions had on kube-apiserver's responses.
+    pub(crate) effects: Vec<&'static str>,
     aliases: [Aliases; 2],
 }
 
@@ -50,11 +56,13 @@ impl<'a> Session<'a> {
                 is_dry_run,
                 steps: Vec::new(),
             },
+            uncompared: Vec::new(),
             current: Value::Null,
             responses: Default::default(),
             differences: Vec::new(),
             stored: None,
             accepted: 0,
+            effects: Vec::new(),
             aliases: [Aliases::new(&name), Aliases::new(&name)],
         };
         let query = if is_dry_run { "?dryRun=All" } else { "" };
@@ -69,7 +77,7 @@ impl<'a> Session<'a> {
         session
     }
 
-    /// Runs a case up to its first difference.
+    /// Runs a given case.
     pub(crate) fn replay(servers: &'a Servers, subject: &'a Subject, case: &Case) -> Self {
         let mut session = Self::start(servers, subject, case.object.clone(), case.is_dry_run);
         for step in &case.steps {
@@ -86,9 +94,9 @@ impl<'a> Session<'a> {
         self.responses.iter().map(faults).sum()
     }
 
-    /// Returns whether both servers have stored the object, and agree so far.
+    /// Returns whether kube-apiserver has stored the object.
     pub(crate) fn can_continue(&self) -> bool {
-        self.stored.is_some() && self.differences.is_empty()
+        self.stored.is_some() && !self.current.is_null()
     }
 
     /// Sends a request if the case can continue, and returns whether kube-apiserver accepts it.
@@ -96,46 +104,58 @@ impl<'a> Session<'a> {
         let Some(path) = self.stored.as_ref().filter(|_| self.can_continue()) else {
             return false;
         };
-        if self.case.steps.is_empty() && self.subject.name == "CustomResourceDefinition" {
+        if self.case.steps.is_empty()
+            && self.uncompared.is_empty()
+            && self.subject.name == "CustomResourceDefinition"
+        {
             // The names of a definition become immutable when it is established.
             let is_established = |response: &Response| {
                 items(&response.body["status"]["conditions"])
                     .iter()
                     .any(|it| it["type"] == "Established" && it["status"] == "True")
             };
-            if let Err(error) = self.servers.wait_for(&Request::get(path), &is_established) {
+            let is_settled = |response: &Response| response.code == 404 || is_established(response);
+            if let Err(error) = self.servers.wait_for(&Request::get(path), &is_settled) {
                 self.differences.push(Difference {
                     signature: "not established".into(),
                     detail: error.to_string(),
                 });
-                return false;
             }
         }
         let mut request = step.request(&self.current);
         request.path.insert_str(0, path);
-        self.case.steps.push(step);
-        self.send(&request);
-        self.responses[0].is_success()
+        match self.differences.is_empty() {
+            true => self.case.steps.push(step),
+            false => self.uncompared.push(step),
+        }
+        self.send(&request)
     }
 
-    fn send(&mut self, request: &Request) {
+    fn send(&mut self, request: &Request) -> bool {
         let requests = self.aliases.each_ref().map(|aliases| {
             let mut own = request.clone();
             aliases.resolve(&mut own.body);
             own
         });
-        self.responses = self.servers.exchange(requests.each_ref());
-        for (response, aliases) in self.responses.iter_mut().zip(&mut self.aliases) {
+        let mut responses = self.servers.exchange(requests.each_ref());
+        for (response, aliases) in responses.iter_mut().zip(&mut self.aliases) {
             if self.subject.is_reconciled() && response.is_success() {
                 drop_status(&mut response.body);
             }
             aliases.disguise(&mut response.body);
         }
-        self.accepted += usize::from(self.responses[0].is_success());
-        self.differences = compare(&self.responses);
-        if self.responses[0].body["kind"] == self.case.object["kind"] {
-            self.current = self.responses[0].body.clone();
+        if responses[0].body["kind"] == self.case.object["kind"] {
+            self.current = responses[0].body.clone();
         }
+        let is_accepted = responses[0].is_success();
+        if self.differences.is_empty() {
+            self.accepted += usize::from(is_accepted);
+            self.effects
+                .extend(cel_effect(self.subject, request, &responses[0]));
+            self.differences = compare(&responses);
+            self.responses = responses;
+        }
+        is_accepted
     }
 
     /// Removes the object from both servers.

@@ -32,10 +32,12 @@ pub(crate) struct Subject {
     pub(crate) subresources: Vec<&'static str>,
     /// Whether its objects are stored, unlike reviews.
     pub(crate) is_stored: bool,
-    /// The seeds, followed by variants that kube-apiserver has accepted.
+    /// The objects from which the first cases start.
     pub(crate) corpus: Vec<Value>,
     /// The definition or policy that its objects depend on, for reports.
     pub(crate) fixture: Value,
+    /// The seed from which the fixture was generated.
+    pub(crate) fixture_seed: Option<u64>,
 }
 
 impl Subject {
@@ -76,6 +78,7 @@ impl Subject {
                     .map(|seed| identified(seed.clone(), &api_version, kind))
                     .collect(),
                 fixture: Value::Null,
+                fixture_seed: None,
             });
         }
         if all.is_empty() {
