@@ -195,6 +195,14 @@ async fn api_is_merged_into_discovery_and_is_stale_and_503_while_it_is_down() {
         "status"
     );
 
+    let hang = |_| std::future::pending::<Result<Response<Body>, Infallible>>();
+    local.insert_service("default", "x", tower::service_fn(hang));
+    let status = get(&api, "/apis/x.test/v1").await;
+    assert!(
+        status["code"] == 503 && status.to_string().contains("within 5s"),
+        "{status}"
+    );
+
     assert!(local.remove_service("default", "x"));
     let service = json!({"metadata": {"name": "x"}, "spec": {"ports": [{"port": 443}]}});
     write(&api, "POST /api/v1/namespaces/default/services", service).await;

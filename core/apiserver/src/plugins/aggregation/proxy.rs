@@ -1,6 +1,6 @@
 //! Passes an authorized request on to an aggregated API server.
 
-use super::{Aggregator, Backend};
+use super::{Aggregator, Backend, DOCUMENT_TIMEOUT};
 use crate::{
     dial::exchange::{self, end_to_end_headers, escape, with_query},
     extend::{Context, Input},
@@ -65,11 +65,17 @@ impl Aggregator {
             outgoing.extensions_mut().insert(upgrade.clone());
         }
         let target = self.target(cx, backend).map_err(unavailable)?;
-        let response = self
-            .dialer
-            .send(cx, &target, outgoing, is_repeatable)
-            .await
-            .map_err(unavailable)?;
+        let sent = self.dialer.send(cx, &target, outgoing, is_repeatable);
+        // Clients read the documents of all groups, so one backend that hangs would delay them all.
+        let response = match !request.info.is_resource && path.starts_with("/apis/") {
+            true => cx
+                .env
+                .timeout(DOCUMENT_TIMEOUT, sent)
+                .await
+                .unwrap_or_else(|_| Err(format!("no response within {DOCUMENT_TIMEOUT:?}"))),
+            false => sent.await,
+        };
+        let response = response.map_err(unavailable)?;
         // A client would follow a redirect with its credentials. OpenAPI redirects to its current hash.
         if let Some(location) = response.headers().get(header::LOCATION)
             && response.status().is_redirection()

@@ -147,6 +147,10 @@ impl Expression {
 pub(super) struct Conditions(Vec<Expression>, Variables);
 
 impl Conditions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns whether all are true. One that is false outweighs the errors of others.
     pub(super) async fn hold(&self, inputs: &Inputs<'_>) -> Result<bool, String> {
         if self.0.is_empty() {

@@ -78,11 +78,16 @@ impl Admission for Webhooks {
         );
         let hooks = Vec::from_iter(all.values().flat_map(|(_, hooks)| hooks.iter()));
         for (index, hook) in hooks.into_iter().enumerate() {
+            let key = format!("{}/{}", hook.configuration, hook.name);
+            let is_due = repeats.is_due(pass, &key);
+            // Selection may call a conversion webhook. Conditions can still reject in the second pass.
+            if !is_due && hook.conditions.is_empty() {
+                continue;
+            }
             let Some(subject) = hook.select(cx, review, new.as_deref()).await? else {
                 continue;
             };
-            let key = format!("{}/{}", hook.configuration, hook.name);
-            if !repeats.is_due(pass, &key) {
+            if !is_due {
                 continue;
             }
             let place = format!(
