@@ -9,80 +9,52 @@
 - reason: A pod keeps schedulingGroup, because the scheduler supports gangs.
   source: pkg/api/pod/util.go
   difference: '.*: extra \w+ \S*schedulingGroup\S*'
-- reason: A StatefulSet keeps maxUnavailable, which its controller honours.
+- reason: A StatefulSet keeps and validates maxUnavailable, which its controller honours.
   source: pkg/registry/apps/statefulset/strategy.go
-  difference: 'StatefulSet .*'
-  context: 'maxUnavailable'
-- reason: An applied number beyond 32 bits is rejected instead of wrapped.
+  difference: 'StatefulSet \w+: (extra \w+ spec.updateStrategy.rollingUpdate.maxUnavailable|other value metadata.(generation|resourceVersion))'
+  context: 'maxUnavailable.*\n  (want|got)'
+- reason: A number beyond 32 bits in a patch is rejected instead of wrapped.
   source: staging/src/k8s.io/apimachinery/pkg/runtime/converter.go
-  difference: '\w+ Apply\S*: code 500 .*'
-  context: 'cannot unmarshal number 2147483648'
+  difference: '\w+ (Apply|Strategic)\S*: (code (422|500) .*|extra FieldValueInvalid patch|missing FieldValue.*)'
+  context: 'got  \d+ .*(cannot unmarshal number 2147483648|2147483648.*unrecognized type: int32)'
 - reason: A scale that changes nothing writes nothing. Kubernetes rewrites managedFields.
   source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/scalehandler.go
   difference: '\w+ \w+/scale: other value metadata.resourceVersion'
-- reason: A field that is dropped does not raise the generation.
-  source: pkg/registry/discovery/endpointslice/strategy.go
-  difference: '(EndpointSlice|ResourceSlice) \w+: other value metadata.(generation|resourceVersion)'
-  context: 'deprecatedTopology|nodeAllocatableResourceMappings|bools|ints|strings|versions'
 - reason: Admin access is checked after validation, so an invalid claim lacks that cause.
   source: pkg/registry/resource/resourceclaim/strategy.go
   difference: 'ResourceClaim\w* \S+: missing FieldValueForbidden \S*adminAccess'
   context: 'got  422'
-- reason: A write to a subresource of a missing object gets 404, even if it names a UID.
-  source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/patch.go
-  difference: '\w+ \w+/\w+: code 404 for 409: .* (uid mismatch|failed in precondition).*'
-- reason: Defaults are stored at creation, so a first update without a change writes nothing.
-  source: pkg/registry/core/persistentvolumeclaim/strategy.go
+- reason: Defaults are stored at once, so an update that only restores them writes nothing.
+  source: pkg/registry/core/persistentvolumeclaim/strategy.go, pkg/apis/core/v1/defaults.go
   difference: '(Job|PersistentVolumeClaim) \S+: other value metadata.resourceVersion'
   context: 'want "900000001"\s+got  "900000000"'
+- reason: An empty value that no read shows is not stored, so it causes no write.
+  source: staging/src/k8s.io/apiserver/pkg/storage/etcd3/store.go
+  difference: '(Node \w+/status|custom \w+): other value metadata.resourceVersion'
+  context: '(without /status/allocatable/.*|without /spec\n(.*\n)*.*/scale .*\n.*)\n  want'
 - reason: A fault that the stored object already has does not block an update of another field.
   source: pkg/apis/core/validation/validation.go
   difference: 'Node \w+: missing FieldValueInvalid metadata.nodeSwapStatus.capacity'
-- reason: A LimitRange needs a name. Kubernetes makes a UUID.
-  source: pkg/registry/core/limitrange/strategy.go
-  difference: 'LimitRange Create: extra FieldValueRequired metadata.name'
-- reason: An empty list in a request equals an absent one.
+- reason: An empty list equals an absent one, so it is not forbidden.
   source: pkg/apis/core/validation/validation.go
-  difference: '.*: missing FieldValueForbidden \S*(resources.claims|ephemeralContainers\[\]\.\w+)'
-  context: '(claims|ports|resizePolicy)(":| = )\[\]'
-- reason: A container that uses a ResourceClaim can be resized.
+  difference: '.*: missing (FieldValueForbidden \S*(resources.claims|ephemeralContainers\[\]\.\w+)|FieldValueInvalid spec.validation.openAPIV3Schema)'
+  context: '(claims|ports|resizePolicy|(all|any|one)Of)(":| = )\[\]'
+- reason: An empty list equals an absent one, so it changes no generation and takes no atomic field.
+  source: pkg/registry/networking/networkpolicy/strategy.go, vendor/sigs.k8s.io/structured-merge-diff/v6/value
+  difference: '((NetworkPolicy|\w+WebhookConfiguration) \w+: other value metadata.generation|\w+ (Update|\w+Patch)\S*: \w+ value metadata.(managedFields\S*|resourceVersion))'
+  context: '(/\d+/\S+|/webhooks|gress|/matchExpressions) = \[\]\n  (want|got)'
+- reason: A resize keeps the claims of a container. Kubernetes rejects that, and lets a resize add some.
   source: pkg/apis/core/validation/validation.go
-  difference: 'Pod \w+/resize: (missing|fewer) FieldValueForbidden spec'
-  context: '"claims"'
+  difference: 'Pod \w+/resize: \w+ FieldValueForbidden spec'
+  context: '["/]claims[" /]'
 - reason: A dry run checks the range of a node port.
   source: pkg/registry/core/service/portallocator/operation.go
   difference: 'Service Create: (extra|missing|code) .*'
   context: '(?s)dry run.*got  \d+ .*(nodePort|NodePort).*range'
-- reason: An ExternalName Service has no internalTrafficPolicy, also under `status`.
+- reason: An ExternalName Service is stored without internalTrafficPolicy. Kubernetes hides it in most reads.
   source: pkg/registry/core/service/storage/storage.go
-  difference: 'Service \w+/status: missing value spec.internalTrafficPolicy'
-- reason: A scalar in a schema's `dependencies` fails in decoding, not in validation.
-  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1/marshal.go
-  difference: 'CustomResourceDefinition .*'
-  context: 'got  \d+ .*JSONSchemaPropsOrStringArray'
-- reason: A custom resource whose spec or status is no object is rejected with fewer causes.
-  source: staging/src/k8s.io/apiextensions-apiserver/pkg/registry/customresource/validator.go
-  difference: 'custom \S+: missing FieldValueInvalid (<nil>|\.(spec|status)\.replicas)'
-  context: 'got  422 .*(spec|status) in body must be of type object|got  422 .*status: .* must be of type object'
-- reason: A mutating policy leaves duplicate list keys to validation.
-  source: staging/src/k8s.io/apiserver/pkg/admission/plugin/policy/mutating/patch/smd.go
-  difference: 'policy .*'
-  context: 'want .*failed to convert original object to typed object.*duplicate entries'
-- reason: A scale that adds spec.replicas to a custom resource owns it. In Kubernetes nobody does.
-  source: staging/src/k8s.io/apiextensions-apiserver/pkg/registry/customresource/etcd.go
-  difference: 'custom \S+: ((other|extra) value metadata.managedFields|code 409 .*)'
-  context: '(?s)/scale .*got .*"scale"'
-- reason: The response to a token or access review has no managedFields.
-  source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/create.go
-  difference: '(Token|\w*SubjectAccess)Review Create: missing value metadata.managedFields'
-- reason: The rules of system:masters are listed even without its binding, and so twice with it.
-  source: pkg/registry/authorization/selfsubjectrulesreview/rest.go
-  difference: 'SelfSubjectRulesReview Create: other value status.(nonR|r)esourceRules'
-  context: 'got  .*\["\*"\],"verbs":\["\*"\]\},\{[^}]*\["\*"\],"verbs":\["\*"\]'
-- reason: A definition keeps an empty conversion webhook, and fields inside `subresources.status`.
-  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1/conversion.go
-  difference: 'CustomResourceDefinition \w+: (extra value \S*(conversion.(f:)?webhook|subresources.status)\S*|missing warning unknown field)'
-  context: '(webhook(":| = )\{\}|status(":| = )\{"\w+":)'
+  difference: 'Service (\w+/status: missing value spec.internalTrafficPolicy|\w+: (extra value metadata.managedFields\S*f:internalTrafficPolicy|other value metadata.resourceVersion))'
+  context: '"ExternalName"'
 - reason: A Binding with invalid labels or annotations is rejected, because they are copied to the pod.
   source: pkg/apis/core/validation/validation.go
   difference: '(Binding Create|Pod POST/binding): (code 422 .*|extra \w+ metadata.(labels|annotations))'
@@ -91,10 +63,38 @@
   source: pkg/apis/autoscaling/v1/conversion.go
   difference: 'HorizontalPodAutoscaler \w+/status: other value metadata.resourceVersion'
   context: 'currentCPUUtilizationPercentage'
-- reason: A scale up from 0 owns spec.replicas. In Kubernetes the field stays without an owner.
-  source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/scalehandler.go
-  difference: '\w+ \S+: (other value metadata.managedFields|code 409 .*)'
-  context: '(?s)/scale [^\n]*"replicas":0.*/scale .*got .*"scale"'
+- reason: An eviction with invalid options leaves the pod unchanged. Kubernetes first marks it as a disruption target.
+  source: pkg/registry/core/pod/storage/eviction.go
+  difference: 'Pod \S+: (\w+ value (status.conditions|metadata.(resourceVersion|managedFields\S*))|code \d+ for 409.*)'
+  context: 'POST/eviction .*"propagationPolicy":"Other".*\n  [A-Z]'
+- reason: The QoS class of a new pod is computed. Kubernetes takes one that the client has sent.
+  source: pkg/registry/core/pod/strategy.go
+  difference: 'Pod Create: other value status.qosClass'
+  context: '"qosClass"'
+- reason: A list item without its key, or an ignored value of a wrong type, does not erase managedFields.
+  source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/internal/fieldmanager.go
+  difference: '(ServiceAccount|PriorityLevelConfiguration|custom) \S+: (extra value metadata.managedFields|other value metadata.resourceVersion)'
+  context: '(secrets.*|/status/conditions\S* = .*|/status /spec = [^{]*)\n  (want|got)'
+- reason: A request that makes kube-apiserver panic gets a response.
+  source: pkg/registry/core/service/storage/alloc.go, staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/cel_validation.go
+  difference: '(Service|CustomResourceDefinition) \w+: code (20.|422) for 0: client error'
+  context: 'want 0 .*SendRequest'
+- reason: Rules below the `items` of a schema that is no array cause no internal error.
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/cel_validation.go
+  difference: 'CustomResourceDefinition \w+: (missing InternalError|extra FieldValue\w+) \S*x-kubernetes-validations\S*'
+  context: 'want 422 .*failed to convert to declType'
+- reason: A runtimeClassName that cannot be a name is not found, instead of an internal error.
+  source: plugin/pkg/admission/runtimeclass/admission.go
+  difference: 'Pod Create: code 403 for 500: invalid resource name.*'
+  context: 'got  403 .*RuntimeClass'
+- reason: A strategic patch merges into untyped data, instead of an internal error.
+  source: staging/src/k8s.io/apimachinery/pkg/util/strategicpatch/meta.go
+  difference: 'ControllerRevision StrategicPatch: code (200|422) for 500: unable to find api field.*'
+  context: 'RawExtension'
+- reason: A scalar as a schema's `items` is rejected instead of ignored.
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1/marshal.go
+  difference: 'CustomResourceDefinition \w+: code 400 .*'
+  context: 'got  400 .*of type v1.JSONSchemaPropsOrArray'
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.
@@ -174,11 +174,11 @@
   source: pkg/features/kube_features.go (MutablePodResourcesForSuspendedJobs)
   difference: 'Job \w+: (missing FieldValueInvalid spec.template|extra FieldValueInvalid spec.template.spec)'
   context: 'suspend(":| = )true'
-- reason: A write of a ServiceCIDR could set its status.
+- reason: A write of a ServiceCIDR could set its status, and owned the fields that it could not change.
   before: 36
   source: pkg/features/kube_features.go (ServiceCIDRStatusFieldWiping)
-  difference: 'ServiceCIDR \w+: \w+ value (status\S*|metadata.(managedFields\S*|resourceVersion))'
-  context: 'status'
+  difference: 'ServiceCIDR (\w+: \w+ value status\S*|\S+: \w+ value metadata.(managedFields\S*|resourceVersion))'
+  context: 'status|ApplyAll'
 - reason: A resize did not need the pod's node.
   before: 36
   source: plugin/pkg/admission/podresize/admission.go
@@ -192,3 +192,33 @@
   source: pkg/apis/batch/validation/validation.go
   difference: 'Job \w+/status: (extra FieldValueInvalid|(missing|fewer) FieldValueRequired) status.startTime'
   context: 'startTime cannot be removed'
+- reason: A write of the status of a ResourceClaim or a custom resource owned metadata.
+  before: 36
+  source: pkg/registry/resource/resourceclaim/strategy.go, staging/src/k8s.io/apiextensions-apiserver/pkg/registry/customresource/status_strategy.go
+  difference: '(ResourceClaim|custom) \w+/status: (missing value metadata.managedFields\S*f:metadata\S*|other value metadata.(managedFields|resourceVersion))'
+  context: '(ApplyAll/status .*|/status (without )?/metadata.*|DELETE .*\n  Update/status .*)\n  want'
+- reason: A mutating policy failed on an object with duplicate list keys.
+  before: 36
+  source: staging/src/k8s.io/apiserver/pkg/admission/plugin/policy/mutating/patch/smd.go
+  difference: 'policy .*'
+  context: 'want .*failed to convert original object to typed object.*duplicate entries'
+- reason: Restart rules of an init container needed no restartPolicy.
+  before: 36
+  source: pkg/apis/core/validation/validation.go
+  difference: '.*: extra FieldValueRequired \S*initContainers\[\].restartPolicy'
+  context: 'restartPolicyRules need a policy'
+- reason: The names in a VolumeAttachment were validated only at creation.
+  before: 36
+  source: pkg/apis/storage/validation/validation.go
+  difference: 'VolumeAttachment (Update|\w+Patch|Apply\w+): extra \w+ spec.(attacher|source.persistentVolumeName)'
+  context: 'want 422 .*immutable'
+- reason: An empty part of an attribute name was required, and is now invalid.
+  before: 36
+  source: pkg/apis/resource/validation/validation.go
+  difference: 'ResourceClaim\w* \w+: (missing FieldValueRequired|(extra|more) FieldValueInvalid) \S*(match|distinct)Attribute'
+  context: 'want 422 .*the (domain|name) must not be empty'
+- reason: The formats k8s-short-name and k8s-long-name were unknown.
+  before: 36
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver/validation/formats.go
+  difference: 'CustomResourceDefinition \w+: missing warning unrecognized format'
+  context: '299 - .*k8s-(short|long)-name'

@@ -57,9 +57,9 @@ pub(crate) fn compare([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
     let detail = format!(
         "want {} {}\n  got  {} {}",
         theirs.code,
-        theirs.message().replace('\n', " "),
+        messages(theirs),
         ours.code,
-        ours.message()
+        messages(ours)
     );
     let mut add = |signature| {
         found.push(Difference {
@@ -103,6 +103,18 @@ pub(crate) fn compare([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
         ));
     }
     found
+}
+
+/// Returns the message of a failure, and those of its causes that it lacks, in one line.
+fn messages(response: &Response) -> String {
+    let mut all = response.message().to_owned();
+    for cause in items(&response.body["details"]["causes"]) {
+        let message = text(&cause["message"]);
+        if !all.contains(message) {
+            all.extend(["; ", message]);
+        }
+    }
+    all.replace('\n', " ")
 }
 
 fn values(path: &str, theirs: &Value, ours: &Value, found: &mut Vec<Difference>) {

@@ -2,7 +2,11 @@
 
 use super::core::{Settings, is_own_endpoints};
 use crate::{
-    builtin::{empty::null_if_empty, gated::drop_gated, rules::is_changed},
+    builtin::{
+        empty::null_if_empty,
+        gated::{drop_gated, raise_generation},
+        rules::is_changed,
+    },
     extend::{Context, Extensions, Resource, Strategy, is_changed_outside},
     request::Write,
     storage::Claims,
@@ -67,6 +71,7 @@ impl Strategy for EndpointSlices {
             write.old.map(Field::root).as_ref(),
             "endpoints",
         ) {
+            raise_generation(new, write.old, "endpoints");
             drop_gated(new, None, "endpoints.*", &["deprecatedTopology"]);
         }
         null_if_empty(new, write.old, "endpoints");

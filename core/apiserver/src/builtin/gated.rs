@@ -1,5 +1,6 @@
 //! Fields of the schema whose feature is off by default in Kubernetes.
 
+use crate::validation::Field;
 use luthier_object::tree::{NodeId, Tree};
 
 /// Removes `fields` from the objects at `path`, unless the old object already uses one of them.
@@ -12,6 +13,21 @@ pub(super) fn drop_gated(new: &mut Tree, old: Option<&Tree>, path: &str, fields:
         for at in select(new, path) {
             new.retain(at, |tree, field| !fields.contains(&tree.key(field)));
         }
+    }
+}
+
+/// Raises the generation if the field at `path` has changed, for the kinds that count a change even
+/// if it is then dropped.
+pub(super) fn raise_generation(new: &mut Tree, old: Option<&Tree>, path: &str) {
+    if let Some(old) = old.map(Field::root)
+        && !Field::root(new).peek(path).same(&old.peek(path))
+    {
+        let metadata = new.object_at(new.root(), "metadata");
+        new.set(
+            metadata,
+            "generation",
+            old.peek("metadata.generation").int().saturating_add(1),
+        );
     }
 }
 

@@ -44,6 +44,15 @@ pub(super) fn validate_spec(definition: &Tree) -> Vec<FieldError> {
 struct DefinitionStrategy(Arc<Reserved>);
 
 impl Strategy for DefinitionStrategy {
+    fn set_defaults(&self, _: &Kind, object: &mut Tree) {
+        if let Some(conversion) = object.path(&["spec", "conversion"])
+            && let Some(webhook) = object.get(conversion, "webhook")
+            && object.fields(webhook).all(|(_, at)| object.is_null(at))
+        {
+            object.remove(conversion, "webhook");
+        }
+    }
+
     fn prepare(&self, _: &Context, _: &Write<'_>, new: &mut Tree, _: &mut Claims) -> Result<()> {
         // Generators write bounds as `0.0`, and Kubernetes stores `0`.
         new.normalise_numbers()

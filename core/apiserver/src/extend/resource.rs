@@ -53,6 +53,8 @@ pub struct Resource {
     pub(crate) propagation: Option<Policy>,
     /// The warning for a deletion that names no propagation.
     pub(crate) propagation_warning: Option<&'static str>,
+    /// Whether a new object without a name or a `generateName` is named by a UUID.
+    pub(crate) has_default_name: bool,
     /// The time after its last write at which an object expires.
     pub(crate) ttl: Option<Duration>,
     pub(crate) redaction: Option<&'static Redaction>,
@@ -155,6 +157,7 @@ impl Resource {
             printer: Printer::default(),
             propagation: Some(Policy::Background),
             propagation_warning: None,
+            has_default_name: false,
             ttl: None,
             redaction: None,
             kind,
@@ -220,7 +223,11 @@ impl Resource {
             write.old,
         );
         if let Ok(strategy) = self.strategy(write.subresource) {
-            errors.extend(strategy.validate(write, new));
+            let own = strategy.validate(write, new);
+            if !own.is_empty() && write.old.is_none() {
+                errors.retain(|error| !metadata::is_checked_last(&self.kind, error));
+            }
+            errors.extend(own);
             if errors.is_empty() {
                 for warning in strategy.warnings(write, new) {
                     write.request.warn(warning);

@@ -1,6 +1,6 @@
 //! Requests that a [`Handler`] serves. Those that can have an effect pass admission first.
 
-use super::{Call, Reply, admission::mutate_and_admit, decode};
+use super::{Call, Reply, admission::mutate_and_admit, decode, metadata::deduplicate_owners};
 use crate::{
     extend::{Handler, Input},
     request::{Info, Operation, check_write_options},
@@ -28,6 +28,7 @@ impl Call {
         let mut object = decode(&self.request, kind, handler.adapt_body(input.body.clone()))?;
         schema::fill(&kind.schema, kind.root, &mut object);
         self.match_namespace(&mut object)?;
+        deduplicate_owners(&self.request, &mut object);
         let name = match self.name() {
             "" => object
                 .text(object.root(), &["metadata", "name"])

@@ -39,7 +39,11 @@ impl Call {
         self.match_namespace(&mut new)?;
         self.mutate(&mut new, None).await?;
         let at = metadata(&mut new);
-        let (name, prefix) = (text(&new, at, "name"), text(&new, at, "generateName"));
+        let (mut name, prefix) = (text(&new, at, "name"), text(&new, at, "generateName"));
+        if self.resource.has_default_name && name.is_empty() && prefix.is_empty() {
+            name = self.cx.uid();
+            new.set(at, "name", &name);
+        }
         if !name.is_empty() || prefix.is_empty() {
             return self.create_named(&name, &new).await;
         }

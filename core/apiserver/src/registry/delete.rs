@@ -263,9 +263,15 @@ impl Call {
             !is_terminating(old),
             number(old, "deletionGracePeriodSeconds"),
         );
-        self.set_finalizers(&mut new, options);
+        let deletion = strategy.deletion(old, options);
+        // For a namespace, Kubernetes reads `orphanDependents: false` as a foreground deletion.
+        let cascade = match deletion {
+            Deletion::Marked(_) if is_first => Policy::Foreground,
+            _ => Policy::Background,
+        };
+        self.set_finalizers(&mut new, options, cascade);
         let is_free = !has_finalizers(&new) && !strategy.is_held(old);
-        let (grace, end) = match strategy.deletion(old, options) {
+        let (grace, end) = match deletion {
             Deletion::Marked(mark) if is_first => {
                 let now = self.cx.time();
                 new.set(at, "deletionTimestamp", &now);
@@ -328,7 +334,8 @@ impl Call {
     }
 
     /// Sets the garbage collector's finalizers according to the propagation policy.
-    fn set_finalizers(&self, new: &mut Tree, options: &DeleteOptions) {
+    /// `cascade` is the policy that `orphanDependents: false` stands for.
+    fn set_finalizers(&self, new: &mut Tree, options: &DeleteOptions, cascade: Policy) {
         let Some(default) = self.resource.propagation else {
             return;
         };
@@ -340,7 +347,7 @@ impl Call {
         let present = [ORPHAN, FOREGROUND].map(has);
         let policy = match (options.orphan, options.policy, present) {
             (Some(true), ..) | (None, None, [true, _]) => Policy::Orphan,
-            (Some(false), ..) => Policy::Background,
+            (Some(false), ..) => cascade,
             (None, Some(policy), _) => policy,
             (None, None, [false, true]) => Policy::Foreground,
             (None, None, [false, false]) => default,

@@ -180,7 +180,7 @@ impl Call {
         Ok(tree)
     }
 
-    fn review_of<'a>(&'a self, name: &'a str, old: Option<&'a Tree>) -> Review<'a> {
+    pub(super) fn review_of<'a>(&'a self, name: &'a str, old: Option<&'a Tree>) -> Review<'a> {
         self.review(
             old.map_or(Operation::Create, |_| Operation::Update),
             name,
@@ -189,7 +189,7 @@ impl Call {
     }
 
     /// Undoes the changes that this request cannot make.
-    fn mask(&self, new: &mut Tree, old: Option<&Tree>) {
+    pub(super) fn mask(&self, new: &mut Tree, old: Option<&Tree>) {
         match (old, self.resource.subresource(self.subresource())) {
             (Some(old), Some(Subresource::Part(mask, _))) => mask.apply(new, old),
             (Some(old), _) => self.resource.mask.apply(new, old),

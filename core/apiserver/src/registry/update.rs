@@ -12,7 +12,13 @@ use crate::{
 };
 use bytes::Bytes;
 use http::header;
-use luthier_object::{kinds::Kind, limits::Attempts, status::Result, tree::Tree};
+use luthier_object::{
+    kinds::Kind,
+    limits::Attempts,
+    managed_fields::{self, Manager},
+    status::{Result, Status},
+    tree::Tree,
+};
 
 /// A change to an object. It is applied again whenever a concurrent write wins the
 /// compare-and-swap. A closure that edits the object is one.
@@ -62,9 +68,33 @@ struct Patch {
     creates: bool,
 }
 
+impl Patch {
+    /// Validates the whole of a custom resource that an apply has rejected for a `null`.
+    fn with_all_causes(&self, call: &Call, old: Option<&Tree>, status: Status) -> Status {
+        let kind = &call.kind;
+        if status.code == 422
+            && kind.custom
+            && call.request.is_apply()
+            && let Ok(strategy) = call.resource.strategy(call.subresource())
+            && let Ok((config, _)) = managed_fields::read_config(&self.body)
+            && let manager = Manager::of(&call.request, kind, true)
+            && let Ok(mut new) = managed_fields::apply(kind, old, &config, &manager, true, "")
+        {
+            call.resource.set_defaults(&mut new);
+            call.mask(&mut new, old);
+            let errors = strategy.validate(&call.review_of(call.name(), old), &new);
+            if !errors.is_empty() {
+                return Status::invalid(&kind.group, &kind.kind, call.name(), errors);
+            }
+        }
+        status
+    }
+}
+
 impl Change for Patch {
     fn apply(&self, call: &Call, old: Option<&Tree>) -> Result<Tree> {
-        let mut new = patch(&call.cx, &call.request, &call.kind, old, &self.body)?;
+        let mut new = patch(&call.cx, &call.request, &call.kind, old, &self.body)
+            .map_err(|status| self.with_all_causes(call, old, status))?;
         call.resource.default_changes(old, &mut new);
         if old.is_none() {
             let at = metadata(&mut new);
@@ -179,7 +209,13 @@ impl Call {
         let old = match stored {
             Some(stored) => Some(self.tree(stored).await?),
             None if change.creates() => self.require_verb("create").await.map(|()| None)?,
-            None => return Err(self.not_found(self.name())),
+            None => {
+                if self.kind.behaviour.create_on_update {
+                    // For these kinds, a UID that matches no object is a conflict in a subresource too.
+                    change.apply(self, None)?;
+                }
+                return Err(self.not_found(self.name()));
+            }
         };
         let mut new = change.apply(self, old.as_ref())?;
         self.mutate(&mut new, old.as_ref()).await?;

@@ -6,7 +6,7 @@ use super::{
 };
 use luthier_object::{
     kinds::Kind,
-    status::{FieldError, go_quote},
+    status::{FieldError, FieldErrorKind, go_quote},
     tree::Tree,
 };
 use std::collections::BTreeSet;
@@ -64,6 +64,19 @@ pub(crate) fn validate(
     match !has_new_prefix && run([1, 1, 1]).is_empty() {
         true => Vec::new(),
         false => run(passes(kind, subresource, old.is_some())),
+    }
+}
+
+/// Returns whether Kubernetes reports this fault of a new object's metadata only if the kind's own
+/// validation passes, because that does not check it.
+pub(crate) fn is_checked_last(kind: &Kind, error: &FieldError) -> bool {
+    match (&*kind.group, &*kind.plural) {
+        ("", "events") | ("policy", "poddisruptionbudgets") => true,
+        ("certificates.k8s.io", "certificatesigningrequests")
+        | ("networking.k8s.io", "ipaddresses") => {
+            error.kind() == FieldErrorKind::Invalid && error.field() == "metadata.name"
+        }
+        _ => false,
     }
 }
 

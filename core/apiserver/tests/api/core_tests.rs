@@ -1,6 +1,6 @@
 //! The rules of built-in kinds, as tables of requests and responses.
 
-use crate::test_fixture::{json_of, send, simulated, write};
+use crate::test_fixture::{json_of, send, settle, simulated, write};
 use luthier_apiserver::ApiServer;
 use luthier_env::Env;
 use luthier_store::{MemoryStore, StoreExt};
@@ -26,7 +26,7 @@ async fn expect(api: &ApiServer, request: &str, expected: &str) {
     let (method, rest) = request.split_once(' ').unwrap();
     let (path, body) = rest.split_once(' ').unwrap();
     let mut body: Value = serde_json::from_str(&body.replace("$C", CONTAINER)).unwrap();
-    if method == "POST" {
+    if method == "POST" && !path.starts_with('/') {
         body["metadata"]["generateName"] = "a".into();
     }
     let (method, media) = match method {
@@ -36,6 +36,7 @@ async fn expect(api: &ApiServer, request: &str, expected: &str) {
     };
     let path = match path.split_once(':') {
         Some((group, rest)) => format!("/apis/{group}/v1/namespaces/core-rules/{rest}"),
+        None if path.starts_with('/') => path.into(),
         None => format!("{NAMESPACE}/{path}"),
     };
     let response = send(
@@ -73,14 +74,20 @@ async fn expect_table(api: &ApiServer, table: &str) {
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
     while let Some(request) = lines.next() {
         expect(api, request, lines.next().unwrap().trim()).await;
+        settle(api).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn core_kinds_get_the_responses_of_kube_apiserver() {
-    let api = simulated().await;
-    create_namespace(&api).await;
-    expect_table(&api, include_str!("core_rules.txt")).await;
+    for table in [
+        include_str!("core_rules.txt"),
+        include_str!("corner_rules.txt"),
+    ] {
+        let api = simulated().await;
+        create_namespace(&api).await;
+        expect_table(&api, table).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -152,7 +152,9 @@ impl Types {
         };
         let atomic = attribute(rest, "map=") == Some("atomic");
         let of = if attribute(rest, "go=") == Some("v1.ResourceList") {
-            let value = self.builder.unnamed(Shape::Quantity { thousandths: true });
+            // Rounding is a default, and the group of RuntimeClass has no defaults.
+            let thousandths = name != "podFixed";
+            let value = self.builder.unnamed(Shape::Quantity { thousandths });
             self.builder.unnamed(Shape::Map { value, atomic })
         } else {
             self.of(kind, &list, atomic)

@@ -45,8 +45,6 @@ const EXCEPTIONS: &[(&str, &str, Scope)] = &[
     ("flowschemas", "status", ONLY_STATUS),
     ("namespaces", "finalize", Scope(&[&["status"]])),
     ("podgroups", "status", ONLY_STATUS),
-    ("pods", "ephemeralcontainers", Scope(&[&["status"]])),
-    ("pods", "resize", Scope(&[&["status"]])),
     (
         "pods",
         "status",

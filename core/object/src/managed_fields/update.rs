@@ -35,6 +35,13 @@ pub fn update_across(
     };
     super::versions::reconcile(kind, &mut entries);
     let changes = Changes::owned(kind, &manager.subresource, old, new);
+    // A Scale has only the entries that own the replicas, and without any nothing is tracked. It omits
+    // 0 replicas, so that write removes the field instead of owning it.
+    let owns_written =
+        |entry: &mut Entry<'_>| !entry.set().intersection(&changes.written).is_empty();
+    let is_tracked = manager.subresource != "scale"
+        || entries.iter_mut().any(owns_written)
+            && !is_zero_at(&changes.written, TypedValue::root(new));
     Transition {
         old,
         new,
@@ -44,8 +51,7 @@ pub fn update_across(
     .each(&changes, &mut entries, &mut |entry, changes| {
         changes.release(entry);
     });
-    // A Scale omits 0 replicas, so that write removes the field instead of owning it.
-    if manager.subresource != "scale" || !is_zero_at(&changes.written, TypedValue::root(new)) {
+    if is_tracked {
         entries::add(&mut entries, Entry::new(manager, now, changes.written));
     }
     let text = entries::write(entries);

@@ -209,6 +209,19 @@ impl<'a> Walk<'a> {
                     .map_err(|error| error.to_string())
             }
             (Shape::Any, _) if self.is_union(of) => self.union(tree, at, of),
+            (Shape::Raw, _)
+                if self
+                    .schema
+                    .get(of)
+                    .name
+                    .ends_with(".CustomResourceSubresourceStatus") =>
+            {
+                match form {
+                    // OpenAPI describes this empty struct like an object with any content.
+                    Form::Object => self.object(tree, at, of),
+                    _ => Err(self.mismatch(word(form), of)),
+                }
+            }
             (Shape::Any | Shape::Raw, _) => Ok(()),
             (Shape::Int32, Form::Number) => match tree.i64(at) {
                 Some(n) if i32::try_from(n).is_ok() => Ok(()),
@@ -348,6 +361,8 @@ impl<'a> Walk<'a> {
                 }
             }
             (Form::Array, _) if items.iter().all(|item| tree.kind(*item) == Form::String) => {}
+            // Go ignores a scalar here, and validation then rejects `dependencies` as a whole.
+            (form, "StringArray") if form != Form::Array => tree.replace(at, Value::Object),
             (form, _) => return Err(self.mismatch(word(form), of)),
         }
         // Go decodes these types on their own, which is never strict.

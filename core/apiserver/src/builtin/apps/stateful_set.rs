@@ -64,7 +64,10 @@ fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     if required_selector(spec, errors) && changes_pods {
         let claims = spec.get("volumeClaimTemplates").each();
         let claims = Vec::from_iter(claims.map(|claim| claim.dig("metadata.name").string()));
-        let before = old.map(|old| old.get("template"));
+        // The old template excuses no fault that comes from a new claim.
+        let before = old
+            .filter(|_| !is_changed(spec, old, "volumeClaimTemplates"))
+            .map(|old| old.get("template"));
         template::validate_with_claims(&spec.get("template"), before.as_ref(), &claims, errors);
     }
     workload::validate_long_running(spec, errors);

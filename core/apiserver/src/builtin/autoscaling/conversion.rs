@@ -59,6 +59,7 @@ pub(super) fn round_trip(object: &mut Tree) {
     for path in [
         ["metadata", "annotations"],
         ["spec", "targetCPUUtilizationPercentage"],
+        ["status", "currentCPUUtilizationPercentage"],
     ] {
         let section = object.object_at(object.root(), path[0]);
         if let Some(source) = converted.path(&path[..1]) {

@@ -190,11 +190,12 @@ fn validate_strictly(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Erro
     };
     // Kubernetes checks `reason` twice.
     let fixed = "involvedObject reason message source firstTimestamp lastTimestamp count reason type \
-                 eventTime action related reportingController reportingInstance";
+                 eventTime action reportingController reportingInstance";
     for called in fixed.split(' ') {
         let field = renamed(called);
         errors.unchanged(&new.get(field).called(called), &old.get(field));
     }
+    errors.immutable(new, Some(old), &["related"]);
 }
 
 /// Returns a field of an Event of either group, by its name in the core group.

@@ -11,9 +11,11 @@ use luthier_object::kinds::Kind;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn resource(kind: Arc<Kind>) -> Resource {
-    Rules::of_spec(validate)
+    let mut resource = Rules::of_spec(validate)
         .with_prepare(|_, write, new| null_if_empty(new, write.old, "spec.limits"))
-        .resource(kind, Column::DEFAULT)
+        .resource(kind, Column::DEFAULT);
+    resource.has_default_name = true;
+    resource
 }
 
 fn validate(spec: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Errors) {

@@ -308,10 +308,21 @@ fn validate_change(spec: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
 
 /// Returns `old` with those beta labels replaced in its affinity that `new` replaces.
 fn with_successors(old: &Tree, new: &Tree) -> Tree {
-    const KEYS: &str = "spec.nodeAffinity.required.nodeSelectorTerms.*.matchExpressions.*.key";
+    let keys = |tree: &Tree| {
+        ["matchExpressions", "matchFields"]
+            .map(|list| {
+                select(
+                    tree,
+                    &format!("spec.nodeAffinity.required.nodeSelectorTerms.*.{list}.*.key"),
+                )
+            })
+            .concat()
+    };
     let mut renamed = old.clone();
-    for (before, at) in select(old, KEYS).into_iter().zip(select(new, KEYS)) {
-        if SUCCESSORS.contains(&(&old.text(before, &[]), &new.text(at, &[]))) {
+    for (before, at) in keys(old).into_iter().zip(keys(new)) {
+        // An empty key is not reported as a change too.
+        let row = SUCCESSORS.iter().find(|row| row.0 == old.text(before, &[]));
+        if row.map_or("", |row| row.1) == new.text(at, &[]) {
             renamed.replace_with(before, new, at);
         }
     }

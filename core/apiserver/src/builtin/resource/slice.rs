@@ -5,7 +5,7 @@ use crate::{
     builtin::{
         Rules,
         core::volume,
-        gated::{drop_gated, select},
+        gated::{drop_gated, raise_generation, select},
     },
     extend::{Context, Resource},
     request::Write,
@@ -49,6 +49,12 @@ const COLUMNS: &[Column] = &[
 ];
 
 fn prepare(cx: &Context, write: &Write<'_>, new: &mut Tree) {
+    for taint in select(new, "spec.devices.*.taints.*") {
+        if new.text(taint, &["timeAdded"]).is_empty() {
+            new.set(taint, "timeAdded", &cx.time());
+        }
+    }
+    raise_generation(new, write.old, "spec");
     drop_gated(
         new,
         write.old,
@@ -61,11 +67,6 @@ fn prepare(cx: &Context, write: &Write<'_>, new: &mut Tree) {
         "spec.devices.*.attributes.*",
         &["bools", "ints", "strings", "versions"],
     );
-    for taint in select(new, "spec.devices.*.taints.*") {
-        if new.text(taint, &["timeAdded"]).is_empty() {
-            new.set(taint, "timeAdded", &cx.time());
-        }
-    }
 }
 
 fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {

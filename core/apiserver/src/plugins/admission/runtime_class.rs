@@ -63,11 +63,17 @@ async fn class_of(cx: &Context, review: &Review<'_>, pod: &Tree) -> Result<Optio
         .ok_or_else(|| forbidden(review, Some(pod), why()))
 }
 
+/// Compares in thousandths, to which only the amounts of the pod are rounded up.
 fn has_overhead_of(class: &Tree, pod: &Tree) -> bool {
     let amounts = |tree: &Tree, path: &[&str]| {
         quantities(tree, tree.root(), path)
             .into_iter()
-            .map(|(name, amount)| (name, amount.nano()))
+            .map(|(name, amount)| {
+                (
+                    name,
+                    amount.nano().saturating_add(999_999).div_euclid(1_000_000),
+                )
+            })
     };
     amounts(class, &["overhead", "podFixed"]).eq(amounts(pod, &["spec", "overhead"]))
 }

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use http::HeaderMap;
 use luthier_object::{
     kinds::Kind,
+    managed_fields::{self, Manager},
     status::{Result, Status},
     tree::Tree,
 };
@@ -21,7 +22,9 @@ pub(super) struct Reviews(pub(super) Authenticator, pub(super) Arc<Kind>);
 #[async_trait]
 impl Handler for Reviews {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
-        let body = input.object.ok_or_else(Status::method_not_allowed)?;
+        let mut body = input.object.ok_or_else(Status::method_not_allowed)?;
+        let manager = Manager::of(request, &self.1, false);
+        managed_fields::update(&self.1, None, &mut body, &manager, &cx.time());
         Ok(Outcome::Object(
             201,
             self.0.review(cx, request, &self.1.kind, &body).await?,

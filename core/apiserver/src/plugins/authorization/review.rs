@@ -9,6 +9,7 @@ use crate::{
 use async_trait::async_trait;
 use luthier_object::{
     kinds::Kind,
+    managed_fields::{self, Manager},
     status::{BadValue, FieldError, Result, Status, aggregate},
     tree::{NodeId, Tree},
 };
@@ -23,8 +24,10 @@ pub(super) struct AccessReviews(pub(super) Arc<Kind>);
 #[async_trait]
 impl Handler for AccessReviews {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
-        let review = input.object.ok_or_else(Status::method_not_allowed)?;
+        let mut review = input.object.ok_or_else(Status::method_not_allowed)?;
         let mut spec = AccessSpec::read(request, &self.0.kind, &review)?;
+        let manager = Manager::of(request, &self.0, false);
+        managed_fields::update(&self.0, None, &mut review, &manager, &cx.time());
         let attributes = Attributes {
             labels: &spec.labels,
             ..Attributes::new(&spec.user, &spec.info)
@@ -127,7 +130,10 @@ impl Authorizer {
         let who = &request.identity;
         let (mut rules, missing) = self.state().rbac.rules_of(who, &namespace);
         if who.is_in("system:masters") {
-            rules.splice(0..0, super::bootstrap::rules_of("cluster-admin"));
+            // The group has these rights even without its binding.
+            let mut implied = super::bootstrap::rules_of("cluster-admin");
+            implied.retain(|rule| !rules.contains(rule));
+            rules.splice(0..0, implied);
         }
         let (resources, paths): (Vec<_>, Vec<_>) = rules.iter().partition(|r| r.paths.is_empty());
         let mut status = json!({

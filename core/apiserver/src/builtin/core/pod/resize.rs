@@ -82,7 +82,7 @@ pub(super) fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Er
     let (own, had) = (spec.get("resources"), before.get("resources"));
     if had.exists() && !own.exists() {
         errors.forbidden(&own, "cannot be removed");
-    } else if !only_resizes(&own, &had, errors) {
+    } else if !only_resizes(&own, &had, errors) || own.exists() && own.is_empty() && !had.exists() {
         errors.forbidden(&spec, ONLY_CPU_AND_MEMORY);
     }
     if keeps_containers(&spec, &before, errors) {

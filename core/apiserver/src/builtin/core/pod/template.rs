@@ -74,7 +74,8 @@ pub(crate) fn validate_with_claims(
 }
 
 fn with_claims(template: &Field<'_>, claims: &[String]) -> Tree {
-    let (mut copy, claims) = (Tree::object(), BTreeSet::from_iter(claims));
+    let (mut copy, mut names) = (Tree::object(), BTreeSet::new());
+    let claims = Vec::from_iter(claims.iter().filter(|claim| names.insert(*claim)));
     if let (tree, Some(at)) = template.position() {
         copy.replace_with(copy.root(), tree, at);
     }
@@ -83,7 +84,7 @@ fn with_claims(template: &Field<'_>, claims: &[String]) -> Tree {
     copy.remove(spec, "subdomain");
     let volumes = copy.array_at(spec, "volumes");
     copy.retain(volumes, |tree, at| {
-        !claims.contains(&tree.text(at, &["name"]).into_owned())
+        !names.contains(&tree.text(at, &["name"]).into_owned())
     });
     for claim in claims.into_iter().rev() {
         let volume = copy.insert_at(volumes, 0, Value::Object);

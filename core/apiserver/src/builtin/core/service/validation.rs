@@ -68,7 +68,7 @@ pub(super) fn validate(
     labels(&spec.get("selector"), errors);
     affinity(&spec, errors);
     if kind != "ExternalName" {
-        cluster_addresses(&spec, errors);
+        cluster_addresses(&spec, old.map(|old| old.peek("spec")), errors);
     }
     let before = old.map(|old| old.get("spec"));
     let was = before.as_ref().map(|before| before.get("externalIPs"));
@@ -214,7 +214,7 @@ fn affinity(spec: &Field<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn cluster_addresses(spec: &Field<'_>, errors: &mut Errors) {
+pub(super) fn cluster_addresses(spec: &Field<'_>, old: Option<Field<'_>>, errors: &mut Errors) {
     let (one, all) = (spec.get("clusterIP"), spec.get("clusterIPs"));
     let first = all.items().next().map(|first| first.text());
     match (one.is_empty(), first) {
@@ -243,6 +243,9 @@ pub(super) fn cluster_addresses(spec: &Field<'_>, errors: &mut Errors) {
         errors.not_supported(&policy, &policies);
     }
     let before = errors.0.len();
+    let held = old
+        .map(|old| old.peek("clusterIPs").texts())
+        .unwrap_or_default();
     let mut found = Vec::new();
     for (i, item) in all.items().enumerate() {
         if i == 0 && item.text() == "None" {
@@ -251,7 +254,10 @@ pub(super) fn cluster_addresses(spec: &Field<'_>, errors: &mut Errors) {
             }
             continue;
         }
-        found.extend(address(&item, errors));
+        found.extend(match held.contains(&item.text()) {
+            true => item.text().parse().ok(),
+            false => address(&item, errors),
+        });
     }
     let good = errors.0.len() == before;
     if all.len() > 2 {

@@ -58,7 +58,11 @@ pub(super) fn families(
         false => Err(allocator.invalid(errors)),
     };
     let mut malformed = Errors::default();
-    cluster_addresses(&Field::at(new, spec, "spec"), &mut malformed);
+    cluster_addresses(
+        &Field::at(new, spec, "spec"),
+        before.map(|(old, spec)| Field::at(old, spec, "spec")),
+        &mut malformed,
+    );
     refuse(malformed.0)?;
     let mut errors = Vec::new();
     let mut wrong = |detail: &str| {
