@@ -37,8 +37,12 @@
   difference: 'Node \w+: missing FieldValueInvalid metadata.nodeSwapStatus.capacity'
 - reason: An empty list equals an absent one, so it is not forbidden.
   source: pkg/apis/core/validation/validation.go
-  difference: '.*: missing (FieldValueForbidden \S*(resources.claims|ephemeralContainers\[\]\.\w+)|FieldValueInvalid spec.validation.openAPIV3Schema)'
-  context: '(claims|ports|resizePolicy|(all|any|one)Of)(":| = )\[\]'
+  difference: '.*: missing (FieldValueForbidden \S*(resources.claims|ephemeralContainers\[\]\.\w+|spec.metadata.\w+)|FieldValueInvalid spec(.validation.openAPIV3Schema)?)'
+  context: '(claims|ports|resizePolicy|(all|any|one)Of|sharedCounters|/spec/metadata/\w+)(":| = )\[\]'
+- reason: An empty map equals an absent one, so the removal of a claim's last request has one more cause.
+  source: pkg/apis/core/validation/validation.go
+  difference: 'PersistentVolumeClaim \w+: extra FieldValueForbidden spec'
+  context: 'want 422 .*spec.resources\[storage\]: Required'
 - reason: An empty list equals an absent one, so it changes no generation and takes no atomic field.
   source: pkg/registry/networking/networkpolicy/strategy.go, vendor/sigs.k8s.io/structured-merge-diff/v6/value
   difference: '((NetworkPolicy|\w+WebhookConfiguration) \w+: other value metadata.generation|\w+ (Update|\w+Patch)\S*: \w+ value metadata.(managedFields\S*|resourceVersion))'
@@ -93,8 +97,16 @@
   context: 'RawExtension'
 - reason: A scalar as a schema's `items` is rejected instead of ignored.
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1/marshal.go
-  difference: 'CustomResourceDefinition \w+: code 400 .*'
-  context: 'got  400 .*of type v1.JSONSchemaPropsOrArray'
+  difference: 'CustomResourceDefinition \w+: (code 400 .*|extra FieldValueInvalid patch)'
+  context: 'got  4.*of type v1.JSONSchemaPropsOrArray|/items = [^\[{n].*\n  want'
+- reason: An applied null in an untyped field is pruned at once, so it raises no generation.
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver/customresource_handler.go
+  difference: 'custom Apply\w+: other value metadata.generation'
+  context: ' = null\n  want'
+- reason: A strategic patch puts a new finalizer first, also where the list has duplicates.
+  source: staging/src/k8s.io/apimachinery/pkg/util/strategicpatch/patch.go
+  difference: '\w+ StrategicPatch: (extra|missing) FieldValueInvalid metadata.finalizers\[\]'
+  context: 'want 422 .*finalizers\[[1-9]\]: .*\n  got  422 .*finalizers\[0\]: '
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.
@@ -144,8 +156,8 @@
 - reason: An empty list of devices was null, and is now omitted.
   before: 36
   source: staging/src/k8s.io/api/resource/v1/types.go
-  difference: 'ResourceSlice \w+: missing value (spec.devices|metadata.managedFields\S*f:devices)'
-  context: 'want (null|\{\})$'
+  difference: 'ResourceSlice \w+: (missing value (spec.devices|metadata.managedFields\S*f:devices)|other value metadata.managedFields)'
+  context: 'want (null|\{\})$|(without /spec/devices(/0)?|/spec/devices = \[\])\n  want'
 - reason: The warnings for driver names, CSI tokens, externalIPs, PreferClose and number formats are new.
   before: 36
   source: pkg/api/service/warnings.go, and the strategies of the other kinds
@@ -222,3 +234,23 @@
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver/validation/formats.go
   difference: 'CustomResourceDefinition \w+: missing warning unrecognized format'
   context: '299 - .*k8s-(short|long)-name'
+- reason: A mutating policy that may fail skipped an object with duplicate finalizers.
+  before: 36
+  source: staging/src/k8s.io/apiserver/pkg/admission/plugin/policy/mutating/patch/smd.go
+  difference: 'policy \w+: \w+ value (spec.replicas|metadata.annotations\S*)'
+  context: '"finalizers":\[("example.com/a",?){2}|"finalizers":\[("example.com/b",?){2}'
+- reason: A map or list that an apply emptied became null, and now stays empty.
+  before: 36
+  source: vendor/sigs.k8s.io/structured-merge-diff/v6/typed/remove.go
+  difference: '(\w+ Apply\w+: (missing value metadata.managedFields\S*f:metadata(.f:ownerReferences)?|extra \w+ \S*(valueFrom|rollingUpdate))|custom Apply\S+: missing (FieldValueTypeInvalid (spec|status)\S*|FieldValueInvalid <nil>))'
+  context: '(?s)\n  Apply.*\n  Apply'
+- reason: A number outside the range of its type or format had one cause less.
+  before: 36
+  source: vendor/k8s.io/kube-openapi/pkg/validation/validate/validator.go
+  difference: 'custom \S+: (extra|more) FieldValueInvalid <nil>'
+  context: 'got  422 .*Checked value must be of type'
+- reason: A resize could add any resource to a container that had none.
+  before: 36
+  source: pkg/apis/core/validation/validation.go (dropCPUMemoryUpdates)
+  difference: 'Pod \w+/resize: extra FieldValueForbidden spec'
+  context: '/resize /spec/\w+/\d+/resources.*(storage|gpu|hugepages|pods|requests\.cpu).*\n  want'

@@ -4,7 +4,7 @@ use crate::{
     json::{edit, unescape},
     servers::{JSON, Request},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 use std::fmt;
 
@@ -28,7 +28,17 @@ pub(crate) enum Step {
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Edit {
     pub(crate) pointer: String,
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
     pub(crate) value: Option<Value>,
+}
+
+/// Reads `null` as a value, and not as a removal.
+fn present<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Value>, D::Error> {
+    Value::deserialize(source).map(Some)
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]

@@ -54,10 +54,16 @@ impl FieldMask {
         self
     }
 
-    /// Excludes labels, annotations, owners and finalizers.
+    /// Excludes labels, annotations, owners, finalizers and the time of deletion.
     #[must_use]
     pub const fn without_metadata(self) -> Self {
-        self.with_fixed_metadata(&["labels", "annotations", "ownerReferences", "finalizers"])
+        self.with_fixed_metadata(&[
+            "labels",
+            "annotations",
+            "ownerReferences",
+            "finalizers",
+            "deletionTimestamp",
+        ])
     }
 
     /// Restores in `new` what the mask excludes.

@@ -79,7 +79,11 @@ impl Call {
                 .try_for_each(|plugin| plugin.check_unmasked(&review, new))?,
             None => wipe(new),
         }
-        deduplicate_owners(&self.request, new);
+        // A patch comes to own the duplicates that it adds.
+        let is_patch = self.request.info.verb == "patch";
+        if !is_patch {
+            deduplicate_owners(&self.request, new);
+        }
         let part = self.resource.subresource(self.subresource());
         if matches!(part, Some(Subresource::Part(mask, _)) if mask.owns_dropped) {
             own_fields(&self.cx, &review, new);
@@ -87,6 +91,9 @@ impl Call {
         } else {
             self.mask(new, old);
             own_fields(&self.cx, &review, new);
+        }
+        if is_patch {
+            deduplicate_owners(&self.request, new);
         }
         admission::mutate(&self.cx, &review, Some(new)).await?;
         deduplicate_owners(&self.request, new);
