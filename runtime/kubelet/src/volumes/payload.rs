@@ -68,7 +68,7 @@ pub(super) fn files(
                 let token = fetched.tokens.get(&(volume.name.clone(), s.path.clone()));
                 let token = token.ok_or("there is no token yet")?;
                 all.token(&s.path, &token.text)?;
-            } else {
+            } else if *source != Default::default() {
                 return Err("this node cannot project a source of this kind".to_owned());
             }
         }
