@@ -163,11 +163,21 @@ pub fn server_config(
         .allow_unauthenticated()
         .build()
         .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").with_source(e))?;
-    let mut config = ServerConfig::builder_with_details(provider(), time(env))
+    let mut preferences = Arc::unwrap_or_clone(provider());
+    preferences
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+    let mut config = ServerConfig::builder_with_details(preferences.into(), time(env))
         .with_safe_default_protocol_versions()
         .map_err(failed)?
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::new(identity.clone()));
+    // Like kube-apiserver, choose AES-128 where the processor has AES: encryption is the largest
+    // cost of a list.
+    #[cfg(target_arch = "x86_64")]
+    if std::arch::is_x86_feature_detected!("aes") {
+        config.ignore_client_order = true;
+    }
     // Disable resumption: it skips certificate verification, including expiry.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

@@ -129,6 +129,7 @@ fn without_subresource(mut entry: &[u8]) -> Option<&[u8]> {
 /// Compares two texts. Most are too short to be worth a call of `memcmp`.
 #[inline(always)]
 pub(crate) fn is_same(a: &[u8], b: &[u8]) -> bool {
+    #[inline(always)]
     fn ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
         a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
     }

@@ -220,12 +220,42 @@ fn within<'a>(
     folder: &str,
     start: &str,
 ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-    let prefix = match folder {
-        "" => String::new(),
-        folder => format!("{folder}/"),
+    // `0` is the character after `/`. With an upper bound, the keys need not be read.
+    let (first, end) = ([folder, "/"].concat(), [folder, "0"].concat());
+    let bounds = match folder {
+        "" => Some((Bound::Included(start), Bound::Unbounded)),
+        _ if *start >= *end => None,
+        _ => Some((Bound::Included(start.max(&first)), Bound::Excluded(&*end))),
     };
-    let start = start.max(prefix.as_str());
-    map.range::<_, str>((Bound::Included(start), Bound::Unbounded))
-        .take_while(move |(place, _)| place.starts_with(&prefix))
-        .map(|(_, object)| object)
+    let entries = bounds.map(|bounds| map.range::<_, str>(bounds));
+    entries.into_iter().flatten().map(|(_, object)| object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_of_a_folder_has_exactly_its_keys_from_the_start_on() {
+        let text = r#"{"kind":"K","apiVersion":"v1","metadata":{}}"#;
+        let entry = |key: String| {
+            let object = Object::new("/things", &key, text.into(), 1).unwrap();
+            (object.key().clone(), Arc::new(object))
+        };
+        let keys = |folder| (0..40).map(move |n| format!("{folder}/{n}"));
+        let all = ["b", "b-c", "b0", "d"].into_iter().flat_map(keys);
+        let map: OrdMap<Arc<str>, Arc<Object>> = all.map(entry).collect();
+        for folder in ["a", "b", "b-", "b-c", "b0", "c", "d", "e"] {
+            for start in map
+                .keys()
+                .map(|key| format!("{key}\0"))
+                .chain([String::new()])
+            {
+                let is_inside = |o: &&Arc<Object>| o.namespace() == folder && **o.key() >= *start;
+                let expected = map.values().filter(is_inside).map(|o| o.key());
+                let found = within(&map, folder, &start).map(|o| o.key());
+                assert!(found.eq(expected), "{folder} from {start}");
+            }
+        }
+    }
 }
