@@ -124,6 +124,9 @@ impl Dialer {
             if code.is_success() {
                 return read_body(response.into_body(), max_bytes).await;
             }
+            if target.is_confidential {
+                return Err(format!("the server responded with {code}"));
+            }
             let mut chunks = Box::pin(exchange::chunks(response.into_body()));
             let (text, _) = exchange::read_up_to(&mut chunks, MAX_QUOTED_BYTES).await;
             let text = String::from_utf8_lossy(&text);

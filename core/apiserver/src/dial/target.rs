@@ -22,6 +22,7 @@ pub(crate) struct Target {
     pub(super) path: String,
     pub(super) tls: Option<tls::Options>,
     headers: Vec<(&'static str, String)>,
+    pub(super) is_confidential: bool,
 }
 
 impl Target {
@@ -75,6 +76,7 @@ impl Target {
             authority: authority.to_string(),
             path: uri.path().to_owned(),
             headers: Vec::new(),
+            is_confidential: false,
         };
         Ok(target.with_query(uri.query().unwrap_or_default()))
     }
@@ -92,6 +94,12 @@ impl Target {
     /// Sets the name that the server's certificate must have.
     pub(crate) fn with_server_name(self, name: &str) -> Self {
         self.with_tls(|tls| tls.server_name = name.into())
+    }
+
+    /// Keeps the body of a failed response out of errors, because it may repeat a secret.
+    pub(crate) fn confidential(mut self) -> Self {
+        self.is_confidential = true;
+        self
     }
 
     pub(crate) fn without_verification(self) -> Self {

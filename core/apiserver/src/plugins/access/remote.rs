@@ -63,7 +63,7 @@ impl Remote {
         )?;
         user.only(&USER_FIELDS)?;
 
-        let mut target = read_cluster(&cluster, folder)?;
+        let mut target = read_cluster(&cluster, folder)?.confidential();
         let (chain, key) = (
             pem(&user, "client-certificate", folder)?,
             pem(&user, "client-key", folder)?,

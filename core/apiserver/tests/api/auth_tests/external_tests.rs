@@ -16,7 +16,8 @@ users: [{name: u, user: {token: secret}}]
 contexts: [{name: x, context: {cluster: c, user: u}}]
 current-context: x";
 
-/// The service at [`URL`]: its response, of which null never comes, and the bodies that it received.
+/// The service at [`URL`]: its response, and the bodies that it received. A response of null never
+/// comes, and a string is an error.
 #[derive(Clone, Default)]
 struct Peer(Arc<Mutex<(Value, Vec<Value>)>>);
 
@@ -48,9 +49,9 @@ impl Peer {
         if response.is_null() {
             std::future::pending::<()>().await;
         }
-        Ok(http::Response::new(
-            response.to_string().into_bytes().into(),
-        ))
+        let code = if response.is_string() { 400 } else { 200 };
+        let body = response.to_string().into_bytes().into();
+        Ok(http::Response::builder().status(code).body(body).unwrap())
     }
 
     fn responds(&self, text: &str) {
@@ -303,6 +304,19 @@ async fn invalid_or_unsupported_access_setting_fails_the_start() {
         let error = Peer::default().start(access).await.unwrap_err();
         assert!(error.contains(cause), "{to}: {error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_token_webhook_that_repeats_the_token_is_not_quoted() {
+    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let access = Access::default().with_authentication_webhook(ReviewWebhook::new(config.path()));
+    let api = peer.start(access).await.unwrap();
+    peer.responds("cannot read s3cret");
+    let error = review(&api, "s3cret", &[]).await["error"].to_string();
+    assert!(
+        error.contains("400") && !error.contains("s3cret"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
