@@ -7,7 +7,7 @@ use std::{
 };
 
 /// A receiver of changes, in the order of the store and before readers see them. Every write waits
-/// for its observers.
+/// for its observers. When the cache is loaded, pods come in any order.
 pub(crate) trait Observer: Send + Sync {
     fn observes(&self, resource: &str) -> bool;
 

@@ -1,6 +1,6 @@
 //! The task that watches the store and updates the cache.
 
-use super::{Change, Object};
+use super::{Change, Object, view::INDEXED_BY_NODE};
 use crate::storage::{
     Storage,
     keys::{self, ROOT},
@@ -266,7 +266,13 @@ async fn load(storage: &Storage) -> luthier_store::Result<Revision> {
         revision: revision.0,
         new: None,
     }));
-    pending.sort_by_key(|change| change.revision);
+    // Observers need the order of revisions, except among pods, which are indexed faster in the
+    // order of their keys. The newest comes last, because it dates the collection.
+    let is_pod = |change: &&PendingChange| &*change.resource == INDEXED_BY_NODE;
+    let newest_pod = pending.iter().filter(is_pod).map(|pod| pod.revision).max();
+    pending.sort_by_cached_key(|change| {
+        Some(change.revision).filter(|at| !is_pod(&change) || Some(*at) == newest_pod)
+    });
     publish(storage, pending, revision.0, Origin::List);
     Ok(revision)
 }

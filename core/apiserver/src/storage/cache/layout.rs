@@ -23,7 +23,8 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Returns `None` unless the text is compact, and begins with kind, apiVersion and metadata.
-    pub(super) fn of(text: &[u8], selectable: &[Selectable]) -> Option<Self> {
+    /// `known` has the spans of values in the metadata that need no check.
+    pub(super) fn of(text: &[u8], selectable: &[Selectable], known: &[Span]) -> Option<Self> {
         let mut layout = Self {
             fields: vec![(0, 0); selectable.len()].into(),
             ..Self::default()
@@ -35,7 +36,7 @@ impl Layout {
                 (Some("kind"), b"kind") => _ = scanner.skip()?,
                 (Some("apiVersion"), b"apiVersion") => layout.api_version = scanner.skip()?,
                 (Some("metadata"), b"metadata") => {
-                    layout.metadata = layout.read_metadata(scanner, text)?;
+                    layout.metadata = layout.read_metadata(scanner, text, known)?;
                 }
                 (Some(_), _) | (_, b"kind" | b"apiVersion" | b"metadata") => return None,
                 (None, b"spec") => layout.spec = layout.read_fields(scanner, name, selectable)?,
@@ -49,7 +50,12 @@ impl Layout {
             .then_some(layout)
     }
 
-    fn read_metadata(&mut self, scanner: &mut Scanner<'_>, text: &[u8]) -> Option<Span> {
+    fn read_metadata(
+        &mut self,
+        scanner: &mut Scanner<'_>,
+        text: &[u8],
+        known: &[Span],
+    ) -> Option<Span> {
         scanner.members(&mut |scanner, name, _| {
             match name {
                 b"resourceVersion" => return None,
@@ -64,7 +70,7 @@ impl Layout {
                     })?;
                     self.labels = labels[..].into();
                 }
-                _ => _ = scanner.skip()?,
+                _ => _ = scanner.skip_known(known)?,
             }
             Some(())
         })
@@ -100,7 +106,8 @@ mod tests {
     #[test]
     fn damaged_text_that_passes_as_usual_is_canonical_json() {
         let text = br#"{"kind":"K","apiVersion":"v1","metadata":{"labels":{"key":"a\"b\\"}},"spec":{"list":[10,true,{},[],{"x":null,"long":[0]}]}}"#;
-        let is_usual = |text: &[u8]| Layout::of(text, &[]).is_some_and(|layout| !layout.is_unusual);
+        let is_usual =
+            |text: &[u8]| Layout::of(text, &[], &[]).is_some_and(|layout| !layout.is_unusual);
         assert!(is_usual(text));
         for at in 0..text.len() {
             assert!(!is_usual(&text[..at]));

@@ -42,7 +42,8 @@ pub(crate) struct Encoded(Arc<Object>);
 impl Encoded {
     /// Encodes a normalized object. Returns `None` if it has no metadata.
     pub(crate) fn new(resource: &str, key: &str, tree: &Tree) -> Option<Self> {
-        Object::locate(resource, key, encode(tree)?, 0).map(|object| Self(Arc::new(object)))
+        let (text, known) = encode_with_spans(tree)?;
+        Object::locate(resource, key, text, 0, &known).map(|object| Self(Arc::new(object)))
     }
 
     pub(crate) fn text(&self) -> &Bytes {
@@ -64,7 +65,7 @@ impl Object {
     /// # Errors
     /// If the text is not a JSON object with metadata.
     pub fn new(resource: &str, key: &str, text: Bytes, revision: u64) -> Result<Self, String> {
-        if let Some(object) = Self::locate(resource, key, text.clone(), revision)
+        if let Some(object) = Self::locate(resource, key, text.clone(), revision, &[])
             && !object.layout.is_unusual
             && is_printable(&text)
             && !legacy::may_apply(resource, &text)
@@ -76,15 +77,21 @@ impl Object {
         let lossy = legacy::make_decodable(resource, &mut tree);
         legacy::normalise(resource, &mut tree);
         let current = encode(&tree).ok_or("no object with metadata")?;
-        let object =
-            Self::locate(resource, key, current, revision).ok_or("its kind is not a string")?;
+        let object = Self::locate(resource, key, current, revision, &[])
+            .ok_or("its kind is not a string")?;
         Ok(Self { lossy, ..object }.sharing(&text))
     }
 
-    fn locate(resource: &str, key: &str, text: Bytes, revision: u64) -> Option<Self> {
+    fn locate(
+        resource: &str,
+        key: &str,
+        text: Bytes,
+        revision: u64,
+        known: &[Span],
+    ) -> Option<Self> {
         let selectable = fields_of(resource);
         Some(Self {
-            layout: Layout::of(&text, selectable)?,
+            layout: Layout::of(&text, selectable, known)?,
             key: key.into(),
             text,
             revision,
@@ -330,9 +337,17 @@ fn is_printable(text: &[u8]) -> bool {
 /// Encodes an object for the store: `kind`, `apiVersion` and `metadata` first, without
 /// `resourceVersion`. Returns `None` if the tree is not an object.
 pub fn encode(tree: &Tree) -> Option<Bytes> {
+    encode_with_spans(tree).map(|(text, _)| text)
+}
+
+/// Also returns the spans of the values in `metadata`, which has half of the text in managedFields.
+fn encode_with_spans(tree: &Tree) -> Option<(Bytes, Vec<Span>)> {
     let root = tree.root();
     let metadata = tree.get(root, "metadata")?;
-    let mut out = Vec::with_capacity(ENCODE_BUFFER_BYTES);
+    let (mut out, mut spans) = (
+        Vec::with_capacity(ENCODE_BUFFER_BYTES),
+        Vec::with_capacity(16),
+    );
     let open = |name: &str, out: &mut Vec<u8>| {
         out.push(if out.is_empty() { b'{' } else { b',' });
         quote(name, out);
@@ -347,18 +362,18 @@ pub fn encode(tree: &Tree) -> Option<Bytes> {
     }
     open("metadata", &mut out);
     out.push(b'{');
-    let mut first = true;
     for (name, at) in tree.fields(metadata) {
         if name == "resourceVersion" {
             continue;
         }
-        if !first {
+        if !spans.is_empty() {
             out.push(b',');
         }
-        first = false;
         quote(name, &mut out);
         out.push(b':');
+        let start = out.len() as u32;
         tree.write_at(at, &mut out);
+        spans.push((start, out.len() as u32));
     }
     out.push(b'}');
     for (name, at) in tree.fields(root) {
@@ -369,5 +384,5 @@ pub fn encode(tree: &Tree) -> Option<Bytes> {
     }
     out.push(b'}');
     // Shrinking the buffer in place would fragment the heap.
-    Some(Bytes::copy_from_slice(&out))
+    Some((Bytes::copy_from_slice(&out), spans))
 }

@@ -56,6 +56,15 @@ impl<'a> Scanner<'a> {
         Some((start, self.at as u32))
     }
 
+    /// Passes a value, without reading it if it is among the sorted spans in `known`.
+    pub(super) fn skip_known(&mut self, known: &[Span]) -> Option<Span> {
+        let Ok(index) = known.binary_search_by_key(&(self.at as u32), |span| span.0) else {
+            return self.skip();
+        };
+        self.at = known[index].1 as usize;
+        Some(known[index])
+    }
+
     /// Passes a value.
     pub(super) fn skip(&mut self) -> Option<Span> {
         let (text, start, mut at) = (self.text, self.at as u32, self.at);
