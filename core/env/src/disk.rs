@@ -41,7 +41,8 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes all creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
-    /// Locks the directory until the [`DiskLock`] is dropped or the process exits.
+    /// Locks the directory until the [`DiskLock`] is dropped or the process exits. If the process
+    /// is killed while it starts a program, the lock lasts until that program has started.
     ///
     /// # Errors
     /// Returns [`WouldBlock`](io::ErrorKind::WouldBlock) if the directory is already locked.

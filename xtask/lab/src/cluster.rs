@@ -220,8 +220,21 @@ impl Cluster {
     }
 
     /// Kills the server or agent of a host with SIGKILL. Its pods keep running.
+    ///
+    /// Returns when its locks are free. A child that has not yet called `exec` shares them.
+    ///
+    /// # Panics
+    /// Panics if a lock outlives the node by a minute.
     pub fn kill(&mut self, host: usize) {
-        self.nodes[host] = None;
+        if self.nodes[host].take().is_none() {
+            return;
+        }
+        for lock in ["lock", "network/ipam/lock"].map(|name| self.data_dir(host).join(name)) {
+            if lock.exists() {
+                output(Command::new("flock").arg("--wait=60").arg(lock).arg("true"))
+                    .expect("the lock of a killed node should be released");
+            }
+        }
     }
 
     /// Cuts a host's power: its processes end, and its mounts, run directory and network state are
