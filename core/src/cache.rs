@@ -1,20 +1,17 @@
 //! Indexed in-memory caches with change subscriptions.
 
-use crate::{Key, sync::lock};
+mod untyped;
+
+use crate::Key;
 use futures::{
     Stream, StreamExt,
     future::BoxFuture,
     stream::{self, BoxStream},
-    task::AtomicWaker,
 };
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    fmt::Debug,
-    pin::Pin,
-    sync::{Arc, Mutex, Weak},
-    task::{Context, Poll},
-};
-use tokio::sync::oneshot;
+use std::{collections::BTreeSet, fmt::Debug, marker::PhantomData, sync::Arc};
+use untyped::{Notification, Object, UntypedCache};
+
+const WRONG_TYPE: &str = "a cache should hold objects of one type";
 
 /// A change to a cache, as delivered to a subscriber. Undelivered changes to one key are coalesced.
 #[derive(Debug)]
@@ -33,7 +30,7 @@ pub enum Delta<T> {
     Synced,
 }
 
-/// Read access to an indexed set of objects, like client-go's `IndexFn`.
+/// Read access to an indexed set of objects, like client-go's `Indexer`.
 ///
 /// Loops share one copy per process, as `Arc<dyn Cache<K, T>>`.
 ///
@@ -66,8 +63,6 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     fn observed(&self, version: u64) -> BoxFuture<'static, ()>;
 }
 
-type IndexFn<T> = Arc<dyn Fn(&T) -> Vec<String> + Send + Sync>;
-
 /// An in-memory [`Cache`], filled directly or by an informer.
 ///
 /// ```
@@ -79,32 +74,13 @@ type IndexFn<T> = Arc<dyn Fn(&T) -> Vec<String> + Send + Sync>;
 /// ```
 #[doc(alias = "Indexer")]
 pub struct MemoryCache<K, T> {
-    state: Arc<Mutex<State<K, T>>>,
-}
-
-struct State<K, T> {
-    objects: BTreeMap<K, Arc<T>>,
-    indexes: BTreeMap<&'static str, (IndexFn<T>, BTreeMap<String, BTreeSet<K>>)>,
-    /// Whether an unknown index has been logged. Later ones are not, to bound the log.
-    logged_unknown_index: bool,
-    all_subscribers: Vec<Weak<Subscriber<K, T>>>,
-    index_subscribers: BTreeMap<(&'static str, String), Vec<Weak<Subscriber<K, T>>>>,
-    synced: bool,
-    version: u64,
-    /// Waiters by the version they need. Each is woken once: with thousands of waiters, waking all
-    /// of them on every change would cost more than the change.
-    waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
+    untyped: UntypedCache<K>,
+    objects: PhantomData<fn(T) -> T>,
 }
 
 impl<K, T> Debug for MemoryCache<K, T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let state = lock(&self.state);
-        write!(
-            f,
-            "MemoryCache({} objects, version {})",
-            state.objects.len(),
-            state.version
-        )
+        self.untyped.fmt(f)
     }
 }
 
@@ -117,18 +93,9 @@ impl<K: Key, T: Send + Sync + 'static> Default for MemoryCache<K, T> {
 impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
     /// Creates an empty cache that is not ready until [`set_synced`](Self::set_synced) is called.
     pub fn new() -> Self {
-        let state = State {
-            objects: BTreeMap::new(),
-            indexes: BTreeMap::new(),
-            logged_unknown_index: false,
-            all_subscribers: vec![],
-            index_subscribers: BTreeMap::new(),
-            synced: false,
-            version: 0,
-            waiters: BTreeMap::new(),
-        };
         Self {
-            state: Arc::new(Mutex::new(state)),
+            untyped: UntypedCache::new(std::any::type_name::<T>()),
+            objects: PhantomData,
         }
     }
 
@@ -145,27 +112,21 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
         name: &'static str,
         values: impl Fn(&T) -> Vec<String> + Send + Sync + 'static,
     ) -> Self {
-        {
-            let mut state = lock(&self.state);
-            let mut indexed: BTreeMap<String, BTreeSet<K>> = BTreeMap::new();
-            for (key, object) in &state.objects {
-                for value in values(object) {
-                    indexed.entry(value).or_default().insert(key.clone());
-                }
-            }
-            state.indexes.insert(name, (Arc::new(values), indexed));
-        }
+        self.untyped.add_index(
+            name,
+            Box::new(move |object| values(object.downcast_ref().expect(WRONG_TYPE))),
+        );
         self
     }
 
     /// Returns whether the cache has the index `name`.
     pub fn has_index(&self, name: &str) -> bool {
-        lock(&self.state).indexes.contains_key(name)
+        self.untyped.has_index(name)
     }
 
     /// Returns whether the initial sync is complete.
     pub fn is_synced(&self) -> bool {
-        lock(&self.state).synced
+        self.untyped.is_synced()
     }
 
     /// Inserts or replaces an object.
@@ -175,246 +136,65 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
 
     /// Inserts or replaces an object that is already in an `Arc`.
     pub fn put_arc(&self, key: K, object: Arc<T>) {
-        self.change(key, Some(object));
+        self.untyped.change(key, Some(object));
     }
 
     /// Removes the object with `key`, if any.
     pub fn remove(&self, key: &K) {
-        self.change(key.clone(), None);
+        self.untyped.change(key.clone(), None);
     }
 
     /// Removes all objects not in `keys`. Call it after a relist to drop deleted objects.
     pub fn retain(&self, keys: &BTreeSet<K>) {
-        let deleted: Vec<K> = lock(&self.state)
-            .objects
-            .keys()
-            .filter(|k| !keys.contains(k))
-            .cloned()
-            .collect();
-        for key in deleted {
-            self.change(key, None);
-        }
+        self.untyped.retain(keys);
     }
 
     /// Marks the initial sync as complete.
     pub fn set_synced(&self) {
-        let (woken, released) = {
-            let mut state = lock(&self.state);
-            if std::mem::replace(&mut state.synced, true) {
-                return;
-            }
-            (state.subscribers(), state.reached())
-        };
-        for s in woken {
-            s.push(Notification::Synced);
-        }
-        wake(released);
+        self.untyped.set_synced();
     }
 
     /// Records that all changes up to `version` have been applied.
     pub fn advance(&self, version: u64) {
-        let released = {
-            let mut state = lock(&self.state);
-            state.version = state.version.max(version);
-            state.reached()
-        };
-        wake(released);
+        self.untyped.advance(version);
     }
 
     /// Sets the version back to `version`, for a source that has lost its latest changes. Releases
     /// all waiters in [`Cache::observed`], because their writes may have been lost.
     pub fn rewind(&self, version: u64) {
-        let released = {
-            let mut state = lock(&self.state);
-            state.version = version;
-            if !state.synced {
-                return;
-            }
-            std::mem::take(&mut state.waiters)
-        };
-        wake(released);
-    }
-
-    fn change(&self, key: K, new: Option<Arc<T>>) {
-        let mut state = lock(&self.state);
-        let old = match &new {
-            Some(o) => state.objects.insert(key.clone(), o.clone()),
-            None => state.objects.remove(&key),
-        };
-        if old.is_none() && new.is_none() {
-            return;
-        }
-        let mut deliveries: Vec<(Arc<Subscriber<K, T>>, Option<Arc<T>>, Option<Arc<T>>)> = vec![];
-        state.all_subscribers.retain(|w| {
-            w.upgrade()
-                .map(|s| deliveries.push((s, old.clone(), new.clone())))
-                .is_some()
-        });
-        let State {
-            indexes,
-            index_subscribers,
-            ..
-        } = &mut *state;
-        for (&name, (values, indexed)) in indexes.iter_mut() {
-            let before: BTreeSet<String> = old
-                .as_deref()
-                .map(|o| values(o))
-                .unwrap_or_default()
-                .into_iter()
-                .collect();
-            let after: BTreeSet<String> = new
-                .as_deref()
-                .map(|o| values(o))
-                .unwrap_or_default()
-                .into_iter()
-                .collect();
-            for value in before.difference(&after) {
-                if let Some(keys) = indexed.get_mut(value) {
-                    keys.remove(&key);
-                    if keys.is_empty() {
-                        indexed.remove(value);
-                    }
-                }
-            }
-            for value in after.difference(&before) {
-                indexed
-                    .entry(value.clone())
-                    .or_default()
-                    .insert(key.clone());
-            }
-            if index_subscribers.is_empty() {
-                continue;
-            }
-            for value in before.union(&after) {
-                let index_key = (name, value.clone());
-                let Some(list) = index_subscribers.get_mut(&index_key) else {
-                    continue;
-                };
-                let (was, is) = (before.contains(value), after.contains(value));
-                list.retain(|w| {
-                    let Some(s) = w.upgrade() else { return false };
-                    deliveries.push((s, old.clone().filter(|_| was), new.clone().filter(|_| is)));
-                    true
-                });
-                if list.is_empty() {
-                    index_subscribers.remove(&index_key);
-                }
-            }
-        }
-        // Push while holding the lock, so that subscribers receive the changes to a key in order.
-        for (s, old, new) in deliveries {
-            s.push(Notification::Changed(key.clone(), old, new));
-        }
+        self.untyped.rewind(version);
     }
 
     /// Streams the current keys, then `None` to mark the initial sync, then each changed key.
     pub(crate) fn changed_keys(&self) -> impl Stream<Item = Option<K>> + Send + use<K, T> {
-        self.subscription(None).map(|(key, _)| key)
-    }
-
-    fn subscription(&self, only: Option<(&'static str, &str)>) -> Subscription<K, T> {
-        let s = Arc::new(Subscriber {
-            pending: Mutex::default(),
-            waker: AtomicWaker::new(),
-        });
-        let mut state = lock(&self.state);
-        let index_key = only.map(|(index, value)| (index, value.to_owned()));
-        let initial: Vec<(K, Arc<T>)> = match &index_key {
-            None => state
-                .objects
-                .iter()
-                .map(|(k, o)| (k.clone(), o.clone()))
-                .collect(),
-            Some((index, value)) => state
-                .check_index(index)
-                .indexed(index, value)
-                .map(|(k, o)| (k.clone(), o.clone()))
-                .collect(),
-        };
-        for (key, object) in initial {
-            s.push(Notification::Changed(key, None, Some(object)));
-        }
-        if state.synced {
-            s.push(Notification::Synced);
-        }
-        match index_key {
-            None => state.all_subscribers.push(Arc::downgrade(&s)),
-            Some(index_key) => state
-                .index_subscribers
-                .entry(index_key)
-                .or_default()
-                .push(Arc::downgrade(&s)),
-        }
-        // Subscribers keep the cache alive, because an ended stream would look like an idle one.
-        Subscription {
-            subscriber: s,
-            _cache: self.state.clone(),
-        }
-    }
-}
-
-impl<K: Key, T> State<K, T> {
-    /// Removes and returns the waiters whose version has been reached.
-    fn reached(&mut self) -> BTreeMap<u64, Vec<oneshot::Sender<()>>> {
-        if !self.synced {
-            return BTreeMap::new();
-        }
-        let later = self.waiters.split_off(&self.version.saturating_add(1));
-        std::mem::replace(&mut self.waiters, later)
-    }
-
-    fn subscribers(&self) -> Vec<Arc<Subscriber<K, T>>> {
-        self.all_subscribers
-            .iter()
-            .chain(self.index_subscribers.values().flatten())
-            .filter_map(Weak::upgrade)
-            .collect()
-    }
-
-    fn check_index(&mut self, index: &str) -> &Self {
-        if !self.indexes.contains_key(index) && !self.logged_unknown_index {
-            self.logged_unknown_index = true;
-            let (objects, known) = (std::any::type_name::<T>(), self.indexes.keys());
-            tracing::error!("the cache of {objects} has no index {index:?}, only {known:?}");
-        }
-        self
-    }
-
-    fn indexed(&self, index: &str, value: &str) -> impl Iterator<Item = (&K, &Arc<T>)> {
-        let keys = self
-            .indexes
-            .get(index)
-            .and_then(|(_, indexed)| indexed.get(value));
-        keys.into_iter()
-            .flatten()
-            .filter_map(|k| self.objects.get_key_value(k))
+        self.untyped.subscription(None).map(|change| match change {
+            Notification::Changed(key, ..) => Some(key),
+            Notification::Synced => None,
+        })
     }
 }
 
 impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for MemoryCache<K, T> {
     fn get(&self, key: &K) -> Option<Arc<T>> {
-        lock(&self.state).objects.get(key).cloned()
+        self.untyped.get(key).map(typed)
     }
 
     fn list(&self) -> Vec<Arc<T>> {
-        lock(&self.state).objects.values().cloned().collect()
+        all_typed(self.untyped.list())
     }
 
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>> {
-        lock(&self.state)
-            .check_index(index)
-            .indexed(index, value)
-            .map(|(_, o)| o.clone())
-            .collect()
+        all_typed(self.untyped.by_index(index, value))
     }
 
     fn subscribe(&self) -> BoxStream<'static, Delta<T>> {
-        self.subscription(None).map(|(_, delta)| delta).boxed()
+        self.untyped.subscription(None).map(delta).boxed()
     }
 
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<T>> {
-        self.subscription(Some((index, value)))
-            .map(|(_, delta)| delta)
+        self.untyped
+            .subscription(Some((index, value)))
+            .map(delta)
             .boxed()
     }
 
@@ -423,105 +203,25 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for MemoryCache<K, T> {
     }
 
     fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
-        // Keep the state alive: a dropped sender would be mistaken for reaching the version.
-        let state = self.state.clone();
-        Box::pin(async move {
-            let reached = {
-                let mut state = lock(&state);
-                if state.synced && state.version >= version {
-                    return;
-                }
-                let (wake, reached) = oneshot::channel();
-                state.waiters.entry(version).or_default().push(wake);
-                reached
-            };
-            let _ = reached.await;
-        })
+        self.untyped.observed(version)
     }
 }
 
-fn wake(waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>) {
-    for one in waiters.into_values().flatten() {
-        let _ = one.send(()); // the waiter may have been dropped
-    }
+fn typed<T: Send + Sync + 'static>(object: Object) -> Arc<T> {
+    object.downcast().expect(WRONG_TYPE)
 }
 
-enum Notification<K, T> {
-    Changed(K, Option<Arc<T>>, Option<Arc<T>>),
-    Synced,
+fn all_typed<T: Send + Sync + 'static>(objects: Vec<Object>) -> Vec<Arc<T>> {
+    objects.into_iter().map(typed).collect()
 }
 
-struct Subscriber<K, T> {
-    pending: Mutex<Pending<K, T>>,
-    waker: AtomicWaker,
-}
-
-/// A subscriber's undelivered changes: at most one per key, in order of first change. `None` in
-/// `order` represents [`Delta::Synced`].
-struct Pending<K, T> {
-    order: VecDeque<Option<K>>,
-    changes: BTreeMap<K, (Option<Arc<T>>, Option<Arc<T>>)>,
-}
-
-impl<K, T> Default for Pending<K, T> {
-    fn default() -> Self {
-        Self {
-            order: VecDeque::new(),
-            changes: BTreeMap::new(),
-        }
-    }
-}
-
-impl<K: Key, T> Subscriber<K, T> {
-    fn push(&self, notification: Notification<K, T>) {
-        {
-            let mut p = lock(&self.pending);
-            match notification {
-                Notification::Synced => p.order.push_back(None),
-                Notification::Changed(key, old, new) => match p.changes.get_mut(&key) {
-                    Some((_, newest)) => *newest = new,
-                    None => {
-                        p.changes.insert(key.clone(), (old, new));
-                        p.order.push_back(Some(key));
-                    }
-                },
-            }
-        }
-        self.waker.wake();
-    }
-
-    fn pop(&self) -> Option<(Option<K>, Delta<T>)> {
-        let mut p = lock(&self.pending);
-        loop {
-            let Some(key) = p.order.pop_front()? else {
-                return Some((None, Delta::Synced));
-            };
-            match p
-                .changes
-                .remove(&key)
-                .expect("a queued key should have a pending change")
-            {
-                (old, Some(new)) => return Some((Some(key), Delta::Upsert { old, new })),
-                (Some(old), None) => return Some((Some(key), Delta::Delete(old))),
-                (None, None) => {} // added and deleted before delivery
-            }
-        }
-    }
-}
-
-struct Subscription<K, T> {
-    subscriber: Arc<Subscriber<K, T>>,
-    _cache: Arc<Mutex<State<K, T>>>,
-}
-
-impl<K: Key, T> Stream for Subscription<K, T> {
-    type Item = (Option<K>, Delta<T>);
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.subscriber.waker.register(cx.waker());
-        match self.subscriber.pop() {
-            Some(item) => Poll::Ready(Some(item)),
-            None => Poll::Pending,
-        }
+fn delta<K, T: Send + Sync + 'static>(notification: Notification<K>) -> Delta<T> {
+    let Notification::Changed(_, old, new) = notification else {
+        return Delta::Synced;
+    };
+    match (old.map(typed), new.map(typed)) {
+        (old, Some(new)) => Delta::Upsert { old, new },
+        (old, None) => Delta::Delete(old.expect("a change should have an object")),
     }
 }
 

@@ -8,9 +8,10 @@ use crate::{
 };
 use background::IdleThread;
 use std::{
+    any::Any,
     collections::BTreeMap,
     future::poll_fn,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll, Waker},
     time::Duration,
@@ -210,23 +211,34 @@ impl Env {
     /// Spawns `work` as a task of this node.
     ///
     /// Dropping the [`Task`] detaches it. After [`kill`](Self::kill), `work` is never started.
-    #[expect(clippy::disallowed_methods, reason = "this method wraps tokio::spawn")]
     pub fn spawn<T: Send + 'static>(
         &self,
         name: impl Into<String>,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
-        let (tx, rx) = oneshot::channel();
+        let (tx, done) = oneshot::channel();
+        let work = Box::pin(async move {
+            let _ = tx.send(work.await);
+        });
+        let abort = self.spawn_boxed(name.into(), work);
+        Task { done, abort }
+    }
+
+    /// Starts a task unless the node was killed. Not generic, because tokio compiles about 20 KB of
+    /// code for each type of task.
+    #[expect(clippy::disallowed_methods, reason = "this method wraps tokio::spawn")]
+    fn spawn_boxed(
+        &self,
+        name: String,
+        work: Pin<Box<dyn Future<Output = ()> + Send>>,
+    ) -> Option<AbortHandle> {
         let mut tasks = lock(&self.tasks);
         if tasks.killed {
-            return Task {
-                done: rx,
-                abort: None,
-            };
+            return None;
         }
         let id = tasks.next;
         tasks.next += 1;
-        tasks.live.insert(id, (name.into(), None));
+        tasks.live.insert(id, (name, None));
         // A runtime that is shutting down drops the future inside `spawn`, and the guard locks.
         drop(tasks);
         let entry = TaskGuard {
@@ -236,14 +248,14 @@ impl Env {
         let simulated = self.simulated;
         let abort = tokio::spawn(async move {
             let entry = entry; // deregisters the task however it ends
-            let mut work = pin!(work);
+            let mut work = work; // dropped before the guard
             let done = poll_fn(
                 |cx| match simulated && lock(&entry.tasks).suspend_if_frozen(cx) {
                     true => Poll::Pending,
                     false => work.as_mut().poll(cx),
                 },
             );
-            let _ = tx.send(done.await);
+            done.await;
         })
         .abort_handle();
         let handle = Some(abort.clone());
@@ -252,10 +264,7 @@ impl Env {
             // The node was killed meanwhile, or the task has already ended.
             abort.abort();
         }
-        Task {
-            done: rx,
-            abort: Some(abort),
-        }
+        Some(abort)
     }
 
     /// Runs `work` on a dedicated thread, so that tasks on other runtimes cannot delay it.
@@ -311,9 +320,14 @@ impl Env {
         if self.simulated {
             return Ok(work());
         }
-        tokio::task::spawn_blocking(work)
-            .await
-            .map_err(|_| TaskError)
+        // One type of task for all callers, as in `spawn_boxed`.
+        let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+        match tokio::task::spawn_blocking(work).await {
+            Ok(output) => Ok(*output
+                .downcast()
+                .expect("the output should be that of `work`")),
+            Err(_) => Err(TaskError),
+        }
     }
 
     /// Aborts every task of this node, as a power loss would, and prevents new tasks from starting.
