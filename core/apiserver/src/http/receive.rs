@@ -25,7 +25,10 @@ pub(super) const REQUEST_BYTES: usize = 16 << 10;
 /// The number of bytes of a rejected body that are read and discarded. A client that is
 /// disconnected while it sends does not see the response.
 const MAX_DISCARDED_BYTES: usize = 64 << 20;
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// As long as a request may take, since a busy server reads many bodies slowly.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest pause of a client whose body is being discarded.
+const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads a body, and adds its bytes to `charge` if there is one.
 ///
@@ -86,15 +89,15 @@ pub(super) async fn read(
 pub(super) fn abandon(env: &Env, body: Incoming) {
     if body.size_hint().lower() <= MAX_DISCARDED_BYTES as u64 {
         let timer = env.clone();
-        let work = async move { timer.timeout(DISCARD_TIMEOUT, discard(body)).await };
+        let work = async move { timer.timeout(DISCARD_TIMEOUT, discard(&timer, body)).await };
         env.spawn("apiserver/discard body", work).detach();
     }
 }
 
-async fn discard(mut body: Incoming) {
+async fn discard(env: &Env, mut body: Incoming) {
     let mut discarded = 0;
     while discarded <= MAX_DISCARDED_BYTES {
-        let Some(Ok(frame)) = body.frame().await else {
+        let Ok(Some(Ok(frame))) = env.timeout(DISCARD_IDLE_TIMEOUT, body.frame()).await else {
             return;
         };
         discarded += frame.data_ref().map_or(0, Bytes::len);
