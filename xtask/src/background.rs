@@ -32,8 +32,10 @@ impl<'scope> Background<'scope> {
         let (log, outcome) = self.0.join().expect("the thread should not panic");
         let log = String::from_utf8_lossy(&log);
         for line in log.lines().filter(|line| !line.contains(" Compiling ")) {
-            println!("{line}");
-            skipped.extend(line.strip_prefix("SKIPPED ").map(str::to_owned));
+            match line.strip_prefix("SKIPPED ") {
+                Some(reason) => skipped.push(reason.to_owned()),
+                None => println!("{line}"),
+            }
         }
         outcome
     }

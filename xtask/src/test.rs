@@ -102,6 +102,16 @@ fn run_steps<'s>(
     let facade_and_docs = (!is_quick).then(|| {
         let mut docs = cargo(&["doc", "--workspace", "--no-deps"]);
         docs.env("RUSTDOCFLAGS", "-D warnings");
+        // With the features and environment of the lints, cargo reuses their metadata of each crate.
+        docs.arg("--features=luthier/full,luthier-sched-kube/golden,luthier-store-raft/testing");
+        let driver = Path::new(env!("CARGO")).with_file_name("clippy-driver");
+        if driver.is_file() {
+            docs.env("RUSTC_WORKSPACE_WRAPPER", driver);
+            docs.env(
+                "CLIPPY_ARGS",
+                "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__",
+            );
+        }
         features::facade_checks(root).map(|mut commands| {
             commands.push(docs);
             start_when_idle(&commands)
