@@ -172,3 +172,18 @@ async fn object_stored_under_other_rules_is_finalized_but_gains_no_fault() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn job_with_spec_before_metadata_gets_generated_labels_unless_it_has_its_own() {
+    let api = simulated().await;
+    let line = "POST /apis/batch/v1/namespaces/default/jobs?dryRun=All";
+    let job = r#"{"spec":{"template":{"metadata":{"labels":{"a":"b"}},
+        "spec":{$C,"restartPolicy":"Never"}}},"metadata":{"name":"j"$L}}"#;
+    for (own, expected) in [("", Some("j")), (r#","labels":{"a":"b"}"#, None)] {
+        let body = job.replace("$C", CONTAINER).replace("$L", own);
+        let made = json_of(&send(&api, line, &[("content-type", "application/json")], body).await);
+        let labels = &made["metadata"]["labels"];
+        assert_eq!(labels["a"], "b", "{made}");
+        assert_eq!(labels["job-name"].as_str(), expected, "{made}");
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::{
     definition_tests::attempt,
+    guard_tests::{ADMIN, expect, grant, rule},
     rule_tests::rows,
     test_fixture::{json_of, simulated},
 };
@@ -11,7 +12,7 @@ use luthier_apiserver::{
 };
 use luthier_env::Env;
 use luthier_store::MemoryStore;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -119,4 +120,24 @@ async fn writer_must_be_allowed_to_read_the_parameters() {
             serde_json::from_slice(&response.into_body().collect_bytes().await.unwrap()).unwrap();
         assert_eq!(outcome(&response), row[2], "{row:?}: {response}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_change_of_a_binding_spec_needs_access_to_the_parameters() {
+    let api = simulated().await;
+    let reference = r#""paramRef":{"name":"p","parameterNotFoundAction":"Deny"}"#;
+    let (path, body) = object("binding", reference);
+    expect(&api, ADMIN, &format!("POST {path}"), body, 201).await;
+    grant(&api, "ann", "", rule(&["patch"], "*")).await;
+    let patch = json!({"spec": {"validationActions": ["Warn"]}});
+    let response = expect(&api, "ann", &format!("PATCH {path}/a"), patch, 422).await;
+    assert_eq!(outcome(&response), "spec.paramRef");
+}
+
+#[tokio::test(start_paused = true)]
+async fn webhook_url_with_empty_user_information_is_rejected_with_422() {
+    let api = simulated().await;
+    let (path, body) = object("webhook", r#""clientConfig":{"url":"https://@a.test"}"#);
+    let response = expect(&api, ADMIN, &format!("POST {path}?dryRun=All"), body, 422).await;
+    assert_eq!(outcome(&response), "webhooks[0].clientConfig.url");
 }

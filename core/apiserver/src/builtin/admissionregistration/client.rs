@@ -57,11 +57,10 @@ fn address(url: &Field<'_>, errors: &mut Errors) {
     if host.is_empty() {
         errors.invalid_as(url, "", format!("host must be specified; {FORM}"));
     }
-    for (part, what) in [
-        (user, "user information is"),
-        (fragment, "fragments are"),
-        (query, "query parameters are"),
-    ] {
+    if authority.contains('@') {
+        errors.invalid_as(url, user, "user information is not permitted in the URL");
+    }
+    for (part, what) in [(fragment, "fragments are"), (query, "query parameters are")] {
         if !part.is_empty() {
             errors.invalid_as(url, part, format!("{what} not permitted in the URL"));
         }

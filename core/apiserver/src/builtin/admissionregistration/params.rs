@@ -37,7 +37,8 @@ impl Admission for ParamAccess {
         let (kind, reference) = (new.peek("spec.paramKind"), new.peek("spec.paramRef"));
         let (field, info) = if kind.exists() && changes("spec.paramKind") {
             (kind, read_of(cx, Some(object), "*", "*"))
-        } else if reference.exists() && (changes("spec.paramRef") || changes("spec.policyName")) {
+        } else if reference.exists() && changes("spec") {
+            // Other matches or actions can also bring the messages to the writer.
             let policies = review.kind.plural.replace("policybindings", "policies");
             let policy = cx
                 .find(GROUP, &policies, "", &new.peek("spec.policyName").text())

@@ -22,6 +22,7 @@ const LABELS: [(&str, &str); 4] = [
 
 pub(super) fn resource(kind: Arc<Kind>) -> Resource {
     let rules = Rules::new(validate)
+        .with_defaults(renumber_spec)
         .with_prepare(prepare)
         .with_warnings(warnings);
     let mut resource = rules.resource(kind, COLUMNS);
@@ -73,6 +74,23 @@ fn duration(row: Row<'_>) -> String {
     let end = row.text("status.completionTime").parse().unwrap_or(row.now);
     row.some("status.startTime")
         .map_or_else(String::new, |start| since(Some(&start), end))
+}
+
+/// Recreates a spec that was sent before the metadata, if the labels are about to be defaulted.
+/// [`has_default_labels`] recognizes the default by the order of the nodes.
+fn renumber_spec(job: &mut Tree) {
+    let root = job.root();
+    if let Some(spec) = job.get(root, "spec")
+        && job.get(root, "metadata") > Some(spec)
+        && job.path(&["metadata", "labels"]).is_none()
+        && Field::root(job)
+            .peek("spec.template.metadata.labels")
+            .exists()
+    {
+        let sent = job.clone();
+        job.unlink(root, spec);
+        job.graft(root, "spec", &sent, spec);
+    }
 }
 
 /// Gives a new Job the labels that identify its pods, and a selector for them.

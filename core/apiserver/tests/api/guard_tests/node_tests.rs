@@ -71,6 +71,8 @@ async fn node_changes_nothing_that_would_widen_its_rights() {
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node", "name": "n", "uid": uid, "controller": true}]);
         pod
     };
+    let with_volume =
+        |kind: &str, source: Value| mirror(json!({"volumes": [{"name": "v", kind: source}]}));
     let (create, status) = (format!("POST {PODS}"), format!("PATCH {PODS}/own/status"));
     let adopted = json!([{"name": "gpu", "resourceClaimName": "foreign"}]);
     let extended = json!({"resourceClaimName": "foreign", "requestMappings": []});
@@ -98,6 +100,12 @@ async fn node_changes_nothing_that_would_widen_its_rights() {
         (
             &create,
             mirror(json!({"imagePullSecrets": [{"name": "s"}]})),
+            403,
+        ),
+        (&create, with_volume("secret", json!({})), 403),
+        (
+            &create,
+            with_volume("projected", json!({"sources": [{}]})),
             403,
         ),
         (&create, mirror(json!({})), 201),

@@ -10,8 +10,12 @@ use luthier_object::{
     tree::Tree,
 };
 
-/// Volume types that refer to an API object which the node authorizer does not track.
-const VOLUME_REFERENCES: [(&str, &str); 3] = [
+/// Volume types that refer to an API object, whether or not they name one.
+const VOLUME_REFERENCES: [(&str, &str); 7] = [
+    ("azureFile", "secrets"),
+    ("configMap", "configmaps"),
+    ("persistentVolumeClaim", "persistentvolumeclaims"),
+    ("secret", "secrets"),
     ("csi", "csidrivers (via CSI volumes)"),
     ("glusterfs", "endpoints (via glusterFS volumes)"),
     (
@@ -104,11 +108,15 @@ fn reference(pod: &Tree) -> Option<&'static str> {
         let found = table.iter().find(|(field, _)| pod.get(at, field).is_some());
         found.map(|(_, resource)| *resource)
     };
+    let by_source = |at| {
+        let is_other = pod.get(at, "downwardAPI").is_none();
+        find(at, &SOURCE_REFERENCES)
+            .or(is_other.then_some("projected sources other than downwardAPI"))
+    };
     let claims = items(pod.root(), &["spec", "resourceClaims"]).next();
     let by_volume = items(pod.root(), &["spec", "volumes"]).find_map(|volume| {
         let mut sources = items(volume, &["projected", "sources"]);
-        find(volume, &VOLUME_REFERENCES)
-            .or_else(|| sources.find_map(|at| find(at, &SOURCE_REFERENCES)))
+        find(volume, &VOLUME_REFERENCES).or_else(|| sources.find_map(by_source))
     });
     let tracked = refers_to(pod).first().copied();
     tracked.or(claims.map(|_| "resourceclaims")).or(by_volume)
