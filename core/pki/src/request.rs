@@ -35,7 +35,8 @@ impl SigningRequest {
     /// decoding.
     ///
     /// # Errors
-    /// `Malformed` if the request cannot be parsed or its signature is invalid.
+    /// `Malformed` if the request cannot be parsed, its signature is invalid, or its common name or
+    /// an organization is in an encoding other than UTF-8 or ASCII.
     pub fn parse(pem: &str) -> Result<Self> {
         let malformed = || Error::new(ErrorKind::Malformed, "read", "certificate request");
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
@@ -45,6 +46,15 @@ impl SigningRequest {
             .verify_signature()
             .map_err(|e| malformed().with_source(e))?;
         let info = &parsed.certification_request_info;
+        // The subject is signed as it is, and other programs would read a name that no rule saw.
+        let mut identity = info
+            .subject
+            .iter_common_name()
+            .chain(info.subject.iter_organization());
+        if identity.any(|attribute| attribute.as_str().is_err()) {
+            let why = "the common name and organizations must be UTF8String or PrintableString";
+            return Err(malformed().with_source(std::io::Error::other(why)));
+        }
         let public_key = rcgen::SubjectPublicKeyInfo::from_der(info.subject_pki.raw)
             .map_err(|e| malformed().with_source(e))?;
         let (mut names, mut other_names) = (Vec::new(), Vec::new());
@@ -103,4 +113,31 @@ pub(crate) fn create(template: &CertificateTemplate) -> Result<(String, String)>
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let request = params.serialize_request(&key).map_err(failed)?;
     Ok((request.pem().map_err(failed)?, key.serialize_pem()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::{DnType, DnValue};
+
+    #[test]
+    fn identity_in_a_legacy_encoding_is_rejected() {
+        let parse = |kind: DnType, value: &DnValue| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(kind, value.clone());
+            let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+            SigningRequest::parse(&params.serialize_request(&key).unwrap().pem().unwrap())
+        };
+        let name = "system:masters";
+        for value in [
+            DnValue::BmpString(name.try_into().unwrap()),
+            DnValue::TeletexString(name.try_into().unwrap()),
+        ] {
+            assert!(parse(DnType::OrganizationName, &value).is_err());
+            assert!(parse(DnType::CommonName, &value).is_err());
+            assert!(parse(DnType::LocalityName, &value).is_ok());
+        }
+        let request = parse(DnType::OrganizationName, &name.into()).unwrap();
+        assert_eq!(request.subject.groups, [name]);
+    }
 }
