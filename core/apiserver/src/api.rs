@@ -19,7 +19,10 @@ use crate::{
 use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, Env};
 use luthier_store::Store;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 /// The longest time that [`ApiServer::withdraw`] waits for the store.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
@@ -138,7 +141,11 @@ impl ApiServer {
     /// Service `kubernetes`, permanently. Call it before a graceful shutdown; otherwise pods keep
     /// connecting to this server until its lease expires. If the store does not respond within 2 s,
     /// this logs a warning and returns.
+    ///
+    /// From now on the server fails `/readyz` and `/healthz`, but still serves requests.
     pub async fn withdraw(&self) {
+        let cx = &self.0.server.cx;
+        cx.has_withdrawn.store(true, Ordering::Relaxed);
         let Some(advertiser) = &self.0.advertiser else {
             return;
         };

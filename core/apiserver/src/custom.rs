@@ -51,7 +51,7 @@ pub use version::{kinds, priority};
 
 use crate::{
     dial::Dialer,
-    extend::{Extensions, Resource},
+    extend::{Context, Extensions, Resource},
     tables::Printer,
 };
 use luthier_object::{
@@ -107,6 +107,22 @@ pub(crate) fn resources(definition: &Tree) -> Result<Vec<Resource>, String> {
         resource.current_since = u64::MAX;
     }
     Ok(resources)
+}
+
+/// Returns the plural and group of each kind whose definition is being deleted.
+pub(crate) fn terminating(cx: &Context) -> Vec<(String, String)> {
+    let (view, mut found) = (cx.view(), Vec::new());
+    for definition in view.resource(GROUP, PLURAL).iter() {
+        // A built-in or an embedder's kind does not depend on a definition that has its name.
+        if definition.is_terminating()
+            && let Some((plural, group)) = definition.name().split_once('.')
+            && let Some(resource) = cx.catalog.versions(group, plural).pop()
+            && resource.defined_at > 0
+        {
+            found.push((plural.to_owned(), group.to_owned()));
+        }
+    }
+    found
 }
 
 /// Returns the columns of a kind that was made from a definition.

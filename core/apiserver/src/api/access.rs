@@ -124,6 +124,7 @@ impl Access {
             };
             let installed = config.and_then(|config| {
                 configuration::install(env, extensions, dialer, &config, &oidc.algorithms)
+                    .map_err(name_flag)
             });
             installed.map_err(invalid("use the OIDC issuer", Path::new(&oidc.issuer)))?;
         }
@@ -172,6 +173,22 @@ impl Access {
 fn invalid(op: &'static str, subject: &Path) -> impl FnOnce(String) -> BuildError {
     move |why| {
         BuildError::new(BuildErrorKind::InvalidConfig, op, subject.display()).with_detail(why)
+    }
+}
+
+/// Replaces the field in an error about [`Oidc::to_config`]'s result with the flag that sets it.
+fn name_flag(error: String) -> String {
+    const FLAGS: [(&str, &str); 5] = [
+        ("jwt[0].issuer.url", "issuer-url"),
+        ("jwt[0].issuer.audiences", "client-id"),
+        ("jwt[0].issuer.certificateAuthority", "ca-file"),
+        ("jwt[0].claimMappings.username", "username-claim"),
+        ("jwt[0].claimValidationRules", "required-claim"),
+    ];
+    let found = FLAGS.iter().find(|(field, _)| error.starts_with(*field));
+    match found.zip(error.split_once(": ")) {
+        Some(((_, flag), (_, why))) => format!("--oidc-{flag}: {why}"),
+        None => error,
     }
 }
 
@@ -255,7 +272,7 @@ impl Oidc {
     /// Returns the equivalent AuthenticationConfiguration.
     fn to_config(&self) -> Result<Value, String> {
         if self.algorithms.is_empty() {
-            return Err("it needs at least one signing algorithm".into());
+            return Err("--oidc-signing-algs: needs at least one signing algorithm".into());
         }
         let authority = self.ca_file.as_deref().map(file::read_named).transpose()?;
         let prefix = match &self.username_prefix {

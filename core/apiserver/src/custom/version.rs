@@ -79,11 +79,8 @@ pub fn kinds(definition: &Tree) -> Vec<Kind> {
 /// `is_stored` whether the definition is an object of the API.
 pub(super) fn resources(definition: &Tree, source: &Bytes, is_stored: bool) -> Vec<Resource> {
     let (mut served, mut stored) = (Vec::new(), None);
-    let has_webhook = Json::root(definition).text("spec.conversion.strategy") == "Webhook";
     let mut unserved = Vec::new();
-    for version in
-        versions(definition).filter(|one| has_webhook || one.flag("served") || one.flag("storage"))
-    {
+    for version in versions(definition) {
         let kind = Arc::new(kind(version, source));
         if version.flag("storage") {
             stored = Some(kind.clone());

@@ -38,6 +38,14 @@ impl Catalog {
         versions.cloned().unwrap_or_default()
     }
 
+    /// Returns the served versions of a resource, and then those that are only defined.
+    pub(crate) fn defined_versions(&self, group: &str, plural: &str) -> Vec<Arc<Resource>> {
+        let mut all = self.versions(group, plural);
+        let unserved = all.first().map(|first| first.unserved.clone());
+        all.extend(unserved.unwrap_or_default());
+        all
+    }
+
     /// Replaces all versions of a resource. Without any, it is no longer served.
     pub(crate) fn replace(&self, group: &str, plural: &str, versions: Vec<Arc<Resource>>) {
         let entries = &mut *self.0.write().unwrap_or_else(PoisonError::into_inner);

@@ -28,6 +28,8 @@ pub struct Context {
     pub(crate) closing: Cancel,
     /// Set once the server is ready for requests.
     pub(crate) has_started: AtomicBool,
+    /// Set once a graceful shutdown has begun.
+    pub(crate) has_withdrawn: AtomicBool,
     pub(crate) authenticators: Vec<Arc<dyn Authenticator>>,
     pub(crate) authorizers: Vec<Arc<dyn Authorizer>>,
     pub(crate) admission: Vec<Arc<dyn Admission>>,
@@ -45,6 +47,7 @@ impl Context {
             catalog: extensions.catalog.clone(),
             closing: Cancel::new(),
             has_started: AtomicBool::new(false),
+            has_withdrawn: AtomicBool::new(false),
             authenticators: extensions.authenticators.clone(),
             authorizers: extensions.authorizers.clone(),
             admission: extensions.admission.clone(),

@@ -37,7 +37,7 @@ pub struct Resource {
     pub(crate) current_since: u64,
     /// The revision at which the watches of the previous definition end.
     pub(crate) defined_at: u64,
-    /// Versions that are not served, but in which objects may be stored.
+    /// Versions that are not served. Objects may be stored in them, and admission rules may name them.
     pub(crate) unserved: Vec<Arc<Self>>,
     pub(crate) mask: FieldMask,
     /// Whether the strategies are those of a built-in kind.

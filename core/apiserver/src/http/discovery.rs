@@ -2,6 +2,8 @@
 
 use super::{Router, render};
 use crate::{
+    custom,
+    extend::Context,
     plugins::aggregation::Group,
     request::Request,
     response::{ApiResponse, Body, Format, Media, Offer, choices},
@@ -9,7 +11,7 @@ use crate::{
 use bytes::Bytes;
 use http::{HeaderValue, header};
 use luthier_object::{
-    kinds::{BUILTIN, Kind, Subresource, Table, Verbs},
+    kinds::{BUILTIN, Kind, Subresource, Table},
     status::{Result, Status},
     wire::protobuf,
 };
@@ -34,6 +36,7 @@ struct Rendered {
     /// Weak, so that it keeps no schema of a deleted kind.
     kinds: std::sync::Weak<Table>,
     groups: Vec<Group>,
+    terminating: Vec<(String, String)>,
     body: Bytes,
     tag: HeaderValue,
 }
@@ -66,9 +69,16 @@ pub(super) fn root(router: &Router, request: &Request, is_core: bool) -> Result<
             .unwrap_or_else(PoisonError::into_inner)
     };
     let cached = cache().get(&(is_core, media_name)).cloned();
+    let terminating = custom::terminating(&router.cx);
     let rendered = match cached {
-        Some(old) if old.kinds.as_ptr() == Arc::as_ptr(&kinds) && old.groups == groups => old,
-        _ => Arc::new(Rendered::new(&kinds, groups, media)?),
+        Some(old)
+            if old.kinds.as_ptr() == Arc::as_ptr(&kinds)
+                && old.groups == groups
+                && old.terminating == terminating =>
+        {
+            old
+        }
+        _ => Arc::new(Rendered::new(&kinds, groups, terminating, media)?),
     };
     cache().insert((is_core, media_name), rendered.clone());
     let mut response = match request.headers.get(header::IF_NONE_MATCH) == Some(&rendered.tag) {
@@ -95,13 +105,14 @@ pub(super) fn group(router: &Router, name: &str) -> Option<Value> {
 }
 
 /// Returns the APIResourceList of a version that this server serves itself.
-pub(super) fn resources(kinds: &Table, group: &str, version: &str) -> Option<Value> {
+pub(super) fn resources(cx: &Context, group: &str, version: &str) -> Option<Value> {
+    let (kinds, terminating) = (cx.kinds(), custom::terminating(cx));
     let mut all = Vec::new();
-    for kind in kinds_of(kinds, group, version) {
-        all.push(resource(kind));
+    for kind in kinds_of(&kinds, group, version) {
+        all.push(resource(kind, &terminating));
         all.extend(kind.subresources.iter().map(|s| subresource(kind, s)));
     }
-    let name = kinds_of(kinds, group, version).next()?.api_version();
+    let name = kinds_of(&kinds, group, version).next()?.api_version();
     let mut list = json!({"kind": "APIResourceList", "groupVersion": name, "resources": all});
     if !group.is_empty() {
         list["apiVersion"] = "v1".into();
@@ -144,11 +155,16 @@ fn aggregated_media(accept: &str) -> Option<(Media, &'static str)> {
 }
 
 impl Rendered {
-    fn new(kinds: &Arc<Table>, groups: Vec<Group>, media: Media) -> Result<Self> {
+    fn new(
+        kinds: &Arc<Table>,
+        groups: Vec<Group>,
+        terminating: Vec<(String, String)>,
+        media: Media,
+    ) -> Result<Self> {
         let mut list = json!({"kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}});
         list["items"] = groups
             .iter()
-            .map(|group| aggregated_group(kinds, group))
+            .map(|group| aggregated_group(kinds, group, &terminating))
             .collect();
         let body = match media {
             Media::Protobuf => protobuf::document::discovery(&list),
@@ -160,6 +176,7 @@ impl Rendered {
         Ok(Self {
             kinds: Arc::downgrade(kinds),
             groups,
+            terminating,
             body: body.into(),
             tag,
         })
@@ -183,27 +200,27 @@ fn kinds_of<'a>(
         .filter(move |kind| kind.group == group && kind.version == version)
 }
 
-/// Lists verbs for discovery. Kubernetes uses another order for custom resources.
-fn verbs(verbs: Verbs, custom: bool) -> Value {
-    const CUSTOM: [&str; 8] = [
-        "delete",
-        "deletecollection",
-        "get",
-        "list",
-        "patch",
-        "create",
-        "update",
-        "watch",
-    ];
-    match custom {
-        true => CUSTOM.into_iter().filter(|v| verbs.contains(v)).collect(),
-        false => verbs.iter().collect(),
+/// Lists the verbs of a kind. Kubernetes uses another order for custom resources, and omits the
+/// writes while their definition is deleted, although updates still work.
+fn verbs(kind: &Kind, terminating: &[(String, String)]) -> Value {
+    if !kind.custom {
+        return kind.verbs.iter().collect();
     }
+    let is_own =
+        |(plural, group): &(String, String)| *kind.plural == **plural && *kind.group == **group;
+    let listed = match terminating.iter().any(is_own) {
+        true => "delete deletecollection get list watch",
+        false => "delete deletecollection get list patch create update watch",
+    };
+    listed
+        .split(' ')
+        .filter(|verb| kind.verbs.contains(verb))
+        .collect()
 }
 
-fn resource(kind: &Kind) -> Value {
+fn resource(kind: &Kind, terminating: &[(String, String)]) -> Value {
     let mut out = json!({
-        "name": kind.plural, "singularName": kind.singular, "namespaced": kind.namespaced, "kind": kind.kind, "verbs": verbs(kind.verbs, kind.custom)
+        "name": kind.plural, "singularName": kind.singular, "namespaced": kind.namespaced, "kind": kind.kind, "verbs": verbs(kind, terminating)
     });
     if !kind.short_names.is_empty() {
         out["shortNames"] = json!(kind.short_names);
@@ -219,7 +236,7 @@ fn resource(kind: &Kind) -> Value {
 
 fn subresource(kind: &Kind, sub: &Subresource) -> Value {
     let mut out = json!({
-        "name": format!("{}/{}", kind.plural, sub.name), "singularName": "", "namespaced": kind.namespaced, "kind": sub.kind, "verbs": verbs(sub.verbs, false)
+        "name": format!("{}/{}", kind.plural, sub.name), "singularName": "", "namespaced": kind.namespaced, "kind": sub.kind, "verbs": Value::from_iter(sub.verbs.iter())
     });
     if (&sub.group, &sub.version) != (&kind.group, &kind.version) {
         out["group"] = json!(sub.group);
@@ -228,12 +245,12 @@ fn subresource(kind: &Kind, sub: &Subresource) -> Value {
     out
 }
 
-fn aggregated_group(kinds: &Table, group: &Group) -> Value {
+fn aggregated_group(kinds: &Table, group: &Group, terminating: &[(String, String)]) -> Value {
     let versions = group.versions.iter().map(|(version, remote)| {
         let resources: Vec<Value> = match remote {
             Some(remote) => remote.resources.to_vec(),
             None => kinds_of(kinds, &group.name, version)
-                .map(|kind| aggregated(kind))
+                .map(|kind| aggregated(kind, terminating))
                 .collect(),
         };
         let is_current = remote.as_ref().is_none_or(|remote| remote.is_current);
@@ -251,7 +268,7 @@ fn aggregated_group(kinds: &Table, group: &Group) -> Value {
     json!({"metadata": metadata, "versions": Value::from_iter(versions)})
 }
 
-fn aggregated(kind: &Kind) -> Value {
+fn aggregated(kind: &Kind, terminating: &[(String, String)]) -> Value {
     let custom = kind.custom;
     // Kubernetes' own kinds leave group and version of their own kind empty.
     let response = |group: &str, version: &str, name: &str| match (group, version)
@@ -263,7 +280,7 @@ fn aggregated(kind: &Kind) -> Value {
     };
     let mut out = json!({
         "resource": kind.plural, "responseKind": response(&kind.group, &kind.version, &kind.kind),
-        "scope": if kind.namespaced { "Namespaced" } else { "Cluster" }, "singularResource": kind.singular, "verbs": verbs(kind.verbs, kind.custom)
+        "scope": if kind.namespaced { "Namespaced" } else { "Cluster" }, "singularResource": kind.singular, "verbs": verbs(kind, terminating)
     });
     if !kind.short_names.is_empty() {
         out["shortNames"] = json!(kind.short_names);
@@ -273,7 +290,7 @@ fn aggregated(kind: &Kind) -> Value {
     }
     if !kind.subresources.is_empty() {
         let all = kind.subresources.iter().map(|s| {
-            json!({"subresource": s.name, "responseKind": response(&s.group, &s.version, &s.kind), "verbs": verbs(s.verbs, false)})
+            json!({"subresource": s.name, "responseKind": response(&s.group, &s.version, &s.kind), "verbs": Value::from_iter(s.verbs.iter())})
         });
         out["subresources"] = all.collect();
     }

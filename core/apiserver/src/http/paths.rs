@@ -14,7 +14,7 @@ use http::{Method, header};
 use luthier_env::Impact;
 use luthier_object::status::{Result, Status};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 /// The Kubernetes version whose API is served.
 const VERSION: (&str, &str, &str) = ("1", "36", "v1.36.2");
@@ -53,7 +53,7 @@ pub(super) async fn respond(
         Method::GET => check_routable(request.header(header::ACCEPT), produced),
         _ => Err(Status::method_not_allowed()),
     };
-    let resources = |group, version| match discovery::resources(&cx.kinds(), group, version) {
+    let resources = |group, version| match discovery::resources(cx, group, version) {
         Some(list) if is_builtin_group(cx, group) => {
             routed(ROUTED).and_then(|()| document(request, &list))
         }
@@ -166,6 +166,11 @@ async fn health(
             Ok(Err(status)) => store.failed(status),
             Err(_) => store.failed(format_args!("no response within {READYZ_TIMEOUT:?}")),
         }
+    }
+    let shutdown = cx.env.check("shutdown", "the API server", Impact::Unready);
+    let shutdown = shutdown.with_grace(Duration::ZERO);
+    if cx.has_withdrawn.load(Ordering::Relaxed) {
+        shutdown.failed("it is shutting down");
     }
     if let [endpoint] = parts {
         metrics.probes.record(cx.env.health(), endpoint);

@@ -134,14 +134,28 @@ fn served(cx: &Context, kind: &Kind) -> Result<Arc<Resource>, Status> {
         .ok_or_else(Status::no_such_resource)
 }
 
-/// Converts an object between two served versions of its kind.
+/// Returns the resource of a kind, also in a version that is defined but not served.
+fn defined(cx: &Context, kind: &Kind) -> Result<Arc<Resource>, Status> {
+    if let Some(resource) = cx.catalog.get(&kind.group, &kind.version, &kind.plural) {
+        return Ok(resource);
+    }
+    let all = cx.catalog.defined_versions(&kind.group, &kind.plural);
+    let found = all.iter().find(|one| one.kind.version == kind.version);
+    let found = found.ok_or_else(Status::no_such_resource)?;
+    let mut resource = Resource::clone(found);
+    // Only the served versions hold the converter.
+    resource.converter.clone_from(&all[0].converter);
+    Ok(Arc::new(resource))
+}
+
+/// Converts an object between two versions of its kind.
 async fn convert(cx: &Context, from: &Kind, to: &Kind, object: &mut Tree) -> Result<(), Status> {
     // The storage version of a kind may have no converter.
-    let own = served(cx, from)?;
+    let own = defined(cx, from)?;
     let resource = if own.converter.is_some() {
         own
     } else {
-        served(cx, to)?
+        defined(cx, to)?
     };
     resource.convert(cx, to, std::slice::from_mut(object)).await
 }

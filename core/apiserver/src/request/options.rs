@@ -99,7 +99,8 @@ pub enum Policy {
 
 impl DeleteOptions {
     /// Returns the options of a request. Unlike in Kubernetes, `dryRun` in the query holds even if
-    /// there is a body.
+    /// there is a body, and an unknown media type is read as JSON, which clients of earlier
+    /// releases may rely on.
     pub(crate) fn of(request: &Request, body: &Bytes) -> Result<Self> {
         let media = request.header(http::header::CONTENT_TYPE).unwrap_or("");
         let mut options = match media.split(';').next().unwrap_or("").trim() {

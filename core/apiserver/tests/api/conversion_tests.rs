@@ -1,9 +1,11 @@
 //! Conversion webhooks.
 
 use super::{
+    auth_tests::yaml,
     definition_tests::{
         FOOS_V2, MERGE, attempt, condition, foo_with, install, message, uninstall, with_spec,
     },
+    policy_tests,
     test_fixture::{DEFINITIONS, FOOS, get, json_of, send, settle, simulated, write},
 };
 use kube::client::Body;
@@ -289,4 +291,32 @@ async fn deletion_converts_once_and_a_collection_gives_up_on_a_hanging_webhook()
         );
     }
     assert_eq!(get(&api, FOOS_V2).await["items"], json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn policy_for_an_unserved_version_applies_to_the_served_ones() {
+    let policy = "
+        matchConstraints:
+          resourceRules:
+          - {apiGroups: [example.com], apiVersions: [v2], resources: [foos], operations: [CREATE]}
+        mutations:
+        - patchType: JSONPatch
+          jsonPatch:
+            expression: >-
+              [JSONPatch{op: 'add', path: '/metadata/annotations', value: {'a': object.apiVersion}}]";
+    for conversion in [json!({}), json!({"strategy": "None", "webhook": null})] {
+        let ((api, _), mut patch) = (started().await, two_versions());
+        patch["spec"]["versions"][1]["served"] = false.into();
+        patch["spec"]["conversion"] = conversion;
+        write(
+            &api,
+            &format!("PATCH {DEFINITIONS}/foos.example.com"),
+            patch,
+        )
+        .await;
+        policy_tests::install(&api, &yaml(policy), &Value::Null).await;
+        let object = foo_with("a", json!({"old": "x"}));
+        let made = write(&api, &format!("POST {FOOS}"), object).await;
+        assert_eq!(made["metadata"]["annotations"]["a"], "example.com/v2");
+    }
 }

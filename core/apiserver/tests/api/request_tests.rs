@@ -307,3 +307,54 @@ async fn custom_resource_without_its_kind_or_version_is_rejected() {
     let response = send(&api, &format!("POST {FOOS}"), &[], body).await;
     assert_eq!(response.status(), 400);
 }
+
+#[tokio::test(start_paused = true)]
+async fn discovery_omits_the_writes_of_a_terminating_definition() {
+    let (api, mut held) = (simulated().await, foo("a"));
+    define(&api, anything()).await;
+    held["metadata"]["finalizers"] = json!(["example.com/a"]);
+    write(&api, &format!("POST {FOOS}"), held).await;
+    let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+    let headers = [("accept", accept)];
+    let before = send(&api, "GET /apis", &headers, "").await;
+    let line = format!("DELETE {DEFINITIONS}/foos.example.com");
+    write(&api, &line, json!({})).await;
+    settle(&api).await;
+    let after = send(&api, "GET /apis", &headers, "").await;
+    assert_ne!(before.headers()["etag"], after.headers()["etag"]);
+    assert_eq!(
+        get(&api, "/apis/example.com/v1").await["resources"][0]["verbs"],
+        json!(["delete", "deletecollection", "get", "list", "watch"])
+    );
+    let release = json!({"metadata": {"finalizers": null}});
+    write(&api, &format!("PATCH {FOOS}/a"), release).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn withdrawn_server_is_live_but_not_ready() {
+    let api = simulated().await;
+    assert_eq!(
+        send(&api, "GET /readyz/shutdown", &[], "").await.status(),
+        200
+    );
+    api.withdraw().await;
+    for (path, code) in [("readyz/shutdown", 500), ("readyz", 500), ("livez", 200)] {
+        let response = send(&api, &format!("GET /{path}"), &[], "").await;
+        assert_eq!(response.status(), code, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn delete_options_of_an_unknown_media_type_are_never_ignored() {
+    let (api, map) = (simulated().await, json!({"metadata": {"name": "a"}}));
+    write(&api, &format!("POST {MAPS}"), map).await;
+    let form = [("content-type", "application/x-www-form-urlencoded")];
+    for (body, code) in [
+        ("dryRun=All", 400),
+        (r#"{"preconditions": {"uid": "other"}}"#, 409),
+        ("{}", 200),
+    ] {
+        let response = send(&api, &format!("DELETE {MAPS}/a"), &form, body).await;
+        assert_eq!(response.status(), code, "{body}");
+    }
+}

@@ -46,6 +46,11 @@ async fn serve(
             response["warnings"] = yaml("[careful]");
             response["status"] = yaml("{code: 409, reason: Conflict, message: taken}");
         }
+        "veto" => {
+            patch("[]");
+            response["allowed"] = false.into();
+            response["patchType"] = "MergePatch".into();
+        }
         "garbage" => patch("1"),
         "misfit" => patch("[{op: add, path: /data, value: {a: b}}, {op: remove, path: /absent}]"),
         "mistype" => patch("[{op: add, path: /data, value: 1}]"),
@@ -319,4 +324,11 @@ async fn other_requests_go_on_while_a_webhook_hangs() {
         _ = held => panic!("the other requests waited for the webhook"),
         map = others => assert_eq!(map["kind"], "ConfigMap"),
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_with_an_unknown_patch_type_does_not_fail_open() {
+    let ((api, _), map) = (start().await, yaml("metadata: {name: m}"));
+    configure(&api, "mutating", &[("veto", "failurePolicy: Ignore")]).await;
+    expect(&api, ADMIN, &format!("POST {MAPS}"), map, 400).await;
 }

@@ -411,3 +411,19 @@ async fn authorization_webhook_decides_after_rbac_is_cached_and_fails_closed() {
     assert_eq!(review["status"]["allowed"], false);
     assert!(review["status"]["evaluationError"].is_string());
 }
+
+#[tokio::test(start_paused = true)]
+async fn invalid_oidc_setting_is_named_by_its_flag() {
+    let (valid, pem) = (|| Oidc::new(URL, "k"), file("no certificate"));
+    for (oidc, flag) in [
+        (Oidc::new("http://idp.test", "k"), "issuer-url"),
+        (Oidc::new(URL, ""), "client-id"),
+        (valid().with_ca_file(pem.path()), "ca-file"),
+        (valid().with_username_claim(""), "username-claim"),
+        (valid().with_required_claim("", "a"), "required-claim"),
+    ] {
+        let access = Access::default().with_oidc(oidc);
+        let error = Peer::default().start(access).await.unwrap_err();
+        assert!(error.contains(&format!("--oidc-{flag}: ")), "{error}");
+    }
+}

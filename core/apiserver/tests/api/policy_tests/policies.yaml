@@ -157,6 +157,14 @@ JSON patch:
     - {do: *post, with: *one, has: {data: {a: b}}}
     - {do: *post, with: *two, has: {data: {a: bxx}}}
     - {do: *post, with: *none, fails: JSON Patch, has: {code: 403, reason: Invalid}}
+test below a missing field:
+  policy:
+    mutations:
+      - patchType: JSONPatch
+        jsonPatch: {expression: "[JSONPatch{op: 'test', path: '/data/c', value: 'd'}]"}
+  steps:
+    - {do: *post, with: *one}
+    - {do: *post, with: *none, fails: JSON Patch}
 equivalent version:
   policy:
     matchConstraints:

@@ -94,11 +94,7 @@ impl Endpoint {
             .into_iter()
             .filter(|text| !text.is_empty())
             .for_each(|text| request.warn(text));
-        if review
-            .get(response, "allowed")
-            .and_then(|at| review.bool(at))
-            != Some(true)
-        {
+        if !is_allowed(&review, response) {
             return Ok(Verdict::Denied(denial(name, &review, response)));
         }
         if patch.is_empty() || !mutates {
@@ -186,11 +182,22 @@ impl Endpoint {
                 Err("validating webhook may not return response.patch or response.patchType".into())
             }
             (Some("JSONPatch"), false) => Ok((response, patch)),
+            // The patch of a denial is not used, so its type must not make the call fail open.
+            (Some(other), false) if !other.is_empty() && !is_allowed(review, response) => {
+                Ok((response, patch))
+            }
             _ => {
                 Err("response.patch and the response.patchType JSONPatch must come together".into())
             }
         }
     }
+}
+
+fn is_allowed(review: &Tree, response: NodeId) -> bool {
+    review
+        .get(response, "allowed")
+        .and_then(|at| review.bool(at))
+        == Some(true)
 }
 
 /// Reads bytes as Go does: base64, or a list of numbers, which kube-rs sends.

@@ -103,7 +103,7 @@ impl Criteria {
         rules.find_map(|rule| {
             let mut others = groups
                 .iter()
-                .flat_map(|group| cx.catalog.versions(group, &own.plural));
+                .flat_map(|group| cx.catalog.defined_versions(group, &own.plural));
             let found = others.find(|other| {
                 rule.selects_version(&other.kind)
                     && (review.subresource.is_empty()

@@ -2,7 +2,7 @@
 
 use crate::{
     extend::{Context, Review, restore},
-    plugins::admission::{convert, items, served},
+    plugins::admission::{convert, defined, items, served},
     registry::view_of,
     request::{Operation, Policy},
 };
@@ -138,7 +138,7 @@ impl<'a> Subject<'a> {
         if review.operation != Operation::Connect {
             changed = body::read(kind, None, changed.bytes().into(), validation, &mut |_| {})?;
             match self.is_whole() {
-                true => served(cx, kind)?.set_defaults(&mut changed),
+                true => defined(cx, kind)?.set_defaults(&mut changed),
                 false => schema::fill(&kind.schema, kind.root, &mut changed),
             }
         }
