@@ -160,7 +160,7 @@ pub(crate) fn decode(text: &str) -> String {
 }
 
 /// Decodes a path. As in Kubernetes it is split afterwards, so that no name contains a slash.
-fn decode_path(path: &str) -> Cow<'_, str> {
+pub(crate) fn decode_path(path: &str) -> Cow<'_, str> {
     if path.contains('%') {
         decode(path).into()
     } else {

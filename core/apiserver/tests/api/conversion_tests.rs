@@ -320,3 +320,23 @@ async fn policy_for_an_unserved_version_applies_to_the_served_ones() {
         assert_eq!(made["metadata"]["annotations"]["a"], "example.com/v2");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn exact_rule_for_the_requested_version_holds_while_the_webhook_is_down() {
+    let policy = "
+        matchConstraints:
+          matchPolicy: Exact
+          resourceRules:
+          - {apiGroups: [example.com], apiVersions: [v2], resources: [foos], operations: [DELETE]}
+        validations: [{expression: 'false'}]";
+    let api = simulated().await;
+    install(&api, two_versions()).await;
+    write(&api, &format!("POST {FOOS}"), foo_with("a", json!({}))).await;
+    policy_tests::install(&api, &yaml(policy), &Value::Null).await;
+    let response = attempt(&api, &format!("DELETE {FOOS_V2}/a"), &json!({})).await;
+    assert!(
+        message(&response).contains("conversion webhook"),
+        "{response:?}"
+    );
+    write(&api, &format!("DELETE {FOOS}/a"), json!({})).await;
+}

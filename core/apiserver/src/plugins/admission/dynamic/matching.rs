@@ -7,7 +7,7 @@ use crate::{
         access::{lookup, strings},
         admission::items,
     },
-    request::{Operation, Selector},
+    request::{Operation, Selector, decode_path},
 };
 use luthier_object::{
     kinds::Kind,
@@ -71,22 +71,28 @@ impl Criteria {
         review: &Review<'_>,
         new: Option<&Tree>,
     ) -> Result<Option<Arc<Kind>>> {
-        let kind = match &self.rules {
-            Some(rules) => self.find(rules, cx, review),
-            None => Some(review.kind.clone()),
+        let in_version = |own: &Arc<Kind>| {
+            let kind = match &self.rules {
+                Some(rules) => self.find(rules, own, cx, review),
+                None => Some(own.clone()),
+            };
+            kind.filter(|_| self.find(&self.excluded, own, cx, review).is_none())
         };
+        let kind = in_version(review.kind).or_else(|| in_version(&replaced_version(cx, review)?));
         let is_selected = kind.is_some()
-            && self.find(&self.excluded, cx, review).is_none()
             && self.selects_object(review, new)
             && self.selects_namespace(cx, review, new).await?;
         Ok(kind.filter(|_| is_selected))
     }
 
-    fn find(&self, rules: &[Rule], cx: &Context, review: &Review<'_>) -> Option<Arc<Kind>> {
-        let (own, mut rules) = (
-            review.kind,
-            rules.iter().filter(|rule| rule.selects_target(review)),
-        );
+    fn find(
+        &self,
+        rules: &[Rule],
+        own: &Arc<Kind>,
+        cx: &Context,
+        review: &Review<'_>,
+    ) -> Option<Arc<Kind>> {
+        let mut rules = rules.iter().filter(|rule| rule.selects_target(review));
         if rules.clone().any(|rule| rule.selects_version(own)) {
             return Some(own.clone());
         }
@@ -145,6 +151,17 @@ impl Criteria {
             .ok_or_else(|| Status::not_found("", "namespaces", name))?;
         Ok(self.namespaces.matches_labels(|key| namespace.label(key)))
     }
+}
+
+/// Returns the version in the request's path, if a failing converter has moved the write to another.
+fn replaced_version(cx: &Context, review: &Review<'_>) -> Option<Arc<Kind>> {
+    let (kind, path) = (review.kind, decode_path(&review.request.info.path));
+    let mut segments = path.split('/').filter(|segment| !segment.is_empty());
+    let (group, version) = (segments.nth(1)?, segments.next()?);
+    if !kind.custom || kind.group != group || kind.version == version {
+        return None;
+    }
+    Some(cx.catalog.get(group, version, &kind.plural)?.kind.clone())
 }
 
 fn selects(selector: &Selector, object: &Tree) -> bool {
