@@ -35,6 +35,8 @@ use std::{
     time::Duration,
 };
 
+/// The least time between two passes over all nodes. Each node that joins asks for several.
+const ZONE_PASS_INTERVAL: Duration = Duration::from_millis(100);
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// The time that a new node has to post its first status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -64,6 +66,7 @@ pub(crate) struct NodeLifecycleController {
     marked: Mutex<BTreeMap<String, MonotonicTime>>,
     /// The rate limiter of each zone, or `None` before the first pass over the zones.
     limiters: Mutex<Option<BTreeMap<Zone, ZoneRateLimiter>>>,
+    last_zone_pass: Mutex<Option<MonotonicTime>>,
 }
 
 #[async_trait]
@@ -128,6 +131,7 @@ impl NodeLifecycleController {
             writer,
             recorder,
             heartbeats: Mutex::default(),
+            last_zone_pass: Mutex::default(),
             marked: Mutex::default(),
             limiters: Mutex::default(),
         }
@@ -249,6 +253,11 @@ impl NodeLifecycleController {
     }
 
     async fn taint_for_eviction(&self, cx: &Ctx) -> Result<Next> {
+        let elapsed = lock(&self.last_zone_pass).map(|at| cx.env.now() - at);
+        if let Some(elapsed) = elapsed.filter(|elapsed| *elapsed < ZONE_PASS_INTERVAL) {
+            return Ok(Next::After(ZONE_PASS_INTERVAL - elapsed));
+        }
+        *lock(&self.last_zone_pass) = Some(cx.env.now());
         let nodes = self.nodes.list();
         let (taint, untaint) = self.choose(cx, &nodes);
         let taint = taint.iter().map(|node| self.set_taints(cx, node, |_| true));
