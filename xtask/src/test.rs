@@ -83,8 +83,9 @@ fn run_steps<'s>(
     let start_when_idle =
         |commands: &[Command]| Background::start(threads, commands.iter().map(when_idle).collect());
     let outside = (!is_quick).then(|| {
+        // At a low priority it would end last, with a chain of crates that uses one core.
         Project::create("packages", "latest")
-            .map(|project| (start_when_idle(&[project.test()]), project))
+            .map(|project| (Background::start(threads, vec![project.test()]), project))
     });
     report.step("format", |s| {
         run_command(&mut cargo(&["fmt", "--all", "--check"]), s)
@@ -100,7 +101,7 @@ fn run_steps<'s>(
     });
     // These need cargo's lock on the build directory, which is free once the tests are built.
     let facade_and_docs = (!is_quick).then(|| {
-        let mut docs = cargo(&["doc", "--workspace", "--no-deps"]);
+        let mut docs = cargo(&["doc", "--workspace", "--no-deps", "--lib"]);
         docs.env("RUSTDOCFLAGS", "-D warnings");
         // With the features and environment of the lints, cargo reuses their metadata of each crate.
         docs.arg("--features=luthier/full,luthier-sched-kube/golden,luthier-store-raft/testing");

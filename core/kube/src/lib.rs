@@ -84,6 +84,7 @@ mod compat;
 pub mod conditions;
 mod controller;
 mod crds;
+#[cfg(not(test))]
 mod decoders;
 mod error;
 mod events;

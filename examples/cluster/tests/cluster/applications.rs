@@ -30,7 +30,7 @@ fn helm_starter_chart_installs_tests_upgrades_and_rolls_back() {
     testbed.cluster.start_all(&[]).unwrap();
     let page = || {
         // `--wait` returns while the pods of the previous revision are still terminating.
-        testbed.sh("until [ $(kubectl get pods -l pod-template-hash -o name | wc -l) = 1 ]; do sleep 0.2; done");
+        testbed.sh("until [ $(kubectl get pods -l pod-template-hash -o name | wc -l) = 1 ]; do sleep 0.5; done");
         testbed.sh("kubectl exec deployment/web-chart -- wget -qO- http://web-chart")
     };
 
@@ -112,7 +112,7 @@ pub(crate) fn run_web_and_redis(testbed: &mut Testbed) {
         testbed.sh("kubectl wait --for=create pod/redis-0 && kubectl wait --for=condition=Ready pod/redis-0 --timeout 2m");
         let cli = "kubectl exec deployment/web -- redis-cli -h redis-0.redis";
         // The name appears once the endpoint has reached the node.
-        testbed.sh(&format!("until {cli} ping; do sleep 0.2; done"));
+        testbed.sh(&format!("until {cli} ping; do sleep 0.5; done"));
         testbed.sh(&format!("{cli} {command}"))
     };
 

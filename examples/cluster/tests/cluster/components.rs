@@ -101,7 +101,7 @@ spec:
     // The pods of a dead node are rescheduled.
     drop(first);
     sandbox.sh("kubectl wait --for=condition=Ready=Unknown node/first --timeout 60s");
-    sandbox.sh("until [ $(kubectl get pods -l app=web -o wide --no-headers | grep second | grep -c Running) = 4 ]; do sleep 0.2; done");
+    sandbox.sh("until [ $(kubectl get pods -l app=web -o wide --no-headers | grep second | grep -c Running) = 4 ]; do sleep 0.5; done");
 
     // A paused leader does not regain the Lease when it resumes.
     controllers.signal("STOP");
@@ -109,7 +109,7 @@ spec:
     let old = sandbox.sh(holder);
     let _other = component(&sandbox, "controllers", "other");
     sandbox.sh(&format!(
-        "until [ \"$({holder})\" != '{old}' ]; do sleep 0.1; done"
+        "until [ \"$({holder})\" != '{old}' ]; do sleep 0.5; done"
     ));
     let new = sandbox.sh(holder);
     controllers.signal("CONT");

@@ -40,7 +40,7 @@ fn example_runs_a_container_with_an_address_and_keeps_its_state_over_a_restart()
 
     let mut example = start();
     sandbox.sh(&format!(
-        "until kubectl get serviceaccount default; do sleep 0.1; done
+        "until kubectl get serviceaccount default; do sleep 0.5; done
         kubectl create secret generic kept --from-literal key=value
         kubectl run web --image {IMAGE} --command -- sh -c 'trap exit TERM; sleep 600 & wait'
         kubectl wait --for=condition=Ready pod/web --timeout 120s
@@ -56,7 +56,7 @@ fn example_runs_a_container_with_an_address_and_keeps_its_state_over_a_restart()
     let mut example = start();
     let kept = sandbox.sh("kubectl get secret kept -o jsonpath={.data.key} | base64 -d");
     assert_eq!(kept, "value");
-    sandbox.sh(&format!("until {has_its_address}; do sleep 0.1; done"));
+    sandbox.sh(&format!("until {has_its_address}; do sleep 0.5; done"));
     example.signal("INT");
     assert!(example.wait());
 }

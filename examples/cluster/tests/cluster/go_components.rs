@@ -80,9 +80,9 @@ fn upstream_scheduler_in_a_pod_and_controller_manager_run_the_cluster() {
     let schedulers =
         "kubectl get events --field-selector reason=Scheduled -o 'jsonpath={..reportingInstance}'";
     testbed.sh(&format!(
-        "until {schedulers} | grep default-scheduler-scheduler; do sleep 0.2; done"
+        "until {schedulers} | grep default-scheduler-scheduler; do sleep 0.5; done"
     ));
-    testbed.sh("until kubectl exec scheduler -- wget -qO- http://web/group | grep nogroup; do sleep 0.2; done");
+    testbed.sh("until kubectl exec scheduler -- wget -qO- http://web/group | grep nogroup; do sleep 0.5; done");
 
     // Garbage collection, in the background and in the foreground
     testbed.sh("kubectl create job once --image=busybox -- true");

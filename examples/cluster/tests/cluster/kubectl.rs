@@ -88,7 +88,7 @@ fn node_flags_reach_the_kubelet() {
         "kubectl get $(kubectl get nodes -o name) -o jsonpath='{fields}'"
     ));
     assert_eq!(node, format!("7 {port}"));
-    sandbox.sh("until kubectl get serviceaccount default; do sleep 0.1; done");
+    sandbox.sh("until kubectl get serviceaccount default; do sleep 0.5; done");
     // Sysctls are checked first, so only a pod with allowed ones is rejected for its image.
     for (name, expected) in [
         ("shmmax", "not allowlisted"),
@@ -134,16 +134,16 @@ pub(crate) fn drive(sandbox: &Sandbox, kubectl: &str, image: &str) {
 /// Checks that connections to the NodePort reach all ready pods and no others.
 fn check_node_port(sandbox: &Sandbox) {
     let fetch = "for i in $(seq 30); do busybox wget -qO- http://$IP:30080/; done | sort | uniq -c";
-    sandbox.sh("until [ $(kubectl get endpointslices -l kubernetes.io/service-name=server -o jsonpath='{.items[*].endpoints[*].conditions.ready}' | wc -w) = 3 ]; do sleep 0.1; done");
+    sandbox.sh("until [ $(kubectl get endpointslices -l kubernetes.io/service-name=server -o jsonpath='{.items[*].endpoints[*].conditions.ready}' | wc -w) = 3 ]; do sleep 0.5; done");
     let all = sandbox.sh(&format!(
-        "until [ $({fetch} | wc -l) = 3 ]; do sleep 0.1; done; {fetch}"
+        "until [ $({fetch} | wc -l) = 3 ]; do sleep 0.5; done; {fetch}"
     ));
     for n in 1..=3 {
         assert!(all.contains(&format!("server {n}")), "{all}");
     }
     sandbox.sh("kubectl scale deployment server2 --replicas 0");
     sandbox.sh(&format!(
-        "until [ $({fetch} | wc -l) = 2 ]; do sleep 0.1; done; ! {fetch} | grep 'server 2'"
+        "until [ $({fetch} | wc -l) = 2 ]; do sleep 0.5; done; ! {fetch} | grep 'server 2'"
     ));
 }
 
@@ -216,7 +216,7 @@ fn check_rollouts(sandbox: &Sandbox) {
     let rolled = "kubectl rollout status deployment/web --timeout 120s";
     let version = || {
         sandbox.sh(
-            "until [ $(kubectl get pods -l app=web --no-headers | wc -l) = 4 ]; do sleep 0.1; done",
+            "until [ $(kubectl get pods -l app=web --no-headers | wc -l) = 4 ]; do sleep 0.5; done",
         );
         sandbox.sh("for p in $(kubectl get pods -l app=web -o name); do kubectl logs --tail 1 $p; done | sort -u")
     };

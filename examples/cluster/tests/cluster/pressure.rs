@@ -72,7 +72,7 @@ fn create(sandbox: &Sandbox, name: &str, script: &str, requests: Value, class: &
 fn start(sandbox: &Sandbox, name: &str, script: &str, requests: Value) {
     create(sandbox, name, script, requests, "");
     sandbox.sh(&format!(
-        "until [ -n \"$(kubectl logs {name})\" ]; do sleep 0.2; done"
+        "until [ -n \"$(kubectl logs {name})\" ]; do sleep 0.5; done"
     ));
 }
 

@@ -230,7 +230,7 @@ fn runtime_class_chooses_among_the_runtimes_of_one_agent() {
     ] {
         let address = field(&testbed, &format!("pod/{to}"), ".status.podIP");
         // The kubelet's server comes up after the API's.
-        testbed.sh(&format!("until kubectl logs {from}; do sleep 0.2; done"));
+        testbed.sh(&format!("until kubectl logs {from}; do sleep 0.5; done"));
         let page = testbed.sh(&format!(
             "kubectl exec {from} -- wget -qO- http://{address}"
         ));

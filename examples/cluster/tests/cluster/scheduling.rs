@@ -57,7 +57,7 @@ fn join(sandbox: &Sandbox, name: &str, zone: &str, cpu: u32, more: &str) {
     sandbox.file("node.yaml", node(name, zone, cpu, more));
     sandbox.sh(&format!(
         "kubectl create -f node.yaml
-         until ! kubectl get node {name} -o jsonpath='{{.spec.taints}}' | grep -q not-ready; do sleep 0.1; done"
+         until ! kubectl get node {name} -o jsonpath='{{.spec.taints}}' | grep -q not-ready; do sleep 0.5; done"
     ));
 }
 
@@ -69,14 +69,14 @@ fn create(sandbox: &Sandbox, object: &str) {
 fn node_of(sandbox: &Sandbox, pod: &str) -> String {
     let node = format!("kubectl get pod {pod} -o jsonpath='{{.spec.nodeName}}'");
     sandbox.sh(&format!(
-        "until [ -n \"$({node})\" ]; do sleep 0.1; done; {node}"
+        "until [ -n \"$({node})\" ]; do sleep 0.5; done; {node}"
     ))
 }
 
 /// Starts a server that tolerates nodes without heartbeats, and waits until it admits pods.
 fn server(sandbox: &Sandbox, flags: &[&str]) -> Daemon {
     let server = sandbox.server(&[&["--node-monitor-grace-period", "1h"], flags].concat());
-    sandbox.sh("until kubectl get serviceaccount default; do sleep 0.1; done");
+    sandbox.sh("until kubectl get serviceaccount default; do sleep 0.5; done");
     server
 }
 
@@ -113,7 +113,7 @@ fn pods_are_scheduled_by_constraints_and_pending_pods_are_explained() {
     create(&sandbox, &pod("big", "3", ""));
     let why = "0/3 nodes are available: 1 node(s) had untolerated taint(s), 2 Insufficient cpu.";
     sandbox.sh(&format!(
-        "until kubectl describe pod big | grep -qF '{why}'; do sleep 0.1; done"
+        "until kubectl describe pod big | grep -qF '{why}'; do sleep 0.5; done"
     ));
     let output = sandbox.sh("luthier explain pod big");
     for text in [
@@ -145,11 +145,11 @@ fn pods_are_scheduled_by_constraints_and_pending_pods_are_explained() {
     create(&sandbox, SPREAD);
     let nodes = "kubectl get pods -l app=web -o jsonpath='{.items[*].spec.nodeName}'";
     sandbox.sh(&format!(
-        "until [ $({nodes} | wc -w) = 2 ]; do sleep 0.1; done"
+        "until [ $({nodes} | wc -w) = 2 ]; do sleep 0.5; done"
     ));
     sandbox.sh("kubectl taint node b1 dedicated-");
     let spread = sandbox.sh(&format!(
-        "until [ $({nodes} | wc -w) = 4 ]; do sleep 0.1; done; {nodes}"
+        "until [ $({nodes} | wc -w) = 4 ]; do sleep 0.5; done; {nodes}"
     ));
     for zone in ["a", "b", "c"] {
         let here = spread.split_whitespace().filter(|n| n.starts_with(zone));
@@ -164,7 +164,7 @@ fn pods_are_scheduled_by_constraints_and_pending_pods_are_explained() {
     let would_wait = of_web.iter().filter(|l| l.contains("has to wait"));
     let would_wait = would_wait.count();
     sandbox.sh(&format!(
-        "until [ $({nodes} | wc -w) = {} ] && [ $({waiting}) = {would_wait} ]; do sleep 0.1; done",
+        "until [ $({nodes} | wc -w) = {} ] && [ $({waiting}) = {would_wait} ]; do sleep 0.5; done",
         4 - would_wait
     ));
 }
@@ -203,7 +203,7 @@ fn drain_of_three_nodes_matches_its_simulation() {
     let placed_on = |nodes: &str| {
         let now = "kubectl get pods -o custom-columns=N:.spec.nodeName --no-headers | LC_ALL=C sort | xargs";
         sandbox.sh(&format!(
-            "until [ \"$({now})\" = '{nodes}' ]; do sleep 0.1; done"
+            "until [ \"$({now})\" = '{nodes}' ]; do sleep 0.5; done"
         ));
     };
     create(&sandbox, ANTI_AFFINITY);

@@ -44,7 +44,7 @@ fn cluster_grows_to_three_servers_and_leader_kill_loses_no_write() {
     let _second = join(&a, &b, &[]);
     let mut third = join(&b, &c, &[]);
     let voters = "luthier member list --kubeconfig data/kubeconfig | grep -c ' true '";
-    c.sh(&format!("until [ $({voters}) = 3 ]; do sleep 0.2; done"));
+    c.sh(&format!("until [ $({voters}) = 3 ]; do sleep 0.5; done"));
     c.sh("kubectl get configmap old");
 
     // Kill the Raft leader while clients of the other two servers keep writing.
@@ -135,7 +135,7 @@ fn server_is_ready_only_with_quorum_and_can_remove_itself() {
     assert!(error.contains("etcd failed"), "{error}");
     a.sh("kubectl get --raw /livez");
     second.signal("CONT");
-    a.sh("until kubectl get --raw /readyz; do sleep 0.2; done; luthier member remove 1");
+    a.sh("until kubectl get --raw /readyz; do sleep 0.5; done; luthier member remove 1");
     assert!(!first.wait(), "a removed server must exit with an error");
     b.sh("kubectl create configmap alone");
 }

@@ -36,8 +36,8 @@ fn restarted_master_adopts_refuses_and_changes_its_service_range() {
     ]);
     assert!(address_of("changed").starts_with("10.78.0."));
     sandbox.sh(
-        "until kubectl get service kubernetes | grep 10.78.0.1; do sleep 0.2; done
-              until kubectl get servicecidr kubernetes | grep 10.78.0.0; do sleep 0.2; done",
+        "until kubectl get service kubernetes | grep 10.78.0.1; do sleep 0.5; done
+              until kubectl get servicecidr kubernetes | grep 10.78.0.0; do sleep 0.5; done",
     );
 }
 

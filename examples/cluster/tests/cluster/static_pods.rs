@@ -37,7 +37,7 @@ fn static_pod_follows_its_file_and_serves_logs_and_exec_through_its_mirror() {
     up.wait();
     sandbox.file("static/web.yaml", &static_pod("second")[..60]);
     let _up = sandbox.up(&flags);
-    sh("until kubectl get events | grep 'InvalidStaticPod.*web.yaml'; do sleep 0.2; done");
+    sh("until kubectl get events | grep 'InvalidStaticPod.*web.yaml'; do sleep 0.5; done");
     sh("mirror first; kubectl exec $pod -- test -e /marker");
 
     sandbox.file("static/web.yaml", static_pod("second"));
@@ -103,7 +103,7 @@ spec:
 
     sandbox.sh(&format!(
         "kubectl debug a --profile baseline --image {IMAGE} --target main -c debug -- ps
-         until kubectl logs a -c debug | grep 'sleep 1234'; do sleep 0.2; done"
+         until kubectl logs a -c debug | grep 'sleep 1234'; do sleep 0.5; done"
     ));
     let forks = inside("for i in $(seq 50); do sleep 100 >&- 2>&- & done");
     assert!(sandbox.fails(&forks).contains("can't fork"));

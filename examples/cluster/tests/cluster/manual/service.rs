@@ -48,7 +48,7 @@ fn installed_server_follows_its_configuration_and_commands_find_it() {
     );
     assert_eq!(sh("stat -c %a state/kubeconfig"), "640\n");
     sh("kubectl wait configmap/early --for=create --timeout=2m");
-    sh("until kubectl get node a | grep control-plane; do sleep 0.2; done");
+    sh("until kubectl get node a | grep control-plane; do sleep 0.5; done");
     sh("luthier token list; luthier snapshot save backup.db; luthier certificate check");
     a.file("client.yaml", "data-dir: state");
     a.sh("unset KUBECONFIG; export LUTHIER_CONFIG_FILE=client.yaml; luthier token list; luthier down");
