@@ -64,8 +64,8 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
     #[doc(alias = "RunPodSandbox")]
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox>;
 
-    /// Kills a sandbox's containers immediately and releases its resources. Their exit statuses
-    /// remain available.
+    /// Kills a sandbox's containers immediately and releases its resources. All of them become
+    /// `Exited`, even those that never started, and their statuses remain available.
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()>;
 
     /// Stops a sandbox if necessary, and removes it with all its containers. Logs are kept.

@@ -72,6 +72,11 @@ fn shim(node: &TestNode) -> i32 {
     shims.next().expect("no shim process was found")
 }
 
+fn kill_shim(node: &TestNode) {
+    let pid = nix::unistd::Pid::from_raw(shim(node));
+    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn background_processes_are_killed_when_the_main_process_exits() {
     let node = TestNode::new();
@@ -90,11 +95,7 @@ async fn killed_shim_leaves_no_process_and_its_containers_report_unknown_status(
     let script = "setsid sleep 1000 & echo $!; echo $$; wait";
     let (sandbox, id) = run(&node, &runtime, script, |c| c).await.unwrap();
     let pids = lines(&node, 2).await;
-    nix::sys::signal::kill(
-        nix::unistd::Pid::from_raw(shim(&node)),
-        nix::sys::signal::Signal::SIGKILL,
-    )
-    .unwrap();
+    kill_shim(&node);
     let exit = ended(&runtime, &id).await;
     assert_eq!((exit.code, &*exit.reason), (137, "ContainerStatusUnknown"));
     assert!(!pids.iter().any(|pid| is_alive(pid)));
@@ -103,6 +104,24 @@ async fn killed_shim_leaves_no_process_and_its_containers_report_unknown_status(
     let next = ContainerConfig::new("next", "host:/bin/sh");
     let refused = runtime.create(&sandbox, &next).await.unwrap_err();
     assert!(matches!(refused.kind, ErrorKind::WrongState(_)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn container_whose_shim_is_killed_before_the_start_has_exited_for_every_agent() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
+    let (sandbox, first) = run(&node, &runtime, "sleep 1000", |c| c).await.unwrap();
+    let config = ContainerConfig::new("second", "host:/bin/sh");
+    let second = runtime.create(&sandbox, &config).await.unwrap();
+    kill_shim(&node);
+    ended(&runtime, &first).await;
+    let view = runtime.view("p").await.unwrap();
+    let state = &view.by_id(&second).unwrap().state;
+    assert_eq!(state.exit().map(|e| (e.code, e.started)), Some((137, None)));
+
+    drop(runtime);
+    let adopted = node.open().await.view("p").await.unwrap();
+    assert_eq!(&adopted.by_id(&second).unwrap().state, state);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -45,9 +45,15 @@ impl Entry {
         }
     }
 
+    /// Returns a container's status. A shim knows a container only from its start on, so one that
+    /// was still waiting when the sandbox stopped is reported as killed here.
     pub(super) fn status(&self, id: &ContainerId) -> Status {
-        let known = self.statuses.containers.get(&id.0);
-        known.cloned().unwrap_or_default()
+        match (self.statuses.containers.get(&id.0), self.containers.get(id)) {
+            (Some(known), _) => known.clone(),
+            // The creation time is the only one that is the same for every agent
+            (None, Some(record)) if !self.ready => Status::never_started(record.created),
+            (None, _) => Status::default(),
+        }
     }
 
     pub(super) fn network(&self) -> SandboxNetwork {

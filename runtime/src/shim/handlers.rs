@@ -7,7 +7,7 @@ use super::{
     log::Log,
     namespaces::set_sysctls,
     supervisor::{Supervisor, clocks},
-    wire::{FrameKind, Isolation, Launch, Reply, Request, Statuses, VERSION},
+    wire::{FrameKind, Isolation, Launch, Reply, Request, Status, Statuses, VERSION},
 };
 use crate::{cgroup::Cgroup, os};
 use nix::{poll::PollFlags, sched::CloneFlags};
@@ -210,11 +210,7 @@ impl Supervisor {
         match self.containers.iter_mut().find(|c| c.id == id) {
             None => {
                 let mut unstarted = Container::new(id, self.dir.clone(), Launch::default());
-                unstarted.record_start_failure(wall, "");
-                if let Some(end) = &mut unstarted.status.ended {
-                    (end.code, end.signal) = (137, Some(9));
-                    end.reason.clear();
-                }
+                unstarted.status = Status::never_started(wall);
                 self.containers.push(unstarted);
                 self.generation += 1;
             }

@@ -187,6 +187,20 @@ pub(crate) struct ExitRecord {
 }
 
 impl Status {
+    /// Returns the status of a container that was stopped before its start.
+    pub(crate) fn never_started(at: u64) -> Self {
+        let killed = ExitRecord {
+            at,
+            code: 137,
+            signal: Some(9),
+            ..ExitRecord::default()
+        };
+        Self {
+            ended: Some(killed),
+            ..Self::default()
+        }
+    }
+
     /// Converts the status to the public [`State`].
     pub(crate) fn state(&self) -> State {
         let started = self.started.map(WallTime);

@@ -39,6 +39,7 @@ test_cases! {
     "core" "a second stop can only shorten the grace period" FirstStopOnly stop_shorter;
     "core" "a container that never started can be stopped" NeverEndsUnstarted stop_unstarted;
     "core" "stop_sandbox kills containers and keeps their statuses" SandboxRunsOn stop_sandbox;
+    "core" "a container that never started ends with its sandbox" SandboxRunsOn stranded;
     "core" "stop and remove succeed on removed objects" ComplainsOfGone remove_twice;
     "core" "hints start with a resync and signal an exit" Silent hints;
     "core" "the generation increases with each change" SameGeneration generation;
@@ -249,6 +250,21 @@ async fn stop_sandbox(f: &dyn Fixture) -> CaseResult {
         view.sandboxes.is_empty(),
         "the removed sandbox is still listed"
     );
+    Ok(())
+}
+
+async fn stranded(f: &dyn Fixture) -> CaseResult {
+    let (runtime, sandbox) = (f.runtime(), sandbox(f, "p").await?);
+    let config = f.container("main", Script::Serve);
+    let id = runtime.create(&sandbox, &config).await?;
+    runtime.stop_sandbox(&sandbox).await?;
+    let view = runtime.view("p").await?;
+    let state = view.by_id(&id).map(|c| c.state.clone());
+    ensure!(
+        matches!(&state, Some(State::Exited(e)) if e.started.is_none()),
+        "expected an exit without a start, the container is {state:?}"
+    );
+    runtime.remove_sandbox(&sandbox).await?;
     Ok(())
 }
 
