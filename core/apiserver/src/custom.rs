@@ -113,16 +113,31 @@ pub(crate) fn resources(definition: &Tree) -> Result<Vec<Resource>, String> {
 pub(crate) fn terminating(cx: &Context) -> Vec<(String, String)> {
     let (view, mut found) = (cx.view(), Vec::new());
     for definition in view.resource(GROUP, PLURAL).iter() {
-        // A built-in or an embedder's kind does not depend on a definition that has its name.
         if definition.is_terminating()
             && let Some((plural, group)) = definition.name().split_once('.')
-            && let Some(resource) = cx.catalog.versions(group, plural).pop()
-            && resource.defined_at > 0
+            && has_stored_definition(cx, group, plural)
         {
             found.push((plural.to_owned(), group.to_owned()));
         }
     }
     found
+}
+
+/// Returns whether the definition of one kind is being deleted.
+pub(crate) fn is_terminating(cx: &Context, kind: &Kind) -> bool {
+    if !kind.custom {
+        return false;
+    }
+    let (view, name) = (cx.view(), format!("{}.{}", kind.plural, kind.group));
+    let definition = view.get(GROUP, PLURAL, "", &name);
+    definition.is_some_and(|definition| definition.is_terminating())
+        && has_stored_definition(cx, &kind.group, &kind.plural)
+}
+
+/// Returns false for a built-in or an embedder's kind, even if a definition has its name.
+fn has_stored_definition(cx: &Context, group: &str, plural: &str) -> bool {
+    let resource = cx.catalog.versions(group, plural).pop();
+    resource.is_some_and(|resource| resource.defined_at > 0)
 }
 
 /// Returns the columns of a kind that was made from a definition.

@@ -69,7 +69,11 @@ pub(super) fn root(router: &Router, request: &Request, is_core: bool) -> Result<
             .unwrap_or_else(PoisonError::into_inner)
     };
     let cached = cache().get(&(is_core, media_name)).cloned();
-    let terminating = custom::terminating(&router.cx);
+    // `/apis` lists every custom kind, so one scan costs less than a lookup for each.
+    let terminating = match is_core {
+        true => Vec::new(),
+        false => custom::terminating(&router.cx),
+    };
     let rendered = match cached {
         Some(old)
             if old.kinds.as_ptr() == Arc::as_ptr(&kinds)
@@ -106,10 +110,10 @@ pub(super) fn group(router: &Router, name: &str) -> Option<Value> {
 
 /// Returns the APIResourceList of a version that this server serves itself.
 pub(super) fn resources(cx: &Context, group: &str, version: &str) -> Option<Value> {
-    let (kinds, terminating) = (cx.kinds(), custom::terminating(cx));
+    let kinds = cx.kinds();
     let mut all = Vec::new();
     for kind in kinds_of(&kinds, group, version) {
-        all.push(resource(kind, &terminating));
+        all.push(resource(kind, custom::is_terminating(cx, kind)));
         all.extend(kind.subresources.iter().map(|s| subresource(kind, s)));
     }
     let name = kinds_of(&kinds, group, version).next()?.api_version();
@@ -202,13 +206,11 @@ fn kinds_of<'a>(
 
 /// Lists the verbs of a kind. Kubernetes uses another order for custom resources, and omits the
 /// writes while their definition is deleted, although updates still work.
-fn verbs(kind: &Kind, terminating: &[(String, String)]) -> Value {
+fn verbs(kind: &Kind, is_terminating: bool) -> Value {
     if !kind.custom {
         return kind.verbs.iter().collect();
     }
-    let is_own =
-        |(plural, group): &(String, String)| *kind.plural == **plural && *kind.group == **group;
-    let listed = match terminating.iter().any(is_own) {
+    let listed = match is_terminating {
         true => "delete deletecollection get list watch",
         false => "delete deletecollection get list patch create update watch",
     };
@@ -218,9 +220,9 @@ fn verbs(kind: &Kind, terminating: &[(String, String)]) -> Value {
         .collect()
 }
 
-fn resource(kind: &Kind, terminating: &[(String, String)]) -> Value {
+fn resource(kind: &Kind, is_terminating: bool) -> Value {
     let mut out = json!({
-        "name": kind.plural, "singularName": kind.singular, "namespaced": kind.namespaced, "kind": kind.kind, "verbs": verbs(kind, terminating)
+        "name": kind.plural, "singularName": kind.singular, "namespaced": kind.namespaced, "kind": kind.kind, "verbs": verbs(kind, is_terminating)
     });
     if !kind.short_names.is_empty() {
         out["shortNames"] = json!(kind.short_names);
@@ -270,6 +272,9 @@ fn aggregated_group(kinds: &Table, group: &Group, terminating: &[(String, String
 
 fn aggregated(kind: &Kind, terminating: &[(String, String)]) -> Value {
     let custom = kind.custom;
+    let is_own =
+        |(plural, group): &(String, String)| *kind.plural == **plural && *kind.group == **group;
+    let is_terminating = terminating.iter().any(is_own);
     // Kubernetes' own kinds leave group and version of their own kind empty.
     let response = |group: &str, version: &str, name: &str| match (group, version)
         == (&*kind.group, &*kind.version)
@@ -280,7 +285,7 @@ fn aggregated(kind: &Kind, terminating: &[(String, String)]) -> Value {
     };
     let mut out = json!({
         "resource": kind.plural, "responseKind": response(&kind.group, &kind.version, &kind.kind),
-        "scope": if kind.namespaced { "Namespaced" } else { "Cluster" }, "singularResource": kind.singular, "verbs": verbs(kind, terminating)
+        "scope": if kind.namespaced { "Namespaced" } else { "Cluster" }, "singularResource": kind.singular, "verbs": verbs(kind, is_terminating)
     });
     if !kind.short_names.is_empty() {
         out["shortNames"] = json!(kind.short_names);
