@@ -46,7 +46,8 @@ pub(crate) struct Heading {
 }
 
 const SCALE: &[Column] = &[
-    Column::NAME,
+    // In Kubernetes, this column lacks the format `name`, unlike that of a custom resource's Scale.
+    Column::string("Name", |row| row.text("metadata.name")).like("meta.v1.ObjectMeta.name"),
     Column::integer("Desired", |row| row.number("spec.replicas"))
         .like("autoscaling.v1.ScaleSpec.replicas"),
     Column::integer("Available", |row| row.number("status.replicas"))
@@ -116,5 +117,22 @@ impl Printer {
 impl Default for Printer {
     fn default() -> Self {
         Self::new(Column::DEFAULT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Printer;
+    use serde_json::Value;
+
+    #[test]
+    fn name_column_of_a_scale_has_a_format_only_for_custom_resources() {
+        for (printer, format) in [
+            (Printer::scale(), ""),
+            (crate::custom::scale_printer(), "name"),
+        ] {
+            let columns: Value = serde_json::from_slice(&printer.columns()).unwrap();
+            assert_eq!(columns[0]["format"], format);
+        }
     }
 }

@@ -163,10 +163,12 @@ fn warnings(new: &Field<'_>, _: Option<&Field<'_>>, warnings: &mut Vec<String>) 
 }
 
 fn status(row: Row<'_>) -> String {
-    let ready = match row.condition("Ready") {
-        ready if !ready.has("") => "Unknown",
-        ready if ready.text("status") == "True" => "Ready",
-        _ => "NotReady",
+    // Validation allows duplicate conditions, and Kubernetes prints the last.
+    let conditions = row.items("status.conditions");
+    let ready = match conditions.iter().rfind(|item| item.text("type") == "Ready") {
+        None => "Unknown",
+        Some(ready) if ready.text("status") == "True" => "Ready",
+        Some(_) => "NotReady",
     };
     match row.flag("spec.unschedulable") {
         true => format!("{ready},SchedulingDisabled"),
@@ -187,4 +189,24 @@ fn kernel(row: Row<'_>) -> String {
     let info = row.get("status.nodeInfo");
     let architecture = info.some("architecture").map(|name| format!(" ({name})"));
     info.or("kernelVersion", "<unknown>") + &architecture.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Row, Tree, status};
+    use jiff::Timestamp;
+    use serde_json::json;
+
+    #[test]
+    fn status_cell_shows_the_last_of_duplicate_ready_conditions() {
+        for (states, expected) in [
+            (["True", "False"], "NotReady"),
+            (["False", "True"], "Ready"),
+        ] {
+            let conditions = states.map(|state| json!({"type": "Ready", "status": state}));
+            let node = json!({"status": {"conditions": conditions}});
+            let node = Tree::parse(node.to_string().into()).unwrap();
+            assert_eq!(status(Row::new(&node, Timestamp::UNIX_EPOCH)), expected);
+        }
+    }
 }
