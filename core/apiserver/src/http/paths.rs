@@ -151,7 +151,7 @@ async fn health(
 ) -> ApiResponse {
     // `/livez` ignores the store, but its check can be requested by name, as in Kubernetes.
     let parts = match parts {
-        ["livez", "etcd"] => &["readyz", "etcd"],
+        ["livez", "etcd"] | ["readyz", "etcd-readiness"] => &["readyz", "etcd"],
         ["readyz", "informer-sync"] => &["readyz", "store-cache"],
         other => other,
     };

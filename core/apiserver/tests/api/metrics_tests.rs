@@ -239,4 +239,6 @@ async fn metrics_count_requests_watches_store_operations_and_probes() {
     let store = r#"kubernetes_healthcheck{name="etcd",type="readyz"}"#;
     assert_eq!(values("/metrics/slis", &[store]).await, ["1"]);
     assert_eq!(send(&api, "GET /livez/etcd", &[], "").await.status(), 200);
+    let readiness = send(&api, "GET /readyz/etcd-readiness", &[], "").await;
+    assert_eq!(readiness.status(), 200);
 }
