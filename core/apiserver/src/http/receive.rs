@@ -103,3 +103,43 @@ async fn discard(env: &Env, mut body: Incoming) {
         discarded += frame.data_ref().map_or(0, Bytes::len);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Bytes, Duration, Env, abandon};
+    use crate::response::erase;
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use std::convert::Infallible;
+    use tokio::sync::mpsc;
+
+    /// Abandons a body that gets `frames` frames, one every 7 s, and then stalls. Returns the
+    /// virtual time after which it is dropped.
+    async fn seconds_until_dropped(frames: usize) -> u64 {
+        let env = Env::simulated(1);
+        let start = env.now();
+        let (sender, mut receiver) = mpsc::unbounded_channel::<Result<Frame<Bytes>, Infallible>>();
+        let stream = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        abandon(&env, erase(StreamBody::new(stream)));
+        for _ in 0..frames {
+            env.sleep(Duration::from_secs(7)).await;
+            let sent = sender.send(Ok(Frame::data(Bytes::from_static(b"x"))));
+            assert!(sent.is_ok(), "the body was dropped early");
+        }
+        let dropped = env.timeout(Duration::from_secs(100), sender.closed()).await;
+        assert!(dropped.is_ok(), "the body was never dropped");
+        (env.now() - start).as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_rejected_body_is_dropped_10_seconds_after_its_last_frame() {
+        assert_eq!(seconds_until_dropped(0).await, 10);
+        assert_eq!(seconds_until_dropped(2).await, 24);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_rejected_body_is_dropped_after_60_seconds() {
+        // The idle limit alone would keep it for 66 s.
+        assert_eq!(seconds_until_dropped(8).await, 60);
+    }
+}

@@ -9,7 +9,10 @@ use k8s_openapi::api::{
     certificates::v1::CertificateSigningRequest,
     core::v1::{Node, Pod},
 };
-use kube::{Api, api::PostParams};
+use kube::{
+    Api,
+    api::{Patch, PatchParams, PostParams},
+};
 use luthier_controllers::{Options, names};
 use luthier_env::Env;
 use luthier_pki::{CertificateAuthority, CertificateTemplate, Credentials};
@@ -46,6 +49,34 @@ async fn pods_of_a_failed_node_are_replaced_when_their_toleration_expires() {
     w.until::<Pod>("moved", |p| on(p, "n0") == 4).await;
     let moved = (w.env.now() - since).as_secs();
     assert!((330..=360).contains(&moved), "moved after {moved} s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_fails_within_100_ms_of_a_zone_pass_is_tainted_when_the_interval_ends() {
+    let w = TestCluster::start(3).await;
+    let (nodes, params) = (Api::<Node>::all(w.client.clone()), PatchParams::default());
+    // In a zone of its own, n1 does not wait for the rate limit that the taint of n0 starts.
+    let labels = json!({ "topology.kubernetes.io/zone": "b" });
+    let zone = Patch::Merge(json!({ "metadata": { "labels": labels } }));
+    nodes.patch("n1", &params, &zone).await.unwrap();
+    w.env.sleep(Duration::from_secs(2)).await;
+    let conditions = json!([{ "type": "Ready", "status": "False" }]);
+    let unready = Patch::Merge(json!({ "status": { "conditions": conditions } }));
+    let start = w.env.now();
+    let is_tainted_at = async |name: &str, millis: u64| {
+        w.env
+            .sleep_until(start + Duration::from_millis(millis))
+            .await;
+        let spec = nodes.get(name).await.unwrap().spec.unwrap_or_default();
+        let taints = spec.taints.unwrap_or_default();
+        taints.iter().any(|taint| taint.effect == "NoExecute")
+    };
+
+    nodes.patch_status("n0", &params, &unready).await.unwrap();
+    assert!(is_tainted_at("n0", 40).await);
+    nodes.patch_status("n1", &params, &unready).await.unwrap();
+    assert!(!is_tainted_at("n1", 95).await);
+    assert!(is_tainted_at("n1", 135).await);
 }
 
 #[tokio::test(start_paused = true)]
