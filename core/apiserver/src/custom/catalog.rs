@@ -161,7 +161,14 @@ impl Definitions {
         }
         let converter = Webhook::of(definition, &self.dialer);
         let mut resources = version::resources(definition, object.stored(), true);
+        // The served versions share the unserved ones.
+        let unserved = resources.first().map(|first| first.unserved.clone());
+        let mut unserved = unserved.unwrap_or_default();
+        for resource in &mut unserved {
+            Arc::make_mut(resource).converter.clone_from(&converter);
+        }
         for resource in &mut resources {
+            resource.unserved.clone_from(&unserved);
             resource.converter.clone_from(&converter);
             resource.defined_at = object.revision();
             resource.current_since = match previous {

@@ -140,12 +140,8 @@ fn defined(cx: &Context, kind: &Kind) -> Result<Arc<Resource>, Status> {
         return Ok(resource);
     }
     let all = cx.catalog.defined_versions(&kind.group, &kind.plural);
-    let found = all.iter().find(|one| one.kind.version == kind.version);
-    let found = found.ok_or_else(Status::no_such_resource)?;
-    let mut resource = Resource::clone(found);
-    // Only the served versions hold the converter.
-    resource.converter.clone_from(&all[0].converter);
-    Ok(Arc::new(resource))
+    let found = all.into_iter().find(|one| one.kind.version == kind.version);
+    found.ok_or_else(Status::no_such_resource)
 }
 
 /// Converts an object between two versions of its kind.

@@ -44,7 +44,6 @@ impl Call {
         let mut versions = served.iter().chain(&self.resource.unserved);
         let own = versions.find(|own| own.kind.version == version)?;
         let mut resource = Resource::clone(own);
-        resource.converter.clone_from(&self.resource.converter);
         resource.stored = resource.kind.clone();
         let request = self.request.retarget(Info {
             version: version.into(),
