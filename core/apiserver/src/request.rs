@@ -30,6 +30,8 @@ pub struct Request {
     pub query: Query,
     /// The request headers.
     pub headers: HeaderMap,
+    /// The version that the client named, if [`in_version`](Self::in_version) has replaced it.
+    pub(crate) original_version: Option<String>,
     notes: Arc<Mutex<Notes>>,
 }
 
@@ -160,7 +162,7 @@ pub(crate) fn decode(text: &str) -> String {
 }
 
 /// Decodes a path. As in Kubernetes it is split afterwards, so that no name contains a slash.
-pub(crate) fn decode_path(path: &str) -> Cow<'_, str> {
+fn decode_path(path: &str) -> Cow<'_, str> {
     if path.contains('%') {
         decode(path).into()
     } else {
@@ -303,6 +305,7 @@ impl Request {
             info,
             query,
             headers,
+            original_version: None,
             notes: Arc::default(),
         }
     }
@@ -310,13 +313,23 @@ impl Request {
     /// Returns a request by the same client for another target. Both share their warnings and audit
     /// annotations.
     pub(crate) fn retarget(&self, info: Info) -> Self {
+        let is_same_resource = info.group == self.info.group && info.resource == self.info.resource;
         Self {
             identity: self.identity.clone(),
             info,
             query: self.query.clone(),
             headers: self.headers.clone(),
+            original_version: self.original_version.clone().filter(|_| is_same_resource),
             notes: self.notes.clone(),
         }
+    }
+
+    /// Returns this request in another version of its resource.
+    pub(crate) fn in_version(&self, version: &str) -> Self {
+        let mut request = self.retarget(self.info.clone());
+        let replaced = std::mem::replace(&mut request.info.version, version.to_owned());
+        request.original_version.get_or_insert(replaced);
+        request
     }
 
     /// Returns whether the server itself sent this. A client can impersonate its name, but its

@@ -5,7 +5,7 @@
 //! a conversion webhook is deleted.
 
 use super::Call;
-use crate::{extend::Resource, request::Info, storage::Object};
+use crate::{extend::Resource, storage::Object};
 use bytes::Bytes;
 use http::header;
 use luthier_object::{status::Result, tree::Tree};
@@ -45,10 +45,7 @@ impl Call {
         let own = versions.find(|own| own.kind.version == version)?;
         let mut resource = Resource::clone(own);
         resource.stored = resource.kind.clone();
-        let request = self.request.retarget(Info {
-            version: version.into(),
-            ..self.request.info.clone()
-        });
+        let request = self.request.in_version(version);
         Some(Self::new(self.cx.clone(), request, Arc::new(resource)))
     }
 

@@ -7,7 +7,7 @@ use crate::{
         access::{lookup, strings},
         admission::items,
     },
-    request::{Operation, Selector, decode_path},
+    request::{Operation, Selector},
 };
 use luthier_object::{
     kinds::Kind,
@@ -155,13 +155,11 @@ impl Criteria {
 
 /// Returns the version in the request's path, if a failing converter has moved the write to another.
 fn replaced_version(cx: &Context, review: &Review<'_>) -> Option<Arc<Kind>> {
-    let (kind, path) = (review.kind, decode_path(&review.request.info.path));
-    let mut segments = path.split('/').filter(|segment| !segment.is_empty());
-    let (group, version) = (segments.nth(1)?, segments.next()?);
-    if !kind.custom || kind.group != group || kind.version == version {
-        return None;
-    }
-    Some(cx.catalog.get(group, version, &kind.plural)?.kind.clone())
+    let version = review.request.original_version.as_deref()?;
+    let resource = cx
+        .catalog
+        .get(&review.kind.group, version, &review.kind.plural)?;
+    Some(resource.kind.clone())
 }
 
 fn selects(selector: &Selector, object: &Tree) -> bool {
