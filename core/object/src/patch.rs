@@ -11,7 +11,7 @@ mod request;
 mod shown;
 mod strategic;
 
-pub use json::json;
+pub use json::{conditional_json, json};
 pub use merge::merge;
 pub use request::{Patch, patched};
 pub use strategic::strategic;

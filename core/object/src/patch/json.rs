@@ -2,7 +2,7 @@
 
 use super::budget::Budget;
 use crate::limits::{MAX_BODY_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
-use crate::status::{Result, Status};
+use crate::status::{Result, Status, go_quote};
 use crate::tree::{Cursor, Kind, MAX_DEPTH, NodeId, Tree};
 
 /// The maximum number of operations in a patch.
@@ -31,6 +31,44 @@ const DEPTH_STEPS: usize = 32;
 /// 413 for too many operations or too much work. 422 if an operation cannot be done, or if the
 /// copies are too large or the result too deep.
 pub fn json(object: &mut Tree, patch: &Tree) -> Result<()> {
+    let passed = apply_all(object, patch, |_, status| status)?;
+    passed.then_some(()).ok_or_else(rejected)
+}
+
+/// Applies a JSON patch to a copy of the object. Returns `None` if a `test` finds another value.
+///
+/// ```
+/// use luthier_object::{patch, tree::Tree};
+///
+/// let object = Tree::parse(r#"{"a":1}"#.into()).unwrap();
+/// let unequal = Tree::parse(r#"[{"op":"test","path":"/a","value":2}]"#.into()).unwrap();
+/// assert!(patch::conditional_json(&object, &unequal).unwrap().is_none());
+/// let no_parent = Tree::parse(r#"[{"op":"test","path":"/b/c","value":2}]"#.into()).unwrap();
+/// assert!(patch::conditional_json(&object, &no_parent).is_err());
+/// ```
+///
+/// # Errors
+/// Those of [`json()`], but the message names an operation that cannot be done. That includes a
+/// `test` whose path has no parent or is past the end of a list.
+pub fn conditional_json(object: &Tree, patch: &Tree) -> Result<Option<Tree>> {
+    let mut patched = object.clone();
+    let passed = apply_all(&mut patched, patch, |operation, status| {
+        if status != rejected() {
+            return status;
+        }
+        let [op, path] = ["op", "path"].map(|name| go_quote(&patch.text(operation, &[name])));
+        invalid(format!("the operation {op} does not apply to {path}"))
+    })?;
+    Ok(passed.then_some(patched))
+}
+
+/// Applies the operations until a `test` fails, and returns whether all passed. `describe` maps
+/// the error of an operation.
+fn apply_all(
+    object: &mut Tree,
+    patch: &Tree,
+    describe: impl Fn(NodeId, Status) -> Status,
+) -> Result<bool> {
     let operations = patch.len(patch.root());
     if operations > MAX_OPERATIONS {
         return Err(Status::new(
@@ -55,8 +93,13 @@ pub fn json(object: &mut Tree, patch: &Tree) -> Result<()> {
         budget: Budget::default(),
         copied_bytes: 0,
     };
-    let mut operations = patch.items(patch.root());
-    operations.try_for_each(|operation| run.apply(operation))
+    for operation in patch.items(patch.root()) {
+        let passed = run.apply(operation);
+        if !passed.map_err(|status| describe(operation, status))? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Takes each `fieldsV1` apart, so that a path can lead into it.
@@ -121,12 +164,17 @@ struct Location {
 }
 
 impl Run<'_> {
-    fn apply(&mut self, operation: NodeId) -> Result<()> {
+    /// Applies an operation. Returns `false` for a `test` that finds another value.
+    fn apply(&mut self, operation: NodeId) -> Result<bool> {
         let patch = self.patch;
         let text = |name| patch.field_str(operation, name).ok_or_else(rejected);
         let value = patch.get(operation, "value");
         if text("path")?.is_empty() {
-            return self.apply_to_root(&text("op")?, value.ok_or_else(rejected)?);
+            return match (&*text("op")?, value) {
+                (op, Some(value)) => self.apply_to_root(op, value),
+                ("test", None) => Ok(false),
+                _ => Err(rejected()),
+            };
         }
         let place = self.locate(&text("path")?)?;
         match &*text("op")? {
@@ -155,7 +203,7 @@ impl Run<'_> {
                         // A number can equal one that is written with far fewer digits.
                         self.budget.spend(self.object.bytes_at(found).len())?;
                     }
-                    _ => return Err(rejected()),
+                    _ => return Ok(false),
                 }
             }
             "move" => {
@@ -172,10 +220,10 @@ impl Run<'_> {
             "copy" => self.copy(&self.locate(&text("from")?)?, &place)?,
             _ => return Err(rejected()),
         }
-        Ok(())
+        Ok(true)
     }
 
-    fn apply_to_root(&mut self, op: &str, value: NodeId) -> Result<()> {
+    fn apply_to_root(&mut self, op: &str, value: NodeId) -> Result<bool> {
         let (root, patch) = (self.object.root(), self.patch);
         match op {
             "replace" if patch.kind(value) == Kind::Object => {
@@ -184,9 +232,10 @@ impl Run<'_> {
             "test" if self.object.equal(root, patch, value) => {
                 self.budget.spend(self.object.bytes().len())?;
             }
+            "test" => return Ok(false),
             _ => return Err(rejected()),
         }
-        Ok(())
+        Ok(true)
     }
 
     fn copy(&mut self, from: &Location, to: &Location) -> Result<()> {

@@ -20,7 +20,7 @@ use luthier_object::{
     status::{Cause, Status, go_quote},
     tree::{NodeId, Tree},
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub(super) struct MutatingPolicies(Policies);
 
@@ -157,32 +157,10 @@ fn apply(subject: &Subject<'_>, mutation: &Expression, value: &Value) -> Result<
 /// A `test` that fails leaves the object unchanged, which makes a patch conditional. One whose
 /// path has no parent, or is past the end of a list, is an error.
 fn apply_patch(object: &Tree, operations: &[Value]) -> Result<Tree, String> {
-    let through = |count: usize| {
-        let (mut object, patch) = (
-            object.clone(),
-            Tree::from_serialize(&&operations[..count]).ok()?,
-        );
-        patch::json(&mut object, &patch).ok().map(|()| object)
-    };
-    if let Some(patched) = through(operations.len()) {
-        return Ok(patched);
-    }
-    let index =
-        Vec::from_iter(1..operations.len()).partition_point(|count| through(*count).is_some());
-    // A `replace` applies at exactly the paths at which a `test` can compare.
-    let is_reachable = |path: &Value| {
-        let probe = Tree::from_serialize(&json!([{"op": "replace", "path": path, "value": {}}]));
-        through(index)
-            .zip(probe.ok())
-            .is_some_and(|(mut object, probe)| patch::json(&mut object, &probe).is_ok())
-    };
-    match &operations[index] {
-        failed if failed["op"] == "test" && is_reachable(&failed["path"]) => Ok(object.clone()),
-        failed => Err(format!(
-            "JSON Patch: the operation {} does not apply to {}",
-            failed["op"], failed["path"]
-        )),
-    }
+    let operations = Tree::from_serialize(&operations).map_err(|why| why.to_string())?;
+    let patched = patch::conditional_json(object, &operations)
+        .map_err(|status| format!("JSON Patch: {}", status.message))?;
+    Ok(patched.unwrap_or_else(|| object.clone()))
 }
 
 /// Merges a configuration as server-side apply does, without taking ownership of its fields.
