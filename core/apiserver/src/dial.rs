@@ -16,7 +16,7 @@ pub(crate) use tls::{check_authorities, read_bundle};
 use crate::{extend::Context, response::Incoming};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use luthier_env::{Env, error_chain};
 use luthier_object::limits::abridged;
@@ -33,6 +33,8 @@ use tokio::net::TcpStream;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of a Service's endpoints that one request tries to connect to.
 const MAX_ENDPOINT_ATTEMPTS: usize = 3;
+/// The number of times that a POST is repeated for `Retry-After`, as in client-go.
+const MAX_RETRIES: usize = 10;
 /// The part of an error response that is quoted.
 const MAX_QUOTED_BYTES: usize = 1 << 10;
 
@@ -64,7 +66,8 @@ impl Dialer {
     }
 
     /// Posts JSON, and returns the body of a 2xx response. The target may receive the request twice
-    /// if it closes a pooled connection. The error names the URL and the cause.
+    /// if it closes a pooled connection. A 429 or 5xx with `Retry-After` is retried within
+    /// `timeout`. The error names the URL and the cause.
     pub(crate) fn post<'a>(
         &'a self,
         cx: &'a Context,
@@ -117,9 +120,18 @@ impl Dialer {
         let work = async {
             let request =
                 exchange::request(&method, &target.path, headers, json.unwrap_or_default());
-            let response = self
-                .send(cx, target, request.map_err(|status| status.message)?, true)
-                .await?;
+            let request = request.map_err(|status| status.message)?;
+            let mut retries = 0;
+            let response = loop {
+                let response = self.send(cx, target, request.clone(), true).await?;
+                let may_retry = method == Method::POST && retries < MAX_RETRIES;
+                let Some(delay) = retry_delay(&response).filter(|_| may_retry) else {
+                    break response;
+                };
+                drop(response);
+                retries += 1;
+                cx.env.sleep(delay).await;
+            };
             let code = response.status();
             if code.is_success() {
                 return read_body(response.into_body(), max_bytes).await;
@@ -253,6 +265,14 @@ impl Dialer {
         let done = env.timeout(CONNECT_TIMEOUT, Box::pin(work)).await;
         done.unwrap_or_else(|_| Err(format!("dial tcp {name}: timeout")))
     }
+}
+
+/// Returns the `Retry-After` of a 429 or 5xx. As in client-go, a date does not count.
+fn retry_delay(response: &Response<Incoming>) -> Option<Duration> {
+    let code = response.status();
+    let text = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?;
+    let delay = Duration::from_secs(text.parse::<u32>().ok()?.into());
+    (code == StatusCode::TOO_MANY_REQUESTS || code.is_server_error()).then_some(delay)
 }
 
 /// Reads a whole body of at most `max_bytes`.

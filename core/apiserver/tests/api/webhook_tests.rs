@@ -27,6 +27,15 @@ async fn serve(
     let request = review["request"].take();
     let mut response = json!({"uid": request["uid"], "allowed": true});
     calls.lock().unwrap().push((path.clone(), request));
+    // `busy-CODE-SECONDS-TIMES` fails that many times with `Retry-After`.
+    if let ["busy", code, seconds, times] = path.split('-').collect::<Vec<_>>()[..]
+        && calls.lock().unwrap().len() <= times.parse::<usize>().unwrap()
+    {
+        let head = http::Response::builder()
+            .status(code)
+            .header("retry-after", seconds);
+        return Ok(head.body(Body::empty()).unwrap());
+    }
     let mut patch = |operation: &str| {
         response["patchType"] = "JSONPatch".into();
         let text = yaml(operation).to_string();
@@ -331,4 +340,22 @@ async fn denial_with_an_unknown_patch_type_does_not_fail_open() {
     let ((api, _), map) = (start().await, yaml("metadata: {name: m}"));
     configure(&api, "mutating", &[("veto", "failurePolicy: Ignore")]).await;
     expect(&api, ADMIN, &format!("POST {MAPS}"), map, 400).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn webhook_that_sends_retry_after_is_called_again_within_its_timeout() {
+    for (path, code, count) in [
+        ("busy-429-1-2", 201, 3),
+        ("busy-503-1-1", 201, 2),
+        ("busy-503-4-99", 500, 3),
+        ("busy-503-0-99", 500, 11),
+        ("busy-503-soon-1", 500, 1),
+        ("busy-400-1-1", 500, 1),
+    ] {
+        let ((api, calls), map) = (start().await, yaml("metadata: {name: m}"));
+        let only_map = "matchConditions: [{name: c, expression: request.name == 'm'}]";
+        configure(&api, "validating", &[(path, only_map)]).await;
+        expect(&api, ADMIN, &format!("POST {MAPS}"), map, code).await;
+        assert_eq!(take(&calls).0.len(), count, "{path}");
+    }
 }
