@@ -2,7 +2,7 @@
 
 use crate::{
     auth_tests::{builder, yaml},
-    guard_tests::{plugin_tests::run, server},
+    guard_tests::{ADMIN, expect, plugin_tests::run, server},
     test_fixture::{MAPS, get, send, settle, write},
 };
 use luthier_apiserver::ApiServer;
@@ -116,4 +116,27 @@ async fn policy_status_reports_expressions_that_do_not_fit_the_selected_kind() {
         warnings[1].to_string().contains("undefined field 'absent'"),
         "{status}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_expressions_over_the_remaining_budget_fall_under_the_failure_policy() {
+    // Each search costs 950 * 950 units: six fit the budget, and twelve do not.
+    let map = json!({"metadata": {"name": "m"}, "data": {"a": "x".repeat(9500)}});
+    let validation = json!({
+        "expression": "!object.data.a.contains(object.data.a)",
+        "messageExpression": "object.data.a.contains(object.data.a) ? 'a' : 'b'",
+    });
+    let validations = vec![validation; 6];
+    for (failure_policy, code) in [("Fail", 422), ("Ignore", 201)] {
+        let api = server().await;
+        let policy = json!({"failurePolicy": failure_policy, "validations": validations});
+        install(&api, &policy, &Value::Null).await;
+        let response = expect(&api, ADMIN, &format!("POST {MAPS}"), map.clone(), code).await;
+        let message = response["message"].to_string();
+        assert_eq!(
+            message.contains("failed messageExpression"),
+            code == 422,
+            "{message}"
+        );
+    }
 }

@@ -156,7 +156,9 @@ impl Conditions {
         if self.0.is_empty() {
             return Ok(true);
         }
-        let results = Box::pin(inputs.run(&self.1, &Vec::from_iter(&self.0), true)).await?;
+        let mut budget = Budget::new(CONDITIONS_COST_BUDGET);
+        let results =
+            Box::pin(inputs.run(&self.1, &Vec::from_iter(&self.0), true, &mut budget)).await?;
         if results.contains(&Ok(Value::Bool(false))) {
             return Ok(false);
         }
@@ -199,10 +201,22 @@ impl<'a> Inputs<'a> {
         variables: &Variables,
         expressions: &[&Expression],
     ) -> Results {
+        let mut budget = Budget::new(REQUEST_COST_BUDGET);
+        self.evaluate_within(variables, expressions, &mut budget)
+            .await
+    }
+
+    /// Evaluates expressions that share `budget` with others.
+    pub(super) async fn evaluate_within(
+        &self,
+        variables: &Variables,
+        expressions: &[&Expression],
+        budget: &mut Budget,
+    ) -> Results {
         if expressions.is_empty() {
             return Ok(Vec::new());
         }
-        Box::pin(self.run(variables, expressions, false)).await
+        Box::pin(self.run(variables, expressions, false, budget)).await
     }
 
     async fn run(
@@ -210,6 +224,7 @@ impl<'a> Inputs<'a> {
         variables: &Variables,
         expressions: &[&Expression],
         are_conditions: bool,
+        budget: &mut Budget,
     ) -> Results {
         let (review, variables) = (self.subject.review, needed(variables, expressions));
         let any = |uses: fn(&Expression) -> bool| {
@@ -257,16 +272,11 @@ impl<'a> Inputs<'a> {
             Cel::object("map", placeholders),
         ]);
 
-        let mut budget = Budget::new(if are_conditions {
-            CONDITIONS_COST_BUDGET
-        } else {
-            REQUEST_COST_BUDGET
-        });
         let mut results = Vec::new();
         for expression in expressions {
             results.push(
                 match self
-                    .run_lazily(expression, &mut unread, &mut values, &mut budget)
+                    .run_lazily(expression, &mut unread, &mut values, budget)
                     .await?
                 {
                     Ok(Cel::Bool(value)) => Ok(value.into()),

@@ -11,6 +11,7 @@ use crate::{
     request::Request,
 };
 use async_trait::async_trait;
+use luthier_cel::{Budget, REQUEST_COST_BUDGET};
 use luthier_object::{
     status::{Cause, Status},
     tree::Tree,
@@ -136,27 +137,34 @@ async fn evaluate<'p>(policy: &'p Policy, inputs: &Inputs<'_>) -> Result<Finding
             .iter()
             .map(|validation| &validation.expression),
     );
-    let results = inputs.evaluate(&policy.variables, &expressions).await?;
-    let failed = policy
-        .validations
-        .iter()
-        .zip(&results)
-        .filter(|(_, result)| result.as_ref().is_ok_and(|value| value != true));
-    let expressions =
-        Vec::from_iter(failed.filter_map(|(validation, _)| validation.message_expression.as_ref()));
-    let mut messages = inputs
-        .evaluate(&policy.variables, &expressions)
-        .await
-        .unwrap_or_default()
-        .into_iter();
+    let mut budget = Budget::new(REQUEST_COST_BUDGET);
+    let mut results = inputs
+        .evaluate_within(&policy.variables, &expressions, &mut budget)
+        .await?;
+    // As in Kubernetes, the messages of validations that hold are charged too.
+    let expressions = Vec::from_iter(
+        policy
+            .validations
+            .iter()
+            .filter_map(|validation| validation.message_expression.as_ref()),
+    );
+    let messages = inputs
+        .evaluate_within(&policy.variables, &expressions, &mut budget)
+        .await;
+    if let Err(why) = &messages {
+        for result in results.iter_mut().filter(|result| result.is_ok()) {
+            *result = Err(format!("failed messageExpression: {why}"));
+        }
+    }
+    let mut messages = messages.unwrap_or_default().into_iter();
     for (index, (validation, result)) in policy.validations.iter().zip(results).enumerate() {
+        let computed = validation
+            .message_expression
+            .as_ref()
+            .and_then(|_| messages.next()?.ok());
         match result {
             Ok(Value::Bool(true)) => {}
             Ok(_) => {
-                let computed = validation
-                    .message_expression
-                    .as_ref()
-                    .and_then(|_| messages.next()?.ok());
                 findings.failures.push((
                     index,
                     message(validation, &computed.unwrap_or_default()),
