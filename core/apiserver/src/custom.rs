@@ -20,7 +20,7 @@ mod definition;
 mod embedded;
 mod field_path;
 mod json;
-mod jsonpath;
+pub(crate) mod jsonpath;
 mod names;
 mod reserved;
 mod rule;

@@ -38,6 +38,8 @@ pub struct Status {
     pub details: Option<Box<Details>>,
     /// The continue token with which an expired list can resume.
     pub next: String,
+    /// The reason in the response if `reason` is empty.
+    custom_reason: Box<str>,
 }
 
 /// The details of a [`Status`]: the affected object and the causes.
@@ -94,6 +96,7 @@ impl Status {
             message: message.into(),
             details: None,
             next: String::new(),
+            custom_reason: Box::default(),
         }
     }
 
@@ -104,6 +107,14 @@ impl Status {
             kind: resource.to_owned(),
             ..Details::default()
         }));
+        self
+    }
+
+    /// Sets a reason that is known only at run time, such as a webhook's. The response has it if
+    /// `reason` is empty.
+    #[must_use]
+    pub fn with_custom_reason(mut self, reason: &str) -> Self {
+        self.custom_reason = reason.into();
         self
     }
 
@@ -250,6 +261,8 @@ impl Status {
         }
         if !self.reason.is_empty() {
             out["reason"] = self.reason.into();
+        } else if !self.custom_reason.is_empty() {
+            out["reason"] = abridged(&self.custom_reason, MAX_MESSAGE_BYTES).into();
         }
         if let Some(details) = &self.details {
             out["details"] = details.to_json();

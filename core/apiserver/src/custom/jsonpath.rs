@@ -10,7 +10,7 @@ const MAX_SOURCE_BYTES: usize = 4 << 10;
 const OPERATOR: [char; 4] = ['!', '<', '>', '='];
 
 /// A path such as `.spec.hosts[0]` or `.status.conditions[?(@.type=="Ready")].status`.
-pub(super) struct JsonPath(Vec<Step>);
+pub(crate) struct JsonPath(Vec<Step>);
 
 enum Step {
     Field(String),
@@ -39,7 +39,7 @@ enum Scalar<'a> {
 
 impl JsonPath {
     /// Parses a path. Returns `None` if its syntax is invalid.
-    pub(super) fn parse(path: &str) -> Option<Self> {
+    pub(crate) fn parse(path: &str) -> Option<Self> {
         steps(Some(path).filter(|path| path.len() <= MAX_SOURCE_BYTES)?).map(Self)
     }
 

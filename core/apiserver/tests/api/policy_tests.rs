@@ -140,3 +140,21 @@ async fn message_expressions_over_the_remaining_budget_fall_under_the_failure_po
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn policy_status_with_malformed_field_ref_is_rejected_with_422() {
+    let api = server().await;
+    install(
+        &api,
+        &yaml("validations: [{expression: 'true'}]"),
+        &Value::Null,
+    )
+    .await;
+    let path = format!("{API}/validatingadmissionpolicies/p/status");
+    for (field, code) in [("spec.validations[", 422), ("spec.validations[0]", 200)] {
+        let mut policy = get(&api, &path).await;
+        let warnings = json!([{"fieldRef": field, "warning": "w"}]);
+        policy["status"] = json!({"typeChecking": {"expressionWarnings": warnings}});
+        expect(&api, ADMIN, &format!("PUT {path}"), policy, code).await;
+    }
+}

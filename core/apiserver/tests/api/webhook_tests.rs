@@ -55,6 +55,10 @@ async fn serve(
             response["warnings"] = yaml("[careful]");
             response["status"] = yaml("{code: 409, reason: Conflict, message: taken}");
         }
+        "frozen" => {
+            response["allowed"] = false.into();
+            response["status"] = yaml("reason: Frozen");
+        }
         "veto" => {
             patch("[]");
             response["allowed"] = false.into();
@@ -358,4 +362,12 @@ async fn webhook_that_sends_retry_after_is_called_again_within_its_timeout() {
         expect(&api, ADMIN, &format!("POST {MAPS}"), map, code).await;
         assert_eq!(take(&calls).0.len(), count, "{path}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_with_unknown_reason_keeps_it() {
+    let ((api, _), map) = (start().await, yaml("metadata: {name: m}"));
+    configure(&api, "validating", &[("frozen", "{}")]).await;
+    let status = expect(&api, ADMIN, &format!("POST {MAPS}"), map, 400).await;
+    assert_eq!(status["reason"], "Frozen");
 }

@@ -3,6 +3,7 @@
 use super::{Compiler, FAILURE_POLICIES, REINVOCATION_POLICIES, Role, matching};
 use crate::{
     builtin::rules::is_changed,
+    custom::jsonpath::JsonPath,
     tables::{Column, Row},
     validation::{Errors, Field, condition, name},
 };
@@ -104,8 +105,14 @@ pub(super) fn validate_validating(spec: &Field<'_>, old: Option<&Field<'_>>, err
 pub(super) fn validate_status(new: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Errors) {
     for warning in new.dig("status.typeChecking.expressionWarnings").items() {
         errors.require(&warning.get("warning"));
-        if is_blank(&warning.get("fieldRef")) {
-            errors.required(&warning.get("fieldRef"), "");
+        let path = warning.get("fieldRef");
+        if is_blank(&path) {
+            errors.required(&path, "");
+        } else if JsonPath::parse(path.text().trim()).is_none() {
+            errors.invalid(
+                &path,
+                "invalid JSONPath: expected a path such as spec.validations[0].expression",
+            );
         }
     }
     condition::conditions(&new.dig("status.conditions"), errors);

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Room for a patch of the size of an object, in base64.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 const V1: &str = "admission.k8s.io/v1";
-/// The reasons that clients know. Another one appears only in the message.
+/// The reasons that clients know. Another one is passed on as a custom reason.
 const REASONS: &str = "AlreadyExists BadRequest Conflict Expired Forbidden Gone InternalError \
     Invalid MethodNotAllowed NotAcceptable NotFound RequestEntityTooLarge ServerTimeout \
     ServiceUnavailable Timeout TooManyRequests Unauthorized UnsupportedMediaType";
@@ -231,18 +231,19 @@ fn denial(name: &str, review: &Tree, response: NodeId) -> Status {
         .get(response, "status")
         .map(|at| number(at, "code"))
         .filter(|code| (400..600).contains(code));
-    let reason = REASONS
+    let known = REASONS
         .split(' ')
         .find(|known| *known == reason)
         .unwrap_or_default();
     let mut status = Status::new(
         code.unwrap_or(400) as u16,
-        reason,
+        known,
         format!(
             "admission webhook {} denied the request{cause}",
             go_quote(name)
         ),
-    );
+    )
+    .with_custom_reason(&reason);
     if let Some(at) = review
         .path_from(response, &["status", "details"])
         .filter(|at| !review.is_null(*at))
