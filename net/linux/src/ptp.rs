@@ -286,9 +286,12 @@ impl NetworkPlugin for PodNetwork {
     }
 
     async fn attach(&self, request: &AttachRequest) -> Result<Attachment> {
-        let request = request.clone();
-        self.verb("attach", |node| async move { node.attach(&request).await })
-            .await
+        let (request, turn) = (request.clone(), self.0.lock_key(&request.key).await);
+        self.verb(
+            "attach",
+            |node| async move { node.attach(&request, turn).await },
+        )
+        .await
     }
 
     async fn check(&self, attachment: &Attachment) -> Result<()> {
@@ -304,9 +307,12 @@ impl NetworkPlugin for PodNetwork {
         if *self.0.closed.read().await {
             return Ok(());
         }
-        let key = key.clone();
-        self.verb("detach", |node| async move { node.detach(&key).await })
-            .await
+        let (key, turn) = (key.clone(), self.0.lock_key(key).await);
+        self.verb(
+            "detach",
+            |node| async move { node.detach(&key, turn).await },
+        )
+        .await
     }
 
     async fn gc(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>> {

@@ -107,7 +107,7 @@ impl Launcher for Oci {
         mount_table::reduce_to(needed).context("reduce the mount table")?;
         let uid = host_uid(context, &spec);
         let log = ErrorLog::new().context("memfd_create")?;
-        let program = program::Program(bundle.seccomp);
+        let program = program::Program::new(bundle.seccomp).context("list the shim's sockets")?;
         let created = log.during(|| create(context, io, uid, program));
         let (mut container, console) = created.map_err(|why| {
             let is_mount = why.contains("rootfs");

@@ -211,8 +211,11 @@ fn write_shared_files(p: &PrepareContext<'_>) -> io::Result<()> {
     ] {
         let path = p.pod_dir.join(name);
         if !path.exists() {
-            fs::write(&path, text)?;
-            fs::set_permissions(path, Permissions::from_mode(0o644))?;
+            // A file that a killed agent left incomplete would stay for the life of the sandbox
+            let new = path.with_extension("new");
+            fs::write(&new, text)?;
+            fs::set_permissions(&new, Permissions::from_mode(0o644))?;
+            fs::rename(new, path)?;
         }
     }
     Ok(())

@@ -334,6 +334,12 @@ impl ProcessRuntime {
             let ended = self.inner.env.timeout(limit, ended).await;
             ended.map_err(|_| Error::new(ErrorKind::Timeout, "kill", &id.0))??;
         }
+        // First, because a record that the shim has forgotten reads as a new container
+        let dir = self.table().get(&sandbox).map(|e| e.container_dir(&id));
+        if let Some(dir) = dir {
+            self.release(&dir).await;
+        }
+        self.change(&sandbox, |e| e.containers.remove(&id).is_some());
         let request = Request::Forget { id: id.0.clone() };
         let alive = self.table().get(&sandbox).is_some_and(|e| e.ready);
         if alive {
@@ -343,11 +349,6 @@ impl ProcessRuntime {
                 Err(e) => return Err(e),
             }
         }
-        let dir = self.table().get(&sandbox).map(|e| e.container_dir(&id));
-        if let Some(dir) = dir {
-            self.release(&dir).await;
-        }
-        self.change(&sandbox, |e| e.containers.remove(&id).is_some());
         Ok(())
     }
 }

@@ -140,6 +140,8 @@ impl ProcessRuntime {
                 let group = pending.ok().flatten().unwrap_or_default().group;
                 cleanup::clean_up_pod(&self.inner, &dir, &group).await;
                 let _ = record::remove_pod(&dir);
+                // Its shim may have started only now. A later one exits without the directory
+                cleanup::clean_up_pod(&self.inner, &dir, &group).await;
                 continue;
             };
             let mut entry = Entry::new(record, dir.clone());

@@ -5,14 +5,14 @@ use crate::testbed::Testbed;
 use luthier::env::{Env, RealDisk, Rng};
 use luthier_lab::Image;
 use luthier_net::DiskIpam;
-use std::{collections::BTreeSet, fs, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt::Debug, fs, sync::Arc, time::Duration};
 
 const KILLS: usize = 50;
 const AGENT: usize = 1;
 /// Roughly the time a restarted agent needs to pull, attach and detach, so that kills hit all
 /// three.
 const MAX_UPTIME_MILLIS: u64 = 400;
-const MAX_CLEANUP_POLLS: u32 = 300;
+const MAX_POLLS: u32 = 300;
 
 /// A script that prints all network state that a node may change. IPv6 is omitted, because the
 /// kernel is still configuring it when the test begins.
@@ -34,6 +34,19 @@ spec:
   - {{ name: main, image: '{image}', command: [sh, -c, 'trap exit TERM; sleep 10000 & wait'] }}
 ---"
     )
+}
+
+/// Asserts that `observe` comes to return `expected`.
+#[track_caller]
+#[expect(clippy::disallowed_methods, reason = "polls real processes")]
+fn assert_settles<T: PartialEq + Debug>(observe: impl Fn() -> T, expected: &T) {
+    for _ in 0..MAX_POLLS {
+        if observe() == *expected {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    assert_eq!(observe(), *expected);
 }
 
 /// Reads the leased addresses from the disk of the agent, which must not run.
@@ -114,12 +127,9 @@ fn killed_agent_shims_and_containers_leak_nothing_and_down_restores_the_network(
     let steady_leases = BTreeSet::from_iter(steady_leases.split_whitespace().map(str::to_owned));
     assert_eq!(steady_leases.len(), 2);
     let footprint = Footprint::new(&testbed);
+    // A shim, sh and sleep in each pod, which is ready before sh has run
+    assert_settles(|| footprint.processes().len(), &6);
     let steady_processes = footprint.processes();
-    assert_eq!(
-        steady_processes.len(),
-        6,
-        "a shim, sh and sleep in each pod"
-    );
     let of_pods = "*/pod*-*";
     let steady_paths = footprint.paths(&testbed, of_pods);
     // On a slow machine, no other container starts in the agent's short lives
@@ -162,15 +172,11 @@ fn killed_agent_shims_and_containers_leak_nothing_and_down_restores_the_network(
 
     testbed.cluster.start(AGENT, &[]).unwrap();
     testbed.sh("kubectl delete pods -l 'app notin (steady-0, steady-1)'");
-    assert_eq!(footprint.processes(), steady_processes);
-    // The agent removes a pod's last directories after the API object
-    for _ in 0..MAX_CLEANUP_POLLS {
-        if footprint.paths(&testbed, of_pods) == steady_paths {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    assert_eq!(footprint.paths(&testbed, of_pods), steady_paths);
+    // A pod's last directories, and a sandbox that was still being created, outlast the API object
+    assert_settles(
+        || (footprint.processes(), footprint.paths(&testbed, of_pods)),
+        &(steady_processes, steady_paths),
+    );
     // New pods, because the killed ones would wait out their back-off
     let last = (KILLS - 3..KILLS).map(|n| pod(&format!("last-{n}"), &format!("round:{n}")));
     testbed.apply(&last.collect::<String>());

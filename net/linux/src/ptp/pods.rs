@@ -25,13 +25,16 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 const MAX_INTERFACE_NAME_BYTES: usize = 15;
 const MAX_HOST_PORTS: usize = 4096;
 
+/// The lock of one attachment. The caller takes it before the work gets its own task, so that a
+/// detach cannot overtake an attach that was cancelled.
+type Turn = OwnedMutexGuard<()>;
+
 impl Node {
-    pub(super) async fn attach(&self, request: &AttachRequest) -> Result<Attachment> {
+    pub(super) async fn attach(&self, request: &AttachRequest, _turn: Turn) -> Result<Attachment> {
         let key = &request.key;
         let error = |kind| Error::new(kind, "attach", key.to_string());
         let (path, ports) = self.validate(request).map_err(error)?;
         self.damage.clone().map_or(Ok(()), Err)?;
-        let _turn = self.lock_key(key).await;
         let (side, obstacle) = {
             let view = self.view();
             (view.host_side(), view.obstacle())
@@ -82,8 +85,7 @@ impl Node {
         fault.map(error).map_or(Ok(()), Err)
     }
 
-    pub(super) async fn detach(&self, key: &AttachKey) -> Result<()> {
-        let _turn = self.lock_key(key).await;
+    pub(super) async fn detach(&self, key: &AttachKey, _turn: Turn) -> Result<()> {
         self.remove(key).await
     }
 
@@ -271,7 +273,7 @@ impl Node {
         Ok((path, ports))
     }
 
-    async fn lock_key(&self, key: &AttachKey) -> OwnedMutexGuard<()> {
+    pub(super) async fn lock_key(&self, key: &AttachKey) -> Turn {
         let mutex = {
             let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
             keys.retain(|_, mutex| mutex.strong_count() > 0);

@@ -297,6 +297,17 @@ pub(super) async fn remove(
     pod: Option<&Pod>,
     view: &PodStatus,
 ) {
+    let of_view = || {
+        let sandbox = view.sandbox()?;
+        agent.log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid)
+    };
+    // First, because the next agent would know their directory only from a sandbox.
+    if let Some(logs) = pod.and_then(|p| agent.pod_log_dir(p)).or_else(of_view) {
+        let remove = move |_: &Path| tree::remove(&logs);
+        if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
+            tracing::warn!(pod = view.pod_uid, "cannot remove the logs: {e}");
+        }
+    }
     for sandbox in &view.sandboxes {
         if let Err(e) = runtime_calls::write(agent, agent.runtime.remove_sandbox(&sandbox.id)).await
         {
@@ -305,12 +316,7 @@ pub(super) async fn remove(
             return;
         }
     }
-    let of_view = || {
-        let sandbox = view.sandbox()?;
-        agent.log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid)
-    };
-    let logs = pod.and_then(|p| agent.pod_log_dir(p)).or_else(of_view);
-    if let Err(e) = volumes::remove(agent, &view.pod_uid, logs).await {
+    if let Err(e) = volumes::remove(agent, &view.pod_uid, None).await {
         lock(state).record(agent, "pod-teardown", Some(&e));
         return agent.env.sleep(TEARDOWN_RETRY).await;
     }

@@ -15,9 +15,12 @@ use nix::{
     unistd::{AccessFlags, eaccess},
 };
 use std::{
-    io,
+    fs, io,
     mem::ManuallyDrop,
-    os::{fd::RawFd, unix::process::CommandExt},
+    os::{
+        fd::RawFd,
+        unix::{fs::FileTypeExt, process::CommandExt},
+    },
     path::{Path, PathBuf},
     process::Command,
 };
@@ -25,10 +28,36 @@ use std::{
 /// Executes the program with its seccomp filter and default signals. Unlike libcontainer's
 /// executor, it accepts a program that only its owner or group may execute.
 #[derive(Clone)]
-pub(super) struct Program(pub(super) Option<SeccompFilter>);
+pub(super) struct Program {
+    seccomp: Option<SeccompFilter>,
+    shim_sockets: Vec<RawFd>,
+}
+
+impl Program {
+    /// Must be called in the shim, while its only sockets are those for the agent.
+    pub(super) fn new(seccomp: Option<SeccompFilter>) -> io::Result<Self> {
+        let mut shim_sockets = Vec::new();
+        for entry in fs::read_dir("/proc/self/fd")? {
+            let entry = entry?;
+            if fs::metadata(entry.path()).is_ok_and(|file| file.file_type().is_socket()) {
+                shim_sockets.extend(entry.file_name().to_string_lossy().parse::<RawFd>());
+            }
+        }
+        Ok(Self {
+            seccomp,
+            shim_sockets,
+        })
+    }
+}
 
 impl Executor for Program {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
+        // This process next waits for the shim. If that is killed, these copies of its sockets
+        // would hide its exit from the agent.
+        for socket in &self.shim_sockets {
+            // SAFETY: this is the forked process, in which their owners do not run.
+            unsafe { libc::close(*socket) };
+        }
         let found = find(spec).map(drop);
         found.map_err(ExecutorValidationError::ArgValidationError)
     }
@@ -37,7 +66,7 @@ impl Executor for Program {
         let (path, args) = find(spec).map_err(ExecutorError::Other)?;
         let mut command = Command::new(&path);
         command.arg0(&args[0]).args(&args[1..]);
-        let error = execute(command, self.0.clone(), None);
+        let error = execute(command, self.seccomp.clone(), None);
         // The start has already been reported, so the container's log is the place for this
         eprintln!("exec {}: {error}", path.display());
         // SAFETY: _exit has no conditions.

@@ -1,13 +1,19 @@
 //! The user, capabilities, devices, signals and mounts with which a container's process starts.
 
 use super::{
-    BUSYBOX, TestNode, ended,
+    BUSYBOX, MINUTE, TestNode, ended,
     pod::{Pod, idle, script, user},
+    shims,
 };
-use luthier_runtime::{ContainerConfig, ContainerRuntime, Dns, IdRange, Mount, User};
+use luthier_runtime::{
+    ContainerConfig, ContainerRuntime, ContainerRuntimeExt, Dns, IdRange, Mount, User,
+};
 use nix::{
     mount::{MsFlags, mount, umount},
-    sys::stat::{Mode, umask},
+    sys::{
+        signal::{Signal, kill},
+        stat::{Mode, umask},
+    },
 };
 use std::{
     ffi::CString,
@@ -330,4 +336,25 @@ async fn image_id_selects_the_image_whatever_the_tag_names() {
     let gone = idle().with_image_id(format!("sha256:{}", "0".repeat(64)));
     let error = pod.start(gone).await.unwrap_err().to_string();
     assert!(error.contains("not on this node"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shim_that_is_killed_during_a_start_is_noticed_and_leaves_no_process() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |config| config).await;
+    let shim = shims(&node)[0];
+    let children = format!("/proc/{shim}/task/{shim}/children");
+    let killed = node.env.blocking(move || {
+        while fs::read(&children).is_ok_and(|list| list.is_empty()) {}
+        kill(shim, Signal::SIGKILL).unwrap();
+    });
+    // The start succeeds if it wins the race, which must end in the same way
+    let (_, killed) = tokio::join!(pod.start(idle()), killed);
+    killed.unwrap();
+    let stopped = pod.runtime.until("p", |view| {
+        let has_exited = view.containers.iter().all(|c| c.state.exit().is_some());
+        (has_exited && !view.sandbox()?.ready).then_some(())
+    });
+    node.env.timeout(MINUTE, stopped).await.unwrap().unwrap();
+    assert_eq!(shims(&node), []);
 }
