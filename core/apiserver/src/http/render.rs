@@ -6,6 +6,7 @@
 mod events;
 mod gzip;
 mod list;
+mod messages;
 mod object;
 mod shared;
 
@@ -32,6 +33,7 @@ use std::{slice, sync::Arc};
 #[derive(Debug, Default)]
 pub(crate) struct Renderer {
     shared: Arc<shared::Encodings>,
+    messages: Arc<messages::Messages>,
 }
 
 /// The connection on which a reply is sent.
@@ -83,7 +85,7 @@ impl Renderer {
             Reply::Outcome(Outcome::List(trees)) => return encoder.computed_list(trees),
             Reply::List(list) => {
                 link.account.room_to_send().await;
-                return Box::pin(encoder.stored_list(list)).await;
+                return Box::pin(encoder.stored_list(list, &self.messages)).await;
             }
             Reply::Watch(watch) => {
                 return events::respond(encoder, self.shared.clone(), watch, link);

@@ -2,6 +2,7 @@
 
 use super::{
     Encoder, gzip,
+    messages::Messages,
     object::{Item, open},
 };
 use crate::{
@@ -16,7 +17,7 @@ use luthier_object::{
     tree::Tree,
     wire::protobuf::{self, field},
 };
-use std::{mem, vec};
+use std::{mem, sync::Arc, vec};
 
 /// The size at which a chunk ends. Small chunks cost HTTP/2 most of its throughput.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -37,15 +38,20 @@ struct Chunks {
     items: vec::IntoIter<Item>,
     /// The bytes after the last item, until they are sent.
     tail: Option<&'static [u8]>,
-    is_protobuf: bool,
+    /// `None` for JSON.
+    protobuf: Option<Arc<Messages>>,
 }
 
 impl Encoder {
-    pub(super) async fn stored_list(self, mut list: List) -> Result<ApiResponse> {
+    pub(super) async fn stored_list(
+        self,
+        mut list: List,
+        messages: &Arc<Messages>,
+    ) -> Result<ApiResponse> {
         let items = self.items(mem::take(&mut list.objects)).await?;
         let (is_custom, is_whole) = (self.call.kind.custom, self.format.shape == Shape::Whole);
         if self.format.media == Media::Protobuf && is_whole && !is_custom {
-            return Ok(self.protobuf_chunks(&list, items).await.respond());
+            return Ok(self.protobuf_chunks(&list, items, messages).await.respond());
         }
         let mut metadata = format!(r#"{{"resourceVersion":"{}""#, list.revision);
         // Kubernetes writes the field in every list of custom resources.
@@ -128,13 +134,18 @@ impl Encoder {
             head,
             items: items.into_iter(),
             tail: Some(if is_null { b"null}" } else { b"]}" }),
-            is_protobuf: false,
+            protobuf: None,
         }
     }
 
     /// The envelope begins with the size of the list. So objects beyond the head are measured
-    /// first, which each needs once, and a large list is never in memory as a whole.
-    async fn protobuf_chunks(self, list: &List, items: Vec<Item>) -> Chunks {
+    /// first, and a response never holds a large list as a whole.
+    async fn protobuf_chunks(
+        self,
+        list: &List,
+        items: Vec<Item>,
+        messages: &Arc<Messages>,
+    ) -> Chunks {
         let (mut content, mut scratch) = (Vec::new(), Vec::new());
         field::bytes(2, list.revision.to_string().as_bytes(), &mut scratch);
         field::bytes(
@@ -150,20 +161,20 @@ impl Encoder {
         while content.len() < PROTOBUF_HEAD_BYTES
             && let Some(Item::Stored(object, _)) = items.next()
         {
-            self.write_message(&object, &mut content);
+            self.write_message(&object, messages, &mut content);
         }
         let mut size = content.len();
         for turn in items.as_slice().chunks(OBJECTS_PER_TURN) {
-            scratch.clear();
-            for item in turn {
-                if let Item::Stored(object, _) = item {
-                    let known = object.protobuf_bytes.get().copied();
-                    let bytes = known.unwrap_or_else(|| self.write_message(object, &mut scratch));
-                    // The tag, the length as a varint, and the message.
-                    size += (1 + (bytes | 1).ilog2() / 7 + 1 + bytes) as usize;
-                }
+            let objects = turn.iter().filter_map(|item| match item {
+                Item::Stored(object, _) => Some(object),
+                Item::Tree(_) => None,
+            });
+            let has_worked = messages.prepare(&self.call.cx.env, &self.call.kind, objects.clone());
+            for bytes in objects.filter_map(|object| object.protobuf_bytes.get()) {
+                // The tag, the length as a varint, and the message.
+                size += (1 + (bytes | 1).ilog2() / 7 + 1 + bytes) as usize;
             }
-            if !scratch.is_empty() {
+            if has_worked {
                 tokio::task::yield_now().await;
             }
         }
@@ -179,24 +190,26 @@ impl Encoder {
             head,
             items,
             tail: Some(b"\x1a\0\x22\0"),
-            is_protobuf: true,
+            protobuf: Some(messages.clone()),
         }
     }
 
-    /// Appends an item in protobuf, and returns the size of its message.
-    fn write_message(&self, object: &Object, out: &mut Vec<u8>) -> u32 {
+    /// Appends an item in protobuf.
+    fn write_message(&self, object: &Arc<Object>, messages: &Messages, out: &mut Vec<u8>) {
+        if let Some(message) = messages.get(object) {
+            return field::bytes(CONTENT, &message, out);
+        }
         let transcode = |out: &mut Vec<u8>| {
             protobuf::transcode(&self.call.kind, object.stored(), object.revision(), out);
         };
         if let Some(&bytes) = object.protobuf_bytes.get() {
             open_content(bytes as usize, out);
-            transcode(out);
-            return bytes;
+            return transcode(out);
         }
         let mut message = Vec::with_capacity(object.stored().len());
         transcode(&mut message);
         field::bytes(CONTENT, &message, out);
-        *object.protobuf_bytes.get_or_init(|| message.len() as u32)
+        object.protobuf_bytes.get_or_init(|| message.len() as u32);
     }
 
     fn write_item(&self, item: Item, out: &mut Vec<u8>) {
@@ -229,11 +242,11 @@ impl Chunks {
         while chunk.len() <= bytes
             && let Some(item) = self.items.next()
         {
-            match item {
-                Item::Stored(object, _) if self.is_protobuf => {
-                    _ = self.encoder.write_message(&object, &mut chunk);
+            match (item, &self.protobuf) {
+                (Item::Stored(object, _), Some(messages)) => {
+                    self.encoder.write_message(&object, messages, &mut chunk);
                 }
-                item => {
+                (item, _) => {
                     self.encoder.write_item(item, &mut chunk);
                     chunk.extend((self.items.len() > 0).then_some(b','));
                 }
