@@ -103,7 +103,14 @@ impl Strategy for EndpointSlices {
 
     fn warnings(&self, write: &Write<'_>, new: &Tree) -> Vec<String> {
         let is_deprecated = write.old.is_none() && new.text(new.root(), &["addressType"]) == "FQDN";
-        Vec::from_iter(is_deprecated.then(|| "addressType: FQDN is deprecated".into()))
+        let mut warnings =
+            Vec::from_iter(is_deprecated.then(|| "addressType: FQDN is deprecated".into()));
+        for endpoint in Field::root(new).get("endpoints").items() {
+            for item in endpoint.get("addresses").items() {
+                address::address_warnings(&item, &mut warnings);
+            }
+        }
+        warnings
     }
 
     fn is_new_generation(&self, kind: &Kind, new: &Tree, old: &Tree) -> bool {

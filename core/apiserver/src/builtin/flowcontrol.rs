@@ -4,7 +4,7 @@ pub(crate) mod defaults;
 mod level;
 mod schema;
 
-use super::Rules;
+use super::{Rules, empty::null_if_empty};
 use crate::{
     extend::{Extensions, FieldMask, Subresource},
     validation::{Errors, Field},
@@ -25,8 +25,11 @@ pub(super) fn install(extensions: &mut Extensions) {
         FieldMask::STATUS.with_fixed_metadata(fixed),
         Arc::new(Rules::new(validate_status)),
     );
+    let schemas = Rules::new(schema::validate).with_prepare(|_, write, new| {
+        null_if_empty(new, write.old, "spec.rules.*.resourceRules.*.namespaces");
+    });
     for (plural, rules, columns) in [
-        ("flowschemas", Rules::new(schema::validate), schema::COLUMNS),
+        ("flowschemas", schemas, schema::COLUMNS),
         (
             "prioritylevelconfigurations",
             Rules::new(level::validate),

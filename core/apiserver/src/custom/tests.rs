@@ -69,6 +69,15 @@ fn unknown_fields_are_pruned_and_defaults_applied() {
 }
 
 #[test]
+fn fault_under_an_empty_key_is_not_reported_at_its_map() {
+    let kind = kind(
+        r#"{"type":"object","properties":{"m":{"type":"object","additionalProperties":{"type":"string","maxLength":1}}}}"#,
+    );
+    let (_, _, errors) = read(&kind, r#"{"m":{"":"ab"}}"#);
+    assert!(errors[0].starts_with("m.: Too long"), "{errors:?}");
+}
+
+#[test]
 fn schema_violations_have_kubernetes_messages() {
     let kind = kind(
         r#"{"type":"object","properties":{"spec":{"type":"object","required":["r"],"properties":{"r":{},

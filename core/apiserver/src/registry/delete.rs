@@ -264,12 +264,15 @@ impl Call {
             number(old, "deletionGracePeriodSeconds"),
         );
         let deletion = strategy.deletion(old, options);
-        // For a namespace, Kubernetes reads `orphanDependents: false` as a foreground deletion.
-        let cascade = match deletion {
-            Deletion::Marked(_) if is_first => Policy::Foreground,
-            _ => Policy::Background,
-        };
-        self.set_finalizers(&mut new, options, cascade);
+        match deletion {
+            // The deletion of a CustomResourceDefinition only marks it.
+            Deletion::Marked(_) if self.resource.propagation.is_none() => {}
+            // For a namespace, Kubernetes reads `orphanDependents: false` as a foreground deletion.
+            Deletion::Marked(_) if is_first => {
+                self.set_finalizers(&mut new, options, Policy::Foreground)
+            }
+            _ => self.set_finalizers(&mut new, options, Policy::Background),
+        }
         let is_free = !has_finalizers(&new) && !strategy.is_held(old);
         let (grace, end) = match deletion {
             Deletion::Marked(mark) if is_first => {
@@ -336,22 +339,24 @@ impl Call {
     /// Sets the garbage collector's finalizers according to the propagation policy.
     /// `cascade` is the policy that `orphanDependents: false` stands for.
     fn set_finalizers(&self, new: &mut Tree, options: &DeleteOptions, cascade: Policy) {
-        let Some(default) = self.resource.propagation else {
-            return;
-        };
         let at = metadata(new);
         let has = |name: &str| {
             let all = new.get(at, "finalizers");
             all.is_some_and(|all| new.items(all).any(|f| new.str(f).as_deref() == Some(name)))
         };
         let present = [ORPHAN, FOREGROUND].map(has);
-        let policy = match (options.orphan, options.policy, present) {
+        let requested = |default| match (options.orphan, options.policy, present) {
             (Some(true), ..) | (None, None, [true, _]) => Policy::Orphan,
             (Some(false), ..) => cascade,
             (None, Some(policy), _) => policy,
             (None, None, [false, true]) => Policy::Foreground,
             (None, None, [false, false]) => default,
         };
+        // The garbage collector would never remove its finalizers from a kind that it ignores.
+        let policy = self
+            .resource
+            .propagation
+            .map_or(Policy::Background, requested);
         if present == [policy == Policy::Orphan, policy == Policy::Foreground] {
             return;
         }

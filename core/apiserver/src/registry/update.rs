@@ -261,10 +261,10 @@ impl Call {
             let mut tree = old.clone();
             change(&mut tree)?;
             self.resource.normalize_changes(Some(&old), &mut tree)?;
-            let encoded = self.encode(name, &tree).await?;
-            if self.request.dry_run() || encoded.text() == object.stored() {
+            if self.request.dry_run() || tree.equal(tree.root(), &old, old.root()) {
                 return Ok(tree);
             }
+            let encoded = self.encode(name, &tree).await?;
             match self
                 .commit(name, object.revision(), Some(encoded), &Claims::default())
                 .await?

@@ -1,6 +1,7 @@
 //! The address and protocol of an admission or conversion webhook.
 
 use crate::validation::{Errors, Field, name};
+use luthier_cel::formats::is_uri;
 use std::collections::BTreeSet;
 
 /// The versions of AdmissionReview and ConversionReview that the server can send.
@@ -39,20 +40,27 @@ fn address(url: &Field<'_>, errors: &mut Errors) {
     let text = url.text();
     let (rest, fragment) = text.split_once('#').unwrap_or((&text, ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (scheme, rest) = rest.split_once("://").unwrap_or(("", rest));
-    if text.starts_with(':')
-        || !scheme.is_empty() && !luthier_cel::formats::is_uri(&format!("{scheme}://{rest}"))
-    {
+    let split = rest
+        .split_once(':')
+        .filter(|(first, _)| !first.contains('/'));
+    let (scheme, tail) = split.unwrap_or(("", rest));
+    // A relative reference is valid if it is so after a scheme or a slash.
+    let base = match split {
+        Some(_) => "",
+        None if rest.starts_with('/') => "any:",
+        None => "/",
+    };
+    if !is_uri(&format!("{base}{rest}?{query}")) || !is_uri(&format!("/{fragment}")) {
         return errors.required(url, &format!("url must be a valid URL; {FORM}"));
     }
     if !scheme.eq_ignore_ascii_case("https") {
         let why = format!("'https' is the only allowed URL scheme; {FORM}");
         errors.invalid_as(url, scheme, why);
     }
-    let authority = match scheme {
-        "" => "",
-        _ => rest.split('/').next().unwrap_or_default(),
-    };
+    let authority = tail
+        .strip_prefix("//")
+        .and_then(|rest| rest.split('/').next())
+        .unwrap_or_default();
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     if host.is_empty() {
         errors.invalid_as(url, "", format!("host must be specified; {FORM}"));

@@ -98,6 +98,11 @@ fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let before = old.map(|old| old.get("spec"));
     errors.ratchet(&new.get("spec"), before.as_ref(), &validate_spec);
     if let Some(old) = old {
+        // Sources are immutable, so a changed group is reported only as a change.
+        let groups = ["spec.dataSource.apiGroup", "spec.dataSourceRef.apiGroup"];
+        if groups.iter().any(|path| old.dig(path).exists()) {
+            errors.0.retain(|error| !groups.contains(&error.field()));
+        }
         validate_change(new, old, errors);
     }
 }

@@ -61,13 +61,13 @@ impl Handler for Evictor {
                 "name in URL does not match name in Eviction object",
             ));
         }
+        let pod = Call::about(cx, request, ("", "v1", "pods"), "", &name)?;
+        let found = pod.target().await?;
         let given = eviction.get(eviction.root(), "deleteOptions");
         let given = given.map_or(Bytes::new(), |at| eviction.bytes_at(at).into());
         let mut options = DeleteOptions::read(&request.query, &given)?;
         options.dry_run |= request.dry_run();
 
-        let pod = Call::about(cx, request, ("", "v1", "pods"), "", &name)?;
-        let found = pod.target().await?;
         // Whatever can reject the deletion is checked before the budget is spent.
         pod.check_preconditions(&name, &found, &options)?;
         pod.admit_deletion(&name, &found, &options).await?;

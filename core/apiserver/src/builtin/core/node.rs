@@ -3,7 +3,7 @@
 mod validate;
 
 use crate::{
-    builtin::Rules,
+    builtin::{Rules, empty::null_if_empty},
     extend::{Context, Resource},
     request::Write,
     tables::{Column, Row, or_none},
@@ -139,6 +139,7 @@ fn synchronize_pod_cidrs(node: &mut Tree) {
 
 /// Dynamic kubelet configuration is gone; only a node that has its fields keeps them.
 fn prepare(_: &Context, write: &Write<'_>, new: &mut Tree) {
+    null_if_empty(new, write.old, "status.images.*.names");
     for path @ [part, field] in [["spec", "configSource"], ["status", "config"]] {
         if let Some(part) = new.path(&[part])
             && write.old.is_none_or(|old| old.path(&path).is_none())

@@ -45,11 +45,9 @@ impl Path<'_> {
             }
             Self::Field(up, name) | Self::Key(up, name) => {
                 let up = up.text(brackets);
-                let dot = if up.is_empty() || name.is_empty() {
-                    ""
-                } else {
-                    "."
-                };
+                // An empty field stands for its parent, but an empty key is a key like any other.
+                let is_parent = matches!(self, Self::Field(_, ""));
+                let dot = if up.is_empty() || is_parent { "" } else { "." };
                 abridged(
                     &format!("{up}{dot}{}", abridged(name, MAX_PATH_BYTES)),
                     MAX_PATH_BYTES,

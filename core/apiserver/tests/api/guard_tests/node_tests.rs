@@ -244,3 +244,20 @@ async fn node_writes_only_its_own_lease_and_the_permitted_parts_of_a_status() {
         expect(&api, NODE, line, body, code).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn repeated_eviction_leaves_the_pod_unchanged() {
+    let api = server().await;
+    write(
+        &api,
+        &format!("POST {PODS}"),
+        pod("p", json!({"nodeName": "m"})),
+    )
+    .await;
+    let (line, path) = (format!("POST {PODS}/p/eviction"), format!("{PODS}/p"));
+    let eviction = json!({"metadata": {"name": "p"}});
+    expect(&api, ADMIN, &line, eviction.clone(), 201).await;
+    let first = get(&api, &path).await;
+    expect(&api, ADMIN, &line, eviction, 201).await;
+    assert_eq!(get(&api, &path).await, first);
+}

@@ -385,7 +385,8 @@ fn update(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
     }
     let class = spec.get("loadBalancerClass");
     let balanced = kinds.iter().all(|k| k == "LoadBalancer");
-    if balanced && !class.same(&before.get("loadBalancerClass")) {
+    let old_class = before.get("loadBalancerClass");
+    if balanced && (class.exists() != old_class.exists() || !class.same(&old_class)) {
         let shown = class.shown_or_null();
         errors.invalid_as(&class, shown, "may not change once set");
     }
