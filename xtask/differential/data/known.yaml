@@ -1,5 +1,6 @@
 # Expected differences. `difference` is a regular expression for the whole headline of a report, and
 # `context` one that must occur in the case or the responses. `source` is a file of Kubernetes 1.36.
+# A case begins with `(duplicate keys)` if its last write has two list items with the same key.
 
 # Luthier differs from 1.36 too.
 - reason: A required time that is null is stored as the zero time, which typed clients can decode.
@@ -13,9 +14,9 @@
   source: pkg/registry/apps/statefulset/strategy.go
   difference: 'StatefulSet \w+: (extra \w+ spec.updateStrategy.rollingUpdate.maxUnavailable|other value metadata.(generation|resourceVersion))'
   context: 'maxUnavailable.*\n  (want|got)'
-- reason: A number beyond 32 bits in a patch is rejected instead of wrapped.
+- reason: A number beyond 32 bits in a patch or a mutation is rejected instead of wrapped.
   source: staging/src/k8s.io/apimachinery/pkg/runtime/converter.go
-  difference: '\w+ (Apply|Strategic)\S*: (code (422|500) .*|extra FieldValueInvalid patch|missing FieldValue.*)'
+  difference: '(\w+ (Apply|Strategic)\S*|policy \S+): (code (403|422|500) .*|extra FieldValueInvalid patch|missing FieldValue.*)'
   context: 'got  \d+ .*(cannot unmarshal number 2147483648|2147483648.*unrecognized type: int32)'
 - reason: A scale that changes nothing writes nothing. Kubernetes rewrites managedFields.
   source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/scalehandler.go
@@ -38,7 +39,7 @@
 - reason: An empty list equals an absent one, so it is not forbidden.
   source: pkg/apis/core/validation/validation.go
   difference: '.*: missing (FieldValueForbidden \S*(resources.claims|ephemeralContainers\[\]\.\w+|spec.metadata.\w+)|FieldValueInvalid spec(.validation.openAPIV3Schema)?)'
-  context: '(claims|ports|resizePolicy|(all|any|one)Of|sharedCounters|/spec/metadata/\w+)(":| = )\[\]'
+  context: '(claims|ports|resizePolicy|(all|any|one)Of|sharedCounters|list-map-keys|/spec/metadata/\w+)(":| = )\[\]'
 - reason: An empty map equals an absent one, so the removal of a claim's last request has one more cause.
   source: pkg/apis/core/validation/validation.go
   difference: 'PersistentVolumeClaim \w+: extra FieldValueForbidden spec'
@@ -46,10 +47,10 @@
 - reason: An empty list equals an absent one, so it changes no generation and takes no atomic field.
   source: pkg/registry/networking/networkpolicy/strategy.go, vendor/sigs.k8s.io/structured-merge-diff/v6/value
   difference: '((NetworkPolicy|\w+WebhookConfiguration) \w+: other value metadata.generation|\w+ (Update|\w+Patch)\S*: \w+ value metadata.(managedFields\S*|resourceVersion))'
-  context: '(/\d+/\S+|/webhooks|gress|/matchExpressions) = \[\]\n  (want|got)'
+  context: '((/\d+/\S+|/webhooks|gress|/matchExpressions) = \[\]|/caBundle = "")\n  (want|got)'
 - reason: A resize keeps the claims of a container. Kubernetes rejects that, and lets a resize add some.
   source: pkg/apis/core/validation/validation.go
-  difference: 'Pod \w+/resize: \w+ FieldValueForbidden spec'
+  difference: 'Pod \w+/resize: \w+ FieldValueForbidden spec(.initContainers\[\])?'
   context: '["/]claims[" /]'
 - reason: A dry run checks the range of a node port.
   source: pkg/registry/core/service/portallocator/operation.go
@@ -57,7 +58,7 @@
   context: '(?s)dry run.*got  \d+ .*(nodePort|NodePort).*range'
 - reason: An ExternalName Service is stored without internalTrafficPolicy. Kubernetes hides it in most reads.
   source: pkg/registry/core/service/storage/storage.go
-  difference: 'Service (\w+/status: missing value spec.internalTrafficPolicy|\w+: (extra value metadata.managedFields\S*f:internalTrafficPolicy|other value metadata.resourceVersion))'
+  difference: 'Service ((\w+/status|DELETE): missing value spec.internalTrafficPolicy|\w+: (extra value metadata.managedFields\S*f:internalTrafficPolicy|other value metadata.resourceVersion))'
   context: '"ExternalName"'
 - reason: A Binding with invalid labels or annotations is rejected, because they are copied to the pod.
   source: pkg/apis/core/validation/validation.go
@@ -78,35 +79,75 @@
 - reason: A list item without its key, or an ignored value of a wrong type, does not erase managedFields.
   source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/internal/fieldmanager.go
   difference: '(ServiceAccount|PriorityLevelConfiguration|custom) \S+: (extra value metadata.managedFields|other value metadata.resourceVersion)'
-  context: '(secrets.*|/status/conditions\S* = .*|/status /spec = [^{]*)\n  (want|got)'
+  context: '(secrets.*|/status/conditions\S* = .*|/status /spec = [^{]*)\n  (want|got)|/status /spec.*\n  got \['
 - reason: A request that makes kube-apiserver panic gets a response.
-  source: pkg/registry/core/service/storage/alloc.go, staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/cel_validation.go
-  difference: '(Service|CustomResourceDefinition) \w+: code (20.|422) for 0: client error'
+  source: pkg/registry/core/service/storage/alloc.go, pkg/apis/batch/validation/validation.go, pkg/apis/resource/validation/validation.go, staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/cel_validation.go
+  difference: '\w+ \S+: code (20.|422) for 0: client error'
   context: 'want 0 .*SendRequest'
-- reason: Rules below the `items` of a schema that is no array cause no internal error.
+- reason: Rules below a schema of the wrong type cause no internal error.
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/cel_validation.go
   difference: 'CustomResourceDefinition \w+: (missing InternalError|extra FieldValue\w+) \S*x-kubernetes-validations\S*'
-  context: 'want 422 .*failed to convert to declType'
-- reason: A runtimeClassName that cannot be a name is not found, instead of an internal error.
+  context: 'want 422 .*(failed to convert to declType|unable to convert structural schema)'
+- reason: A runtimeClassName that cannot be a name is rejected without an internal error.
   source: plugin/pkg/admission/runtimeclass/admission.go
-  difference: 'Pod Create: code 403 for 500: invalid resource name.*'
-  context: 'got  403 .*RuntimeClass'
+  difference: 'Pod Create: code (403|422) for 500: (invalid )?resource name.*'
+  context: 'got  4.*(RuntimeClass|spec.runtimeClassName)'
 - reason: A strategic patch merges into untyped data, instead of an internal error.
   source: staging/src/k8s.io/apimachinery/pkg/util/strategicpatch/meta.go
   difference: 'ControllerRevision StrategicPatch: code (200|422) for 500: unable to find api field.*'
   context: 'RawExtension'
-- reason: A scalar as a schema's `items` is rejected instead of ignored.
+- reason: A scalar as a schema's `items` is rejected, and an empty list is kept. Kubernetes ignores both.
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1/marshal.go
-  difference: 'CustomResourceDefinition \w+: (code 400 .*|extra FieldValueInvalid patch)'
-  context: 'got  4.*of type v1.JSONSchemaPropsOrArray|/items = [^\[{n].*\n  want'
+  difference: 'CustomResourceDefinition \w+: (code [45]00 .*|extra FieldValueInvalid patch|extra value \S*\.items)'
+  context: 'got  [45].*of type v1.JSONSchemaPropsOrArray|/items = [^\[{n].*\n  want|got \[\]$'
 - reason: An applied null in an untyped field is pruned at once, so it raises no generation.
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver/customresource_handler.go
   difference: 'custom Apply\w+: other value metadata.generation'
   context: ' = null\n  want'
 - reason: A strategic patch puts a new finalizer first, also where the list has duplicates.
   source: staging/src/k8s.io/apimachinery/pkg/util/strategicpatch/patch.go
-  difference: '\w+ StrategicPatch: (extra|missing) FieldValueInvalid metadata.finalizers\[\]'
-  context: 'want 422 .*finalizers\[[1-9]\]: .*\n  got  422 .*finalizers\[0\]: '
+  difference: '\w+ StrategicPatch\S*: ((extra|missing) FieldValueInvalid|other value) \S*metadata.finalizers\[\]'
+  context: '(?s)^\(duplicate keys\)|want 422 .*finalizers\[[1-9]\]: .*got  422 .*finalizers\[0\]: '
+- reason: An empty map equals an absent one, so a node's emptied allocatable is defaulted by the same write.
+  source: pkg/apis/core/v1/defaults.go
+  difference: 'Node \w+/status: \w+ value metadata.managedFields\S*'
+  context: '(without /status/allocatable/.*|/status/allocatable = \{\})\n  (want|got)'
+- reason: An annotation from a Binding that is invalid for its pod does not block later updates.
+  source: pkg/apis/core/validation/validation.go
+  difference: 'Pod \S+: missing FieldValue\w+ metadata.annotations\S*'
+  context: 'POST/binding .*"annotations"'
+- reason: A write of the status of a missing Service is not found. Kubernetes creates one without an address.
+  source: pkg/registry/core/service/storage/storage.go
+  difference: 'Service \w+/status: code 404 for (201|422).*'
+  context: 'DELETE .*\n  \w+/status'
+- reason: A dry run of a deletion that drops the last finalizer returns a Status, instead of an empty object.
+  source: staging/src/k8s.io/apiserver/pkg/registry/generic/registry/store.go
+  difference: 'Event DELETE: \w+ value .*'
+  context: '(?s)"(orphan|foregroundDeletion)".*DELETE \{"dryRun"'
+- reason: An optional `oldSelf` keeps its schema, so a time or duration in it equals the same one in `self`.
+  source: vendor/github.com/google/cel-go/interpreter/attributes.go
+  difference: 'custom \S+: (missing|fewer) FieldValueInvalid \S+'
+  context: 'want 422 .*failed rule: !oldSelf.hasValue\(\) \|\| oldSelf.value\(\).\?a == self.\?a'
+- reason: The numbers 2.0 and 2 are equal, so writing one over the other raises no generation.
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/registry/customresource/strategy.go
+  difference: 'custom \S+: other value metadata.(generation|resourceVersion)'
+  context: '\d\.0\b.*\n  want'
+- reason: A DaemonSet's template generation is replaced, even if the client's is no number.
+  source: pkg/apis/apps/v1/conversion.go
+  difference: 'DaemonSet \S+: (missing FieldValueInvalid patch|code 200 for [45]00.*)'
+  context: 'deprecated.daemonset.template.generation = .*\n  want'
+- reason: The deletion of a namespace keeps its other finalizers as they are. Kubernetes shuffles them and drops duplicates.
+  source: pkg/registry/core/namespace/storage/storage.go
+  difference: 'Namespace DELETE: other value metadata.finalizers\S*'
+  context: 'want .*"(orphan|foregroundDeletion)".*\n  got  .*"(orphan|foregroundDeletion)"'
+- reason: A `format` does not let a string or a list pass for another type.
+  source: vendor/k8s.io/kube-openapi/pkg/validation/validate/type.go
+  difference: '(custom|CustomResourceDefinition) \S+: (extra FieldValue(TypeInvalid \S+|Invalid <nil>)|missing FieldValueInvalid (spec|status)\S*)'
+  context: 'want (20|422 .*invalid data, expected).*\n  got  422 .*must be of type (string: "array"|object: "(string|array)")'
+- reason: A default under `x-kubernetes-int-or-string` is checked like a value, whatever the `type`.
+  source: staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver/schema/kubeopenapi.go
+  difference: 'CustomResourceDefinition \w+: \w+ FieldValueTypeInvalid \S*default'
+  context: 'x-kubernetes-int-or-string(":| = )true'
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.
@@ -189,7 +230,7 @@
 - reason: A write of a ServiceCIDR could set its status, and owned the fields that it could not change.
   before: 36
   source: pkg/features/kube_features.go (ServiceCIDRStatusFieldWiping)
-  difference: 'ServiceCIDR (\w+: \w+ value status\S*|\S+: \w+ value metadata.(managedFields\S*|resourceVersion))'
+  difference: 'ServiceCIDR (\w+: \w+ value status\S*|\S+: \w+ value metadata.(managedFields\S*|resourceVersion)|ApplyPart/status: code 200 for 409.*)'
   context: 'status|ApplyAll'
 - reason: A resize did not need the pod's node.
   before: 36
@@ -208,7 +249,7 @@
   before: 36
   source: pkg/registry/resource/resourceclaim/strategy.go, staging/src/k8s.io/apiextensions-apiserver/pkg/registry/customresource/status_strategy.go
   difference: '(ResourceClaim|custom) \w+/status: (missing value metadata.managedFields\S*f:metadata\S*|other value metadata.(managedFields|resourceVersion))'
-  context: '(ApplyAll/status .*|/status (without )?/metadata.*|DELETE .*\n  Update/status .*)\n  want'
+  context: '(ApplyAll/status .*|/status (without )?/metadata.*|DELETE .*\n  \w+/status .*)\n  want'
 - reason: A mutating policy failed on an object with duplicate list keys.
   before: 36
   source: staging/src/k8s.io/apiserver/pkg/admission/plugin/policy/mutating/patch/smd.go
@@ -228,29 +269,39 @@
   before: 36
   source: pkg/apis/resource/validation/validation.go
   difference: 'ResourceClaim\w* \w+: (missing FieldValueRequired|(extra|more) FieldValueInvalid) \S*(match|distinct)Attribute'
-  context: 'want 422 .*the (domain|name) must not be empty'
+  context: 'want 422 .*(the (domain|name) must not be empty|Attribute: Required value: name required)'
 - reason: The formats k8s-short-name and k8s-long-name were unknown.
   before: 36
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver/validation/formats.go
   difference: 'CustomResourceDefinition \w+: missing warning unrecognized format'
   context: '299 - .*k8s-(short|long)-name'
-- reason: A mutating policy that may fail skipped an object with duplicate finalizers.
+- reason: A mutating policy that may fail skipped an object with duplicate list keys.
   before: 36
   source: staging/src/k8s.io/apiserver/pkg/admission/plugin/policy/mutating/patch/smd.go
-  difference: 'policy \w+: \w+ value (spec.replicas|metadata.annotations\S*)'
-  context: '"finalizers":\[("example.com/a",?){2}|"finalizers":\[("example.com/b",?){2}'
+  difference: 'policy \w+: \w+ value (spec.(replicas|strategy\S*)|metadata.(annotations\S*|generation|resourceVersion))'
+  context: '^\(duplicate keys\)'
 - reason: A map or list that an apply emptied became null, and now stays empty.
   before: 36
   source: vendor/sigs.k8s.io/structured-merge-diff/v6/typed/remove.go
-  difference: '(\w+ Apply\w+: (missing value metadata.managedFields\S*f:metadata(.f:ownerReferences)?|extra \w+ \S*(valueFrom|rollingUpdate))|custom Apply\S+: missing (FieldValueTypeInvalid (spec|status)\S*|FieldValueInvalid <nil>))'
+  difference: '(\w+ Apply\w+: (missing value metadata.managedFields\S*f:(metadata(.f:ownerReferences)?|secrets)|extra \w+ \S*(valueFrom|rollingUpdate|[aA]ffinity|dnsConfig))|Job Apply\w+/status: extra value status.uncountedTerminatedPods|custom Apply\S+: missing (FieldValueTypeInvalid (spec|status)\S*|FieldValueInvalid <nil>))'
   context: '(?s)\n  Apply.*\n  Apply'
 - reason: A number outside the range of its type or format had one cause less.
   before: 36
   source: vendor/k8s.io/kube-openapi/pkg/validation/validate/validator.go
-  difference: 'custom \S+: (extra|more) FieldValueInvalid <nil>'
+  difference: '(custom|CustomResourceDefinition) \S+: (extra|more) FieldValueInvalid (<nil>|status|\S*\.default)'
   context: 'got  422 .*Checked value must be of type'
 - reason: A resize could add any resource to a container that had none.
   before: 36
   source: pkg/apis/core/validation/validation.go (dropCPUMemoryUpdates)
-  difference: 'Pod \w+/resize: extra FieldValueForbidden spec'
-  context: '/resize /spec/\w+/\d+/resources.*(storage|gpu|hugepages|pods|requests\.cpu).*\n  want'
+  difference: 'Pod \w+/resize: extra FieldValueForbidden spec(.initContainers\[\])?'
+  context: '/resize /spec/\w+/\d+/resources.*((storage|gpu|hugepages|pods|requests\.cpu).*\n  want|\n  want 422 .*must be a standard resource)'
+- reason: The request mappings of a pod had to differ in container or resource.
+  before: 36
+  source: pkg/apis/core/validation/validation.go
+  difference: 'Pod \w+/status: \w+ FieldValueDuplicate status.extendedResourceClaimStatus.requestMappings\S*'
+  context: 'want 422 .*resourceName: Duplicate'
+- reason: A forbidden resize of a sidecar was reported at the spec.
+  before: 36
+  source: pkg/apis/core/validation/validation.go
+  difference: 'Pod \w+/resize: (missing FieldValueForbidden spec|extra FieldValueForbidden spec.initContainers\[\])'
+  context: 'want 422 .*resources for sidecar containers are mutable'

@@ -15,6 +15,27 @@ pub(crate) fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
+/// Returns whether a list in `value` has two equal items, or two that share a usual merge key.
+pub(crate) fn has_duplicate_keys(value: &Value) -> bool {
+    const KEYS: [&str; 8] = [
+        "containerPort",
+        "devicePath",
+        "ip",
+        "mountPath",
+        "name",
+        "topologyKey",
+        "type",
+        "uid",
+    ];
+    let collide = |a: &Value, b: &Value| {
+        a == b || KEYS.iter().any(|key| !a[key].is_null() && a[key] == b[key])
+    };
+    let list = items(value);
+    let is_repeated = |(i, item)| list[..i].iter().any(|earlier| collide(earlier, item));
+    let mut children = list.iter().chain(fields(value).map(|(_, child)| child));
+    list.iter().enumerate().any(is_repeated) || children.any(has_duplicate_keys)
+}
+
 /// Appends a key to a JSON pointer.
 pub(crate) fn child(pointer: &str, key: &str) -> String {
     format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"))

@@ -165,7 +165,12 @@ impl Report {
 
     fn reason(&self, session: &Session<'_>, difference: &Difference) -> Option<String> {
         let headline = headline(session, difference);
-        let context = format!("{}\n  {}", session.case, difference.detail);
+        let note = if session.has_duplicate_keys {
+            "(duplicate keys)"
+        } else {
+            ""
+        };
+        let context = format!("{note}{}\n  {}", session.case, difference.detail);
         let known = self
             .known
             .iter()

@@ -5,7 +5,7 @@ use crate::{
     case::{Case, Step},
     compare::{Difference, compare},
     effects::cel_effect,
-    json::{edit, items, text},
+    json::{edit, has_duplicate_keys, items, text},
     servers::{Request, Response, Servers},
     subject::Subject,
 };
@@ -25,6 +25,8 @@ pub(crate) struct Session<'a> {
     /// The responses to the last compared request, and their differences.
     pub(crate) responses: [Response; 2],
     pub(crate) differences: Vec<Difference>,
+    /// Whether the object of the last compared write has two list items with the same key.
+    pub(crate) has_duplicate_keys: bool,
     /// The path of the object, once either server has stored it.
     pub(crate) stored: Option<String>,
     /// The number of requests that kube-apiserver accepted.
@@ -60,6 +62,7 @@ impl<'a> Session<'a> {
             current: Value::Null,
             responses: Default::default(),
             differences: Vec::new(),
+            has_duplicate_keys: has_duplicate_keys(&object),
             stored: None,
             accepted: 0,
             effects: Vec::new(),
@@ -124,6 +127,9 @@ impl<'a> Session<'a> {
         }
         let mut request = step.request(&self.current);
         request.path.insert_str(0, path);
+        if let (Step::Write(.., edit), []) = (&step, &*self.differences) {
+            self.has_duplicate_keys = has_duplicate_keys(&edit.applied(&self.current));
+        }
         match self.differences.is_empty() {
             true => self.case.steps.push(step),
             false => self.uncompared.push(step),
