@@ -269,7 +269,7 @@ impl Call {
             Deletion::Marked(_) if self.resource.propagation.is_none() => {}
             // For a namespace, Kubernetes reads `orphanDependents: false` as a foreground deletion.
             Deletion::Marked(_) if is_first => {
-                self.set_finalizers(&mut new, options, Policy::Foreground)
+                self.set_finalizers(&mut new, options, Policy::Foreground);
             }
             _ => self.set_finalizers(&mut new, options, Policy::Background),
         }
