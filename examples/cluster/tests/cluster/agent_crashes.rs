@@ -190,7 +190,7 @@ fn killed_agent_shims_and_containers_leak_nothing_and_down_restores_the_network(
         testbed.on_host(0, &format!("busybox ping -c 1 -W 10 {address}"));
         assert!(addresses.insert(address), "{pod} shares its address");
     }
-    let veths = testbed.on_host(AGENT, "ip -o link show type veth | grep -v eth0");
+    let veths = testbed.on_host(AGENT, "ip -o link show type veth | grep -vw eth0");
     assert_eq!(veths.lines().count(), addresses.len(), "{veths}");
     testbed.cluster.kill(AGENT);
     assert_eq!(leases(&testbed), addresses);

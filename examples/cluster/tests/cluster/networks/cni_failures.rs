@@ -73,6 +73,6 @@ fn failing_plugin_is_named_in_events_and_leaks_no_address() {
         let leased: BTreeSet<_> = names.filter(|name| name.starts_with("10.")).collect();
         (leased == used).then_some(()).ok_or(leased)
     });
-    let veths = testbed.on_host(0, "ip -o link show type veth | grep -v eth0");
+    let veths = testbed.on_host(0, "ip -o link show type veth | grep -vw eth0");
     assert_eq!(veths.lines().count(), pods.len(), "{veths}");
 }

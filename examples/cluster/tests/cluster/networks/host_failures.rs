@@ -103,7 +103,7 @@ fn assert_no_leak(testbed: &mut Testbed, pods: &[Pod]) {
     for pod in pods {
         assert_eq!(Client::node(testbed, 0).ask(pod.http()).pod, pod.name);
     }
-    let veths = testbed.on_host(0, "ip -o link show type veth | grep -v eth0");
+    let veths = testbed.on_host(0, "ip -o link show type veth | grep -vw eth0");
     assert_eq!(veths.lines().count(), pods.len(), "{veths}");
     testbed.cluster.kill(0);
     let disk = RealDisk::new(testbed.cluster.data_dir(0).join("network/ipam")).unwrap();
