@@ -20,7 +20,6 @@ mod definition;
 mod embedded;
 mod field_path;
 mod json;
-pub(crate) mod jsonpath;
 mod names;
 mod reserved;
 mod rule;

@@ -2,12 +2,14 @@
 
 mod age;
 mod column;
+mod jsonpath;
 mod row;
 
 #[allow(deprecated)]
 pub use crate::compat::{table_cells as cells, table_columns as columns};
 pub(crate) use age::{human, since};
 pub(crate) use column::Column;
+pub(crate) use jsonpath::JsonPath;
 pub(crate) use row::{Row, or_none, with_more};
 
 use jiff::Timestamp;

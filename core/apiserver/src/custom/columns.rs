@@ -1,12 +1,9 @@
 //! The `additionalPrinterColumns` of a version.
 
-use super::{
-    json::{Json, canonical},
-    jsonpath::JsonPath,
-};
+use super::json::{Json, canonical};
 use crate::{
     descriptions::Descriptions,
-    tables::{Heading, Printer, since},
+    tables::{Heading, JsonPath, Printer, since},
 };
 use jiff::Timestamp;
 use luthier_object::tree::{Kind as Form, NodeId, Tree, quote};

@@ -3,8 +3,7 @@
 use super::{Compiler, FAILURE_POLICIES, REINVOCATION_POLICIES, Role, matching};
 use crate::{
     builtin::rules::is_changed,
-    custom::jsonpath::JsonPath,
-    tables::{Column, Row},
+    tables::{Column, JsonPath, Row},
     validation::{Errors, Field, condition, name},
 };
 use std::collections::BTreeSet;

@@ -45,7 +45,7 @@ impl JsonPath {
 
     /// Returns the first match. There is none if a step fails anywhere, for example by an index out
     /// of range.
-    pub(super) fn first(&self, tree: &Tree) -> Option<NodeId> {
+    pub(crate) fn first(&self, tree: &Tree) -> Option<NodeId> {
         Search { tree, visits: 0 }
             .walk(&self.0, &[tree.root()])?
             .first()
