@@ -219,6 +219,59 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts or restarts the server or agent of a host as a user would: with no flag but the data
+    /// directory, what an agent needs to join, and `flags`. The node's name is the host name.
+    ///
+    /// A server returns once its node is Ready. Its kubeconfig names loopback, so it works on
+    /// host 0 only.
+    ///
+    /// # Errors
+    /// Fails if the process exits while starting.
+    pub fn start_with_defaults(&mut self, host: usize, flags: &[&str]) -> Outcome {
+        self.start_on_machine_named(host, &format!("node-{host}"), flags)
+    }
+
+    /// As [`Cluster::start_with_defaults`], on a machine with the given host name.
+    ///
+    /// # Errors
+    /// As [`Cluster::start_with_defaults`].
+    pub fn start_on_machine_named(&mut self, host: usize, name: &str, flags: &[&str]) -> Outcome {
+        let data_dir = self.data_dir(host);
+        fs::create_dir_all(&data_dir)?;
+        fs::write(
+            data_dir.join("registries.yaml"),
+            self.registry.mirror_config(),
+        )?;
+
+        let mut command = self.network.command(host);
+        let rename = r#"echo "$0" >/proc/sys/kernel/hostname && exec "$@""#;
+        command.args(["unshare", "--uts", "sh", "-c", rename, name]);
+        command.arg(&self.luthier);
+        let ready = if host == 0 {
+            command.arg("server");
+            " is ready"
+        } else {
+            let mut create = self.network.command(0);
+            create.arg(&self.luthier);
+            create.args(["token", "create", "--kubeconfig"]);
+            let token = output(create.arg(self.kubeconfig()))?;
+            let server = format!("https://{}:6443", self.network.ipv4(0));
+            command.args(["agent", "--server", &server, "--token", token.trim()]);
+            "pods can run here"
+        };
+        command.arg("--data-dir").arg(data_dir).args(flags);
+
+        let log = self.directory.join(format!("node-{host}.log"));
+        self.nodes[host] = Some(Daemon::start(command, &log, ready)?);
+        Ok(())
+    }
+
+    /// Returns the output of a host's server or agent since its last start.
+    pub fn log(&self, host: usize) -> String {
+        let log = self.directory.join(format!("node-{host}.log"));
+        fs::read_to_string(log).unwrap_or_else(|e| e.to_string())
+    }
+
     /// Kills the server or agent of a host with SIGKILL. Its pods keep running.
     ///
     /// Returns when its locks are free. A child that has not yet called `exec` shares them.

@@ -1,7 +1,7 @@
 //! Kills an agent, its shims and their containers while pods start and stop, and checks that
 //! nothing leaks.
 
-use crate::testbed::Testbed;
+use crate::{testbed::Testbed, wait::eventually};
 use luthier::env::{Env, RealDisk, Rng};
 use luthier_lab::Image;
 use luthier_net::DiskIpam;
@@ -12,7 +12,6 @@ const AGENT: usize = 1;
 /// Roughly the time a restarted agent needs to pull, attach and detach, so that kills hit all
 /// three.
 const MAX_UPTIME_MILLIS: u64 = 400;
-const MAX_POLLS: u32 = 300;
 
 /// A script that prints all network state that a node may change. IPv6 is omitted, because the
 /// kernel is still configuring it when the test begins.
@@ -38,15 +37,15 @@ spec:
 
 /// Asserts that `observe` comes to return `expected`.
 #[track_caller]
-#[expect(clippy::disallowed_methods, reason = "polls real processes")]
 fn assert_settles<T: PartialEq + Debug>(observe: impl Fn() -> T, expected: &T) {
-    for _ in 0..MAX_POLLS {
-        if observe() == *expected {
-            return;
+    eventually(&format!("the state is {expected:?}"), || {
+        let state = observe();
+        if state == *expected {
+            Ok(())
+        } else {
+            Err(state)
         }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    assert_eq!(observe(), *expected);
+    });
 }
 
 /// Reads the leased addresses from the disk of the agent, which must not run.

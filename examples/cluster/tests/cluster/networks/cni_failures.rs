@@ -2,9 +2,10 @@
 
 use super::{
     modes::DEBIAN_PLUGINS,
-    probe::{Client, eventually},
+    probe::Client,
     web::{self, Pod, await_event},
 };
+use crate::wait::eventually;
 use luthier_lab::Topology;
 use serde_json::json;
 use std::{collections::BTreeSet, fs};

@@ -2,10 +2,13 @@
 
 use super::{
     policy::DENY_INGRESS,
-    probe::{Client, check, eventually, within},
+    probe::Client,
     web::{self, Pod, Service, assert_spans, await_event},
 };
-use crate::testbed::Testbed;
+use crate::{
+    testbed::Testbed,
+    wait::{check, eventually, within},
+};
 use luthier::env::{Env, RealDisk};
 use luthier_lab::Topology;
 use luthier_net::DiskIpam;

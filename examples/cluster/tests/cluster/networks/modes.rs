@@ -1,10 +1,13 @@
 //! Three hosts with each attachment, overlay and IP family.
 
 use super::{
-    probe::{Client, check, eventually, get},
+    probe::{Client, get},
     web::{self, LARGE_BYTES, Pod, Service, assert_spans, like},
 };
-use crate::testbed::Testbed;
+use crate::{
+    testbed::Testbed,
+    wait::{check, eventually},
+};
 use luthier_lab::{Families, Topology};
 use serde_json::json;
 use std::{

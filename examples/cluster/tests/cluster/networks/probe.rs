@@ -1,21 +1,18 @@
-//! Requests to the web servers from pods, nodes and outside, and waiting for their results.
+//! Requests to the web servers from pods, nodes and outside.
 
-use crate::testbed::Testbed;
+use crate::{
+    testbed::Testbed,
+    wait::{WAIT_TIMEOUT, eventually},
+};
 use std::{
-    fmt::Debug,
     fs::File,
     io::{self, Read, Write},
     net::{IpAddr, SocketAddr, TcpStream},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// The time after which a connection counts as dropped.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The limit for what must succeed. Only failing tests wait this long.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between attempts grows with the wait, because many of them start kubectl.
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// A network namespace from which requests are sent.
 #[derive(Debug)]
@@ -109,36 +106,4 @@ fn reply(stream: TcpStream) -> io::Result<Reply> {
         })
     };
     parse().ok_or_else(|| io::Error::other(format!("invalid body {body:?}")))
-}
-
-/// Polls until `attempt` succeeds. Panics with its last error after [`WAIT_TIMEOUT`].
-#[track_caller]
-pub(super) fn eventually<T, E: Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
-    within(WAIT_TIMEOUT, what, attempt)
-}
-
-/// Polls until `attempt` succeeds. Panics with its last error after `limit`.
-#[track_caller]
-#[expect(
-    clippy::disallowed_methods,
-    reason = "other processes run in real time"
-)]
-pub(super) fn within<T, E: Debug>(
-    limit: Duration,
-    what: &str,
-    mut attempt: impl FnMut() -> Result<T, E>,
-) -> T {
-    let begun = Instant::now();
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(why) if begun.elapsed() > limit => panic!("not in {limit:?}: {what}: {why:?}"),
-            Err(_) => std::thread::sleep((begun.elapsed() / 4).clamp(MIN_PAUSE, MAX_PAUSE)),
-        }
-    }
-}
-
-/// Returns the text if `holds` accepts it, and otherwise returns it as the error.
-pub(super) fn check(text: String, holds: impl FnOnce(&str) -> bool) -> Result<String, String> {
-    if holds(&text) { Ok(text) } else { Err(text) }
 }

@@ -1,7 +1,10 @@
 //! Pods that report their name and their client's address, and the Services in front of them.
 
-use super::probe::{Client, check, eventually};
-use crate::testbed::Testbed;
+use super::probe::Client;
+use crate::{
+    testbed::Testbed,
+    wait::{check, eventually},
+};
 use luthier_lab::{Image, Topology};
 use serde_json::{Value, json};
 use std::{
