@@ -3,7 +3,7 @@
 
 mod standalone;
 
-use crate::Outcome;
+use crate::{Outcome, process::root};
 use standalone::StandaloneServer;
 use std::{
     io::{BufRead, BufReader},
@@ -26,10 +26,10 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
 }
 
 /// Returns the directory of a component's recordings, used when `--dir` is not given.
-fn recordings_dir(of: &str) -> PathBuf {
+pub(crate) fn recordings_dir(of: &str) -> PathBuf {
     let golden = std::env::var_os("LUTHIER_GOLDEN").map(PathBuf::from);
-    let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/golden");
-    golden.unwrap_or_else(beside).join(of)
+    let own = || root().join("xtask/recordings");
+    golden.unwrap_or_else(own).join(of)
 }
 
 /// Runs `cargo xtask golden scheduler`. The replay is an example of the scheduler's crate, so that
@@ -44,7 +44,7 @@ fn scheduler(args: &[String]) -> Result<(), String> {
     crate::process::succeed(command.args(args))
 }
 
-/// Runs `cargo xtask golden apiserver`, with the `replay.py` that comes with the recordings.
+/// Runs `cargo xtask golden apiserver`.
 pub(crate) fn apiserver(args: &[String]) -> Outcome {
     let mut dir = recordings_dir("apiserver");
     let (mut program, mut at_least, mut flags) = (None, None, Vec::new());
@@ -75,10 +75,12 @@ pub(crate) fn apiserver(args: &[String]) -> Outcome {
             _ => return Err(format!("unknown option {flag}\n{USAGE}")),
         }
     }
-    let scripts = [dir.clone(), recordings_dir("apiserver")].map(|dir| dir.join("replay.py"));
-    let script = scripts.iter().find(|script| script.is_file());
+
     let mut replay = Command::new("python3");
-    replay.arg(script.ok_or(format!("{} has no replay.py", dir.display()))?);
+    // `-B` keeps compiled modules out of the source tree.
+    replay
+        .arg("-B")
+        .arg(root().join("xtask/recordings/replay/main.py"));
     replay
         .args(&flags)
         .args((!flags.contains(&"--ca")).then_some("--insecure"));
@@ -114,5 +116,5 @@ fn totals(replay: &mut Command) -> Result<(usize, usize), String> {
         }
     }
     let status = child.wait().map_err(|e| format!("python3: {e}"))?;
-    totals.ok_or(format!("replay.py ended without totals: {status}"))
+    totals.ok_or(format!("the replay ended without totals: {status}"))
 }
