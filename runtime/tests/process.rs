@@ -529,12 +529,13 @@ async fn suite_passes_unprivileged_as_non_root_user() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suite_passes_unprivileged_as_root_without_sys_admin() {
     let setpriv = Path::new("/usr/bin/setpriv");
-    if nix::unistd::geteuid().is_root() && setpriv.exists() {
-        rerun_tests_with(move |test| {
-            let mut command = Command::new(setpriv);
-            command.arg("--bounding-set=-sys_admin").arg(test);
-            command
-        })
-        .await;
+    if !nix::unistd::geteuid().is_root() || !setpriv.exists() {
+        return eprintln!("SKIPPED root without CAP_SYS_ADMIN: it needs root and setpriv");
     }
+    rerun_tests_with(move |test| {
+        let mut command = Command::new(setpriv);
+        command.arg("--bounding-set=-sys_admin").arg(test);
+        command
+    })
+    .await;
 }

@@ -1,4 +1,4 @@
-//! The members of the workspace, and those that have changed.
+//! The members of the workspace, and those that a change affects.
 
 use luthier_lab::output;
 use serde_json::Value;
@@ -20,9 +20,18 @@ const WORKSPACE_FILES: &[&str] = &[
 /// A workspace member: its name, and its directory relative to the root.
 pub(crate) type Member = (String, PathBuf);
 
-/// Returns the members with a file that differs from `base`, committed or not. The default is the
-/// commit where the branch left its upstream, or `HEAD` without one.
-pub(crate) fn packages(root: &Path, base: Option<&str>) -> Result<Vec<String>, String> {
+/// A member's dependency on another package.
+struct Edge {
+    dependent: String,
+    dependency: String,
+    /// Whether only the dependent's tests and examples use it.
+    is_dev: bool,
+}
+
+/// Returns the members with a file that differs from `base`, committed or not, and those that
+/// depend on them. The default is the commit where the branch left its upstream, or `HEAD` without
+/// one.
+pub(crate) fn affected(root: &Path, base: Option<&str>) -> Result<Vec<String>, String> {
     let git = |args: &[&str]| {
         output(Command::new("git").args(args).current_dir(root)).map_err(|e| e.to_string())
     };
@@ -38,7 +47,42 @@ pub(crate) fn packages(root: &Path, base: Option<&str>) -> Result<Vec<String>, S
         base.trim(),
         "--",
     ])? + &git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
-    Ok(owners(&members(root)?, files.split_terminator('\0')))
+
+    let changed = owners(&members(root)?, files.split_terminator('\0'));
+    Ok(with_dependents(changed, &edges(&metadata(root)?)))
+}
+
+fn edges(metadata: &Value) -> Vec<Edge> {
+    let name = |package: &Value| package["name"].as_str().unwrap_or_default().to_owned();
+    let mut edges = vec![];
+    for package in metadata["packages"].as_array().into_iter().flatten() {
+        for dependency in package["dependencies"].as_array().into_iter().flatten() {
+            edges.push(Edge {
+                dependent: name(package),
+                dependency: name(dependency),
+                is_dev: dependency["kind"] == "dev",
+            });
+        }
+    }
+    edges
+}
+
+/// Returns `changed`, and the members whose code or tests are built from one of them.
+fn with_dependents(changed: Vec<String>, edges: &[Edge]) -> Vec<String> {
+    let mut affected = BTreeSet::from_iter(changed.clone());
+    // The members whose library is built anew. A change does not pass through a dev-dependency.
+    let mut rebuilt = affected.clone();
+
+    let mut pending = changed;
+    while let Some(member) = pending.pop() {
+        for edge in edges.iter().filter(|edge| edge.dependency == member) {
+            affected.insert(edge.dependent.clone());
+            if !edge.is_dev && rebuilt.insert(edge.dependent.clone()) {
+                pending.push(edge.dependent.clone());
+            }
+        }
+    }
+    affected.into_iter().collect()
 }
 
 fn metadata(root: &Path) -> Result<Value, String> {
@@ -108,6 +152,26 @@ mod tests {
         assert_eq!(owners_of("net/dns/src/lib.rs"), ["net-dns"]);
         assert_eq!(owners_of("net/Cargo.toml"), ["net"]);
         assert!(owners_of("docs/networking.md").is_empty());
+    }
+
+    #[test]
+    fn change_affects_dependents_and_stops_after_a_dev_dependency() {
+        let edges = edges(&metadata(&crate::process::root()).unwrap());
+        let affected = |member: &str| with_dependents(vec![member.to_owned()], &edges);
+
+        let by_dns = affected("luthier-net-dns");
+        for member in ["luthier-net-dns", "luthier-net-kube", "luthier-cli"] {
+            assert!(by_dns.contains(&member.to_owned()), "{by_dns:?}");
+        }
+        assert!(!by_dns.contains(&"luthier-store".to_owned()), "{by_dns:?}");
+
+        let edge = |dependent: &str, dependency: &str, is_dev| Edge {
+            dependent: dependent.to_owned(),
+            dependency: dependency.to_owned(),
+            is_dev,
+        };
+        let chain = [edge("b", "a", true), edge("c", "b", false)];
+        assert_eq!(with_dependents(vec!["a".to_owned()], &chain), ["a", "b"]);
     }
 
     #[test]

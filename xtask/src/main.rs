@@ -34,7 +34,7 @@ type Outcome = Result<(), String>;
 const COMMANDS: &[Command] = &[
     Command(
         "test",
-        "check format, lints, tests, docs and replays; test --quick [COMMIT]: only the crates that changed",
+        "check format, lints, tests and replays; --quick [COMMIT]: only what a change affects; --full: also the long checks",
         test::run,
     ),
     Command(

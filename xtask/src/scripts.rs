@@ -1,13 +1,14 @@
-//! Checks the console's JavaScript with eslint and tsc.
+//! Lints and type checks of the code that is not Rust.
 
 use crate::{Outcome, process::succeed, tools::on_path};
 use std::{fs, io, path::Path, process::Command};
 
+const PYTHON_CHECKERS: [&str; 2] = ["mypy==2.5.*", "ruff==0.17.*"];
 const CONFIGURATION: [&str; 3] = ["package.json", "eslint.config.js", "tsconfig.json"];
 
-/// Checks a copy under `target`, so that npm writes nothing into the source tree. Without npm,
-/// appends the reason to `skipped`.
-pub(crate) fn check(root: &Path, skipped: &mut Vec<String>) -> Outcome {
+/// Checks the console's JavaScript with eslint and tsc, in a copy under `target`, so that npm
+/// writes nothing into the source tree. Without npm, appends the reason to `skipped`.
+pub(crate) fn javascript(root: &Path, skipped: &mut Vec<String>) -> Outcome {
     if !on_path("npm") {
         skipped.push("the checks of the console's scripts: npm is not installed".into());
         return Ok(());
@@ -23,6 +24,32 @@ pub(crate) fn check(root: &Path, skipped: &mut Vec<String>) -> Outcome {
         succeed(npm.args(arguments.split(' ')).current_dir(&dir))?;
     }
     Ok(())
+}
+
+/// Checks the replay's Python with ruff and mypy, which it installs under `target`. Without pip,
+/// appends the reason to `skipped`.
+pub(crate) fn python(root: &Path, skipped: &mut Vec<String>) -> Outcome {
+    if !on_path("pip3") {
+        skipped.push("the checks of the replay's script: pip is not installed".into());
+        return Ok(());
+    }
+
+    let checkers = root.join("target/python");
+    let ruff = checkers.join("bin/ruff");
+    if !ruff.exists() {
+        let mut pip = Command::new("pip3");
+        pip.args(["install", "--quiet", "--target"]).arg(&checkers);
+        succeed(pip.args(PYTHON_CHECKERS))?;
+    }
+
+    let sources = root.join("xtask/recordings/replay");
+    for arguments in ["format --no-cache --check", "check --no-cache"] {
+        let mut command = Command::new(&ruff);
+        succeed(command.args(arguments.split(' ')).current_dir(&sources))?;
+    }
+    let mut mypy = Command::new(checkers.join("bin/mypy"));
+    mypy.arg("--cache-dir").arg(checkers.join("cache")).arg(".");
+    succeed(mypy.env("PYTHONPATH", &checkers).current_dir(&sources))
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {

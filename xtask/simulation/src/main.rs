@@ -104,23 +104,27 @@ mod tests {
     }
 
     #[test]
-    fn invariants_hold_for_seeds_0_to_50() {
-        assert_invariants_hold(0..50);
+    fn invariants_hold_for_seeds_0_to_20() {
+        assert_invariants_hold(0..20);
     }
 
-    #[test]
-    fn invariants_hold_for_seeds_50_to_100() {
-        assert_invariants_hold(50..100);
-    }
+    mod large {
+        use super::assert_invariants_hold;
 
-    #[test]
-    fn invariants_hold_for_seeds_100_to_150() {
-        assert_invariants_hold(100..150);
-    }
+        #[test]
+        fn invariants_hold_for_seeds_20_to_80() {
+            assert_invariants_hold(20..80);
+        }
 
-    #[test]
-    fn invariants_hold_for_seeds_150_to_200() {
-        assert_invariants_hold(150..200);
+        #[test]
+        fn invariants_hold_for_seeds_80_to_140() {
+            assert_invariants_hold(80..140);
+        }
+
+        #[test]
+        fn invariants_hold_for_seeds_140_to_200() {
+            assert_invariants_hold(140..200);
+        }
     }
 
     #[test]

@@ -21,9 +21,9 @@ mod devices;
 mod fencing;
 mod history;
 mod joining;
+mod large;
 mod orchestrator;
 mod server;
-mod thousand_nodes;
 
 /// Runs a cluster of `nodes` simulated nodes until a Deployment of `replicas` is available, and
 /// returns the digest of its store.

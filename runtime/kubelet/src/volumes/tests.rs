@@ -277,8 +277,11 @@ fn huge_page_volume_is_a_hugetlbfs_of_a_size_that_the_pod_requests() {
             .unwrap_err()
             .contains("does not support")
     );
-    if !geteuid().is_root() || !Path::new("/sys/kernel/mm/hugepages/hugepages-2048kB").exists() {
-        return eprintln!("SKIPPED the mount of huge pages: it needs root and pages of 2 MiB");
+    if !geteuid().is_root() {
+        return eprintln!("SKIPPED the mount of huge pages: it needs root");
+    }
+    if !Path::new("/sys/kernel/mm/hugepages/hugepages-2048kB").exists() {
+        return eprintln!("SKIPPED on this kernel: the mount of huge pages of 2 MiB");
     }
     assert_eq!(node.set_up(true).errors, [""; 0]);
     assert_eq!(fs::metadata(node.volume("v")).unwrap().blksize(), 2 << 20);

@@ -133,8 +133,11 @@ fn devices_and_cgroups_are_confined_on_cgroup_v2() {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     let unified = mounts.lines().find(|line| line.contains(" cgroup2 "));
     let unified = unified.and_then(|line| line.split(' ').nth(1));
-    let Some(unified) = unified.filter(|_| nix::unistd::geteuid().is_root()) else {
-        return eprintln!("SKIPPED cgroup v2: it needs root and a mounted cgroup2 file system");
+    if !nix::unistd::geteuid().is_root() {
+        return eprintln!("SKIPPED cgroup v2: it needs root");
+    }
+    let Some(unified) = unified else {
+        return eprintln!("SKIPPED on this kernel: cgroup v2, which is not mounted");
     };
     // A bind mount, because a new mount would set the options of the whole machine
     let text = r#"mount --bind "$0" "$1" && umount -R /sys/fs/cgroup &&

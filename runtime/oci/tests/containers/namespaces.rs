@@ -111,7 +111,7 @@ async fn port_forward_and_dial_reach_the_pod_and_not_the_node() {
 async fn port_forward_falls_back_to_ipv6_localhost() {
     let Some(node) = TestNode::new() else { return };
     if !fs::exists("/proc/sys/net/ipv6").unwrap() {
-        return eprintln!("SKIPPED port-forward to ::1: the kernel has no IPv6");
+        return eprintln!("SKIPPED on this kernel: port-forward to ::1, which needs IPv6");
     }
     let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "[::1]:81").await;

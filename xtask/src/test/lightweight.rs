@@ -1,0 +1,60 @@
+//! The check that the trait crates stay small.
+
+use crate::Outcome;
+use std::path::Path;
+
+/// Crates that must be usable alone, with few dependencies and no Kubernetes types: the trait
+/// crates, luthier-env, and one example that uses them.
+const LIGHTWEIGHT_CRATES: &[&str] = &[
+    "luthier-env",
+    "luthier-core",
+    "luthier-store",
+    "luthier-sched",
+    "luthier-runtime",
+    "luthier-net",
+    "luthier-example-own-store",
+];
+const PACKAGE_COUNT_LIMIT: usize = 40;
+
+/// Checks that the `LIGHTWEIGHT_CRATES` have few dependencies, none of them a Kubernetes crate.
+pub(super) fn check(root: &Path) -> Outcome {
+    let mut violations = vec![];
+    for name in LIGHTWEIGHT_CRATES {
+        let args = [
+            "tree",
+            "--edges",
+            "normal",
+            "--prefix",
+            "none",
+            "--package",
+            name,
+        ];
+        let out = crate::cargo()
+            .args(args)
+            .current_dir(root)
+            .output()
+            .map_err(|e| e.to_string())?;
+        let tree = String::from_utf8_lossy(&out.stdout);
+        let mut packages: Vec<&str> = tree.lines().map(|l| l.trim_end_matches(" (*)")).collect();
+        packages.sort_unstable();
+        packages.dedup();
+        println!("{name}: {} packages", packages.len());
+        if !out.status.success() || packages.len() >= PACKAGE_COUNT_LIMIT {
+            violations.push(format!(
+                "{name} has {} packages; it must have fewer than {PACKAGE_COUNT_LIMIT}",
+                packages.len()
+            ));
+        }
+        violations.extend(
+            packages
+                .iter()
+                .filter(|p| p.starts_with("k8s-") || p.starts_with("kube"))
+                .map(|p| format!("{name} pulls in {p}")),
+        );
+    }
+    if violations.is_empty() {
+        Ok(())
+    } else {
+        Err(violations.join("; "))
+    }
+}

@@ -1,0 +1,138 @@
+//! The results of the steps, and what they skipped.
+
+use crate::Outcome;
+use std::{
+    io::{BufRead, BufReader, Write},
+    process::{Command, Stdio},
+    time::Instant,
+};
+
+/// The start of a reason that no installation can remove, so that it does not fail CI.
+const LACKING_KERNEL: &str = "on this kernel: ";
+
+/// The results of the steps so far.
+#[derive(Default)]
+pub(super) struct Report {
+    skipped: Vec<String>,
+    failed: Vec<String>,
+}
+
+impl Report {
+    /// Runs a step, which appends the reasons for what it skips to its argument.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "measures the real duration of each step"
+    )]
+    pub(super) fn step(&mut self, name: &str, work: impl FnOnce(&mut Vec<String>) -> Outcome) {
+        println!("\n== {name}");
+        let started = Instant::now();
+        let result = work(&mut self.skipped);
+        println!(
+            "== {name}: {} after {} s",
+            if result.is_ok() { "ok" } else { "FAILED" },
+            started.elapsed().as_secs()
+        );
+        self.failed
+            .extend(result.err().map(|why| format!("{name}: {why}")));
+    }
+
+    /// Prints what was skipped, and returns the failures. Under CI a skip is one too, or a machine
+    /// without root or a program would pass with a tenth of the tests missing.
+    pub(super) fn summarize(mut self, is_ci: bool) -> Outcome {
+        self.skipped.sort_unstable();
+        self.skipped.dedup();
+
+        println!();
+        for what in &self.skipped {
+            println!("skipped: {what}");
+        }
+        if self.skipped.is_empty() {
+            println!("skipped: nothing");
+        }
+
+        if is_ci {
+            let avoidable = self.skipped.iter();
+            let avoidable = avoidable.filter(|what| !what.starts_with(LACKING_KERNEL));
+            self.failed
+                .extend(avoidable.map(|what| format!("CI may not skip {what}")));
+        }
+        if self.failed.is_empty() {
+            Ok(())
+        } else {
+            Err(self.failed.join("\nxtask test: "))
+        }
+    }
+}
+
+/// Returns the reasons of the `SKIPPED` lines in nextest's JUnit report, which holds the output of
+/// tests that passed.
+pub(super) fn skips(report: &str) -> Vec<String> {
+    let lines = report.split(['\n', '<', '>']);
+    let reasons = lines.filter_map(|line| line.strip_prefix("SKIPPED "));
+    reasons.map(|r| r.replace("&apos;", "'")).collect()
+}
+
+/// Runs a command, passes its output through, and appends the reason of each `SKIPPED` line to
+/// `skipped`.
+pub(super) fn run_command(command: &mut Command, skipped: &mut Vec<String>) -> Outcome {
+    let mut child = command
+        .stdin(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(|e| e.to_string())?;
+    let mut lines = BufReader::new(child.stderr.take().expect("stderr should be piped"));
+    let (mut line, mut out) = (vec![], std::io::stderr());
+    while lines.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
+        let _ = out.write_all(&line);
+        if let Some(reason) = String::from_utf8_lossy(&line)
+            .trim_end()
+            .strip_prefix("SKIPPED ")
+        {
+            skipped.push(reason.to_owned());
+        }
+        line.clear();
+    }
+    let status = child.wait().map_err(|e| e.to_string())?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(status.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report_that_skips(reason: &str) -> Report {
+        let mut report = Report::default();
+        report.step("tests", |skipped| {
+            skipped.push(reason.to_owned());
+            Ok(())
+        });
+        report
+    }
+
+    #[test]
+    fn skips_are_read_from_a_junit_report() {
+        let report =
+            "<system-err>SKIPPED a: no root\nnot SKIPPED b\nSKIPPED c&apos;s\n</system-err>";
+        assert_eq!(skips(report), ["a: no root", "c's"]);
+    }
+
+    #[test]
+    fn skip_for_want_of_root_fails_only_under_ci() {
+        let reason = "containers: they need root";
+        assert_eq!(report_that_skips(reason).summarize(false), Ok(()));
+        assert_eq!(
+            report_that_skips(reason).summarize(true).unwrap_err(),
+            "CI may not skip containers: they need root"
+        );
+    }
+
+    #[test]
+    fn skip_for_want_of_a_kernel_feature_passes_under_ci() {
+        let report = report_that_skips("on this kernel: huge pages");
+        assert_eq!(report.summarize(true), Ok(()));
+    }
+}
