@@ -112,3 +112,16 @@ proptest! {
         prop_assert!(next.is_none_or(|t| t > after));
     }
 }
+
+#[test]
+fn bundled_database_has_zones_links_and_daylight_saving_rules() {
+    for (name, expected) in [
+        ("Etc/UTC", "2026-07-02T09:00:00"),
+        ("Europe/Berlin", "2026-07-02T07:00:00"),
+        ("US/Pacific", "2026-07-01T16:00:00"),
+    ] {
+        let zone = bundled_zone(name).unwrap();
+        assert_eq!(next("0 9 * * *", "2026-07-01T12:00:00", &zone), expected);
+    }
+    assert!(bundled_zone("Europe/Atlantis").is_none());
+}

@@ -7,7 +7,8 @@ use crate::{
     library::{Called, Meter, Overloads},
     value::Value,
 };
-use jiff::{civil::DateTime, tz::TimeZone};
+use jiff::civil::DateTime;
+use luthier_apimachinery::cron::time_zone;
 
 /// A second in nanoseconds.
 pub(super) const SECOND: i64 = 1_000_000_000;
@@ -77,6 +78,6 @@ fn offset(zone: &str, time: Timestamp) -> Option<i32> {
     match zone {
         "" | "UTC" | "Local" => Some(0),
         _ if zone.contains(':') => offset_seconds(zone),
-        _ => Some(TimeZone::get(zone).ok()?.to_offset(time).seconds()),
+        _ => Some(time_zone(zone).ok()?.to_offset(time).seconds()),
     }
 }
