@@ -4,6 +4,7 @@ use crate::{
     api::Fields,
     error::{Error, Result},
 };
+use luthier_object::{limits::MAX_VALUES, wire::read_manifests};
 use maud::{Markup, html};
 use serde_json::Value;
 use similar::{ChangeTag, TextDiff};
@@ -16,18 +17,11 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Parses YAML or JSON documents. Skips empty ones, and replaces a list by its items.
 pub(crate) fn parse(text: &str) -> Result<Vec<Value>> {
-    let text = text.trim_start_matches('\u{feff}');
-    let json: serde_json::Result<Vec<Value>> = serde_json::Deserializer::from_str(text)
-        .into_iter()
-        .collect();
-    // Kubernetes reads YAML 1.1, in which `defaultMode: 0644` is octal.
-    let options = serde_saphyr::options! { legacy_octal_numbers: true };
-    let documents = json.or_else(|_| {
-        let documents = serde_saphyr::from_str_multiple_with_options::<Value, _>(text, options);
-        documents.map_err(|error| Error::invalid(format!("invalid YAML: {error}")))
-    })?;
+    let documents = read_manifests(text, MAX_VALUES)
+        .map_err(|error| Error::invalid(format!("invalid YAML: {error}")))?;
+
     let mut objects = Vec::new();
-    for document in documents.into_iter().filter(|document| !document.is_null()) {
+    for document in documents {
         match document.text("/kind").ends_with("List") && document["items"].is_array() {
             true => objects.extend_from_slice(document.items("/items")),
             false => objects.push(document),

@@ -1,5 +1,6 @@
 //! Parses the objects in YAML and JSON text.
 
+use luthier_object::wire::read_manifests;
 use serde_json::Value;
 use std::path::Path;
 
@@ -34,25 +35,14 @@ pub(crate) fn has_manifest_extension(path: &Path) -> bool {
 /// Parses YAML documents, or JSON values one after another. Empty documents are skipped, and lists
 /// are replaced by their items.
 pub(crate) fn parse(origin: &str, text: &str) -> Result<Vec<Manifest>, String> {
-    let text = text.trim_start_matches('\u{feff}');
-    let place = |index: usize| format!("{origin}, document {}", index + 1);
-    let json = serde_json::Deserializer::from_str(text).into_iter();
-    let documents = match json.collect::<Result<Vec<Value>, _>>() {
-        Ok(documents) => documents,
-        Err(_) => {
-            // Kubernetes reads YAML 1.1, in which `defaultMode: 0644` is octal.
-            let options = serde_saphyr::options! { legacy_octal_numbers: true, budget: None };
-            let mut bytes = text.as_bytes();
-            let documents = serde_saphyr::read_with_options(&mut bytes, options).enumerate();
-            let located = |(index, document): (_, Result<Value, _>)| {
-                document.map_err(|error| format!("{}: {error}", place(index)))
-            };
-            documents.map(located).collect::<Result<_, _>>()?
-        }
-    };
+    // A list of many objects is one document. The API server limits each object.
+    let documents =
+        read_manifests(text, usize::MAX).map_err(|error| format!("{origin}, {error}"))?;
+
     let mut manifests = vec![];
     for (index, document) in documents.into_iter().enumerate() {
-        flatten(place(index), document, &mut manifests)?;
+        let place = format!("{origin}, document {}", index + 1);
+        flatten(place, document, &mut manifests)?;
     }
     Ok(manifests)
 }

@@ -1,17 +1,30 @@
-//! YAML as Kubernetes reads it: version 1.1, in which `on` and `y` are booleans, and only the first
-//! document.
+//! YAML as Kubernetes reads it: version 1.1, in which `on` and `y` are booleans.
 
 mod document;
+mod manifests;
 mod scalar;
 mod write;
 
+pub use manifests::{DocumentError, read as read_manifests};
 pub use write::write;
 
+use crate::limits::MAX_VALUES;
 use document::Document;
 use granit_parser::{ErrorKind, Event, Parser, ScanError};
+use std::{borrow::Cow, mem};
 
 /// The most text that is parsed again because a comment follows a token without a space.
 const MAX_REPARSED_BYTES: usize = 1 << 20;
+
+/// A document as JSON, and a message for each duplicate key.
+type Converted = (Vec<u8>, Vec<String>);
+
+/// The documents to read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    First,
+    All,
+}
 
 /// Converts the first document to JSON. Also returns the duplicate keys, which strict validation
 /// rejects.
@@ -20,15 +33,31 @@ const MAX_REPARSED_BYTES: usize = 1 << 20;
 /// A message that starts with `yaml: line N: ` if the text is not valid YAML, or has more than
 /// 250,000 keys and values.
 pub fn read(text: &str) -> Result<(Vec<u8>, Vec<String>), String> {
+    let mut documents = vec![];
+    convert(text, Extent::First, MAX_VALUES, &mut documents)?;
+    Ok(documents.pop().unwrap_or_else(|| (b"null".into(), vec![])))
+}
+
+/// Converts documents into `documents`. After an error, it holds those before the faulty one.
+fn convert(
+    text: &str,
+    extent: Extent,
+    max_values: usize,
+    documents: &mut Vec<Converted>,
+) -> Result<(), String> {
     if !text.chars().all(is_allowed) {
         return Err("yaml: control characters are not allowed".to_owned());
     }
-    let (mut text, mut reparsed) = (std::borrow::Cow::Borrowed(text), 0);
+
+    let mut text = Cow::Borrowed(text);
+    let mut reparsed = 0;
     loop {
-        let error = match parse(&text) {
-            Ok(document) => return document?.into_json(),
+        documents.clear();
+        let error = match parse(&text, extent, max_values, documents) {
+            Ok(outcome) => return outcome,
             Err(error) => error,
         };
+
         reparsed += text.len();
         // Go accepts `"a"# comment`, for which the parser has no option.
         let is_comment = *error.kind() == ErrorKind::CommentNotSeparated;
@@ -44,26 +73,43 @@ pub fn read(text: &str) -> Result<(Vec<u8>, Vec<String>), String> {
     }
 }
 
-/// Parses the first document. The outer error is one of syntax.
-fn parse(text: &str) -> Result<Result<Document, String>, ScanError> {
-    let mut document = Document::default();
+/// Parses documents into `documents`. The outer error is one of syntax.
+fn parse(
+    text: &str,
+    extent: Extent,
+    max_values: usize,
+    documents: &mut Vec<Converted>,
+) -> Result<Result<(), String>, ScanError> {
     // Go's decoder descends from libyaml.
     let options = granit_parser::options! {
         block_scalar_eof_without_line_feed: true,
         bom_inside_document_as_content: true,
         emit_comments: false,
     };
+
+    let mut document = Document::new(max_values);
     for event in Parser::new_from_str_with_options(text, options) {
-        match event? {
-            (Event::DocumentEnd, _) => break,
+        let is_done = match event? {
+            (Event::DocumentEnd, _) => true,
             (event, span) => match document.take(event, span.start.line()) {
-                Ok(false) => {}
-                Ok(true) => break,
+                // In a request, whatever follows the first value is ignored, valid or not.
+                Ok(is_complete) => is_complete && extent == Extent::First,
                 Err(fault) => return Ok(Err(fault)),
             },
+        };
+        if !is_done {
+            continue;
+        }
+
+        match mem::replace(&mut document, Document::new(max_values)).into_json() {
+            Ok(converted) => documents.push(converted),
+            Err(fault) => return Ok(Err(fault)),
+        }
+        if extent == Extent::First {
+            break;
         }
     }
-    Ok(Ok(document))
+    Ok(Ok(()))
 }
 
 /// Returns whether a character may stand in YAML without an escape.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use granit_parser::{Event, ScalarStyle};
 
 use super::scalar::Scalar;
-use crate::limits::{MAX_BODY_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES, abridged};
+use crate::limits::{MAX_BODY_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
 use crate::status::go_quote;
 use crate::tree::{MAX_DEPTH, quote};
 
@@ -23,6 +23,7 @@ pub(super) struct Document {
     root: Option<Rc<Value>>,
     anchors: BTreeMap<usize, (Rc<Value>, Size)>,
     written_nodes: usize,
+    max_written_nodes: usize,
     aliased: Size,
     duplicates: Vec<String>,
 }
@@ -52,6 +53,13 @@ struct Open {
 }
 
 impl Document {
+    pub(super) fn new(max_values: usize) -> Self {
+        Self {
+            max_written_nodes: max_values,
+            ..Self::default()
+        }
+    }
+
     /// Processes one event. Returns whether the document is complete.
     pub(super) fn take(&mut self, event: Event<'_>, line: usize) -> Result<bool, String> {
         match event {
@@ -136,9 +144,10 @@ impl Document {
     ) -> Result<(), String> {
         self.written_nodes += 1;
         // Checked here, because parsing the rest would take far longer than in JSON.
-        if self.written_nodes > MAX_VALUES {
+        if self.written_nodes > self.max_written_nodes {
             return Err(format!(
-                "yaml: line {line}: too many keys and values, limit is {MAX_VALUES}"
+                "yaml: line {line}: too many keys and values, limit is {}",
+                self.max_written_nodes
             ));
         }
         if anchor > 0 {

@@ -11,6 +11,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
     serde::Deserialize,
 };
+use luthier_object::{limits::MAX_VALUES, wire::read_manifests};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
@@ -73,18 +74,7 @@ pub(super) fn parse(bytes: &[u8], node_name: &str) -> Result<(Pod, Vec<String>),
 
 fn decode(bytes: &[u8]) -> Result<Value, String> {
     let text = luthier_env::decode_text(bytes).map_err(|e| e.to_string())?;
-    if let Ok(document) = serde_json::from_str(&text) {
-        return Ok(document);
-    }
-    // Kubernetes reads YAML 1.1, in which `defaultMode: 0644` is octal.
-    let options = serde_saphyr::options! { legacy_octal_numbers: true };
-    let mut bytes = text.as_bytes();
-    let documents: Result<Vec<Value>, _> =
-        serde_saphyr::read_with_options(&mut bytes, options).collect();
-    // Further lines quote the file, which can hold secrets.
-    let first_line = |text: String| text.lines().next().unwrap_or_default().to_owned();
-    let mut documents = documents.map_err(|e| first_line(e.to_string()))?;
-    documents.retain(|document| !document.is_null());
+    let documents = read_manifests(&text, MAX_VALUES).map_err(|e| e.to_string())?;
     match <[Value; 1]>::try_from(documents) {
         Ok([document]) => Ok(document),
         Err(all) => Err(format!("expected one Pod, found {} documents", all.len())),

@@ -1,0 +1,79 @@
+//! Files of several documents, read as kubectl reads them (`YAMLOrJSONDecoder` in
+//! k8s.io/apimachinery/pkg/util/yaml).
+
+use super::{Extent, convert};
+use serde_json::Value;
+
+/// A document that cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("document {number}: {cause}")]
+pub struct DocumentError {
+    /// The document's position in the text, from 1.
+    number: usize,
+    cause: String,
+}
+
+/// Parses JSON values one after another, or else YAML documents. Empty documents are left out, and
+/// the last of two equal keys counts.
+///
+/// # Errors
+/// If the text is neither, or one YAML document has more than `max_values` keys and values.
+pub fn read(text: &str, max_values: usize) -> Result<Vec<Value>, DocumentError> {
+    let text = text.trim_start_matches('\u{feff}');
+    let json = serde_json::Deserializer::from_str(text).into_iter();
+    let mut documents: Vec<Value> = match json.collect() {
+        Ok(documents) => documents,
+        Err(_) => read_yaml(text, max_values)?,
+    };
+
+    documents.retain(|document| !document.is_null());
+    Ok(documents)
+}
+
+fn read_yaml(text: &str, max_values: usize) -> Result<Vec<Value>, DocumentError> {
+    let mut converted = vec![];
+    let outcome = convert(text, Extent::All, max_values, &mut converted);
+
+    let mut documents: Vec<Value> = vec![];
+    for (json, _duplicates) in &converted {
+        let document = serde_json::from_slice(json).map_err(|error| DocumentError {
+            number: documents.len() + 1,
+            cause: error.to_string(),
+        })?;
+        documents.push(document);
+    }
+
+    outcome.map_err(|cause| DocumentError {
+        number: documents.len() + 1,
+        cause,
+    })?;
+    Ok(documents)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn every_document_is_read_as_yaml_1_1() {
+        let text =
+            "\u{feff}# first\n---\n---\non: 0644\n010: tRuE\n--- # next\na: 1\na: \"2\"# c\n...\n";
+        assert_eq!(
+            read(text, 100).unwrap(),
+            [json!({"true": 420, "8": "tRuE"}), json!({"a": "2"})]
+        );
+        assert_eq!(read("{} null\n[1]", 100).unwrap(), [json!({}), json!([1])]);
+        assert!(read("# nothing\n", 100).unwrap().is_empty());
+    }
+
+    #[test]
+    fn error_names_the_document_and_the_line_of_the_file() {
+        let error = read("a: 1\n---\nb: 2\n---\nc: d: e\n", 100).unwrap_err();
+        let error = error.to_string();
+        assert!(error.starts_with("document 3: yaml: line 5: "), "{error}");
+
+        let error = read("a: 1\n---\n[a, b, c]", 3).unwrap_err().to_string();
+        assert!(error.starts_with("document 2: ") && error.ends_with("limit is 3"));
+    }
+}
