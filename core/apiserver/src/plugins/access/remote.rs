@@ -7,9 +7,11 @@ use crate::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use k8s_openapi::Resource;
 use luthier_env::{Check, error_chain};
 use luthier_object::tree::Tree;
 use luthier_pki::Credentials;
+use serde::{Deserialize, de::DeserializeOwned};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -18,8 +20,10 @@ use std::{
 
 /// The time for all attempts of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(250);
-const MAX_ATTEMPTS: usize = 3;
+/// The delay grows by half with each attempt.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// As in Kubernetes (`DefaultAuthWebhookRetryBackoff`).
+const MAX_ATTEMPTS: usize = 5;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 const CLUSTER_FIELDS: [&str; 7] = [
@@ -88,15 +92,19 @@ impl Remote {
         })
     }
 
-    /// Posts a review, and returns the response with its size.
-    pub(crate) async fn review(&self, cx: &Context, review: Bytes) -> Result<(Tree, usize)> {
+    /// Posts a review of the kind `R`, and returns the response with its size. `S` is the type
+    /// that its status must have.
+    pub(crate) async fn review<R: Resource, S: DeserializeOwned>(
+        &self,
+        cx: &Context,
+        review: Bytes,
+    ) -> Result<(Tree, usize)> {
         let response = self.post(cx, review).await.and_then(|body| {
-            let bytes = body.len();
-            Ok((
-                Tree::parse(body)
-                    .map_err(|why| format!("the response of {} is not JSON: {why}", self.target))?,
-                bytes,
-            ))
+            let fault = |why: String| format!("the response of {} {why}", self.target);
+            let tree =
+                Tree::parse(body.clone()).map_err(|why| fault(format!("is not JSON: {why}")))?;
+            check_types::<R, S>(&body).map_err(fault)?;
+            Ok((tree, body.len()))
         });
         response
             .inspect(|_| self.health.passed())
@@ -109,7 +117,10 @@ impl Remote {
             let token = cx.env.blocking(move || read_named(&path)).await;
             target = target.with_token(token.map_err(|error| error.to_string())??.trim());
         }
-        let (end, mut attempts) = (cx.env.now() + CALL_TIMEOUT, 0);
+
+        let end = cx.env.now() + CALL_TIMEOUT;
+        let mut attempts = 0;
+        let mut delay = FIRST_RETRY_DELAY;
         loop {
             let left = end.0.saturating_sub(cx.env.now().0);
             let response = self
@@ -117,11 +128,41 @@ impl Remote {
                 .post(cx, &target, review.clone(), left, MAX_RESPONSE_BYTES)
                 .await;
             attempts += 1;
-            if response.is_ok() || attempts == MAX_ATTEMPTS || cx.env.now() + RETRY_DELAY >= end {
+            if response.is_ok() || attempts == MAX_ATTEMPTS || cx.env.now() + delay >= end {
                 return response;
             }
-            cx.env.sleep(RETRY_DELAY).await;
+            cx.env.sleep(delay).await;
+            delay += delay / 2;
         }
+    }
+}
+
+/// Rejects a response that Go could not decode as a review. Otherwise a mistyped `denied` or
+/// `audiences` would read as absent, and grant what the service meant to refuse.
+fn check_types<R: Resource, S: DeserializeOwned>(body: &[u8]) -> Result<()> {
+    #[derive(Deserialize)]
+    struct Review<S> {
+        kind: Option<String>,
+        #[serde(rename = "apiVersion")]
+        api_version: Option<String>,
+        #[serde(rename = "status")]
+        _status: Option<S>,
+    }
+
+    // The decoder's message quotes the value, which may repeat a token.
+    let review: Review<S> = serde_json::from_slice(body).map_err(|error| {
+        let place = format!("line {}, column {}", error.line(), error.column());
+        format!("is no {}: a value at {place} has the wrong type", R::KIND)
+    })?;
+
+    let kind = review.kind.unwrap_or_default();
+    let api_version = review.api_version.unwrap_or_default();
+    let is_of_group = api_version.is_empty() || api_version.split('/').next() == Some(R::GROUP);
+    let is_of_kind = kind.is_empty() || kind == R::KIND;
+    if is_of_group && is_of_kind {
+        Ok(())
+    } else {
+        Err(format!("is no {} of {}", R::KIND, R::GROUP))
     }
 }
 

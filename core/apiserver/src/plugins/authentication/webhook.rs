@@ -8,6 +8,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use bytes::Bytes;
+use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewStatus};
 use luthier_env::MonotonicTime;
 use luthier_object::{status::Result, tree::Tree};
 use serde_json::json;
@@ -64,7 +65,7 @@ impl Authenticator for TokenWebhook {
         }
         let (response, bytes) = self
             .remote
-            .review(cx, review.clone())
+            .review::<TokenReview, TokenReviewStatus>(cx, review.clone())
             .await
             .map_err(rejected)?;
         let result = read_status(&response);

@@ -8,6 +8,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use bytes::Bytes;
+use k8s_openapi::api::authorization::v1::{SubjectAccessReview, SubjectAccessReviewStatus};
 use luthier_env::MonotonicTime;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -49,8 +50,11 @@ impl Authorizer for AccessWebhook {
                 return Ok(decision.clone());
             }
         }
+        let call = self
+            .remote
+            .review::<SubjectAccessReview, SubjectAccessReviewStatus>(cx, review.clone());
         // The cause names the webhook's URL, which is not for every user.
-        let Ok((response, _)) = self.remote.review(cx, review.clone()).await else {
+        let Ok((response, _)) = call.await else {
             return Err("the authorization webhook failed; see the API server's log".into());
         };
         let is = |field| {

@@ -427,3 +427,61 @@ async fn invalid_oidc_setting_is_named_by_its_flag() {
         assert!(error.contains(&format!("--oidc-{flag}: ")), "{error}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn mistyped_response_of_a_token_webhook_authenticates_no_user() {
+    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let access = Access::default().with_authentication_webhook(ReviewWebhook::new(config.path()));
+    let api = peer.start(access).await.unwrap();
+
+    for response in [
+        "status: {authenticated: true, user: {username: ann}, audiences: vault}",
+        "status: {authenticated: true, user: {username: ann, groups: [1]}}",
+        "{kind: Pod, status: {authenticated: true, user: {username: ann}}}",
+        "{apiVersion: v1, status: {authenticated: true, user: {username: ann}}}",
+    ] {
+        peer.responds(response);
+        assert_rejected(&api, "a", "is no TokenReview").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn authorization_webhook_that_fails_or_mistypes_its_response_allows_nothing() {
+    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let access = Access::default().with_authorization_webhook(ReviewWebhook::new(config.path()));
+    let api = peer.start(access).await.unwrap();
+
+    for (response, calls) in [
+        ("status: {allowed: true, denied: 'true'}", 1),
+        ("{kind: TokenReview, status: {allowed: true}}", 1),
+        ("an error", 5),
+    ] {
+        peer.responds(response);
+        expect(&api, "ann", &format!("GET {PODS}"), Value::Null, 500).await;
+        assert_eq!(peer.received().len(), calls, "{response}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn numbers_in_claims_are_doubles_in_cel() {
+    let config = file(&format!(
+        "
+apiVersion: apiserver.config.k8s.io/v1
+kind: AuthenticationConfiguration
+jwt:
+- issuer: {{url: '{URL}', audiences: [k]}}
+  claimMappings: {{username: {{claim: sub, prefix: ''}}}}
+  claimValidationRules:
+  - {{expression: 'claims.iat + 3600.0 >= claims.exp', message: too long}}
+  - {{expression: 'type(claims.a.b[0]) == double'}}"
+    ));
+    let peer = Peer::default();
+    let key = peer.rotate();
+    let access = Access::default().with_authentication_config(config.path());
+    let api = peer.start(access).await.unwrap();
+
+    let short = sign(&key, "{iat: 1799999000, a: {b: [1]}}");
+    assert_eq!(review(&api, &short, &[]).await["authenticated"], true);
+    let long = sign(&key, "{iat: 1700000000, a: {b: [1]}}");
+    assert_rejected(&api, &long, "too long").await;
+}

@@ -108,7 +108,7 @@ impl Mapping {
         {
             return Err("email not verified".into());
         }
-        let tree = tree_of(claims)?;
+        let tree = tree_of(&with_doubles(claims.clone()))?;
         self.claim_rules
             .iter()
             .try_for_each(|rule| rule.check(&tree))?;
@@ -148,6 +148,21 @@ impl Mapping {
             .try_for_each(|rule| rule.check(&tree))?;
         Ok(user)
     }
+}
+
+/// Makes every number a `double` in CEL, as Go's JSON decoder does for Kubernetes
+/// (`newClaimsValue` in plugin/pkg/authenticator/token/oidc).
+fn with_doubles(mut claims: Value) -> Value {
+    let mut pending = vec![&mut claims];
+    while let Some(value) = pending.pop() {
+        match value {
+            Value::Array(items) => pending.extend(items),
+            Value::Object(fields) => pending.extend(fields.values_mut()),
+            Value::Number(_) => *value = value.as_f64().into(),
+            _ => {}
+        }
+    }
+    claims
 }
 
 fn tree_of(value: &Value) -> Result<Tree> {
