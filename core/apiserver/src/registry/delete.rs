@@ -217,8 +217,21 @@ impl Call {
         old: &Tree,
         options: &DeleteOptions,
     ) -> Result<()> {
+        // Kubernetes settles the grace period before admission (`BeforeDelete` in
+        // k8s.io/apiserver/pkg/registry/rest), and policies against forced deletion read it.
+        let mut options = options.clone();
+        options.grace = options.grace.map(valid_grace);
+        if let Deletion::Graceful(grace) = self.strategy()?.deletion(old, &options) {
+            let granted = number(old, "deletionGracePeriodSeconds");
+            if !is_terminating(old) {
+                options.grace = Some(valid_grace(grace));
+            } else if granted > 0 {
+                options.grace.get_or_insert(granted);
+            }
+        }
+
         let mut review = self.review(Operation::Delete, name, Some(old));
-        review.delete_options = Some(options);
+        review.delete_options = Some(&options);
         mutate_and_admit(&self.cx, &review, None).await
     }
 

@@ -76,6 +76,25 @@ deletions, names and labels:
     - {do: DELETE ~/secrets, fails: failed expression}
     - {do: PATCH ~/secrets/held, with: {metadata: {labels: null}}}
     - {do: DELETE ~/secrets/held}
+grace period of a deletion:
+  policy:
+    matchConstraints:
+      resourceRules: [{apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [DELETE]}]
+    validations:
+      - expression: request.options.gracePeriodSeconds >= 30
+        messageExpression: "'only ' + string(request.options.gracePeriodSeconds)"
+  steps:
+    - {do: POST ~/serviceaccounts, with: {metadata: {name: own}}}
+    - do: POST ~/pods
+      with:
+        metadata: {name: usual}
+        spec: &bound {nodeName: a, serviceAccountName: own, containers: [{name: c, image: i}]}
+    - do: POST ~/pods
+      with: {metadata: {name: brief}, spec: {<<: *bound, terminationGracePeriodSeconds: 5}}
+    - {do: DELETE ~/pods/brief, fails: only 5}
+    - {do: DELETE ~/pods/usual}
+    - {do: DELETE ~/pods/usual}
+    - {do: "DELETE ~/pods/usual?gracePeriodSeconds=0", fails: only 0}
 cost limit:
   policy:
     variables: [{name: l, expression: "'aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa'.split('')"}]
