@@ -19,6 +19,7 @@ use luthier_object::{
     tree::Tree,
 };
 use std::{fmt, sync::Arc, time::Duration};
+use tokio::sync::Semaphore;
 
 /// One version of a kind, with its strategy, subresources and columns.
 #[derive(Clone)]
@@ -32,6 +33,8 @@ pub struct Resource {
     pub(crate) stored: Arc<Kind>,
     /// `None` if every stored object can be served as it is.
     pub(crate) converter: Option<Arc<dyn Converter>>,
+    /// The bytes of stored objects that reads may still hand to the converter.
+    pub(crate) conversion_room: Arc<Semaphore>,
     /// Objects of a lower revision may be of another version or schema, and are converted on read
     /// even if `kind` is the storage version.
     pub(crate) current_since: u64,
@@ -128,6 +131,10 @@ pub trait Converter: Send + Sync + 'static {
 }
 
 impl Resource {
+    /// The stored bytes of one version that reads convert at once. A conversion holds several
+    /// times as much for as long as a webhook takes.
+    pub(crate) const MAX_CONVERTING_BYTES: usize = 8 << 20;
+
     /// Creates a resource whose objects are stored. If the kind has the subresource `status`, only
     /// that changes the status.
     pub fn stored(kind: Arc<Kind>, strategy: impl Strategy) -> Self {
@@ -146,6 +153,7 @@ impl Resource {
             collection: resource_of(&kind).into(),
             stored: kind.clone(),
             converter: None,
+            conversion_room: Arc::new(Semaphore::new(Self::MAX_CONVERTING_BYTES)),
             unserved: Vec::new(),
             current_since: 0,
             defined_at: 0,

@@ -1,9 +1,13 @@
 //! The verb `get`, and the conversion of objects that are read.
 
 use super::{Call, Reply};
-use crate::storage::{Encoded, Object};
+use crate::{
+    extend::Resource,
+    storage::{Encoded, Object},
+};
 use luthier_object::status::{Result, Status, go_quote};
 use std::sync::Arc;
+use tokio::sync::SemaphorePermit;
 
 /// The number of objects that are parsed at once, unless a converter takes the whole list.
 const MAX_CONVERTED_OBJECTS: usize = 256;
@@ -50,6 +54,11 @@ impl Call {
             MAX_CONVERTED_OBJECTS
         }) {
             let stored = Vec::from_iter(batch.iter().map(|object| Arc::clone(object)));
+            let _room = if is_one_call {
+                self.room_to_convert(&stored).await
+            } else {
+                None
+            };
             let trees = self.trees(&stored).await?;
             for (object, tree) in batch.iter_mut().zip(trees) {
                 let encoded = Encoded::new("", object.key(), &tree);
@@ -64,6 +73,15 @@ impl Call {
             }
         }
         Ok(())
+    }
+
+    /// Waits until `objects` fit beside the other conversions of this version. A list larger than
+    /// the limit takes all of it.
+    async fn room_to_convert(&self, objects: &[Arc<Object>]) -> Option<SemaphorePermit<'_>> {
+        let bytes: usize = objects.iter().map(|object| object.stored().len()).sum();
+        let bytes = bytes.min(Resource::MAX_CONVERTING_BYTES) as u32;
+        // The semaphore is never closed.
+        self.resource.conversion_room.acquire_many(bytes).await.ok()
     }
 }
 

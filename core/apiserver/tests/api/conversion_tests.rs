@@ -13,7 +13,10 @@ use luthier_apiserver::{ApiServer, LocalServices};
 use luthier_env::Env;
 use luthier_store::MemoryStore;
 use serde_json::{Value, json};
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
@@ -339,4 +342,19 @@ async fn exact_rule_for_the_requested_version_holds_while_the_webhook_is_down() 
         "{response:?}"
     );
     write(&api, &format!("DELETE {FOOS}/a"), json!({})).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_hand_a_hanging_webhook_at_most_8_mib_at_once() {
+    let (api, calls) = started().await;
+    store_v2(&api).await;
+    let large = "x".repeat(900_000);
+    for (name, value) in [("a", "hang"), ("b", &large), ("c", &large), ("d", &large)] {
+        write(&api, &format!("POST {FOOS_V2}"), foo_v2(name, value)).await;
+    }
+
+    let lists = futures::future::join_all((0..10).map(|_| get(&api, FOOS)));
+    let env = Env::simulated(2);
+    assert!(env.timeout(Duration::from_secs(5), lists).await.is_err());
+    assert_eq!(*calls.lock().unwrap(), [4, 4, 4]);
 }
