@@ -9,6 +9,7 @@ pub mod encryption;
 mod keys;
 mod metrics;
 mod observer;
+mod space;
 
 pub use cache::{Cache, Change, Collection, Lagged, Object, Scope, View, Watcher, encode};
 pub(crate) use cache::{Encoded, fill_required_times};
@@ -50,7 +51,7 @@ pub(crate) struct Storage {
     /// For each time to live, the lease of new objects and the time until which it is used.
     leases: Mutex<BTreeMap<Duration, (LeaseId, Duration)>>,
     /// Fails from a write that the store has no space for until one that it accepts.
-    store_space: Check,
+    space: space::Space,
     /// Fails while writes are acknowledged before the cache has them.
     cache_lag: Check,
 }
@@ -63,11 +64,10 @@ impl Storage {
         encryptor: Option<Encryptor>,
         observers: Vec<Arc<dyn Observer>>,
     ) -> Arc<Self> {
-        let check =
-            |name, subject, impact| env.check(name, subject, impact).with_grace(Duration::ZERO);
+        let cache_lag = env.check("cache-lag", "the cache of the store", Impact::Advisory);
         Arc::new(Self {
-            store_space: check("store-space", "space in the store", Impact::Unhealthy),
-            cache_lag: check("cache-lag", "the cache of the store", Impact::Advisory),
+            space: space::Space::new(&env),
+            cache_lag: cache_lag.with_grace(Duration::ZERO),
             cache: Arc::default(),
             metrics: Default::default(),
             in_flight: Default::default(),
@@ -210,8 +210,7 @@ impl Storage {
 pub fn store_failed(error: luthier_store::Error) -> Status {
     use luthier_store::ErrorKind::{Indeterminate, NoSpace, TooLarge, Unavailable};
     match error.kind() {
-        // Kubernetes passes on etcd's message, and alerts match on it.
-        NoSpace => Status::new(500, "", "etcdserver: mvcc: database space exceeded"),
+        NoSpace => space::status(&error),
         Unavailable => Status::new(503, "ServiceUnavailable", error.to_string()),
         Indeterminate => Status::new(504, "Timeout", error.to_string()),
         TooLarge => Status::new(

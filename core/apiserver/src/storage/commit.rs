@@ -4,7 +4,7 @@ mod reservation;
 
 use super::{Encoded, Object, Storage, is_same, lock, store_failed, store_key};
 use bytes::Bytes;
-use luthier_env::{HashMap, error_chain};
+use luthier_env::HashMap;
 use luthier_object::{
     limits::Attempts,
     status::{Result, Status},
@@ -105,7 +105,7 @@ impl Storage {
             if done.succeeded {
                 // A full store still accepts deletions.
                 if new.is_some() {
-                    self.store_space.passed();
+                    self.space.granted();
                 }
                 match self.reached(revision).await {
                     Ok(_) => self.cache_lag.passed(),
@@ -167,7 +167,7 @@ impl Storage {
 
     fn write_failed(&self, error: luthier_store::Error) -> Status {
         if *error.kind() == ErrorKind::NoSpace {
-            self.store_space.failed(error_chain(&error));
+            self.space.refused(&error);
         }
         store_failed(error)
     }

@@ -191,8 +191,8 @@ async fn store_whose_watches_end_at_once_fails_readyz_until_one_lasts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_store_fails_healthz_until_a_write_succeeds() {
-    let (_, store, api) = start().await;
+async fn full_store_fails_healthz_until_writes_have_succeeded_for_30_seconds() {
+    let (env, store, api) = start().await;
     store.1.store(true, Relaxed);
     let body = r#"{"metadata":{"name":"a"}}"#;
     let response = send(&api, &format!("POST {MAPS}"), &[], body).await;
@@ -203,5 +203,8 @@ async fn full_store_fails_healthz_until_a_write_succeeds() {
 
     store.1.store(false, Relaxed);
     create(&api, "a").await;
+    assert_eq!(probe(&api, "/healthz").await.0, 500);
+    env.sleep(Duration::from_secs(30)).await;
+    create(&api, "b").await;
     assert_eq!(probe(&api, "/healthz").await.0, 200);
 }
