@@ -4,6 +4,7 @@ mod conditions;
 mod containers;
 mod patch;
 mod phase;
+mod unstarted;
 
 pub use conditions::set_transition_times;
 pub(crate) use patch::{has_status, status_patch};
@@ -102,6 +103,9 @@ pub fn pod_status(
         resources: pod.spec.as_ref().and_then(|s| s.resources.clone()),
         ..PodStatus::default()
     };
+    if context.ended {
+        unstarted::fail_due_containers(pod, actions, &mut status);
+    }
     let phase = phase::phase(pod, &status, actions, context);
     let keeps = old.phase.as_deref() == Some(phase);
     status.phase = Some(phase.into());

@@ -137,8 +137,6 @@ impl StatusBuilder<'_> {
             .and_then(|s| s.init_containers.as_ref());
         status.state = if let Some(reason) = self.actions.waiting.get(pod_container.name()) {
             waiting(&reason.reason, &reason.message)
-        } else if self.context.ended {
-            unknown_exit("The pod ended before the container ran")
         } else if inits.is_some_and(|i| !i.is_empty()) {
             waiting("PodInitializing", "")
         } else {
@@ -208,7 +206,7 @@ fn waiting(reason: &str, message: &str) -> Option<ContainerState> {
 }
 
 /// Returns the state for an unobserved exit: code 137, as if the container had been killed.
-fn unknown_exit(message: &str) -> Option<ContainerState> {
+pub(super) fn unknown_exit(message: &str) -> Option<ContainerState> {
     Some(ContainerState {
         terminated: Some(ContainerStateTerminated {
             exit_code: 137,

@@ -297,6 +297,38 @@ fn pod_terminated_before_start_is_failed() {
 }
 
 #[test]
+fn containers_behind_an_unfinished_init_container_keep_waiting_when_the_pod_ends() {
+    let context = StatusContext {
+        ended: true,
+        ..StatusContext::default()
+    };
+    for (current, expected) in [
+        (
+            "",
+            "i:ContainerStatusUnknown j:PodInitializing a:PodInitializing",
+        ),
+        ("-box0 i=1", "i:Error j:PodInitializing a:PodInitializing"),
+        ("-box0 i=0 j=1", "i:Completed j:Error a:PodInitializing"),
+        (
+            "-box0 i=0 j=0",
+            "i:Completed j:Completed a:ContainerStatusUnknown",
+        ),
+    ] {
+        let mut pod = pod("Never", "init/i init/j a");
+        // The second round starts from the status that the first has reported.
+        for _ in 0..2 {
+            let got = status(&pod, current, "", &context);
+            let text = summary(&got);
+            assert!(
+                text.starts_with("Failed") && text.ends_with(expected),
+                "{text}"
+            );
+            pod.status = Some(got);
+        }
+    }
+}
+
+#[test]
 fn unchanged_conditions_keep_their_transition_time() {
     let mut pod = pod("Always", "a");
     let mut first = status(&pod, "box0", "", &StatusContext::default());
