@@ -1,14 +1,14 @@
 //! Container logs in the CRI format: lines of `<RFC 3339 time> <stdout|stderr> <P|F> <text>`, in
 //! `<container>/<attempt>.log`.
 //!
-//! At 10 MiB a file is rotated to `<attempt>.log.<number>`, and the runtime opens a new one. Five
-//! files are kept in total. Readers read them in order and follow rotations.
+//! A full file is rotated to `<attempt>.log.<number>`, and the runtime opens a new one. Readers
+//! read the files in order and follow rotations.
 
 mod read;
 mod rotate;
 
 pub(crate) use read::{LogOptions, read, read_memory};
-pub(crate) use rotate::{MAX_FILE_BYTES, rotate_logs};
+pub(crate) use rotate::rotate_logs;
 
 use crate::tree::Usage;
 use std::{

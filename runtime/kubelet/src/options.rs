@@ -12,7 +12,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     thresholds::{Amount, EvictionPolicy, Signal},
 };
-use policies::{ImageGcPolicy, ShutdownPolicy, SwapBehavior};
+use policies::{ImageGcPolicy, LogPolicy, ShutdownPolicy, SwapBehavior};
 use std::{collections::BTreeMap, io, path::PathBuf};
 
 /// The settings for eviction, reservations, image collection, node shutdown and pods, by the names
@@ -32,6 +32,7 @@ pub struct KubeletOptions {
     pub(crate) eviction: EvictionPolicy,
     pub(crate) image_gc: ImageGcPolicy,
     pub(crate) shutdown: ShutdownPolicy,
+    pub(crate) logs: LogPolicy,
     system_reserved: BTreeMap<String, u64>,
     kube_reserved: BTreeMap<String, u64>,
     pub(crate) static_pod_path: Option<PathBuf>,

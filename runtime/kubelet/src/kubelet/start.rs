@@ -229,7 +229,7 @@ fn add_maintenance(runner: &mut Runner, agent: &Arc<Agent>, eviction: Option<Evi
         add_loop(runner, "logs", async move {
             loop {
                 agent.env.sleep(LOG_ROTATION_PERIOD).await;
-                logs::rotate_logs(&agent, logs::MAX_FILE_BYTES).await;
+                logs::rotate_logs(&agent).await;
             }
         });
     }

@@ -1,20 +1,16 @@
 //! Rotation of container logs.
 
 use super::files;
-use crate::{agent::Agent, runtime_calls};
+use crate::{agent::Agent, options::policies::LogPolicy, runtime_calls};
 use luthier_runtime::ContainerId;
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// The size at which a log file is rotated.
-pub(crate) const MAX_FILE_BYTES: u64 = 10 << 20;
-/// The maximum number of log files of one container attempt.
-const MAX_FILES: usize = 5;
-
-/// Rotates the logs of running containers that have reached `limit` bytes.
-pub(crate) async fn rotate_logs(agent: &Agent, limit: u64) {
+/// Rotates the full logs of running containers.
+pub(crate) async fn rotate_logs(agent: &Agent) {
+    let limit = agent.options.logs.max_file_bytes;
     let Ok(views) = runtime_calls::read(agent, agent.runtime.views()).await else {
         return;
     };
@@ -40,7 +36,7 @@ pub(crate) async fn rotate_logs(agent: &Agent, limit: u64) {
         all
     });
     for (id, directory, attempt) in full.await.unwrap_or_default() {
-        if let Err(e) = rotate(agent, &id, directory, attempt, limit).await {
+        if let Err(e) = rotate(agent, &id, directory, attempt).await {
             tracing::warn!(container = %id, "cannot rotate the log: {e}");
         }
     }
@@ -51,11 +47,11 @@ async fn rotate(
     id: &ContainerId,
     directory: PathBuf,
     attempt: u32,
-    limit: u64,
 ) -> io::Result<()> {
+    let policy = agent.options.logs;
     let rotated = agent
         .env
-        .blocking(move || rename_if_full(&directory, attempt, limit));
+        .blocking(move || rename_if_full(&directory, attempt, policy));
     let Some((current, rotated)) = rotated.await.map_err(io::Error::other)?? else {
         return Ok(());
     };
@@ -66,23 +62,26 @@ async fn rotate(
     Ok(())
 }
 
-/// Renames the current log if it has reached `limit` bytes, and removes the oldest files. Returns
+/// Renames the current log if it is full, and removes the oldest files. Returns
 /// its old and new path.
 fn rename_if_full(
     directory: &Path,
     attempt: u32,
-    limit: u64,
+    policy: LogPolicy,
 ) -> io::Result<Option<(PathBuf, PathBuf)>> {
     let current = directory.join(format!("{attempt}.log"));
     match fs::symlink_metadata(&current) {
-        Ok(m) if m.len() >= limit => {}
+        Ok(m) if m.len() >= policy.max_file_bytes => {}
         _ => return Ok(None),
     }
     let mut old = files(directory, attempt);
     old.retain(|path| *path != current);
     let number = |path: &PathBuf| path.extension()?.to_str()?.parse::<u64>().ok();
     let next = old.last().and_then(number).unwrap_or(0) + 1;
-    for file in old.iter().take((old.len() + 2).saturating_sub(MAX_FILES)) {
+    for file in old
+        .iter()
+        .take((old.len() + 2).saturating_sub(policy.max_files))
+    {
         fs::remove_file(file)?;
     }
     let rotated = directory.join(format!("{attempt}.log.{next}"));
@@ -95,12 +94,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rotation_keeps_five_files() {
+    fn rotation_keeps_the_newest_files_that_the_policy_allows() {
+        let at = |max_file_bytes| LogPolicy {
+            max_file_bytes,
+            max_files: 4,
+        };
         let dir = tempfile::tempdir().unwrap();
         for i in 1..=7 {
             fs::write(dir.path().join("3.log"), "x".repeat(100)).unwrap();
-            assert!(rename_if_full(dir.path(), 3, 101).unwrap().is_none());
-            let (_, rotated) = rename_if_full(dir.path(), 3, 100).unwrap().unwrap();
+            assert!(rename_if_full(dir.path(), 3, at(101)).unwrap().is_none());
+            let (_, rotated) = rename_if_full(dir.path(), 3, at(100)).unwrap().unwrap();
             assert_eq!(rotated, dir.path().join(format!("3.log.{i}")));
         }
         fs::write(dir.path().join("3.log"), "").unwrap();
@@ -108,6 +111,6 @@ mod tests {
             .iter()
             .map(|p| p.file_name().unwrap().to_str().unwrap().to_owned())
             .collect();
-        assert_eq!(names, ["3.log.4", "3.log.5", "3.log.6", "3.log.7", "3.log"]);
+        assert_eq!(names, ["3.log.5", "3.log.6", "3.log.7", "3.log"]);
     }
 }

@@ -145,6 +145,20 @@ pub(super) const ALL: &[KubeletFlag] = &[
         set: |o, text| limit(text).map(|v| o.pod_max_pids = v),
     },
     KubeletFlag {
+        name: "container-log-max-size",
+        value_name: "SIZE",
+        default: "10Mi",
+        help: "Size at which a container's log file is rotated",
+        set: |o, text| file_size(text).map(|v| o.logs.max_file_bytes = v),
+    },
+    KubeletFlag {
+        name: "container-log-max-files",
+        value_name: "COUNT",
+        default: "5",
+        help: "Most log files of one container, at least 2",
+        set: |o, text| file_count(text).map(|v| o.logs.max_files = v),
+    },
+    KubeletFlag {
         name: "swap-behavior",
         value_name: "BEHAVIOR",
         default: "NoSwap",
@@ -238,6 +252,18 @@ fn limit(text: &str) -> Parsed<Option<u64>> {
     Ok(u64::try_from(integer(text)?)
         .ok()
         .filter(|limit| *limit > 0))
+}
+
+fn file_size(text: &str) -> Parsed<u64> {
+    match quantity(text)?.to_whole().unsigned_abs() {
+        0 => Err("the size must be positive".to_owned()),
+        bytes => Ok(bytes),
+    }
+}
+
+fn file_count(text: &str) -> Parsed<usize> {
+    let count = text.parse().ok().filter(|count| *count >= 2);
+    count.ok_or_else(|| format!("{text:?} is not an integer of at least 2"))
 }
 
 fn percent(text: &str) -> Parsed<u8> {

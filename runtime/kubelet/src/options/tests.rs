@@ -44,6 +44,8 @@ fn invalid_flag_is_rejected_with_its_name_and_the_cause() {
         ("image-gc-low-threshold", "85", "less than"),
         ("image-maximum-gc-age", "1m", "longer than"),
         ("shutdown-grace-period-critical-pods", "1s", "exceed"),
+        ("container-log-max-size", "0", "positive"),
+        ("container-log-max-files", "1", "at least 2"),
         ("swap-behavior", "UnlimitedSwap", "expected NoSwap"),
     ] {
         let options = KubeletOptions::default().with_flag(name, value);
