@@ -13,6 +13,7 @@ pub use server::Server;
 use crate::{
     builtin::core::Advertiser,
     http::{self, Mount, Router},
+    loopback::LoopbackPolicy,
     plugins::audit::Auditor,
     request::Identity,
 };
@@ -20,6 +21,7 @@ use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, Env};
 use luthier_store::Store;
 use std::{
+    net::IpAddr,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -59,6 +61,7 @@ struct Handle {
     server: Arc<Server>,
     router: Arc<Router>,
     auditor: Option<Arc<Auditor>>,
+    loopback: LoopbackPolicy,
     running: Arc<CancelOnDrop>,
     /// Ends with the handle, because in-process clients need no advertised address.
     advertising: CancelOnDrop,
@@ -135,6 +138,21 @@ impl ApiServer {
             }
         }
         .boxed()
+    }
+
+    /// Replaces the IP of the [advertised address](Builder::with_advertise_address), after the
+    /// machine's address has changed. The endpoints follow as soon as the store accepts a write.
+    ///
+    /// It has no effect on a server that publishes no address, or if `ip` is of another family.
+    pub fn set_advertised_ip(&self, ip: IpAddr) {
+        if let Some(advertiser) = &self.0.advertiser {
+            advertiser.move_to(ip);
+        }
+    }
+
+    /// Changes the setting of [`Builder::with_loopback_endpoints`] for all later requests.
+    pub fn set_loopback_endpoints(&self, allowed: bool) {
+        self.0.loopback.set(allowed);
     }
 
     /// Removes the [advertised address](Builder::with_advertise_address) from the endpoints of the

@@ -13,7 +13,7 @@ pub use local::LocalServices;
 pub(crate) use target::Target;
 pub(crate) use tls::{check_authorities, read_bundle};
 
-use crate::{extend::Context, response::Incoming};
+use crate::{extend::Context, loopback::LoopbackPolicy, response::Incoming};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
@@ -44,7 +44,7 @@ pub(crate) struct Settings {
     pub(crate) local: LocalServices,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
     /// Whether endpoints may have loopback addresses.
-    pub(crate) loopback: bool,
+    pub(crate) loopback: LoopbackPolicy,
     /// Whether sockets may be opened to pods, Services and nodes.
     pub(crate) pod_proxy: bool,
 }

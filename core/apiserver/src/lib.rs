@@ -132,6 +132,7 @@ mod error;
 pub mod extend;
 #[doc(hidden)]
 pub mod http;
+mod loopback;
 mod plugins;
 #[doc(hidden)]
 pub mod registry;

@@ -176,8 +176,22 @@ impl PkiDir {
     /// # Errors
     /// As [`credentials`](Self::credentials).
     pub fn identity(&self, name: &str, template: &CertificateTemplate) -> Result<ServerIdentity> {
-        let (directory, name, template) = (self.clone(), name.to_owned(), template.clone());
-        let next = move || directory.credentials(&name, &template);
+        let template = template.clone();
+        self.identity_with(name, move || template.clone())
+    }
+
+    /// Returns an [`identity`](Self::identity) whose names may change. It calls `template` at each
+    /// renewal, and at [`reload_identities`](Self::reload_identities).
+    ///
+    /// # Errors
+    /// As [`credentials`](Self::credentials).
+    pub fn identity_with(
+        &self,
+        name: &str,
+        template: impl Fn() -> CertificateTemplate + Send + Sync + 'static,
+    ) -> Result<ServerIdentity> {
+        let (directory, name) = (self.clone(), name.to_owned());
+        let next = move || directory.credentials(&name, &template());
         let identity = ServerIdentity::renewed(&self.env, next)?;
         let mut all = self
             .identities

@@ -11,6 +11,7 @@ use crate::{
     error::{BuildError, BuildErrorKind},
     extend::{Context, Extensions, Resource},
     http::{self, Router},
+    loopback::LoopbackPolicy,
     plugins::{
         admission, aggregation,
         authentication::{self, Authenticator},
@@ -52,15 +53,16 @@ impl Builder {
             .take()
             .map_or_else(generated_authenticator, Ok)?;
         let authorizer = Authorizer::default();
+        let loopback = LoopbackPolicy::new(self.loopback);
         let settings = Settings {
             ranges: self.ranges.clone(),
             secondary_range: self.secondary_range,
-            loopback: self.loopback,
+            loopback: loopback.clone(),
         };
         let dialer = Arc::new(Dialer::new(dial::Settings {
             local: self.local_services.clone(),
             nodes: self.dialer.clone(),
-            loopback: self.loopback,
+            loopback: loopback.clone(),
             pod_proxy: self.pod_proxy,
         }));
 
@@ -118,6 +120,7 @@ impl Builder {
             server: Arc::new(server),
             router: Router::new(cx.clone(), filters),
             auditor,
+            loopback,
             advertising: CancelOnDrop(cx.closing.child()),
             running: Arc::new(CancelOnDrop(cx.closing.clone())),
             advertiser: advertised

@@ -20,7 +20,7 @@ pub(crate) mod service;
 mod service_account;
 pub(crate) mod volume;
 
-use crate::extend::Extensions;
+use crate::{extend::Extensions, loopback::LoopbackPolicy};
 pub(crate) use advertiser::{Advertiser, is_own_endpoints};
 use ipnet::IpNet;
 pub(crate) use service::ServiceRanges;
@@ -32,7 +32,7 @@ pub(crate) struct Settings {
     /// The cluster IPs of the other family, in a dual-stack cluster.
     pub(crate) secondary_range: Option<IpNet>,
     /// Whether endpoints and external IPs may be loopback addresses.
-    pub(crate) loopback: bool,
+    pub(crate) loopback: LoopbackPolicy,
 }
 
 pub(crate) fn install(extensions: &mut Extensions, settings: &Settings) {

@@ -8,6 +8,7 @@ use crate::{
         rules::is_changed,
     },
     extend::{Context, Extensions, Resource, Strategy, is_changed_outside},
+    loopback::LoopbackPolicy,
     request::Write,
     storage::Claims,
     tables::{Column, Row, with_more},
@@ -26,9 +27,9 @@ const MAX_PORTS: usize = 20_000;
 const MAX_HINTS: usize = 8;
 
 pub(super) fn install(extensions: &mut Extensions, settings: &Settings) {
-    let allows_loopback = settings.loopback;
     extensions.add_builtin("discovery.k8s.io", "endpointslices", &|kind| {
-        Resource::stored(kind, EndpointSlices { allows_loopback }).with_columns(COLUMNS)
+        let loopback = settings.loopback.clone();
+        Resource::stored(kind, EndpointSlices { loopback }).with_columns(COLUMNS)
     });
 }
 
@@ -54,7 +55,7 @@ fn addresses(row: Row<'_>) -> String {
 }
 
 struct EndpointSlices {
-    allows_loopback: bool,
+    loopback: LoopbackPolicy,
 }
 
 impl Strategy for EndpointSlices {
@@ -87,7 +88,7 @@ impl Strategy for EndpointSlices {
         errors.immutable(&new, old.as_ref(), &["addressType"]);
         validate_ports(&new.get("ports"), &mut errors);
         if is_changed(&new, old.as_ref(), "endpoints") {
-            let allows_loopback = self.allows_loopback || is_own_endpoints(write);
+            let allows_loopback = self.loopback.is_allowed() || is_own_endpoints(write);
             for endpoint in errors.bounded(&endpoints, MAX_ENDPOINTS) {
                 validate_addresses(
                     &endpoint.get("addresses"),

@@ -71,8 +71,9 @@ impl Dialer {
             return no_endpoints("EndpointsNotFound", "it has no EndpointSlice");
         };
         let addresses = ready.iter().map(|endpoint| endpoint.address);
-        let allowed = addresses
-            .filter(|at| is_global(at.ip()) || self.settings.loopback && at.ip().is_loopback());
+        let allowed = addresses.filter(|at| {
+            is_global(at.ip()) || self.settings.loopback.is_allowed() && at.ip().is_loopback()
+        });
         let allowed = Vec::from_iter(allowed.map(|at| (at.ip().to_string(), at.port())));
         match ready.first() {
             None => no_endpoints("MissingEndpoints", "none is ready"),

@@ -91,6 +91,22 @@ async fn server_that_outlived_its_lease_publishes_its_address_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn server_that_moves_replaces_only_its_own_address() {
+    let cluster = cluster();
+    let first = master(&cluster, "192.0.2.1:6443").await;
+    let second = master(&cluster, "192.0.2.2:6443").await;
+
+    first.set_advertised_ip([192, 0, 2, 3].into());
+    let moved = ["192.0.2.2:6443", "192.0.2.3:6443"];
+    assert_eq!(published(&first).await, moved);
+    cluster.0.sleep(Duration::from_secs(60)).await;
+    assert_eq!(published(&second).await, moved);
+
+    first.withdraw().await;
+    assert_eq!(published(&second).await, moved[..1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_service_and_endpoints_are_restored() {
     let api = master(&cluster(), "192.0.2.1:6443").await;
     let service = "/api/v1/namespaces/default/services/kubernetes";
@@ -114,13 +130,16 @@ async fn deleted_service_cidr_is_restored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loopback_address_is_accepted_from_the_server_alone() {
+async fn loopback_address_is_accepted_from_the_server_alone_until_it_is_allowed() {
     let api = master(&cluster(), "127.0.0.1:6443").await;
     assert_eq!(published(&api).await, ["127.0.0.1:6443"]);
     let mut copy = get(&api, ENDPOINTS).await;
     copy["metadata"] = json!({"name": "other"});
     let line = "POST /api/v1/namespaces/default/endpoints";
     assert_eq!(send(&api, line, &[], copy.to_string()).await.status(), 422);
+
+    api.set_loopback_endpoints(true);
+    assert_eq!(send(&api, line, &[], copy.to_string()).await.status(), 201);
 }
 
 #[tokio::test(start_paused = true)]

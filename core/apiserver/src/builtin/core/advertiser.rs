@@ -22,9 +22,10 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
+use tokio::sync::Notify;
 
 /// The servers' keys, named by address. This resource is not served.
 const MASTERS: &str = "luthier/masterleases";
@@ -54,7 +55,9 @@ pub(crate) fn is_own_endpoints(write: &Write<'_>) -> bool {
 pub(crate) struct Advertiser {
     cx: Arc<Context>,
     settings: Settings,
-    address: SocketAddr,
+    /// The address to publish.
+    wanted: Mutex<SocketAddr>,
+    moved: Notify,
     /// The Service's `targetPort`.
     port: u16,
     /// Locked for the duration of each write.
@@ -62,12 +65,20 @@ pub(crate) struct Advertiser {
     withdrawn: Cancel,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
+    /// The address that the server's key is named after.
+    address: SocketAddr,
     /// None until the key is written.
     lease: Option<LeaseId>,
     renew_at: Option<MonotonicTime>,
     warned_at: Option<MonotonicTime>,
+}
+
+impl State {
+    fn key(&self) -> String {
+        store_key(MASTERS, &self.address.to_string())
+    }
 }
 
 impl Advertiser {
@@ -77,14 +88,34 @@ impl Advertiser {
         address: SocketAddr,
         port: u16,
     ) -> Self {
+        let state = State {
+            address,
+            lease: None,
+            renew_at: None,
+            warned_at: None,
+        };
         Self {
             cx,
             settings: settings.clone(),
-            address,
+            wanted: address.into(),
+            moved: Notify::new(),
             port,
-            state: Default::default(),
+            state: state.into(),
             withdrawn: Cancel::new(),
         }
+    }
+
+    /// Makes the next round publish `ip` in place of the current one of its family.
+    pub(crate) fn move_to(&self, ip: IpAddr) {
+        let mut wanted = self.wanted();
+        if wanted.is_ipv4() == ip.is_ipv4() {
+            wanted.set_ip(ip);
+            self.moved.notify_one();
+        }
+    }
+
+    fn wanted(&self) -> MutexGuard<'_, SocketAddr> {
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Publishes the address and repairs the objects, until [`withdraw`](Self::withdraw).
@@ -105,6 +136,7 @@ impl Advertiser {
                 () = service.wait() => {}
                 () = endpoints.wait() => {}
                 () = slice.wait() => {}
+                () = self.moved.notified() => {}
                 () = env.sleep(RENEW_INTERVAL / 2) => {}
             }
         }
@@ -117,6 +149,7 @@ impl Advertiser {
             return true;
         }
         let round = async {
+            self.leave_former_address(&mut state).await?;
             self.register(&mut state).await?;
             initial::ensure_service(&self.cx, &self.settings, self.port).await?;
             publish(&self.cx, &self.settings).await?;
@@ -135,7 +168,7 @@ impl Advertiser {
                 .is_none_or(|at| env.now() - at >= WARN_INTERVAL)
         {
             state.warned_at = Some(env.now());
-            tracing::warn!(%error, address = %self.address, "cannot publish the endpoints of the Service kubernetes");
+            tracing::warn!(%error, address = %state.address, "cannot publish the endpoints of the Service kubernetes");
         }
         false
     }
@@ -143,11 +176,11 @@ impl Advertiser {
     /// Removes the address for good.
     pub(crate) async fn withdraw(&self) -> Result<()> {
         self.withdrawn.cancel();
-        let _writing = self.state.lock().await;
+        let state = self.state.lock().await;
         self.cx
             .storage
             .store
-            .delete(self.key())
+            .delete(state.key())
             .await
             .map_err(store_failed)?;
         loop {
@@ -159,13 +192,21 @@ impl Advertiser {
         }
     }
 
-    fn key(&self) -> String {
-        store_key(MASTERS, &self.address.to_string())
+    /// Deletes the key of an address that the server has moved from.
+    async fn leave_former_address(&self, state: &mut State) -> Result<()> {
+        let wanted = *self.wanted();
+        if wanted != state.address {
+            let store = &self.cx.storage.store;
+            store.delete(state.key()).await.map_err(store_failed)?;
+            state.address = wanted;
+            state.lease = None;
+        }
+        Ok(())
     }
 
     /// Renews the lease when that is due, and writes the key if it is missing.
     async fn register(&self, state: &mut State) -> Result<()> {
-        let (cx, name) = (&self.cx, self.address.to_string());
+        let (cx, name) = (&self.cx, state.address.to_string());
         let (store, now) = (&cx.storage.store, cx.env.now());
         if let (Some(leases), Some(lease)) = (store.leases(), state.lease)
             && state.renew_at.is_none_or(|at| at <= now)
@@ -207,7 +248,7 @@ impl Advertiser {
         let value = format!(
             r#"{{"kind":"MasterLease","apiVersion":"luthier","metadata":{{"name":"{name}"}}}}"#
         );
-        let put = Txn::new().then(Put::new(self.key(), value).with_lease(lease));
+        let put = Txn::new().then(Put::new(state.key(), value).with_lease(lease));
         let done = store.txn(put).await.map_err(store_failed)?;
         (state.lease, state.renew_at) = (Some(lease), Some(now + RENEW_INTERVAL));
         cx.storage.reached(done.revision.0).await.map(drop)

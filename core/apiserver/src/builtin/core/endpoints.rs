@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     extend::{Resource, Strategy},
+    loopback::LoopbackPolicy,
     request::Write,
     tables::{Column, Row},
     validation::{
@@ -27,14 +28,14 @@ pub(super) fn resource(kind: Arc<Kind>, settings: &Settings) -> Resource {
     Resource::stored(
         kind,
         Endpoints {
-            loopback: settings.loopback,
+            loopback: settings.loopback.clone(),
         },
     )
     .with_columns(COLUMNS)
 }
 
 struct Endpoints {
-    loopback: bool,
+    loopback: LoopbackPolicy,
 }
 
 impl Strategy for Endpoints {
@@ -44,7 +45,8 @@ impl Strategy for Endpoints {
             .old
             .is_none_or(|old| !Field::root(old).get("subsets").same(&new.get("subsets")))
         {
-            validate_subsets(&new, self.loopback || is_own_endpoints(write), &mut errors);
+            let allows_loopback = self.loopback.is_allowed() || is_own_endpoints(write);
+            validate_subsets(&new, allows_loopback, &mut errors);
         }
         errors.0
     }

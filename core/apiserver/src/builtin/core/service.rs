@@ -97,7 +97,7 @@ impl Strategy for Services {
         validation::validate(
             &Field::root(new),
             old.as_ref(),
-            self.0.loopback,
+            self.0.loopback.is_allowed(),
             &mut errors,
         );
         errors.0

@@ -84,7 +84,8 @@ impl Connection<'_> {
             let node = self.node_address(&pod.text(pod.root(), &["spec", "nodeName"]));
             node.is_ok_and(|node| node.hosts.contains(&ip.to_string()))
         };
-        is_global(ip) || self.dialer.settings.loopback && ip.is_loopback() && is_of_node()
+        is_global(ip)
+            || self.dialer.settings.loopback.is_allowed() && ip.is_loopback() && is_of_node()
     }
 
     /// Picks a random ready pod of a Service. `port` is the name or number of a service port.
