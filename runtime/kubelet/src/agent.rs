@@ -9,6 +9,7 @@ pub(crate) mod watches;
 pub(crate) mod worker_state;
 
 use crate::{
+    addresses::NodeAddresses,
     capacity::ResourceTracker,
     environment::namespace,
     locks::{KeyedLocks, lock},
@@ -30,7 +31,7 @@ use pod_manager::PodManager;
 use pod_network::PodNetwork;
 use std::{
     fmt,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
@@ -52,8 +53,7 @@ pub(crate) struct Agent {
     pub(crate) services: Objects<Service>,
     /// The node's name.
     pub(crate) name: String,
-    /// The node's addresses, primary first.
-    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) addresses: NodeAddresses,
     /// The root directory for volumes and logs. Nothing is written to disk without it.
     pub(crate) root: Option<PathBuf>,
     /// The node's allocatable resources.

@@ -185,7 +185,7 @@ impl SandboxContext<'_> {
             volumes::prepare_mounts(agent, pod, pod_container, start.attempt, &env, hosts).await?;
         if let Some(at) = agent.api_address {
             for (name, value) in [
-                ("HOST", at.ip().to_string()),
+                ("HOST", agent.addresses.successor_of(at.ip()).to_string()),
                 ("PORT", at.port().to_string()),
             ] {
                 let name = format!("KUBERNETES_SERVICE_{name}");

@@ -130,6 +130,7 @@
 //! Devices, CSI, the CPU, memory and topology managers, and `/metrics/cadvisor`.
 
 mod actions;
+mod addresses;
 mod admission;
 mod agent;
 mod capacity;
@@ -194,6 +195,7 @@ pub use actions::{
     ContainerToStart, ContainerToStop, PodActions, PodSyncState, ProbeResults, StartFailure,
     StatusReason, StopReason, compute_pod_actions,
 };
+pub use addresses::{AddressFault, NodeAddresses};
 pub use agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource};
 #[allow(deprecated)]
 pub use compat::*;

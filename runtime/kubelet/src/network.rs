@@ -43,7 +43,7 @@ pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<Ip
         return Some(addresses.clone());
     }
     if target(sandbox).is_none() {
-        return Some(agent.addresses.clone());
+        return Some(agent.addresses.get());
     }
     let entries = lock(&agent.network.entries);
     let entry = entries.get(&sandbox.id).filter(|entry| entry.intact)?;
@@ -246,7 +246,7 @@ fn key(id: &SandboxId) -> AttachKey {
 /// Returns the addresses with the node's primary family first, so that `podIP` and `hostIP` are of
 /// one family whatever the plugin's order.
 fn ips(agent: &Agent, attachment: &Attachment) -> Vec<IpAddr> {
-    let prefers_ipv6 = agent.addresses.first().is_some_and(IpAddr::is_ipv6);
+    let prefers_ipv6 = agent.addresses.get().first().is_some_and(IpAddr::is_ipv6);
     let mut ips: Vec<_> = attachment.addresses.iter().map(|net| net.addr()).collect();
     ips.sort_by_key(|ip| ip.is_ipv6() != prefers_ipv6);
     ips

@@ -27,7 +27,7 @@ use luthier_core::error_chain;
 use luthier_env::{Cancel, Check, Impact, MonotonicTime};
 use luthier_kube::ApiError;
 use serde_json::json;
-use status::RUNTIME_LIMITED;
+use status::{ADDRESS_UNAVAILABLE, RUNTIME_LIMITED};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The namespace of node Leases.
@@ -344,11 +344,13 @@ impl NodeManager {
                 c["lastTransitionTime"] = json!(now);
             }
         }
-        if old(RUNTIME_LIMITED).is_some()
-            && find_condition(Some(status), RUNTIME_LIMITED).is_none()
-            && let Some(conditions) = new["conditions"].as_array_mut()
-        {
-            conditions.push(json!({"type": RUNTIME_LIMITED, "$patch": "delete"}));
+        for type_ in [RUNTIME_LIMITED, ADDRESS_UNAVAILABLE] {
+            if old(type_).is_some()
+                && find_condition(Some(status), type_).is_none()
+                && let Some(conditions) = new["conditions"].as_array_mut()
+            {
+                conditions.push(json!({"type": type_, "$patch": "delete"}));
+            }
         }
         let has_swap = |status: &NodeStatus| status.node_info.iter().any(|i| i.swap.is_some());
         if before.is_some_and(has_swap) && !has_swap(status) {

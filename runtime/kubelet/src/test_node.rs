@@ -91,7 +91,7 @@ impl TestNode {
             events: Some(Recorder::new(&env, client, "kubelet", "node")),
             services,
             name: "node".into(),
-            addresses: vec![[192, 0, 2, 1].into()],
+            addresses: crate::NodeAddresses::new([[192, 0, 2, 1].into()]),
             root: None,
             allocatable: machine.allocatable(&options, false).unwrap(),
             pods: pod_manager(pods.clone(), &machine),

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[path = "cluster/addresses.rs"]
+mod addresses;
 #[path = "cluster/daemon.rs"]
 mod daemon;
 #[path = "cluster/node.rs"]

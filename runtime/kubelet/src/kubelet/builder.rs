@@ -2,6 +2,7 @@
 
 use super::API_SERVER_USER;
 use crate::{
+    addresses::NodeAddresses,
     agent::{
         config::{ClusterDns, PodConfig, ResolvConf},
         volume_plugin::VolumePlugin,
@@ -63,7 +64,7 @@ pub struct Builder {
     pub(super) machine: Option<Machine>,
     pub(super) name: String,
     pub(super) root: Option<PathBuf>,
-    pub(super) addresses: Vec<IpAddr>,
+    pub(super) addresses: NodeAddresses,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) taints: Vec<Taint>,
     pub(super) identity: Option<String>,
@@ -115,7 +116,7 @@ impl Builder {
             machine,
             name: "localhost".to_owned(),
             root: None,
-            addresses: vec![[127, 0, 0, 1].into()],
+            addresses: NodeAddresses::new([[127, 0, 0, 1].into()]),
             labels: BTreeMap::new(),
             taints: Vec::new(),
             identity: None,
@@ -154,7 +155,13 @@ impl Builder {
     /// Sets the node's addresses, primary first. The default is 127.0.0.1. Pods on the host network
     /// share them.
     pub fn addresses(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
-        self.addresses = addresses.into_iter().collect();
+        self.addresses = NodeAddresses::new(addresses);
+        self
+    }
+
+    /// As [`addresses`](Self::addresses), for addresses that change while the kubelet runs.
+    pub fn changing_addresses(mut self, addresses: NodeAddresses) -> Self {
+        self.addresses = addresses;
         self
     }
 

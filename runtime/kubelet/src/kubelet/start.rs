@@ -176,6 +176,7 @@ impl Builder {
                 api.listen(listener, tls, access, cancel)
             });
         }
+        add_loop(&mut runner, "addresses", follow_addresses(agent.clone()));
         add_maintenance(&mut runner, &agent, eviction);
         let stop = Cancel::new();
         let work = runner.run(stop.clone());
@@ -232,6 +233,18 @@ fn add_maintenance(runner: &mut Runner, agent: &Arc<Agent>, eviction: Option<Evi
                 logs::rotate_logs(&agent).await;
             }
         });
+    }
+}
+
+/// Updates the Node and every pod after each change of the node's addresses.
+async fn follow_addresses(agent: Arc<Agent>) {
+    loop {
+        agent.addresses.changed().await;
+        agent.node_state.changed.notify_one();
+        let uids = Vec::from_iter(lock(&agent.pods.entries).keys().cloned());
+        for uid in uids {
+            agent.pods.request_sync(&uid);
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The content of the Node's status.
 
 use crate::{
+    addresses::AddressFault,
     agent::Agent,
     node_state::{NOT_READY_MESSAGE, RuntimeHealth},
     thresholds::Pressure,
@@ -16,6 +17,8 @@ use std::collections::BTreeSet;
 pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+luthier.", env!("CARGO_PKG_VERSION"));
 /// The condition that lists the runtime's limitations. It is absent if there are none.
 pub(super) const RUNTIME_LIMITED: &str = "RuntimeLimited";
+/// The condition that reports an [`AddressFault`]. It is absent if there is none.
+pub(super) const ADDRESS_UNAVAILABLE: &str = "AddressUnavailable";
 
 /// The features that the control plane uses only on a node that declares them. Must be sorted.
 const DECLARED_FEATURES: [&str; 3] = [
@@ -38,7 +41,8 @@ pub(super) async fn compute(agent: &Agent, port: Option<u16>) -> NodeStatus {
     }
     let ips = agent
         .addresses
-        .iter()
+        .get()
+        .into_iter()
         .map(|ip| ("InternalIP", ip.to_string()));
     let addresses = ips.chain([("Hostname", agent.name.clone())]);
     let addresses = addresses.map(|(type_, address)| NodeAddress {
@@ -113,7 +117,12 @@ async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition
         false => None,
     };
     let network = network.or_else(|| agent.node_state.network_not_ready());
+    let address_fault = agent.addresses.fault();
     let errors = [
+        match &address_fault {
+            Some(AddressFault::Unreachable(message)) => Some(message.clone()),
+            _ => None,
+        },
         runtime.fault.clone(),
         network.map(|e| format!("container runtime network not ready: {e}")),
         agent
@@ -132,6 +141,15 @@ async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition
             true,
             "MachineRefuses",
             &limitations,
+        ));
+    }
+    if let Some(fault) = address_fault {
+        let reason = "AddressNotOnMachine";
+        all.push(condition(
+            ADDRESS_UNAVAILABLE,
+            true,
+            reason,
+            fault.message(),
         ));
     }
     all.push(match errors.is_empty() {

@@ -185,7 +185,7 @@ pub(crate) fn node_references(agent: &Agent, pod: &Pod) -> References {
     let mut allocatable = agent.allocatable.clone();
     allocatable.extend(qos::pod_limits(pod).cloned().unwrap_or_default());
     References {
-        host_ips: agent.addresses.clone(),
+        host_ips: agent.addresses.get(),
         allocatable,
         ..References::default()
     }

@@ -113,7 +113,7 @@ impl PodSync<'_> {
             .map(|t| StatusReason::new(&t.reason, &t.message));
         let context = StatusContext {
             runtime: runtime_class::capabilities(self.agent, &pod).name.clone(),
-            host_ips: self.agent.addresses.clone(),
+            host_ips: self.agent.addresses.get(),
             pod_ips: self.addresses(&pod),
             verdict: requested.or(verdict),
             ended,
@@ -351,7 +351,7 @@ impl PodSync<'_> {
         let now = lock(&self.state).addresses.clone();
         now.unwrap_or_else(|| {
             if pod_spec::uses_host_network(pod) {
-                return self.agent.addresses.clone();
+                return self.agent.addresses.get();
             }
             network::reported_addresses(pod)
         })
