@@ -47,6 +47,8 @@ pub(crate) enum Request {
     Change(Change, oneshot::Sender<Result<()>>),
     /// Attaches a network. Replies once this member's address is in the applied membership.
     Connect(Box<Network>, oneshot::Sender<Result<()>>),
+    /// Replaces the address of the attached network.
+    SetAddress(String),
     /// Returns the cluster status.
     Status(oneshot::Sender<ClusterStatus>),
     /// Returns each member's progress, if this one is the leader.
@@ -276,6 +278,7 @@ impl Member {
                     self.changes.insert(ticket, reply);
                 }
                 Request::Connect(network, reply) => inputs.extend(self.connect(*network, reply)),
+                Request::SetAddress(address) => inputs.extend(self.set_address(address)),
                 Request::Checkpoint(reply) => self.want_checkpoint.push(reply),
                 Request::Status(reply) => {
                     let _ = reply.send(self.status());
@@ -531,6 +534,7 @@ impl Member {
                 | Request::Checkpoint(reply) => {
                     let _ = reply.send(Err(ended.clone()));
                 }
+                Request::SetAddress(_) => {}
                 Request::Status(reply) => drop(reply),
                 Request::Replication(reply) => drop(reply),
                 Request::Close(reply) => closing.push(reply),

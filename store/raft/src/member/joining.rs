@@ -25,6 +25,12 @@ impl Member {
         change
     }
 
+    /// Replaces the address that this member advertises, and proposes it.
+    pub(super) fn set_address(&mut self, address: String) -> Option<Input> {
+        self.network.as_mut()?.address = address;
+        self.announce()
+    }
+
     /// Sends a join request if this node is not a member yet. Otherwise proposes an update if its
     /// name or addresses have changed.
     pub(super) fn announce(&mut self) -> Option<Input> {

@@ -124,6 +124,21 @@ impl RaftStore {
         receiver.await.map_err(|_| closed("connect"))?
     }
 
+    /// Changes the address that this member advertises, as if it had been opened with `address`.
+    /// Its transport must already accept connections there.
+    ///
+    /// The member proposes the change until it is committed. If the others cannot reach it at its
+    /// old address, they need [`update_member`](Membership::update_member), as it then logs.
+    ///
+    /// # Errors
+    ///
+    /// If the store has no network or has stopped.
+    pub async fn set_address(&self, address: impl Into<String>) -> Result<()> {
+        self.require_network()?;
+        let request = Request::SetAddress(address.into());
+        self.request(request, "set the address").await
+    }
+
     /// Returns the status of member `id`, after a linearizable read.
     async fn find(&self, id: u64) -> Result<MemberStatus> {
         self.store.sequencer().barrier().await?;
