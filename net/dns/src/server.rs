@@ -192,6 +192,13 @@ impl Upstreams {
                 tracing::warn!("cluster DNS: {source}: {problem}");
             }
         }
+        // The first load is no change, and an empty list is among the problems.
+        let old = &self.loaded.name_servers;
+        let is_first = self.loaded == ResolvConf::default();
+        if !is_first && !loaded.name_servers.is_empty() && loaded.name_servers != *old {
+            let (from, to) = (old, &loaded.name_servers);
+            tracing::warn!("cluster DNS: the name servers have changed from {from:?} to {to:?}");
+        }
         self.forwarder.set_upstreams(loaded.name_servers.clone());
         self.loaded = loaded;
     }

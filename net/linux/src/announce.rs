@@ -18,6 +18,7 @@ use responder::Responder;
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::IpAddr,
+    sync::{PoisonError, RwLock},
 };
 use tokio::sync::Mutex;
 
@@ -41,7 +42,7 @@ use tokio::sync::Mutex;
 #[derive(Debug)]
 pub struct LinkAnnouncer {
     env: Env,
-    node_addresses: BTreeSet<IpAddr>,
+    node_addresses: RwLock<BTreeSet<IpAddr>>,
     /// Keyed by the interface's index and MAC address, so that a changed one gets a new responder.
     responders: Mutex<BTreeMap<(LinkAddrKey, IpFamily), Responder>>,
 }
@@ -53,14 +54,22 @@ impl LinkAnnouncer {
     pub fn new(env: &Env, node_addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         Self {
             env: env.clone(),
-            node_addresses: node_addresses.into_iter().collect(),
+            node_addresses: RwLock::new(node_addresses.into_iter().collect()),
             responders: Mutex::default(),
         }
     }
 
+    /// Replaces the node's addresses, from the next call on.
+    pub fn set_node_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) {
+        let own = self.node_addresses.write();
+        *own.unwrap_or_else(PoisonError::into_inner) = addresses.into_iter().collect();
+    }
+
     fn is_node_link(&self, link: &Link) -> bool {
+        let own = self.node_addresses.read();
+        let own = own.unwrap_or_else(PoisonError::into_inner);
         let mut subnets = link.subnets.iter();
-        subnets.any(|subnet| self.node_addresses.contains(&subnet.addr()))
+        subnets.any(|subnet| own.contains(&subnet.addr()))
     }
 
     fn links_for<'a>(&self, links: &'a [Link], address: IpAddr) -> Vec<&'a Link> {

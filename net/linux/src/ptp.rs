@@ -122,7 +122,30 @@ impl PodNetwork {
 
     /// Returns the MTU of new pods, in bytes.
     pub fn mtu(&self) -> u32 {
-        self.0.mtu
+        self.0.mtu()
+    }
+
+    /// Replaces the [node's addresses](PodNetworkOptions::with_node_addresses) and the MTU of new
+    /// pods, in bytes, after the machine's network has changed. Attached pods keep their MTU.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] for an invalid MTU. Otherwise the values are taken, and the error
+    /// is that of applying them; the next resync tries again.
+    pub async fn set_uplink(&self, node_addresses: Vec<IpAddr>, mtu: u32) -> Result<()> {
+        if let Some(why) = node::mtu_refusal(mtu) {
+            let kind = ErrorKind::Unsupported(why);
+            return Err(Error::new(kind, "configure", "pod network"));
+        }
+        self.verb("configure", move |node| async move {
+            let mut shared = node.shared.lock().await;
+            {
+                let mut view = node.view();
+                view.node_addresses = node_addresses;
+                view.mtu = mtu;
+            }
+            node.converge(&mut shared).await
+        })
+        .await
     }
 
     /// Returns the ranges in force: the saved ones at first, then those of the last `configure`.

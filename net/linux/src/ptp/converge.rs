@@ -49,10 +49,10 @@ impl Node {
         let (name, ranges) = (options.id.device(), saved.pod_ranges());
         // Forwarding changes the machine, so a further ServiceCIDR alone does not turn IPv6 on.
         let ipv6 = (ranges.iter().chain(&options.services)).any(|range| range.addr().is_ipv6());
-        if ipv6 && self.mtu < MIN_IPV6_MTU_BYTES {
+        if ipv6 && self.mtu() < MIN_IPV6_MTU_BYTES {
             let why = format!(
                 "IPv6 needs an MTU of {MIN_IPV6_MTU_BYTES}, not {}",
-                self.mtu
+                self.mtu()
             );
             return Err(Error::new(ErrorKind::Unsupported(why), "set up", name));
         }
@@ -68,9 +68,9 @@ impl Node {
             id: options.id,
             mode: options.mode,
             cluster: options.cluster,
-            mtu: self.mtu,
+            mtu: self.mtu(),
             ipv6,
-            node_addresses: options.node_addresses.clone(),
+            node_addresses: self.node_addresses(),
             ranges: match options.mode {
                 Mode::External => vec![],
                 _ => ranges.clone(),
@@ -104,7 +104,7 @@ impl Node {
         }
         let served = |address: &&IpAddr| !address.is_loopback() && (ipv6 || address.is_ipv4());
         let (mut held, mut gateways) = (vec![], Vec::<IpAddr>::new());
-        let (own, dns) = (&self.options.node_addresses, &self.options.dns_addresses);
+        let (own, dns) = (self.node_addresses(), &self.options.dns_addresses);
         // Where the node has no address of a family, the DNS address is used instead.
         for address in own.iter().chain(dns).filter(served) {
             if gateways.iter().all(|a| a.is_ipv4() != address.is_ipv4()) {

@@ -34,7 +34,6 @@ const MTU_BYTES: RangeInclusive<u32> = 68..=65_535;
 pub(super) struct Node {
     pub(super) env: Env,
     pub(super) options: PodNetworkOptions,
-    pub(super) mtu: u32,
     pub(super) ipam: Arc<DiskIpam>,
     /// The error from a corrupt lease file. The free addresses are then unknown, so no pod is
     /// attached, and running pods and the tables are left as they are.
@@ -70,6 +69,9 @@ pub(super) struct Shared {
 #[derive(Debug, Default)]
 pub(super) struct View {
     pub(super) saved: Saved,
+    pub(super) node_addresses: Vec<IpAddr>,
+    /// The MTU of new pods, in bytes.
+    pub(super) mtu: u32,
     /// The pod ranges, once the device has them.
     pub(super) ranges: Vec<IpNet>,
     /// The addresses at which pods reach the node, one for each family.
@@ -108,9 +110,8 @@ impl View {
 /// Returns why this machine cannot have a network with these options, if that is so.
 fn refusal(options: &PodNetworkOptions) -> Option<String> {
     let mode = options.mode;
-    if let Some(mtu) = options.mtu.filter(|mtu| !MTU_BYTES.contains(mtu)) {
-        let (least, most) = MTU_BYTES.into_inner();
-        Some(format!("the MTU {mtu} must be between {least} and {most}"))
+    if let Some(why) = options.mtu.and_then(mtu_refusal) {
+        Some(why)
     } else if mode.shares_link() && options.nft.is_none() {
         Some(format!("{mode} needs the program nft; install nftables"))
     } else if mode == Mode::Bridge && !sysctl::has_bridge_netfilter() {
@@ -118,6 +119,12 @@ fn refusal(options: &PodNetworkOptions) -> Option<String> {
     } else {
         None
     }
+}
+
+/// Returns why pods cannot have this MTU, if that is so.
+pub(super) fn mtu_refusal(mtu: u32) -> Option<String> {
+    let (least, most) = MTU_BYTES.into_inner();
+    (!MTU_BYTES.contains(&mtu)).then(|| format!("the MTU {mtu} must be between {least} and {most}"))
 }
 
 /// Opens the leases. For a corrupt file it returns none, and the fault.
@@ -179,25 +186,35 @@ impl Node {
                  net.ipv4.conf.all.rp_filter to 0 or 1"
             );
         }
+        let view = View {
+            saved,
+            node_addresses: options.node_addresses.clone(),
+            mtu: options.mtu.unwrap_or(mtu),
+            ..View::default()
+        };
         Ok(Self {
             env: env.clone(),
-            mtu: options.mtu.unwrap_or(mtu),
             options,
             ipam: Arc::new(ipam),
             damage,
             closed: RwLock::default(),
             keys: Mutex::default(),
             shared: AsyncMutex::default(),
-            view: Mutex::new(View {
-                saved,
-                ..View::default()
-            }),
+            view: Mutex::new(view),
             converged: Notify::new(),
         })
     }
 
     pub(super) fn view(&self) -> MutexGuard<'_, View> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn mtu(&self) -> u32 {
+        self.view().mtu
+    }
+
+    pub(super) fn node_addresses(&self) -> Vec<IpAddr> {
+        self.view().node_addresses.clone()
     }
 
     pub(super) fn port(&self, key: &AttachKey) -> Option<Port> {

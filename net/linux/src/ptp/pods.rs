@@ -118,7 +118,7 @@ impl Node {
             }
         }
         self.register(&port, path).await?;
-        let (mtu, path) = (self.mtu, path.to_owned());
+        let (mtu, path) = (self.mtu(), path.to_owned());
         let limits = request.bandwidth.unwrap_or_default();
         let attachment = with_netlink(&self.env, "attach", key.to_string(), move |netlink| {
             let mtu = port.ensure(netlink, &Namespace::open(&path)?, &side, mtu, limits)?;
