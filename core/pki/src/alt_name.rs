@@ -1,20 +1,20 @@
 //! The text form of subject alternative names.
 
+use std::net::IpAddr;
 use x509_parser::prelude::GeneralName;
 
 /// Formats a DNS name or IP address. Returns `None` for other name types.
 pub(crate) fn name_text(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(n) => Some((*n).to_owned()),
-        GeneralName::IPAddress(bytes) => address(bytes),
+        GeneralName::IPAddress(bytes) => address(bytes).map(|address| address.to_string()),
         _ => None,
     }
 }
 
-fn address(bytes: &[u8]) -> Option<String> {
+pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(four) = <[u8; 4]>::try_from(bytes) {
-        return Some(std::net::Ipv4Addr::from(four).to_string());
+        return Some(four.into());
     }
-    let sixteen = <[u8; 16]>::try_from(bytes).ok()?;
-    Some(std::net::Ipv6Addr::from(sixteen).to_string())
+    <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from)
 }

@@ -1,19 +1,27 @@
 //! The certificate authority: creation, issuance and signing of requests.
 
+mod key;
+
 use crate::{
-    CertificateTemplate, Credentials, Error, ErrorKind, Result, SigningRequest, Validity, der,
+    CertificateTemplate, Credentials, Error, ErrorKind, Result, SigningRequest, Validity,
+    check_clock_of, clock, der, verify::Certificate,
 };
+use key::{AuthorityKey, Draft};
 use luthier_env::{Env, WallTime};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber, SigningKey,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
 };
 use ring::hkdf;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::time::Duration;
 
-/// Certificates are backdated by this much, to tolerate clock skew.
+/// A short-lived certificate is backdated by this much, as in Kubernetes, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
+/// One that lasts for [`LONG_LIFETIME`] stays valid if the clock is set back by this much. A
+/// hardware clock in local time is up to 14 hours ahead.
+const LONG_BACKDATE: Duration = Duration::from_secs(24 * 3600);
+const LONG_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 const TEN_YEARS: Duration = Duration::from_secs(3652 * 24 * 3600);
 /// The DER that precedes the 32-byte seed in an Ed25519 private key (RFC 8410, section 7).
 const ED25519_PKCS8_PREFIX: [u8; 16] = [
@@ -35,24 +43,31 @@ const ED25519_PKCS8_PREFIX: [u8; 16] = [
 /// ```
 #[derive(Debug)]
 pub struct CertificateAuthority {
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Issuer<'static, Draft>,
+    key: AuthorityKey,
+    raw_subject: Vec<u8>,
     certificate: CertificateDer<'static>,
     pem: String,
     until: WallTime,
 }
 
 impl CertificateAuthority {
-    /// Creates a self-signed CA with an ECDSA P-256 key, valid for ten years.
+    /// Creates a self-signed CA with an ECDSA P-256 key, valid for ten years. Its period starts at
+    /// the earliest date that [`check_clock`](crate::check_clock) accepts, so it survives the
+    /// correction of a clock that was ahead.
     ///
     /// # Errors
-    /// `Crypto` if key generation or signing fails.
+    /// `Clock` if the date is implausible, `Crypto` if key generation or signing fails.
     pub fn create(env: &Env, name: &str) -> Result<Self> {
+        check_clock_of(env)?;
         let failed = |e: rcgen::Error| {
             Error::new(ErrorKind::Crypto, "create authority", name).with_source(e)
         };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = authority_params(name);
         set_validity(&mut params, env, TEN_YEARS, WallTime(u64::MAX));
+        let earliest = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_nanos(clock::EARLIEST.0);
+        params.not_before = params.not_before.min(earliest);
         let certificate = params.self_signed(&key).map_err(failed)?;
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
     }
@@ -66,28 +81,22 @@ impl CertificateAuthority {
         let malformed = || Error::new(ErrorKind::Malformed, "read", "certificate authority");
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes());
         let key = key.map_err(|e| malformed().with_source(e))?;
-        let key = KeyPair::try_from(&key).map_err(|e| malformed().with_source(e))?;
+        let key = AuthorityKey::from_der(&key).map_err(|e| malformed().with_source(e))?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|e| malformed().with_source(e))?;
-        let public_key = key.subject_public_key_info();
-        let (matches, until) = crate::credentials::read(&certificate, |c| {
-            let until = u64::try_from(c.validity().not_after.timestamp()).unwrap_or(0);
-            (
-                c.public_key().raw == public_key,
-                WallTime(until * 1_000_000_000),
-            )
-        })?;
-        if !matches {
+        let parsed = Certificate::parse(&certificate).map_err(|e| malformed().with_source(e))?;
+        if parsed.public_key_info != key.public_key_info() {
             let subject = "the CA certificate and key";
             return Err(Error::new(ErrorKind::Mismatch, "use", subject));
         }
-        let issuer =
-            Issuer::from_ca_cert_der(&certificate, key).map_err(|e| malformed().with_source(e))?;
+        let issuer = Issuer::from_ca_cert_der(&certificate, key.draft());
         Ok(Self {
-            issuer,
+            issuer: issuer.map_err(|e| malformed().with_source(e))?,
+            key,
+            raw_subject: parsed.subject,
             pem: der::pem("CERTIFICATE", &certificate),
             certificate,
-            until,
+            until: parsed.validity.until,
         })
     }
 
@@ -135,7 +144,7 @@ impl CertificateAuthority {
     pub(crate) fn derive(&self, info: &[&[u8]]) -> Result<[u8; 32]> {
         let mut secret = [0; 32];
         hkdf::Salt::new(hkdf::HKDF_SHA256, b"luthier")
-            .extract(self.issuer.key().serialized_der())
+            .extract(self.key.secret_der())
             .expand(info, hkdf::HKDF_SHA256)
             .and_then(|derived| derived.fill(&mut secret))
             .map_err(|_| Error::new(ErrorKind::Crypto, "derive", "a key"))?;
@@ -153,21 +162,23 @@ impl CertificateAuthority {
     }
 
     pub(crate) fn key_pem(&self) -> String {
-        self.issuer.key().serialize_pem()
+        der::pem("PRIVATE KEY", self.key.secret_der())
     }
 
     /// Returns the hex SHA-256 hash of the DER SubjectPublicKeyInfo, which a
     /// [`JoinToken`](crate::JoinToken) pins.
     pub fn public_key_hash(&self) -> String {
-        hash(&self.issuer.key().subject_public_key_info())
+        hash(&self.key.public_key_info())
     }
 
     /// Generates a key and issues a certificate for it. The chain includes the CA certificate, so
     /// that a joining client can check it against its token.
     ///
     /// # Errors
-    /// `Malformed` if a name is neither a DNS name nor an IP address.
+    /// `Clock` if the date is implausible, `Malformed` if a name is neither a DNS name nor an IP
+    /// address.
     pub fn issue(&self, env: &Env, template: &CertificateTemplate) -> Result<Credentials> {
+        check_clock_of(env)?;
         let failed = |e| {
             Error::new(
                 ErrorKind::Crypto,
@@ -185,20 +196,23 @@ impl CertificateAuthority {
         .filter_map(|(wanted, name)| wanted.then_some(name))
         .chain(["digital signature", "key encipherment"])
         .collect();
-        let subject = der::name(&template.subject.user, &template.subject.groups);
-        let names = template.names.clone();
-        let leaf = self.certify(env, &key, &subject, names, &usages, template.lifetime)?;
+        let holder = Holder {
+            subject: &der::name(&template.subject.user, &template.subject.groups),
+            public_key_info: &key.subject_public_key_info(),
+            names: &template.names,
+            other_names: &[],
+        };
+        let leaf = self.certify(env, &holder, &usages, template.lifetime)?;
         Credentials::new(leaf + &self.pem, key.serialize_pem())
     }
 
     /// Signs a request and returns the certificate as PEM, without the CA certificate.
     ///
-    /// `usages` are the `spec.usages` of a `CertificateSigningRequest`. The subject and names are
-    /// copied from the request, so the caller must authorize them first.
+    /// `usages` are the `spec.usages` of a `CertificateSigningRequest`. The subject, `names` and
+    /// `other_names` are copied from the request, so the caller must authorize them first.
     ///
     /// # Errors
-    /// `Malformed` if the request has names other than DNS names and IP addresses, or a usage is
-    /// unknown.
+    /// `Clock` if the date is implausible, `Malformed` if a usage is unknown.
     pub fn sign(
         &self,
         env: &Env,
@@ -206,27 +220,30 @@ impl CertificateAuthority {
         usages: &[&str],
         lifetime: Duration,
     ) -> Result<String> {
-        if let Some(other) = request.other_names.first() {
-            return Err(Error::new(ErrorKind::Malformed, "sign name", other));
-        }
-        let names = request.names.clone();
-        let key = &request.public_key;
-        self.certify(env, key, &request.raw_subject, names, usages, lifetime)
+        check_clock_of(env)?;
+        let holder = Holder {
+            subject: &request.raw_subject,
+            public_key_info: &request.public_key_info,
+            names: &request.names,
+            other_names: &request.typed_other_names,
+        };
+        self.certify(env, &holder, usages, lifetime)
     }
 
     fn certify(
         &self,
         env: &Env,
-        key: &impl PublicKeyData,
-        subject: &[u8],
-        names: Vec<String>,
+        holder: &Holder<'_>,
         usages: &[&str],
         lifetime: Duration,
     ) -> Result<String> {
         let malformed = |e: rcgen::Error| {
-            Error::new(ErrorKind::Malformed, "certify", names.join(", ")).with_source(e)
+            Error::new(ErrorKind::Malformed, "certify", holder.names.join(", ")).with_source(e)
         };
-        let mut params = CertificateParams::new(names.clone()).map_err(malformed)?;
+        let mut params = CertificateParams::new(holder.names).map_err(malformed)?;
+        params
+            .subject_alt_names
+            .extend_from_slice(holder.other_names);
         set_validity(&mut params, env, lifetime, self.until);
         params.use_authority_key_identifier_extension = true;
         params.is_ca = IsCa::ExplicitNoCa;
@@ -238,29 +255,35 @@ impl CertificateAuthority {
             }
         }
         let mut serial = [0; 16];
-        let stream = format!("serial of {} at {}", hash(key.der_bytes()), env.wall().0);
+        let stream = format!(
+            "serial of {} at {}",
+            hash(holder.public_key_info),
+            env.wall().0
+        );
         env.secret(&stream, &mut serial);
         serial[0] &= 0x7f; // serial numbers must be positive
         params.serial_number = Some(SerialNumber::from_slice(&serial));
-        let certificate = params.signed_by(key, &self.issuer).map_err(malformed)?;
-        let signed = der::with_subject(certificate.der(), subject, |tbs| {
-            self.issuer.key().sign(tbs).map_err(malformed)
+
+        let draft = params.signed_by(&Draft::of_holder(holder.public_key_info), &self.issuer);
+        let fields = der::Fields {
+            issuer: &self.raw_subject,
+            subject: holder.subject,
+            public_key_info: holder.public_key_info,
+            algorithm: self.key.algorithm(),
+        };
+        let signed = der::complete(draft.map_err(malformed)?.der(), &fields, |tbs| {
+            self.key.sign(tbs)
         })?;
         Ok(der::pem("CERTIFICATE", &signed))
     }
 
     /// Returns whether this CA signed the leaf certificate of `credentials`.
     pub(crate) fn signed(&self, credentials: &Credentials) -> bool {
-        let Ok(leaf) = credentials.leaf() else {
-            return false;
-        };
-        crate::credentials::read(&self.certificate, |ca| {
-            let check = |c: &x509_parser::prelude::X509Certificate<'_>| {
-                c.verify_signature(Some(ca.public_key())).is_ok()
-            };
-            crate::credentials::read(&leaf, check).unwrap_or(false)
-        })
-        .unwrap_or(false)
+        let leaf = credentials.leaf().ok();
+        let leaf = leaf.and_then(|leaf| Certificate::parse(&leaf).ok());
+        let own = Certificate::parse(&self.certificate).ok();
+        leaf.zip(own)
+            .is_some_and(|(leaf, own)| leaf.check_signature_by(&own).is_ok())
     }
 
     /// Returns the validity period of the CA certificate.
@@ -270,6 +293,15 @@ impl CertificateAuthority {
     pub fn validity(&self) -> Result<Validity> {
         Validity::of_pem(&self.pem)
     }
+}
+
+/// The one for whom a certificate is issued.
+struct Holder<'a> {
+    /// The distinguished name, in DER.
+    subject: &'a [u8],
+    public_key_info: &'a [u8],
+    names: &'a [String],
+    other_names: &'a [SanType],
 }
 
 pub(crate) fn hash(bytes: &[u8]) -> String {
@@ -296,8 +328,14 @@ fn set_validity(params: &mut CertificateParams, env: &Env, lifetime: Duration, e
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = Duration::from_secs(env.wall().0 / 1_000_000_000);
     let end = Duration::from_secs(end.0 / 1_000_000_000);
-    params.not_before = epoch + now.saturating_sub(BACKDATE);
-    params.not_after = epoch + (now + lifetime).min(end);
+    let until = (now + lifetime).min(end);
+    let backdate = if until >= now + LONG_LIFETIME {
+        LONG_BACKDATE
+    } else {
+        BACKDATE
+    };
+    params.not_before = epoch + now.saturating_sub(backdate);
+    params.not_after = epoch + until;
 }
 
 enum Usage {
@@ -370,6 +408,25 @@ mod tests {
         let other = ca.issue(&env, &template).unwrap();
         let mixed = Credentials::new(other.chain_pem, node.key_pem);
         assert_eq!(mixed.unwrap_err().kind(), ErrorKind::Mismatch);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificates_made_by_a_clock_that_is_ahead_are_valid_after_its_correction() {
+        let right = Env::simulated(1).wall();
+        let ahead =
+            |hours: u64| Env::simulated_at(1, WallTime(right.0 + hours * 3_600_000_000_000));
+        let ca = CertificateAuthority::create(&ahead(20_000), "test").unwrap();
+        assert!(ca.validity().unwrap().contains(right));
+        assert!(ca.for_nodes().unwrap().validity().unwrap().contains(right));
+
+        let admin = CertificateTemplate::client("admin");
+        let lasting = ca.issue(&ahead(14), &admin).unwrap();
+        assert!(!lasting.validity().unwrap().is_due(right));
+
+        let hour = Duration::from_secs(3600);
+        let brief = ca.issue(&ahead(0), &admin.with_lifetime(hour)).unwrap();
+        let Validity { from, until } = brief.validity().unwrap();
+        assert_eq!(Duration::from_nanos(until.0 - from.0), hour + BACKDATE);
     }
 
     /// rcgen's default, P-384, makes every handshake several times more expensive.

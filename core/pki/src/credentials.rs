@@ -1,12 +1,17 @@
-//! Certificate chains with their keys, and the parsing of certificates.
+//! Certificate chains with their keys.
 
 use crate::{
-    CertificateTemplate, Error, ErrorKind, Result, Subject, alt_name::name_text, der, file,
+    CertificateTemplate, Error, ErrorKind, Result, Subject, Validity,
+    alt_name::name_text,
+    der::{self, read},
+    file,
+    provider::{SUPPORTED_KEYS, load_key},
 };
-use luthier_env::{Env, WallTime};
+use luthier_env::Env;
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-use std::{fmt, path::Path, time::Duration};
-use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
+use std::{fmt, io, path::Path};
+use x509_parser::prelude::{X509Certificate, X509Name};
 
 /// A certificate chain and the private key of its leaf, as PEM.
 #[derive(Clone, PartialEq, Eq)]
@@ -14,7 +19,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 pub struct Credentials {
     /// The leaf certificate, followed by its issuers.
     pub chain_pem: String,
-    /// The private key (PKCS #8).
+    /// The private key: PKCS #8, PKCS #1 or SEC 1.
     pub key_pem: String,
 }
 
@@ -23,51 +28,6 @@ impl fmt::Debug for Credentials {
         f.debug_struct("Credentials")
             .field("chain_pem", &self.chain_pem)
             .finish_non_exhaustive()
-    }
-}
-
-/// The validity period of a certificate.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Validity {
-    /// The start of the period (`notBefore`).
-    #[doc(alias = "not_before")]
-    pub from: WallTime,
-    /// The end of the period (`notAfter`), inclusive.
-    #[doc(alias = "not_after")]
-    pub until: WallTime,
-}
-
-impl Validity {
-    /// Returns the validity period of the first certificate in `pem`.
-    ///
-    /// # Errors
-    /// `Malformed` if there is no certificate, or it cannot be parsed.
-    pub fn of_pem(pem: &str) -> Result<Self> {
-        let certificate = CertificateDer::from_pem_slice(pem.as_bytes());
-        read(&certificate.map_err(|_| malformed_certificate())?, validity)
-    }
-
-    /// Returns whether the certificate needs renewal: [`renew_at`](Self::renew_at) has passed, or
-    /// the clock was set back to before the period.
-    pub fn is_due(&self, now: WallTime) -> bool {
-        now < self.from || self.renew_at() <= now
-    }
-
-    /// Returns whether `now` is in the period. The end is compared in whole seconds.
-    pub fn contains(&self, now: WallTime) -> bool {
-        self.from <= now && now.0 / 1_000_000_000 <= self.until.0 / 1_000_000_000
-    }
-
-    /// Returns the time at which renewal is due: after 80% of the period.
-    pub fn renew_at(&self) -> WallTime {
-        let life = self.until.0.saturating_sub(self.from.0);
-        WallTime(self.from.0 + life / 5 * 4)
-    }
-
-    /// Returns the time from `now` until [`renew_at`](Self::renew_at), or zero if it has passed.
-    pub fn renew_in(&self, now: WallTime) -> Duration {
-        Duration::from_nanos(self.renew_at().0.saturating_sub(now.0))
     }
 }
 
@@ -150,7 +110,7 @@ impl Credentials {
     /// # Errors
     /// `Malformed` if the certificate cannot be parsed.
     pub fn validity(&self) -> Result<Validity> {
-        read(&self.leaf()?, validity)
+        read(&self.leaf()?, Validity::of)
     }
 
     /// Returns the subject of the leaf certificate.
@@ -170,34 +130,41 @@ impl Credentials {
             have.sort();
             want.sort();
             let subject = der::name(&template.subject.user, &template.subject.groups);
-            have == want && c.subject().as_raw() == subject && !validity(c).is_due(env.wall())
+            have == want && c.subject().as_raw() == subject && !Validity::of(c).is_due(env.wall())
         })
         .unwrap_or(false)
     }
 
     pub(crate) fn leaf(&self) -> Result<CertificateDer<'static>> {
-        CertificateDer::from_pem_slice(self.chain_pem.as_bytes())
-            .map_err(|_| malformed_certificate())
+        CertificateDer::from_pem_slice(self.chain_pem.as_bytes()).map_err(|_| der::malformed())
     }
 
     /// Converts to the type that rustls uses, checking that the key matches the certificate.
-    pub(crate) fn certified_key(&self) -> Result<rustls::sign::CertifiedKey> {
-        let chain = CertificateDer::pem_slice_iter(self.chain_pem.as_bytes())
-            .collect::<std::result::Result<Vec<_>, _>>()
-            .map_err(|_| malformed_certificate())?;
-        if chain.is_empty() {
-            return Err(malformed_certificate());
-        }
-        let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes())
-            .map_err(|_| Error::new(ErrorKind::Malformed, "read", "private key"))?;
-        let key = rustls::crypto::ring::sign::any_supported_type(&key)
-            .map_err(|e| Error::new(ErrorKind::Malformed, "read", "private key").with_source(e))?;
-        let both = rustls::sign::CertifiedKey::new(chain, key);
-        both.keys_match().map_err(|e| {
-            Error::new(ErrorKind::Mismatch, "use", "certificate and key").with_source(e)
-        })?;
-        Ok(both)
+    pub(crate) fn certified_key(&self) -> Result<CertifiedKey> {
+        certified_key(self.chain_pem.as_bytes(), self.key_pem.as_bytes(), "")
     }
+}
+
+/// Reads a chain and its key from PEM. `owner` precedes the words "certificate" and "key" in errors.
+pub(crate) fn certified_key(chain: &[u8], key: &[u8], owner: &str) -> Result<CertifiedKey> {
+    let malformed = |part| Error::new(ErrorKind::Malformed, "read", format!("{owner}{part}"));
+    let chain = CertificateDer::pem_slice_iter(chain)
+        .collect::<std::result::Result<Vec<_>, _>>()
+        .map_err(|_| malformed("certificate"))?;
+    let leaf = chain.first().ok_or_else(|| malformed("certificate"))?;
+
+    let bad_key = |why| malformed("private key").with_source(io::Error::other(why));
+    let key =
+        PrivateKeyDer::from_pem_slice(key).map_err(|_| bad_key("expected unencrypted PEM"))?;
+    let key = load_key(&key).ok_or_else(|| bad_key(SUPPORTED_KEYS))?;
+
+    // rustls's own comparison cannot read a certificate of version 1.
+    let public = key.public_key().map(|public| public.to_vec());
+    if !read(leaf, |c| public.as_deref() == Some(c.public_key().raw))? {
+        let subject = format!("{owner}certificate and key");
+        return Err(Error::new(ErrorKind::Mismatch, "use", subject));
+    }
+    Ok(CertifiedKey::new(chain, key))
 }
 
 impl Subject {
@@ -214,13 +181,13 @@ impl Subject {
     /// # Errors
     /// `Malformed` if the certificate cannot be parsed.
     pub fn with_validity(certificate: &CertificateDer<'_>) -> Result<(Self, Validity)> {
-        read(certificate, |c| (Self::from_name(c.subject()), validity(c)))
+        read(certificate, |c| {
+            (Self::from_name(c.subject()), Validity::of(c))
+        })
     }
 
     pub(crate) fn from_name(name: &X509Name<'_>) -> Self {
-        let text = |a: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-            a.as_str().unwrap_or_default().to_owned()
-        };
+        let text = |attribute| der::text(attribute).unwrap_or_default();
         Self {
             user: name.iter_common_name().last().map(text).unwrap_or_default(),
             groups: name.iter_organization().map(text).collect(),
@@ -239,24 +206,4 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
             .collect(),
         _ => Vec::new(),
     }
-}
-
-fn validity(certificate: &X509Certificate<'_>) -> Validity {
-    let wall = |t: x509_parser::time::ASN1Time| {
-        let seconds = u64::try_from(t.timestamp()).unwrap_or(0);
-        WallTime(seconds.saturating_mul(1_000_000_000))
-    };
-    Validity {
-        from: wall(certificate.validity().not_before),
-        until: wall(certificate.validity().not_after),
-    }
-}
-
-pub(crate) fn read<T>(der: &[u8], inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> Result<T> {
-    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed_certificate())?;
-    Ok(inspect(&certificate))
-}
-
-fn malformed_certificate() -> Error {
-    Error::new(ErrorKind::Malformed, "read", "certificate")
 }

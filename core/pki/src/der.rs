@@ -1,12 +1,17 @@
-//! Minimal DER and PEM encoding, for RSA keys and to replace the subject of a certificate.
+//! The parts of DER and PEM that rcgen and x509-parser lack.
 //!
 //! rcgen holds one value per attribute type, but a Kubernetes user needs one organization per
-//! group.
+//! group. Over ring it also knows no P-521. So a certificate gets its names, its key and its
+//! signature here.
 
 use crate::{Error, ErrorKind, Result};
 use base64::{Engine, engine::general_purpose::STANDARD};
+use x509_parser::{
+    asn1_rs::Tag,
+    prelude::{AttributeTypeAndValue, FromDer, X509Certificate},
+};
 
-const SEQUENCE: u8 = 0x30;
+pub(crate) const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const UTF8_STRING: u8 = 0x0c;
 const INTEGER: u8 = 0x02;
@@ -32,26 +37,87 @@ pub(crate) fn name(common_name: &str, organizations: &[String]) -> Vec<u8> {
     element(SEQUENCE, &parts)
 }
 
-/// Returns the certificate `der` with its subject replaced, re-signed by `sign`.
-pub(crate) fn with_subject(
-    der: &[u8],
-    subject: &[u8],
+/// The fields that [`complete`] puts into a certificate, each in DER.
+pub(crate) struct Fields<'a> {
+    pub(crate) issuer: &'a [u8],
+    pub(crate) subject: &'a [u8],
+    pub(crate) public_key_info: &'a [u8],
+    /// The content of the signature's AlgorithmIdentifier, if it is not the draft's.
+    pub(crate) algorithm: Option<&'a [u8]>,
+}
+
+/// Returns the certificate `draft` with `fields` replaced, signed by `sign`.
+pub(crate) fn complete(
+    draft: &[u8],
+    fields: &Fields<'_>,
     sign: impl FnOnce(&[u8]) -> Result<Vec<u8>>,
 ) -> Result<Vec<u8>> {
-    // Certificate ::= SEQUENCE { tbsCertificate, signatureAlgorithm, signature } (RFC 5280, 4.1)
-    let outer = children(der)?;
-    let [tbs, algorithm, _] = outer[..] else {
+    // The layout is that of RFC 5280, section 4.1.
+    let [tbs, drafted_algorithm, _] = children(draft)?[..] else {
         return Err(malformed());
     };
-    // TBSCertificate ::= SEQUENCE { version, serialNumber, signature, issuer, validity, subject, ..
-    // }
-    let mut fields = children(tbs)?;
-    *fields.get_mut(5).ok_or_else(malformed)? = subject;
-    let tbs = element(SEQUENCE, &fields.concat());
-    let mut signature = vec![0]; // no unused bits
-    signature.extend(sign(&tbs)?);
-    let parts = [tbs, algorithm.to_vec(), element(BIT_STRING, &signature)];
-    Ok(element(SEQUENCE, &parts.concat()))
+    let [version, serial, _, _, validity, _, _, extensions] = children(tbs)?[..] else {
+        return Err(malformed());
+    };
+    let algorithm = match fields.algorithm {
+        Some(content) => element(SEQUENCE, content),
+        None => drafted_algorithm.to_vec(),
+    };
+    let tbs = [
+        version,
+        serial,
+        &algorithm,
+        fields.issuer,
+        validity,
+        fields.subject,
+        fields.public_key_info,
+        extensions,
+    ];
+    let tbs = element(SEQUENCE, &tbs.concat());
+    Ok(envelope(&tbs, &algorithm, &sign(&tbs)?))
+}
+
+/// Encodes a certificate from its signed part and its AlgorithmIdentifier, both in DER.
+pub(crate) fn envelope(tbs: &[u8], algorithm: &[u8], signature: &[u8]) -> Vec<u8> {
+    let without_unused_bits = element(BIT_STRING, &[&[0], signature].concat());
+    element(SEQUENCE, &[tbs, algorithm, &without_unused_bits].concat())
+}
+
+/// Parses a certificate, without verifying it, and passes it to `inspect`.
+pub(crate) fn read<T>(der: &[u8], inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> Result<T> {
+    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed())?;
+    Ok(inspect(&certificate))
+}
+
+/// Decodes an attribute of a name, in the encodings that Go reads.
+pub(crate) fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.as_slice();
+    match attribute.attr_value().tag() {
+        Tag::TeletexString => Some(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let bytes = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes);
+            let (pairs, []) = bytes.as_chunks::<2>() else {
+                return None;
+            };
+            let decode = |pair: &[u8; 2]| char::from_u32(u16::from_be_bytes(*pair).into());
+            pairs.iter().map(decode).collect()
+        }
+        Tag::Utf8String => attribute.as_str().ok().map(str::to_owned),
+        Tag::PrintableString if !bytes.iter().all(is_printable) => None,
+        _ if bytes.is_ascii() => attribute.as_str().ok().map(str::to_owned),
+        _ => None,
+    }
+}
+
+/// Returns whether a PrintableString may have this byte. Go adds `*` and `&` to the standard.
+fn is_printable(byte: &u8) -> bool {
+    byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)
+}
+
+/// Returns the content of the first child of the constructed element `der`.
+pub(crate) fn first_content(der: &[u8]) -> Option<&[u8]> {
+    let first = *children(der).ok()?.first()?;
+    first.get(header(first).ok()?.0..)
 }
 
 /// Encodes a sequence of unsigned big-endian integers.
@@ -90,7 +156,7 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     out + "-----END " + label + "-----\n"
 }
 
-fn malformed() -> Error {
+pub(crate) fn malformed() -> Error {
     Error::new(ErrorKind::Malformed, "read", "certificate")
 }
 
@@ -109,7 +175,7 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the children of the constructed element at the start of `der`, each with its header.
-fn children(der: &[u8]) -> Result<Vec<&[u8]>> {
+pub(crate) fn children(der: &[u8]) -> Result<Vec<&[u8]>> {
     let (header, length) = header(der)?;
     let mut rest = der.get(header..header + length).ok_or_else(malformed)?;
     let mut found = Vec::new();

@@ -2,7 +2,7 @@
 
 use crate::{
     CertificateAuthority, CertificateTemplate, Credentials, Error, ErrorKind, Result,
-    ServerIdentity, TokenKey, der,
+    ServerIdentity, TokenKey, check_clock_of, der,
     file::{io_error, read, write},
     tls::WeakIdentity,
 };
@@ -54,7 +54,7 @@ impl PkiDir {
     ///
     /// # Errors
     /// `Io` if a file cannot be read or written. `Malformed` or `Mismatch` if a file is corrupt; it
-    /// is not replaced.
+    /// is not replaced. `Clock` if there is no CA and the date is implausible; nothing is written.
     pub fn open(env: Env, path: impl Into<PathBuf>) -> Result<Self> {
         Self::open_with(env, path, TokenKey::generate)
     }
@@ -70,13 +70,16 @@ impl PkiDir {
         new_token_key: fn() -> Result<TokenKey>,
     ) -> Result<Self> {
         let path = path.into();
+        let file = path.join("authority.pem");
+        if !file.exists() {
+            check_clock_of(&env)?;
+        }
         let failed = |e| io_error("create", &path, e);
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&path)
             .map_err(failed)?;
-        let file = path.join("authority.pem");
         let authority = match read(&file)? {
             Some(pem) => CertificateAuthority::from_pem(&pem, &pem)?,
             None => {
@@ -319,6 +322,25 @@ mod tests {
             let file = file.unwrap();
             assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         }
+    }
+
+    #[tokio::test]
+    async fn unset_clock_writes_nothing_and_replaces_no_certificate() {
+        let clock = Arc::new(luthier_env::VirtualClock::new(luthier_env::WallTime(0)));
+        let unset = Env::real().node("board", Some(clock));
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("pki");
+        let error = PkiDir::open(unset.clone(), &path).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Clock);
+        assert!(!path.exists());
+
+        let template = CertificateTemplate::client("admin");
+        let pki = PkiDir::open(Env::real(), &path).unwrap();
+        let admin = pki.credentials("admin", &template).unwrap();
+        let later = PkiDir::open(unset, &path).unwrap();
+        let error = later.credentials("admin", &template).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Clock);
+        assert_eq!(later.load("admin").unwrap(), Some(admin));
     }
 
     #[tokio::test(start_paused = true)]

@@ -27,6 +27,8 @@ pub enum ErrorKind {
     Mismatch,
     /// The cryptographic library returned an error.
     Crypto,
+    /// The clock shows a date at which no key is made.
+    Clock,
 }
 
 impl Error {
@@ -69,6 +71,7 @@ impl fmt::Display for Error {
             ErrorKind::Malformed => "malformed",
             ErrorKind::Mismatch => "they do not match",
             ErrorKind::Crypto => "cryptographic operation failed",
+            ErrorKind::Clock => "the date is implausible",
         };
         write!(f, "{} {}: {reason}", self.op, self.subject)
     }

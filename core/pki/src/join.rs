@@ -1,18 +1,17 @@
 //! Join tokens, and the TLS verifier that pins the CA.
 
 use crate::{
-    CertificateAuthority, Error, ErrorKind, Result, authority::hash, credentials::read, der, tls,
+    CertificateAuthority, CertificateError, Error, ErrorKind, Result, Roots,
+    authority::hash,
+    der::{self, read},
+    provider,
+    rejection::Reason,
+    tls,
+    verify::{RootSource, ServerVerifier},
 };
 use luthier_env::Env;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, SignatureScheme,
-    client::{
-        WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{verify_tls12_signature, verify_tls13_signature},
-};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
+use rustls::ClientConfig;
+use rustls_pki_types::{CertificateDer, pem::PemObject};
 use std::{
     fmt,
     str::FromStr,
@@ -116,12 +115,11 @@ impl JoinToken {
         let failed =
             |e| Error::new(ErrorKind::Crypto, "configure", "joining client").with_source(e);
         let pinned = PinnedAuthority::default();
-        let verifier = PinnedCaVerifier {
+        let verifier = ServerVerifier(Pin {
             hash: self.authority.clone(),
             pinned: pinned.clone(),
-            provider: tls::provider(),
-        };
-        let config = ClientConfig::builder_with_details(tls::provider(), tls::time(env))
+        });
+        let config = ClientConfig::builder_with_details(provider(), tls::time(env))
             .with_safe_default_protocol_versions()
             .map_err(failed)?
             .dangerous()
@@ -204,66 +202,43 @@ impl PinnedAuthority {
     }
 }
 
+/// The CA among a server's certificates whose public key has the hash of a token.
 #[derive(Debug)]
-struct PinnedCaVerifier {
+struct Pin {
     hash: String,
     pinned: PinnedAuthority,
-    provider: Arc<rustls::crypto::CryptoProvider>,
 }
 
-impl ServerCertVerifier for PinnedCaVerifier {
-    fn verify_server_cert(
+impl Pin {
+    fn find<'a>(&self, shown: &'a [CertificateDer<'a>]) -> Option<&'a CertificateDer<'a>> {
+        let is_pinned =
+            |c: &x509_parser::prelude::X509Certificate<'_>| hash(c.public_key().raw) == self.hash;
+        shown.iter().find(|c| read(c, is_pinned).unwrap_or(false))
+    }
+}
+
+impl RootSource for Pin {
+    fn roots(
         &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> std::result::Result<ServerCertVerified, rustls::Error> {
-        let authority = intermediates
-            .iter()
-            .find(|c| read(c, |c| hash(c.public_key().raw)).is_ok_and(|found| found == self.hash));
-        let Some(authority) = authority else {
-            let subject = "the server's certificate authority and the join token";
-            let error = Error::new(ErrorKind::Mismatch, "compare", subject);
-            let error = CertificateError::Other(OtherError(Arc::new(error)));
-            return Err(rustls::Error::InvalidCertificate(error));
+        leaf: &CertificateDer<'_>,
+        shown: &[CertificateDer<'_>],
+    ) -> std::result::Result<Roots, CertificateError> {
+        let mismatch = || {
+            let why = "the server's certificate authority and the join token do not match";
+            CertificateError::new(Reason::Other, why)
         };
-        let pem = der::pem("CERTIFICATE", authority);
-        let general = |e: String| rustls::Error::General(e);
-        let roots = tls::roots(&pem).map_err(|e| general(luthier_env::error_chain(&e)))?;
-        WebPkiServerVerifier::builder_with_provider(roots, self.provider.clone())
-            .build()
-            .map_err(|e| general(e.to_string()))?
-            .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
-        let _ = self.pinned.0.set(pem); // already set if this is not the first handshake
-        Ok(ServerCertVerified::assertion())
+        // Only the key is pinned, and anyone can wrap a certificate around it. As the leaf, such a
+        // certificate would be recorded although no signature was checked.
+        let authority = self.find(shown).filter(|found| found[..] != leaf[..]);
+        let authority = authority.ok_or_else(mismatch)?;
+        Roots::from_der([authority]).map_err(|_| mismatch())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, dss, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+    fn accepted(&self, shown: &[CertificateDer<'_>]) {
+        if let Some(authority) = self.find(shown) {
+            let pem = || der::pem("CERTIFICATE", authority);
+            self.pinned.0.get_or_init(pem);
+        }
     }
 }
 

@@ -5,7 +5,8 @@
 //!
 //! - [`CertificateAuthority`] issues certificates from a [`CertificateTemplate`] and signs the PKCS
 //!   #10 request of a `CertificateSigningRequest`.
-//! - [`server_config`] and [`client_config`] build rustls configurations.
+//! - [`server_config`] and [`client_config`] build rustls configurations. They verify peers with
+//!   [`Roots`], by the rules of Go, and [`explain_tls_error`] words their failures.
 //! - [`JoinToken`] lets a new machine verify that it has reached the right cluster.
 //! - [`TokenKey`] signs service account tokens.
 //! - [`kubeconfig`] renders a kubeconfig file.
@@ -33,6 +34,7 @@
 //! - Keys are stored in files of mode 0600, in directories of mode 0700. Files are replaced
 //!   atomically, so an identity's certificate and key always match.
 //! - Certificates are reused after a restart, and reissued after 80% of their lifetime.
+//! - No certificate is issued at a date that [`check_clock`] rejects, except in a simulation.
 //! - Time comes from the [`Env`](luthier_env::Env), including in handshakes. Keys and signatures
 //!   use system randomness even in a simulation, because ring accepts no other source.
 //!
@@ -44,6 +46,7 @@
 
 mod alt_name;
 mod authority;
+mod clock;
 mod compat;
 mod control_plane_keys;
 mod credentials;
@@ -53,25 +56,38 @@ mod error;
 mod file;
 mod join;
 mod kubeconfig;
+mod provider;
+mod rejection;
 mod request;
+mod signature;
 mod template;
 mod tls;
 mod token_key;
 mod trust;
 mod unverified;
+mod validity;
+mod verify;
 
 pub use authority::CertificateAuthority;
+pub use clock::{check_clock, check_clock_of};
 #[allow(deprecated)]
 pub use compat::{Authority, Directory, MasterKeys, Template};
 pub use control_plane_keys::ControlPlaneKeys;
-pub use credentials::{Credentials, Validity};
+pub use credentials::Credentials;
 pub use directory::PkiDir;
 pub use error::{Error, ErrorKind, Result};
 pub use join::{JoinToken, PinnedAuthority};
 pub use kubeconfig::{kubeconfig, kubeconfig_with_token};
+pub use provider::provider;
+pub use rejection::{CertificateError, explain_tls_error};
 pub use request::SigningRequest;
 pub use template::{CertificateTemplate, Subject};
-pub use tls::{ServerIdentity, client_config, provider, server_config, server_verifier};
+pub use tls::{
+    ServerIdentity, ServerTls, client_config, client_config_with, client_verifier, server_config,
+    server_verifier,
+};
 pub use token_key::TokenKey;
 pub use trust::Trust;
 pub use unverified::AnyServerCertificate;
+pub use validity::Validity;
+pub use verify::Roots;

@@ -1,7 +1,11 @@
 //! Creation and parsing of PKCS #10 certificate requests.
 
-use crate::{CertificateTemplate, Error, ErrorKind, Result, Subject, alt_name::name_text};
-use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
+use crate::{
+    CertificateTemplate, Error, ErrorKind, Result, Subject,
+    alt_name::name_text,
+    signature::{Fault, PublicKey, Scheme},
+};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
 use x509_parser::prelude::{
     FromDer, GeneralName, ParsedExtension, X509CertificationRequest as Parsed,
@@ -23,11 +27,12 @@ pub struct SigningRequest {
     pub subject: Subject,
     /// The requested DNS names and IP addresses.
     pub names: Vec<String>,
-    /// Other requested names, such as email addresses and URIs, which
-    /// [`CertificateAuthority::sign`](crate::CertificateAuthority::sign) rejects.
+    /// The requested email addresses and URIs. As in Go, names of other types are dropped.
     pub other_names: Vec<String>,
+    /// The same names with their types.
+    pub(crate) typed_other_names: Vec<SanType>,
     pub(crate) raw_subject: Vec<u8>,
-    pub(crate) public_key: rcgen::SubjectPublicKeyInfo,
+    pub(crate) public_key_info: Vec<u8>,
 }
 
 impl SigningRequest {
@@ -35,16 +40,14 @@ impl SigningRequest {
     /// decoding.
     ///
     /// # Errors
-    /// `Malformed` if the request cannot be parsed, its signature is invalid, or its common name or
-    /// an organization is in an encoding other than UTF-8 or ASCII.
+    /// `Malformed` if the request cannot be parsed, its signature is invalid, its key is RSA below
+    /// 2048 bits, or its common name or an organization is in an encoding other than UTF-8 or ASCII.
     pub fn parse(pem: &str) -> Result<Self> {
         let malformed = || Error::new(ErrorKind::Malformed, "read", "certificate request");
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
             .map_err(|e| malformed().with_source(e))?;
-        let (_, parsed) = Parsed::from_der(&der).map_err(|e| malformed().with_source(e))?;
-        parsed
-            .verify_signature()
-            .map_err(|e| malformed().with_source(e))?;
+        let (_, parsed) = Parsed::from_der(&der).map_err(|_| malformed())?;
+        verify_signature(&parsed).map_err(|e| malformed().with_source(e))?;
         let info = &parsed.certification_request_info;
         // The subject is signed as it is, and other programs would read a name that no rule saw.
         let mut identity = info
@@ -55,37 +58,47 @@ impl SigningRequest {
             let why = "the common name and organizations must be UTF8String or PrintableString";
             return Err(malformed().with_source(std::io::Error::other(why)));
         }
-        let public_key = rcgen::SubjectPublicKeyInfo::from_der(info.subject_pki.raw)
-            .map_err(|e| malformed().with_source(e))?;
-        let (mut names, mut other_names) = (Vec::new(), Vec::new());
+
+        let mut names = Vec::new();
+        let mut other_names = Vec::new();
+        let mut typed_other_names = Vec::new();
         for extension in parsed.requested_extensions().into_iter().flatten() {
             let ParsedExtension::SubjectAlternativeName(requested) = extension else {
                 continue;
             };
             for name in &requested.general_names {
-                match (name_text(name), name) {
-                    (Some(text), _) => names.push(text),
-                    (None, GeneralName::RFC822Name(t) | GeneralName::URI(t)) => {
-                        other_names.push((*t).to_owned());
-                    }
-                    (None, other) => other_names.push(format!("{other:?}")),
-                }
+                names.extend(name_text(name));
+                let (text, typed): (&str, fn(_) -> SanType) = match name {
+                    GeneralName::RFC822Name(text) => (text, SanType::Rfc822Name),
+                    GeneralName::URI(text) => (text, SanType::URI),
+                    _ => continue,
+                };
+                let ascii = text.try_into().map_err(|e| malformed().with_source(e))?;
+                typed_other_names.push(typed(ascii));
+                other_names.push(text.to_owned());
             }
         }
         Ok(Self {
             subject: Subject::from_name(&info.subject),
             names,
             other_names,
+            typed_other_names,
             raw_subject: info.subject.as_raw().to_vec(),
-            public_key,
+            public_key_info: info.subject_pki.raw.to_vec(),
         })
     }
 
     /// Returns the request's public key as a DER SubjectPublicKeyInfo, which identifies the
     /// requester.
     pub fn public_key(&self) -> Vec<u8> {
-        self.public_key.subject_public_key_info()
+        self.public_key_info.clone()
     }
+}
+
+fn verify_signature(request: &Parsed<'_>) -> std::result::Result<(), Fault> {
+    let info = &request.certification_request_info;
+    let scheme = Scheme::of_request(&request.signature_algorithm)?;
+    PublicKey::of(&info.subject_pki)?.verify(scheme, info.raw, &request.signature_value.data)
 }
 
 /// Generates a key and a request, and returns `(request, key)` as PEM.

@@ -1,16 +1,18 @@
 //! rustls configurations and renewable TLS identities.
 
-use crate::{Credentials, Error, ErrorKind, Result, Validity};
+use crate::{
+    CertificateError, Credentials, Error, ErrorKind, Result, Roots, Trust, Validity, provider,
+    verify::{ClientPolicy, ClientVerifier},
+};
 use luthier_env::Env;
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
-    client::{ResolvesClientCert, WebPkiServerVerifier, danger::ServerCertVerifier},
-    crypto::{CryptoProvider, ring},
-    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier},
+    ClientConfig, ServerConfig, SignatureScheme,
+    client::{ResolvesClientCert, danger::ServerCertVerifier},
+    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
     sign::CertifiedKey,
     time_provider::TimeProvider,
 };
-use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject};
+use rustls_pki_types::{CertificateDer, UnixTime};
 use std::{
     fmt,
     sync::{Arc, Mutex, PoisonError, RwLock, Weak},
@@ -116,7 +118,7 @@ impl ServerIdentity {
     fn current(&self) -> Option<Arc<CertifiedKey>> {
         if let Err(e) = self.renew(false) {
             let e = luthier_env::error_chain(&e);
-            tracing::error!("failed to renew a certificate that is about to expire: {e}");
+            tracing::error!("failed to renew a certificate: {e}");
         }
         let key = self.0.key.read().unwrap_or_else(PoisonError::into_inner);
         key.clone()
@@ -148,7 +150,8 @@ impl ResolvesClientCert for ServerIdentity {
 /// Returns a server configuration that presents `identity` and offers HTTP/2 and HTTP/1.1.
 ///
 /// A client certificate is optional, since a client may use a token instead. One that was not
-/// signed by the CA in `authority_pem` is rejected.
+/// signed by the CA in `authority_pem` fails the handshake; [`ServerTls`] leaves that decision to
+/// the server.
 ///
 /// # Errors
 /// `Malformed` if `authority_pem` holds no certificate.
@@ -157,12 +160,81 @@ pub fn server_config(
     identity: &ServerIdentity,
     authority_pem: &str,
 ) -> Result<Arc<ServerConfig>> {
+    let roots = Roots::from_pem(authority_pem.as_bytes())?;
+    config_with_policy(env, identity, roots, ClientPolicy::Optional)
+}
+
+/// The TLS settings of a server that authenticates its clients itself.
+///
+/// Like kube-apiserver and the kubelet, it completes the handshake with any client that holds the
+/// key of its certificate. A client with the certificate of another CA can then use a token, and
+/// one with an expired certificate gets a response that it can read.
+///
+/// # Expected flow
+/// Accept a connection with [`unverifying_config`](Self::unverifying_config), and pass its peer
+/// certificates to [`verify_client`](Self::verify_client) before anything reads them.
+///
+/// An `Arc<ServerConfig>` converts into one that relies on the handshake's verification.
+#[derive(Clone, Debug)]
+pub struct ServerTls {
+    config: Arc<ServerConfig>,
+    /// The CAs of clients, unless the handshake verifies them.
+    clients: Option<Roots>,
+}
+
+impl ServerTls {
+    /// Creates settings like those of [`server_config`].
+    ///
+    /// # Errors
+    /// `Malformed` if `authority_pem` holds no certificate.
+    pub fn new(env: &Env, identity: &ServerIdentity, authority_pem: &str) -> Result<Self> {
+        let roots = Roots::from_pem(authority_pem.as_bytes())?;
+        Ok(Self {
+            config: config_with_policy(env, identity, roots.clone(), ClientPolicy::Deferred)?,
+            clients: Some(roots),
+        })
+    }
+
+    /// Returns the configuration for handshakes, which may accept a client certificate of any
+    /// issuer. Never give it to a server that trusts the peer certificates of a connection.
+    pub fn unverifying_config(&self) -> &Arc<ServerConfig> {
+        &self.config
+    }
+
+    /// Verifies the chain that a client has shown. An empty one passes: it claims nothing.
+    ///
+    /// # Errors
+    /// As [`Roots::verify_client`].
+    pub fn verify_client(
+        &self,
+        env: &Env,
+        chain: &[CertificateDer<'_>],
+    ) -> std::result::Result<(), CertificateError> {
+        match &self.clients {
+            Some(roots) if !chain.is_empty() => roots.verify_client(chain, env.wall()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl From<Arc<ServerConfig>> for ServerTls {
+    fn from(config: Arc<ServerConfig>) -> Self {
+        Self {
+            config,
+            clients: None,
+        }
+    }
+}
+
+fn config_with_policy(
+    env: &Env,
+    identity: &ServerIdentity,
+    roots: Roots,
+    policy: ClientPolicy,
+) -> Result<Arc<ServerConfig>> {
     let failed =
         |e: rustls::Error| Error::new(ErrorKind::Crypto, "configure", "server").with_source(e);
-    let clients = WebPkiClientVerifier::builder_with_provider(roots(authority_pem)?, provider())
-        .allow_unauthenticated()
-        .build()
-        .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").with_source(e))?;
+    let clients = Arc::new(ClientVerifier::new(roots, policy));
     let mut preferences = Arc::unwrap_or_clone(provider());
     preferences
         .cipher_suites
@@ -198,19 +270,22 @@ pub fn client_config(
     authority_pem: &str,
     credentials: Option<&Credentials>,
 ) -> Result<ClientConfig> {
-    let failed =
-        |e: rustls::Error| Error::new(ErrorKind::Crypto, "configure", "client").with_source(e);
-    let config = ClientConfig::builder_with_details(provider(), time(env))
-        .with_safe_default_protocol_versions()
-        .map_err(failed)?
-        .with_root_certificates(roots(authority_pem)?);
-    Ok(match credentials {
-        None => config.with_no_client_auth(),
-        Some(c) => {
-            let key = rustls::sign::SingleCertAndKey::from(c.certified_key()?);
-            config.with_client_cert_resolver(Arc::new(key))
-        }
-    })
+    let roots = Roots::from_pem(authority_pem.as_bytes())?;
+    client_config_with(env, Trust::Roots(roots), credentials)
+}
+
+/// Returns a configuration like that of [`client_config`], for any kind of `trust`.
+///
+/// # Errors
+/// As [`Trust::client_config`].
+pub fn client_config_with(
+    env: &Env,
+    trust: Trust,
+    credentials: Option<&Credentials>,
+) -> Result<ClientConfig> {
+    let builder = ClientConfig::builder_with_details(provider(), time(env));
+    let key = credentials.map(Credentials::certified_key).transpose()?;
+    trust.complete(builder, key)
 }
 
 /// Returns a server certificate verifier that trusts the CAs in `authority_pem`.
@@ -218,35 +293,16 @@ pub fn client_config(
 /// # Errors
 /// `Malformed` if `authority_pem` holds no certificate.
 pub fn server_verifier(authority_pem: &str) -> Result<Arc<dyn ServerCertVerifier>> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots(authority_pem)?, provider())
-        .build()
-        .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").with_source(e))?;
-    Ok(verifier)
+    Trust::Roots(Roots::from_pem(authority_pem.as_bytes())?).verifier()
 }
 
-/// Returns the crypto provider that this crate uses. Call [`CryptoProvider::install_default`] on it
-/// to make it the process default.
-#[expect(
-    deprecated,
-    reason = "ring lacks post-quantum key exchange, but builds with only a C compiler"
-)]
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
-
-pub(crate) fn roots(pem: &str) -> Result<Arc<RootCertStore>> {
-    let malformed = || Error::new(ErrorKind::Malformed, "trust", "authority");
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        let certificate = certificate.map_err(|e| malformed().with_source(e))?;
-        roots
-            .add(certificate)
-            .map_err(|e| malformed().with_source(e))?;
-    }
-    if roots.is_empty() {
-        return Err(malformed());
-    }
-    Ok(Arc::new(roots))
+/// Returns a verifier that requires a client certificate from a CA in `authority_pem`.
+///
+/// # Errors
+/// `Malformed` if `authority_pem` holds no certificate.
+pub fn client_verifier(authority_pem: &str) -> Result<Arc<dyn ClientCertVerifier>> {
+    let roots = Roots::from_pem(authority_pem.as_bytes())?;
+    Ok(Arc::new(ClientVerifier::new(roots, ClientPolicy::Required)))
 }
 
 #[derive(Debug)]
@@ -318,6 +374,32 @@ pub(crate) mod tests {
 
         let other_ca_client = client_config(&env, other.certificate_pem(), None).unwrap();
         assert!(handshake(other_ca_client, server).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deferring_server_completes_the_handshake_and_then_rejects_another_ca() {
+        let env = Env::simulated(1);
+        let [ca, other] = ["a", "a"].map(|name| CertificateAuthority::create(&env, name).unwrap());
+        let own = ca.issue(&env, &CertificateTemplate::server("api", ["127.0.0.1"]));
+        let identity = ServerIdentity::new(&own.unwrap()).unwrap();
+        let tls = ServerTls::new(&env, &identity, ca.certificate_pem()).unwrap();
+        for (issuer, is_accepted) in [(&ca, true), (&other, false)] {
+            let ann = issuer.issue(&env, &CertificateTemplate::client("ann"));
+            let client = client_config(&env, ca.certificate_pem(), Some(&ann.unwrap())).unwrap();
+            let shown = handshake(client, tls.unverifying_config().clone()).unwrap();
+            let verified = tls.verify_client(&env, &[shown.unwrap()]);
+            assert_eq!(verified.is_ok(), is_accepted);
+        }
+
+        // A certificate is public, so its key must be proven even when its issuer is not checked.
+        let [ann, bob] = ["ann", "bob"].map(|user| {
+            let issued = ca.issue(&env, &CertificateTemplate::client(user));
+            issued.unwrap().certified_key().unwrap()
+        });
+        let mixed = rustls::sign::SingleCertAndKey::from(CertifiedKey::new(ann.cert, bob.key));
+        let mut client = client_config(&env, ca.certificate_pem(), None).unwrap();
+        client.client_auth_cert_resolver = Arc::new(mixed);
+        assert!(handshake(client, tls.unverifying_config().clone()).is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,16 +1,18 @@
 //! TLS client configurations for servers that are described in a file, such as a kubeconfig.
 
-use crate::{AnyServerCertificate, Error, ErrorKind, Result, provider};
-use rustls::{
-    ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-    client::{
-        WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::CryptoProvider,
+use crate::{
+    AnyServerCertificate, CertificateError, Error, ErrorKind, Result, Roots,
+    credentials::certified_key,
+    provider,
+    verify::{RootSource, ServerVerifier},
 };
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject};
-use rustls_platform_verifier::Verifier;
+use rustls::{
+    ClientConfig, ConfigBuilder, WantsVersions,
+    client::danger::ServerCertVerifier,
+    crypto::CryptoProvider,
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use rustls_pki_types::CertificateDer;
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -29,7 +31,7 @@ use std::{
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Trust {
-    /// Those that the operating system trusts.
+    /// Those issued by a CA of the operating system: see [`Roots::system`].
     System,
     /// Those issued by one of these CAs, each in DER. An empty list accepts none.
     Authorities(Vec<Vec<u8>>),
@@ -38,6 +40,8 @@ pub enum Trust {
     File(PathBuf),
     /// All: the connection is encrypted, but the server is not authenticated.
     Any,
+    /// Those issued by one of these CAs.
+    Roots(Roots),
 }
 
 impl Trust {
@@ -45,126 +49,84 @@ impl Trust {
     /// key, both as PEM.
     ///
     /// It uses the process's default crypto provider if one is installed, and otherwise
-    /// [`provider`]. It installs none.
+    /// [`provider`]. It installs none. With either, certificates are verified as by [`Roots`].
     ///
     /// # Errors
     /// `Malformed` if a certificate or the key cannot be read, and `Mismatch` if the key is not the
     /// certificate's.
     pub fn client_config(self, identity: Option<(&[u8], &[u8])>) -> Result<ClientConfig> {
         let provider = CryptoProvider::get_default().map_or_else(provider, Arc::clone);
-        let failed = |e| Error::new(ErrorKind::Crypto, "configure", "client").with_source(e);
-        let builder = ClientConfig::builder_with_provider(provider.clone());
-        let builder = builder.with_safe_default_protocol_versions();
-        let builder = builder.map_err(failed)?;
-        let verified_by = |verifier: Arc<dyn ServerCertVerifier>| {
-            let builder = builder.clone().dangerous();
-            builder.with_custom_certificate_verifier(verifier)
-        };
-        let builder = match self {
-            Self::System => verified_by(Arc::new(Verifier::new(provider).map_err(failed)?)),
-            Self::Authorities(all) => builder.with_root_certificates(roots(all, "authority")?),
-            Self::File(path) => verified_by(Arc::new(Reloading::open(path, provider)?)),
-            Self::Any => verified_by(Arc::new(AnyServerCertificate)),
-        };
-        let Some((chain, key)) = identity else {
-            return Ok(builder.with_no_client_auth());
-        };
-        let malformed = |subject| Error::new(ErrorKind::Malformed, "read", subject);
-        let chain = CertificateDer::pem_slice_iter(chain).collect::<std::result::Result<_, _>>();
-        let chain: Vec<_> = chain.map_err(|e| malformed("client certificate").with_source(e))?;
-        if chain.is_empty() {
-            return Err(malformed("client certificate"));
-        }
-        let key = PrivateKeyDer::from_pem_slice(key);
-        let key = key.map_err(|e| malformed("client key").with_source(e))?;
-        builder.with_client_auth_cert(chain, key).map_err(|e| {
-            Error::new(ErrorKind::Mismatch, "use", "client certificate and key").with_source(e)
+        let key = identity.map(|(chain, key)| certified_key(chain, key, "client "));
+        self.complete(
+            ClientConfig::builder_with_provider(provider),
+            key.transpose()?,
+        )
+    }
+
+    pub(crate) fn complete(
+        self,
+        builder: ConfigBuilder<ClientConfig, WantsVersions>,
+        key: Option<CertifiedKey>,
+    ) -> Result<ClientConfig> {
+        let builder = builder
+            .with_safe_default_protocol_versions()
+            .map_err(|e| Error::new(ErrorKind::Crypto, "configure", "client").with_source(e))?
+            .dangerous()
+            .with_custom_certificate_verifier(self.verifier()?);
+        Ok(match key {
+            Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
+            None => builder.with_no_client_auth(),
         })
     }
-}
 
-fn roots(all: Vec<impl Into<CertificateDer<'static>>>, subject: &str) -> Result<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    for certificate in all {
-        let added = roots.add(certificate.into());
-        added.map_err(|e| Error::new(ErrorKind::Malformed, "trust", subject).with_source(e))?;
+    pub(crate) fn verifier(self) -> Result<Arc<dyn ServerCertVerifier>> {
+        let roots = match self {
+            Self::System => Roots::system(),
+            Self::Authorities(all) if all.is_empty() => Roots::default(),
+            Self::Authorities(all) => Roots::from_der(all)?,
+            Self::Roots(roots) => roots,
+            Self::File(path) => return Ok(Arc::new(ServerVerifier(Reloading::open(path)?))),
+            Self::Any => return Ok(Arc::new(AnyServerCertificate)),
+        };
+        Ok(Arc::new(ServerVerifier(roots)))
     }
-    Ok(roots)
 }
 
-/// The verifier of [`Trust::File`].
+/// The CAs of [`Trust::File`].
 #[derive(Debug)]
 struct Reloading {
     path: PathBuf,
-    provider: Arc<CryptoProvider>,
-    last: Mutex<Arc<WebPkiServerVerifier>>,
+    last: Mutex<Roots>,
 }
 
 impl Reloading {
-    fn open(path: PathBuf, provider: Arc<CryptoProvider>) -> Result<Self> {
+    fn open(path: PathBuf) -> Result<Self> {
         Ok(Self {
-            last: Mutex::new(Self::load(&path, &provider)?),
+            last: Mutex::new(Self::load(&path)?),
             path,
-            provider,
         })
     }
 
-    fn load(path: &Path, provider: &Arc<CryptoProvider>) -> Result<Arc<WebPkiServerVerifier>> {
-        let subject = path.display().to_string();
-        let error = |kind| Error::new(kind, "trust", &subject);
+    fn load(path: &Path) -> Result<Roots> {
+        let error = |kind| Error::new(kind, "trust", path.display().to_string());
         let pem = std::fs::read(path).map_err(|e| error(ErrorKind::Io).with_source(e))?;
-        let all = CertificateDer::pem_slice_iter(&pem).collect::<std::result::Result<Vec<_>, _>>();
-        let all = all.map_err(|e| error(ErrorKind::Malformed).with_source(e))?;
-        let roots = Arc::new(roots(all, &subject)?);
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build();
-        verifier.map_err(|e| error(ErrorKind::Malformed).with_source(e))
-    }
-
-    fn last(&self) -> Arc<WebPkiServerVerifier> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.clone()
+        Roots::from_pem(&pem).map_err(|e| error(ErrorKind::Malformed).with_source(e))
     }
 }
 
-impl ServerCertVerifier for Reloading {
-    fn verify_server_cert(
+impl RootSource for Reloading {
+    fn roots(
         &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> std::result::Result<ServerCertVerified, rustls::Error> {
-        match Self::load(&self.path, &self.provider) {
-            Ok(new) => *self.last.lock().unwrap_or_else(PoisonError::into_inner) = new,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+    ) -> std::result::Result<Roots, CertificateError> {
+        let loaded = Self::load(&self.path);
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        match loaded {
+            Ok(new) => *last = new,
             Err(e) => tracing::warn!("keeping the last CAs: {}", luthier_env::error_chain(&e)),
         }
-        let verifier = self.last();
-        verifier.verify_server_cert(leaf, intermediates, name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        let verifier = self.last();
-        verifier.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        let verifier = self.last();
-        verifier.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.last().supported_verify_schemes()
+        Ok(last.clone())
     }
 }
 

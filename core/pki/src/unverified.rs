@@ -6,7 +6,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 
-/// A verifier that accepts every server certificate, also one that webpki cannot parse.
+/// A verifier that accepts every server certificate, also one that cannot be parsed.
 ///
 /// The connection is encrypted, but the server is not authenticated: use it for probes and for
 /// proxies to pods, and send no credentials over it. A signature by an unverified key proves
@@ -45,7 +45,6 @@ impl ServerCertVerifier for AnyServerCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = crate::provider().signature_verification_algorithms;
-        algorithms.supported_schemes()
+        crate::verify::supported_schemes()
     }
 }
