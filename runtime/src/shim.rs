@@ -20,6 +20,7 @@ mod namespaces;
 mod pipes;
 mod privileges;
 mod program;
+mod rlimits;
 mod spawner;
 mod supervisor;
 pub(crate) mod wire;
@@ -148,6 +149,7 @@ fn become_shim(
     nix::unistd::dup2_stdin(&nothing)?;
     nix::unistd::dup2_stdout(&log)?;
     nix::unistd::dup2_stderr(&log)?;
+    rlimits::set()?;
     let mut all = launchers();
     all.push(Box::new(host::Host));
     supervisor::run(dir, listener, cgroups, all)

@@ -118,6 +118,10 @@ pub struct ContainerStatus {
     /// The host directory that holds the container's changes to its root file system, if there is
     /// one. The container controls its content.
     pub writable_layer: Option<PathBuf>,
+    /// The host directory that holds the volumes which the runtime created for the image's `VOLUME`
+    /// paths, if there are any. They count towards the container's storage as its writable layer
+    /// does. The container controls their content.
+    pub anonymous_volumes: Option<PathBuf>,
     /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
     /// The annotations from its configuration.
@@ -147,6 +151,7 @@ impl ContainerStatus {
             state: State::Created,
             notices: Vec::new(),
             writable_layer: None,
+            anonymous_volumes: None,
             unready: false,
             labels: BTreeMap::new(),
             annotations: BTreeMap::new(),

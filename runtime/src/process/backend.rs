@@ -84,6 +84,8 @@ pub struct PreparedContainer {
     pub min_shim_version: u32,
     /// See [`ContainerStatus::writable_layer`](crate::ContainerStatus::writable_layer).
     pub writable_layer: Option<PathBuf>,
+    /// See [`ContainerStatus::anonymous_volumes`](crate::ContainerStatus::anonymous_volumes).
+    pub anonymous_volumes: Option<PathBuf>,
 }
 
 impl PreparedContainer {

@@ -308,6 +308,7 @@ impl ProcessRuntime {
         record.stop_signal = signal;
         record.notices = prepared.notices;
         record.writable_layer = prepared.writable_layer;
+        record.anonymous_volumes = prepared.anonymous_volumes;
         let written = (|| {
             if let Some(parent) = launch.log.parent().filter(|p| !p.as_os_str().is_empty()) {
                 std::fs::create_dir_all(parent)?;

@@ -118,6 +118,7 @@ pub(super) struct ContainerRecord {
     pub(super) stop_signal: i32,
     pub(super) notices: Vec<String>,
     pub(super) writable_layer: Option<PathBuf>,
+    pub(super) anonymous_volumes: Option<PathBuf>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) annotations: BTreeMap<String, String>,
 }

@@ -176,6 +176,7 @@ fn container_view(
     view.annotations.clone_from(&record.annotations);
     view.state = status.state();
     view.writable_layer.clone_from(&record.writable_layer);
+    view.anonymous_volumes.clone_from(&record.anonymous_volumes);
     view.notices.clone_from(&record.notices);
     view.notices.extend(status.notices);
     view

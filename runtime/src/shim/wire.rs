@@ -13,8 +13,9 @@ use std::{collections::BTreeMap, io, path::PathBuf};
 /// The protocol version, incremented when an older shim could misinterpret a message. Version 2
 /// added [`Request::Isolate`], [`Request::NetworkNamespace`] and [`Launch::pid_target`]. Version 3
 /// added seccomp filters, device filters and other restrictions to the launchers' specs. Version 4
-/// added swap, huge pages and group OOM kills to [`Limits`].
-pub(crate) const VERSION: u32 = 4;
+/// added swap, huge pages and group OOM kills to [`Limits`]. Version 5 added a volume at `/dev` to
+/// the OCI launcher's spec.
+pub(crate) const VERSION: u32 = 5;
 /// The maximum size of a frame's payload.
 const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
