@@ -79,6 +79,7 @@ mod flatten;
 mod identity;
 mod images;
 mod import;
+mod kernel;
 mod launcher;
 mod layer;
 mod manifest;
@@ -94,6 +95,7 @@ mod spec;
 mod store;
 
 pub use images::{Images, reference};
+pub use kernel::{KernelTooOld, MIN_KERNEL, check_kernel};
 pub use registry::Registries;
 pub use store::ImageStore;
 
@@ -176,7 +178,7 @@ pub fn run_if_asked() {
 /// left.
 ///
 /// If this process lacks the privileges for OCI containers, the runtime runs only host programs,
-/// and its status reports the reason.
+/// and its status reports the reason. It also reports a kernel older than [`MIN_KERNEL`].
 ///
 /// # Errors
 /// A directory cannot be used. If the program is its own shim and `main` has not called
@@ -187,6 +189,14 @@ pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
         let text = format!("only host programs (host:/bin/sh) can run, no images: {why}");
         process.limitations.push(text);
         return ProcessRuntime::open(env, process).await;
+    }
+    let system = nix::sys::utsname::uname();
+    let release = system.map(|system| system.release().to_string_lossy().into_owned());
+    if let Err(too_old) = check_kernel(&release.unwrap_or_default()) {
+        process.limitations.push(too_old.to_string());
+        if !too_old.runs_some_images() {
+            return ProcessRuntime::open(env, process).await;
+        }
     }
     let is_own_shim = process.shim == Shim::Reexec && process.shim.check().is_ok();
     if is_own_shim && !SHIM_RUNS_IMAGES.load(Ordering::Relaxed) {
