@@ -39,7 +39,8 @@ const SETTINGS: [(&str, &str, &str); 6] = [
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OverlayKind {
-    /// Plain routes to the nodes on the same link, and VXLAN to the others.
+    /// Plain routes to the nodes on the same link that a probe with pod addresses has reached, and
+    /// VXLAN to the others.
     #[default]
     Auto,
     /// VXLAN to every node, compatible with flannel.

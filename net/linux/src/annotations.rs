@@ -11,6 +11,18 @@ const BACKEND_TYPE: &str = "backend-type";
 /// `true` on a node that sends to peers on its link without the tunnel. flannel does not publish
 /// that, and a strict `rp_filter` drops packets that arrive another way than their replies leave.
 const DIRECT_ROUTING: &str = "luthier.dev/direct-routing";
+/// `true` on a node that chooses the path to each peer on its link by probes, and answers theirs.
+const LINK_PROBES: &str = "luthier.dev/link-probes";
+
+/// The use of plain routes to the peers on a node's links.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DirectRouting {
+    Never,
+    /// To the peers that have the annotation for it.
+    Always,
+    /// To the peers that a probe has reached.
+    Probed,
+}
 
 /// Annotations to set, or to remove if `None`.
 pub(crate) type Annotations = BTreeMap<String, Option<String>>;
@@ -83,15 +95,38 @@ pub(crate) fn routes_directly(peer: &NodeRoute) -> bool {
     value.is_some_and(|value| value == "true")
 }
 
+pub(crate) fn answers_probes(peer: &NodeRoute) -> bool {
+    let value = peer.annotations.get(LINK_PROBES);
+    value.is_some_and(|value| value == "true")
+}
+
+/// Returns whether the peer has published a backend, which one that has just joined has not.
+pub(crate) fn has_backend(peer: &NodeRoute) -> bool {
+    let name = format!("{PREFIX}{BACKEND_TYPE}");
+    peer.annotations.contains_key(&name)
+}
+
 pub(crate) fn of_host_gateway(addresses: &[IpAddr]) -> Annotations {
-    of_backend("host-gw", false, |family| {
+    of_backend("host-gw", &[], |family| {
         Some((endpoint(addresses.iter().copied(), family)?, "null".into()))
     })
 }
 
 /// Honours `public-ip-overwrite`, which an administrator sets on a node behind one-to-one NAT.
-pub(crate) fn of_vxlan(own: &NodeRoute, addresses: &[IpAddr], direct: bool) -> Annotations {
-    of_backend("vxlan", direct, |family| {
+pub(crate) fn of_vxlan(
+    own: &NodeRoute,
+    addresses: &[IpAddr],
+    direct: DirectRouting,
+) -> Annotations {
+    let flags: &[&str] = match direct {
+        DirectRouting::Never => &[],
+        DirectRouting::Always => &[DIRECT_ROUTING],
+        // Peers that do not probe route directly to a node with this annotation, on any link. So it
+        // is never added, and it stays for the sake of the routes that they have.
+        DirectRouting::Probed if routes_directly(own) => &[LINK_PROBES, DIRECT_ROUTING],
+        DirectRouting::Probed => &[LINK_PROBES],
+    };
+    of_backend("vxlan", flags, |family| {
         let Vtep { address, mac } = Vtep::at(endpoint(addresses.iter().copied(), family)?);
         let overwrite = format!("{PREFIX}{}-overwrite", names(family).0);
         let overwrite = own.annotations.get(&overwrite).and_then(|a| a.parse().ok());
@@ -104,7 +139,7 @@ pub(crate) fn of_vxlan(own: &NodeRoute, addresses: &[IpAddr], direct: bool) -> A
 /// Lists every annotation of ours, so that those of another backend or family are removed.
 fn of_backend(
     backend: &str,
-    direct: bool,
+    flags: &[&str],
     address_and_data: impl Fn(Family) -> Option<(IpAddr, String)>,
 ) -> Annotations {
     let mut all = vec![];
@@ -117,10 +152,13 @@ fn of_backend(
     let reachable = all.iter().any(|(_, value)| value.is_some());
     all.push((BACKEND_TYPE, reachable.then(|| backend.to_owned())));
     all.push((MANAGED, reachable.then(|| "true".to_owned())));
-    let direct = (reachable && direct).then(|| "true".to_owned());
+    let flags = [DIRECT_ROUTING, LINK_PROBES].map(|name| {
+        let is_set = reachable && flags.contains(&name);
+        (name.to_owned(), is_set.then(|| "true".to_owned()))
+    });
     all.into_iter()
         .map(|(name, value)| (format!("{PREFIX}{name}"), value))
-        .chain([(DIRECT_ROUTING.to_owned(), direct)])
+        .chain(flags)
         .collect()
 }
 

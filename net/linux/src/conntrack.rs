@@ -8,12 +8,21 @@ use crate::nfnetlink::{Messages, NLM_F_ACK, NLM_F_DUMP, Socket, address, find};
 use luthier_env::Env;
 use luthier_net::{Error, Result};
 use nix::libc::{AF_INET, AF_INET6, IPPROTO_UDP};
-use std::{io, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+};
 
 const IPCTNL_MSG_CT_GET: u16 = 0x101;
 const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+/// `TCP_CONNTRACK_TIME_WAIT` and `TCP_CONNTRACK_CLOSE`.
+const ENDED_TCP_STATES: [u8; 2] = [7, 8];
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
@@ -92,6 +101,27 @@ pub(crate) fn delete_connections(
         }
     }
     Ok(deletions.len())
+}
+
+/// Returns the addresses, after DNAT, of the open connections whose source is translated.
+pub(crate) fn masqueraded_destinations(socket: &mut Socket) -> io::Result<BTreeSet<IpAddr>> {
+    let destination = |entry: &[u8]| {
+        let state = [CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE];
+        let state = find(entry, &state).and_then(<[u8]>::first);
+        let has_ended = state.is_some_and(|state| ENDED_TCP_STATES.contains(state));
+
+        let connection = connection(entry)?;
+        let translated = tuple_end(find(entry, &[CTA_TUPLE_REPLY])?, DESTINATION)?;
+        (!has_ended && translated != connection.client).then(|| connection.flow.endpoint.ip())
+    };
+
+    let mut all = BTreeSet::new();
+    for family in [AF_INET as u8, AF_INET6 as u8] {
+        socket.request(&dump_request(family, None), |entry| {
+            all.extend(destination(entry));
+        })?;
+    }
+    Ok(all)
 }
 
 fn dump_request(family: u8, protocol: Option<u8>) -> Messages {

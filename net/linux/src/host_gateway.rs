@@ -64,7 +64,7 @@ impl Overlay for HostGateway {
                 Ok(hop.route(id, range))
             })?;
             warned.replace(plan.warnings);
-            replace_routes(netlink, id, plan.paths.into_values().collect())
+            replace_routes(netlink, id, plan.paths.into_values().collect()).map(drop)
         })
         .await
     }
@@ -106,7 +106,7 @@ pub(crate) fn reach(netlink: &Netlink, address: IpAddr) -> io::Result<Reach> {
 }
 
 /// A neighbour that packets are routed to.
-#[derive(Copy, Clone, Debug)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NextHop {
     pub(crate) address: IpAddr,
     pub(crate) link: u32,
@@ -191,15 +191,21 @@ pub(crate) fn plan<T>(
     Ok(Plan { paths, warnings })
 }
 
-/// Makes `wanted` the node's routes to its peers. It tries every change, and returns the first
-/// error.
+/// Lists the node's routes to its peers.
+pub(crate) fn peer_routes(netlink: &Netlink, id: NodeId) -> io::Result<BTreeSet<Route>> {
+    let mut all = BTreeSet::from_iter(netlink.own_routes()?);
+    all.retain(|r| r.metric == metric(id, r.destination) && r.gateway.is_some());
+    Ok(all)
+}
+
+/// Makes `wanted` the node's routes to its peers, and returns whether they differed. It tries every
+/// change, and returns the first error.
 pub(crate) fn replace_routes(
     netlink: &Netlink,
     id: NodeId,
     wanted: BTreeSet<Route>,
-) -> io::Result<()> {
-    let mut present = BTreeSet::from_iter(netlink.own_routes()?);
-    present.retain(|r| r.metric == metric(id, r.destination) && r.gateway.is_some());
+) -> io::Result<bool> {
+    let present = peer_routes(netlink, id)?;
     // Adding first leaves no gap when a peer's address changes, but IPv6 would merge the old and
     // the new route into one with two next hops.
     let (early, late): (Vec<&Route>, Vec<&Route>) = present
@@ -208,7 +214,8 @@ pub(crate) fn replace_routes(
     let early = early.into_iter().map(|r| netlink.delete_route(r));
     let added = wanted.difference(&present).map(|r| netlink.add_route(r));
     let late = late.into_iter().map(|r| netlink.delete_route(r));
-    early.chain(added).chain(late).fold(Ok(()), first_error)
+    early.chain(added).chain(late).fold(Ok(()), first_error)?;
+    Ok(present != wanted)
 }
 
 /// Folds results without stopping at an error.

@@ -4,6 +4,7 @@
 //!   ports, bandwidth limits and masquerading. Its [`Mode`] is ptp, bridge or macvlan.
 //! - [`HostGateway`] is an [`Overlay`](luthier_net::Overlay) that routes to nodes on the same link.
 //! - [`Vxlan`] is an overlay that also reaches nodes behind routers, with the packets of flannel.
+//!   It can probe the link to a peer, and route without the tunnel where that works.
 //! - [`NftPolicies`] is a [`PolicyDataplane`](luthier_net::PolicyDataplane) on nftables.
 //! - [`NftServices`] is a [`ServiceDataplane`](luthier_net::ServiceDataplane) made of flat maps in
 //!   one nftables table.
@@ -40,6 +41,7 @@
 mod annotations;
 mod announce;
 mod bandwidth;
+mod checksum;
 mod conntrack;
 mod family;
 mod host_gateway;

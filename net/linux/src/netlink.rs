@@ -271,6 +271,16 @@ impl Netlink {
         added.map_err(during(format!("add a route to {}", route.destination)))
     }
 
+    /// Puts a route in the place of that with the same destination and metric, in one step.
+    pub(crate) fn replace_route(&self, route: &Route) -> io::Result<()> {
+        let request = Request::NewRoute(route_message(route));
+        let replaced = self.change(request, NLM_F_CREATE | NLM_F_REPLACE, &[]);
+        replaced.map_err(during(format!(
+            "replace the route to {}",
+            route.destination
+        )))
+    }
+
     pub(crate) fn delete_route(&self, route: &Route) -> io::Result<()> {
         let request = Request::DelRoute(route_message(route));
         let deleted = self.change(request, 0, &[Errno::ESRCH, Errno::ENODEV]);

@@ -192,9 +192,12 @@ impl PodNetwork {
         }
     }
 
-    /// Repairs what other programs changed. After an error the plugin is not ready until a later
-    /// call succeeds.
-    async fn resync(&self) -> Result<()> {
+    /// Repairs what other programs changed, and adapts masquerading to the routes to other nodes,
+    /// without waiting for [`run`](Self::run).
+    ///
+    /// # Errors
+    /// If a repair fails. The plugin is then not ready until a later call succeeds.
+    pub async fn resync(&self) -> Result<()> {
         self.verb("resync", |node| async move {
             node.converge(&mut *node.shared.lock().await).await
         })

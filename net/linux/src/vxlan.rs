@@ -3,10 +3,11 @@
 mod device;
 mod guard;
 mod paths;
+mod probe;
 
 use crate::{
     HostGateway, Nft, NodeId,
-    annotations::{self, Annotations},
+    annotations::{self, Annotations, DirectRouting},
     family::Family,
     host_gateway::{Warnings, first_error},
     netlink::{Netlink, with_netlink},
@@ -15,10 +16,16 @@ use async_trait::async_trait;
 use guard::Guard;
 use ipnet::IpNet;
 use luthier_env::Env;
-use luthier_net::{NodeRoute, Overlay, Result};
+use luthier_net::{Error, NodeRoute, Overlay, Result};
 use paths::Paths;
-use std::{io, net::IpAddr, sync::Arc};
-use tokio::sync::Mutex;
+use probe::Prober;
+use std::{
+    collections::BTreeSet,
+    io,
+    net::IpAddr,
+    sync::{Arc, MutexGuard, PoisonError},
+};
+use tokio::sync::{Mutex, Notify};
 
 const PORT: u16 = 8472;
 /// The outer IP, UDP and VXLAN headers, and the inner Ethernet header.
@@ -42,6 +49,8 @@ const IPV6_OVERHEAD_BYTES: u32 = 70;
 ///   peers, and pods cannot send to it through masquerading.
 /// - A peer without valid annotations gets a direct route if it is on a link of this node, and
 ///   otherwise one warning. The other peers are not affected.
+/// - The tunnel follows the node's addresses when those given to `configure` change, and the MTU of
+///   their link.
 ///
 /// # Caveats
 /// - Packets are neither encrypted nor authenticated: any host that can forge a node's address can
@@ -70,24 +79,28 @@ const IPV6_OVERHEAD_BYTES: u32 = 70;
 #[derive(Debug)]
 pub struct Vxlan {
     env: Env,
-    settings: Settings,
+    settings: std::sync::Mutex<Settings>,
     nft: Option<Nft>,
     /// The blocking threads hold the lock too, so that a dropped call ends before the next begins.
     state: Arc<Mutex<State>>,
+    paths_changed: Arc<Notify>,
 }
 
 #[derive(Clone, Debug)]
 struct Settings {
     id: NodeId,
     addresses: Vec<IpAddr>,
-    direct_routing: bool,
+    direct_routing: DirectRouting,
     mtu: Option<u32>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The node's pod ranges, once they are known.
-    pods: Option<Vec<IpNet>>,
+    /// The node itself, once it is known.
+    own: Option<NodeRoute>,
+    /// The ranges of the peers that had published no backend at the last reconciliation.
+    unannounced: BTreeSet<IpNet>,
+    prober: Prober,
     guard: Guard,
     warned: Warnings,
 }
@@ -98,14 +111,15 @@ impl Vxlan {
     pub fn new(env: &Env, id: NodeId, node_addresses: Vec<IpAddr>) -> Self {
         Self {
             env: env.clone(),
-            settings: Settings {
+            settings: std::sync::Mutex::new(Settings {
                 id,
                 addresses: node_addresses,
-                direct_routing: false,
+                direct_routing: DirectRouting::Never,
                 mtu: None,
-            },
+            }),
             nft: None,
             state: Arc::default(),
+            paths_changed: Arc::default(),
         }
     }
 
@@ -119,14 +133,42 @@ impl Vxlan {
     /// Sets whether to route to peers on the same link without the tunnel, as [`HostGateway`] does.
     /// It applies to peers that do the same, which they publish in the annotation
     /// `luthier.dev/direct-routing`. The default is `false`.
-    pub fn with_direct_routing(mut self, direct_routing: bool) -> Self {
-        self.settings.direct_routing = direct_routing;
+    ///
+    /// The link must carry pod addresses, which those of most clouds do not.
+    /// [`with_probed_routing`](Self::with_probed_routing) finds out whether it does.
+    pub fn with_direct_routing(self, direct_routing: bool) -> Self {
+        self.settings().direct_routing = if direct_routing {
+            DirectRouting::Always
+        } else {
+            DirectRouting::Never
+        };
+        self
+    }
+
+    /// Routes without the tunnel to those peers on the same link that an ICMP echo between pod
+    /// addresses has reached. It replaces [`with_direct_routing`](Self::with_direct_routing), works
+    /// with peers that use that, and needs `CAP_NET_RAW`.
+    ///
+    /// From the first `reconcile` until the overlay is dropped, tasks send and answer the probes,
+    /// and move the routes.
+    ///
+    /// # Guarantees
+    /// - Both ends leave the tunnel within a round trip of each other, and only while neither has a
+    ///   masqueraded connection to the other's pods, which the change would end.
+    /// - A direct route, also that of an earlier process, stays until three probes in a row are
+    ///   answered through the tunnel and not on the link.
+    ///
+    /// # Bounds
+    /// Each pod range on a link is probed every 5 seconds, or with more than 125 of them at 25 a
+    /// second. With retries, at most 50 probes a second go on the links.
+    pub fn with_probed_routing(self) -> Self {
+        self.settings().direct_routing = DirectRouting::Probed;
         self
     }
 
     /// Sets the MTU inside the tunnel, in bytes, for a path that carries less than the node's link.
-    pub fn with_mtu(mut self, mtu: u32) -> Self {
-        self.settings.mtu = Some(mtu);
+    pub fn with_mtu(self, mtu: u32) -> Self {
+        self.settings().mtu = Some(mtu);
         self
     }
 
@@ -136,9 +178,18 @@ impl Vxlan {
     /// # Errors
     /// If the interfaces cannot be listed.
     pub async fn pod_mtu(&self) -> Result<u32> {
-        let settings = self.settings.clone();
+        let settings = self.settings().clone();
         let read = move |netlink: &Netlink| settings.pod_mtu(netlink);
         with_netlink(&self.env, "read", "the MTU of the node's link", read).await
+    }
+
+    /// Waits until a route to a peer has changed since the last call returned. One task at a time
+    /// may wait.
+    ///
+    /// A [`PodNetwork`](crate::PodNetwork) masquerades packets to the nodes behind the tunnel, so
+    /// call its [`resync`](crate::PodNetwork::resync) then.
+    pub async fn paths_changed(&self) {
+        self.paths_changed.notified().await;
     }
 
     /// Removes the tunnel of the node `id` and its table, and keeps direct routes. Call it when
@@ -167,49 +218,98 @@ impl Vxlan {
         let closed = Self::close(env, id, nft).await;
         closed.and(HostGateway::new(env, id).teardown().await)
     }
+
+    fn settings(&self) -> MutexGuard<'_, Settings> {
+        self.settings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adopts the addresses of `own` if they have changed, or if the machine has lost the present
+    /// ones. Otherwise they may be those of an earlier run, which the node has yet to replace.
+    async fn follow_addresses(&self, before: Option<NodeRoute>, own: &NodeRoute) -> Result<()> {
+        let present = self.settings().addresses.clone();
+        if own.via.is_empty() || own.via == present {
+            return Ok(());
+        }
+
+        let has_changed = before.is_some_and(|before| before.via != own.via);
+        let is_lost = with_netlink(&self.env, "configure", "VXLAN", move |netlink| {
+            let held = netlink.addresses()?;
+            let is_held = |address: &IpAddr| held.iter().any(|(_, a)| a.addr() == *address);
+            Ok(!present.iter().all(|a| a.is_loopback() || is_held(a)))
+        });
+        if has_changed || is_lost.await? {
+            self.settings().addresses = own.via.clone();
+        }
+        Ok(())
+    }
 }
 
 #[async_trait]
 impl Overlay for Vxlan {
     fn mtu(&self, underlay: u32) -> u32 {
-        self.settings.inner_mtu(underlay)
+        self.settings().inner_mtu(underlay)
     }
 
     async fn configure(&self, own: &NodeRoute) -> Result<Annotations> {
-        self.state.lock().await.pods = Some(own.pods.clone());
-        let (addresses, direct) = (&self.settings.addresses, self.settings.direct_routing);
-        Ok(annotations::of_vxlan(own, addresses, direct))
+        let before = self.state.lock().await.own.replace(own.clone());
+        self.follow_addresses(before, own).await?;
+
+        let settings = self.settings();
+        let direct = settings.direct_routing;
+        Ok(annotations::of_vxlan(own, &settings.addresses, direct))
     }
 
     async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()> {
-        let state = self.state.clone().lock_owned().await;
-        let (settings, peers) = (self.settings.clone(), peers.to_vec());
+        let mut state = self.state.clone().lock_owned().await;
+        let settings = self.settings().clone();
+        let id = settings.id;
+        let peers = peers.to_vec();
+        let now = self.env.now();
         let prepared = with_netlink(&self.env, "reconcile", "VXLAN", move |netlink| {
-            let pods = state.pods.clone().unwrap_or_default();
-            Ok((Paths::prepare(netlink, settings, pods, peers)?, state))
+            let prepared = Paths::prepare(netlink, settings, &mut state, peers, now)?;
+            Ok((prepared, state))
         });
         let ((paths, rules), mut state) = prepared.await?;
+
         let guard = match &self.nft {
-            Some(nft) => state.guard.ensure(nft, self.settings.id, &rules).await,
+            Some(nft) => state.guard.ensure(nft, id, &rules).await,
             None => Ok(()),
         };
-        let unguarded = (self.nft.is_none() && !rules.local.is_empty()).then(|| {
-            format!("anyone who reaches UDP port {PORT} can send to pods: install nftables")
-        });
         let guarded = guard.is_ok();
         let applied = with_netlink(&self.env, "reconcile", "VXLAN", move |netlink| {
-            let (mut warnings, result) = paths.apply(netlink, state.pods.as_deref(), guarded);
-            warnings.extend(unguarded);
-            state.warned.replace(warnings);
-            result
+            Ok((paths.apply(netlink, &mut state, guarded), state))
         });
-        guard.and(applied.await)
+        let (mut applied, mut state) = applied.await?;
+        if applied.has_changed {
+            self.paths_changed.notify_one();
+        }
+
+        let context = probe::Context {
+            env: self.env.clone(),
+            id,
+            state: Arc::downgrade(&self.state),
+            paths_changed: self.paths_changed.clone(),
+        };
+        if let Err(error) = state.prober.run(&context) {
+            let warning = format!("cannot probe the link, so new peers get VXLAN: {error}");
+            applied.warnings.insert(warning);
+        }
+        if self.nft.is_none() && !rules.local.is_empty() {
+            applied.warnings.insert(format!(
+                "anyone who reaches UDP port {PORT} can send to pods: install nftables"
+            ));
+        }
+        state.warned.replace(applied.warnings);
+        let routed = applied.result;
+        guard.and(routed.map_err(|e| Error::io("reconcile", "VXLAN", e)))
     }
 
     async fn teardown(&self) -> Result<()> {
+        let id = self.settings().id;
         let mut state = self.state.lock().await;
         state.guard = Guard::Unknown;
-        Self::purge(&self.env, self.settings.id, self.nft.as_ref()).await
+        state.prober = Prober::default();
+        Self::purge(&self.env, id, self.nft.as_ref()).await
     }
 }
 

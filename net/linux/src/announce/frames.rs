@@ -1,5 +1,6 @@
 //! Ethernet frames of ARP (RFC 826, RFC 5227) and neighbor discovery (RFC 4861). No I/O.
 
+use crate::checksum::internet_checksum;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub(super) type Mac = [u8; 6];
@@ -101,14 +102,14 @@ fn advertisement(to: (Mac, Ipv6Addr), flags: u8, mac: Mac, target: Ipv6Addr) -> 
 
 /// Returns the ICMPv6 checksum, which is 0 for a message that carries the right one.
 fn checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
-    let word = |pair: &[u8]| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]);
-    let addresses = source.segments().into_iter().chain(destination.segments());
-    let words = addresses.chain(message.chunks(2).map(word));
-    let mut sum = words.map(u64::from).sum::<u64>() + message.len() as u64 + u64::from(ICMPV6);
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
+    let parts: [&[u8]; 5] = [
+        &source.octets(),
+        &destination.octets(),
+        &(message.len() as u32).to_be_bytes(),
+        &[0, ICMPV6],
+        message,
+    ];
+    internet_checksum(&parts.concat())
 }
 
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {

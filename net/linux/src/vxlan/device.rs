@@ -5,8 +5,8 @@ use crate::{
     NodeId,
     annotations::{VNI, Vtep},
     family::Family,
-    host_gateway::first_error,
-    netlink::{Link, Netlink, attributes, during, link_message, number},
+    host_gateway::{NextHop, first_error},
+    netlink::{Link, Netlink, Route, attributes, during, link_message, number},
     nfnetlink,
 };
 use ipnet::IpNet;
@@ -54,14 +54,22 @@ pub(super) fn of_sibling(
     netlink: &Netlink,
     id: NodeId,
     family: Family,
-) -> io::Result<Option<String>> {
-    let is_sibling = |link: &String| {
-        let digits = link.strip_prefix(NAME_PREFIX).and_then(|n| n.get(1..));
+) -> io::Result<Option<Link>> {
+    let is_sibling = |link: &Link| {
+        let digits = link.name.strip_prefix(NAME_PREFIX).and_then(|n| n.get(1..));
         let other = digits.and_then(|digits| digits.parse::<NodeId>().ok());
-        other.is_some_and(|other| other != id && *link == name(other, family))
+        other.is_some_and(|other| other != id && link.name == name(other, family))
     };
-    let links = netlink.links()?;
-    Ok(links.into_iter().map(|link| link.name).find(is_sibling))
+    Ok(netlink.links()?.into_iter().find(is_sibling))
+}
+
+/// Returns the route to the pods `range` through the tunnel interface `link`.
+pub(super) fn tunnel_route(id: NodeId, range: IpNet, link: u32) -> Route {
+    let address = range.network();
+    Route {
+        onlink: true,
+        ..NextHop { address, link }.route(id, range)
+    }
 }
 
 /// Returns the MTU of the link that has `address`, or that of Ethernet if it is loopback.
@@ -86,7 +94,13 @@ impl Device {
         // The alias records what cannot be changed later.
         let alias = format!("VXLAN from {local}");
         match netlink.link(&name)? {
-            Some(link) if link.alias == alias && link.mtu == mtu => {
+            Some(link) if link.alias == alias => {
+                // In place, because a new interface would end the masqueraded connections.
+                if link.mtu != mtu {
+                    let message = link_message(link.index, vec![LinkAttribute::Mtu(mtu)]);
+                    let set = netlink.change(Request::SetLink(message), 0, &[]);
+                    set.map_err(during(format!("set the MTU of {name} to {mtu}")))?;
+                }
                 return Ok(Self { link, local });
             }
             Some(link) => netlink.delete_link(&link)?,

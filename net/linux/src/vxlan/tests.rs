@@ -1,4 +1,5 @@
 pub(crate) mod lab;
+mod probes;
 
 use super::*;
 use crate::annotations::Vtep;

@@ -6,9 +6,9 @@ use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
 use luthier_env::Env;
-use luthier_net::{NetworkPlugin, NodeRanges, Overlay, ServiceDataplane, UserspaceProxy};
+use luthier_net::{NetworkPlugin, NodeRanges, ServiceDataplane, UserspaceProxy};
 use luthier_net_dns::Zone;
-use luthier_net_kube::{Announcements, DnsRecords, Policies, Ranges, Routes};
+use luthier_net_kube::{Announcements, DnsRecords, Policies, Ranges};
 use luthier_net_linux::{
     LinkAnnouncer, Mode, Nft, NftPolicies, NftServices, NodeId, PodNetwork as Engine,
     PodNetworkOptions, Vxlan,
@@ -26,7 +26,7 @@ pub(super) struct Opened {
     pub(super) nft: Option<Nft>,
     pub(super) dns_addresses: Vec<IpAddr>,
     id: NodeId,
-    overlay: Option<Arc<dyn Overlay>>,
+    overlay: overlay::Chosen,
 }
 
 /// Opens the pod network and adds its controllers to `runner`. `addresses` are those at which the
@@ -121,10 +121,7 @@ async fn add_loops(
         }
     };
     runner.add(ranges, Options::default());
-    if let Some(overlay) = &opened.overlay {
-        let routes = Routes::new(informers, name, overlay.clone());
-        runner.add(routes, Options::default());
-    }
+    opened.overlay.add_loops(cx, &opened.engine, runner);
     if !cx.network.no_load_balancers {
         let announcer = Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
         let announcements = Announcements::new(informers, name, announcer);

@@ -2,9 +2,23 @@
 
 use super::Context;
 use crate::OverlayKind;
+use luthier_core::{Options, Runner};
+use luthier_env::{Env, error_chain};
 use luthier_net::{Overlay, Result};
-use luthier_net_linux::{HostGateway, Nft, NodeId, Vxlan};
-use std::sync::Arc;
+use luthier_net_kube::Routes;
+use luthier_net_linux::{HostGateway, Nft, NodeId, PodNetwork, Vxlan};
+use std::{sync::Arc, time::Duration};
+
+/// The pause between two updates of masquerading, in which changes of paths add up.
+const MASQUERADE_PAUSE: Duration = Duration::from_millis(200);
+
+/// The node's overlay.
+#[derive(Clone, Debug)]
+pub(super) enum Chosen {
+    Vxlan(Arc<Vxlan>),
+    HostGateway(Arc<HostGateway>),
+    None,
+}
 
 /// Returns the node's overlay, and the pods' MTU unless it is that of the link. Removes what an
 /// earlier run with another overlay has left.
@@ -12,18 +26,23 @@ pub(super) async fn choose(
     cx: &Context,
     id: NodeId,
     nft: Option<&Nft>,
-) -> Result<(Option<Arc<dyn Overlay>>, Option<u32>)> {
+) -> Result<(Chosen, Option<u32>)> {
     let (env, mtu) = (&cx.env, cx.settings.mtu);
-    let is_direct = match cx.network.overlay.unwrap_or_default() {
-        OverlayKind::Auto => true,
-        OverlayKind::Vxlan => false,
+    let vxlan = Vxlan::new(env, id, cx.addresses.clone());
+    let mut vxlan = match cx.network.overlay.unwrap_or_default() {
+        OverlayKind::Auto => vxlan.with_probed_routing(),
+        OverlayKind::Vxlan => vxlan,
         OverlayKind::HostGateway => {
             Vxlan::close(env, id, nft).await?;
-            return Ok((Some(Arc::new(HostGateway::new(env, id))), mtu));
+            let routes = Arc::new(HostGateway::new(env, id));
+            return Ok((Chosen::HostGateway(routes), mtu));
         }
-        OverlayKind::None => return Vxlan::purge(env, id, nft).await.map(|()| (None, mtu)),
+        OverlayKind::None => {
+            Vxlan::purge(env, id, nft).await?;
+            return Ok((Chosen::None, mtu));
+        }
     };
-    let mut vxlan = Vxlan::new(env, id, cx.addresses.clone()).with_direct_routing(is_direct);
+
     if let Some(nft) = nft {
         vxlan = vxlan.with_nft(nft.clone());
     }
@@ -34,5 +53,46 @@ pub(super) async fn choose(
         }
         None => vxlan.pod_mtu().await?,
     };
-    Ok((Some(Arc::new(vxlan)), Some(mtu)))
+    Ok((Chosen::Vxlan(Arc::new(vxlan)), Some(mtu)))
+}
+
+impl Chosen {
+    pub(super) fn overlay(&self) -> Option<Arc<dyn Overlay>> {
+        match self {
+            Self::Vxlan(vxlan) => Some(vxlan.clone()),
+            Self::HostGateway(routes) => Some(routes.clone()),
+            Self::None => None,
+        }
+    }
+
+    /// Adds the loops that keep the routes to other nodes, and the masquerading that depends on them.
+    pub(super) fn add_loops(&self, cx: &Context, engine: &PodNetwork, runner: &mut Runner) {
+        if let Some(overlay) = self.overlay() {
+            let routes = Routes::new(&cx.informers, &cx.name, overlay);
+            runner.add(routes, Options::default());
+        }
+
+        if let Self::Vxlan(vxlan) = self.clone() {
+            let engine = engine.clone();
+            runner.service("masquerading", |env, stop| async move {
+                luthier_env::select! {
+                    () = stop.cancelled() => {}
+                    () = follow_paths(&env, &vxlan, &engine) => {}
+                }
+            });
+        }
+    }
+}
+
+/// A pod's packets to a node behind the tunnel must be masqueraded at once: a link that checks
+/// addresses drops them otherwise, and conntrack keeps that choice for the whole connection.
+async fn follow_paths(env: &Env, vxlan: &Vxlan, engine: &PodNetwork) {
+    loop {
+        vxlan.paths_changed().await;
+        // The engine's own repair tries again, and reports a failure that lasts.
+        if let Err(error) = engine.resync().await {
+            tracing::debug!("{}", error_chain(&error));
+        }
+        env.sleep(MASQUERADE_PAUSE).await;
+    }
 }
