@@ -86,6 +86,9 @@ macro_rules! forward {
             async fn verify(&self) -> Result<()> {
                 (**self).verify().await
             }
+            async fn set_node_addresses(&self, addresses: &crate::NodeAddresses) -> Result<()> {
+                (**self).set_node_addresses(addresses).await
+            }
             async fn clear(&self) -> Result<()> {
                 (**self).clear().await
             }

@@ -50,6 +50,7 @@ mod compat;
 mod error;
 mod forward;
 mod ipam;
+mod node_addresses;
 mod overlay;
 mod policy;
 mod service;
@@ -70,6 +71,7 @@ pub use attach::{
 pub use compat::{Allow, Place};
 pub use error::{Error, ErrorKind, Result};
 pub use ipam::{AddressRequest, DiskIpam, Ipam, Lease, MemoryIpam};
+pub use node_addresses::NodeAddresses;
 pub use overlay::{FlatNetwork, NodeRoute, Overlay};
 pub use policy::{AllowRule, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange};
 pub use service::{

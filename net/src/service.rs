@@ -1,4 +1,4 @@
-use crate::{Error, ErrorKind, Protocol, Result};
+use crate::{Error, ErrorKind, NodeAddresses, Protocol, Result};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use std::{
@@ -62,6 +62,19 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
     async fn verify(&self) -> Result<()> {
         let kind = ErrorKind::Unsupported("this dataplane cannot read its state back".into());
         Err(Error::new(kind, "verify", "services"))
+    }
+
+    /// Replaces the node's addresses. Call [`resync`](Self::resync) next, which puts them in force.
+    ///
+    /// A load balancer frontend at a primary address is also served at its
+    /// [`aliases`](NodeAddresses::aliases), unless another frontend has that address and port.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`], the default, if the dataplane's addresses are fixed.
+    async fn set_node_addresses(&self, addresses: &NodeAddresses) -> Result<()> {
+        let _ = addresses;
+        let kind = ErrorKind::Unsupported("this dataplane's addresses are fixed".into());
+        Err(Error::new(kind, "set", "the addresses of node ports"))
     }
 
     /// Removes everything that this dataplane, or an earlier run of it, has set up.

@@ -1,5 +1,5 @@
 use crate::{
-    Error, ErrorKind, Frontend, FrontendKind, IpFamily, Protocol, Result, Service,
+    Error, ErrorKind, Frontend, FrontendKind, IpFamily, NodeAddresses, Protocol, Result, Service,
     ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
@@ -35,6 +35,7 @@ mod udp;
 /// A load balancer frontend on a node's address yields to the machine's other programs. If its port
 /// cannot be opened, that is logged and tried again by `verify`. Without local ranges, pods are
 /// taken to share the machine's ports, and a port that an endpoint also has is left free for them.
+/// The ports on [secondary](NodeAddresses::is_secondary) addresses yield in the same way.
 ///
 /// # Bounds
 /// - 16,384 TCP connections. Further ones wait in the kernel's accept queue.
@@ -42,7 +43,6 @@ mod udp;
 #[derive(Debug)]
 pub struct UserspaceProxy {
     env: Env,
-    addresses: Vec<IpAddr>,
     local_ranges: Vec<IpNet>,
     /// Serializes changes. New connections do not take this lock.
     inner: tokio::sync::Mutex<Inner>,
@@ -51,9 +51,10 @@ pub struct UserspaceProxy {
 
 #[derive(Debug, Default)]
 struct Inner {
+    addresses: NodeAddresses,
     state: ServiceState,
     ports: BTreeMap<(Protocol, SocketAddr), Port>,
-    /// The load balancer frontends that could not be opened, which has been logged.
+    /// The optional ports that could not be opened, which has been logged.
     blocked: BTreeSet<(Protocol, SocketAddr)>,
 }
 
@@ -81,9 +82,11 @@ impl UserspaceProxy {
     pub fn new(env: &Env, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         Self {
             env: env.clone(),
-            addresses: addresses.into_iter().collect(),
             local_ranges: vec![],
-            inner: tokio::sync::Mutex::default(),
+            inner: tokio::sync::Mutex::new(Inner {
+                addresses: NodeAddresses::new(addresses),
+                ..Inner::default()
+            }),
             connections: Arc::new(tokio::sync::Semaphore::new(16_384)),
         }
     }
@@ -98,28 +101,36 @@ impl UserspaceProxy {
     }
 
     /// Returns the addresses that a frontend listens on.
-    fn listeners(&self, frontend: &Frontend) -> Vec<SocketAddr> {
+    fn listeners(&self, inner: &Inner, frontend: &Frontend, kind: FrontendKind) -> Vec<SocketAddr> {
+        let node = &inner.addresses;
         let in_range = |address: &IpAddr| self.local_ranges.iter().any(|r| r.contains(address));
         let of_family = |address: &IpAddr| {
             let family = frontend.family;
             family.is_none_or(|family| family == IpFamily::of(*address))
         };
-        let addresses = match frontend.address {
-            Some(address) if self.addresses.contains(&address) || in_range(&address) => {
-                vec![address]
+        let is_unclaimed = |address: &IpAddr| {
+            let other = Frontend::address(*address, frontend.protocol, frontend.port);
+            !inner.state.services.contains_key(&other)
+        };
+
+        let addresses: Vec<IpAddr> = match frontend.address {
+            Some(address) if kind == FrontendKind::LoadBalancer && node.contains(address) => {
+                let aliases = node.aliases(address).filter(is_unclaimed);
+                aliases.chain([address]).collect()
             }
+            Some(address) if node.contains(address) || in_range(&address) => vec![address],
             Some(_) => vec![],
-            None => self.addresses.iter().copied().filter(of_family).collect(),
+            None => node.node_ports.iter().copied().filter(of_family).collect(),
         };
         let with_port = |address| SocketAddr::new(address, frontend.port);
         addresses.into_iter().map(with_port).collect()
     }
 
-    /// Returns the sockets that `state` needs, each with the endpoints that it may connect to.
-    fn wanted(&self, state: &ServiceState) -> BTreeMap<(Protocol, SocketAddr), Service> {
+    /// Returns the sockets that the state needs, each with the endpoints that it may connect to.
+    fn wanted(&self, inner: &Inner) -> BTreeMap<(Protocol, SocketAddr), Service> {
         let mut wanted = BTreeMap::new();
-        for (frontend, service) in &state.services {
-            let listeners = self.listeners(frontend);
+        for (frontend, service) in &inner.state.services {
+            let listeners = self.listeners(inner, frontend, service.kind);
             // Forwarding to the other endpoints instead could loop between two nodes' proxies.
             let mut endpoints = service.endpoints.iter();
             let self_served = endpoints.any(|e| listeners.contains(&dialed(e.address)));
@@ -142,7 +153,7 @@ impl UserspaceProxy {
 
     /// Opens and closes ports to match `inner.state`, and reports those that cannot be opened.
     async fn sync_ports(&self, inner: &mut Inner, op: &'static str) -> Result<()> {
-        let wanted = self.wanted(&inner.state);
+        let wanted = self.wanted(inner);
         let closing = inner
             .ports
             .extract_if(.., |socket, _| !wanted.contains_key(socket));
@@ -158,15 +169,17 @@ impl UserspaceProxy {
                 continue;
             }
             let balancer = Arc::new(Balancer::new(&self.env, &service));
+            let is_optional = service.kind == FrontendKind::LoadBalancer
+                || inner.addresses.is_secondary(address.ip());
             match self.open(protocol, address, &balancer) {
                 Ok(task) => {
                     let port = Port { balancer, task };
                     inner.ports.insert((protocol, address), port);
                 }
-                Err(e) if service.kind == FrontendKind::LoadBalancer => {
+                Err(e) if is_optional => {
                     if !logged.contains(&(protocol, address)) {
                         let name = &service.name;
-                        tracing::warn!("cannot serve the load balancer {name} at {address}: {e}");
+                        tracing::warn!("cannot serve the Service {name} at {address}: {e}");
                     }
                     inner.blocked.insert((protocol, address));
                 }
@@ -234,6 +247,11 @@ impl ServiceDataplane for UserspaceProxy {
         let mut inner = self.inner.lock().await;
         inner.state = full.clone();
         self.sync_ports(&mut inner, "resync").await
+    }
+
+    async fn set_node_addresses(&self, addresses: &NodeAddresses) -> Result<()> {
+        self.inner.lock().await.addresses = addresses.clone();
+        Ok(())
     }
 
     /// Only opens the ports that were blocked: no other process can remove the listeners.

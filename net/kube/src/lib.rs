@@ -54,4 +54,4 @@ pub use dns::DnsRecords;
 pub use load_balancer::{AddressPool, Announcements, LoadBalancers};
 pub use nodes::{Ranges, Routes};
 pub use policy::{Policies, PolicyKey, UnenforcedPolicies};
-pub use services::{Services, SyncKey};
+pub use services::{NodePortAddresses, Services, SyncKey};

@@ -303,7 +303,7 @@ fn watch_nodes<T: PartialEq + 'static>(
 }
 
 /// Returns the node called `name`, and all others.
-fn split(nodes: &Objects<Node>, name: &str) -> (Option<NodeRoute>, Vec<NodeRoute>) {
+pub(crate) fn split(nodes: &Objects<Node>, name: &str) -> (Option<NodeRoute>, Vec<NodeRoute>) {
     let mut routes = Vec::from_iter(nodes.list().iter().map(|node| route(node)));
     let own = routes.iter().position(|route| route.node == name);
     (own.map(|at| routes.remove(at)), routes)
@@ -313,7 +313,7 @@ fn annotated_route(node: &Node) -> NodeRoute {
     route(node).with_annotations(node.metadata.annotations.clone().unwrap_or_default())
 }
 
-fn route(node: &Node) -> NodeRoute {
+pub(crate) fn route(node: &Node) -> NodeRoute {
     let pods = node.spec.iter().flat_map(|spec| match &spec.pod_cidrs {
         Some(all) if !all.is_empty() => &all[..],
         _ => spec.pod_cidr.as_slice(),

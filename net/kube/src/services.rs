@@ -1,14 +1,21 @@
-use crate::{endpoints::LocalNode, health::HealthServer, sync::lock, tracker::ChangeTracker};
+mod addresses;
+
+pub use addresses::NodePortAddresses;
+
+use crate::{
+    endpoints::LocalNode, health::HealthServer, nodes::route, sync::lock, tracker::ChangeTracker,
+};
+use addresses::Follower;
 use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{
     core::v1::{Node, Service},
     discovery::v1::EndpointSlice,
 };
-use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
 use luthier_env::MonotonicTime;
 use luthier_kube::{Informers, Objects};
-use luthier_net::{Error, ErrorKind, ServiceDataplane};
+use luthier_net::{Error, ErrorKind, NodeAddresses, ServiceDataplane};
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},
@@ -61,6 +68,9 @@ pub struct Services {
     /// `None` until the dataplane is known to have the table's state.
     sync_times: Mutex<Option<SyncTimes>>,
     nodes: Option<Objects<Node>>,
+    follower: Option<Arc<Follower>>,
+    /// The addresses that the dataplane was last given.
+    addresses: Mutex<Option<NodeAddresses>>,
     health: Option<Mutex<HealthServer>>,
     /// Keeps the caches alive.
     _informers: Option<Informers>,
@@ -104,6 +114,8 @@ impl Services {
             tracker: Arc::new(Mutex::new(ChangeTracker::new(local_node))),
             sync_times: Mutex::default(),
             nodes: None,
+            follower: None,
+            addresses: Mutex::default(),
             health: None,
             _informers: None,
         }
@@ -129,6 +141,24 @@ impl Services {
     /// [`on_node`](Self::on_node) names. Without this, only node hints are followed.
     pub fn with_topology(mut self, nodes: Objects<Node>) -> Self {
         self.nodes = Some(nodes);
+        self
+    }
+
+    /// Serves node ports and health checks on the addresses of this machine that `choice` selects,
+    /// which are read every 3 seconds. The node's own addresses then follow the InternalIPs of the
+    /// Node `name`. Call it after [`on_node`](Self::on_node).
+    ///
+    /// The addresses and pod ranges of other Nodes are left out, and so are all but 64 further
+    /// addresses. A dataplane without [`set_node_addresses`](ServiceDataplane::set_node_addresses)
+    /// keeps its addresses under [`NodePortAddresses::All`], and otherwise gets no Service.
+    pub fn with_node_port_addresses(
+        mut self,
+        nodes: Objects<Node>,
+        name: impl Into<String>,
+        choice: NodePortAddresses,
+    ) -> Self {
+        let primary = lock(&self.tracker).local_node.addresses.clone();
+        self.follower = Some(Arc::new(Follower::new(name.into(), nodes, choice, primary)));
         self
     }
 
@@ -165,14 +195,37 @@ impl ControlLoop for Services {
             let changed = move |delta| lock(&tracker).node(delta).then_some(SyncKey);
             sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
         }
+        if let Some(follower) = self.follower.clone() {
+            let nodes = follower.nodes.subscribe();
+            sources.stream(nodes.map(move |delta| match delta {
+                Delta::Upsert { old, new }
+                    if new.metadata.name.as_ref() == Some(&follower.node)
+                        && old.as_deref().map(route) != Some(route(&new)) =>
+                {
+                    follower.expire();
+                    vec![SyncKey]
+                }
+                // The other Nodes are known now, and with them the addresses to leave out.
+                Delta::Synced => {
+                    follower.expire();
+                    vec![SyncKey]
+                }
+                _ => vec![],
+            }));
+        }
     }
 
     async fn reconcile(&self, cx: &Ctx, _: &SyncKey) -> Result<Next, Error> {
         let synced = self.sync(cx).await;
         if let Some(health) = &self.health {
             let tracker = lock(&self.tracker);
-            let (addresses, checks) = (&tracker.local_node.addresses, &tracker.health_checks);
-            lock(health).sync(&cx.env, addresses, checks, synced.is_ok());
+            let followed = lock(&self.addresses);
+            let addresses = match &*followed {
+                Some(addresses) => &addresses.node_ports,
+                None if self.follower.is_some() => return synced,
+                None => &tracker.local_node.addresses,
+            };
+            lock(health).sync(&cx.env, addresses, &tracker.health_checks, synced.is_ok());
         }
         synced
     }
@@ -185,6 +238,11 @@ impl ControlLoop for Services {
 
 impl Services {
     async fn sync(&self, cx: &Ctx) -> Result<Next, Error> {
+        if let Some(follower) = &self.follower {
+            let followed = self.follow_addresses(cx, follower).await;
+            followed.inspect_err(|_| follower.expire())?;
+        }
+
         let delta = lock(&self.tracker).take_delta();
         // Taken, because the dataplane's state is unknown if this call is dropped.
         let mut sync_times = lock(&self.sync_times).take();
@@ -214,6 +272,30 @@ impl Services {
         };
         *lock(&self.sync_times) = Some(times);
         Ok(Next::After(times.verify_at - now))
+    }
+
+    /// Gives the dataplane the node's addresses if they have changed, and requests a resync.
+    async fn follow_addresses(&self, cx: &Ctx, follower: &Follower) -> Result<(), Error> {
+        let polled = follower.poll(&cx.env).await;
+        let Some(addresses) = polled.filter(|new| Some(new) != lock(&self.addresses).as_ref())
+        else {
+            return Ok(());
+        };
+
+        *lock(&self.sync_times) = None;
+        match self.dataplane.set_node_addresses(&addresses).await {
+            // The default restricts nothing, so a dataplane may keep the addresses that it has.
+            Err(error)
+                if matches!(error.kind, ErrorKind::Unsupported(_))
+                    && follower.choice == NodePortAddresses::All => {}
+            result => result?,
+        }
+
+        let loopback = addresses.node_ports.iter().filter(|a| a.is_loopback());
+        let local = addresses.primary.iter().chain(loopback).copied();
+        lock(&self.tracker).set_addresses(local.collect());
+        *lock(&self.addresses) = Some(addresses);
+        Ok(())
     }
 
     /// Returns `None` if the dataplane needs a resync.

@@ -12,6 +12,7 @@ use luthier_kube::{ObjectKey, key_of};
 use luthier_net::{Frontend, Service as Target, ServiceDelta, ServiceState};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -97,6 +98,14 @@ impl ChangeTracker {
         self.local_node.zone = zone.cloned();
         self.changed.extend(self.services.keys().cloned());
         true
+    }
+
+    /// Replaces the addresses at which an endpoint without a node name is local.
+    pub(crate) fn set_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
+        if addresses != self.local_node.addresses {
+            self.local_node.addresses = addresses;
+            self.changed.extend(self.services.keys().cloned());
+        }
     }
 
     /// Applies the pending changes to the desired state, and returns their delta. Returns `None` if

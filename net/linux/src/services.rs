@@ -14,7 +14,10 @@ use elements::NodeAddresses;
 use ipnet::IpNet;
 use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, Result, ServiceDataplane, ServiceDelta, ServiceState};
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 use table::Table;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -37,7 +40,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 ///   service keeps client addresses.
 /// - A frontend without endpoints, and any other port of a ClusterIP, rejects connections.
 /// - UDP flows to an endpoint that no longer serves are deleted from conntrack.
-/// - Node ports are served on the node's addresses, and on 127.0.0.1 for the node itself.
+/// - Node ports are served on the node's addresses, and on 127.0.0.1 for the node itself, until
+///   [`set_node_addresses`](ServiceDataplane::set_node_addresses) chooses others. Only a change of
+///   the primary addresses reloads the rules, which delays new connections and ends affinities.
 ///
 /// # Assumptions
 /// Linux 5.9 and `CAP_NET_ADMIN`. The node has a route to the service ranges. Endpoints on
@@ -70,6 +75,8 @@ impl NftServices {
         addresses: impl IntoIterator<Item = IpAddr>,
     ) -> Result<Self> {
         let name = table_name(id);
+        let mut addresses = luthier_net::NodeAddresses::new(addresses);
+        addresses.node_ports.insert(Ipv4Addr::LOCALHOST.into());
         let table = Table::open(&name, NodeAddresses::new(addresses))?;
         Ok(Self {
             env: env.clone(),
@@ -173,6 +180,12 @@ impl ServiceDataplane for NftServices {
     /// Reads the table back only if another program has changed nftables since the last check.
     async fn verify(&self) -> Result<()> {
         self.locked(Table::verify).await
+    }
+
+    async fn set_node_addresses(&self, addresses: &luthier_net::NodeAddresses) -> Result<()> {
+        let node = NodeAddresses::new(addresses.clone());
+        self.lock().await.set_node(node);
+        Ok(())
     }
 
     async fn clear(&self) -> Result<()> {

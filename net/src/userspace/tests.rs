@@ -308,3 +308,26 @@ async fn load_balancer_leaves_the_port_of_its_endpoints_free_for_a_pod_on_this_n
     proxy.resync(&state).await.unwrap();
     TcpListener::bind((address, 8080)).await.unwrap();
 }
+
+#[tokio::test]
+async fn node_port_moves_to_new_addresses_and_keeps_its_connections() {
+    let env = Env::real();
+    let endpoint = server(&env).await;
+    let (old, new) = (own_address(), own_address());
+    let proxy = UserspaceProxy::new(&env, [old]);
+    let node_port = Frontend::node_port(Protocol::Tcp, 30_080);
+    let state = ServiceState::new(1, [(node_port, Service::new("web", [endpoint]))]);
+    proxy.resync(&state).await.unwrap();
+    let mut established = TcpStream::connect((old, 30_080)).await.unwrap();
+    read_line(&mut established).await.unwrap();
+
+    let addresses = NodeAddresses::new([old]).with_node_ports([new]);
+    proxy.set_node_addresses(&addresses).await.unwrap();
+    proxy.resync(&state).await.unwrap();
+
+    let mut moved = TcpStream::connect((new, 30_080)).await.unwrap();
+    assert_eq!(read_line(&mut moved).await, Some(endpoint.to_string()));
+    assert!(TcpStream::connect((old, 30_080)).await.is_err());
+    established.write_all(b"still\n").await.unwrap();
+    assert_eq!(read_line(&mut established).await.as_deref(), Some("still"));
+}

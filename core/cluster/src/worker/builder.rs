@@ -343,6 +343,14 @@ impl Builder {
         self
     }
 
+    /// Selects the addresses of the machine on which node ports answer, and the ports of load
+    /// balancers beside the node's own address. The default is all of them.
+    pub fn with_node_port_addresses(mut self, choice: luthier_net_kube::NodePortAddresses) -> Self {
+        let what = "`with_node_port_addresses`";
+        (self.mistake).set(&mut self.settings.node_port_addresses, choice, what);
+        self
+    }
+
     /// Sets the directory with the network configuration for [`NetworkKind::Cni`]. The default is
     /// `/etc/cni/net.d`.
     pub fn with_cni_conf_dir(mut self, dir: impl Into<PathBuf>) -> Self {

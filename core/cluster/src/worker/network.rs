@@ -132,6 +132,12 @@ fn check_options(settings: &Settings) -> Result<(), Error> {
             "`with_service_dataplane` conflicts with `without_service_proxy`: remove one of them",
         ));
     }
+    if settings.node_port_addresses.is_some() && settings.own_network().no_proxy {
+        return refuse("`with_node_port_addresses`", "--nodeport-addresses", &|w| {
+            let other = w.pick("`without_service_proxy`", "--disable-kube-proxy");
+            format!("conflicts with {other}: configure the program that serves node ports instead")
+        });
+    }
     let why = match (settings.mtu, kind) {
         (Some(_), None | Some(NetworkKind::Host | NetworkKind::Cni)) => {
             "applies to the networks ptp, bridge and macvlan only; a plugin has its own setting"
@@ -247,6 +253,8 @@ impl Network {
                 services =
                     (services.on_node(&cx.name, addresses)).with_topology(cx.informers.all());
             }
+            let choice = settings.node_port_addresses.clone().unwrap_or_default();
+            let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);
             runner.add(services.with_health_checks(), Options::default());
         }
         if cx.network.no_load_balancers || !pods.as_ref().is_some_and(|pods| pods.is_built_in) {

@@ -107,6 +107,7 @@ pub(super) struct Settings {
     pub(super) cluster_dns: Option<IpAddr>,
     pub(super) cluster_network: Option<ClusterNetwork>,
     pub(super) mtu: Option<u32>,
+    pub(super) node_port_addresses: Option<luthier_net_kube::NodePortAddresses>,
     pub(super) cni_conf_dir: Option<PathBuf>,
     pub(super) cni_bin_dirs: Vec<PathBuf>,
     pub(super) cni_timeout: Option<Duration>,

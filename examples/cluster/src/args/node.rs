@@ -1,7 +1,7 @@
 //! The flags of a node's network, storage and registries.
 
 use clap::{Args, ValueEnum};
-use luthier::{ClusterNetwork, OverlayKind};
+use luthier::{ClusterNetwork, OverlayKind, net_kube::NodePortAddresses};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 #[derive(Args, Clone, Debug)]
@@ -26,6 +26,10 @@ pub(crate) struct NetworkArgs {
     /// auto]
     #[arg(long, value_name = "BACKEND", value_enum, alias = "overlay")]
     flannel_backend: Option<Backend>,
+    /// Addresses on which node ports answer: comma-separated CIDRs, or `primary` for the node's
+    /// own [default: all addresses of the machine]
+    #[arg(long, value_name = "CIDRS")]
+    pub(crate) nodeport_addresses: Option<NodePortAddresses>,
     /// Leave Services to another program, such as kube-proxy. On a server, saved in the cluster
     #[arg(long)]
     disable_kube_proxy: bool,
@@ -69,7 +73,7 @@ impl NetworkArgs {
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 enum Backend {
-    /// Plain routes to nodes on the same link, VXLAN to the others
+    /// Plain routes where a probe shows that the link carries pod addresses, otherwise VXLAN
     Auto,
     /// VXLAN to every node, on UDP port 8472
     Vxlan,

@@ -2,6 +2,8 @@
 //!
 //! Each module prepares one kind of machine, in network namespaces of its own.
 
+mod links;
+
 use crate::{
     applications::nginx,
     testbed::Testbed,

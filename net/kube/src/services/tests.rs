@@ -147,6 +147,23 @@ async fn local_traffic_policy_and_session_affinity_are_applied() {
     assert_eq!(target.name, "a/web:http");
 }
 
+#[tokio::test(start_paused = true)]
+async fn dataplane_with_fixed_addresses_gets_services_only_if_node_ports_are_unrestricted() {
+    for (choice, expected) in [
+        (NodePortAddresses::All, set(["192.0.2.1:80"])),
+        (NodePortAddresses::Primary, set([])),
+    ] {
+        let nodes = Arc::new(MemoryCache::<ObjectKey, Node>::synced());
+        let configure = |services: Services| services.with_node_port_addresses(nodes, "a", choice);
+        let harness = Harness::start_with(Env::simulated(1), |dataplane| dataplane, configure);
+
+        harness.service(spec());
+        harness.slice("web-1", 80, &[("192.0.2.1", true)]);
+
+        assert_eq!(harness.reached().await, expected);
+    }
+}
+
 /// A dataplane that rejects its first delta, as if it had lost its state.
 #[derive(Debug)]
 struct RejectsFirstDelta(Arc<MemoryServices>, AtomicBool);

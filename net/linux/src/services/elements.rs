@@ -7,7 +7,6 @@ use crate::nfnetlink;
 use ipnet::IpNet;
 use luthier_net::{Endpoint, Frontend, FrontendKind, IpFamily, Protocol, Service, ServiceState};
 use std::{
-    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
 };
@@ -156,44 +155,50 @@ impl Target {
     }
 }
 
-/// The addresses that node ports are served on.
+/// The node's addresses, as far as the table can serve them.
 #[derive(Clone, Debug)]
-pub(super) struct NodeAddresses(BTreeSet<IpAddr>);
+pub(super) struct NodeAddresses(luthier_net::NodeAddresses);
 
 impl NodeAddresses {
-    pub(super) fn new(addresses: impl IntoIterator<Item = IpAddr>) -> Self {
-        let mut all = BTreeSet::from_iter(addresses);
+    pub(super) fn new(mut addresses: luthier_net::NodeAddresses) -> Self {
+        if addresses.node_ports.iter().any(IpAddr::is_loopback) {
+            addresses.node_ports.insert(Ipv4Addr::LOCALHOST.into());
+        }
         // IPv6 has no route_localnet, so nothing can be forwarded from ::1.
-        all.retain(|address| {
+        let is_servable = |address: &IpAddr| {
             !address.is_unspecified() && (address.is_ipv4() || !address.is_loopback())
-        });
-        all.insert(Ipv4Addr::LOCALHOST.into());
-        Self(all)
+        };
+        addresses.primary.retain(is_servable);
+        addresses.node_ports.retain(is_servable);
+        Self(addresses)
     }
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {
-        self.0.contains(&address)
+        self.0.contains(address) || address == Ipv4Addr::LOCALHOST
     }
 
-    /// Iterates over the addresses of `family` that are not loopback.
+    /// Iterates over the primary addresses of `family` that are not loopback.
     pub(super) fn routable(&self, family: IpFamily) -> impl Iterator<Item = IpAddr> {
-        let all = self.0.iter().copied();
+        let all = self.0.primary.iter().copied();
         all.filter(move |address| IpFamily::of(*address) == family && !address.is_loopback())
     }
 
-    /// Returns the targets that `frontend` claims.
+    /// Returns the targets that `frontend` may claim.
     pub(super) fn targets(&self, frontend: &Frontend) -> impl Iterator<Item = Target> {
-        let node = self.0.iter().copied().filter(|address| {
+        let node_ports = self.0.node_ports.iter().copied().filter(|address| {
             let family = IpFamily::of(*address);
             frontend.address.is_none() && frontend.family.is_none_or(|wanted| wanted == family)
         });
-        node.chain(frontend.address).map(|address| Target {
+        let aliases = frontend.address.into_iter().flat_map(|a| self.0.aliases(a));
+        let all = node_ports.chain(aliases).chain(frontend.address);
+        all.map(|address| Target {
             protocol: frontend.protocol,
             address: SocketAddr::new(address, frontend.port),
         })
     }
 
-    /// Returns the service that has `target`: by address, or else by node port.
+    /// Returns the service that has `target`: by address, or else as the alias of a load balancer,
+    /// or else by node port.
     pub(super) fn resolve<'a>(
         &'a self,
         state: &'a ServiceState,
@@ -206,15 +211,29 @@ impl NodeAddresses {
             service,
             kind,
         };
-        if let Some(service) = state.services.get(&Frontend::address(ip, protocol, port)) {
+        let at = |address| {
+            state
+                .services
+                .get(&Frontend::address(address, protocol, port))
+        };
+        if let Some(service) = at(ip) {
             return Some(route(service, service.kind));
         }
+
+        let primary = self.0.primary.iter().copied();
+        let mut aliased = primary
+            .filter(|primary| IpFamily::of(*primary) == target.family() && self.0.is_secondary(ip))
+            .filter_map(at);
+        if let Some(service) = aliased.find(|service| service.kind == FrontendKind::LoadBalancer) {
+            return Some(route(service, service.kind));
+        }
+
         let node_ports = [
             Frontend::node_port_of(target.family(), protocol, port),
             Frontend::node_port(protocol, port),
         ];
         let service = node_ports.iter().find_map(|f| state.services.get(f));
-        let service = service.filter(|_| self.contains(ip))?;
+        let service = service.filter(|_| self.0.node_ports.contains(&ip))?;
         Some(route(service, FrontendKind::NodePort))
     }
 
@@ -222,7 +241,7 @@ impl NodeAddresses {
     /// for pods to reach what listens on the node's loopback.
     fn can_reach(&self, endpoint: IpAddr) -> bool {
         match endpoint.is_loopback() {
-            true => endpoint.is_ipv4() && self.0.iter().all(IpAddr::is_loopback),
+            true => endpoint.is_ipv4() && self.0.primary.iter().all(IpAddr::is_loopback),
             false => !endpoint.is_unspecified(),
         }
     }

@@ -1,4 +1,4 @@
-//! The rules of the table, as an nft script. They depend on the node's addresses alone.
+//! The rules of the table, as an nft script. They depend on the node's primary addresses alone.
 //!
 //! Everything but the loopback rewrite is in NAT chains, which see only the first packet of a
 //! connection. No packet or connection mark is used, and no verdict map grows with the number of

@@ -80,6 +80,13 @@ impl Table {
         rules::script(&self.name, &self.node, false)
     }
 
+    /// Replaces the node's addresses for the next resync.
+    pub(super) fn set_node(&mut self, node: NodeAddresses) {
+        self.script = rules::script(&self.name, &node, true);
+        self.node = node;
+        self.forget();
+    }
+
     /// Marks the kernel's table as unknown, so that everything but a resync fails.
     pub(super) fn forget(&mut self) {
         self.loaded = false;

@@ -296,7 +296,7 @@ fn sysctl(name: &str, value: &str) {
     fs::write(format!("/proc/sys/net/{name}"), value).unwrap();
 }
 
-fn run_ip(commands: &str) {
+pub(super) fn run_ip(commands: &str) {
     let mut ip = Command::new("ip");
     let mut ip = ip
         .args(["-batch", "-"])
