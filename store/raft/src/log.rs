@@ -465,7 +465,9 @@ fn corrupt_record(name: &str, at: usize, after: Revision, next: Option<Revision>
 }
 
 fn lost_revisions(after: Revision, next: Option<Revision>) -> String {
-    match next {
+    // A record has the revision from before its entries are applied, so the next one may have the
+    // same. It then sets no upper bound.
+    match next.filter(|next| *next > after) {
         Some(next) => format!("revisions {} to {next} may be lost", after.next()),
         None => format!("revisions from {} on may be lost", after.next()),
     }

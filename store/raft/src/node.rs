@@ -570,7 +570,11 @@ impl slog::Drain for TracingDrain {
     ) -> std::result::Result<(), slog::Never> {
         match record.level() {
             slog::Level::Critical | slog::Level::Error => tracing::error!("{}", record.msg()),
-            slog::Level::Warning => tracing::warn!("{}", record.msg()),
+            slog::Level::Warning => match record.msg().to_string() {
+                // A member that restarts replays its membership changes, and campaigns afterwards.
+                text if text.starts_with("cannot campaign") => tracing::debug!("{text}"),
+                text => tracing::warn!("{text}"),
+            },
             _ => tracing::trace!("{}", record.msg()),
         }
         Ok(())

@@ -147,6 +147,14 @@ fn flipped_bit_is_detected_and_the_error_names_the_revisions() {
 }
 
 #[test]
+fn lost_revisions_are_never_a_range_that_runs_backwards() {
+    let lost = |after, next| lost_revisions(Revision(after), Some(Revision(next)));
+
+    assert_eq!(lost(355, 355), "revisions from 356 on may be lost");
+    assert_eq!(lost(355, 357), "revisions 356 to 357 may be lost");
+}
+
+#[test]
 fn zeroed_acknowledged_record_is_corruption() {
     let disk = MemoryDisk::new();
     fill(&mut open(&disk).expect("failed to create the WAL").0, 1, 10);
