@@ -73,13 +73,19 @@ pub(crate) async fn ensure(
         let then = back_off.then(|| StatusReason::new("ImagePullBackOff", then));
         failure(agent, before, StatusReason::new(reason, message), then)
     };
+    // "Error: REASON" alone would leave the cause out of the pod's events.
+    let refuses = |event: &str, reason: &str, message: String| {
+        agent.record_container_event(pod, pod_container, true, event, message.clone());
+        fails(reason, message, false)
+    };
+    if name.is_empty() {
+        let message = "the container names no image".to_owned();
+        return Err(refuses("InspectFailed", "InvalidImageName", message));
+    }
     let prefixes = &handler.capabilities.images;
-    if name.is_empty() || !prefixes.iter().any(|form| name.starts_with(form)) {
-        let message = format!(
-            "this node runs images that begin with {}",
-            prefixes.join(" or ")
-        );
-        return Err(fails("InvalidImageName", message, false));
+    if !prefixes.iter().any(|form| name.starts_with(form)) {
+        let message = unsupported_image(name, prefixes);
+        return Err(refuses("Failed", "ErrImageUnsupported", message));
     }
     let Some(images) = handler.images else {
         return Ok(None);
@@ -88,11 +94,11 @@ pub(crate) async fn ensure(
         Ok(present) => present.filter(|_| policy != Some("Always")),
         Err(e) if is_invalid_name(&e) => {
             let message = format!("Failed to parse image {name:?}: {}", e.kind);
-            return Err(fails("InvalidImageName", message, false));
+            return Err(refuses("InspectFailed", "InvalidImageName", message));
         }
         Err(e) => {
             let message = format!("Failed to inspect image {name:?}: {e}");
-            return Err(fails("ImageInspectError", message, false));
+            return Err(refuses("InspectFailed", "ImageInspectError", message));
         }
     };
     // Another pod's credentials may have pulled it (KEP-2535)
@@ -114,7 +120,7 @@ pub(crate) async fn ensure(
     }
     if policy == Some("Never") {
         let message = format!("Container image {name:?} is not present with pull policy of Never");
-        return Err(fails("ErrImageNeverPull", message, false));
+        return Err(refuses("ErrImageNeverPull", "ErrImageNeverPull", message));
     }
     if before.is_some() {
         let note = format!("Back-off pulling image {name:?}");
@@ -160,6 +166,20 @@ pub(crate) async fn ensure(
             Err(fails(reason, message, !invalid))
         }
     }
+}
+
+/// Explains why a runtime that takes only names with one of `prefixes` cannot run an image.
+fn unsupported_image(name: &str, prefixes: &[String]) -> String {
+    let remedy = match prefixes {
+        [only] if only == "host:" => {
+            ". Container images need a node that runs as root, with a runtime other than `process`"
+        }
+        _ => "",
+    };
+    format!(
+        "this node cannot run the image {name:?}: it runs only images that begin with `{}`{remedy}",
+        prefixes.join("` or `")
+    )
 }
 
 fn is_invalid_name(e: &luthier_runtime::Error) -> bool {
