@@ -9,11 +9,17 @@ use nix::{
 use std::{
     fmt::Display,
     fs::{self, File, OpenOptions},
-    io::{ErrorKind, Read, Seek, Write},
+    io::{ErrorKind, Read, Write},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
+
+/// The file whose lock is the directory's. It has the PID of the last process that locked it.
+const LOCK_FILE: &str = "lock";
+/// The file that is locked for a moment around each use of [`LOCK_FILE`]. So nobody reads the PID
+/// of an earlier holder, and a process that only tests the lock does not make another's start fail.
+const GATE_FILE: &str = "lock-gate";
 
 /// A data directory that this process has locked: the store, the keys and a node's state.
 ///
@@ -41,8 +47,9 @@ pub struct DataDir {
 
 #[derive(Debug)]
 struct Lock {
-    /// The locked file, which holds the PID of this process.
-    file: Flock<File>,
+    /// The locked file. It keeps the PID of this process afterwards: emptying it first would leave
+    /// a moment in which the directory is locked by nobody that can be named.
+    _file: Flock<File>,
     /// The roles that have a [`Claim`].
     roles: Mutex<Vec<&'static str>>,
 }
@@ -50,12 +57,6 @@ struct Lock {
 impl Lock {
     fn roles(&self) -> MutexGuard<'_, Vec<&'static str>> {
         self.roles.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        let _ = self.file.set_len(0);
     }
 }
 
@@ -143,30 +144,11 @@ impl DataDir {
         let describe = |e: std::io::Error| explain(path, &e);
         create_private_dir(path).map_err(describe)?;
         let path = path.canonicalize().map_err(describe)?;
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(path.join("lock"))
-            .map_err(describe)?;
-        let mut lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => lock,
-            Err((mut file, Errno::EWOULDBLOCK)) => {
-                let mut pid = String::new();
-                let _ = file.read_to_string(&mut pid);
-                return Err(in_use(&path, pid.trim()));
-            }
-            Err((_, e)) => return Err(explain(&path, &e.into())),
-        };
-        lock.set_len(0)
-            .and_then(|()| lock.rewind())
-            .and_then(|()| writeln!(lock, "{}", std::process::id()))
-            .map_err(describe)?;
+        let lock = Arc::new(Lock {
+            _file: acquire(&path)?,
+            roles: Mutex::default(),
+        });
         let id = read_or_create_id(&path).map_err(describe)?;
-        let (file, roles) = (lock, Mutex::default());
-        let lock = Arc::new(Lock { file, roles });
         Ok(Self { path, id, lock })
     }
 
@@ -196,14 +178,18 @@ impl DataDir {
     }
 
     /// Returns the PID of the process that has locked the directory, if any.
+    ///
+    /// A process of an earlier release removes its PID before it unlocks the directory, so wait for
+    /// the end of a process with [`is_locked`](Self::is_locked).
     pub fn lock_holder(path: &Path) -> Option<i32> {
-        let mut file = File::open(path.join("lock")).ok()?;
-        let mut pid = String::new();
-        file.read_to_string(&mut pid).ok()?;
-        match Flock::lock(file, FlockArg::LockSharedNonblock) {
-            Ok(_) => None,
-            Err(_) => pid.trim().parse().ok(),
-        }
+        let pid = content_of_held_lock(path)?.trim().parse().ok();
+        // To `kill`, the other numbers mean groups of processes.
+        pid.filter(|pid| *pid > 0)
+    }
+
+    /// Returns whether a process has locked the directory.
+    pub fn is_locked(path: &Path) -> bool {
+        content_of_held_lock(path).is_some()
     }
 
     /// Returns the path of `name` inside the directory.
@@ -231,7 +217,56 @@ impl DataDir {
     }
 }
 
+/// Locks the directory at `path`, and records the PID of this process.
+fn acquire(path: &Path) -> Result<Flock<File>, Error> {
+    let open = |name| {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        options.mode(0o600).open(path.join(name))
+    };
+    // A full disk may have no room for the gate, and must not keep a server from starting.
+    let gate = open(GATE_FILE).ok();
+    let _gate = gate.and_then(|gate| Flock::lock(gate, FlockArg::LockExclusive).ok());
+
+    let file = open(LOCK_FILE).map_err(|e| explain(path, &e))?;
+    let mut lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(lock) => lock,
+        Err((mut file, Errno::EWOULDBLOCK)) => {
+            let mut pid = String::new();
+            let _ = file.read_to_string(&mut pid);
+            return Err(in_use(path, pid.trim()));
+        }
+        Err((_, e)) => return Err(explain(path, &e.into())),
+    };
+
+    let pid = format!("{}\n", std::process::id());
+    lock.write_all(pid.as_bytes())
+        .and_then(|()| lock.set_len(pid.len() as u64))
+        .map_err(|e| explain(path, &e))?;
+    Ok(lock)
+}
+
+/// Returns the text of the lock file in `path`, or `None` unless a process holds its lock.
+fn content_of_held_lock(path: &Path) -> Option<String> {
+    // An earlier release has no gate.
+    let gate = File::open(path.join(GATE_FILE)).ok();
+    let _gate = gate.and_then(|gate| Flock::lock(gate, FlockArg::LockShared).ok());
+
+    let file = File::open(path.join(LOCK_FILE)).ok()?;
+    let Err((mut file, Errno::EWOULDBLOCK)) = Flock::lock(file, FlockArg::LockSharedNonblock)
+    else {
+        return None;
+    };
+    let mut text = String::new();
+    let _ = file.read_to_string(&mut text);
+    Some(text)
+}
+
 fn in_use(path: &Path, pid: &str) -> Error {
+    let holder = match pid {
+        "" => "another process".to_owned(),
+        pid => format!("process {pid}"),
+    };
     let remedy = match pid == std::process::id().to_string() {
         true => {
             "it is this process, so stop its other user, or give a control plane and a worker \
@@ -244,7 +279,7 @@ fn in_use(path: &Path, pid: &str) -> Error {
             remedy,
             "stop it, or choose another directory with --data-dir",
         );
-        format!("{} is in use by process {pid}: {remedy}", path.display())
+        format!("{} is in use by {holder}: {remedy}", path.display())
     })
 }
 
@@ -361,6 +396,42 @@ mod tests {
         drop(clone);
         assert_eq!(DataDir::lock_holder(dir.path()), None);
         assert_eq!(DataDir::open(dir.path()).unwrap().id, id);
+    }
+
+    #[test]
+    fn lock_without_a_usable_pid_is_held_but_names_no_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+
+        for text in ["", "0", "-1"] {
+            fs::write(data.join(LOCK_FILE), text).unwrap();
+            assert!(DataDir::is_locked(dir.path()));
+            assert_eq!(DataDir::lock_holder(dir.path()), None);
+        }
+        drop(data);
+        assert!(!DataDir::is_locked(dir.path()));
+    }
+
+    #[test]
+    fn observer_never_sees_an_earlier_pid_and_never_makes_a_start_fail() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = std::process::id().cast_signed();
+
+        std::thread::scope(|scope| {
+            let starts = scope.spawn(|| {
+                for _ in 0..500 {
+                    drop(DataDir::open(dir.path()).unwrap());
+
+                    let gate = File::open(dir.path().join(GATE_FILE)).unwrap();
+                    let _gate = Flock::lock(gate, FlockArg::LockExclusive).unwrap();
+                    fs::write(dir.path().join(LOCK_FILE), "1234567890").unwrap();
+                }
+            });
+            while !starts.is_finished() {
+                let holder = DataDir::lock_holder(dir.path());
+                assert!(holder.is_none_or(|pid| pid == own), "{holder:?}");
+            }
+        });
     }
 
     #[test]

@@ -96,7 +96,7 @@ async fn rotate(env: &Env, dir: &Path) -> Result<CertificateRotation, Error> {
     write_atomically(&request, "")?;
     let finished = async {
         while request.exists() {
-            if DataDir::lock_holder(dir).is_none() {
+            if !DataDir::is_locked(dir) {
                 return CertificateRotation::AtNextStart;
             }
             env.sleep(POLL_INTERVAL).await;

@@ -37,7 +37,7 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
         return Err(Error::message(ErrorKind::Snapshot, text));
     }
     let stopped;
-    let mut parts = if DataDir::lock_holder(dir).is_some() {
+    let mut parts = if DataDir::is_locked(dir) {
         socket::snapshot(env, dir).await?
     } else {
         stopped = check(env, dir).await?;
@@ -81,6 +81,9 @@ pub(crate) fn file_error(file: &Path, error: &io::Error) -> Error {
 
 pub(crate) fn corrupt(file: &Path, error: &dyn std::error::Error) -> Error {
     let why = error.source().unwrap_or(error);
-    let text = format!("snapshot {} is truncated or corrupt: {why}", file.display());
+    let text = format!(
+        "snapshot {} is truncated or corrupt: {why}. Use another copy, or an earlier snapshot",
+        file.display()
+    );
     Error::message(ErrorKind::Snapshot, text)
 }
