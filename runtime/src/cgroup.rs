@@ -68,6 +68,11 @@ impl Cgroup {
         self.hierarchies.iter().all(|hierarchy| hierarchy.v2)
     }
 
+    /// Returns the mount point of the hierarchy that has `controller`, such as `memory`.
+    pub fn mount_point_of(&self, controller: &str) -> Option<&Path> {
+        Some(&self.hierarchy(controller)?.mount_point)
+    }
+
     /// Returns a handle to the child cgroup `name`.
     pub fn child(&self, name: impl AsRef<Path>) -> Self {
         Self {

@@ -63,7 +63,7 @@ pub use invitation::{Invitation, invite_server};
 pub use members::{Member, MemberId, Members, Removal};
 pub use recovery::recover;
 #[cfg(feature = "etcd")]
-pub use snapshot::{Restored, Snapshot};
+pub use snapshot::{Restored, Snapshot, SnapshotFile};
 pub use tokens::{JoinTokens, TokenInfo, authority_pem};
 
 /// The namespace of the objects that represent tokens and servers.

@@ -56,7 +56,7 @@ pub(crate) mod settings;
 #[cfg(feature = "etcd")]
 pub(crate) mod snapshot_file;
 #[cfg(feature = "etcd")]
-mod snapshots;
+pub(crate) mod snapshots;
 pub(crate) mod socket;
 pub(crate) mod store;
 pub(crate) mod upkeep;

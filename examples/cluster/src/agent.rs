@@ -7,12 +7,22 @@ use crate::{
     node,
     progress::Progress,
 };
-use luthier::{DataDir, Worker, env::Env, kube::Monitoring};
+use luthier::{
+    DataDir, Worker,
+    env::{Env, replace_file},
+    kube::Monitoring,
+};
+
+/// The file in the data directory with the last value of `--server`, for `luthier doctor`.
+pub(crate) const SERVERS_FILE: &str = "given-servers";
 
 pub(crate) async fn run(args: Agent) -> Outcome {
     let env = Env::real();
     let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.data.data_dir)?;
+    if let Err(error) = replace_file(&data.join(SERVERS_FILE), args.server.as_bytes()) {
+        tracing::warn!("cannot record the servers for `luthier doctor`: {error}");
+    }
     if let Some(address) = args.metrics_bind_address {
         let server = Monitoring::new(&env).listen(address).await;
         (server.context(format!("cannot serve metrics on {address}"))?).detach();

@@ -6,6 +6,7 @@ pub(crate) mod access;
 #[cfg(test)]
 mod cli_page_tests;
 mod controllers;
+pub(crate) mod doctor;
 pub(crate) mod install;
 mod kubelet;
 mod node;

@@ -1,6 +1,6 @@
 //! `luthier certificate`: lists and replaces the certificates of a server or an agent.
 
-use crate::{Outcome, args::DataDir};
+use crate::{Outcome, args::DataDir, output::outln};
 use clap::Subcommand;
 use luthier::{
     admin::{self, CertificateInfo, CertificateRotation},
@@ -31,11 +31,11 @@ pub(crate) async fn run(command: Certificate) -> Outcome {
         Certificate::Check { data } => check(&admin::certificates(data.data_dir)?, env.wall())?,
         Certificate::Rotate { data } => {
             match admin::rotate_certificates(&env, data.data_dir).await? {
-                CertificateRotation::Completed => println!(
+                CertificateRotation::Completed => outln!(
                     "The new certificates are in use. The old ones stay valid until they expire."
-                ),
+                )?,
                 CertificateRotation::AtNextStart => {
-                    println!("Nothing is running here: the next start replaces the certificates.");
+                    outln!("Nothing is running here: the next start replaces the certificates.")?;
                 }
             }
         }
@@ -50,7 +50,7 @@ fn check(all: &[CertificateInfo], now: WallTime) -> Outcome {
             luthier::kube::time(time).0.strftime("%F").to_string()
         })
     };
-    println!("{:width$}  EXPIRES     RENEWS      STATUS", "FILE");
+    outln!("{:width$}  EXPIRES     RENEWS      STATUS", "FILE")?;
     let mut invalid = vec![];
     for one in all {
         let status = status(one, now).unwrap_or_else(|fault| {
@@ -58,7 +58,7 @@ fn check(all: &[CertificateInfo], now: WallTime) -> Outcome {
             fault
         });
         let (expires, renews) = (date(one.validity.map(|v| v.until)), date(one.renew_at));
-        println!("{:width$}  {expires:10}  {renews:10}  {status}", one.file);
+        outln!("{:width$}  {expires:10}  {renews:10}  {status}", one.file)?;
     }
     match invalid.is_empty() {
         true => Ok(()),
@@ -66,7 +66,11 @@ fn check(all: &[CertificateInfo], now: WallTime) -> Outcome {
     }
 }
 
-fn status(certificate: &CertificateInfo, now: WallTime) -> Result<&'static str, &'static str> {
+/// Returns a word for the state of a certificate. The error is that of an unusable one.
+pub(crate) fn status(
+    certificate: &CertificateInfo,
+    now: WallTime,
+) -> Result<&'static str, &'static str> {
     match certificate.validity {
         None => Err("damaged"),
         Some(validity) if now < validity.from => Err("not valid yet"),

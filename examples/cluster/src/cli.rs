@@ -5,7 +5,9 @@ mod conflicts;
 use crate::{
     args::{
         Agent, Check, Controllers, Down, Etcd, Explain, Member, Scheduler, Server, Simulate,
-        Snapshot, Token, Up, install::Install, test_server,
+        Snapshot, Token, Up,
+        install::{Install, Uninstall},
+        test_server,
     },
     logging::Logging,
 };
@@ -40,6 +42,16 @@ pub(crate) enum Command {
     Agent(Agent),
     /// Install a server or an agent as a systemd service
     Install(Install),
+    /// Remove the systemd service, its pods and their network. The data directory is kept, unless
+    /// --remove-data is set
+    Uninstall(Uninstall),
+    /// Show the servers, nodes, failing workloads, certificates and snapshots on one screen
+    Status(crate::status::Args),
+    /// Check this machine before or after a start, and name a remedy for each problem. It takes the
+    /// flags and the configuration file of the start, changes nothing, and is silent if all is well
+    Doctor(Box<crate::args::doctor::Doctor>),
+    /// Run the kubectl on PATH with this cluster's kubeconfig
+    Kubectl(crate::kubectl::Args),
     /// Print a link that logs in to the web console once
     Console(crate::console::Args),
     /// Run a test cluster with simulated nodes, without root or a data directory. It prints its
@@ -69,7 +81,7 @@ pub(crate) enum Command {
     /// Show and rotate the key that encrypts Secrets
     #[command(subcommand)]
     SecretsEncrypt(crate::secrets_encrypt::SecretsEncrypt),
-    /// Save, verify and restore snapshots of the store
+    /// Save, list, verify and restore snapshots of the store
     #[command(subcommand)]
     Snapshot(Snapshot),
     /// Verify the integrity of a stopped server's store

@@ -1,5 +1,6 @@
 //! `luthier cni`: the built-in pod network as a CNI plugin.
 
+use crate::output::remark;
 use luthier::{env::Env, net_cni::Invocation};
 use std::process::ExitCode;
 
@@ -17,7 +18,7 @@ pub(crate) fn run() -> ExitCode {
             .block_on(async { luthier::cni::serve(&Env::real(), &invocation).await })
             .print(),
         Err(e) => {
-            eprintln!("luthier: cannot start the async runtime: {e}");
+            remark(&format!("luthier: cannot start the async runtime: {e}"));
             ExitCode::FAILURE
         }
     }

@@ -1,6 +1,11 @@
 //! `luthier console`: prints a link that logs in to the web console.
 
-use crate::{Outcome, failure::Context, kubeconfig::Kubeconfig};
+use crate::{
+    Outcome,
+    failure::Context,
+    kubeconfig::Kubeconfig,
+    output::{outln, remark},
+};
 use luthier::{ControlPlane, console::request_login_link, env::Env};
 
 #[derive(clap::Args, Debug)]
@@ -10,8 +15,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> Outcome {
-    println!("{}", link(&Env::real(), &args.api).await?);
-    eprintln!("The link logs in once, within 10 minutes, with the kubeconfig's permissions.");
+    outln!("{}", link(&Env::real(), &args.api).await?)?;
+    remark("The link logs in once, within 10 minutes, with the kubeconfig's permissions.");
     Ok(())
 }
 

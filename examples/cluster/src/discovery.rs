@@ -53,7 +53,7 @@ pub(crate) fn with_found_data_dir(command: Command) -> Command {
 }
 
 /// Returns the directory that the variables or the working directory point to.
-fn of_environment() -> Option<PathBuf> {
+pub(crate) fn of_environment() -> Option<PathBuf> {
     let named = variable("LUTHIER_DATA_DIR").map(PathBuf::from);
     named
         .or_else(|| Some(PathBuf::from(LOCAL_DATA_DIR)).filter(|dir| dir.exists()))
@@ -62,8 +62,13 @@ fn of_environment() -> Option<PathBuf> {
 }
 
 fn beside_kubeconfig() -> Option<PathBuf> {
+    data_dir_holding(&listed_kubeconfigs()?)
+}
+
+/// Returns the first data directory that has one of `files`.
+pub(crate) fn data_dir_holding(files: &[PathBuf]) -> Option<PathBuf> {
     let directory = |file: &PathBuf| Some(file.canonicalize().ok()?.parent()?.to_owned());
-    listed_kubeconfigs()?
+    files
         .iter()
         .filter_map(directory)
         .find(|dir| dir.join("id").is_file())

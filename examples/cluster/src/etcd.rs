@@ -4,6 +4,7 @@ use crate::{
     Outcome,
     args::{self, ClusterState, Etcd},
     machine::shutdown_signal,
+    output::announce,
 };
 use luthier::{
     admin::{EtcdBuilder, EtcdMember, EtcdPeers},
@@ -32,7 +33,9 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
 
     let bound = builder.bind().await?;
     if let Some(url) = bound.peer_url() {
-        println!("waiting for the other members; this member's peer URL is {url}");
+        announce(&format!(
+            "waiting for the other members; this member's peer URL is {url}"
+        ));
     }
     let stop = shutdown_signal(&env);
     let member = select! {
@@ -40,10 +43,10 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         member = bound.start() => member?,
     };
     for url in member.metrics_urls() {
-        println!("metrics and health are served at {url}");
+        announce(&format!("metrics and health are served at {url}"));
     }
     for url in member.client_urls() {
-        println!("clients of etcd are served at {url}");
+        announce(&format!("clients of etcd are served at {url}"));
     }
     let ended = select! {
         () = stop.cancelled() => Ok(()),
@@ -63,7 +66,9 @@ fn peers(args: args::EtcdPeers) -> Outcome<Option<EtcdPeers>> {
         peers = peers.join_existing();
     } else if args.initial_cluster.len() <= 1 && url.starts_with("http://") {
         // Scripts pass an http:// peer URL to a single etcd only to move it off the default port.
-        println!("running standalone, not listening at {url}: members always use TLS");
+        announce(&format!(
+            "running standalone, not listening at {url}: members always use TLS"
+        ));
         return Ok(None);
     }
     for member in args.initial_cluster {

@@ -5,6 +5,7 @@ use crate::{
     args::{Explain, Simulate},
     components::scheduler_config,
     failure::Context,
+    output::{print, remark},
 };
 use luthier::{
     env::Env,
@@ -29,7 +30,9 @@ pub(crate) async fn explain(command: Explain) -> Outcome {
         explanation = PodExplanation::get(&client, &namespace, &name)
             .await
             .unwrap_or_else(|e| {
-                eprintln!("cannot query the cluster's scheduler, using the default profile: {e}");
+                remark(&format!(
+                    "cannot query the cluster's scheduler, using the default profile: {e}"
+                ));
                 None
             });
     }
@@ -39,7 +42,7 @@ pub(crate) async fn explain(command: Explain) -> Outcome {
         explanation = snapshot.and_then(|p| PodExplanation::of(&p, &profiles, &namespace, &name));
     }
     let explanation = explanation.ok_or_else(|| format!("pod {namespace}/{name} not found"))?;
-    print!("{explanation}");
+    print(&explanation.to_string())?;
     Ok(())
 }
 
@@ -50,7 +53,7 @@ pub(crate) async fn simulate_drain(Simulate::Drain { nodes, query }: Simulate) -
     let client = query.api.client(&env)?;
     match DrainPlan::read(&env, &client, &profiles, &nodes).await {
         Err(kube::Error::Api(status)) => return Err(status.message.into()),
-        plan => print!("{}", plan.context(UNREADABLE)?),
+        plan => print(&plan.context(UNREADABLE)?.to_string())?,
     }
     Ok(())
 }

@@ -6,19 +6,12 @@ use crate::{
     config::{has_value_name, is_given},
     discovery::INSTALLED_DATA_DIR,
     invocation::Invocation,
+    output::announce,
+    unit::{self, MARKER, Unit, quoted, systemctl},
 };
 use luthier::env::replace_file;
-use std::{
-    ffi::OsStr,
-    fs,
-    os::unix::fs::PermissionsExt,
-    path::{self, Path},
-    process::Command,
-};
+use std::{ffi::OsStr, fs, os::unix::fs::PermissionsExt, path};
 
-const UNIT: &str = "luthier.service";
-/// The first line of the unit. A unit without it is the administrator's, and is not replaced.
-const MARKER: &str = "# Written by `luthier install`. Change it with `systemctl edit luthier`.";
 /// The variables without a flag that the service inherits from this command.
 const INHERITED_VARIABLES: [&str; 10] = [
     "DOCKER_HOST",
@@ -41,26 +34,25 @@ struct Service {
 }
 
 pub(crate) fn run(args: &Install, invocation: &Invocation) -> Outcome {
-    if !args.no_start && !Path::new("/run/systemd/system").exists() {
+    if !args.no_start && !unit::has_systemd() {
         return Err("systemd does not run this machine: --no-start only writes the unit".into());
     }
     let service = Service::of(invocation)?;
-    let unit = path::absolute(args.unit_dir.join(UNIT))?;
-    let variables = unit.with_added_extension("env");
-    if fs::read(&unit).is_ok_and(|old| !old.starts_with(MARKER.as_bytes())) {
-        return Err("not written by `luthier install`: move it away first").context(unit.display());
-    }
+    let unit = path::absolute(args.unit_dir.join(unit::NAME))?;
+    let variables = unit::environment_file(&unit);
+    // Fails for a unit of the administrator's, which must not be replaced.
+    Unit::read(&args.unit_dir)?;
     fs::create_dir_all(&args.unit_dir).context(args.unit_dir.display())?;
     replace_file(&variables, service.environment_file().as_bytes()).context(variables.display())?;
     replace_file(&unit, service.unit(text(variables.as_os_str())?).as_bytes())
         .and_then(|()| fs::set_permissions(&unit, fs::Permissions::from_mode(0o644)))
         .context(unit.display())?;
-    println!("wrote {}", unit.display());
+    announce(&format!("wrote {}", unit.display()));
     if !args.no_start {
         systemctl(&["enable", text(unit.as_os_str())?])?;
-        println!("starting the service; `journalctl -fu luthier` follows its log");
-        systemctl(&["restart", UNIT])?;
-        println!("{UNIT} is running");
+        announce("starting the service; `journalctl -fu luthier` follows its log");
+        systemctl(&["restart", unit::NAME])?;
+        announce(&format!("{} is running", unit::NAME));
     }
     Ok(())
 }
@@ -124,9 +116,7 @@ impl Service {
     }
 
     fn unit(&self, environment_file: &str) -> String {
-        // systemd expands specifiers and variables even inside quotes.
-        let literal = |word: &String| quoted(word).replace('%', "%%").replace('$', "$$");
-        let command = Vec::from_iter(self.words.iter().map(literal)).join(" \\\n    ");
+        let command = unit::command_line(&self.words);
         let environment_file = environment_file.replace('%', "%%");
         format!(
             "{MARKER}
@@ -162,21 +152,9 @@ WantedBy=multi-user.target
     }
 }
 
-fn quoted(word: &str) -> String {
-    format!("\"{}\"", word.replace('\\', "\\\\").replace('"', "\\\""))
-}
-
 fn text(value: &OsStr) -> Outcome<&str> {
     let text = value
         .to_str()
         .filter(|text| !text.contains(char::is_control));
     Ok(text.ok_or("a unit can only hold UTF-8 without control characters")?)
-}
-
-fn systemctl(args: &[&str]) -> Outcome {
-    let status = Command::new("systemctl").args(args).status();
-    match status.context("cannot run systemctl")? {
-        status if status.success() => Ok(()),
-        status => Err(format!("`systemctl {}` failed ({status})", args.join(" ")).into()),
-    }
 }

@@ -1,6 +1,6 @@
 //! The parsing of a command line, together with its configuration file.
 
-use crate::{cli::Cli, config::Config, discovery, failure::Failure};
+use crate::{cli::Cli, config::Config, discovery, failure::Failure, help};
 use clap::{ArgMatches, Command, CommandFactory, Error, FromArgMatches, error::ErrorKind};
 use std::ffi::OsString;
 
@@ -20,7 +20,8 @@ impl Invocation {
     pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Self, Error> {
         // The file may supply a required flag, so the first pass accepts an incomplete line.
         let mut root = Cli::command().ignore_errors(true);
-        let matches = root.try_get_matches_from_mut(&words)?;
+        let matches = root.try_get_matches_from_mut(&words);
+        let matches = matches.map_err(|e| with_help(e, &words))?;
         let (mut command, mut given) = (&root, &matches);
         while let Some((name, inner)) = given.subcommand()
             && let Some(definition) = command.find_subcommand(name)
@@ -34,13 +35,16 @@ impl Invocation {
         let strict = strict
             .subcommand_required(false)
             .arg_required_else_help(false);
-        let all = strict
-            .try_get_matches_from(&words)
-            .map_err(|e| with_origins(e, &config))?;
-        if all.subcommand().is_none() {
+        let all = strict.try_get_matches_from(&words);
+
+        // Without a command, the words are flags of `up`, which the root does not know.
+        let is_flag_of_up = |error: &Error| error.kind() == ErrorKind::UnknownArgument;
+        if matches.subcommand().is_none() && all.as_ref().err().is_none_or(is_flag_of_up) {
             words.insert(words.len().min(1), "up".into());
             return Self::parse(words);
         }
+
+        let all = all.map_err(|e| with_origins(with_help(e, &words), &config))?;
         let cli = Cli::from_arg_matches(&all)?;
         cli.command.check().map_err(invalid)?;
         Ok(Self {
@@ -52,6 +56,18 @@ impl Invocation {
     }
 }
 
+/// Replaces clap's own help, if that is what `error` holds.
+fn with_help(error: Error, words: &[OsString]) -> Error {
+    let is_long = match error.kind() {
+        ErrorKind::DisplayHelp => !words.iter().any(|word| word == "-h"),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => false,
+        _ => return error,
+    };
+    let with_texts = if is_long { help::long } else { help::short };
+    let root = with_texts(Cli::command(), "luthier");
+    root.try_get_matches_from(words).err().unwrap_or(error)
+}
+
 fn with_origins(error: Error, config: &Config) -> Error {
     let text = error.to_string();
     let origins = config.origins_in(&text);
@@ -61,4 +77,43 @@ fn with_origins(error: Error, config: &Config) -> Error {
     let text = text.trim_start_matches("error: ");
     let cause = text.split("\n\n").next().unwrap_or(text);
     Error::raw(error.kind(), format!("{cause}\n{origins}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli;
+    use std::path::Path;
+
+    fn parse(line: &str) -> Result<cli::Command, String> {
+        let parsed = Invocation::parse(line.split(' ').map(Into::into).collect());
+        parsed.map(|all| all.cli.command).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn flags_without_a_command_are_those_of_up() {
+        for line in [
+            "luthier --data-dir x",
+            "luthier --debug -d x --keep",
+            "luthier -d x --log-format json",
+        ] {
+            let Ok(cli::Command::Up(up)) = parse(line) else {
+                panic!("{line}: {:?}", parse(line));
+            };
+            assert_eq!(up.server.data.data_dir, Path::new("x"));
+        }
+    }
+
+    #[test]
+    fn mistyped_or_misplaced_command_does_not_run_up() {
+        for (line, expected) in [
+            ("luthier donw", "'down'"),
+            ("luthier --data-dir x down", "unexpected argument 'down'"),
+            ("luthier --data-dri x", "'--data-dir'"),
+            ("luthier down --keep", "Usage: luthier down"),
+        ] {
+            let error = parse(line).unwrap_err();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+    }
 }

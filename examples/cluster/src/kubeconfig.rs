@@ -4,7 +4,14 @@ use crate::{Context, Outcome, discovery};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
 use luthier::env::Env;
+use nix::{
+    errno::Errno,
+    unistd::{AccessFlags, access},
+};
 use std::path::{Path, PathBuf};
+
+/// The name of the administrator's kubeconfig in a data directory.
+pub(crate) const FILE_NAME: &str = "kubeconfig";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Kubeconfig {
@@ -27,7 +34,7 @@ impl Kubeconfig {
 
     /// Returns the files that are merged, as kubectl does. The first to set a value wins.
     pub(crate) fn paths(&self) -> Vec<PathBuf> {
-        let in_dir = |dir: &Path| dir.join("kubeconfig");
+        let in_dir = |dir: &Path| dir.join(FILE_NAME);
         if let Some(path) = self
             .kubeconfig
             .clone()
@@ -48,14 +55,64 @@ impl Kubeconfig {
         Vec::from_iter(paths.iter().map(|path| path.to_string_lossy())).join(":")
     }
 
+    /// Fails, with the remedy, if a kubeconfig is missing or belongs to another user.
+    pub(crate) fn require_files(&self) -> Outcome {
+        for path in self.paths() {
+            // Opening a pipe would use up its content.
+            if let Err(errno) = access(&path, AccessFlags::R_OK) {
+                return Err(self.explain(&path, errno).into());
+            }
+        }
+        Ok(())
+    }
+
+    fn explain(&self, path: &Path, errno: Errno) -> String {
+        let file = path.display();
+        let directory = path.parent().unwrap_or(path);
+        match errno {
+            Errno::EACCES => format!(
+                "{file} belongs to another user: use sudo, or let the server write a readable \
+                 kubeconfig with --write-kubeconfig and --write-kubeconfig-mode"
+            ),
+            Errno::ENOENT if self.kubeconfig.is_some() => format!("{file} does not exist"),
+            Errno::ENOENT if path.ends_with(FILE_NAME) && directory.join("id").exists() => format!(
+                "{} has no kubeconfig, so it belongs to an agent, or to a server that has not \
+                 started yet: run this command on a server, or pass --kubeconfig",
+                directory.display()
+            ),
+            Errno::ENOENT => format!(
+                "no cluster found: {file} does not exist. Start one with `luthier up`, or name one \
+                 with --kubeconfig, --data-dir or KUBECONFIG"
+            ),
+            other => format!("{file}: {}", other.desc()),
+        }
+    }
+
     pub(crate) fn read(&self) -> Outcome<File> {
+        self.require_files()?;
         let merge = |all: File, path| all.merge(File::read_from(path)?);
         let merged = self.paths().into_iter().try_fold(File::default(), merge);
         merged.map_err(|e| e.to_string()).context(self.path_list())
     }
 
+    /// Returns the cluster's data directory, if the kubeconfig in use is the one in it.
+    pub(crate) fn local_data_dir(&self) -> Option<PathBuf> {
+        let sets_context = |path: &PathBuf| {
+            path.is_file() && File::read_from(path).is_ok_and(|file| file.current_context.is_some())
+        };
+        discovery::data_dir_holding(&[self.paths().into_iter().find(sets_context)?])
+    }
+
+    pub(crate) fn config(&self) -> Outcome<Config> {
+        Config::try_from(self.read()?).context(self.path_list())
+    }
+
     pub(crate) fn client(&self, env: &Env) -> Outcome<Client> {
-        let config = Config::try_from(self.read()?).context(self.path_list())?;
+        self.client_with(env, self.config()?)
+    }
+
+    /// Connects with a configuration that has been read. A pipe can be read only once.
+    pub(crate) fn client_with(&self, env: &Env, config: Config) -> Outcome<Client> {
         luthier::connect(env, config).context(self.path_list())
     }
 }

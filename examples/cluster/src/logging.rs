@@ -49,6 +49,8 @@ impl Logging {
         let filter = |progress| EnvFilter::new(format!("{chosen},{PROGRESS_TARGET}={progress}"));
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let logs = tracing_subscriber::fmt().with_writer(std::io::stderr);
+        // The report of a failed write would go to the same closed pipe, and panic.
+        let logs = logs.log_internal_errors(false);
         let logs = logs.with_ansi(std::io::stderr().is_terminal() && !no_color);
         match self.log_format {
             Format::Text => logs.with_env_filter(filter("off")).init(),

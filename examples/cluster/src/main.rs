@@ -1,4 +1,5 @@
 //! The `luthier` command, which runs a cluster or any of its components.
+#![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe: see `output`
 
 mod about;
 mod agent;
@@ -11,31 +12,41 @@ mod config;
 mod connection;
 mod console;
 mod discovery;
+mod doctor;
 mod down;
 mod etcd;
 mod explain;
 mod failure;
+mod health;
+mod help;
 mod image;
 mod install;
 mod invocation;
 mod kubeconfig;
+mod kubectl;
 mod logging;
 mod machine;
 mod member;
 mod node;
+mod node_problems;
+mod open_files;
 mod output;
 mod progress;
 mod secrets_encrypt;
 mod server;
 mod server_files;
+mod servers;
 mod snapshot;
+mod status;
 mod systemd;
 mod test_server;
 mod token;
+mod uninstall;
+mod unit;
 mod up;
 
 use cli::Command;
-use failure::{Context, Outcome};
+use failure::{Context, Failure, Outcome};
 use invocation::Invocation;
 use std::process::ExitCode;
 
@@ -50,6 +61,10 @@ fn main() -> ExitCode {
         return cni::run();
     }
     invocation.cli.logging.install();
+    // kubectl passes its limit on to editors and plugins.
+    if !matches!(invocation.cli.command, Command::Kubectl(_)) {
+        open_files::raise_limit();
+    }
     // Fails only if a provider is already installed.
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
     let workers = match invocation.cli.command {
@@ -76,7 +91,7 @@ fn main() -> ExitCode {
         Err(why) => {
             match logging::is_structured() {
                 true => tracing::error!(target: logging::PROGRESS_TARGET, "{why}"),
-                false => eprintln!("luthier: {why}"),
+                false => output::remark(&format!("luthier: {why}")),
             }
             ExitCode::FAILURE
         }
@@ -86,6 +101,10 @@ fn main() -> ExitCode {
 async fn run(invocation: Invocation) -> Outcome {
     match invocation.cli.command {
         Command::Install(ref args) => install::run(args, &invocation),
+        Command::Uninstall(args) => uninstall::run(&args).await,
+        Command::Doctor(ref args) => doctor::run(args, &invocation).await,
+        Command::Status(args) => status::run(&args).await,
+        Command::Kubectl(args) => kubectl::run(&args),
         Command::Completion { shell } => about::completion(shell),
         Command::Version => about::version(),
         Command::Up(args) => up::run(args).await,

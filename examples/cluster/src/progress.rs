@@ -1,7 +1,10 @@
 //! Startup progress: one line per completed step with the elapsed time, and a spinner on a
 //! terminal.
 
-use crate::logging::{PROGRESS_TARGET, is_structured};
+use crate::{
+    logging::{PROGRESS_TARGET, is_structured},
+    output::remark,
+};
 use indicatif::{ProgressBar, ProgressStyle};
 use luthier::{
     env::{Env, MonotonicTime},
@@ -67,7 +70,7 @@ impl Progress {
         match &self.bar {
             _ if is_structured() => tracing::info!(target: PROGRESS_TARGET, "{message}"),
             Some(bar) => bar.println(line),
-            None => eprintln!("{line}"),
+            None => remark(&line),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `luthier secrets-encrypt`: the key that encrypts Secrets at rest.
 
-use crate::{Outcome, args::DataDir};
+use crate::{Outcome, args::DataDir, output::outln};
 use clap::Subcommand;
 use luthier::admin;
 
@@ -23,9 +23,9 @@ pub(crate) async fn run(command: SecretsEncrypt) -> Outcome {
         SecretsEncrypt::Status { data } => admin::encryption_status(data.data_dir).await?,
         SecretsEncrypt::RotateKeys { data } => admin::rotate_encryption_key(data.data_dir).await?,
     };
-    println!("Active key: {} (AES-256-GCM)", status.active_key);
-    println!("Secrets under the active key: {}", status.current);
-    println!("Secrets under an earlier key or none: {}", status.stale);
-    println!("Secrets that cannot be decrypted: {}", status.unreadable);
+    outln!("Active key: {} (AES-256-GCM)", status.active_key)?;
+    outln!("Secrets under the active key: {}", status.current)?;
+    outln!("Secrets under an earlier key or none: {}", status.stale)?;
+    outln!("Secrets that cannot be decrypted: {}", status.unreadable)?;
     Ok(())
 }

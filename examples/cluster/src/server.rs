@@ -11,7 +11,7 @@ use luthier::{
     server::{Datastore, ExternalEtcd},
 };
 use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
 };
 
@@ -69,7 +69,19 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     join(datastore(b, args)?, &args.clustering, data)
 }
 
-fn bind_address(args: &Server) -> IpAddr {
+/// Describes where the API listens. `local` is its address for clients on this machine.
+pub(crate) fn listening_message(args: &Server, local: SocketAddr) -> String {
+    if bind_address(args).is_unspecified() {
+        format!(
+            "the API server is listening on all addresses, at port {}",
+            local.port()
+        )
+    } else {
+        format!("the API server is listening at https://{local}")
+    }
+}
+
+pub(crate) fn bind_address(args: &Server) -> IpAddr {
     let has_ipv6 = args.node.node_ip.iter().any(IpAddr::is_ipv6)
         || args.service_cidr.iter().any(|range| range.contains(':'));
     args.bind_address.unwrap_or(match has_ipv6 {

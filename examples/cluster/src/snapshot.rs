@@ -1,37 +1,78 @@
-//! `luthier snapshot`: saves, verifies and restores snapshots of the store.
+//! `luthier snapshot`: saves, lists, verifies and restores snapshots of the store.
 
-use crate::{Outcome, args};
+use crate::{
+    Context, Outcome, args,
+    output::{outln, remark, size, timestamp},
+};
 use luthier::{admin::Snapshot, env::Env, store::StoreStatus};
+use std::path::Path;
 
 pub(crate) async fn run(command: args::Snapshot) -> Outcome {
     match command {
         args::Snapshot::Save { file, data } => {
             Snapshot::save(&Env::real(), &data.data_dir, &file).await?;
-            println!("saved the snapshot to {}", file.display());
+            outln!("saved the snapshot to {}", file.display())?;
             let keys = data.data_dir.join("pki");
             if keys.exists() {
                 let keys = keys.display();
-                println!("Keep a copy of {keys} too: Secrets cannot be read without it.");
+                outln!("Keep a copy of {keys} too: Secrets cannot be read without it.")?;
             }
+        }
+        args::Snapshot::List { dir: Some(dir), .. } => {
+            dir.read_dir().context(dir.display())?;
+            list(&dir)?;
+        }
+        args::Snapshot::List { data, .. } => {
+            let dir = Snapshot::directory_of(&data.data_dir)?;
+            if !data.data_dir.join("id").exists() {
+                let path = data.data_dir.display();
+                return Err(format!(
+                    "{path} is not a Luthier data directory: set --data-dir or --dir"
+                )
+                .into());
+            }
+            list(&dir)?;
         }
         args::Snapshot::Restore(args) => {
             let mut snapshot = Snapshot::read(&args.file)?;
             snapshot.bump_revision(args.bump_revision)?;
             let restored = snapshot.restore(&Env::real(), &args.data.data_dir).await?;
             let (dir, summary) = (args.data.data_dir.display(), summary(&restored.status));
-            println!("{dir} is the only member of a new cluster: {summary}");
+            outln!("{dir} is the only member of a new cluster: {summary}")?;
             if let Some(keys) = restored.missing_keys {
-                println!(
+                outln!(
                     "Before starting a server, copy the old cluster's keys to {}: it cannot start \
                      without them.",
                     keys.display()
-                );
+                )?;
             }
         }
         args::Snapshot::Status { file } => {
             let status = Snapshot::read(&file)?.status();
-            println!("{} is intact: {}", file.display(), summary(&status));
+            outln!("{} is intact: {}", file.display(), summary(&status))?;
         }
+    }
+    Ok(())
+}
+
+fn list(directory: &Path) -> Outcome {
+    let all = Snapshot::list(directory)?;
+    if all.is_empty() {
+        remark(&format!(
+            "{} has no snapshots: `luthier snapshot save FILE` takes one now",
+            directory.display()
+        ));
+        return Ok(());
+    }
+
+    outln!("{:20}  {:>9}  FILE", "SAVED", "SIZE")?;
+    for file in all {
+        let saved = timestamp(file.saved_at);
+        outln!(
+            "{saved:20}  {:>9}  {}",
+            size(file.bytes),
+            file.path.display()
+        )?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 use crate::{
     Outcome,
     args::{Kubeconfig, Token},
+    output::outln,
 };
 use luthier::{
     admin::{self, JoinTokens, TokenInfo},
@@ -19,21 +20,21 @@ pub(crate) async fn run(command: Token) -> Outcome {
             let (tokens, authority) = (tokens(&api)?, admin::authority_pem(&api.read()?));
             let authority = authority.map_err(|e| api.error_with_paths(&e.to_string()))?;
             let ttl = Some(ttl).filter(|ttl| !ttl.is_zero());
-            println!("{}", tokens.create(&authority, ttl, &description).await?);
+            outln!("{}", tokens.create(&authority, ttl, &description).await?)?;
         }
         Token::List { api } => {
             let all = tokens(&api)?.list().await?;
-            println!("{:8} {:22} DESCRIPTION", "ID", "EXPIRES");
+            outln!("{:8} {:22} DESCRIPTION", "ID", "EXPIRES")?;
             for token @ TokenInfo { id, expires, .. } in &all {
                 let expires = expires.map_or("never".to_owned(), |end| end.to_string());
-                println!("{id:8} {expires:22} {}", token.description);
+                outln!("{id:8} {expires:22} {}", token.description)?;
             }
         }
         Token::Delete { api, ids } => {
             let tokens = tokens(&api)?;
             for id in ids {
                 tokens.delete(&id).await?;
-                println!("{id} deleted");
+                outln!("{id} deleted")?;
             }
         }
     }

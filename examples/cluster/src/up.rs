@@ -3,9 +3,10 @@
 use crate::{
     Outcome,
     args::{Server, Up},
-    console,
+    console, kubectl,
     machine::shutdown_signal,
     node,
+    output::announce,
     progress::Progress,
     server,
 };
@@ -32,23 +33,28 @@ pub(crate) async fn run(args: Up) -> Outcome {
     let data = DataDir::open(&args.server.data.data_dir)?;
     let (cluster, worker) = start(&env, &args.server, &data, &shutdown).await?;
     match console::admin_link(&cluster).await {
-        Ok(link) => println!("\nThis link logs in to the web console, once:\n\n  {link}"),
+        Ok(link) => announce(&format!(
+            "\nThis link logs in to the web console, once:\n\n  {link}"
+        )),
         Err(why) => tracing::warn!("{why}; `luthier console` tries again"),
     }
     let config = kubeconfig_path(&cluster);
-    println!(
+    announce(&format!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
-    );
+    ));
     match worker.as_ref().is_some_and(Worker::has_pod_network) {
-        true => println!("{SERVICE_EXAMPLE}"),
-        false => println!("{HOST_EXAMPLE}"),
+        true => announce(SERVICE_EXAMPLE),
+        false => announce(HOST_EXAMPLE),
+    }
+    if !kubectl::is_installed() {
+        announce(&format!("{}.\n", kubectl::MISSING));
     }
     match args.keep {
-        true => println!("Ctrl-C stops the cluster; pods keep running."),
-        false => println!("Ctrl-C stops the cluster and its pods; the data directory is kept."),
+        true => announce("Ctrl-C stops the cluster; pods keep running."),
+        false => announce("Ctrl-C stops the cluster and its pods; the data directory is kept."),
     }
     let ended = wait_for_shutdown(&cluster, &shutdown).await;
-    println!("\nstopping ...");
+    announce("\nstopping ...");
     if args.keep {
         stop(cluster, worker).await;
         return ended;
@@ -97,7 +103,7 @@ async fn start(
         cluster = builder.start() => cluster?,
     };
     let address = cluster.address().ok_or("the API server has no address")?;
-    progress.done(&format!("the API server is listening at https://{address}"));
+    progress.done(&server::listening_message(args, address));
     let config = kubeconfig_path(&cluster);
     progress.done(&format!("the administrator's kubeconfig is {config}"));
     let manifests = apply_continuously(

@@ -59,5 +59,6 @@ mod server;
 mod zone;
 
 pub use error::{Error, ErrorKind};
+pub use forward::resolv_conf::ResolvConf;
 pub use server::{Options, Server};
 pub use zone::{Endpoint, Port, Service, Zone};

@@ -91,6 +91,18 @@ impl KubeletOptions {
         Ok(())
     }
 
+    /// Returns the free bytes below which pods are evicted at once, on a disk of `capacity` bytes.
+    pub fn min_free_disk_bytes(&self, capacity: u64) -> u64 {
+        let of_node = self.hard_threshold(Signal::NodeFs, capacity);
+        of_node.max(self.hard_threshold(Signal::ImageFs, capacity))
+    }
+
+    /// Returns the free inodes below which pods are evicted at once, on a disk that has `capacity`.
+    pub fn min_free_inodes(&self, capacity: u64) -> u64 {
+        let of_node = self.hard_threshold(Signal::NodeFsInodes, capacity);
+        of_node.max(self.hard_threshold(Signal::ImageFsInodes, capacity))
+    }
+
     /// Returns the sum of both reservations: millicores of `cpu`, and units of other resources.
     pub(crate) fn reserved(&self, resource: &str) -> u64 {
         let both = [&self.system_reserved, &self.kube_reserved];

@@ -67,6 +67,12 @@ pub fn read(file: impl Read) -> impl Iterator<Item = Result<Bytes>> {
     })
 }
 
+/// Returns whether `file` begins as a snapshot does. It reads only the magic number.
+pub fn has_magic(mut file: impl Read) -> bool {
+    let mut start = [0; MAGIC.len()];
+    file.read_exact(&mut start).is_ok() && start == *MAGIC
+}
+
 /// A file with the running SHA-256 and length of the bytes processed so far.
 struct Checksummed<R> {
     file: R,

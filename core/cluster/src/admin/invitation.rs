@@ -2,8 +2,8 @@
 
 use super::{JoinTokens, Members, NAMESPACE, authority_pem};
 use crate::{
-    Error, ErrorKind,
-    server::{peers, socket, store::failed},
+    DataDir, Error, ErrorKind,
+    server::{datastore::Choice, peers, socket, store::failed},
 };
 use k8s_openapi::{
     ByteString, NamespaceResourceScope,
@@ -46,6 +46,12 @@ pub async fn invite_server(
     ttl: Option<Duration>,
 ) -> Result<Invitation, Error> {
     let dir = dir.as_ref();
+    require_raft(dir)?;
+    if !DataDir::is_locked(dir) {
+        let text = format!("no server is running in {}: start it first", dir.display());
+        return Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
+    }
+
     let path = dir.join("kubeconfig");
     let invalid = |cause: &dyn std::error::Error| {
         let text = format!("{}: {}", path.display(), error_chain(cause));
@@ -78,6 +84,7 @@ pub(super) async fn server_token(
     authority_pem: &str,
     ttl: Option<Duration>,
 ) -> Result<JoinToken, Error> {
+    require_raft(dir)?;
     // If the server does not respond, the member list shows whether its peer port is open.
     let opened = socket::request_peers(dir).await;
     opened.transpose().map_err(|e| e.with_op(OP))?;
@@ -118,6 +125,38 @@ pub(super) async fn server_token(
     create::<Role>(&client, role).await?;
     create::<RoleBinding>(&client, binding).await?;
     Ok(token.for_master(key))
+}
+
+/// Rejects a server whose datastore has no members, and names the way to add a server to it.
+fn require_raft(dir: &Path) -> Result<(), Error> {
+    let choice = match Choice::recorded(dir).map_err(|e| e.with_op(OP))? {
+        None | Some(Choice::Raft) => return Ok(()),
+        Some(choice) => choice,
+    };
+
+    let keys = dir.join("pki");
+    let error = Error::worded(ErrorKind::Member, |w| {
+        let (store, option) = match &choice {
+            Choice::Etcd(etcd) => (
+                etcd.to_string(),
+                w.pick("`with_datastore`", "--datastore-endpoint"),
+            ),
+            Choice::Custom => ("an application's own store".to_owned(), "store"),
+            Choice::Memory | Choice::Raft => {
+                return format!(
+                    "this server keeps its state in memory, which no other server can share: start \
+                     a cluster with {}",
+                    w.pick("`Datastore::Raft`", "--store raft")
+                );
+            }
+        };
+        format!(
+            "this cluster keeps its state in {store}, so a server needs no invitation: copy {} \
+             into the new server's data directory, and start it with the same {option}",
+            keys.display()
+        )
+    });
+    Err(error.with_op(OP))
 }
 
 async fn create<K>(client: &Client, object: Value) -> Result<(), Error>

@@ -1,8 +1,8 @@
 //! Verification and recovery of a stopped server's store.
 
 use crate::{
-    Error, ErrorKind,
-    server::store::{check, failed},
+    Error,
+    server::store::{check, offline_error},
 };
 use luthier_env::Env;
 use luthier_store_raft::{DataDirReport, RaftStore};
@@ -23,5 +23,5 @@ pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, 
     let dir = dir.as_ref();
     drop(check(env, dir).await.map_err(|e| e.with_op(OP))?);
     let recovered = RaftStore::recover(env, dir.join("store")).await;
-    recovered.map_err(failed(ErrorKind::Store, OP))
+    recovered.map_err(|e| offline_error(dir, &e).with_op(OP))
 }

@@ -6,18 +6,20 @@ use crate::{
     server::{
         datastore::Choice,
         snapshot_file::{corrupt, file_error, save},
+        snapshots::recorded_dir,
         store::failed,
     },
 };
-use luthier_env::Env;
+use luthier_env::{Env, WallTime};
 use luthier_store::{KeyRange, RangeRequest, State, StoreStatus};
 use luthier_store_etcd::snapshot;
 use luthier_store_raft::{Options, RaftStore};
 use std::{
     fmt,
     fs::{self, File},
-    io::BufReader,
+    io::{self, BufReader},
     path::{Path, PathBuf},
+    time::UNIX_EPOCH,
 };
 
 /// Highest revision after a bump: half of the range of etcd's signed 64-bit revisions.
@@ -60,6 +62,18 @@ pub struct Restored {
     pub missing_keys: Option<PathBuf>,
 }
 
+/// A file that [`Snapshot::list`] has found. Its content is not verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotFile {
+    /// The path of the file.
+    pub path: PathBuf,
+    /// Its size.
+    pub bytes: u64,
+    /// The time at which it was written.
+    pub saved_at: WallTime,
+}
+
 impl fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Snapshot").field(&self.status()).finish()
@@ -95,6 +109,35 @@ impl Snapshot {
         let state = State::load(snapshot::read(BufReader::new(opened)));
         let state = state.map_err(|e| corrupt(file, &e).with_op("read"))?;
         Ok(Self { state })
+    }
+
+    /// Returns the directory for the scheduled snapshots of the server in the data directory `dir`.
+    ///
+    /// # Errors
+    /// Fails if the data directory cannot be read.
+    pub fn directory_of(dir: impl AsRef<Path>) -> Result<PathBuf, Error> {
+        recorded_dir(dir.as_ref()).map_err(|e| e.with_op("list"))
+    }
+
+    /// Lists the snapshots in `directory`, the oldest first. Other files, and snapshots that are
+    /// still being written, are left out. A missing directory has none. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read.
+    pub fn list(directory: impl AsRef<Path>) -> Result<Vec<SnapshotFile>, Error> {
+        let directory = directory.as_ref();
+        let unreadable = |e: io::Error| file_error(directory, &e).with_op("list");
+        let entries = match fs::read_dir(directory) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.map_err(unreadable)?,
+        };
+
+        let mut all = Vec::new();
+        for entry in entries {
+            all.extend(describe(entry.map_err(unreadable)?.path()));
+        }
+        all.sort_by(|a, b| (a.saved_at, &a.path).cmp(&(b.saved_at, &b.path)));
+        Ok(all)
     }
 
     /// Returns the revision and size of the store in the snapshot.
@@ -135,6 +178,27 @@ impl Snapshot {
         let restored = async { restore(env, self.state, data?).await };
         restored.await.map_err(|e| e.with_op("restore"))
     }
+}
+
+/// Returns `None` unless `path` has the name of a scheduled snapshot, or begins as a snapshot does.
+fn describe(path: PathBuf) -> Option<SnapshotFile> {
+    let name = path.file_name()?.to_string_lossy();
+    let metadata = fs::metadata(&path).ok()?;
+    if name.starts_with('.') || !metadata.is_file() {
+        return None;
+    }
+    let has_magic = || File::open(&path).is_ok_and(snapshot::has_magic);
+    if !name.starts_with("etcd-snapshot-") && !has_magic() {
+        return None;
+    }
+
+    let since_epoch = metadata.modified().ok()?.duration_since(UNIX_EPOCH);
+    let nanos = u64::try_from(since_epoch.unwrap_or_default().as_nanos());
+    Some(SnapshotFile {
+        bytes: metadata.len(),
+        saved_at: WallTime(nanos.unwrap_or(u64::MAX)),
+        path,
+    })
 }
 
 async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Error> {

@@ -3,11 +3,15 @@
 use crate::{Error, ErrorKind, data_dir::explain, join::expiry::timestamp, server::snapshot_file};
 use k8s_openapi::jiff::{Timestamp, tz::TimeZone};
 use luthier_apimachinery::cron::Schedule;
-use luthier_env::{Env, Impact, error_chain};
+use luthier_env::{Env, Impact, error_chain, replace_file};
 use std::{
+    ffi::OsString,
     fs::{self, DirBuilder},
     io,
-    os::unix::fs::DirBuilderExt,
+    os::unix::{
+        ffi::{OsStrExt, OsStringExt},
+        fs::DirBuilderExt,
+    },
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -15,6 +19,11 @@ use std::{
 /// The interval at which the schedule is compared with the wall clock, which may jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The subdirectory of the data directory for snapshots, unless the schedule names another.
+const DEFAULT_DIR: &str = "snapshots";
+/// The file in the data directory that holds the path of that other directory.
+const DIR_FILE: &str = "snapshot-dir";
 
 /// The settings of [`with_snapshots`](crate::Builder::with_snapshots). The default is a snapshot
 /// every 12 hours in `snapshots` in the data directory, of which 5 are kept.
@@ -104,12 +113,15 @@ impl SnapshotSchedule {
                 })
             })?;
         }
+        if let Err(error) = record_dir(data, self.dir.as_deref()) {
+            tracing::warn!("cannot record the directory of the snapshots: {error}");
+        }
         Ok(Some(Snapshotter {
             env: env.clone(),
             schedule,
             retention: self.retention,
             data: data.to_owned(),
-            dir: self.dir.clone().unwrap_or_else(|| data.join("snapshots")),
+            dir: self.dir.clone().unwrap_or_else(|| data.join(DEFAULT_DIR)),
             prefix: format!("etcd-snapshot-{}-", node.replace('/', "_")),
         }))
     }
@@ -170,6 +182,25 @@ impl Snapshotter {
             );
         }
         Ok(())
+    }
+}
+
+/// Returns the directory to which the server in `data` last scheduled its snapshots.
+pub(crate) fn recorded_dir(data: &Path) -> Result<PathBuf, Error> {
+    let file = data.join(DIR_FILE);
+    match fs::read(&file) {
+        Ok(path) => Ok(OsString::from_vec(path).into()),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(data.join(DEFAULT_DIR)),
+        Err(e) => Err(explain(&file, &e)),
+    }
+}
+
+fn record_dir(data: &Path, dir: Option<&Path>) -> io::Result<()> {
+    let file = data.join(DIR_FILE);
+    match dir {
+        Some(dir) => replace_file(&file, std::path::absolute(dir)?.as_os_str().as_bytes()),
+        None if file.exists() => fs::remove_file(file),
+        None => Ok(()),
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, write_atomically},
+    error::Wording,
 };
 use luthier_env::{Env, RealDisk, error_chain};
 use luthier_store::{self as store, Limits, MemberRefusal};
@@ -69,6 +70,7 @@ pub(crate) async fn open(
                         "the flags that `luthier member add` or `etcdctl member add` prints"
                     )
                 ),
+                store::ErrorKind::Corrupt => damage_remedy(data.path(), w),
                 _ => String::new(),
             };
             format!("cannot open the store: {}{remedy}", error_chain(&e))
@@ -83,6 +85,44 @@ pub(crate) async fn open(
         tracing::error!("no admin socket, so snapshots require a stopped store: {why}");
     }
     Ok(store)
+}
+
+/// Returns the sentences that follow the report of a damaged store in the data directory `dir`.
+fn damage_remedy(dir: &Path, w: Wording) -> String {
+    let join = w.pick(
+        "start with `join` and the token of a new invitation",
+        "start with the flags that `luthier member add` prints on another server",
+    );
+    let restore = w.pick(
+        "restore a `Snapshot`".to_owned(),
+        format!(
+            "pick a file from `luthier snapshot list` and run `luthier snapshot restore FILE \
+             --data-dir {} --bump-revision 1000000000`",
+            dir.display()
+        ),
+    );
+    format!(
+        ". To recover, move {} away. If the cluster has other servers, {join}. Otherwise, \
+         {restore}. A start without one of these does not bring the cluster's data back",
+        dir.join("store").display()
+    )
+}
+
+/// Converts a failure to read or recover the store in the data directory `dir`.
+pub(crate) fn offline_error(dir: &Path, cause: &store::Error) -> Error {
+    Error::worded(ErrorKind::Store, |w| match cause.kind() {
+        store::ErrorKind::InUse => {
+            let pid = DataDir::lock_holder(dir);
+            let holder = pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
+            format!(
+                "the store in {} is in use by {holder}: stop that server first{}",
+                dir.display(),
+                w.pick("", ". `luthier status` shows the health of one that runs")
+            )
+        }
+        store::ErrorKind::Corrupt => error_chain(cause) + &damage_remedy(dir, w),
+        _ => error_chain(cause),
+    })
 }
 
 /// Returns a function that converts the cause of a failure of the operation `op`.
@@ -110,7 +150,7 @@ pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Er
         ));
     }
     let found = RaftStore::read(env, store).await;
-    let found = found.map_err(failed(ErrorKind::Store, OP))?;
+    let found = found.map_err(|e| offline_error(dir, &e).with_op(OP))?;
     match recorded_cluster(&record).filter(|own| *own != found.cluster) {
         None => Ok(found),
         Some(own) => invalid(format!(

@@ -32,8 +32,9 @@ fn render_page() -> String {
 
 <!-- Generated from the flag definitions. To update: {UPDATE_COMMAND} -->
 
-Without a command, `luthier` runs `luthier up`. Every command accepts `--help`, and
-`luthier --version` prints the version. A `TIME` is a duration such as `500ms`, `90s`, `1h30m` or
+Without a command, `luthier` runs `luthier up` with the given flags. For every command, `-h` shows the
+usual flags with examples, and `--help` shows all. `luthier --version` prints the version.
+A `TIME` is a duration such as `500ms`, `90s`, `1h30m` or
 `7d`; a number without a unit is in seconds. [Operations](operations.md) describes `config.yaml`, and
 where a command looks for a cluster if `./luthier-data` does not exist.
 
@@ -94,7 +95,7 @@ fn render_command(root: &Command, name: &str, command: &Command) -> String {
     }
     let mut inherited = rows(root);
     let base = match name {
-        "luthier up" => Some("server"),
+        "luthier up" | "luthier doctor" => Some("server"),
         _ => name.strip_prefix("luthier install "),
     };
     if let Some(base) = base {

@@ -1,6 +1,9 @@
-//! The arguments of `luthier install`.
+//! The arguments of `luthier install` and `luthier uninstall`.
 
-use crate::args::{Agent, Server};
+use crate::{
+    args::{Agent, Server},
+    unit,
+};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -11,7 +14,7 @@ pub(crate) struct Install {
         long,
         global = true,
         value_name = "DIR",
-        default_value = "/etc/systemd/system"
+        default_value = unit::DEFAULT_DIR
     )]
     pub(crate) unit_dir: PathBuf,
     /// Only write the files, and do not run systemctl
@@ -29,4 +32,20 @@ pub(crate) enum Role {
     /// Install and start `luthier agent` with these flags. The data directory defaults to
     /// /var/lib/luthier
     Agent(Box<Agent>),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Uninstall {
+    /// Also delete the data directory, with the store, keys, images, volumes and snapshots in it
+    #[arg(long)]
+    pub(crate) remove_data: bool,
+    /// Data directory of a cluster that has no service [default: that of the service]
+    #[arg(short, long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Directory of the unit and its environment file
+    #[arg(long, value_name = "DIR", default_value = unit::DEFAULT_DIR)]
+    pub(crate) unit_dir: PathBuf,
+    /// Do not run systemctl, as for a unit that was written with --no-start
+    #[arg(long)]
+    pub(crate) no_systemctl: bool,
 }

@@ -49,6 +49,11 @@ pub(crate) struct NetworkArgs {
 }
 
 impl NetworkArgs {
+    /// Returns whether another program must route pod traffic between nodes.
+    pub(crate) fn leaves_routes_to_others(&self) -> bool {
+        self.flannel_backend == Some(Backend::None)
+    }
+
     /// Returns the flags that a server gives to the whole cluster.
     pub(crate) fn shared(&self) -> ClusterNetwork {
         let dns = self.cluster_dns.iter().copied();

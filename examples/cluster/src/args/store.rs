@@ -143,6 +143,15 @@ pub(crate) enum Snapshot {
         #[command(flatten)]
         data: DataDir,
     },
+    /// List the scheduled snapshots of the server on this machine, the oldest first
+    #[command(visible_alias = "ls")]
+    List {
+        #[command(flatten)]
+        data: DataDir,
+        /// List this directory [default: the server's --etcd-snapshot-dir]
+        #[arg(long, value_name = "DIR", alias = "etcd-snapshot-dir")]
+        dir: Option<PathBuf>,
+    },
     /// Restore a snapshot into a data directory, as the only member of a new cluster
     Restore(Restore),
     /// Verify a snapshot and print its revision, key count and size

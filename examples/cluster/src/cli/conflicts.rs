@@ -14,6 +14,8 @@ impl Command {
             Self::Up(up) => check_server(&up.server),
             Self::Server(server) => check_server(server),
             Self::Agent(agent) => check_node(&agent.node),
+            Self::Doctor(doctor) if doctor.agent => check_node(&doctor.up.server.node),
+            Self::Doctor(doctor) => check_server(&doctor.up.server),
             Self::Install(install) => match &install.role {
                 Role::Server(server) => check_server(server),
                 Role::Agent(agent) => check_node(&agent.node),

@@ -8,6 +8,7 @@ mod applications;
 mod autoscaling;
 mod certificates;
 mod cni_binary;
+mod commands;
 mod components;
 mod console;
 mod containers;

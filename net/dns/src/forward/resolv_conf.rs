@@ -10,16 +10,19 @@ use std::{
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_NAME_SERVERS: usize = 16;
 
+/// The name servers of a resolv.conf, as the forwarder reads them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ResolvConf {
-    pub(crate) name_servers: Vec<SocketAddr>,
+#[non_exhaustive]
+pub struct ResolvConf {
+    /// At most 16 servers, in the order of the file.
+    pub name_servers: Vec<SocketAddr>,
     /// The errors that made the file or some of its lines unusable.
-    pub(crate) problems: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 impl ResolvConf {
     /// Reads a file. Unlike libc, it assumes no name server on localhost if the file names none.
-    pub(crate) fn read(path: &Path) -> Self {
+    pub fn read(path: &Path) -> Self {
         let mut bytes = vec![];
         match File::open(path).and_then(|f| f.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
             Ok(_) => Self::parse(&bytes),

@@ -1,0 +1,150 @@
+//! `luthier doctor`: checks a machine before or after a start, and changes nothing.
+//!
+//! A check reports only what keeps the start, or a part of the cluster, from working with the given
+//! flags. Each problem has a cause and a remedy.
+
+mod cluster;
+mod dns;
+mod host;
+mod network;
+mod ranges;
+mod start;
+mod storage;
+
+use crate::{
+    Outcome,
+    args::doctor::Doctor,
+    cli::Command,
+    config::is_given,
+    discovery,
+    invocation::Invocation,
+    output::{print, wrap},
+    unit::{self, Unit},
+};
+use start::Start;
+use std::{ffi::OsString, fmt::Display, path::Path};
+
+const MAX_COLUMNS: usize = 100;
+const NAME_COLUMNS: usize = 16;
+
+#[derive(Debug, PartialEq, Eq)]
+struct Problem {
+    cause: String,
+    remedy: String,
+}
+
+impl Problem {
+    fn new(cause: impl Display, remedy: impl Display) -> Self {
+        Self {
+            cause: cause.to_string(),
+            remedy: remedy.to_string(),
+        }
+    }
+}
+
+/// The reason why a check does not apply.
+#[derive(Debug)]
+struct Skipped(&'static str);
+
+/// The result of a check, which has passed if it has found no problem.
+type Findings = Result<Vec<Problem>, Skipped>;
+
+pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
+    let of_service = flags_of_service(invocation)?;
+    let start = Start::new(of_service.as_ref().unwrap_or(args));
+    if args.verbose {
+        print(&format!("{}\n", start.describe()))?;
+    }
+
+    let mut count = 0;
+    for (name, findings) in check(&start).await {
+        count += findings.as_ref().map_or(0, Vec::len);
+        print(&render(name, &findings, args.verbose))?;
+    }
+
+    match count {
+        0 => Ok(()),
+        1 => Err("found 1 problem".into()),
+        _ => Err(format!("found {count} problems").into()),
+    }
+}
+
+async fn check(start: &Start<'_>) -> Vec<(&'static str, Findings)> {
+    vec![
+        ("root", host::root(start)),
+        ("cgroups", host::cgroups(start)),
+        ("open-files", host::open_files(start)),
+        ("runtime", host::runtime(start).await),
+        ("data-dir", storage::data_dir(start)),
+        ("disk", storage::disk(start)),
+        ("store", storage::store(start).await),
+        ("certificates", storage::certificates(start)),
+        ("files", storage::files(start)),
+        ("forwarding", network::forwarding(start)),
+        ("ports", network::ports(start)),
+        ("ranges", ranges::check(start)),
+        ("dns", dns::check(start).await),
+        ("server", cluster::server(start).await),
+        ("health", cluster::health(start).await),
+        ("node", cluster::node(start).await),
+    ]
+}
+
+fn render(name: &str, findings: &Findings, is_verbose: bool) -> String {
+    let paragraph = |label: &str, text: &str| {
+        // A message may come from the API.
+        let text = text.replace(char::is_control, " ");
+        let lines = wrap(&text, MAX_COLUMNS - NAME_COLUMNS);
+        let indent = format!("\n{:NAME_COLUMNS$}", "");
+        format!("{label:NAME_COLUMNS$}{}\n", lines.join(&indent))
+    };
+    let describe = |problem: &Problem| {
+        let cause = paragraph(name, &format!("FAILED: {}", problem.cause));
+        cause + &paragraph("", &format!("Remedy: {}", problem.remedy))
+    };
+
+    match findings {
+        Ok(problems) if !problems.is_empty() => problems.iter().map(describe).collect(),
+        _ if !is_verbose => String::new(),
+        Ok(_) => paragraph(name, "ok"),
+        Err(Skipped(reason)) => paragraph(name, &format!("skipped: {reason}")),
+    }
+}
+
+/// Returns the flags of the installed service, unless something else describes a start.
+fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Doctor>> {
+    let mut flags = invocation.command.get_arguments();
+    let describes_start = flags.any(|arg| {
+        let is_own = arg.get_id() == "verbose" || arg.is_global_set();
+        !is_own && is_given(&invocation.given, arg)
+    });
+    // A unit of the administrator's may run anything.
+    let Ok(Some(unit)) = Unit::read(Path::new(unit::DEFAULT_DIR)) else {
+        return Ok(None);
+    };
+    let [_, role, flags @ ..] = &unit.words[..] else {
+        return Ok(None);
+    };
+    let is_of_service = |dir| unit.data_dir().is_ok_and(|own| own == Some(dir));
+    if describes_start || !discovery::of_environment().is_none_or(is_of_service) {
+        return Ok(None);
+    }
+
+    let mut words = Vec::from(["luthier", "doctor"].map(OsString::from));
+    words.extend((role == "agent").then(|| OsString::from("--agent")));
+    words.extend(flags.iter().map(OsString::from));
+    match Invocation::parse(words).map(|parsed| parsed.cli.command) {
+        Ok(Command::Doctor(args)) => Ok(Some(*args)),
+        Ok(_) => Ok(None),
+        Err(error) => {
+            let text = error.to_string();
+            let cause = text
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .trim_start_matches("error: ");
+            let path = unit.path.display();
+            Err(format!("{path}: {cause}. Correct that, or run `luthier install` again").into())
+        }
+    }
+}

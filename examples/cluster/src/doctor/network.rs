@@ -1,0 +1,108 @@
+//! The checks of nftables, the firewall, forwarding and ports.
+
+use super::{Findings, Problem, start::Start};
+use crate::server::bind_address;
+use nix::unistd::{AccessFlags, access};
+use std::{
+    fs, io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
+use tokio::net::TcpSocket;
+
+const FORWARDING_SYSCTL: &str = "/proc/sys/net/ipv4/ip_forward";
+
+pub(super) fn forwarding(start: &Start<'_>) -> Findings {
+    start.needs_pod_network()?;
+    start.needs_root()?;
+
+    // A node also sets the sysctls of its own interfaces, so it is not enough that this one is 1.
+    let denied = access(FORWARDING_SYSCTL, AccessFlags::W_OK).err().map(|errno| {
+        Problem::new(
+            format!(
+                "{FORWARDING_SYSCTL} cannot be written ({}), so the node cannot route for its pods",
+                errno.desc()
+            ),
+            "run `mount -o remount,rw /proc/sys`. In a container, run it with --privileged",
+        )
+    });
+    Ok(Vec::from_iter(denied))
+}
+
+/// Checks the ports that a start cannot do without. A kubelet whose port is not given picks a free
+/// one.
+pub(super) fn ports(start: &Start<'_>) -> Findings {
+    start.needs_no_process()?;
+    let server = start.server;
+
+    let mut wanted = Vec::new();
+    if start.is_agent {
+        let metrics = start.args.metrics_bind_address;
+        wanted.extend(metrics.map(|at| (at, "--metrics-bind-address", "--metrics-bind-address")));
+    } else {
+        let ip = bind_address(server);
+        let api = SocketAddr::new(ip, server.https_listen_port);
+        wanted.push((api, "--https-listen-port", "--bind-address"));
+
+        let clustering = &server.clustering;
+        let had_peers = fs::exists(start.data_dir.join("peer-address")).unwrap_or(false);
+        if clustering.cluster_init || clustering.server.is_some() || had_peers {
+            let peers = SocketAddr::new(ip, clustering.peer_port);
+            wanted.push((peers, "--peer-port", "--bind-address"));
+        }
+    }
+    if start.needs_node().is_ok() {
+        let any = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+        let kubelet = start
+            .node
+            .kubelet_port
+            .map(|port| SocketAddr::new(any, port));
+        wanted.extend(kubelet.map(|at| (at, "--kubelet-port", "--node-ip")));
+    }
+    for ip in &start.node.node_ip {
+        wanted.push((SocketAddr::new(*ip, 0), "--node-ip", "--node-ip"));
+    }
+
+    let mut problems = Vec::new();
+    for (address, port_flag, ip_flag) in wanted {
+        if let Err(error) = reserve(address) {
+            problems.push(port_problem(address, port_flag, ip_flag, &error));
+        }
+    }
+    problems.dedup();
+    Ok(problems)
+}
+
+/// Binds `address` for a moment, without listening, so that a server which starts now still can.
+fn reserve(address: SocketAddr) -> io::Result<()> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)
+}
+
+fn port_problem(address: SocketAddr, port_flag: &str, ip_flag: &str, error: &io::Error) -> Problem {
+    let (ip, port) = (address.ip(), address.port());
+    match error.kind() {
+        io::ErrorKind::AddrInUse => Problem::new(
+            format!("port {port} is in use"),
+            format!(
+                "stop the program that `ss -ltnp sport = {port}` names, or choose another port \
+                 with {port_flag}"
+            ),
+        ),
+        io::ErrorKind::PermissionDenied => Problem::new(
+            format!("port {port} requires root"),
+            format!("use sudo, or choose a port above 1023 with {port_flag}"),
+        ),
+        io::ErrorKind::AddrNotAvailable => Problem::new(
+            format!("{ip} is not an address of this machine"),
+            format!("remove {ip_flag}, or give it an address that `ip address` lists"),
+        ),
+        _ => Problem::new(
+            format!("cannot listen on {address}: {error}"),
+            format!("choose another address with {ip_flag}"),
+        ),
+    }
+}

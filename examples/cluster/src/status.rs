@@ -1,0 +1,79 @@
+//! `luthier status`: a cluster on one screen.
+//!
+//! Each section is read by itself, so that one which is forbidden or slow does not hide the others.
+
+mod control_plane;
+mod files;
+mod objects;
+mod screen;
+#[cfg(test)]
+mod tests;
+
+use crate::{Outcome, health::ask, kubeconfig::Kubeconfig, output::print};
+use kube::Client;
+use luthier::env::Env;
+use screen::Section;
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    api: Kubeconfig,
+    /// List every problem, with its whole message
+    #[arg(short, long)]
+    verbose: bool,
+}
+
+/// Prints the status. Fails only if the API server does not respond, not for what it reports.
+pub(crate) async fn run(args: &Args) -> Outcome {
+    let env = Env::real();
+    let config = args.api.config()?;
+    let url = config.cluster_url.to_string();
+    let url = url.trim_end_matches('/');
+    let client = args.api.client_with(&env, config)?;
+    let data_dir = args.api.local_data_dir();
+
+    let version = ask(&env, client.apiserver_version()).await;
+    let mut sections = Vec::new();
+    if let Ok(version) = &version {
+        let summary = format!("{url}, Kubernetes {}", version.git_version);
+        sections.push(("Cluster", Ok(Section::new(summary))));
+        sections.extend(api_sections(&env, &client).await);
+    }
+    let (dir, now) = (data_dir.as_deref(), env.wall());
+    sections.push(("Certificates", files::certificates(dir, now)));
+    sections.push(("Snapshots", files::snapshots(dir, now)));
+
+    if args.verbose {
+        print(&screen::render_in_full(sections))?;
+    } else {
+        print(&screen::render(sections))?;
+    }
+
+    version.map(drop).map_err(|why| {
+        let remedy = match dir {
+            Some(dir) if !luthier::DataDir::is_locked(dir) => {
+                format!("No server is running in {}: start it", dir.display())
+            }
+            _ => "Run `luthier doctor` on the server".to_owned(),
+        };
+        format!("cannot query the cluster: {why}. {remedy}").into()
+    })
+}
+
+async fn api_sections(env: &Env, client: &Client) -> [(&'static str, Outcome<Section>); 5] {
+    let (health, servers, nodes, workloads, pods) = futures::future::join5(
+        control_plane::health(env, client),
+        control_plane::servers(env, client),
+        objects::nodes(env, client),
+        objects::workloads(env, client),
+        objects::pods(env, client),
+    )
+    .await;
+    [
+        ("Health", health),
+        ("Servers", servers),
+        ("Nodes", nodes),
+        ("Workloads", workloads),
+        ("Pods", pods),
+    ]
+}

@@ -1,0 +1,65 @@
+//! The sections on the servers and their health checks.
+
+use super::screen::Section;
+use crate::{Outcome, health::Health, servers::Servers};
+use kube::Client;
+use luthier::{admin::Member, env::Env};
+
+pub(super) async fn health(env: &Env, client: &Client) -> Outcome<Section> {
+    let failed = Health::read(env, client).await?.failed;
+    let summary = match failed.len() {
+        0 => "all checks of this server pass".to_owned(),
+        1 => "1 check of this server fails".to_owned(),
+        count => format!("{count} checks of this server fail"),
+    };
+    let details = failed
+        .iter()
+        .map(|(name, cause)| format!("{name}: {cause}"));
+    Ok(Section {
+        summary,
+        details: details.collect(),
+    })
+}
+
+pub(super) async fn servers(env: &Env, client: &Client) -> Outcome<Section> {
+    Ok(match Servers::read(env, client).await? {
+        Servers::Members(members) => describe_members(&members),
+        Servers::Single(name) => Section::new(format!("1: {name}")),
+        Servers::WithoutRaft(names) => Section::new(format!(
+            "{}, without the built-in Raft store: {}",
+            names.len(),
+            names.join(", ")
+        )),
+    })
+}
+
+fn describe_members(members: &[Member]) -> Section {
+    let name = |member: &Member| match member.name.as_str() {
+        "" => member.id.to_string(),
+        name => name.to_owned(),
+    };
+    let is_lost = |member: &&Member| member.is_active == Some(false);
+
+    let mut details = Vec::new();
+    for member in members.iter().filter(is_lost) {
+        details.push(format!(
+            "{} is unreachable at {}",
+            name(member),
+            member.address
+        ));
+    }
+    let reachable = members.len() - details.len();
+    for member in members.iter().filter(|member| !member.votes) {
+        details.push(format!("{} is a learner, and has no vote", name(member)));
+    }
+
+    let leader = members.iter().find(|member| member.leads);
+    let leader = leader.map_or("none".to_owned(), name);
+    Section {
+        summary: format!(
+            "{reachable} of {} reachable; the leader is {leader}",
+            members.len()
+        ),
+        details,
+    }
+}

@@ -1,0 +1,128 @@
+//! `luthier uninstall`: the reverse of `luthier install`, and then `luthier down`.
+
+use crate::{
+    Context, Outcome,
+    args::install::Uninstall,
+    down,
+    output::announce,
+    unit::{self, Unit, systemctl},
+};
+use luthier::DataDir;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+pub(crate) async fn run(args: &Uninstall) -> Outcome {
+    let unit = Unit::read(&args.unit_dir)?;
+    let path = data_dir(args, unit.as_ref())?;
+    let uses_systemctl = unit.is_some() && unit::has_systemd() && !args.no_systemctl;
+
+    if uses_systemctl {
+        systemctl(&["disable", "--now", unit::NAME])?;
+    }
+
+    // A service that never started has no data directory.
+    let has_data = path.join("id").try_exists().context(path.display())?;
+    if has_data || unit.is_none() {
+        let data = down::stop_and_purge(&path).await?;
+        announce("removed the pods and their network");
+        if args.remove_data {
+            remove_data(&data)?;
+            announce(&format!("removed {}", path.display()));
+        } else {
+            announce(&format!(
+                "the data is kept: `luthier uninstall --remove-data --data-dir {}` deletes it",
+                path.display()
+            ));
+        }
+    }
+
+    // Last, because after a failure above the next attempt needs the unit to find the data.
+    if let Some(unit) = unit {
+        for file in [unit::environment_file(&unit.path), unit.path.clone()] {
+            match fs::remove_file(&file) {
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.context(file.display())?,
+            }
+        }
+        announce(&format!("removed {}", unit.path.display()));
+    }
+    if uses_systemctl {
+        systemctl(&["daemon-reload"])?;
+    }
+    Ok(())
+}
+
+/// Returns the directory to clean up. It is never guessed, because it may be deleted.
+fn data_dir(args: &Uninstall, unit: Option<&Unit>) -> Outcome<PathBuf> {
+    let Some(unit) = unit else {
+        let missing = format!(
+            "no service is installed in {}: name its folder with --unit-dir, or a cluster without \
+             a service with --data-dir",
+            args.unit_dir.display()
+        );
+        return Ok(args.data_dir.clone().ok_or(missing)?);
+    };
+
+    let is_same = |a: &Path, b: &Path| {
+        a == b
+            || a.canonicalize()
+                .is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
+    };
+    match (unit.data_dir(), &args.data_dir) {
+        (Ok(Some(own)), Some(given)) if !is_same(&own, given) => Err(format!(
+            "the service keeps its data in {}, not in {}: remove --data-dir",
+            own.display(),
+            given.display()
+        )
+        .into()),
+        (_, Some(given)) => Ok(given.clone()),
+        (Ok(Some(own)), None) if own.is_absolute() => Ok(own),
+        (Ok(_), None) => Err("the service names no data directory: pass --data-dir".into()),
+        (Err(why), None) => {
+            Err(format!("cannot find the service's data directory: {why}; pass --data-dir").into())
+        }
+    }
+}
+
+/// Deletes a data directory. One that is a mount point is left empty.
+fn remove_data(data: &DataDir) -> Outcome {
+    let path = data.path();
+    let mounts = fs::read("/proc/self/mountinfo").context("/proc/self/mountinfo")?;
+    if let Some(mount) = mount_below(&String::from_utf8_lossy(&mounts), path) {
+        return Err(format!(
+            "{mount} is a mount point, and may hold files from elsewhere: unmount it, and run this \
+             command again"
+        )
+        .into());
+    }
+
+    // The ID goes last, so that the directory is still recognized after a failure.
+    let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let mut entries = entries.context(path.display())?;
+    entries.sort_by_key(|entry| entry.file_name() == "id");
+    for entry in entries {
+        let removed = if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            fs::remove_dir_all(entry.path())
+        } else {
+            fs::remove_file(entry.path())
+        };
+        removed.context(entry.path().display())?;
+    }
+
+    match fs::remove_dir(path) {
+        Err(e) if e.kind() == io::ErrorKind::ResourceBusy => Ok(()),
+        removed => removed.context(path.display()),
+    }
+}
+
+/// Returns the first mount point inside `directory`, as mountinfo spells it.
+fn mount_below<'a>(mountinfo: &'a str, directory: &Path) -> Option<&'a str> {
+    let mut prefix = directory.join("").to_string_lossy().into_owned();
+    for character in ['\\', ' ', '\t', '\n'] {
+        prefix = prefix.replace(character, &format!("\\{:03o}", u32::from(character)));
+    }
+    let mut points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
+    points.find(|point| point.starts_with(&prefix))
+}
