@@ -1,6 +1,6 @@
 //! The calls that plugins receive, and the configurations that are rejected.
 
-use super::lab::{DEBIAN, Host, Node, isolated, names};
+use super::lab::{DEBIAN, Host, Node, isolated, names, sh};
 use crate::{Cni, CniOptions, version::Version};
 use luthier_env::Env;
 use luthier_net::{AttachKey, Bandwidth, ErrorKind, HostPort, NetworkPlugin, Protocol};
@@ -101,7 +101,13 @@ fn del_runs_in_reverse_with_the_input_of_add_after_the_configuration_is_gone() {
         assert!(del.args.ends_with(";K8S_POD_NAMESPACE=shop"));
         let port = json!({"hostPort": 53, "containerPort": 5353, "protocol": "udp", "hostIP": ""});
         assert_eq!(add.input["runtimeConfig"], json!({"portMappings": [port]}));
-        assert_eq!(add.input["cniVersion"], "1.0.0");
+        let offered = sh(&format!("CNI_COMMAND=VERSION {DEBIAN}/bridge </dev/null"));
+        let newest = if offered.contains(r#""1.1.0""#) {
+            "1.1.0"
+        } else {
+            "1.0.0"
+        };
+        assert_eq!(add.input["cniVersion"], newest);
         assert_eq!(calls[1].input.get("runtimeConfig"), None);
     });
 }
