@@ -19,6 +19,7 @@ use crate::{
 };
 use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, Env};
+use luthier_pki::ServerTls;
 use luthier_store::Store;
 use std::{
     net::IpAddr,
@@ -127,6 +128,29 @@ impl ApiServer {
         &self,
         listener: tokio::net::TcpListener,
         tls: Option<Arc<rustls::ServerConfig>>,
+        mounts: Vec<Mount>,
+        cancel: Cancel,
+    ) -> BoxFuture<'static, ()> {
+        self.serve_until(listener, tls.map(ServerTls::from), mounts, cancel)
+    }
+
+    /// Serves like [`serve_with`](Self::serve_with), and treats a client certificate as
+    /// kube-apiserver does: one that `tls` rejects does not fail the handshake. Its requests need a
+    /// token, or get 401.
+    pub fn serve_https(
+        &self,
+        listener: tokio::net::TcpListener,
+        tls: ServerTls,
+        mounts: Vec<Mount>,
+        cancel: Cancel,
+    ) -> BoxFuture<'static, ()> {
+        self.serve_until(listener, Some(tls), mounts, cancel)
+    }
+
+    fn serve_until(
+        &self,
+        listener: tokio::net::TcpListener,
+        tls: Option<ServerTls>,
         mounts: Vec<Mount>,
         cancel: Cancel,
     ) -> BoxFuture<'static, ()> {

@@ -20,13 +20,15 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use http_body_util::{BodyExt, Full};
 use luthier_env::{Env, error_chain};
 use luthier_object::limits::abridged;
+use luthier_outbound::{Proxies, Proxy, Redirects};
 use nodes::{NodeDialer, NodeStream};
 use pool::{Pool, Route};
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
+use target::Chooser;
 use tokio::net::TcpStream;
 
 /// The time for a TCP connection and its TLS handshake together.
@@ -47,9 +49,11 @@ pub(crate) struct Settings {
     pub(crate) loopback: LoopbackPolicy,
     /// Whether sockets may be opened to pods, Services and nodes.
     pub(crate) pod_proxy: bool,
+    /// The proxies for URLs. Services, pods and nodes are always dialed directly.
+    pub(crate) proxies: Proxies,
 }
 
-/// An HTTP/1.1 client with pooled connections. It follows no redirect and uses no proxy.
+/// An HTTP/1.1 client with pooled connections.
 #[derive(Debug, Default)]
 pub(crate) struct Dialer {
     pub(crate) settings: Settings,
@@ -66,8 +70,8 @@ impl Dialer {
     }
 
     /// Posts JSON, and returns the body of a 2xx response. The target may receive the request twice
-    /// if it closes a pooled connection. A 429 or 5xx with `Retry-After` is retried within
-    /// `timeout`. The error names the URL and the cause.
+    /// if it closes a pooled connection. Redirects are followed, and a 429 or 5xx with
+    /// `Retry-After` is retried, within `timeout`. The error names the URL and the cause.
     pub(crate) fn post<'a>(
         &'a self,
         cx: &'a Context,
@@ -99,31 +103,14 @@ impl Dialer {
         timeout: Duration,
         max_bytes: usize,
     ) -> Result<Bytes, String> {
-        let mut headers = HeaderMap::new();
-        headers.insert(
-            header::ACCEPT,
-            HeaderValue::from_static("application/json, */*"),
-        );
-        headers.insert(
-            header::USER_AGENT,
-            HeaderValue::from_static("kube-apiserver"),
-        );
-        let (method, verb) = if json.is_some() {
-            headers.insert(
-                header::CONTENT_TYPE,
-                HeaderValue::from_static("application/json"),
-            );
-            (Method::POST, "Post")
-        } else {
-            (Method::GET, "Get")
+        let (method, verb) = match json {
+            Some(_) => (Method::POST, "Post"),
+            None => (Method::GET, "Get"),
         };
         let work = async {
-            let request =
-                exchange::request(&method, &target.path, headers, json.unwrap_or_default());
-            let request = request.map_err(|status| status.message)?;
             let mut retries = 0;
             let response = loop {
-                let response = self.send(cx, target, request.clone(), true).await?;
+                let response = self.follow(cx, target, &method, json.as_ref()).await?;
                 let may_retry = method == Method::POST && retries < MAX_RETRIES;
                 let Some(delay) = retry_delay(&response).filter(|_| may_retry) else {
                     break response;
@@ -153,8 +140,39 @@ impl Dialer {
         done.map_err(|cause| format!("{verb} \"{target}\": {cause}"))
     }
 
-    /// Sends a request to the host of `target`, and returns the head of the response. The caller
-    /// bounds the time. A request that `is_repeatable` is sent again if a pooled connection breaks.
+    /// Sends a request, and returns the first response that is no redirect.
+    async fn follow(
+        &self,
+        cx: &Context,
+        first: &Target,
+        method: &Method,
+        json: Option<&Bytes>,
+    ) -> Result<Response<Incoming>, String> {
+        let request = json_request(method, first, json)?;
+        let mut response = self.send(cx, first, request, true).await?;
+        if !response.status().is_redirection() {
+            return Ok(response);
+        }
+
+        let mut course = Redirects::new(method.clone(), first.uri()?);
+        loop {
+            let followed = course.follow(response.status(), response.headers());
+            if !followed.map_err(|error| error.to_string())? {
+                return Ok(response);
+            }
+            let next = first.redirected(&course)?;
+            let json = json.filter(|_| course.keeps_body());
+            let request = json_request(course.method(), &next, json)?;
+            response = self.send(cx, &next, request, true).await.map_err(|cause| {
+                let host = target::authority(&next.host, next.port);
+                format!("after a redirect to {host}: {cause}")
+            })?;
+        }
+    }
+
+    /// Sends a request to the host of `target`, and returns the head of the response, also of a
+    /// redirect. The caller bounds the time. A request that `is_repeatable` is sent again if a pooled
+    /// connection breaks.
     pub(crate) async fn send(
         &self,
         cx: &Context,
@@ -166,6 +184,14 @@ impl Dialer {
         if let Some(service) = self.settings.local.find(target) {
             return local::call(&service, request).await;
         }
+        let proxy = self.proxy_for(target)?;
+        if let Some(proxy) = &proxy
+            && let url = target.uri()?
+            && proxy.forwards(&url)
+        {
+            proxy.authorize(request.headers_mut());
+            *request.uri_mut() = url;
+        }
         let mut addresses = self.resolve(cx, target).map_err(|why| why.message)?;
         let first = cx.draw(addresses.len() as u64);
         addresses.rotate_left(first as usize);
@@ -175,7 +201,8 @@ impl Dialer {
             let route = Route {
                 host,
                 port,
-                is_service: target.service.is_some(),
+                chooser: target.chooser,
+                proxy: proxy.clone(),
                 tls: target.tls.clone(),
             };
             if let Some(mut sender) = self.pool.take(&route, cx.env.now()) {
@@ -199,6 +226,19 @@ impl Dialer {
             }
         }
         Err(failure)
+    }
+
+    /// Returns the proxy for `target`. A proxy resolves names itself, so none is used for a host
+    /// whose addresses must be checked.
+    fn proxy_for(&self, target: &Target) -> Result<Option<Proxy>, String> {
+        if target.chooser != Chooser::Administrator {
+            return Ok(None);
+        }
+        if target.proxy.is_some() {
+            return Ok(target.proxy.clone());
+        }
+        let selected = self.settings.proxies.select(&target.uri()?);
+        selected.map_err(|error| error.to_string())
     }
 
     /// Returns whether `target` is served in this process.
@@ -230,7 +270,8 @@ impl Dialer {
             &Route {
                 host,
                 port: address.port(),
-                is_service: true,
+                chooser: Chooser::Tenant,
+                proxy: None,
                 tls,
             },
         )
@@ -239,32 +280,81 @@ impl Dialer {
 
     async fn connect(&self, env: &Env, route: &Route) -> Result<NodeStream, String> {
         let name = target::authority(&route.host, route.port);
-        let failed = |error: std::io::Error| {
-            format!("dial tcp {name}: {}", error.to_string().to_lowercase())
-        };
         let work = async {
             let config = route
                 .tls
                 .as_ref()
                 .map(|tls| self.configs.get(env, tls))
                 .transpose()?;
-            let found = tokio::net::lookup_host((&*route.host, route.port)).await;
-            let mut addresses = Vec::from_iter(found.map_err(failed)?);
-            // An ExternalName can resolve to anything. `localhost` is usual in development.
-            addresses.retain(|at| !route.is_service || is_global(at.ip()) || at.ip().is_loopback());
-            if addresses.is_empty() {
-                return Err(format!("dial tcp {name}: address not allowed"));
-            }
-            let stream = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
-            stream.set_nodelay(true).map_err(failed)?;
+            let stream: NodeStream = match &route.proxy {
+                Some(proxy) => {
+                    let scheme = if route.tls.is_some() { "https" } else { "http" };
+                    let url = Target::url(&format!("{scheme}://{name}"))?.uri()?;
+                    let connected = proxy.connect(&url).await;
+                    Box::new(connected.map_err(|error| error.to_string())?)
+                }
+                None => Box::new(self.connect_directly(route).await.map_err(|error| {
+                    format!("dial tcp {name}: {}", error.to_string().to_lowercase())
+                })?),
+            };
             match route.tls.as_ref().zip(config) {
                 Some((options, config)) => tls::connect(options, config, stream).await,
-                None => Ok(Box::new(stream) as NodeStream),
+                None => Ok(stream),
             }
         };
         let done = env.timeout(CONNECT_TIMEOUT, Box::pin(work)).await;
         done.unwrap_or_else(|_| Err(format!("dial tcp {name}: timeout")))
     }
+
+    async fn connect_directly(&self, route: &Route) -> std::io::Result<TcpStream> {
+        let found = tokio::net::lookup_host((&*route.host, route.port)).await?;
+        let addresses =
+            Vec::from_iter(found.filter(|at| self.settings.allows(route.chooser, at.ip())));
+        if addresses.is_empty() {
+            return Err(std::io::Error::other("address not allowed"));
+        }
+        let stream = TcpStream::connect(&addresses[..]).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+}
+
+impl Settings {
+    fn allows(&self, chooser: Chooser, ip: IpAddr) -> bool {
+        match chooser {
+            Chooser::Administrator => true,
+            // An ExternalName can resolve to anything. `localhost` is usual in development.
+            Chooser::Tenant => is_global(ip) || ip.is_loopback(),
+            // It reaches only what an endpoint of its Service could name.
+            Chooser::TenantsServer => {
+                self.pod_proxy && (is_global(ip) || self.loopback.is_allowed() && ip.is_loopback())
+            }
+        }
+    }
+}
+
+fn json_request(
+    method: &Method,
+    target: &Target,
+    json: Option<&Bytes>,
+) -> Result<Request<Full<Bytes>>, String> {
+    let mut headers = HeaderMap::new();
+    headers.insert(
+        header::ACCEPT,
+        HeaderValue::from_static("application/json, */*"),
+    );
+    headers.insert(
+        header::USER_AGENT,
+        HeaderValue::from_static("kube-apiserver"),
+    );
+    if json.is_some() {
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
+    }
+    let body = json.cloned().unwrap_or_default();
+    exchange::request(method, &target.path, headers, body).map_err(|status| status.message)
 }
 
 /// Returns the `Retry-After` of a 429 or 5xx. As in client-go, a date does not count.

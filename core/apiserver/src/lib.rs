@@ -156,6 +156,7 @@ pub use dial::{LocalServices, nodes};
 pub use error::{BuildError, BuildErrorKind};
 #[doc(inline)]
 pub use http::Mount;
+pub use luthier_outbound::Proxies;
 pub use plugins::{
     admission::{AdmissionHook, AdmissionRequest, Denial},
     authentication,

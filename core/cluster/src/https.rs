@@ -4,6 +4,7 @@ use crate::{Error, ErrorKind};
 use luthier_env::{Env, error_chain};
 use luthier_pki::{
     self as pki, CertificateAuthority, CertificateTemplate, Credentials, PkiDir, ServerIdentity,
+    ServerTls,
 };
 use std::{
     io,
@@ -12,7 +13,6 @@ use std::{
     time::Duration,
 };
 use tokio::net::{TcpListener, TcpSocket};
-use tokio_rustls::rustls::ServerConfig;
 
 /// The backlog of the API's listener.
 const MAX_PENDING_CONNECTIONS: u32 = 1024;
@@ -104,7 +104,7 @@ impl Pki {
         &self,
         names: impl IntoIterator<Item = String>,
         proxy_authority_pem: Option<&str>,
-    ) -> Result<Arc<ServerConfig>, Error> {
+    ) -> Result<ServerTls, Error> {
         let mut names = Vec::from_iter(names.into_iter().chain(STANDARD_NAMES.map(String::from)));
         names.sort_unstable();
         names.dedup();
@@ -115,8 +115,11 @@ impl Pki {
             proxy_authority_pem.unwrap_or_default(),
         ]
         .join("\n");
-        let config = identity.and_then(|own| pki::server_config(&self.env, &own, &trusted));
+        let config = identity.and_then(|own| ServerTls::new(&self.env, &own, &trusted));
         config.map_err(|e| {
+            if e.kind() == pki::ErrorKind::Clock {
+                return certificate_error(e);
+            }
             Error::worded(ErrorKind::Certificate, |w| {
                 let (option, why) = (w.pick("`with_tls_san`", "--tls-san"), error_chain(&e));
                 format!("cannot issue the server's certificate (check {option}): {why}")

@@ -118,6 +118,7 @@ impl Join {
             Some(stored) => stored,
             None => {
                 let token = self.token.as_ref().ok_or_else(|| self.needs_token(env))?;
+                luthier_pki::check_clock_of(env).map_err(|e| Error::new(ErrorKind::Join, e))?;
                 let (verified, pem) = self.first_verified(env, token).await?;
                 let client = verified.bearer(&pem, token)?;
                 // Save the CA first, so that a certificate is never stored without it.
@@ -129,6 +130,12 @@ impl Join {
                 (pem, self.request_client_certificate(env, &client).await?)
             }
         };
+        // The node starts nevertheless: its pods can run, and its clock may be about to be set.
+        if let Ok(validity) = node.validity()
+            && let Some(why) = self.explain_early(env, validity)
+        {
+            tracing::warn!("{why}");
+        }
         let config = config(&kubeconfig("node", &servers[0], &authority_pem, &node))?;
         let connection = Failover::new(env, config, &servers, Some(self.folder.join(SERVERS_FILE)));
         let connection = connection.map_err(|e| Error::new(ErrorKind::Join, e))?;
@@ -158,7 +165,12 @@ impl Join {
     ) -> Result<Validity, Error> {
         match self.load("node")?.and_then(|stored| stored.validity().ok()) {
             Some(validity) if validity.until <= env.wall() => return Err(self.needs_token(env)),
-            Some(validity) if !is_due(validity) => return Ok(validity),
+            Some(validity) if !is_due(validity) => {
+                return match self.explain_early(env, validity) {
+                    Some(why) => Err(Error::from_message(ErrorKind::Join, why)),
+                    None => Ok(validity),
+                };
+            }
             _ => {}
         }
         let node = self.request_client_certificate(env, &joined.client).await?;
@@ -171,6 +183,24 @@ impl Join {
         let replaced = joined.connection.set_credentials(config(&text)?);
         replaced.map_err(|e| Error::new(ErrorKind::Join, e))?;
         node.validity().map_err(|e| Error::new(ErrorKind::Join, e))
+    }
+
+    /// Returns the explanation for a client certificate whose period has not started.
+    fn explain_early(&self, env: &Env, validity: Validity) -> Option<String> {
+        let now = env.wall();
+        if validity.from <= now {
+            return None;
+        }
+        let message = format!(
+            "the node's certificate is not valid yet: it is valid from {}, and this machine's clock \
+             shows {}. Set the clock. If it is right, the certificate was issued while a server's \
+             clock was ahead: remove {}, run `kubectl delete node {}` and give a token",
+            expiry::timestamp(validity.from),
+            expiry::timestamp(now),
+            self.folder.display(),
+            self.node
+        );
+        Some(message)
     }
 
     /// Requests a client certificate for the node.
@@ -286,6 +316,35 @@ impl Join {
             .client())
     }
 
+    /// Explains why the cluster did not take a signing request.
+    fn request_error(&self, env: &Env, error: kube::Error) -> Error {
+        let status = match error {
+            kube::Error::Api(status) => status,
+            other => return Error::new(ErrorKind::Join, other),
+        };
+        if status.code != 401 {
+            return Error::new(ErrorKind::Join, *status);
+        }
+        // As in `run`, the token is used only without a current certificate.
+        let stored = self.load("node").ok().flatten();
+        let stored = stored.filter(|stored| !is_expired(env, stored));
+        let validity = stored.and_then(|stored| stored.validity().ok());
+        let message = |w: Wording| match validity {
+            Some(validity) => format!(
+                "the server rejects the node's certificate, which is valid from {} until {}: \
+                 compare the server's clock with this machine's, which shows {}",
+                expiry::timestamp(validity.from),
+                expiry::timestamp(validity.until),
+                expiry::timestamp(env.wall())
+            ),
+            None => format!(
+                "the token is wrong or has expired: make a new one with {}`luthier token create`",
+                w.pick("`ControlPlane::join_token` or ", "")
+            ),
+        };
+        Error::new(ErrorKind::Join, Error::worded(ErrorKind::Join, message))
+    }
+
     async fn request_certificate(
         &self,
         env: &Env,
@@ -294,6 +353,7 @@ impl Join {
         template: &CertificateTemplate,
         signer: &str,
     ) -> Result<Credentials, Error> {
+        luthier_pki::check_clock_of(env).map_err(|e| Error::new(ErrorKind::Join, e))?;
         // An approved request reserves the node name for its key, so a retry must use the same key.
         let pending = self.file(&format!("request-{file}"));
         let request = Credentials::request_in(&pending, template);
@@ -323,7 +383,7 @@ impl Join {
         let created = requests
             .create(&PostParams::default(), &csr)
             .await
-            .map_err(request_error)?;
+            .map_err(|e| self.request_error(env, e))?;
         let name = created.metadata.name.unwrap_or_default();
         let waited = env
             .timeout(JOIN_TIMEOUT, await_condition(requests, &name, is_decided))
@@ -402,21 +462,6 @@ fn is_decided(request: Option<&CertificateSigningRequest>) -> bool {
         .flatten()
         .any(|c| matches!(&*c.type_, "Denied" | "Failed"));
     status.certificate.is_some() || refused
-}
-
-fn request_error(e: kube::Error) -> Error {
-    match &e {
-        kube::Error::Api(status) if status.code == 401 => {
-            let message = |w: Wording| {
-                format!(
-                    "the token is wrong or has expired: make a new one with {}`luthier token create`",
-                    w.pick("`ControlPlane::join_token` or ", "")
-                )
-            };
-            Error::new(ErrorKind::Join, Error::worded(ErrorKind::Join, message))
-        }
-        _ => Error::new(ErrorKind::Join, e),
-    }
 }
 
 /// Returns the client configuration in a kubeconfig's text.

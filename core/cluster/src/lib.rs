@@ -48,7 +48,7 @@
 //! | `controllers`, `scheduler` (default) | those parts of the control plane |
 //! | `kubelet` (default) | the kubelet, and [`ControlPlane::worker`] |
 //! | `descriptions` (default) | the texts of `kubectl explain` |
-//! | `kubernetes` | [`pki`], and the re-exports of kube and k8s-openapi |
+//! | `kubernetes` | [`pki`], [`outbound`], and the re-exports of kube and k8s-openapi |
 //! | `client` | [`connect`] and [`Join`] |
 //! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
@@ -175,6 +175,8 @@ pub use luthier_net_dns as net_dns;
 pub use luthier_net_kube as net_kube;
 #[cfg(feature = "net-linux")]
 pub use luthier_net_linux as net_linux;
+#[cfg(feature = "kubernetes")]
+pub use luthier_outbound as outbound;
 #[cfg(feature = "kubernetes")]
 pub use luthier_pki as pki;
 #[cfg(feature = "orchestrator")]

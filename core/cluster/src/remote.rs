@@ -30,6 +30,7 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 /// - TCP keep-alives close a connection 25 s after its peer disappears.
 /// - TLS uses the process's default rustls provider if one is installed, and otherwise ring. It
 ///   installs none, and works also when ring and aws-lc-rs are both in the build.
+/// - The server's certificate is verified by the rules of Go: see [`Roots`](luthier_pki::Roots).
 /// - `proxy_url` may be `http`, `https` or `socks5`, with credentials.
 /// - A request times out after 65 s. For a watch, a followed log or an upgrade, the timeout applies
 ///   only to the response headers.
@@ -60,10 +61,10 @@ fn server_url(text: &str) -> Result<Uri, kube::Error> {
 
 /// Formats a transport error without kube's wrapper.
 fn cause(error: &kube::Error) -> String {
-    match error {
+    luthier_pki::explain_tls_error(error).unwrap_or_else(|| match error {
         kube::Error::Service(error) => error_chain(&**error),
         error => error_chain(error),
-    }
+    })
 }
 
 struct Remote {
@@ -134,7 +135,8 @@ impl Remote {
                 match response.status() {
                     StatusCode::UNAUTHORIZED => self
                         .check
-                        .failed("the server rejects the client's credentials (401)"),
+                        .failed("the server rejects the client's credentials (401): they may have expired, or the \
+                         clock of either machine may be wrong"),
                     _ => self.check.passed(),
                 }
                 return Ok(response);

@@ -334,7 +334,7 @@ async fn kubelet_builder(
         settings, access, ..
     } = cx;
     let listener = kubelet_listener(cx).await?;
-    let tls = luthier_pki::server_config(&cx.env, &access.serving, &access.authority_pem);
+    let tls = luthier_pki::ServerTls::new(&cx.env, &access.serving, &access.authority_pem);
     let tls = tls.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
     let builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
         .node_name(&cx.name)
@@ -343,7 +343,7 @@ async fn kubelet_builder(
         .labels(settings.labels.clone())
         .taints(settings.taints.clone())
         .allowed_unsafe_sysctls(settings.unsafe_sysctls.clone())
-        .serve(listener, tls);
+        .serve_https(listener, tls);
     Ok(match settings.max_pods {
         Some(count) => builder.max_pods(count),
         None => builder,

@@ -57,6 +57,11 @@ pub(crate) async fn scheduler(args: Scheduler) -> Outcome {
     run(env, role, configuration.lease(), client, &args.component).await
 }
 
+/// Returns the proxies that `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` describe.
+pub(crate) fn proxies() -> luthier::outbound::Proxies {
+    luthier::outbound::Proxies::from_variables(|name| std::env::var(name).ok())
+}
+
 /// Loads a KubeSchedulerConfiguration file, or returns the defaults if `path` is `None`.
 pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, Profiles)> {
     let Some(path) = path else {
@@ -65,6 +70,7 @@ pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, P
     let text = std::fs::read(path).and_then(|bytes| luthier::env::decode_text(&bytes));
     let text = text.context(path.display())?;
     let read = Configuration::parse(&text)
+        .map(|file| file.with_proxies(proxies()))
         .and_then(|file| file.profiles().map(|profiles| (file, profiles)));
     read.map_err(|errors| {
         let (path, errors) = (path.display(), Vec::from_iter(errors.iter()).join("\n  "));

@@ -28,7 +28,7 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         .with_scheduler(profiles.with_pod_groups(args.enable_pod_groups))
         .with_api(move |api| api.with_default_toleration_seconds(not_ready, unreachable));
     let access = args.access.to_access();
-    b = b.with_api(|api| api.with_access(access));
+    b = b.with_api(|api| api.with_access(access).with_proxies(components::proxies()));
     if let Some(seats) = args.max_requests_inflight {
         b = b.with_api(move |api| api.with_max_requests_inflight(seats.get()));
     }

@@ -104,6 +104,15 @@ impl StdError for Error {
     }
 }
 
+/// Formats an error with its sources, and a response of the API server without the `Debug` text that
+/// the client's error adds.
+pub(crate) fn describe(error: &(dyn StdError + 'static)) -> String {
+    match error.downcast_ref() {
+        Some(kube::Error::Api(status)) => status.to_string(),
+        _ => luthier_env::error_chain(error),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

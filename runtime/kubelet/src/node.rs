@@ -7,7 +7,7 @@ pub(crate) use status::{KUBELET_VERSION, find_condition};
 
 use crate::{
     agent::Agent,
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, describe},
     locks::lock,
     status::time,
 };
@@ -23,7 +23,6 @@ use kube::{
     Api,
     api::{GetParams, Patch, PatchParams, PostParams},
 };
-use luthier_core::error_chain;
 use luthier_env::{Cancel, Check, Impact, MonotonicTime};
 use luthier_kube::ApiError;
 use serde_json::json;
@@ -79,11 +78,11 @@ impl NodeManager {
                     if now - *denied_since.get_or_insert(now) >= MAX_DENIED_TIME {
                         return Err(e);
                     }
-                    check.failed(error_chain(&e));
+                    check.failed(describe(&e));
                 }
                 Err(RegisterError::Transient(e)) => {
                     denied_since = None;
-                    check.failed(error_chain(&e));
+                    check.failed(describe(&e));
                 }
             }
             self.agent.env.sleep(wait).await;
@@ -258,13 +257,13 @@ impl NodeManager {
                 let (node, status) = claimed.map_err(
                     |(RegisterError::Permanent(e)
                      | RegisterError::Denied(e)
-                     | RegisterError::Transient(e))| error_chain(&e),
+                     | RegisterError::Transient(e))| describe(&e),
                 )?;
                 (*written, *at) = (status, now);
                 owner.uid = node.metadata.uid.unwrap_or_default();
                 return Ok(());
             }
-            Err(e) => return Err(error_chain(&e)),
+            Err(e) => return Err(describe(&e)),
         };
         owner.uid = node.metadata.uid.clone().unwrap_or_default();
         *lock(&agent.last_node) = node.clone();
@@ -282,7 +281,7 @@ impl NodeManager {
         let done = self
             .write(&status, existing.as_ref().or(Some(written)))
             .await;
-        *lock(&agent.last_node) = Arc::new(done.map_err(|e| error_chain(&e))?);
+        *lock(&agent.last_node) = Arc::new(done.map_err(|e| describe(&e))?);
         agent.node_state.written.notify_waiters();
         status::record_transitions(agent, written, &status);
         (*written, *at) = (status, now);
@@ -320,7 +319,7 @@ impl NodeManager {
         };
         match &done {
             Ok(_) => check.passed(),
-            Err(e) => check.failed(error_chain(e)),
+            Err(e) => check.failed(describe(e)),
         }
         let seconds = done.ok()?.spec.and_then(|s| s.lease_duration_seconds);
         let seconds = seconds.map_or(LEASE_DURATION_SECONDS, |s| {

@@ -29,7 +29,7 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Cancel;
-use luthier_pki::Subject;
+use luthier_pki::{ServerTls, Subject};
 use query::Query;
 use rustls::ServerConfig;
 use serde_json::json;
@@ -87,13 +87,13 @@ impl KubeletServer {
     pub(crate) async fn listen(
         self,
         listener: TcpListener,
-        tls: Arc<ServerConfig>,
+        tls: ServerTls,
         access: AccessPolicy,
         cancel: Cancel,
     ) {
-        let mut tls = (*tls).clone();
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()]; // upgrades need HTTP/1.1
-        let acceptor = TlsAcceptor::from(Arc::new(tls));
+        let mut config = ServerConfig::clone(tls.unverifying_config());
+        config.alpn_protocols = vec![b"http/1.1".to_vec()]; // upgrades need HTTP/1.1
+        let acceptor = TlsAcceptor::from(Arc::new(config));
         let access = Arc::new(access);
         let env = self.agent.env.clone();
         loop {
@@ -106,7 +106,7 @@ impl KubeletServer {
                 continue;
             };
             let (api, acceptor, access) = (self.clone(), acceptor.clone(), access.clone());
-            let (inner, cancel) = (env.clone(), cancel.clone());
+            let (inner, cancel, tls) = (env.clone(), cancel.clone(), tls.clone());
             let work = async move {
                 let handshake = inner
                     .timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
@@ -114,8 +114,14 @@ impl KubeletServer {
                 let Ok(Ok(stream)) = handshake else {
                     return tracing::debug!(%from, "the TLS handshake failed or timed out");
                 };
-                let certificate = stream.get_ref().1.peer_certificates();
-                let subject = certificate.and_then(|c| Subject::of(c.first()?).ok());
+                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                let subject = match tls.verify_client(&inner, chain) {
+                    Ok(()) => chain.first().and_then(|leaf| Subject::of(leaf).ok()),
+                    Err(error) => {
+                        tracing::debug!(%from, "rejected a client certificate: {error}");
+                        None
+                    }
+                };
                 let peer = access.classify(subject);
                 luthier_env::select! {
                     () = api.serve(stream, peer) => {},

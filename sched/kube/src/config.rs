@@ -13,6 +13,7 @@ use crate::{
 };
 pub use errors::{ValidationErrorKind, ValidationErrors};
 use luthier_kube::ObjectKey;
+use luthier_outbound::Proxies;
 use luthier_sched::{FilterPlugin, Framework, ScorePlugin};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -57,6 +58,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 pub struct Configuration {
     file: File,
     factories: BTreeMap<String, PluginFactory>,
+    proxies: Proxies,
 }
 
 type PluginFactory = Arc<dyn Fn(&Value) -> Result<Plugin, String> + Send + Sync>;
@@ -124,6 +126,7 @@ impl Default for Configuration {
         Self {
             file,
             factories: BTreeMap::new(),
+            proxies: Proxies::default(),
         }
     }
 }
@@ -194,6 +197,7 @@ impl Configuration {
             true => Ok(Self {
                 file,
                 factories: BTreeMap::new(),
+                proxies: Proxies::default(),
             }),
             false => Err(errors),
         }
@@ -235,6 +239,13 @@ impl Configuration {
         }
     }
 
+    /// Sets the HTTP proxies for extenders. By default no proxy is used.
+    #[must_use]
+    pub fn with_proxies(mut self, proxies: Proxies) -> Self {
+        self.proxies = proxies;
+        self
+    }
+
     /// Builds the profiles for a [`Scheduling`](crate::Scheduling) loop. If extenders are
     /// configured, this must be called inside a tokio runtime.
     ///
@@ -243,7 +254,8 @@ impl Configuration {
     /// invalid.
     pub fn profiles(&self) -> Result<Profiles, ValidationErrors> {
         let mut errors = self.schedulers().err().unwrap_or_default();
-        let extenders = Extenders::new(&self.file.extenders).map_err(|detail| errors.push(detail));
+        let extenders = Extenders::new(&self.file.extenders, &self.proxies)
+            .map_err(|detail| errors.push(detail));
         let (Ok(extenders), true) = (extenders, errors.is_empty()) else {
             return Err(errors);
         };

@@ -9,6 +9,7 @@ use connection::Connection;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Env;
 use luthier_kube::ObjectKey;
+use luthier_outbound::Proxies;
 use luthier_sched::{
     ExtenderResponse, Framework, NodeId, NodeSet, PodInfo, PreemptionCandidate, Reason, Rejection,
     Resolution, Snapshot,
@@ -44,10 +45,11 @@ impl Extenders {
     ///
     /// # Errors
     /// If a URL, timeout or certificate is invalid. The message names the field.
-    pub(crate) fn new(files: &[ExtenderFile]) -> Result<Self, String> {
+    pub(crate) fn new(files: &[ExtenderFile], proxies: &Proxies) -> Result<Self, String> {
         let mut all = vec![];
         for (i, file) in files.iter().enumerate() {
-            let connection = Connection::new(file).map_err(|e| format!("extenders[{i}].{e}"))?;
+            let connection =
+                Connection::new(file, proxies).map_err(|e| format!("extenders[{i}].{e}"))?;
             all.push(Extender {
                 file: file.clone(),
                 connection,

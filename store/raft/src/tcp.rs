@@ -325,9 +325,13 @@ async fn run_sender(
             // rustls returns `InvalidData` when either side rejects a certificate.
             Err(e) if e.kind() == io::ErrorKind::InvalidData && !warned => {
                 warned = true;
-                tracing::warn!(error = %e, address, "TLS with another member fails");
+                tracing::warn!(
+                    error = describe(&e),
+                    address,
+                    "TLS with another member fails"
+                );
             }
-            Err(e) => check.failed(format_args!("unreachable: {e}")),
+            Err(e) => check.failed(format_args!("unreachable: {}", describe(&e))),
         }
         batch.clear();
         env.sleep(RECONNECT_DELAY).await;
@@ -384,5 +388,14 @@ async fn send_over_connection(
         if count == 0 {
             return stream.shutdown().await;
         }
+    }
+}
+
+/// Formats an error. rustls would display the reason of a custom verifier with `Debug`.
+fn describe(error: &io::Error) -> String {
+    use rustls::{CertificateError::Other, Error::InvalidCertificate};
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(InvalidCertificate(Other(why))) => format!("invalid peer certificate: {why}"),
+        _ => error.to_string(),
     }
 }

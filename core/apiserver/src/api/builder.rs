@@ -19,6 +19,7 @@ use crate::{
 };
 use luthier_env::Env;
 use luthier_object::kinds::Table;
+use luthier_outbound::Proxies;
 use luthier_store::Store;
 use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc};
 
@@ -70,6 +71,7 @@ pub struct Builder {
     pub(super) admission: Vec<AdmissionHook>,
     pub(super) optional_accounts: bool,
     pub(super) pod_proxy: bool,
+    pub(super) proxies: Proxies,
     pub(super) serves_metrics: bool,
     pub(super) local_services: LocalServices,
     pub(super) front_proxy: Option<FrontProxy>,
@@ -99,6 +101,7 @@ impl Builder {
             admission: vec![],
             optional_accounts: false,
             pod_proxy: true,
+            proxies: Proxies::default(),
             serves_metrics: false,
             local_services: LocalServices::default(),
             front_proxy: None,
@@ -211,6 +214,13 @@ impl Builder {
             not_ready,
             unreachable,
         };
+        self
+    }
+
+    /// Sets the HTTP proxies for webhooks and OpenID Connect issuers that have a URL. Services,
+    /// pods and kubelets are always dialed directly. By default no proxy is used.
+    pub fn with_proxies(mut self, proxies: Proxies) -> Self {
+        self.proxies = proxies;
         self
     }
 

@@ -64,6 +64,7 @@ impl Builder {
             nodes: self.dialer.clone(),
             loopback: loopback.clone(),
             pod_proxy: self.pod_proxy,
+            proxies: self.proxies.clone(),
         }));
 
         let mut extensions = Extensions {

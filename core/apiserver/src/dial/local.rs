@@ -1,6 +1,6 @@
 //! Webhooks and aggregated APIs that run in the server's own process.
 
-use super::{Target, lock};
+use super::{Target, lock, target::Chooser};
 use crate::response::{Incoming, erase};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -84,6 +84,10 @@ impl LocalServices {
     }
 
     pub(super) fn find(&self, target: &Target) -> Option<Handler> {
+        // No certificate is checked here, so the server behind a Service must not choose one.
+        if target.chooser == Chooser::TenantsServer {
+            return None;
+        }
         let all = lock(&self.0);
         let found = all.iter().rfind(|(key, _)| match key {
             Key::Service(namespace, name) => target

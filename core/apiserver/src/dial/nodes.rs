@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use luthier_object::tree::Tree;
-use luthier_pki::{CertificateAuthority, Subject};
+use luthier_pki::{CertificateAuthority, Subject, explain_tls_error};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
 use std::{fmt, io, sync::Arc};
 use tokio::{
@@ -171,6 +171,17 @@ impl fmt::Debug for TlsDialer {
 #[async_trait]
 impl NodeDialer for TlsDialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
+        self.open(node)
+            .await
+            .map_err(|error| match explain_tls_error(&error) {
+                Some(cause) => io::Error::new(error.kind(), cause),
+                None => error,
+            })
+    }
+}
+
+impl TlsDialer {
+    async fn open(&self, node: &NodeAddress) -> io::Result<NodeStream> {
         let stream = match &node.authorities_pem {
             Some(pem) => {
                 let verifier = luthier_pki::server_verifier(pem)

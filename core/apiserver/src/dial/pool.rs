@@ -1,7 +1,8 @@
 //! Open connections that later requests can use.
 
-use super::{exchange::Sender, lock, tls};
+use super::{exchange::Sender, lock, target::Chooser, tls};
 use luthier_env::MonotonicTime;
+use luthier_outbound::Proxy;
 use std::{collections::VecDeque, sync::Mutex, time::Duration};
 
 /// A connection is not reused after this time. Go's API servers close it at 90 s.
@@ -13,8 +14,8 @@ const MAX_CONNECTIONS: usize = 256;
 pub(super) struct Route {
     pub(super) port: u16,
     pub(super) host: String,
-    /// Whether a namespaced object chose the host, and not an administrator's URL.
-    pub(super) is_service: bool,
+    pub(super) chooser: Chooser,
+    pub(super) proxy: Option<Proxy>,
     pub(super) tls: Option<tls::Options>,
 }
 

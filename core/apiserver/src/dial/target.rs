@@ -5,8 +5,20 @@ use crate::validation::Field;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use luthier_object::tree::{NodeId, Tree};
+use luthier_outbound::{Proxy, Redirects};
 use luthier_pki::Credentials;
 use std::{fmt, sync::Arc};
+
+/// The party that chose a host, which decides the addresses that may be dialed for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Chooser {
+    /// An administrator wrote the URL, or trusts the server that redirected to it.
+    Administrator,
+    /// The owner of a namespace, by a Service or a pod.
+    Tenant,
+    /// The server behind a Service, by a redirect.
+    TenantsServer,
+}
 
 /// A URL or a path at a Service, with its TLS options. It displays as its URL.
 #[derive(Clone, PartialEq, Eq)]
@@ -23,6 +35,9 @@ pub(crate) struct Target {
     pub(super) tls: Option<tls::Options>,
     headers: Vec<(&'static str, String)>,
     pub(super) is_confidential: bool,
+    pub(super) chooser: Chooser,
+    /// The proxy that replaces those of the server.
+    pub(super) proxy: Option<Proxy>,
 }
 
 impl Target {
@@ -37,6 +52,7 @@ impl Target {
                 let url = format!("https://{name}.{namespace}.svc:{port}{path}");
                 Self {
                     service: Some((namespace, name)),
+                    chooser: Chooser::Tenant,
                     ..Self::url(&url)?
                 }
             }
@@ -77,8 +93,47 @@ impl Target {
             path: uri.path().to_owned(),
             headers: Vec::new(),
             is_confidential: false,
+            chooser: Chooser::Administrator,
+            proxy: None,
         };
         Ok(target.with_query(uri.query().unwrap_or_default()))
+    }
+
+    pub(super) fn uri(&self) -> Result<Uri, String> {
+        let url = self.to_string();
+        url.parse()
+            .map_err(|error| format!("invalid URL {url:?}: {error}"))
+    }
+
+    /// Returns the target of the current request of `course`, which started at this one. As in
+    /// client-go, it has the same CAs and client certificate, and a server name that was set stays.
+    pub(super) fn redirected(&self, course: &Redirects) -> Result<Self, String> {
+        let mut next = Self::url(&course.url().to_string())?;
+        if let (Some(first), Some(tls)) = (&self.tls, &mut next.tls) {
+            let name = std::mem::replace(tls, first.clone()).server_name;
+            if self.service.is_none() && *first.server_name == *self.host {
+                tls.server_name = name;
+            }
+        }
+        if (&next.host, next.port) == (&self.host, self.port) {
+            next.service.clone_from(&self.service);
+            next.chooser = self.chooser;
+        } else if self.service.is_some() {
+            next.chooser = Chooser::TenantsServer;
+        }
+
+        let headers = self.headers.iter().cloned();
+        let is_kept = |name: &str| name != "authorization" || course.keeps_credentials();
+        next.headers = headers.filter(|(name, _)| is_kept(name)).collect();
+        next.is_confidential = self.is_confidential;
+        next.proxy.clone_from(&self.proxy);
+        Ok(next)
+    }
+
+    /// Sends all requests through `proxy`, whatever the server's own settings are.
+    pub(crate) fn with_proxy(mut self, proxy: Proxy) -> Self {
+        self.proxy = Some(proxy);
+        self
     }
 
     /// Trusts the CAs in `pem`, or those of the system if it is empty.

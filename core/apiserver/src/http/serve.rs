@@ -5,15 +5,22 @@ use super::{
     connection::{Activity, CloseReason},
     handle::{MAX_HEADER_BYTES, Peer},
 };
-use crate::dial::nodes::Duplex;
+use crate::{dial::nodes::Duplex, plugins::authentication::proxy::Holder};
 use futures::FutureExt;
 use hyper::service::service_fn;
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
 };
-use luthier_env::{Cancel, Env};
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use luthier_env::{Cancel, Env, MonotonicTime};
+use luthier_pki::{CertificateError, ServerTls, Subject};
+use rustls::pki_types::CertificateDer;
+use std::{
+    convert::Infallible,
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     net::TcpListener,
@@ -35,6 +42,35 @@ const MAX_CONNECTIONS: usize = 16_384;
 /// hyper buffers of each response.
 const BUFFER_BYTES: usize = MAX_HEADER_BYTES + (96 << 10);
 
+/// The least time between two warnings about client certificates.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The log of rejected client certificates, with the time of its last warning. Their holders learn
+/// only the 401.
+#[derive(Default)]
+struct RejectionLog(Mutex<Option<MonotonicTime>>);
+
+impl RejectionLog {
+    fn add(
+        &self,
+        env: &Env,
+        from: SocketAddr,
+        chain: &[CertificateDer<'_>],
+        why: &CertificateError,
+    ) {
+        let subject = chain.first().and_then(|leaf| Subject::of(leaf).ok());
+        let user = subject.unwrap_or_default().user;
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_recent = last.is_some_and(|last| env.now() < last + REJECTION_LOG_INTERVAL);
+        // A client may well have a certificate for another service, and a token for this one.
+        if why.is_unknown_authority() || is_recent {
+            return tracing::debug!(%from, "rejected the client certificate of {user:?}: {why}");
+        }
+        *last = Some(env.now());
+        tracing::warn!(%from, "rejected the client certificate of {user:?}: {why}");
+    }
+}
+
 /// Runs hyper's own tasks as the server's.
 #[derive(Clone)]
 struct Tasks(Env);
@@ -52,12 +88,12 @@ where
 pub(crate) async fn serve(
     router: Arc<Router>,
     listener: TcpListener,
-    tls: Option<Arc<rustls::ServerConfig>>,
+    tls: Option<ServerTls>,
     mounts: Arc<[Mount]>,
     cancel: Cancel,
 ) {
     let env = router.cx.env.clone();
-    let acceptor = tls.map(TlsAcceptor::from);
+    let rejections = Arc::new(RejectionLog::default());
     let closing = router.cx.closing.child();
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     let mut was_full = false;
@@ -99,22 +135,27 @@ pub(crate) async fn serve(
             address: Some(address.ip().to_canonical()),
             closing: closing.clone(),
         };
-        let (acceptor, mounts, alive) = (acceptor.clone(), mounts.clone(), alive.clone());
+        let (tls, mounts, alive) = (tls.clone(), mounts.clone(), alive.clone());
+        let rejections = rejections.clone();
         let work = async move {
             let _alive = alive;
-            let Some(acceptor) = acceptor else {
+            let Some(tls) = tls else {
                 return converse(peer, Box::new(stream), mounts).await;
             };
-            if let Ok(Ok(stream)) = peer
-                .router
-                .cx
-                .env
-                .timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
-                .await
-            {
-                peer.set_certificates(stream.get_ref().1.peer_certificates().unwrap_or_default());
-                converse(peer, Box::new(stream), mounts).await;
+            let env = peer.router.cx.env.clone();
+            let handshake = TlsAcceptor::from(tls.unverifying_config().clone()).accept(stream);
+            let Ok(Ok(stream)) = env.timeout(HANDSHAKE_TIMEOUT, handshake).await else {
+                return;
+            };
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            match tls.verify_client(&env, chain) {
+                Ok(()) => peer.set_certificates(chain),
+                Err(error) => {
+                    rejections.add(&env, address, chain, &error);
+                    peer.holder = Holder::Unknown;
+                }
             }
+            converse(peer, Box::new(stream), mounts).await;
         };
         env.spawn("apiserver/connection", work).detach();
     }
@@ -152,6 +193,10 @@ pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[M
         .keep_alive_timeout(Duration::from_secs(30));
     let (peer, activity) = (Arc::new(peer), Arc::new(Activity::default()));
     let watchdog = activity.clone().watch(peer.router.clone());
+    // A certificate is verified once for a connection. If it was not valid yet, the client's next
+    // connection may succeed, so this one ends after a 401.
+    let refused = Cancel::new();
+    let on_401 = matches!(peer.holder, Holder::Unknown).then(|| refused.clone());
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let open = activity.begin();
         let work = match mounts
@@ -163,13 +208,22 @@ pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[M
                 .boxed(),
             None => peer.clone().handle(request),
         };
-        work.map(|handled| Ok::<_, Infallible>(open.respond(handled)))
+        let on_401 = on_401.clone();
+        work.map(move |handled| {
+            if let Some(refused) = on_401
+                && handled.0.status() == http::StatusCode::UNAUTHORIZED
+            {
+                refused.cancel();
+            }
+            Ok::<_, Infallible>(open.respond(handled))
+        })
     });
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     let ended = luthier_env::select! {
         done = connection.as_mut() => Some(done),
         () = closing.cancelled() => None,
+        () = refused.cancelled() => None,
         verdict = watchdog => match verdict {
             CloseReason::Idle => None,
             CloseReason::Stalled => return,

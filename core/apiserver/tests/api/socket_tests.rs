@@ -1,11 +1,12 @@
 //! A server on a socket, with TLS.
 
+use crate::test_openssl;
 use luthier_apiserver::{
     Access, ApiServer, AuthenticatingProxy, Identity, authentication::Authenticator,
 };
 use luthier_env::{Cancel, Env, Task};
 use luthier_pki::{
-    CertificateAuthority, CertificateTemplate, Credentials, ServerIdentity, TokenKey,
+    CertificateAuthority, CertificateTemplate, Credentials, ServerIdentity, ServerTls, TokenKey,
 };
 use luthier_store::MemoryStore;
 use rustls::pki_types::ServerName;
@@ -56,11 +57,11 @@ impl TestServer {
             api.proxy_authority_pem().unwrap_or_default(),
         ]
         .concat();
-        let tls = luthier_pki::server_config(&env, &shown, &trusted).unwrap();
+        let tls = ServerTls::new(&env, &shown, &trusted).unwrap();
         let cancel = Cancel::new();
         let end = cancel.clone();
         let task = env.spawn("serve", async move {
-            api.serve(listener, Some(tls), end).await;
+            api.serve_https(listener, tls, Vec::new(), end).await;
         });
         Self {
             env,
@@ -309,5 +310,61 @@ async fn request_headers_name_the_user_only_with_an_allowed_certificate_of_the_p
         );
         let response = server.send(shown.as_ref(), request.as_bytes()).await;
         assert!(response.contains(expected), "{expected}: {response}");
+    }
+}
+
+/// Returns a request for the client's own identity.
+fn self_review(headers: &str) -> String {
+    format!(
+        "POST /apis/authentication.k8s.io/v1/selfsubjectreviews HTTP/1.1\r\nHost: x\r\n\
+         {headers}Content-Length: 2\r\n\r\n{{}}"
+    )
+}
+
+#[tokio::test]
+async fn client_certificate_of_version_1_is_accepted() {
+    let Some((authority, shown)) = test_openssl::chain(test_openssl::P256, test_openssl::P521)
+    else {
+        return;
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, authority).unwrap();
+    let proxy = AuthenticatingProxy::new(file.path());
+    let server = TestServer::start_with(Access::default().with_authenticating_proxy(proxy)).await;
+
+    let request = self_review("X-Remote-User: visitor\r\nConnection: close\r\n");
+    let response = server.send(Some(&shown), request.as_bytes()).await;
+    assert!(response.contains(r#""username":"visitor""#), "{response}");
+}
+
+#[tokio::test]
+async fn rejected_certificate_names_no_user_but_leaves_a_token_valid() {
+    let server = TestServer::start().await;
+    let root = CertificateTemplate::client("root").with_group("system:masters");
+    let namesake = CertificateAuthority::create(&server.env, "test").unwrap();
+    let next_week = luthier_env::WallTime(server.env.wall().0 + 7 * 86_400 * 1_000_000_000);
+    for shown in [
+        namesake.issue(&server.env, &root),
+        server
+            .authority
+            .issue(&Env::simulated_at(1, next_week), &root),
+        server.authority.issue(
+            &server.env,
+            &CertificateTemplate::server("root", ["a.test"]),
+        ),
+    ] {
+        let shown = shown.unwrap();
+        let request = self_review(&format!(
+            "Authorization: Bearer {TOKEN}\r\nConnection: close\r\n"
+        ));
+        let response = server.send(Some(&shown), request.as_bytes()).await;
+        assert!(
+            response.contains(r#""username":"system:admin""#),
+            "{response}"
+        );
+
+        // It returns because the server ends the connection.
+        let response = server.send(Some(&shown), self_review("").as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 401"), "{response}");
     }
 }

@@ -46,6 +46,7 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
              in a simulation use `with_store` or `TestCluster`",
         ));
     }
+    pki::check_clock_of(&builder.env).map_err(certificate_error)?;
     let mut options = std::mem::take(&mut builder.server);
     options.check(builder.store.is_some(), builder.authority.is_some())?;
     #[cfg_attr(not(feature = "controllers"), allow(unused_mut))]
@@ -201,7 +202,7 @@ impl Starting {
                 #[cfg(feature = "console")]
                 crate::console_mount::mount(&self.env, &api, profiles, stop.clone()),
             ];
-            let serving = async move { api.serve_with(listener, Some(tls), mounts, stop).await };
+            let serving = async move { api.serve_https(listener, tls, mounts, stop).await };
             self.resources.listener = Some(self.env.spawn("https", serving));
         }
         let written = address

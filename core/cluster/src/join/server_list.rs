@@ -95,7 +95,10 @@ async fn verify(env: &Env, url: &str, token: &JoinToken) -> Result<String, Error
             .certificate_pem()
             .expect("a successful handshake should record the CA")
             .to_owned()),
-        Ok(Err(e)) => Err(Error::new(ErrorKind::Join, e)),
+        Ok(Err(e)) => Err(match luthier_pki::explain_tls_error(&e) {
+            Some(cause) => Error::from_message(ErrorKind::Join, cause),
+            None => Error::new(ErrorKind::Join, e),
+        }),
         Err(e) => Err(Error::new(ErrorKind::Join, e)),
     }
 }

@@ -1,27 +1,23 @@
 //! The TLS configuration of a kubeconfig.
 //!
-//! kube builds its own with rustls's process-wide crypto provider. If none is installed it installs
-//! one, or panics when both ring and aws-lc-rs are in the build.
+//! kube's own rejects certificates that client-go accepts. It also needs rustls's process-wide
+//! crypto provider: it installs one, or panics when both ring and aws-lc-rs are in the build.
 
 use k8s_openapi::ByteString;
 use kube::{
     Config, Error,
-    client::ConfigExt,
     config::{AuthInfo, ExecConfig, ExecInteractiveMode},
 };
 use luthier_pki::Trust;
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
-use tokio_rustls::rustls::{ClientConfig, crypto::CryptoProvider};
+use tokio_rustls::rustls::ClientConfig;
 use tower::BoxError;
 
 /// A certificate chain and its private key, as PEM.
 type Identity = (Vec<u8>, Vec<u8>);
 
 pub(super) fn client_config(config: &Config) -> Result<ClientConfig, Error> {
-    if CryptoProvider::get_default().is_some() {
-        return config.rustls_client_config();
-    }
     let trust = match (&config.root_cert_file, &config.root_cert) {
         _ if config.accept_invalid_certs => Trust::Any,
         (Some(file), _) => Trust::File(file.clone()),

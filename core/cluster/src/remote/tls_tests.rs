@@ -133,13 +133,13 @@ async fn server_is_verified_by_name_and_authority_unless_that_is_turned_off() {
     let mut unnamed = server.trusted();
     unnamed["tls-server-name"] = Value::Null;
     let wrong_name = whoami(unnamed).await.unwrap_err();
-    assert!(wrong_name.contains("not valid for name"), "{wrong_name}");
+    assert!(wrong_name.contains("any IP SANs"), "{wrong_name}");
 
     let other = CertificateAuthority::create(&server.env, "other").unwrap();
     let mut foreign = server.trusted();
     foreign["certificate-authority-data"] = json!(base64(other.certificate_pem()));
     let wrong_issuer = whoami(foreign).await.unwrap_err();
-    assert!(wrong_issuer.contains("UnknownIssuer"), "{wrong_issuer}");
+    assert!(wrong_issuer.contains("unknown authority"), "{wrong_issuer}");
 
     let system_roots = json!({ "tls-server-name": "api.example" });
     whoami(system_roots).await.unwrap_err();

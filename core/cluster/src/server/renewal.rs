@@ -104,6 +104,12 @@ impl Renewal {
                     "it expires at {}, and all certificates with it",
                     expiry::timestamp(until)
                 )),
+                _ if now < self.authority.from => expiring.failed(format_args!(
+                    "it is not valid yet, so clients reject the server: it is valid from {}, and \
+                     this machine's clock shows {}",
+                    expiry::timestamp(self.authority.from),
+                    expiry::timestamp(now)
+                )),
                 _ => expiring.passed(),
             }
             match self.renew(now) {

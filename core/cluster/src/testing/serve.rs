@@ -5,7 +5,6 @@ use crate::https::Pki;
 use futures::FutureExt;
 use luthier_apiserver::ApiServer;
 use luthier_env::{Cancel, select};
-use rustls::ServerConfig;
 use std::{
     fmt, io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -137,7 +136,7 @@ impl TestCluster {
 async fn follow_masters(
     shared: Arc<Shared>,
     port: std::net::TcpListener,
-    tls: Arc<ServerConfig>,
+    tls: luthier_pki::ServerTls,
     closed: Cancel,
 ) -> io::Result<()> {
     while !closed.is_cancelled() && !shared.stopped.is_cancelled() {
@@ -151,7 +150,7 @@ async fn follow_masters(
             continue;
         };
         let cancel = Cancel::new();
-        let mut serving = pin!(api.serve(listener, Some(tls.clone()), cancel.clone()));
+        let mut serving = pin!(api.serve_https(listener, tls.clone(), Vec::new(), cancel.clone()));
         select! {
             () = closed.cancelled() => {}
             () = dead.cancelled() => {}

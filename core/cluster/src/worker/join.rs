@@ -219,6 +219,9 @@ impl Renewal {
             let is_forced = request.exists();
             let is_due = |validity| is_forced || expiry::early_renewal(validity) <= env.wall();
             let renewed = self.join.renew_if(env, &self.joined, is_due).await;
+            let valid_from = renewed
+                .as_ref()
+                .map_or(WallTime(0), |validity| validity.from);
             let client_due = report(&client, renewed.map(expiry::early_renewal));
             let renewed = self.renew_serving(env, serving, is_forced).await;
             let serving_due = report(&server, renewed.inspect(|_| installed.cancel()));
@@ -230,13 +233,13 @@ impl Renewal {
                 tracing::warn!("cannot remove {}: {error}", request.display());
                 env.sleep(MAX_RENEWAL_DELAY).await;
             }
-            if due <= env.wall() {
+            if !(valid_from..due).contains(&env.wall()) {
                 env.sleep(delay).await;
                 delay = MAX_RENEWAL_DELAY.min(2 * delay);
                 continue;
             }
             delay = RETRY_INTERVAL;
-            while env.wall() < due && !request.exists() {
+            while (valid_from..due).contains(&env.wall()) && !request.exists() {
                 env.sleep(CHECK_INTERVAL).await;
             }
         }

@@ -27,7 +27,7 @@ pub(super) fn check(
         .is_some_and(|n| !n.is_empty());
     let in_nodes_group = csr.subject.groups == ["system:nodes"];
     match signer {
-        _ if !csr.other_names.is_empty() => {
+        NODE_CLIENT | NODE_SERVING if !csr.other_names.is_empty() => {
             Err("subject alternative names must be DNS names or IP addresses")
         }
         CLIENT if !only_allows("client auth") => {

@@ -35,6 +35,42 @@ fn set_day(hosts: &Hosts, day: u32) {
     hosts.sh(&format!("echo +{day}d > next; mv next clock"));
 }
 
+#[test]
+fn wrong_clock_at_the_first_start_spoils_nothing_and_a_later_one_is_explained() {
+    let Some(mut hosts) = Hosts::new(2) else {
+        return;
+    };
+    if fake_clock(&mut hosts).is_none() {
+        return;
+    }
+    let set_clock =
+        |hosts: &Hosts, time: &str| hosts.sh(&format!("echo '{time}' > next; mv next clock"));
+
+    set_clock(&hosts, "@1970-01-02 00:00:00");
+    hosts.server_until(0, "", "the date is implausible: it reads 1970-01-0");
+    assert!(!hosts.running.get_mut(&0).unwrap().wait());
+    hosts.sh("test ! -e h0/pki");
+
+    // kubectl has the right time, so it checks that the certificates are valid already.
+    set_clock(&hosts, "+13h");
+    hosts.server(0, "");
+    let token = hosts.sh("cp h0/kubeconfig early.conf; luthier token create");
+    hosts.agent(1, &format!("--token {token}"));
+    set_clock(&hosts, "+0");
+    hosts.server(0, "");
+    hosts.agent(1, "");
+    hosts.until("kubectl --kubeconfig early.conf get --raw /api/v1/nodes/h1/proxy/healthz");
+
+    set_clock(&hosts, "-3d");
+    hosts.server_until(
+        0,
+        "",
+        r#"certificate of "system:node:h1": certificate is not valid yet"#,
+    );
+    hosts.until("grep -q 'certificate is not valid yet: it is valid from 20.* shows 20' h1.log");
+    hosts.fails("grep ApiError h1.log");
+}
+
 /// Runs a new pod on each node, and reads its log through each server.
 fn check_pods(hosts: &Hosts, name: &str) {
     hosts.file("set.json", daemon_set(name));

@@ -66,7 +66,7 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
                     headers.retain(|h| !h.name.eq_ignore_ascii_case("authorization"));
                     continue;
                 }
-                Err(e) => return Err(check_error(e)),
+                Err(e) => return Err(check_error(tls::explain(&e))),
             };
         }
         let request = request(&url, &headers, purpose);

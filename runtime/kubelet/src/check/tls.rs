@@ -1,20 +1,20 @@
 //! TLS for probes and hooks. The server's certificate is not verified.
 
 use super::Duplex;
-use luthier_pki::{AnyServerCertificate, provider};
-use rustls::{ClientConfig, InvalidMessage, pki_types::ServerName};
+use luthier_pki::{Trust, explain_tls_error};
+use rustls::{InvalidMessage, pki_types::ServerName};
 use std::{io, sync::Arc};
 
 pub(super) async fn connect(plain: Box<dyn Duplex>, host: &str) -> io::Result<Box<dyn Duplex>> {
-    let config = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServerCertificate))
-        .with_no_client_auth();
+    let config = Trust::Any.client_config(None).map_err(io::Error::other)?;
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     Ok(Box::new(connector.connect(name, plain).await?))
+}
+
+/// Describes a failed handshake.
+pub(super) fn explain(error: &io::Error) -> String {
+    explain_tls_error(error).unwrap_or_else(|| error.to_string())
 }
 
 /// Returns whether a handshake failed because the response was not TLS.

@@ -16,6 +16,7 @@ use kube::Client;
 use luthier_env::Env;
 use luthier_kube::Informers;
 use luthier_net::NetworkPlugin;
+use luthier_pki::ServerTls;
 use luthier_runtime::ContainerRuntime;
 use rustls::ServerConfig;
 use std::{
@@ -94,7 +95,7 @@ impl fmt::Debug for Builder {
 
 pub(super) struct Server {
     pub(super) listener: TcpListener,
-    pub(super) tls: Arc<ServerConfig>,
+    pub(super) tls: ServerTls,
 }
 
 impl Builder {
@@ -275,7 +276,13 @@ impl Builder {
     ///
     /// The port is published in the Node's status. `tls` must request client certificates, as the
     /// result of `luthier_pki::server_config` does.
-    pub fn serve(mut self, listener: TcpListener, tls: Arc<ServerConfig>) -> Self {
+    pub fn serve(self, listener: TcpListener, tls: Arc<ServerConfig>) -> Self {
+        self.serve_https(listener, tls.into())
+    }
+
+    /// Serves like [`serve`](Self::serve). A client whose certificate `tls` rejects completes its
+    /// handshake, and needs a token.
+    pub fn serve_https(mut self, listener: TcpListener, tls: ServerTls) -> Self {
         self.server = Some(Server { listener, tls });
         self
     }

@@ -4,6 +4,7 @@ use super::pod_sync::PodSync;
 use crate::{
     agent::Agent,
     environment::namespace,
+    error::describe,
     locks::lock,
     status::{has_status, set_transition_times, status_patch},
 };
@@ -12,7 +13,6 @@ use kube::{
     Api,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
-use luthier_core::error_chain;
 use luthier_env::WallTime;
 use luthier_kube::{ApiError, key_of, version_of};
 use serde_json::json;
@@ -114,7 +114,7 @@ pub(super) fn status(
                 agent.env.sleep(Duration::from_millis(100)).await;
             }
             Err(e) => {
-                lock(&state).record(&agent, "pod-status", Some(&error_chain(&e)));
+                lock(&state).record(&agent, "pod-status", Some(&describe(&e)));
                 agent.env.sleep(RETRY_DELAY).await;
             }
         }
@@ -188,7 +188,7 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
             // Another pod has the name, or the request lost a race with other writes.
             Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
             Err(e) => {
-                let cause = format!("cannot delete the pod: {}", error_chain(&e));
+                let cause = format!("cannot delete the pod: {}", describe(&e));
                 lock(&state).record(&agent, "pod-status", Some(&cause));
                 agent.env.sleep(RETRY_DELAY).await;
             }

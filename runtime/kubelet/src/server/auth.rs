@@ -2,14 +2,13 @@
 //! pkg/kubelet/server/auth.go).
 
 use super::{HttpError, http_error};
-use crate::{agent::Agent, locks::lock};
+use crate::{agent::Agent, error::describe, locks::lock};
 use http::{Method, StatusCode, header, request::Parts};
 use k8s_openapi::api::{
     authentication::v1::{TokenReview, TokenReviewSpec, UserInfo},
     authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
 };
 use kube::{Api, api::PostParams};
-use luthier_core::error_chain;
 use luthier_env::MonotonicTime;
 use luthier_pki::Subject;
 use ring::digest::{SHA256, digest};
@@ -137,7 +136,7 @@ impl Reviewer {
             .call(api.create(&PostParams::default(), &review))
             .await;
         let review = review.map_err(|e| {
-            tracing::warn!("cannot review a client's token: {}", error_chain(&e));
+            tracing::warn!("cannot review a client's token: {}", describe(&e));
             unauthorized()
         })?;
         let status = review.status.unwrap_or_default();
@@ -189,7 +188,7 @@ impl Reviewer {
                  subresource={subresource})",
                 user.username.as_deref().unwrap_or_default()
             );
-            tracing::warn!("{why}: {}", error_chain(&e));
+            tracing::warn!("{why}: {}", describe(&e));
             http_error(StatusCode::INTERNAL_SERVER_ERROR, why)
         })?;
         let allowed = review.status.is_some_and(|status| status.allowed);

@@ -2,17 +2,17 @@
 
 use super::field;
 use crate::config_file::{ExtenderFile, TlsFile};
-use http::{Request, StatusCode, Uri, header::CONTENT_TYPE};
+use http::{Method, Request, StatusCode, Uri, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Limited};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
+    client::legacy::Client,
     rt::{TokioExecutor, TokioTimer},
 };
 use k8s_openapi::ByteString;
 use luthier_env::{Env, error_chain};
-use luthier_pki::Trust;
-use rustls_pki_types::{CertificateDer, pem::PemObject};
+use luthier_outbound::{Connector, Proxies, Redirects};
+use luthier_pki::{Roots, Trust, explain_tls_error};
 use serde_json::Value;
 use std::{error::Error, fmt, time::Duration};
 
@@ -21,10 +21,11 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a response, which may contain thousands of Node objects.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
-type HttpClient = Client<HttpsConnector<HttpConnector>, String>;
+type HttpClient = Client<HttpsConnector<Connector>, String>;
 
 pub(super) struct Connection {
     client: HttpClient,
+    proxies: Proxies,
     /// The URL prefix, without a trailing slash.
     prefix: String,
     timeout: Duration,
@@ -38,11 +39,11 @@ impl fmt::Debug for Connection {
 
 impl Connection {
     /// Creates a connection. An error starts with the name of the invalid field.
-    pub(super) fn new(file: &ExtenderFile) -> Result<Self, String> {
+    pub(super) fn new(file: &ExtenderFile, proxies: &Proxies) -> Result<Self, String> {
         let prefix = &file.url_prefix;
         let url = prefix.trim_end_matches('/').parse::<Uri>().ok();
         let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-        let url = url.ok_or_else(|| {
+        url.ok_or_else(|| {
             format!("urlPrefix: Invalid value: {prefix:?}: must be an http or https URL")
         })?;
         let text = file.http_timeout.as_deref().unwrap_or("0s");
@@ -56,10 +57,11 @@ impl Connection {
         let timeout = Some(Duration::from(timeout))
             .filter(|d| !d.is_zero())
             .unwrap_or(DEFAULT_TIMEOUT);
-        let client = client(&url, &file.tls_config.clone().unwrap_or_default());
+        let client = client(&file.tls_config.clone().unwrap_or_default(), proxies);
         let client = client.map_err(|e| format!("tlsConfig: {}", error_chain(&*e)))?;
         Ok(Self {
             client,
+            proxies: proxies.clone(),
             prefix: prefix.trim_end_matches('/').to_owned(),
             timeout,
         })
@@ -68,7 +70,10 @@ impl Connection {
     /// Posts `args` to `verb`. A response with a non-empty `Error` field is an error too.
     pub(super) async fn post(&self, env: &Env, verb: &str, args: Value) -> Result<Value, String> {
         match env.timeout(self.timeout, self.exchange(verb, args)).await {
-            Ok(result) => result.map_err(|e| format!("{verb}: {}", error_chain(&*e))),
+            Ok(result) => result.map_err(|e| {
+                let cause = explain_tls_error(&*e).unwrap_or_else(|| error_chain(&*e));
+                format!("{verb}: {cause}")
+            }),
             Err(_) => Err(format!("{verb}: no response within {:?}", self.timeout)),
         }
     }
@@ -78,9 +83,14 @@ impl Connection {
         verb: &str,
         args: Value,
     ) -> Result<Value, Box<dyn Error + Send + Sync>> {
-        let request = Request::post(format!("{}/{verb}", self.prefix));
-        let request = request.header(CONTENT_TYPE, "application/json");
-        let response = self.client.request(request.body(args.to_string())?).await?;
+        let url = format!("{}/{verb}", self.prefix).parse()?;
+        let mut course = Redirects::new(Method::POST, url);
+        let response = loop {
+            let response = self.client.request(self.request(&course, &args)?).await?;
+            if !course.follow(response.status(), response.headers())? {
+                break response;
+            }
+        };
         if response.status() != StatusCode::OK {
             return Err(format!("HTTP status {}", response.status()).into());
         }
@@ -94,11 +104,34 @@ impl Connection {
             Some(error) => Err(error.into()),
         }
     }
+
+    fn request(
+        &self,
+        course: &Redirects,
+        args: &Value,
+    ) -> Result<Request<String>, Box<dyn Error + Send + Sync>> {
+        let url = course.url();
+        let head = Request::builder().method(course.method()).uri(url);
+        let mut request = if course.keeps_body() {
+            head.header(CONTENT_TYPE, "application/json")
+                .body(args.to_string())?
+        } else {
+            head.body(String::new())?
+        };
+        if let Some(proxy) = self
+            .proxies
+            .select(url)?
+            .filter(|proxy| proxy.forwards(url))
+        {
+            proxy.authorize(request.headers_mut());
+        }
+        Ok(request)
+    }
 }
 
 /// Returns a client with a TLS configuration of its own. kube's would need a process-wide crypto
 /// provider.
-fn client(url: &Uri, tls: &TlsFile) -> Result<HttpClient, Box<dyn Error>> {
+fn client(tls: &TlsFile, proxies: &Proxies) -> Result<HttpClient, Box<dyn Error>> {
     let read = |data: &Option<ByteString>, name: &str, file: &Option<String>| match (data, file) {
         (Some(data), _) => Ok(Some(data.0.clone())),
         (None, Some(path)) => {
@@ -106,15 +139,9 @@ fn client(url: &Uri, tls: &TlsFile) -> Result<HttpClient, Box<dyn Error>> {
         }
         (None, None) => Ok(None),
     };
-    let authorities = read(&tls.ca_data, "caFile", &tls.ca_file)?.map(|pem| {
-        let all = CertificateDer::pem_slice_iter(&pem).map(|der| der.map(|der| der.to_vec()));
-        all.collect::<Result<Vec<_>, _>>()
-    });
-    let trust = match authorities.transpose()? {
+    let trust = match read(&tls.ca_data, "caFile", &tls.ca_file)? {
         _ if tls.insecure => Trust::Any,
-        Some(authorities) => Trust::Authorities(authorities),
-        // No certificate is verified, so the system's root CAs are not needed.
-        None if url.scheme_str() == Some("http") => Trust::Authorities(Vec::new()),
+        Some(pem) => Trust::Roots(Roots::from_pem(&pem)?),
         None => Trust::System,
     };
     let chain = read(&tls.cert_data, "certFile", &tls.cert_file)?;
@@ -132,5 +159,6 @@ fn client(url: &Uri, tls: &TlsFile) -> Result<HttpClient, Box<dyn Error>> {
     }
     let mut builder = Client::builder(TokioExecutor::new());
     let builder = builder.pool_timer(TokioTimer::new());
-    Ok(builder.build(connector.enable_http1().build()))
+    let connector = connector.enable_http1();
+    Ok(builder.build(connector.wrap_connector(Connector::new(proxies.clone()))))
 }

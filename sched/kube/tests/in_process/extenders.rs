@@ -6,6 +6,8 @@ use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use luthier_env::Env;
+use luthier_outbound::Proxies;
+use luthier_sched_kube::Configuration;
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use tokio::net::TcpListener;
@@ -18,6 +20,10 @@ async fn extender(answer: impl Fn(&str, Value) -> Value + Clone + Send + Sync + 
         let answer = answer.clone();
         async move {
             let (head, body) = request.into_parts();
+            if let Some(verb) = head.uri.path().strip_prefix("/moved/") {
+                let response = Response::builder().header("location", format!("/scheduler/{verb}"));
+                return response.status(307).body(String::new());
+            }
             let args = serde_json::from_slice(
                 &body
                     .collect()
@@ -103,6 +109,28 @@ async fn extender_filters_and_scores_pods_and_gangs() {
         [cluster.bound("x").await, cluster.bound("y").await],
         ["b", "b"]
     );
+}
+
+#[tokio::test]
+async fn extender_is_reached_through_a_proxy_and_a_redirect() {
+    // The extender reads absolute URLs too, so it can stand in for its own proxy.
+    let proxy = extender(|_, _| json!({ "NodeNames": ["b"] })).await;
+    let proxies = Proxies::from_variables(|name| (name == "HTTP_PROXY").then(|| proxy.clone()));
+    let url = "http://extender.test/moved";
+    let file = json!({
+        "apiVersion": "kubescheduler.config.k8s.io/v1",
+        "kind": "KubeSchedulerConfiguration",
+        "extenders": [{ "urlPrefix": url, "filterVerb": "filter", "nodeCacheCapable": true }],
+    });
+    let configuration = Configuration::parse(&file.to_string()).unwrap();
+    let profiles = configuration.with_proxies(proxies).profiles().unwrap();
+
+    let cluster = TestCluster::bare(Env::real(), |_| true).await;
+    cluster.node("a", "64").await;
+    cluster.node("b", "2").await;
+    cluster.schedule(&cluster.env, profiles, |_, call| call);
+    cluster.pod("p", "1", json!({})).await;
+    assert_eq!(cluster.bound("p").await, "b");
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use k8s_openapi::Resource;
 use luthier_env::{Check, error_chain};
 use luthier_object::tree::Tree;
+use luthier_outbound::Proxy;
 use luthier_pki::Credentials;
 use serde::{Deserialize, de::DeserializeOwned};
 use std::{
@@ -26,8 +27,9 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_ATTEMPTS: usize = 5;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-const CLUSTER_FIELDS: [&str; 7] = [
+const CLUSTER_FIELDS: [&str; 8] = [
     "server",
+    "proxy-url",
     "certificate-authority",
     "certificate-authority-data",
     "insecure-skip-tls-verify",
@@ -195,6 +197,11 @@ fn read_cluster(cluster: &Setting<'_>, folder: &Path) -> Result<Target> {
             "cannot be combined with a certificate authority",
         )?;
         target = target.without_verification();
+    }
+    let url = cluster.get("proxy-url");
+    if !url.text()?.is_empty() {
+        let proxy = Proxy::parse(url.text()?, "the URL");
+        target = target.with_proxy(proxy.map_err(|why| url.fault(why.to_string()))?);
     }
     Ok(match cluster.get("tls-server-name").text()? {
         "" => target,

@@ -8,12 +8,9 @@ use crate::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue};
 use luthier_env::Env;
-use luthier_pki::{Subject, Validity, provider};
-use rustls::{
-    pki_types::{CertificateDer, UnixTime},
-    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
-};
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use luthier_pki::{Roots, Subject, Validity};
+use rustls::pki_types::CertificateDer;
+use std::path::PathBuf;
 
 /// A proxy in front of the server that authenticates users and names them in headers, as for
 /// kube-apiserver's `--requestheader-*` flags.
@@ -80,8 +77,8 @@ impl AuthenticatingProxy {
 pub(crate) struct Proxies {
     settings: AuthenticatingProxy,
     pub(crate) authority_pem: String,
-    of_proxies: Arc<dyn ClientCertVerifier>,
-    of_users: Arc<dyn ClientCertVerifier>,
+    of_proxies: Roots,
+    of_users: Roots,
 }
 
 /// The role of a connection's client certificate.
@@ -113,38 +110,34 @@ impl Proxies {
             *name = lowercase.to_string();
         }
         let authority_pem = file::read_named(&settings.ca_file)?;
-        let (proxies, _) = read_bundle(authority_pem.as_bytes())?;
-        let (users, _) = read_bundle(cluster_pem.as_bytes())?;
-        if proxies.roots.iter().any(|root| users.roots.contains(root)) {
+        let of_proxies = read_bundle(authority_pem.as_bytes())?;
+        let of_users = read_bundle(cluster_pem.as_bytes())?;
+        if of_proxies.shares_key_with(&of_users) {
             return Err("it holds the cluster's CA; a proxy needs a CA of its own".into());
         }
-        let [of_proxies, of_users] = [proxies, users].map(|roots| {
-            let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-            builder.build().map_err(|error| error.to_string())
-        });
         Ok(Self {
             settings,
             authority_pem,
-            of_proxies: of_proxies?,
-            of_users: of_users?,
+            of_proxies,
+            of_users,
         })
     }
 
     /// Verifies a chain again, because the handshake does not report which CA it accepted.
     pub(crate) fn classify(&self, env: &Env, chain: &[CertificateDer<'_>]) -> Holder {
-        let Some((leaf, rest)) = chain.split_first() else {
+        let Some(leaf) = chain.first() else {
             return Holder::User;
         };
-        let now = UnixTime::since_unix_epoch(Duration::from_nanos(env.wall().0));
+        let now = env.wall();
         let names = &self.settings.names;
-        if self.of_proxies.verify_client_cert(leaf, rest, now).is_ok()
+        if self.of_proxies.verify_client(chain, now).is_ok()
             && let Ok((subject, validity)) = Subject::with_validity(leaf)
             && (names.is_empty() || names.contains(&subject.user))
         {
             return Holder::Proxy(validity);
         }
-        match self.of_users.verify_client_cert(leaf, rest, now) {
-            Ok(_) => Holder::User,
+        match self.of_users.verify_client(chain, now) {
+            Ok(()) => Holder::User,
             Err(_) => Holder::Unknown,
         }
     }

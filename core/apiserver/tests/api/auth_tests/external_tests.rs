@@ -17,9 +17,9 @@ contexts: [{name: x, context: {cluster: c, user: u}}]
 current-context: x";
 
 /// The service at [`URL`]: its response, and the bodies that it received. A response of null never
-/// comes, and a string is an error.
+/// comes, and a string is an error. The flag moves its keys.
 #[derive(Clone, Default)]
-struct Peer(Arc<Mutex<(Value, Vec<Value>)>>);
+struct Peer(Arc<Mutex<(Value, Vec<Value>)>>, bool);
 
 impl Peer {
     async fn start(&self, access: Access) -> Result<ApiServer, String> {
@@ -37,6 +37,12 @@ impl Peer {
     }
 
     async fn serve(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+        if request.uri().path() == "/keys" && self.1 {
+            let moved = http::Response::builder()
+                .status(302)
+                .header("location", "new/keys");
+            return Ok(moved.body(Body::empty()).unwrap());
+        }
         let mut response = json!({"issuer": URL, "jwks_uri": format!("{URL}/keys")});
         if request.uri().path() != "/.well-known/openid-configuration" {
             let body = request.into_body().collect_bytes().await.unwrap();
@@ -188,6 +194,18 @@ async fn id_token_with_a_wrong_claim_is_rejected() {
     ] {
         assert_rejected(&api, &sign(&key, change), cause).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn issuer_whose_keys_have_moved_is_followed() {
+    let peer = Peer(Arc::default(), true);
+    let token = sign(&peer.rotate(), "{}");
+    let oidc = Oidc::new(URL, "k").with_signing_algorithms(["ES256"]);
+    let api = peer.start(Access::default().with_oidc(oidc)).await.unwrap();
+    assert_eq!(
+        holder(&api, &token).await.unwrap().name,
+        "https://idp.test#s"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,11 +7,7 @@ use crate::{
 use luthier_env::{Cancel, Env, Task, error_chain};
 use luthier_pki::{self as pki, ServerIdentity};
 use luthier_store_etcd::EtcdServer;
-use rustls::{
-    RootCertStore, ServerConfig,
-    pki_types::{CertificateDer, pem::PemObject},
-    server::WebPkiClientVerifier,
-};
+use rustls::ServerConfig;
 use std::{fmt::Display, path::Path, sync::Arc};
 use tokio::net::TcpListener;
 
@@ -108,20 +104,13 @@ pub(super) fn tls(
     let tls = match client_ca {
         None => tls.with_no_client_auth(),
         Some(file) => {
-            let invalid = |why: &dyn Display| {
+            let clients = pki::client_verifier(&read(file)?).map_err(|e| {
                 Error::worded(ErrorKind::Certificate, |w| {
                     let setting = w.pick("`with_client_ca`", "--trusted-ca-file");
-                    format!("{setting}: {}: {why}", file.display())
+                    format!("{setting}: {}: {}", file.display(), error_chain(&e))
                 })
-            };
-            let mut roots = RootCertStore::empty();
-            for certificate in CertificateDer::pem_slice_iter(read(file)?.as_bytes()) {
-                let certificate = certificate.map_err(|e| invalid(&e))?;
-                roots.add(certificate).map_err(|e| invalid(&e))?;
-            }
-            let clients =
-                WebPkiClientVerifier::builder_with_provider(roots.into(), pki::provider());
-            tls.with_client_cert_verifier(clients.build().map_err(|e| invalid(&e))?)
+            })?;
+            tls.with_client_cert_verifier(clients)
         }
     };
     let mut tls = tls.with_cert_resolver(Arc::new(identity));

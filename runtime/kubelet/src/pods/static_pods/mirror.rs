@@ -3,6 +3,7 @@
 use crate::{
     agent::Agent,
     capacity::is_terminal,
+    error::describe,
     locks::lock,
     pod_spec::{MIRROR_ANNOTATION, annotation, is_mirror, uid_of},
     pods::report,
@@ -11,7 +12,7 @@ use crate::{
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::{Api, Resource, api::PostParams};
-use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources, error_chain};
+use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ApiError, ObjectKey, key_of, version_of};
 use std::{
     collections::BTreeMap,
@@ -54,7 +55,7 @@ impl MirrorPods {
         let created = created.inspect_err(|e| {
             let note = format!(
                 "Cannot create the mirror of the static pod {key}: {}",
-                error_chain(e)
+                describe(e)
             );
             agent.record_node_event(true, "FailedCreateMirrorPod", note);
         })?;

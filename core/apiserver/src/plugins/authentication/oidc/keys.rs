@@ -28,9 +28,11 @@ const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 enum Algorithm {
     Rsa(&'static RsaParameters),
     Ecdsa(&'static EcdsaVerificationAlgorithm),
+    /// ring lacks this curve.
+    P521,
 }
 
-static ALGORITHMS: [(&str, Algorithm); 8] = [
+static ALGORITHMS: [(&str, Algorithm); 9] = [
     (
         "RS256",
         Algorithm::Rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
@@ -63,6 +65,7 @@ static ALGORITHMS: [(&str, Algorithm); 8] = [
         "ES384",
         Algorithm::Ecdsa(&signature::ECDSA_P384_SHA384_FIXED),
     ),
+    ("ES512", Algorithm::P521),
 ];
 
 pub(super) fn check_algorithm(name: &str) -> Result<()> {
@@ -225,6 +228,7 @@ fn verify_with(key: &Value, token: &Token<'_>) -> Option<()> {
             bytes(name)?.into_iter().skip_while(|byte| *byte == 0),
         ))
     };
+    let uncompressed = || Some([vec![4], bytes("x")?, bytes("y")?].concat());
     let (message, signature) = (token.signed.as_bytes(), &token.signature);
     match ALGORITHMS
         .iter()
@@ -237,10 +241,13 @@ fn verify_with(key: &Value, token: &Token<'_>) -> Option<()> {
         }
         .verify(parameters, message, signature)
         .ok(),
-        Algorithm::Ecdsa(curve) => {
-            let uncompressed = [vec![4], bytes("x")?, bytes("y")?].concat();
-            UnparsedPublicKey::new(curve, uncompressed)
-                .verify(message, signature)
+        Algorithm::Ecdsa(curve) => UnparsedPublicKey::new(curve, uncompressed()?)
+            .verify(message, signature)
+            .ok(),
+        Algorithm::P521 => {
+            use p521::ecdsa::{Signature, VerifyingKey, signature::Verifier};
+            let key = VerifyingKey::from_sec1_bytes(&uncompressed()?).ok()?;
+            key.verify(message, &Signature::from_slice(signature).ok()?)
                 .ok()
         }
     }
