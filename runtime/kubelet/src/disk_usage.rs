@@ -47,6 +47,12 @@ pub(crate) async fn measure(agent: &Agent, pod: &Arc<Pod>, limit: u64) -> io::Re
     Ok(usage)
 }
 
+/// Returns the host directories with what a container has written outside its pod's volumes.
+pub(crate) fn written_directories(container: &ContainerStatus) -> impl Iterator<Item = &Path> {
+    let directories = [&container.writable_layer, &container.anonymous_volumes];
+    directories.into_iter().filter_map(|path| path.as_deref())
+}
+
 fn running(view: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
     view.containers.iter().filter(|c| c.state.is_running())
 }
@@ -79,9 +85,12 @@ fn walk(
         }
     }
     for container in running(view) {
-        let layer = container.writable_layer.as_deref();
+        let mut rootfs = Usage::default();
+        for directory in written_directories(container) {
+            rootfs = rootfs + tree::usage(directory, limit)?;
+        }
         let own = ContainerDiskUsage {
-            rootfs: layer.map_or(Ok(Usage::default()), |layer| tree::usage(layer, limit))?,
+            rootfs,
             logs: logs::usage(&logs.join(&container.name), container.attempt),
         };
         usage.containers.insert(container.name.clone(), own);

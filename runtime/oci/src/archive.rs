@@ -2,9 +2,12 @@
 
 use crate::{
     error::{ImageError, ImageResult},
+    go_json,
+    links::clean,
     manifest::{self, Descriptor, Document, MAX_DOCUMENT_BYTES, MAX_INDEX_DEPTH},
     platform::Platform,
     section::Section,
+    tar_reader::{Expanded, Fragment, Kind, TarReader},
 };
 use luthier_runtime::ImageFailure;
 use serde::Deserialize;
@@ -12,9 +15,8 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io::{self, Read, Seek},
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
 };
-use tar::EntryType;
 
 const MAX_LINK_HOPS: usize = 40;
 
@@ -27,8 +29,18 @@ pub(crate) struct Archive {
 
 #[derive(Clone, Debug)]
 enum FileLocation {
-    At { offset: u64, len: u64 },
+    At(StoredFile),
     LinkTo(PathBuf),
+}
+
+#[derive(Clone, Debug)]
+struct StoredFile {
+    /// The range of its bytes in the archive.
+    offset: u64,
+    len: u64,
+    /// Its length with the holes, which a file has if `fragments` do not cover it.
+    size: u64,
+    fragments: Vec<Fragment>,
 }
 
 /// An image in an archive.
@@ -38,13 +50,15 @@ pub(crate) struct ArchivedImage {
     pub(crate) names: Vec<String>,
     /// The digests of the indexes that lead to it and of its manifest, outermost first.
     pub(crate) digests: Vec<String>,
+    /// Whether an index lists it under this machine's platform.
+    pub(crate) has_listed_platform: bool,
     pub(crate) config: Vec<u8>,
     /// Each layer's file and, in an OCI layout, that file's digest; lowest first.
     pub(crate) layers: Vec<(PathBuf, Option<String>)>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
 struct DockerManifest {
     config: PathBuf,
     repo_tags: Option<Vec<String>>,
@@ -53,27 +67,28 @@ struct DockerManifest {
 
 impl Archive {
     pub(crate) fn open(mut file: File) -> ImageResult<Self> {
-        // The tar crate's messages quote the malformed header, which is binary
         let files = list(&mut file).map_err(|e| match e.raw_os_error() {
             Some(_) => e.into(),
-            None => ImageError::invalid("not a tar archive, or a damaged one"),
+            None => ImageError::invalid(format!("not a tar archive, or a damaged one: {e}")),
         })?;
         Ok(Self { file, files })
     }
 
-    pub(crate) fn read(&self, path: &Path) -> ImageResult<Section<'_>> {
+    pub(crate) fn read(&self, path: &Path) -> ImageResult<Expanded<'_, Section<'_>>> {
         let mut at = path;
         for _ in 0..MAX_LINK_HOPS {
             match self.files.get(at) {
                 None => break,
                 Some(FileLocation::LinkTo(to)) => at = to,
-                Some(&FileLocation::At { offset, len }) => {
+                Some(FileLocation::At(stored)) => {
+                    let StoredFile { offset, len, .. } = *stored;
                     let file = &self.file;
                     if offset.saturating_add(len) > file.metadata()?.len() {
                         let why = format!("the archive is truncated in {}", path.display());
                         return Err(ImageError::invalid(why));
                     }
-                    return Ok(Section { file, offset, len });
+                    let section = Section { file, offset, len };
+                    return Ok(Expanded::new(section, &stored.fragments, stored.size));
                 }
             }
         }
@@ -101,6 +116,7 @@ impl Archive {
                 for image in &mut found {
                     if let Some(same) = layout.iter().find(|l| l.config == image.config) {
                         image.digests.clone_from(&same.digests);
+                        image.has_listed_platform = same.has_listed_platform;
                     }
                 }
                 Ok(found)
@@ -110,16 +126,16 @@ impl Archive {
 
     fn docker(&self) -> ImageResult<Vec<ArchivedImage>> {
         let text = self.document(Path::new("manifest.json"))?;
-        let all: Vec<DockerManifest> = serde_json::from_slice(&text)
+        let all: Vec<DockerManifest> = go_json::from_slice(&text)
             .map_err(|e| ImageError::invalid(format!("manifest.json: {e}")))?;
-        let top = Path::new("");
         let found = all.into_iter().map(|m| {
             let layers = m.layers.iter().flatten();
             Ok(ArchivedImage {
                 names: m.repo_tags.unwrap_or_default(),
                 digests: Vec::new(),
-                config: self.document(&normalize(top, &m.config))?,
-                layers: layers.map(|l| (normalize(top, l), None)).collect(),
+                has_listed_platform: false,
+                config: self.document(&clean(&m.config))?,
+                layers: layers.map(|l| (clean(l), None)).collect(),
             })
         });
         found.collect()
@@ -160,6 +176,7 @@ impl Archive {
                 found.names.extend(name(entry));
             }
             found.digests.push(entry.digest.clone());
+            found.has_listed_platform |= entry.platform.is_some();
             match Document::parse(&self.blob(entry)?)? {
                 Document::Index(inner) => entries = inner,
                 Document::Manifest(manifest) => {
@@ -181,13 +198,12 @@ impl Archive {
     }
 
     fn document(&self, path: &Path) -> ImageResult<Vec<u8>> {
-        let mut section = self.read(path)?;
-        if section.len > MAX_DOCUMENT_BYTES {
+        let mut text = Vec::new();
+        let mut bounded = self.read(path)?.take(MAX_DOCUMENT_BYTES + 1);
+        if bounded.read_to_end(&mut text)? as u64 > MAX_DOCUMENT_BYTES {
             let why = format!("{} is over {MAX_DOCUMENT_BYTES} bytes", path.display());
             return Err(ImageError::invalid(why));
         }
-        let mut text = Vec::new();
-        section.read_to_end(&mut text)?;
         Ok(text)
     }
 }
@@ -195,18 +211,26 @@ impl Archive {
 fn list(file: &mut File) -> io::Result<BTreeMap<PathBuf, FileLocation>> {
     file.rewind()?;
     let mut files = BTreeMap::new();
-    for entry in tar::Archive::new(file).entries_with_seek()? {
-        let entry = entry?;
-        let at = normalize(Path::new(""), &entry.path()?);
-        let parent = at.parent().unwrap_or(Path::new(""));
-        let location = match (entry.header().entry_type(), entry.link_name()?) {
-            (EntryType::Symlink, Some(to)) => FileLocation::LinkTo(normalize(parent, &to)),
-            (EntryType::Link, Some(to)) => FileLocation::LinkTo(normalize(Path::new(""), &to)),
-            (EntryType::Directory, _) => continue,
-            _ => FileLocation::At {
-                offset: entry.raw_file_position(),
-                len: entry.size(),
-            },
+    let mut archive = TarReader::seeking(file);
+    while let Some(header) = archive.next_entry()? {
+        let at = clean(header.path());
+        let location = match header.kind {
+            Kind::Symlink => FileLocation::LinkTo(clean(&at.with_file_name(header.link()))),
+            Kind::HardLink => FileLocation::LinkTo(clean(header.link())),
+            Kind::File => {
+                let (offset, len) = archive.extent()?;
+                let whole = Fragment {
+                    offset: 0,
+                    length: len,
+                };
+                FileLocation::At(StoredFile {
+                    offset,
+                    len,
+                    size: header.size(),
+                    fragments: header.fragments.unwrap_or_else(|| vec![whole]),
+                })
+            }
+            _ => continue,
         };
         files.insert(at, location);
     }
@@ -221,21 +245,6 @@ fn name(entry: &Descriptor) -> Option<String> {
 
 fn blob_path(descriptor: &Descriptor) -> PathBuf {
     Path::new("blobs").join(descriptor.digest.replace(':', "/"))
-}
-
-/// Resolves `path` against `from`, removing `.`, `..` and a leading slash. The result is only used
-/// as a key into the archive.
-fn normalize(from: &Path, path: &Path) -> PathBuf {
-    let mut at = from.to_owned();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => at.push(name),
-            Component::ParentDir => drop(at.pop()),
-            Component::RootDir => at = PathBuf::new(),
-            _ => {}
-        }
-    }
-    at
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ fn sniff(from: impl Read) -> io::Result<(Format, Vec<u8>)> {
     let mut magic = Vec::new();
     from.take(MAGIC_BYTES).read_to_end(&mut magic)?;
     let format = match magic[..] {
-        [0x1f, 0x8b, ..] => Format::Gzip,
+        [0x1f, 0x8b, 8, ..] => Format::Gzip,
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Format::Zstd,
         [0xfd, b'7', b'z', b'X', b'Z', 0] => Format::Unsupported("xz"),
         [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A'] => Format::Unsupported("bzip2"),

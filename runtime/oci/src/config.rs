@@ -1,68 +1,137 @@
-//! The configuration of an image.
+//! The configuration of an image (OCI image specification, "Image Configuration").
 
 use crate::{
-    digest::sha256,
     error::{ImageError, ImageResult},
+    go_json,
     platform::Platform,
 };
 use luthier_runtime::{ImageFailure, ImageReference};
-use serde::Deserialize;
+use regex::Regex;
+use serde::{Deserialize, de::IgnoredAny};
+use std::collections::BTreeMap;
 
-/// The maximum number of layers, which exceeds what fits in the options of one overlayfs mount.
+/// The maximum number of layers. One overlayfs mount takes 500.
 const MAX_LAYERS: usize = 256;
+/// The form of a time that Go accepts (RFC 3339).
+const TIME_PATTERN: &str = r"(?x) ^[0-9]{4} - (0[1-9]|1[0-2]) - (0[1-9]|[12][0-9]|3[01])
+    T ([01]?[0-9]|2[0-3]) : [0-5][0-9] : [0-5][0-9] ([.,][0-9]+)? (Z|[+-][0-9]{2}:[0-9]{2})$";
 
-/// The used part of an image's configuration (OCI image specification, "Image Configuration").
+/// The used part of an image's configuration.
 #[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct ImageConfig {
-    #[serde(default)]
     architecture: String,
-    #[serde(default)]
     os: String,
-    #[serde(default)]
-    config: Option<ExecutionConfig>,
+    config: ExecutionConfig,
     rootfs: RootFs,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
 struct RootFs {
-    diff_ids: Option<Vec<String>>,
+    diff_ids: Vec<String>,
 }
 
 /// The default execution parameters for containers of an image.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(default, rename_all = "PascalCase")]
 pub(crate) struct ExecutionConfig {
     /// The user ID or name, optionally with `:group`.
-    pub(crate) user: Option<String>,
+    pub(crate) user: String,
     /// The environment variables, each as `NAME=value`.
-    pub(crate) env: Option<Vec<String>>,
-    pub(crate) entrypoint: Option<Vec<String>>,
-    pub(crate) cmd: Option<Vec<String>>,
-    pub(crate) working_dir: Option<String>,
-    pub(crate) stop_signal: Option<String>,
+    pub(crate) env: Vec<String>,
+    pub(crate) entrypoint: Vec<String>,
+    pub(crate) cmd: Vec<String>,
+    pub(crate) working_dir: String,
+    pub(crate) stop_signal: String,
+    /// The `VOLUME` paths.
+    pub(crate) volumes: BTreeMap<String, IgnoredAny>,
 }
 
+/// The fields that nothing here uses. containerd rejects an image in which one has another type,
+/// so such an image must not seem to work.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+#[allow(dead_code, reason = "decoding checks the types")]
+struct UnusedFields {
+    created: Option<String>,
+    author: String,
+    variant: String,
+    #[serde(rename = "os.version")]
+    os_version: String,
+    #[serde(rename = "os.features")]
+    os_features: Vec<String>,
+    config: UnusedExecutionFields,
+    history: Vec<HistoryEntry>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+#[allow(dead_code, reason = "decoding checks the types")]
+struct UnusedExecutionFields {
+    exposed_ports: BTreeMap<String, EmptyObject>,
+    volumes: BTreeMap<String, EmptyObject>,
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+#[allow(dead_code, reason = "decoding checks the types")]
+struct HistoryEntry {
+    created: Option<String>,
+    created_by: String,
+    author: String,
+    comment: String,
+    empty_layer: bool,
+}
+
+#[derive(Deserialize)]
+struct EmptyObject {}
+
 impl ImageConfig {
-    /// Parses a configuration for this machine, and returns it with its digest, the image's id.
-    pub(crate) fn read(text: &[u8]) -> ImageResult<(Self, String)> {
-        let malformed =
-            |why: String| ImageError::invalid(format!("malformed configuration: {why}"));
-        let utf8 = str::from_utf8(text).map_err(|e| malformed(e.to_string()))?;
-        let config: Self = serde_json::from_str(utf8).map_err(|e| malformed(e.to_string()))?;
-        let (host, os, architecture) = (Platform::host(), &config.os, &config.architecture);
-        let fits = (os.is_empty() || *os == host.os)
-            && (architecture.is_empty() || host.has_architecture(architecture));
-        if !fits {
-            let why = format!("wanted {host}, the image is for {os:.30}/{architecture:.30}");
-            return Err(ImageError::new(ImageFailure::WrongPlatform, why));
+    /// Parses the configuration of an image that is being added.
+    pub(crate) fn read_new(text: &[u8]) -> ImageResult<Self> {
+        let unused: UnusedFields = go_json::from_slice(text).map_err(malformed)?;
+        let pattern = Regex::new(TIME_PATTERN).expect("the pattern is valid");
+        let history = unused.history.iter().map(|entry| &entry.created);
+        let mut times = history.chain([&unused.created]).flatten();
+        if let Some(time) = times.find(|time| !pattern.is_match(time)) {
+            let why = format!("created is \"{time:.60}\", not a time like 2006-01-02T15:04:05Z");
+            return Err(malformed(why));
         }
-        if config.layers().len() > MAX_LAYERS {
-            return Err(ImageError::invalid(format!("over {MAX_LAYERS} layers")));
+
+        Self::read(text)
+    }
+
+    /// Parses the fields that containers need.
+    pub(crate) fn read(text: &[u8]) -> ImageResult<Self> {
+        let config: Self = go_json::from_slice(text).map_err(malformed)?;
+        let layers = config.layers();
+        if layers.len() > MAX_LAYERS {
+            return Err(ImageError::invalid(format!(
+                "the image has {} layers, and at most {MAX_LAYERS} can be mounted: build it in \
+                 fewer steps",
+                layers.len()
+            )));
         }
-        if let Some(bad) = (config.layers().iter()).find(|d| !ImageReference::is_digest(d)) {
-            return Err(malformed(format!("bad diff id {bad:.150}")));
+        if let Some(bad) = layers.iter().find(|d| !ImageReference::is_digest(d)) {
+            return Err(malformed(format_args!("bad diff id {bad:.150}")));
         }
-        Ok((config, sha256(text)))
+        Ok(config)
+    }
+
+    /// Rejects an image for another platform. It is not for one that an index lists under this
+    /// platform: cross-built images often name the builder's in their configuration.
+    pub(crate) fn check_platform(&self) -> ImageResult<()> {
+        let host = Platform::host();
+        let Self {
+            os, architecture, ..
+        } = self;
+        if host.has_os(os) && (architecture.is_empty() || host.has_architecture(architecture)) {
+            return Ok(());
+        }
+        let why = format!("wanted {host}, the image is for {os:.30}/{architecture:.30}");
+        Err(ImageError::new(ImageFailure::WrongPlatform, why))
     }
 
     pub(crate) fn check_layer_count(&self, in_manifest: usize) -> ImageResult<()> {
@@ -76,10 +145,14 @@ impl ImageConfig {
 
     /// Returns the diff IDs (the digests of the uncompressed layers), lowest first.
     pub(crate) fn layers(&self) -> &[String] {
-        self.rootfs.diff_ids.as_deref().unwrap_or_default()
+        &self.rootfs.diff_ids
     }
 
     pub(crate) fn execution(&self) -> ExecutionConfig {
-        self.config.clone().unwrap_or_default()
+        self.config.clone()
     }
+}
+
+fn malformed(why: impl std::fmt::Display) -> ImageError {
+    ImageError::invalid(format!("malformed configuration: {why}"))
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! images/<id>.json     an image's record; the directory's flock guards all records and leases
 //! layers/<name>/       an unpacked layer
-//! containers/<id>/     a container's writable layer; its file `layers` pins the layers it uses
+//! containers/<id>/     a container's writable layer and `VOLUME`s; `layers` pins its layers
 //! volumes/<hash>/      an image volume; pins its `layers` while the link `target` leads anywhere
 //! ingest/              leases: work in progress, and layers being removed
 //! ```
@@ -19,7 +19,7 @@ mod volume;
 pub(crate) use lease::Lease;
 pub(crate) use record::{Label, Record};
 
-use crate::{error::ImageResult, layer};
+use crate::{error::ImageResult, layer, marks::Marks};
 use luthier_runtime::{Error, ImageReference, Result};
 use record::Unreadable;
 use std::{
@@ -134,7 +134,8 @@ impl ContentStore {
         let new = lease.path().join(name);
         fs::create_dir(&new)?;
         fs::set_permissions(&new, fs::Permissions::from_mode(0o755))?;
-        let added = layer::unpack(from, diff_id, &new, &lower)
+        let added = Marks::probe(&new)
+            .and_then(|marks| layer::unpack(from, diff_id, &new, &lower, marks))
             .and_then(|()| sync_tree(&new))
             .and_then(|()| fs::rename(&new, self.layer(name)));
         if added.is_err() {

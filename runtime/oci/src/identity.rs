@@ -29,7 +29,9 @@ impl Identity {
         group: &str,
     ) -> Result<Self, String> {
         let (user, image_group) = match image.split_once(':') {
-            Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
+            // For containerd, an empty group is not the user's own
+            Some((user, "")) => (user, Some("0")),
+            Some((user, group)) => (user, Some(group)),
             None => (image, None),
         };
         let (users, groups) = (rows(passwd), rows(group));
@@ -45,7 +47,11 @@ impl Identity {
                 uid.ok_or_else(|| format!("the image has no user {name}"))?
             }
         };
-        let line = users.iter().find(|l| number(l, 2) == Some(uid));
+        // Several names may share an ID
+        let first_with_id = users.iter().find(|l| number(l, 2) == Some(uid));
+        let is_named = wanted.uid.is_none() && numeric(user) == Ok(None);
+        let named = users.iter().find(|l| is_named && l[0] == user);
+        let line = named.or(first_with_id);
         // The image's group does not apply if the configuration overrides the user
         let image_group = image_group.filter(|_| wanted.uid.is_none());
         let gid = match (wanted.gid, image_group) {
@@ -63,7 +69,7 @@ impl Identity {
         let name = line.map(|l| l[0]).filter(|_| !strict_groups);
         let is_member = |l: &&Vec<&str>| {
             let members = l.get(3).unwrap_or(&"");
-            name.is_some_and(|name| members.split(',').any(|m| m == name))
+            name.is_some_and(|name| l[0] != name && members.split(',').any(|m| m == name))
         };
         let member_of = groups.iter().filter(is_member).filter_map(|l| number(l, 2));
         let mut all: Vec<_> = member_of
@@ -77,7 +83,8 @@ impl Identity {
         if let Some(id) = all.iter().chain([&uid]).find(|id| **id > MAX_ID) {
             return Err(out_of_range(id));
         }
-        let home = line.and_then(|l| l.get(5)).filter(|home| !home.is_empty());
+        let home = first_with_id.and_then(|l| l.get(5));
+        let home = home.filter(|home| !home.is_empty());
         Ok(Self {
             uid,
             gid,
@@ -89,9 +96,8 @@ impl Identity {
 
 /// Splits `/etc/passwd` or `/etc/group` into the fields of each line that has an ID.
 fn rows(text: &str) -> Vec<Vec<&str>> {
-    let rows = text
-        .lines()
-        .map(|l| l.split(':').take(6).collect::<Vec<_>>());
+    let lines = text.lines().map(str::trim).filter(|l| !l.starts_with('#'));
+    let rows = lines.map(|l| l.split(':').take(6).collect::<Vec<_>>());
     rows.filter(|row| row.get(2).is_some_and(|id| !id.is_empty()))
         .collect()
 }
@@ -129,7 +135,8 @@ mod tests {
         let web = (33, 34, vec![34, 50], "/var/www".to_owned());
         assert_eq!(find(&unset, ""), Ok((0, 0, vec![0], "/root".into())));
         assert_eq!(find(&unset, "web"), Ok(web.clone()));
-        assert_eq!(find(&unset, "web:"), Ok(web.clone()));
+        let in_root_group = (33, 0, vec![0, 50], "/var/www".to_owned());
+        assert_eq!(find(&unset, "web:"), Ok(in_root_group));
         assert_eq!(find(&unset, "33"), Ok(web));
         assert_eq!(
             find(&unset, "1000:www"),

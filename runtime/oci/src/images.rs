@@ -180,7 +180,7 @@ impl ContainerBackend for Images {
         let id = &p.container.image_id;
         let wanted = if id.is_empty() { name } else { id };
         // The lease keeps the layers until the container has listed them as its own
-        let Some((image, _lease)) = self.find(wanted, ContentStore::find_leased).await? else {
+        let Some((image, lease)) = self.find(wanted, ContentStore::find_leased).await? else {
             return Err(self.missing(name).await);
         };
         let config = (image.parsed_config()).map_err(|e| e.into_error("create", name))?;
@@ -193,7 +193,17 @@ impl ContainerBackend for Images {
             own: self.content.containers().join(p.id),
             overlay: self.overlay,
         };
-        prepare::container(p, source)
+        let (prepared, copies) = prepare::container(p, source)?;
+
+        let subject = p.container.name.clone();
+        let copy = move |_: &ContentStore| {
+            // Dropping it removes a directory, which blocks too
+            let _lease = lease;
+            copies
+                .make()
+                .map_err(|e| Error::failed("create", subject, e))
+        };
+        self.with_store(copy).await.map(|()| prepared)
     }
 
     async fn release(&self, dir: &Path) -> Result<()> {

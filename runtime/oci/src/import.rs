@@ -71,6 +71,9 @@ fn image(
     let mut record = Record::new(&found.config)?;
     record.pinned = Some(true);
     let config = record.parsed_config()?;
+    if !found.has_listed_platform {
+        config.check_platform()?;
+    }
     config.check_layer_count(found.layers.len())?;
     let label = |name: &String| {
         let reference = name.parse::<ImageReference>();

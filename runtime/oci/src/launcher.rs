@@ -5,6 +5,7 @@ mod device_filter;
 mod diagnosis;
 mod exec;
 mod mount_table;
+mod node_devices;
 mod program;
 mod rootfs;
 mod stdio;
@@ -23,6 +24,7 @@ use luthier_runtime::{
     shim::{Io, LaunchContext, Launcher, StartedProcess, chown_pipes, set_oom_score},
 };
 use nix::sched::{CloneFlags, unshare};
+use node_devices::DevVolume;
 use rootfs::{MountNamespaceGuard, SharedMemory};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -92,13 +94,16 @@ impl Launcher for Oci {
         let mounts = spec.mounts().clone().unwrap_or_default();
         rootfs::create_working_dir_in_volume(&bundle, &spec)?;
         let stage = context.dir.join("stage");
+        let dev_volume = DevVolume::find(&mut spec);
         let assembled = volumes::assemble(&mut spec, &stage)?;
+        let dev_tree = dev_volume.map(|volume| volume.take(&mut spec)).transpose();
+        let dev_tree = dev_tree.context("mount the node's /dev")?;
         let private = volumes::private_targets(&spec, &stage);
         let root = match context.namespaces.user() {
             Some(user) => rootfs::mount_idmapped(&bundle, &mut spec, user)?,
             None => rootfs::mount_root(&bundle)?,
         };
-        if add_shared_namespaces(context, &mut spec) || assembled {
+        if add_shared_namespaces(context, &mut spec) || assembled || dev_tree.is_some() {
             spec.save(&config).map_err(|e| causes(&e))?;
         }
         // Staged volumes are in the container's directory or in /dev
@@ -123,6 +128,9 @@ impl Launcher for Oci {
                 device_filter::deny_console(group, &spec).context("set the device filter")?;
             }
             volumes::make_private(&private, pid.as_raw()).context("make the volumes private")?;
+            if let Some(tree) = &dev_tree {
+                tree.mount(pid.as_raw()).context("mount the node's /dev")?;
+            }
             let mounted = bidirectional.mount(pid.as_raw());
             mounted.context("mount the volumes with mountPropagation Bidirectional")?;
             configure_and_start(context, &mut container, pid.as_raw(), console, uid)

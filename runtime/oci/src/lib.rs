@@ -17,8 +17,9 @@
 //!
 //! Nothing that an image or a container can write is trusted. These are rejected: an image whose
 //! `/dev`, `/proc` or `/sys` is not a directory, or whose `/etc/passwd` or `/etc/group` is over
-//! 1 MiB; a user or group ID over 2147483647; a volume at `/`, at `/dev` or in `/proc`, also by way
-//! of a link. A link in a volume leads a mount to a place in that volume.
+//! 1 MiB; a user or group ID over 2147483647; a volume at `/` or in `/proc`, or at `/dev` unless it
+//! is the node's `/dev`, also by way of a link. A link in a volume leads a mount to a place in that
+//! volume.
 //!
 //! ```no_run
 //! use luthier_env::Env;
@@ -44,6 +45,10 @@
 //! to [`Images::import`], and from registries if [`Options::with_registries`] was called. A pull
 //! prefers archives. [`ImageStore`] accesses a runtime's images from another process.
 //!
+//! JSON and tar are read as Go reads them, and layers are applied as containerd applies them. Each
+//! `VOLUME` path gets a directory of the container's own. Where overlayfs cannot be mounted, as on
+//! another overlayfs, each container gets a copy of its image.
+//!
 //! ## Guarantees
 //! - Indexes, manifests, configurations, blobs and unpacked layers are verified by their digests.
 //! - After a crash or power cut an image is complete or absent. A damaged record affects no other
@@ -62,9 +67,11 @@
 //! | token response; tar header | 1 MiB |
 //! | blob | the size in the manifest |
 //! | redirects; nested indexes; layers; nested directories | 10; 4; 256; 256 |
+//! | `VOLUME` paths, checked when a container is created | 256 |
 //! | zstd window | 128 MiB |
 //! | free disk space, checked every 32 MiB written | at least 128 MiB |
 
+mod anonymous_volumes;
 mod archive;
 mod archive_dir;
 mod attributes;
@@ -76,13 +83,19 @@ mod digest;
 mod download;
 mod error;
 mod flatten;
+mod go_json;
 mod identity;
 mod images;
 mod import;
+mod in_root;
 mod kernel;
 mod launcher;
 mod layer;
+mod links;
 mod manifest;
+mod marks;
+mod merged;
+mod overlay;
 mod paths;
 mod platform;
 mod prepare;
@@ -93,6 +106,7 @@ mod section;
 mod space;
 mod spec;
 mod store;
+mod tar_reader;
 
 pub use images::{Images, reference};
 pub use kernel::{KernelTooOld, MIN_KERNEL, check_kernel};

@@ -3,10 +3,11 @@
 use crate::{
     digest,
     error::{ImageError, ImageResult},
+    go_json,
     platform::Platform,
 };
 use luthier_runtime::{ImageFailure, ImageReference};
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use std::collections::BTreeMap;
 
 /// The maximum size of a manifest, index or image configuration.
@@ -36,13 +37,14 @@ pub(crate) struct Manifest {
     pub(crate) config: Descriptor,
     /// The layers, lowest first.
     pub(crate) layers: Vec<Descriptor>,
+    /// Whether an index lists it under this machine's platform.
+    pub(crate) has_listed_platform: bool,
 }
 
 /// A reference to content. Its `urls` are not read: content comes from the registry only.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct Descriptor {
-    #[serde(default)]
     pub(crate) media_type: String,
     pub(crate) digest: String,
     pub(crate) size: Option<u64>,
@@ -50,10 +52,15 @@ pub(crate) struct Descriptor {
     pub(crate) platform: Option<Platform>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[allow(dead_code, reason = "decoding checks the types of the unused fields")]
 struct Fields {
-    schema_version: Option<u32>,
+    schema_version: i64,
+    media_type: String,
+    annotations: BTreeMap<String, String>,
+    /// The layers of schema 1.
+    fs_layers: Vec<IgnoredAny>,
     manifests: Option<Vec<Descriptor>>,
     config: Option<Descriptor>,
     layers: Option<Vec<Descriptor>>,
@@ -62,13 +69,16 @@ struct Fields {
 impl Document {
     /// Parses a document. Its digests are then safe to use in URLs and file names.
     pub(crate) fn parse(text: &[u8]) -> ImageResult<Self> {
-        let fields: Fields = serde_json::from_slice(text)
+        let fields: Fields = go_json::from_slice(text)
             .map_err(|e| ImageError::invalid(format!("malformed manifest: {e}")))?;
-        if let Some(version) = fields.schema_version.filter(|v| *v != 2) {
-            return Err(ImageError::invalid(format!(
-                "manifests of schema {version} are not supported: push the image again"
-            )));
+        // Like containerd, this does not go by the version, which some tools leave out
+        let has_content = fields.manifests.is_some() || fields.config.is_some();
+        if !fields.fs_layers.is_empty() || fields.schema_version == 1 && !has_content {
+            return Err(ImageError::invalid(
+                "manifests of schema 1 are not supported: push the image again",
+            ));
         }
+
         let lists = fields.manifests.iter().chain(&fields.layers).flatten();
         let mut all = lists.chain(&fields.config);
         if let Some(bad) = all.find(|d| !ImageReference::is_digest(&d.digest)) {
@@ -79,9 +89,12 @@ impl Document {
         }
         match (fields.manifests, fields.config) {
             (Some(entries), None) => Ok(Self::Index(entries)),
-            (None, Some(config)) => {
-                let layers = fields.layers.unwrap_or_default();
-                Ok(Self::Manifest(Box::new(Manifest { config, layers })))
+            (entries, Some(config)) if entries.as_ref().is_none_or(Vec::is_empty) => {
+                Ok(Self::Manifest(Box::new(Manifest {
+                    config,
+                    layers: fields.layers.unwrap_or_default(),
+                    has_listed_platform: false,
+                })))
             }
             _ => Err(ImageError::invalid(
                 "malformed manifest: expected either `manifests` or `config`",

@@ -1,16 +1,16 @@
 //! Resolves paths in an unpacked image as its container will, without opening anything on the way.
 
-use crate::layer::visible;
+use crate::{
+    links,
+    merged::{Directory, Entry},
+};
 use luthier_runtime::{Mount, Propagation};
 use std::{
-    ffi::OsString,
     fs::{self, File},
     io::{self, Read},
     path::{Path, PathBuf},
 };
 
-/// The maximum number of components visited for one path, including those of link targets.
-const MAX_STEPS: usize = 1024;
 /// The maximum size of `/etc/passwd` or `/etc/group`.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The mounts that every container has.
@@ -31,19 +31,25 @@ const REPLACEABLE_PROC_FILES: [&str; 8] = [
 pub(crate) struct Layers(pub(crate) Vec<PathBuf>);
 
 impl Layers {
+    pub(crate) fn root(&self) -> Directory {
+        Directory::root(&self.0)
+    }
+
     /// Reads a small text file. Anything but a regular file counts as empty: a device node in a
     /// layer is a device of the node.
     pub(crate) fn read(&self, path: &str) -> Result<String, String> {
         let fail = |e: io::Error| format!("the image's {path}: {e}");
         let resolved = self.resolve(Path::new(path), &[]).map_err(fail)?;
-        let Some((file, metadata)) = self.find(&resolved).filter(|(_, m)| m.is_file()) else {
+        let found = self.find(&resolved).map_err(fail)?;
+        let Some(file) = found.filter(|entry| entry.metadata.is_file()) else {
             return Ok(String::new());
         };
-        if metadata.len() > MAX_FILE_BYTES {
+        if file.metadata.len() > MAX_FILE_BYTES {
             return Err(format!("the image's {path} is larger than 1 MiB"));
         }
         let mut bytes = Vec::new();
-        let read = File::open(file).and_then(|f| f.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
+        let read =
+            File::open(file.path).and_then(|f| f.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
         read.map_err(fail)?;
         // Full names may be in any encoding
         Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -53,10 +59,13 @@ impl Layers {
     /// followed, and rejects those that would take over what the runtime sets up.
     ///
     /// libcontainer fills `/dev` before it changes the root, by paths that follow links. A link at
-    /// `/dev`, or a volume there or at `/`, would direct those writes to the node.
+    /// `/dev`, or a volume at `/`, would direct those writes to the node. The launcher mounts the
+    /// node's own `/dev` afterwards.
     pub(crate) fn resolve_mount_targets(&self, volumes: &mut [Mount]) -> Result<(), String> {
         for path in SYSTEM_MOUNTS {
-            if self.find(Path::new(path)).is_some_and(|(_, m)| !m.is_dir()) {
+            let found = self.find(Path::new(path));
+            let found = found.map_err(|e| format!("the image's {path}: {e}"))?;
+            if found.is_some_and(|entry| !entry.metadata.is_dir()) {
                 return Err(format!("the image's {path} is not a directory"));
             }
         }
@@ -67,7 +76,7 @@ impl Layers {
             let fail = |why: String| format!("mount {source} at {target}: {why}");
             let at = self.resolve(&volume.container_path, &covered);
             let at = at.map_err(|e| fail(e.to_string()))?;
-            if is_reserved(&at) {
+            if is_reserved(&at) && !is_dev_of_node(&volume.host_path, &at) {
                 let at = at.display();
                 return Err(fail(format!(
                     "a volume cannot replace {at}; use another path, such as /host{at}"
@@ -80,6 +89,11 @@ impl Layers {
                 )));
             }
             if volume.propagation == Propagation::Bidirectional {
+                if at == Path::new("/dev") {
+                    let why =
+                        "Bidirectional would replace the node's terminals; use HostToContainer";
+                    return Err(fail(why.into()));
+                }
                 shared.push(at.clone());
             }
             covered.push(at.clone());
@@ -89,35 +103,30 @@ impl Layers {
     }
 
     /// Returns the absolute path without links and `..`. Below `covered`, the image is hidden.
-    fn resolve(&self, path: &Path, covered: &[PathBuf]) -> io::Result<PathBuf> {
-        let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-        let (mut pending, mut at) = (reversed(path), PathBuf::from("/"));
-        for _ in 0..MAX_STEPS {
-            let Some(part) = pending.pop() else {
-                return Ok(at);
-            };
-            match part.as_encoded_bytes() {
-                b"." => continue,
-                b".." => {
-                    at.pop();
-                    continue;
-                }
-                // The root replaces the path
-                _ => at.push(part),
+    pub(crate) fn resolve(&self, path: &Path, covered: &[PathBuf]) -> io::Result<PathBuf> {
+        links::resolve(path, |at| {
+            if covered.iter().any(|mount| at.starts_with(mount)) {
+                return Ok(None);
             }
-            if !covered.iter().any(|mount| at.starts_with(mount))
-                && let Some((link, _)) = self.find(&at).filter(|(_, m)| m.is_symlink())
-            {
-                at.pop();
-                pending.extend(reversed(&fs::read_link(link)?));
-            }
-        }
-        Err(io::Error::other("too many levels of symbolic links"))
+            let link = self.find(at)?.filter(|entry| entry.metadata.is_symlink());
+            link.map(|link| fs::read_link(link.path)).transpose()
+        })
     }
 
-    fn find(&self, absolute: &Path) -> Option<(PathBuf, fs::Metadata)> {
-        visible(&self.0, absolute.strip_prefix("/").ok()?)
+    /// Finds the entry at a resolved path.
+    pub(crate) fn find(&self, path: &Path) -> io::Result<Option<Entry>> {
+        self.root().find(&links::clean(path))
     }
+}
+
+/// Returns whether a resolved path is the root, or in one of the kernel's file systems.
+pub(crate) fn is_system_path(path: &Path) -> bool {
+    path == Path::new("/") || SYSTEM_MOUNTS.iter().any(|mount| path.starts_with(mount))
+}
+
+/// Returns whether a volume mounts the node's `/dev` at the resolved path `/dev`.
+pub(crate) fn is_dev_of_node(source: &Path, target: &Path) -> bool {
+    target == Path::new("/dev") && source.canonicalize().is_ok_and(|real| real == target)
 }
 
 fn is_reserved(path: &Path) -> bool {

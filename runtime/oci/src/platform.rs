@@ -19,7 +19,7 @@ impl Platform {
             "powerpc64" => "ppc64",
             "x86" => "386",
             "loongarch64" => "loong64",
-            other => normalized(other),
+            other => &normalized(other),
         };
         Self {
             os: "linux".into(),
@@ -28,13 +28,18 @@ impl Platform {
         }
     }
 
+    /// An empty name stands for the node's own.
+    pub(crate) fn has_os(&self, os: &str) -> bool {
+        os.is_empty() || os.eq_ignore_ascii_case(&self.os)
+    }
+
     pub(crate) fn has_architecture(&self, architecture: &str) -> bool {
         normalized(&self.architecture) == normalized(architecture)
     }
 
     /// Ranks an image's platform for this one: higher is better, `None` does not run.
     pub(crate) fn rank(&self, image: &Self) -> Option<(u32, u32)> {
-        let fits = image.os == self.os && self.has_architecture(&image.architecture);
+        let fits = self.has_os(&image.os) && self.has_architecture(&image.architecture);
         let level = image.level()?;
         (fits && level <= self.level()?).then_some(level)
     }
@@ -42,7 +47,9 @@ impl Platform {
     /// Returns the variant's major and minor number, or `None` if it has another form.
     fn level(&self) -> Option<(u32, u32)> {
         let variant = self.variant.as_deref().unwrap_or_default();
-        let variant = match (variant, normalized(&self.architecture)) {
+        let variant = variant.to_ascii_lowercase();
+        let variant = match (&*variant, &*normalized(&self.architecture)) {
+            _ if self.architecture.eq_ignore_ascii_case("armel") => "6",
             ("", "arm") => "7",
             ("", "arm64") => "8",
             ("" | "power8" | "rva20u64", _) => "1",
@@ -63,13 +70,16 @@ impl fmt::Display for Platform {
     }
 }
 
-fn normalized(architecture: &str) -> &str {
-    match architecture {
+fn normalized(architecture: &str) -> String {
+    let lowercase = architecture.to_ascii_lowercase();
+    let name = match &*lowercase {
+        "armhf" | "armel" => "arm",
         "x86_64" | "x86-64" => "amd64",
         "aarch64" => "arm64",
         "i386" => "386",
         other => other,
-    }
+    };
+    name.to_owned()
 }
 
 fn arm_variant() -> Option<String> {

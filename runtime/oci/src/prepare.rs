@@ -1,15 +1,18 @@
 //! Turns an unpacked image and a container's configuration into a bundle for the shim.
 
 use crate::{
+    anonymous_volumes::{self, AnonymousVolume},
     config::ExecutionConfig,
     devices, flatten,
     identity::Identity,
     launcher::{Bundle, is_unified},
-    paths::Layers,
+    marks,
+    merged::Directory,
+    paths::{Layers, is_dev_of_node},
     spec::{CGROUPS, SpecInputs, spec, volumes, working_dir},
 };
 use luthier_runtime::{
-    Error, ErrorKind, Feature, PrepareContext, PreparedContainer, Propagation, Result,
+    Error, ErrorKind, Feature, Mount, PrepareContext, PreparedContainer, Propagation, Result,
     confine::{CapabilitySet, SeccompFilter},
 };
 use std::{
@@ -35,6 +38,24 @@ pub(crate) struct Source {
     pub overlay: bool,
 }
 
+/// What must be copied out of the image before a container can start. It can take minutes.
+pub(crate) struct Copies {
+    /// The image's root and the container's, if the layers cannot be stacked.
+    root: Option<(Directory, PathBuf)>,
+    volumes: Vec<AnonymousVolume>,
+}
+
+impl Copies {
+    /// Makes the copies. Blocks.
+    pub(crate) fn make(&self) -> io::Result<()> {
+        if let Some((image, root)) = &self.root {
+            let copied = flatten::copy_content(image, root);
+            copied.map_err(|e| io::Error::new(e.kind(), format!("copy the image: {e}")))?;
+        }
+        self.volumes.iter().try_for_each(AnonymousVolume::create)
+    }
+}
+
 /// Returns the features that containers of images can have here.
 pub(crate) fn features() -> BTreeSet<Feature> {
     let mut features = BTreeSet::from([
@@ -57,7 +78,10 @@ pub(crate) fn features() -> BTreeSet<Feature> {
 }
 
 /// Writes the container's bundle and creates the directories of its root file system.
-pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<PreparedContainer> {
+pub(crate) fn container(
+    p: &PrepareContext<'_>,
+    image: Source,
+) -> Result<(PreparedContainer, Copies)> {
     let c = p.container;
     let invalid = |why: String| Error::new(ErrorKind::InvalidConfig(why), "create", &c.name);
     let io_error = |e: io::Error| Error::failed("create", &c.name, e);
@@ -71,11 +95,12 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
     }
     let execution = image.execution;
     let unpacked: Vec<_> = image.layers.iter().map(|l| l.1.clone()).collect();
-    let user = execution.user.clone().unwrap_or_default();
+    check_execution(p, &execution).map_err(invalid)?;
+    let overlay = image.overlay && unpacked.iter().all(|layer| marks::is_stackable(layer));
     let layers = Layers(unpacked.iter().rev().cloned().collect());
     let passwd = layers.read("/etc/passwd").map_err(invalid)?;
     let group = layers.read("/etc/group").map_err(invalid)?;
-    let identity = Identity::find(&c.user, c.strict_groups, &user, &passwd, &group);
+    let identity = Identity::find(&c.user, c.strict_groups, &execution.user, &passwd, &group);
     let identity = identity.map_err(invalid)?;
     let capabilities = CapabilitySet::container_default()
         .changed_by(c, CapabilitySet::effective())
@@ -86,6 +111,19 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
         .resolve_mount_targets(&mut volumes)
         .map_err(invalid)?;
     check(p, &identity).map_err(invalid)?;
+    let has_dev_of_node = check_dev_of_node(p, &volumes).map_err(invalid)?;
+
+    // None lies in a volume of the pod, so they can all be mounted first
+    let volume_dir = image.own.join("volumes");
+    let anonymous =
+        anonymous_volumes::plan(execution.volumes.keys(), &layers, &volumes, &volume_dir);
+    let anonymous = anonymous.map_err(|e| invalid(e.to_string()))?;
+    let volumes = anonymous
+        .iter()
+        .map(AnonymousVolume::mount)
+        .chain(volumes)
+        .collect();
+
     write_shared_files(p).map_err(io_error)?;
     let own = image.own;
     for name in ["root", "upper", "work"] {
@@ -102,12 +140,14 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
         }
     }
     fs::write(own.join("layers"), names.join("\n")).map_err(io_error)?;
-    if !image.overlay {
-        for layer in unpacked.iter().rev() {
-            flatten::apply(layer, &own.join("root")).map_err(io_error)?;
-        }
+    if !overlay {
         names.clear();
     }
+    let copies = Copies {
+        root: (!overlay).then(|| (layers.root(), own.join("root"))),
+        volumes: anonymous,
+    };
+
     let devices = devices::of(c).map_err(io_error)?;
     let working_dir = working_dir(c, &execution);
     let inputs = SpecInputs {
@@ -123,11 +163,11 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
     };
     let json = spec(p, &inputs).to_string();
     fs::write(p.dir.join("config.json"), json).map_err(io_error)?;
-    let needs_current_shim = seccomp.is_some()
+    let needs_version_3 = seccomp.is_some()
         || is_unified() && !c.privileged
         || (c.mounts.iter())
             .any(|m| m.recursive_read_only || m.propagation == Propagation::Bidirectional);
-    let writable_layer = image.overlay.then(|| own.join("upper"));
+    let writable_layer = overlay.then(|| own.join("upper"));
     let bundle = Bundle {
         content: image.content,
         layers: names,
@@ -144,10 +184,63 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
     };
     let bundle = serde_json::to_string(&bundle).expect("a bundle serializes to JSON");
     let mut prepared = PreparedContainer::new("oci", bundle, &image.id);
-    prepared.stop_signal = execution.stop_signal.unwrap_or_default();
-    prepared.min_shim_version = if needs_current_shim { 3 } else { 1 };
+    prepared.stop_signal = execution.stop_signal;
+    prepared.min_shim_version = if has_dev_of_node {
+        5
+    } else if needs_version_3 {
+        3
+    } else {
+        1
+    };
     prepared.writable_layer = writable_layer;
-    Ok(prepared)
+    prepared.anonymous_volumes = (!copies.volumes.is_empty()).then_some(volume_dir);
+    Ok((prepared, copies))
+}
+
+/// Rejects the defaults of an image that runc rejects.
+fn check_execution(
+    p: &PrepareContext<'_>,
+    image: &ExecutionConfig,
+) -> std::result::Result<(), String> {
+    let dir = &image.working_dir;
+    if p.container.working_dir.is_empty() && !dir.is_empty() && !dir.starts_with('/') {
+        return Err(format!(
+            "the image's WorkingDir {dir:.200} is not an absolute path"
+        ));
+    }
+
+    let is_invalid =
+        |entry: &&String| entry.starts_with('=') || entry.contains('=') && entry.contains('\0');
+    match image.env.iter().find(is_invalid) {
+        Some(entry) => Err(format!(
+            "the image's Env entry \"{:.60}\" has no name, or a NUL byte",
+            entry.replace('\0', "\\0")
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether one of the resolved `volumes` is the node's `/dev` at `/dev`, and rejects it
+/// where it cannot work.
+fn check_dev_of_node(
+    p: &PrepareContext<'_>,
+    volumes: &[Mount],
+) -> std::result::Result<bool, String> {
+    let mut found = volumes
+        .iter()
+        .filter(|v| is_dev_of_node(&v.host_path, &v.container_path));
+    if found.next().is_none() {
+        return Ok(false);
+    }
+
+    let why = if found.next().is_some() {
+        "it is mounted twice"
+    } else if p.sandbox.user_namespace.is_some() {
+        "it needs the node's user namespace"
+    } else {
+        return Ok(true);
+    };
+    Err(format!("mount /dev at /dev: {why}"))
 }
 
 /// Rejects a configuration that cannot be carried out.

@@ -33,8 +33,12 @@ pub(crate) struct SpecInputs {
 /// Returns the executable and its arguments (Kubernetes: "Define a Command and Arguments for a
 /// Container").
 pub(crate) fn command(c: &ContainerConfig, image: &ExecutionConfig) -> Vec<String> {
-    let entrypoint = image.entrypoint.clone().unwrap_or_default();
-    let cmd = image.cmd.clone().unwrap_or_default();
+    // `ENTRYPOINT [""]` clears the entrypoint of a base image
+    let entrypoint = match image.entrypoint.as_slice() {
+        [only] if only.is_empty() => Vec::new(),
+        words => words.to_vec(),
+    };
+    let cmd = image.cmd.clone();
     let (program, rest) = match (c.command.is_empty(), c.args.is_empty()) {
         (true, true) => (entrypoint, cmd),
         (true, false) => (entrypoint, c.args.clone()),
@@ -115,8 +119,8 @@ pub(crate) fn spec(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Value {
 
 /// Returns the container's working directory, or else the image's, or else `/`.
 pub(crate) fn working_dir(c: &ContainerConfig, image: &ExecutionConfig) -> String {
-    let all = [Some(&c.working_dir), image.working_dir.as_ref()];
-    let first = all.into_iter().flatten().find(|dir| !dir.is_empty());
+    let all = [&c.working_dir, &image.working_dir];
+    let first = all.into_iter().find(|dir| !dir.is_empty());
     first.map_or("/", |dir| dir).to_owned()
 }
 
@@ -131,12 +135,14 @@ fn environment(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<String> {
     if p.container.tty {
         env.push("TERM=xterm".into());
     }
-    env.extend(inputs.image.env.clone().unwrap_or_default());
+    // containerd drops an entry without a value
+    let of_image = inputs.image.env.iter().filter(|entry| entry.contains('='));
+    env.extend(of_image.cloned());
     let own = p.container.env.iter();
     env.extend(own.map(|(name, value)| format!("{name}={value}")));
     // For an empty HOME libcontainer calls getpwuid, which would load the image's NSS libraries
     // into a process that still has descriptors of the node and no seccomp filter
-    env.retain(|variable| variable != "HOME" && variable != "HOME=");
+    env.retain(|variable| variable != "HOME=");
     // For a duplicate name the last value wins
     let mut seen = std::collections::BTreeSet::new();
     env.reverse();

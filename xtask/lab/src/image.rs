@@ -1,4 +1,4 @@
-//! Single-layer container images, built from this machine's programs.
+//! Container images, built from this machine's programs.
 
 use crate::{Outcome, find_program, output};
 use ring::digest::{SHA256, digest};
@@ -11,7 +11,10 @@ use tar::{Builder, EntryType, Header};
 pub struct Image {
     /// The layer's entries by path, without the leading slash.
     entries: BTreeMap<String, Entry>,
+    /// The entries of a second layer, which is left out if there are none.
+    whiteouts: BTreeMap<String, Entry>,
     command: Vec<String>,
+    volumes: BTreeMap<String, Value>,
 }
 
 #[derive(Clone, Debug)]
@@ -29,7 +32,9 @@ impl Image {
     pub fn busybox() -> Outcome<Self> {
         let mut image = Self {
             entries: BTreeMap::new(),
+            whiteouts: BTreeMap::new(),
             command: vec!["sh".to_owned()],
+            volumes: BTreeMap::new(),
         };
         let busybox = find_program("busybox").ok_or("busybox is not installed")?;
         for applet in output(Command::new(busybox).arg("--list"))?.lines() {
@@ -70,6 +75,21 @@ impl Image {
         self
     }
 
+    /// Deletes a file or directory in a second layer, as `RUN rm` in a Dockerfile does.
+    pub fn with_deletion(mut self, path: &str) -> Self {
+        let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let whiteout = format!("{parent}/.wh.{name}");
+        let whiteout = whiteout.trim_start_matches('/').to_owned();
+        self.whiteouts.insert(whiteout, Entry::File(Vec::new()));
+        self
+    }
+
+    /// Declares a `VOLUME`.
+    pub fn with_volume(mut self, path: &str) -> Self {
+        self.volumes.insert(path.to_owned(), json!({}));
+        self
+    }
+
     /// Sets the default command.
     pub fn with_command(mut self, words: &[&str]) -> Self {
         self.command = words.iter().map(|&word| word.to_owned()).collect();
@@ -93,18 +113,22 @@ impl Image {
             files.insert(format!("blobs/sha256/{hash}"), Entry::File(content));
             descriptor
         };
-        let layer = blob("layer.v1.tar", tar(&self.entries)?);
+        let mut layers = vec![blob("layer.v1.tar", tar(&self.entries)?)];
+        if !self.whiteouts.is_empty() {
+            layers.push(blob("layer.v1.tar", tar(&self.whiteouts)?));
+        }
+        let diff_ids: Vec<_> = layers.iter().map(|layer| &layer["digest"]).collect();
         let config = json!({
             "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
             "os": "linux",
-            "config": { "Env": ["PATH=/bin"], "Cmd": self.command },
-            "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
+            "config": { "Env": ["PATH=/bin"], "Cmd": self.command, "Volumes": self.volumes },
+            "rootfs": { "type": "layers", "diff_ids": diff_ids },
         });
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "config": blob("config.v1+json", config.to_string().into()),
-            "layers": [layer],
+            "layers": layers,
         });
         let mut manifest = blob("manifest.v1+json", manifest.to_string().into());
         manifest["annotations"] = json!({ "io.containerd.image.name": name });

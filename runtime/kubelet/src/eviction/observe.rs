@@ -4,7 +4,7 @@
 use super::rank::Candidate;
 use crate::{
     agent::Agent,
-    disk_usage::disk_usage,
+    disk_usage::{disk_usage, written_directories},
     host::{self, Level},
     pod_spec::is_critical,
     stats::{self, FileSystems},
@@ -146,7 +146,8 @@ async fn exited_layers(agent: &Agent, pod: &Pod) -> Option<Usage> {
         .ok()?;
     let measure = move || {
         let exited = view.containers.iter().filter(|c| c.state.exit().is_some());
-        let layers = exited.filter_map(|c| tree::usage(c.writable_layer.as_ref()?, u64::MAX).ok());
+        let written = exited.flat_map(written_directories);
+        let layers = written.filter_map(|directory| tree::usage(directory, u64::MAX).ok());
         layers.reduce(|sum, layer| sum + layer)
     };
     agent.env.blocking(measure).await.ok()?

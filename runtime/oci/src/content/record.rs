@@ -6,6 +6,7 @@ use crate::{
     config::ImageConfig,
     digest::{sha256, short},
     error::ImageResult,
+    go_json,
 };
 use luthier_runtime::{Auth, Image, ImageReference};
 use serde::{Deserialize, Serialize};
@@ -21,13 +22,13 @@ const MAX_CREDENTIALS: usize = 100;
 pub(crate) struct Record {
     #[serde(default)]
     version: u32,
-    /// The digest of `config`.
+    /// The digest of the configuration.
     pub(crate) id: String,
     /// The repo tags: full names with a tag.
     pub(crate) names: Vec<String>,
     /// The disk usage of the layers in bytes.
     pub(crate) size: u64,
-    /// The image configuration, byte for byte.
+    /// The image configuration, byte for byte but for invalid UTF-8.
     pub(crate) config: String,
     /// The directories in `layers`, lowest first.
     #[serde(default)]
@@ -70,7 +71,7 @@ pub(crate) struct Label {
 
 impl Record {
     pub(crate) fn new(config: &[u8]) -> ImageResult<Self> {
-        let (parsed, id) = ImageConfig::read(config)?;
+        let parsed = ImageConfig::read_new(config)?;
         // An unpacked layer depends on those below it, so its name covers them too
         let layers = parsed
             .layers()
@@ -82,9 +83,9 @@ impl Record {
         Ok(Self {
             version: VERSION,
             pinned: Some(false),
-            id,
+            id: sha256(config),
             layers: layers.collect(),
-            config: String::from_utf8_lossy(config).into_owned(),
+            config: go_json::to_text(config),
             ..Self::default()
         })
     }
@@ -113,7 +114,7 @@ impl Record {
     }
 
     pub(crate) fn parsed_config(&self) -> ImageResult<ImageConfig> {
-        Ok(ImageConfig::read(self.config.as_bytes())?.0)
+        ImageConfig::read(self.config.as_bytes())
     }
 
     /// Returns the entry of `names` or `digests` that a reference selects.
@@ -196,7 +197,7 @@ impl Record {
             .with_digests(self.digests.clone())
             .with_size(self.size)
             .with_pinned(self.pinned.unwrap_or(true))
-            .with_user(config.execution().user.unwrap_or_default())
+            .with_user(config.execution().user)
             .with_needs_credentials(!self.permits(image, None))
     }
 

@@ -6,7 +6,9 @@
 use super::{ContentStore, Lease, Record};
 use crate::{
     digest::{sha256, short},
-    flatten,
+    flatten, marks,
+    merged::Directory,
+    overlay,
 };
 use nix::{
     errno::Errno,
@@ -52,7 +54,9 @@ impl ContentStore {
         overlay: bool,
     ) -> io::Result<()> {
         let target = target.canonicalize()?;
-        let overlay = overlay && !image.layers.is_empty();
+        let layers: Vec<_> = image.layers.iter().map(|name| self.layer(name)).collect();
+        let overlay =
+            overlay && !layers.is_empty() && layers.iter().all(|l| marks::is_stackable(l));
         let key = [
             &[u8::from(overlay)],
             image.id.as_bytes(),
@@ -64,8 +68,8 @@ impl ContentStore {
         fs::create_dir_all(new.join("root"))?;
         fs::set_permissions(new.join("root"), fs::Permissions::from_mode(0o755))?;
         symlink(&target, new.join("target"))?;
-        for layer in image.layers.iter().filter(|_| !overlay) {
-            flatten::apply(&self.layer(layer), &new.join("root"))?;
+        if !overlay {
+            flatten::copy_content(&Directory::root(&layers), &new.join("root"))?;
         }
         fs::write(new.join("layers"), image.layers.join("\n"))?;
         // It is used again after a power cut
@@ -75,7 +79,7 @@ impl ContentStore {
             fs::rename(new, &own)?;
         }
         match overlay {
-            true => self.stack(&image.layers, &own.join("root"), target),
+            true => stack(&layers, own.join("root"), target),
             false => bind_read_only(&own.join("root"), &target),
         }
     }
@@ -95,31 +99,26 @@ impl ContentStore {
         }
         Ok(abandoned)
     }
+}
 
-    /// Mounts `layers`, lowest first, over the directory `empty`: overlayfs needs at least two.
-    fn stack(&self, layers: &[String], empty: &Path, target: PathBuf) -> io::Result<()> {
-        let mut options = "lowerdir=".to_owned();
-        for (i, layer) in layers.iter().enumerate().rev() {
-            // overlayfs rejects duplicates
-            if !layers[i + 1..].contains(layer) {
-                options += &format!("{layer}:");
-            }
+/// Mounts `layers`, lowest first, over the directory `empty`: overlayfs needs at least two.
+fn stack(layers: &[PathBuf], empty: PathBuf, target: PathBuf) -> io::Result<()> {
+    let mut lower = Vec::new();
+    for layer in layers.iter().rev().chain([&empty]) {
+        // overlayfs rejects duplicates
+        if !lower.contains(layer) {
+            lower.push(layer.clone());
         }
-        options += &format!(
-            "../{}",
-            empty.strip_prefix(&self.root).unwrap_or(empty).display()
-        );
-        // The options must fit into a page, so a thread names the layers from their own directory
-        let (directory, kind) = (self.root.join("layers"), Some("overlay"));
-        let thread = std::thread::Builder::new().name("mount image".into());
-        let mounted = thread.spawn(move || {
-            unshare(CloneFlags::CLONE_FS)?;
-            std::env::set_current_dir(directory)?;
-            Ok(mount(kind, &target, kind, FLAGS, Some(&*options))?)
-        })?;
-        let panicked = |_| io::Error::other("the thread that mounts the image panicked");
-        mounted.join().map_err(panicked)?
     }
+
+    // The mount changes the working directory, so it needs a thread that has its own
+    let thread = std::thread::Builder::new().name("mount image".into());
+    let mounted = thread.spawn(move || {
+        unshare(CloneFlags::CLONE_FS)?;
+        overlay::stack(&lower, "", FLAGS, &target)
+    })?;
+    let panicked = |_| io::Error::other("the thread that mounts the image panicked");
+    mounted.join().map_err(panicked)?
 }
 
 fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {

@@ -5,7 +5,7 @@
 //! node's current mounts whatever their propagation.
 
 use super::{Bundle, Context};
-use crate::layer::create_dir_in_root;
+use crate::{in_root::create_dir_in_root, overlay::stack};
 use libcontainer::{
     oci_spec::runtime::{Mount, Spec},
     syscall::{
@@ -245,19 +245,12 @@ fn working_dir(bundle: &Bundle) -> String {
 /// Stacks the image's layers from the directory `layers` at `at`, below the container's own.
 fn overlay(bundle: &Bundle, layers: &Path, at: &Path) -> io::Result<()> {
     let own = bundle.own.display();
-    let options = format!(
-        "lowerdir={},upperdir={own}/upper,workdir={own}/work",
-        bundle.layers.join(":")
-    );
-    // The options must fit into a page, so the layers are named from their own directory
-    std::env::set_current_dir(layers)?;
-    let kind = Some("overlay");
-    let mount_with = |options: &str| mount(kind, at, kind, MsFlags::empty(), Some(options));
+    let options = format!(",upperdir={own}/upper,workdir={own}/work");
+    let lower: Vec<_> = bundle.layers.iter().map(|name| layers.join(name)).collect();
+    let mount_with = |options: &str| stack(&lower, options, MsFlags::empty(), at);
     // No container is started twice, so its layer need not survive a crash. Without `volatile`
     // (Linux 5.10), each container's exit syncs the node's whole file system.
-    let mounted = mount_with(&format!("{options},volatile")).or_else(|_| mount_with(&options));
-    std::env::set_current_dir("/")?;
-    Ok(mounted?)
+    mount_with(&format!("{options},volatile")).or_else(|_| mount_with(&options))
 }
 
 /// Returns a detached copy of the mounts at and below `path`.

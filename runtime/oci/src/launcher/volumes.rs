@@ -7,7 +7,7 @@ use super::{
         MountNamespaceGuard, attach, bind_source, clone_tree, is_read_only, open_as, open_in,
     },
 };
-use crate::layer::create_dir_in_root;
+use crate::in_root::create_dir_in_root;
 use libcontainer::{
     oci_spec::runtime::{Mount, Spec},
     syscall::{
@@ -114,7 +114,7 @@ fn mount_inside(root: &Path, path: &Path, mount: &Mount) -> io::Result<()> {
 }
 
 /// Returns a detached copy of a volume's source, made read-only and private according to its options.
-fn tree_of(mount: &Mount) -> io::Result<OwnedFd> {
+pub(super) fn tree_of(mount: &Mount) -> io::Result<OwnedFd> {
     let tree = clone_tree(bind_source(mount).ok_or(io::ErrorKind::InvalidInput)?)?;
     let set = |flags, attr_set, propagation| {
         let attributes = MountAttr {

@@ -1,6 +1,7 @@
 use super::*;
-use crate::digest::sha256;
+use crate::{attributes, digest::sha256};
 use std::{io::Write, os::unix::fs::FileTypeExt};
+use tar::EntryType;
 use tempfile::TempDir;
 
 const FILE: EntryType = EntryType::Regular;
@@ -40,6 +41,7 @@ fn archive(entries: Entries<'_>) -> Vec<u8> {
 struct Stack {
     dir: TempDir,
     layers: Vec<PathBuf>,
+    marks: Marks,
 }
 
 impl Stack {
@@ -50,18 +52,21 @@ impl Stack {
         }
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("secret"), "untouched").unwrap();
-        let layers = Vec::new();
-        Some(Self { dir, layers })
+        Some(Self {
+            dir,
+            layers: Vec::new(),
+            marks: Marks::Overlay,
+        })
     }
 
     fn push(&mut self, entries: Entries<'_>) -> io::Result<PathBuf> {
         let root = self.dir.path().join(self.layers.len().to_string());
         fs::create_dir(&root).unwrap();
         let tar = archive(entries);
-        let done = unpack(&*tar, &sha256(&tar), &root, &self.layers);
+        let done = unpack(&*tar, &sha256(&tar), &root, &self.layers, self.marks);
         let secret = fs::read_to_string(self.dir.path().join("secret")).unwrap();
         assert_eq!(secret, "untouched");
-        assert!(!lower::is_opaque(self.dir.path()));
+        assert!(!marks::is_opaque(self.dir.path()));
         self.layers.push(root.clone());
         done.map(|()| root)
     }
@@ -70,9 +75,7 @@ impl Stack {
     fn flattened(&self) -> PathBuf {
         let root = self.dir.path().join("root");
         fs::create_dir(&root).unwrap();
-        for layer in &self.layers {
-            crate::flatten::apply(layer, &root).unwrap();
-        }
+        crate::flatten::copy_content(&Directory::root(&self.layers), &root).unwrap();
         root
     }
 }
@@ -86,9 +89,8 @@ fn list(directory: &Path) -> Vec<String> {
 #[test]
 fn no_entry_escapes_the_layer_directory() {
     for refused in [
-        ("../secret", FILE, "changed"),
-        ("a/../../secret", FILE, "changed"),
-        ("../.wh.secret", FILE, ""),
+        ("x", HARD, "../secret"),
+        ("x", LINK, WHITEOUT_TARGET),
         (".wh...", FILE, ""),
         ("x", HARD, "/secret"),
         ("x", HARD, "up/secret"),
@@ -103,6 +105,10 @@ fn no_entry_escapes_the_layer_directory() {
         &[("up", LINK, "../"), ("up/secret", FILE, "inside")][..],
         &[("up", LINK, "/"), ("up/secret", FILE, "inside")],
         &[("/secret", FILE, "inside")],
+        &[("../secret", FILE, "inside")],
+        &[("a/../../secret", FILE, "inside")],
+        &[("../.wh.secret", FILE, ""), ("secret", FILE, "inside")],
+        &[("up", LINK, "../new/.."), ("up/secret", FILE, "inside")],
         &[("secret", LINK, "../secret"), ("secret", FILE, "inside")],
     ] {
         let mut stack = Stack::new().unwrap();
@@ -126,7 +132,7 @@ fn whiteouts_are_converted_to_overlayfs_only_if_they_hide_an_entry() {
     let layer = layer.unwrap();
     let gone = fs::symlink_metadata(layer.join("a/file")).unwrap();
     assert!(gone.file_type().is_char_device());
-    assert!(lower::is_opaque(&layer.join("b")));
+    assert!(marks::is_opaque(&layer.join("b")));
     assert_eq!(list(&layer), ["a", "b"]);
     assert_eq!(list(&layer.join("a")), ["file"]);
 }
@@ -142,15 +148,61 @@ fn whiteout_hides_only_lower_entries_in_any_order() {
         &[new, (".wh..wh..opq", FILE, "")],
         &[new, ("d/.wh.new", FILE, ""), ("d/.wh.old", FILE, "")],
     ] {
-        let Some(mut stack) = Stack::new() else {
-            return;
-        };
-        stack.push(&[("d/old", FILE, "")]).unwrap();
-        stack.push(upper).unwrap();
-        let old = lower::visible(&stack.layers, Path::new("d/old"));
-        assert!(old.is_none(), "{upper:?}");
-        assert_eq!(list(&stack.flattened().join("d")), ["new"], "{upper:?}");
+        for form in [Marks::Overlay, Marks::Links] {
+            let Some(mut stack) = Stack::new() else {
+                return;
+            };
+            stack.marks = form;
+            stack.push(&[("d/old", FILE, "")]).unwrap();
+            let layer = stack.push(upper).unwrap();
+
+            let root = stack.flattened();
+            assert_eq!(list(&root), ["d"], "{form:?} {upper:?}");
+            assert_eq!(list(&root.join("d")), ["new"], "{form:?} {upper:?}");
+            assert_eq!(marks::is_stackable(&layer), form == Marks::Overlay);
+        }
     }
+}
+
+#[test]
+fn hard_link_changes_neither_a_lower_file_nor_the_target_of_a_symbolic_link() {
+    let Some(mut stack) = Stack::new() else {
+        return;
+    };
+    let shared = stack.push(&[("shared", FILE, "")]).unwrap().join("shared");
+    let secret = stack.dir.path().join("secret");
+    for file in [&shared, &secret] {
+        fs::set_permissions(file, Permissions::from_mode(0o600)).unwrap();
+    }
+
+    let links = [
+        ("first", HARD, "shared"),
+        ("second", HARD, "first"),
+        ("out", LINK, "../secret"),
+        ("alias", HARD, "out"),
+    ];
+    stack.push(&links).unwrap();
+
+    for file in [&shared, &secret] {
+        assert_eq!(fs::metadata(file).unwrap().mode() & 0o7777, 0o600);
+    }
+}
+
+#[test]
+fn later_entry_does_not_lead_a_deferred_whiteout_or_time_out_of_the_layer() {
+    let Some(mut stack) = Stack::new() else {
+        return;
+    };
+    stack.push(&[("d/gone", FILE, "")]).unwrap();
+    let entries = [
+        ("d/.wh.gone", FILE, ""),
+        ("d/0", DIRECTORY, ""),
+        ("d", LINK, ".."),
+    ];
+    stack.push(&entries).unwrap();
+
+    assert_eq!(list(stack.dir.path()), ["0", "1", "secret"]);
+    assert_ne!(fs::metadata(&stack.layers[0]).unwrap().mtime(), 0);
 }
 
 #[test]
@@ -232,7 +284,7 @@ fn oversized_header_is_refused() {
     let huge = "x".repeat(2 << 20);
     let tar = archive(&[("p", PAX, &huge), ("b", FILE, "")]);
     let dir = tempfile::tempdir().unwrap();
-    let refused = unpack(&*tar, &sha256(&tar), dir.path(), &[]).unwrap_err();
+    let refused = unpack(&*tar, &sha256(&tar), dir.path(), &[], Marks::Links).unwrap_err();
     assert!(refused.to_string().contains("header is over"), "{refused}");
 }
 
@@ -240,5 +292,5 @@ fn oversized_header_is_refused() {
 fn truncated_archive_is_refused() {
     let cut = &archive(&[("file", FILE, "content")])[..515];
     let dir = tempfile::tempdir().unwrap();
-    assert!(unpack(cut, &sha256(cut), dir.path(), &[]).is_err());
+    assert!(unpack(cut, &sha256(cut), dir.path(), &[], Marks::Links).is_err());
 }

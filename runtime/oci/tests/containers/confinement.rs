@@ -14,7 +14,7 @@ use nix::{
 };
 use std::{
     fs,
-    os::unix::fs::symlink,
+    os::unix::fs::{MetadataExt, symlink},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -309,6 +309,74 @@ async fn bidirectional_mount_reaches_the_node_or_is_rejected() {
     mount(NONE, &volume.0, NONE, MsFlags::MS_PRIVATE, NONE).unwrap();
     let error = pod.start(config).await.unwrap_err().to_string();
     assert!(error.contains("not on a shared mount"), "{error}");
+}
+
+/// Gives the calling thread a mount namespace with a small `/dev` that is shared, as systemd's is.
+fn replace_dev() {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).unwrap();
+    mount(Some("tmpfs"), "/dev", Some("tmpfs"), MsFlags::empty(), NONE).unwrap();
+    mount(NONE, "/dev", NONE, MsFlags::MS_SHARED, NONE).unwrap();
+
+    for (name, major, minor) in [("null", 1, 3), ("urandom", 1, 9), ("ptmx", 5, 2)] {
+        let (path, mode) = (Path::new("/dev").join(name), Mode::S_IRWXU);
+        mknod(&path, SFlag::S_IFCHR, mode, makedev(major, minor)).unwrap();
+    }
+    fs::create_dir("/dev/pts").unwrap();
+    fs::create_dir("/dev/shm").unwrap();
+}
+
+#[test]
+fn dev_of_the_node_can_be_mounted_at_dev_and_keeps_its_devices() {
+    if !nix::unistd::geteuid().is_root() {
+        return eprintln!("SKIPPED a volume at /dev: it needs root");
+    }
+    replace_dev();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
+    runtime.block_on(mount_dev_at_dev());
+}
+
+async fn mount_dev_at_dev() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let inner = directory(&node, "inner").join("file");
+    fs::write(&inner, "inner").unwrap();
+    let dev = Mount::new("/dev", "/dev").with_propagation(Propagation::HostToContainer);
+
+    for (read_only, privileged) in [(true, false), (false, true)] {
+        let log = Mount::new(&inner, "/dev/termination-log");
+        let config = idle().with_mounts([dev.clone().with_read_only(read_only), log]);
+        let id = pod.start(config.with_privileged(privileged)).await.unwrap();
+        fs::write("/dev/plugged", read_only.to_string()).unwrap();
+
+        let text = "cat /dev/plugged /dev/termination-log; touch /dev/shm/x; ls /dev/shm";
+        let output = pod.exec(&id, text, false).await;
+        assert_eq!(output, format!("{read_only}innerx"));
+        assert_eq!(pod.exec(&id, "busybox tty", true).await, "/dev/pts/0");
+        let written = pod.exec(&id, "touch /dev/plugged", false).await;
+        assert_eq!(written.contains("Read-only"), read_only, "{written}");
+    }
+
+    assert_eq!(
+        fs::symlink_metadata("/dev/ptmx").unwrap().rdev(),
+        makedev(5, 2)
+    );
+    assert_eq!(fs::read("/dev/termination-log").unwrap(), b"");
+    for own in ["/dev/pts", "/dev/shm"] {
+        assert_eq!(fs::read_dir(own).unwrap().count(), 0, "{own}");
+    }
+
+    let other = Mount::new(directory(&node, "other"), "/dev");
+    let both_ways = dev.with_propagation(Propagation::Bidirectional);
+    for (volume, cause) in [
+        (other, "cannot replace /dev"),
+        (both_ways, "use HostToContainer"),
+    ] {
+        let config = idle().with_privileged(true).with_mounts([volume]);
+        let error = pod.start(config).await.unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

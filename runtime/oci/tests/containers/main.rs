@@ -2,7 +2,9 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod confinement;
+mod images;
 mod namespaces;
+mod odd_images;
 mod pod;
 mod privilege;
 mod process;
@@ -16,6 +18,7 @@ use luthier_runtime::{
     testing::{Fixture, ShellFixture, TestResult, test_cases},
 };
 use luthier_runtime_oci::{Options, open, purge};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use ring::digest::{SHA256, digest};
 use std::{fs, io::Write, path::PathBuf, sync::Arc, time::Duration};
 use tempfile::TempDir;
@@ -55,6 +58,23 @@ impl TestNode {
             .with_archives(self.dir.path().join("archives"))
     }
 
+    /// Replaces the image `busybox:test`.
+    fn set_image(&self, archive: Vec<u8>) {
+        fs::write(self.options().archives.join("busybox.tar"), archive).unwrap();
+    }
+
+    /// Puts the images and the writable layers on overlayfs, as they are inside a container.
+    fn store_on_overlayfs(&self) {
+        let [lower, upper, work, store] = ["lower", "upper", "work", "images"].map(|name| {
+            let path = self.dir.path().join(name);
+            fs::create_dir(&path).unwrap();
+            path.display().to_string()
+        });
+        let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
+        let (kind, flags) = (Some("overlay"), MsFlags::empty());
+        mount(kind, &*store, kind, flags, Some(&*options)).unwrap();
+    }
+
     fn logs(&self) -> PathBuf {
         self.dir.path().join("logs")
     }
@@ -69,6 +89,8 @@ impl Drop for TestNode {
         let (env, options) = (self.env.clone(), self.options());
         let purge = async move { purge(&env, &options).await.unwrap() };
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(purge));
+        // Fails unless it is on overlayfs
+        let _ = umount2(&self.options().data_dir, MntFlags::MNT_DETACH);
     }
 }
 
@@ -101,6 +123,11 @@ fn image() -> Vec<u8> {
 
 /// Returns the image with more files in its top layer.
 fn image_with(more: &[(&str, &[u8])]) -> Vec<u8> {
+    image_of(&[more], &[])
+}
+
+/// Returns the image with these files in its second and further layers, and with `VOLUME` paths.
+fn image_of(layers: &[&[(&str, &[u8])]], volumes: &[&str]) -> Vec<u8> {
     let busybox = fs::read(BUSYBOX).unwrap();
     let tools = [
         "sh", "cat", "echo", "sleep", "ls", "id", "hostname", "env", "stty", "mount", "ps", "head",
@@ -116,29 +143,36 @@ fn image_with(more: &[(&str, &[u8])]) -> Vec<u8> {
     files.push(("old".into(), b"old"));
     files.push(("tmp/".into(), b""));
     let files: Vec<_> = files.iter().map(|(p, c)| (p.as_str(), *c)).collect();
-    let base = layer(&files);
-    let top = layer(&[&[(".wh.old", &b""[..]), ("new", b"new")], more].concat());
+    let second = [&[(".wh.old", &b""[..]), ("new", b"new")], layers[0]].concat();
+    let mut tars = vec![layer(&files), layer(&second)];
+    tars.extend(layers[1..].iter().map(|files| layer(files)));
     let sum = |bytes: &[u8]| -> String {
         let sum = digest(&SHA256, bytes);
         sum.as_ref().iter().map(|b| format!("{b:02x}")).collect()
     };
+    let sums: Vec<_> = tars.iter().map(|tar| sum(tar)).collect();
+    let diff_ids: Vec<_> = sums.iter().map(|sum| format!("sha256:{sum}")).collect();
+    let volumes = volumes
+        .iter()
+        .map(|path| ((*path).to_owned(), serde_json::json!({})));
+    let volumes = serde_json::Map::from_iter(volumes);
     let config = serde_json::json!({
         "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
         "os": "linux",
-        "config": { "Env": ["FROM=image"], "Entrypoint": ["/bin/sh", "-c"], "Cmd": ["echo by default"], "WorkingDir": "/srv/work" },
-        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", sum(&base)), format!("sha256:{}", sum(&top))] },
+        "config": { "Env": ["FROM=image"], "Entrypoint": ["/bin/sh", "-c"], "Cmd": ["echo by default"], "WorkingDir": "/srv/work", "Volumes": volumes },
+        "rootfs": { "type": "layers", "diff_ids": diff_ids },
     })
     .to_string();
     let manifest = serde_json::json!([
-        { "Config": "config.json", "RepoTags": ["busybox:test"], "Layers": ["base.tar", "top.tar"] }
+        { "Config": "config.json", "RepoTags": ["busybox:test"], "Layers": sums }
     ])
     .to_string();
-    layer(&[
+    let mut files = vec![
         ("manifest.json", manifest.as_bytes()),
         ("config.json", config.as_bytes()),
-        ("base.tar", &base),
-        ("top.tar", &top),
-    ])
+    ];
+    files.extend(sums.iter().zip(&tars).map(|(sum, tar)| (&**sum, &**tar)));
+    layer(&files)
 }
 
 fn pod(node: &TestNode) -> SandboxConfig {
