@@ -9,6 +9,8 @@
 //! - [`NftServices`] is a [`ServiceDataplane`](luthier_net::ServiceDataplane) made of flat maps in
 //!   one nftables table.
 //! - [`LinkAnnouncer`] answers ARP and NDP for the addresses of load balancers.
+//! - [`HostFirewall`] lets the cluster's traffic through Docker's rules, ufw, firewalld and other
+//!   firewalls. [`find_firewalls`] and [`check_nftables`] examine a machine and change nothing.
 //!
 //! ```no_run
 //! use luthier_env::Env;
@@ -30,8 +32,8 @@
 //!
 //! # Invariants
 //! - Every interface and table carries a [`NodeId`], so several nodes can share a network
-//!   namespace. Nothing of another program is changed, except the sysctls of IP forwarding, which
-//!   the last node restores.
+//!   namespace. Nothing of another program is changed, except by [`HostFirewall`], and the sysctls
+//!   of IP forwarding and conntrack, which the last node restores.
 //! - The kernel holds the state: traffic goes on while the process is down, and a new process takes
 //!   over what it finds.
 //! - Everything works in a network namespace that has only loopback.
@@ -44,21 +46,24 @@ mod bandwidth;
 mod checksum;
 mod conntrack;
 mod family;
+mod firewall;
 mod host_gateway;
 mod netlink;
 mod nfnetlink;
 mod nft;
 mod node_id;
 mod policy;
+mod program;
 mod ptp;
 mod services;
 mod vxlan;
 
 pub use announce::LinkAnnouncer;
+pub use firewall::{ClusterTraffic, FirewallReport, FirewallState, HostFirewall, find_firewalls};
 pub use host_gateway::HostGateway;
 pub use nft::Nft;
 pub use node_id::NodeId;
 pub use policy::NftPolicies;
 pub use ptp::{Mode, PodNetwork, PodNetworkOptions, Ptp, PtpOptions};
-pub use services::NftServices;
+pub use services::{NftServices, check_nftables};
 pub use vxlan::Vxlan;

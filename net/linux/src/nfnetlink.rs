@@ -18,6 +18,8 @@ use std::{
 pub(crate) const NLM_F_ACK: u16 = 0x4;
 pub(crate) const NLM_F_CREATE: u16 = 0x400;
 pub(crate) const NLM_F_DUMP: u16 = 0x300;
+const NFT_MSG_GETGEN: u16 = 0xa10;
+const NFTA_GEN_ID: u16 = 1;
 const NLM_F_REQUEST: u16 = 0x1;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -164,6 +166,18 @@ impl Socket {
                 }
             }
         }
+    }
+
+    /// Returns the number that the kernel increases with every nftables transaction.
+    pub(crate) fn generation(&mut self) -> io::Result<u32> {
+        let mut request = Messages::default();
+        request.message(NFT_MSG_GETGEN, NLM_F_ACK, 0, 0, |_| {});
+        let mut generation = None;
+        self.request(&request, |response| {
+            let id = find(response, &[NFTA_GEN_ID]).and_then(<[u8]>::first_chunk);
+            generation = id.copied().map(u32::from_be_bytes);
+        })?;
+        generation.ok_or_else(|| io::Error::other("the kernel sent no nftables generation"))
     }
 
     /// Sends messages without `NLM_F_ACK`, and returns the first error.

@@ -1,31 +1,21 @@
 //! Runs the `nft` program.
 
+use crate::program::Program;
 use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, Result};
-use nix::sys::memfd::{MFdFlags, memfd_create};
-use std::{
-    fs::File,
-    io::{self, Seek, Write},
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
-use tokio::process::Command;
+use std::sync::{Mutex, PoisonError};
 
-/// Searched after `PATH`, which often lacks them.
-const SYSTEM_DIRECTORIES: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
-const TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_MESSAGE_CHARS: usize = 1000;
+const MAX_CAUSE_CHARS: usize = 300;
+const KERNEL_REMEDY: &str = "the kernel needs nf_tables with the modules nft_ct, nft_fib_inet, \
+    nft_masq, nft_nat, nft_numgen and nft_reject_inet: install the modules of the running kernel, \
+    or reboot if it has been upgraded";
+const PROGRAM_REMEDY: &str = "install nftables 1.0.6 or later";
 
 /// The `nft` program of this machine.
 ///
 /// It acts on the network namespace of the thread that polls the call.
 #[derive(Clone, Debug)]
-pub struct Nft {
-    env: Env,
-    program: PathBuf,
-}
+pub struct Nft(Program);
 
 impl Nft {
     /// Finds `nft` on `PATH` or in `/usr/local/sbin`, `/usr/sbin` or `/sbin`.
@@ -33,20 +23,10 @@ impl Nft {
     /// # Errors
     /// [`ErrorKind::Unsupported`] if it is not installed.
     pub fn find(env: &Env) -> Result<Self> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path)
-            .filter(|directory| directory.is_absolute())
-            .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))
-            .map(|directory| directory.join("nft"))
-            .find(|program| is_executable(program))
-            .map(|program| Self {
-                env: env.clone(),
-                program,
-            })
-            .ok_or_else(|| {
-                let why = "it is not on PATH or in /usr/sbin; install the nftables package";
-                Error::new(ErrorKind::Unsupported(why.into()), "find", "nft")
-            })
+        Program::find(env, "nft").map(Self).ok_or_else(|| {
+            let why = "it is not on PATH or in /usr/sbin; install the nftables package";
+            Error::new(ErrorKind::Unsupported(why.into()), "find", "nft")
+        })
     }
 
     /// Runs `script` as one transaction and returns what it printed.
@@ -58,34 +38,19 @@ impl Nft {
     /// [`ErrorKind::Denied`] without `CAP_NET_ADMIN`. [`ErrorKind::Failed`] with nft's message if
     /// the script is rejected, or after 30 seconds.
     pub async fn run(&self, script: &str) -> Result<String> {
-        let subject = || self.program.display().to_string();
-        let io_error = |source| Error::io("run", subject(), source);
-        let output = Command::new(&self.program)
-            .args(["-f", "-"])
-            .env("LC_ALL", "C")
-            .stdin(memory_file(script).map_err(io_error)?)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .output();
-        let Ok(output) = self.env.timeout(TIMEOUT, output).await else {
-            let kind = ErrorKind::Failed(format!("no result after {TIMEOUT:?}"));
-            return Err(Error::new(kind, "run", subject()));
-        };
-        let output = output.map_err(io_error)?;
-        if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-        }
-        let message = match one_line(&String::from_utf8_lossy(&output.stderr)) {
-            message if message.is_empty() => output.status.to_string(),
-            message => message,
-        };
-        let kind = if message.contains("Operation not permitted") {
-            ErrorKind::Denied(message)
-        } else {
-            ErrorKind::Failed(message)
-        };
-        Err(Error::new(kind, "run", subject()))
+        self.0.run(&["-f", "-"], script).await
+    }
+
+    /// Lets nft and the kernel validate `script`, and changes nothing.
+    pub(crate) async fn check(&self, script: &str) -> Result<()> {
+        self.0.run(&["-c", "-f", "-"], script).await.map(drop)
+    }
+
+    /// Lists a table as JSON, without the elements of its sets.
+    pub(crate) async fn list_json(&self, family: &str, name: &str) -> Result<String> {
+        self.0
+            .run(&["-j", "-t", "list", "table", family, name], "")
+            .await
     }
 
     /// Deletes the table `name` of `family` (such as `inet`). Succeeds if there is none.
@@ -99,24 +64,38 @@ impl Nft {
     }
 }
 
-fn is_executable(path: &Path) -> bool {
-    path.metadata()
-        .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+/// Adds the remedy to the error of a table that nft or the kernel has rejected.
+pub(crate) fn with_remedy(mut error: Error) -> Error {
+    if let ErrorKind::Failed(message) = &mut error.kind {
+        // The kernel's answers to an expression that it lacks.
+        let is_missing = ["No such file or directory", "not supported"];
+        let remedy = if message.contains("syntax error") {
+            PROGRAM_REMEDY
+        } else if is_missing.iter().any(|text| message.contains(text)) {
+            KERNEL_REMEDY
+        } else {
+            "check the kernel's log, and `nft list ruleset`"
+        };
+        let cause = String::from_iter(message.chars().take(MAX_CAUSE_CHARS));
+        *message = format!("{cause}; {remedy}");
+    }
+    error
 }
 
-/// Through a pipe, nft would commit the first part of a script whose writer was killed.
-fn memory_file(script: &str) -> io::Result<File> {
-    let mut file = File::from(memfd_create("nft-script", MFdFlags::MFD_CLOEXEC)?);
-    file.write_all(script.as_bytes())?;
-    file.rewind()?;
-    Ok(file)
-}
+/// The reason why a table's last load failed, if it did.
+#[derive(Debug, Default)]
+pub(crate) struct LoadFailure(Mutex<Option<Error>>);
 
-/// Joins nft's messages and the statements they quote, without the lines that underline them.
-fn one_line(stderr: &str) -> String {
-    let lines = stderr.lines().map(str::trim);
-    let lines: Vec<_> = lines
-        .filter(|line| !line.chars().all(|c| matches!(c, '^' | '~' | ' ')))
-        .collect();
-    lines.join(": ").chars().take(MAX_MESSAGE_CHARS).collect()
+impl LoadFailure {
+    /// Records the result of a load, and returns it with the remedy.
+    pub(crate) fn record(&self, result: Result<()>) -> Result<()> {
+        let result = result.map_err(with_remedy);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = result.clone().err();
+        result
+    }
+
+    pub(crate) fn status(&self) -> Result<()> {
+        let failure = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        failure.clone().map_or(Ok(()), Err)
+    }
 }

@@ -3,20 +3,13 @@
 mod flows;
 mod rules;
 
-use crate::{
-    Nft, NodeId,
-    netlink::Netlink,
-    nfnetlink::{Messages, NLM_F_ACK, Socket, find},
-};
+use crate::{Nft, NodeId, netlink::Netlink, nfnetlink::Socket, nft::LoadFailure};
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, PolicyDataplane, PolicyDelta, PolicyState, Result};
 use rules::Layout;
 use std::{io, sync::Arc};
 use tokio::sync::Mutex;
-
-const NFT_MSG_GETGEN: u16 = 0xa10;
-const NFTA_GEN_ID: u16 = 1;
 
 /// A [`PolicyDataplane`] in the kernel: one nftables table, `inet luthier-ID-policy`, which exists
 /// only while a pod is isolated.
@@ -64,6 +57,7 @@ pub struct NftPolicies {
     nft: Nft,
     id: NodeId,
     table: Mutex<Table>,
+    load_failure: LoadFailure,
 }
 
 #[derive(Debug)]
@@ -107,7 +101,16 @@ impl NftPolicies {
             nft,
             id,
             table: Mutex::new(table),
+            load_failure: LoadFailure::default(),
         })
+    }
+
+    /// Reports whether the last resync has loaded the table.
+    ///
+    /// # Errors
+    /// The error of that resync, with the remedy.
+    pub fn status(&self) -> Result<()> {
+        self.load_failure.status()
     }
 
     /// Deletes the table of the node `id`. Succeeds if there is none.
@@ -188,16 +191,8 @@ impl NftPolicies {
 impl Table {
     /// Returns the number that the kernel increases with every nftables transaction.
     fn generation(&mut self) -> Result<u32> {
-        let (mut request, mut generation) = (Messages::default(), None);
-        request.message(NFT_MSG_GETGEN, NLM_F_ACK, 0, 0, |_| {});
-        let result = self.socket.request(&request, |response| {
-            let id = find(response, &[NFTA_GEN_ID]).and_then(|id| id.first_chunk());
-            generation = id.copied().map(u32::from_be_bytes);
-        });
-        result
-            .and_then(|()| {
-                generation.ok_or_else(|| io::Error::other("the response has no generation"))
-            })
+        self.socket
+            .generation()
             .map_err(|e| Error::io("read", "the nftables generation", e))
     }
 }
@@ -215,7 +210,8 @@ impl PolicyDataplane for NftPolicies {
     async fn resync(&self, full: &PolicyState) -> Result<()> {
         let mut table = self.table.lock().await;
         table.loaded = None;
-        self.load(&mut table, full.clone()).await
+        let loaded = self.load(&mut table, full.clone()).await;
+        self.load_failure.record(loaded)
     }
 
     /// Reads the table back only if some program has changed nftables since the last check.

@@ -2,7 +2,6 @@
 
 mod converge;
 mod device;
-mod firewall;
 mod macvlan;
 mod mode;
 mod node;
@@ -16,7 +15,8 @@ mod sources;
 pub(crate) mod sysctl;
 mod table;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
+mod tracking;
 mod veth;
 
 pub use mode::Mode;
@@ -39,7 +39,6 @@ use std::{
 };
 
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-const RESYNCS_PER_FIREWALL_CHECK: u64 = 6;
 
 /// Another name of [`PodNetwork`], after its default mode.
 pub type Ptp = PodNetwork;
@@ -164,22 +163,13 @@ impl PodNetwork {
     }
 
     /// Repairs the device, forwarding, the table and the routes to pods every 10 seconds until
-    /// `stop`, and warns of firewalls that drop pod traffic.
+    /// `stop`. [`HostFirewall`](crate::HostFirewall) lets the traffic through other firewalls.
     pub async fn run(&self, stop: Cancel) {
         let rounds = async {
             let mut reported = None;
-            for round in 0_u64.. {
+            loop {
                 self.0.env.sleep(RESYNC_INTERVAL).await;
-                let mut checked = Ok(());
-                if round.is_multiple_of(RESYNCS_PER_FIREWALL_CHECK) {
-                    checked = self.0.check_firewalls().await;
-                }
-                let failure = self
-                    .resync()
-                    .await
-                    .and(checked)
-                    .err()
-                    .map(|e| e.to_string());
+                let failure = self.resync().await.err().map(|e| e.to_string());
                 if let Some(failure) = failure.as_ref().filter(|_| failure != reported) {
                     tracing::warn!("the pod network cannot be repaired: {failure}");
                 }

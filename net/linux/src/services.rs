@@ -8,7 +8,11 @@ mod table;
 mod tests;
 mod transaction;
 
-use crate::{Nft, NodeId, netlink::Netlink};
+use crate::{
+    Nft, NodeId,
+    netlink::Netlink,
+    nft::{LoadFailure, with_remedy},
+};
 use async_trait::async_trait;
 use elements::NodeAddresses;
 use ipnet::IpNet;
@@ -59,6 +63,7 @@ pub struct NftServices {
     nft: Nft,
     name: String,
     table: Arc<Mutex<Table>>,
+    load_failure: LoadFailure,
 }
 
 impl NftServices {
@@ -83,6 +88,7 @@ impl NftServices {
             nft,
             name,
             table: Arc::new(Mutex::new(table)),
+            load_failure: LoadFailure::default(),
         })
     }
 
@@ -112,12 +118,40 @@ impl NftServices {
         .await
     }
 
+    /// Tests whether the table could be loaded, and changes nothing. [`status`](Self::status)
+    /// returns the result until the first resync.
+    ///
+    /// # Errors
+    /// Those of [`check_nftables`].
+    pub async fn check(&self) -> Result<()> {
+        self.load_failure.record(check_rules(&self.nft).await)
+    }
+
+    /// Reports whether the last resync has loaded the table.
+    ///
+    /// # Errors
+    /// The error of that resync, with the remedy.
+    pub fn status(&self) -> Result<()> {
+        self.load_failure.status()
+    }
+
     /// Deletes the table of the node `id`. Succeeds if there is none.
     ///
     /// # Errors
     /// Those of [`Nft::run`].
     pub async fn purge(nft: &Nft, id: NodeId) -> Result<()> {
         nft.delete_table("inet", &table_name(id)).await
+    }
+
+    async fn load(&self, full: &ServiceState) -> Result<()> {
+        let mut table = self.lock().await;
+        let inspect = move || table.inspect().map(|found| (table, found));
+        let (mut table, found) = self.blocking(inspect).await?;
+        if !found.rules_intact {
+            self.load_rules(&table).await?;
+        }
+        let full = full.clone();
+        self.blocking(move || table.load(full, &found)).await
     }
 
     async fn load_rules(&self, table: &Table) -> Result<()> {
@@ -167,14 +201,7 @@ impl ServiceDataplane for NftServices {
     }
 
     async fn resync(&self, full: &ServiceState) -> Result<()> {
-        let mut table = self.lock().await;
-        let inspect = move || table.inspect().map(|found| (table, found));
-        let (mut table, found) = self.blocking(inspect).await?;
-        if !found.rules_intact {
-            self.load_rules(&table).await?;
-        }
-        let full = full.clone();
-        self.blocking(move || table.load(full, &found)).await
+        self.load_failure.record(self.load(full).await)
     }
 
     /// Reads the table back only if another program has changed nftables since the last check.
@@ -193,6 +220,23 @@ impl ServiceDataplane for NftServices {
         table.forget();
         self.nft.delete_table("inet", &self.name).await
     }
+}
+
+/// Tests whether `nft` and the kernel can load a node's tables, and changes nothing.
+///
+/// # Errors
+/// [`ErrorKind::Unsupported`] without `nft`, [`ErrorKind::Denied`] without `CAP_NET_ADMIN`, and
+/// [`ErrorKind::Failed`] if a table is rejected. The text has the cause and the remedy.
+pub async fn check_nftables(env: &Env) -> Result<()> {
+    let nft = Nft::find(env)?;
+    check_rules(&nft).await.map_err(with_remedy)
+}
+
+/// The table of Services uses every module of the kernel that the other tables need.
+async fn check_rules(nft: &Nft) -> Result<()> {
+    let node = NodeAddresses::new(luthier_net::NodeAddresses::new([]));
+    let script = rules::script("luthier-check", &node, false);
+    nft.check(&script).await
 }
 
 fn table_name(id: NodeId) -> String {

@@ -27,7 +27,7 @@ use std::{
 };
 use tokio::sync::{Mutex, Notify};
 
-const PORT: u16 = 8472;
+pub(crate) const PORT: u16 = 8472;
 /// The outer IP, UDP and VXLAN headers, and the inner Ethernet header.
 const IPV4_OVERHEAD_BYTES: u32 = 50;
 const IPV6_OVERHEAD_BYTES: u32 = 70;

@@ -8,6 +8,7 @@
 use super::{
     Mode, ranges,
     sysctl::{self, BeforeForwarding, BeforeIpv6Forwarding},
+    tracking::BeforeTracking,
 };
 use crate::{
     NodeId,
@@ -71,6 +72,8 @@ pub(super) struct Record {
     restore: Option<BeforeForwarding>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restore6: Option<BeforeIpv6Forwarding>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ct: Option<BeforeTracking>,
 }
 
 impl Record {
@@ -78,6 +81,7 @@ impl Record {
         Self {
             restore: self.restore.or(other.restore),
             restore6: self.restore6.or(other.restore6),
+            ct: self.ct.or(other.ct),
         }
     }
 }
@@ -188,12 +192,17 @@ impl Device {
             before_ipv6 = BeforeIpv6Forwarding::read(&links, &addressed)?;
             record.restore6 = record.restore6.take().or(before_ipv6.clone());
         }
+        // Without nft the node translates nothing.
+        if record.ct.is_none() && !self.local_services {
+            record.ct = BeforeTracking::read();
+        }
         let wanted = Alias {
             cluster: self.cluster,
             parent,
             record: record.clone(),
         };
         set_alias(netlink, &device, &wanted)?;
+        record.ct.iter().for_each(BeforeTracking::adjust);
         if !forwarding {
             sysctl::enable_forwarding()?;
         }
@@ -297,6 +306,7 @@ pub(super) fn remove(netlink: &Netlink, id: NodeId, record: Record) -> io::Resul
     if others.is_empty() {
         (record.restore.iter()).try_for_each(|before| before.restore(&links))?;
         (record.restore6.iter()).try_for_each(|before| before.restore(&links))?;
+        record.ct.iter().try_for_each(BeforeTracking::restore)?;
     }
     for (link, mut alias) in others {
         alias.record = alias.record.or(record.clone());

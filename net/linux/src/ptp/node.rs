@@ -3,7 +3,7 @@
 use super::{
     Mode, PodNetworkOptions,
     device::{self, Record},
-    firewall, macvlan,
+    macvlan,
     port::{HostSide, Port},
     ranges,
     saved::Saved,
@@ -19,7 +19,7 @@ use ipnet::IpNet;
 use luthier_env::{Env, MemoryDisk, RealDisk};
 use luthier_net::{AttachKey, DiskIpam, Error, ErrorKind, Overlay, Result};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs, io,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
@@ -61,7 +61,6 @@ pub(super) struct Shared {
     pub(super) neighbours: Vec<IpAddr>,
     /// The settings that every veth has.
     pub(super) side: Option<HostSide>,
-    firewalls: BTreeSet<String>,
     pub(super) dns_servers: Vec<SocketAddr>,
 }
 
@@ -250,29 +249,6 @@ impl Node {
         })
         .await?;
         self.view().saved.ranges.services = self.options.services.clone();
-        Ok(())
-    }
-
-    /// Warns once of each foreign chain that drops by default.
-    pub(super) async fn check_firewalls(&self) -> Result<()> {
-        let Some(nft) = &self.options.nft else {
-            return Ok(());
-        };
-        let ipv6 = self.view().gateways.iter().any(IpAddr::is_ipv6);
-        let chains = firewall::dropping_chains(&self.env, nft, ipv6, self.options.id).await?;
-        let pods = match self.options.mode {
-            Mode::Ptp => format!("the interfaces {}*", self.options.id.veth_prefix()),
-            Mode::External => "the pod range".to_owned(),
-            _ => format!("the interface {}", self.options.id.device()),
-        };
-        let mut shared = self.shared.lock().await;
-        for chain in chains.difference(&shared.firewalls) {
-            tracing::warn!(
-                "{chain} has policy drop and blocks pod traffic, unless it accepts packets from \
-                 and to {pods}; docs/networking.md has the commands"
-            );
-        }
-        shared.firewalls = chains;
         Ok(())
     }
 

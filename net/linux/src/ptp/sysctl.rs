@@ -13,7 +13,7 @@ const IPV6_DEFAULT_FORWARDING: &str = "ipv6/conf/default/forwarding";
 const UNLESS_FORWARDING: i32 = 1;
 const ALWAYS: i32 = 2;
 
-fn read(name: &str) -> io::Result<i32> {
+pub(super) fn read(name: &str) -> io::Result<i32> {
     let text = fs::read_to_string(format!("/proc/sys/net/{name}"));
     let text = text.map_err(during(format!("read the sysctl net/{name}")))?;
     text.trim().parse().map_err(io::Error::other)

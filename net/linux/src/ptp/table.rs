@@ -6,6 +6,7 @@ use crate::{
     Nft,
     conntrack::{Flow, delete_udp_flows},
     netlink::with_netlink,
+    nft::with_remedy,
 };
 use luthier_env::Env;
 use luthier_net::{Protocol, Result};
@@ -38,7 +39,7 @@ impl Loaded {
             lost = true;
         }
         self.0 = None;
-        nft.run(&script).await?;
+        nft.run(&script).await.map_err(with_remedy)?;
         self.0 = Some((script, nft.run(&list).await?));
         Ok(lost)
     }

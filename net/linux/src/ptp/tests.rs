@@ -1,7 +1,7 @@
 //! Tests against the kernel. Each runs in network namespaces of its own, and needs root, `ip` and
 //! `nft`.
 
-mod lab;
+pub(crate) mod lab;
 mod lifecycle;
 mod modes;
 mod traffic;

@@ -3,7 +3,7 @@
 //! The numbers are those of `linux/netfilter/nf_tables.h`.
 
 use super::elements::{Element, Set, Value};
-use crate::nfnetlink::{Messages, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, Socket, attributes, find};
+use crate::nfnetlink::{Messages, NLM_F_CREATE, NLM_F_DUMP, Socket, attributes, find};
 use luthier_net::IpFamily;
 use std::io;
 
@@ -19,10 +19,8 @@ const NFT_MSG_DELRULE: u16 = 0xa08;
 const NFT_MSG_NEWSETELEM: u16 = 0xa0c;
 const NFT_MSG_GETSETELEM: u16 = 0xa0d;
 const NFT_MSG_DELSETELEM: u16 = 0xa0e;
-const NFT_MSG_GETGEN: u16 = 0xa10;
 /// The table's name, in messages about chains, rules and elements alike.
 const NFTA_TABLE: u16 = 1;
-const NFTA_GEN_ID: u16 = 1;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_RULE_CHAIN: u16 = 2;
 const NFTA_RULE_EXPRESSIONS: u16 = 4;
@@ -156,14 +154,7 @@ impl Connection {
 
     /// Returns the counter that every commit in this network namespace increments.
     pub(super) fn generation(&mut self) -> io::Result<u32> {
-        let mut request = Messages::default();
-        request.message(NFT_MSG_GETGEN, NLM_F_ACK, 0, 0, |_| {});
-        let mut generation = None;
-        self.socket.request(&request, |response| {
-            let id = find(response, &[NFTA_GEN_ID]).and_then(<[u8]>::first_chunk);
-            generation = id.copied().map(u32::from_be_bytes);
-        })?;
-        generation.ok_or_else(|| io::Error::other("the kernel sent no nftables generation"))
+        self.socket.generation()
     }
 
     /// Passes the chain and the encoded expressions of each rule to `each`.

@@ -15,11 +15,11 @@ use std::{
 };
 
 /// The timeouts for a packet that must arrive, and for one that must not.
-pub(super) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
-pub(super) const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
+pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// Runs `test` on threads that are in a new network namespace with loopback alone.
-pub(super) fn isolated(test: impl AsyncFnOnce() + Send) {
+pub(crate) fn isolated(test: impl AsyncFnOnce() + Send) {
     let has_ip = Command::new("ip").arg("-V").output().is_ok();
     if !nix::unistd::geteuid().is_root() || !has_ip || Nft::find(&Env::real()).is_err() {
         eprintln!("SKIPPED a test of the pod network: it needs root, ip and nft");
@@ -29,13 +29,13 @@ pub(super) fn isolated(test: impl AsyncFnOnce() + Send) {
 }
 
 /// Builds a runtime whose blocking threads inherit the namespace of the calling thread.
-pub(super) fn runtime() -> tokio::runtime::Runtime {
+pub(crate) fn runtime() -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().build().unwrap()
 }
 
 /// Runs a script in the namespace of the calling thread, and returns its output.
-pub(super) fn sh(script: &str) -> String {
+pub(crate) fn sh(script: &str) -> String {
     let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
     let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -44,7 +44,7 @@ pub(super) fn sh(script: &str) -> String {
 }
 
 /// Returns a dump of everything that a node may change in its namespace.
-pub(super) fn machine_state() -> String {
+pub(crate) fn machine_state() -> String {
     sh(
         "ip -br link; ip -4 -br address; ip -4 route show table all; nft list ruleset
         grep -r . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf
@@ -53,29 +53,29 @@ pub(super) fn machine_state() -> String {
     )
 }
 
-pub(super) fn net(text: &str) -> IpNet {
+pub(crate) fn net(text: &str) -> IpNet {
     text.parse().unwrap()
 }
 
-pub(super) fn ip(text: &str) -> IpAddr {
+pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-pub(super) fn key(name: &str) -> AttachKey {
+pub(crate) fn key(name: &str) -> AttachKey {
     AttachKey::new("pods", name, "eth0")
 }
 
-pub(super) fn ranges(pods: &str) -> NodeRanges {
+pub(crate) fn ranges(pods: &str) -> NodeRanges {
     NodeRanges::new(vec![net(pods)]).with_services(vec![net("10.43.0.0/16")])
 }
 
-pub(super) fn options(id: u32, directory: &Path) -> PtpOptions {
+pub(crate) fn options(id: u32, directory: &Path) -> PtpOptions {
     PtpOptions::new(NodeId::new(id), directory.join(id.to_string()))
         .with_nft(Nft::find(&Env::real()).unwrap())
 }
 
 /// Opens node 1 with the pod range 10.42.0.0/24.
-pub(super) async fn node(directory: &Path) -> Ptp {
+pub(crate) async fn node(directory: &Path) -> Ptp {
     let ptp = Ptp::open(&Env::real(), options(1, directory))
         .await
         .unwrap();
@@ -85,10 +85,10 @@ pub(super) async fn node(directory: &Path) -> Ptp {
 
 /// A network namespace.
 #[derive(Debug)]
-pub(super) struct Host(File);
+pub(crate) struct Host(File);
 
 impl Host {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             // A new namespace inherits these from the machine.
@@ -100,12 +100,12 @@ impl Host {
         })
     }
 
-    pub(super) fn current() -> Self {
+    pub(crate) fn current() -> Self {
         Self(File::open("/proc/thread-self/ns/net").unwrap())
     }
 
     /// Creates a host at 192.0.2.2 on a link with the current namespace, which gets 192.0.2.1.
-    pub(super) fn neighbour() -> Self {
+    pub(crate) fn neighbour() -> Self {
         let host = Self::new();
         sh(&format!(
             "ip link add uplink mtu 1400 type veth peer name uplink mtu 1400 netns {}
@@ -117,7 +117,7 @@ impl Host {
     }
 
     /// Creates a pod on `ptp`, and returns it with its address.
-    pub(super) async fn pod(ptp: &Ptp, name: &str, ports: &[HostPort]) -> (Self, IpAddr) {
+    pub(crate) async fn pod(ptp: &Ptp, name: &str, ports: &[HostPort]) -> (Self, IpAddr) {
         let pod = Self::new();
         let mut request = pod.request(name);
         request.host_ports = ports.to_vec();
@@ -125,49 +125,49 @@ impl Host {
         (pod, address)
     }
 
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    pub(super) fn request(&self, name: &str) -> AttachRequest {
+    pub(crate) fn request(&self, name: &str) -> AttachRequest {
         AttachRequest::new(key(name), AttachTarget::Netns(self.path().into()))
     }
 
-    pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+    pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         on_thread(|| {
             setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
             work()
         })
     }
 
-    pub(super) fn sh(&self, script: &str) -> String {
+    pub(crate) fn sh(&self, script: &str) -> String {
         self.enter(|| sh(script))
     }
 
-    pub(super) fn listen(&self, address: &str) -> TcpListener {
+    pub(crate) fn listen(&self, address: &str) -> TcpListener {
         self.enter(|| TcpListener::bind(address).unwrap())
     }
 
-    pub(super) fn udp(&self, address: &str) -> UdpSocket {
+    pub(crate) fn udp(&self, address: &str) -> UdpSocket {
         self.enter(|| UdpSocket::bind(address).unwrap())
     }
 
     /// Connects to `address`, and returns the source address that `listener` sees.
-    pub(super) fn seen_as(&self, address: &str, listener: &TcpListener) -> IpAddr {
+    pub(crate) fn seen_as(&self, address: &str, listener: &TcpListener) -> IpAddr {
         let address: SocketAddr = address.parse().unwrap();
         let connected = self.enter(|| TcpStream::connect_timeout(&address, DELIVERY_TIMEOUT));
         let _client = connected.unwrap_or_else(|e| panic!("{address}: {e}"));
         listener.accept().unwrap().1.ip()
     }
 
-    pub(super) fn cannot_reach(&self, address: &str) -> bool {
+    pub(crate) fn cannot_reach(&self, address: &str) -> bool {
         let address: SocketAddr = address.parse().unwrap();
         self.enter(|| TcpStream::connect_timeout(&address, NO_RESPONSE_WAIT).is_err())
     }
 }
 
 /// Sends a datagram, and returns whether `to` receives it within `wait`.
-pub(super) fn arrives(from: &UdpSocket, address: &str, to: &UdpSocket, wait: Duration) -> bool {
+pub(crate) fn arrives(from: &UdpSocket, address: &str, to: &UdpSocket, wait: Duration) -> bool {
     from.send_to(b"ping", address).unwrap();
     to.set_read_timeout(Some(wait)).unwrap();
     to.recv(&mut [0; 16]).is_ok()
