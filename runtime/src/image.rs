@@ -86,6 +86,10 @@ options! {
     ) {
         /// The registry credentials.
         auth / with_auth: Option<Auth>,
+        /// Whether `auth` belongs to the node and not to a pod. Every pod may then use the image.
+        /// A runtime that never sets [`needs_credentials`](Image::needs_credentials) may ignore
+        /// this.
+        node_auth / with_node_auth: bool,
         /// A callback that receives the pull's progress.
         progress / with_progress: Option<OnProgress>,
         /// Contacts no registry, and succeeds only if the image is present and `auth` has pulled

@@ -121,4 +121,6 @@ pub use status::{
     ContainerStats, ContainerStatus, Exit, Hint, PodStats, PodStatus, SandboxStatus, State,
 };
 pub use stream::{Command, Input, Output, Outputs, Session, SessionPeer, StreamRequest};
+#[doc(hidden)]
+pub use sync::KeyedLocks;
 pub use wrapper::{RuntimeWrapper, Wrapped};

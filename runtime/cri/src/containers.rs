@@ -124,7 +124,7 @@ impl Node {
             .is_some_and(|c| c.status.state == State::Created)
         {
             // A start may be in progress, or may have succeeded without a response.
-            let _turn = self.operations.take(&pod.uid).await;
+            let _turn = self.operations.acquire(&pod.uid).await;
             self.refresh(&pod.uid).await?;
             self.abandon(&pod.uid, id).await;
         }

@@ -7,13 +7,12 @@ use crate::{
     CriOptions, api,
     client::{Client, cause, found},
     daemon::Daemon,
-    sync::Turns,
 };
 use async_trait::async_trait;
 use ledger::Ledger;
 use luthier_env::Env;
 use luthier_runtime::{
-    Auth, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageReference, ImageService,
+    Auth, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageReference, ImageService, KeyedLocks,
     PullRequest, Result,
 };
 use nix::sys::statvfs::statvfs;
@@ -33,6 +32,7 @@ const PULL_FAILURES: [(ImageFailure, &[&str]); 5] = [
         &[
             "unauthorized",
             "authorization failed",
+            "failed to fetch oauth token",
             "authentication required",
             "access denied",
             "forbidden",
@@ -61,8 +61,8 @@ pub(crate) struct Images {
     /// containerd before 1.7 does not report it as pinned.
     sandbox_image: Option<String>,
     ledger: Ledger,
-    pulls: Turns,
-    mount_points: Turns,
+    pulls: KeyedLocks,
+    mount_points: KeyedLocks,
 }
 
 impl Images {
@@ -79,8 +79,8 @@ impl Images {
             has_snapshots: daemon.is_containerd(),
             sandbox_image: daemon.sandbox_image().and_then(|name| full_name(name).ok()),
             ledger: Ledger::open(env, options)?,
-            pulls: Turns::default(),
-            mount_points: Turns::default(),
+            pulls: KeyedLocks::default(),
+            mount_points: KeyedLocks::default(),
         })
     }
 
@@ -155,7 +155,7 @@ impl ImageService for Images {
         let error = |kind| Error::new(kind, "pull", &request.image);
         let name = full_name(&request.image)?;
         let auth = request.auth.as_ref().map(auth).transpose().map_err(error)?;
-        let _turn = self.pulls.take(&name).await;
+        let _turn = self.pulls.acquire(&name).await;
         let present = self.inspect(&name, false).await?.value;
         if request.local_only {
             let allowed = present.filter(|image| self.ledger.allow(image, auth.as_ref()));
@@ -166,15 +166,16 @@ impl ImageService for Images {
         let public = present
             .filter(|image| !self.ledger.needs_credentials(image))
             .map(|image| image.id);
-        if auth.is_some() {
+        let pod_auth = auth.clone().filter(|_| !request.node_auth);
+        if pod_auth.is_some() {
             self.ledger.begin(&name, public.clone()).await?;
         }
         let earlier = self.list().await?;
         // CRI-O returns a repo digest.
-        let reference = self.download(&name, &request.image, auth.clone()).await?;
+        let reference = self.download(&name, &request.image, auth).await?;
         let pulled = self.inspect(&reference, false).await?.value;
         let id = pulled.map_or(reference, |image| image.id);
-        let needed = auth.filter(|_| public.as_ref() != Some(&id));
+        let needed = pod_auth.filter(|_| public.as_ref() != Some(&id));
         self.ledger.finish(&name, &id, needed.as_ref()).await?;
         if earlier.iter().all(|image| image.id != id) {
             self.ledger.add(&id).await?;

@@ -10,11 +10,11 @@ use crate::{
     client::{Client, cause},
     daemon::{Daemon, Handler, security_modules},
     images::Images,
-    sync::{Turns, blocking},
+    sync::blocking,
 };
 use luthier_env::{Cancel, Env, MonotonicTime};
 use luthier_runtime::{
-    ContainerId, Error, ErrorKind, Result,
+    ContainerId, Error, ErrorKind, KeyedLocks, Result,
     cgroup::{CgroupDriver, PodCgroups},
 };
 use std::{
@@ -39,9 +39,9 @@ pub(crate) struct Node {
     pub(crate) images: Images,
     pub(crate) cache: Cache,
     /// Orders the changes to a pod.
-    pub(crate) operations: Turns,
+    pub(crate) operations: KeyedLocks,
     /// Orders the reads of a pod, so that an older result never replaces a newer one.
-    pub(crate) refreshes: Turns,
+    pub(crate) refreshes: KeyedLocks,
     /// The earliest deadline of each container that is being stopped.
     pub(crate) stopping: Mutex<BTreeMap<ContainerId, MonotonicTime>>,
     pub(crate) closed: Cancel,
@@ -73,8 +73,8 @@ impl Node {
             images: Images::open(&env, &client, &daemon, &options)?,
             cgroups: cgroups.map_err(|e| format!("pod cgroups cannot be created: {e}")),
             cache: Cache::default(),
-            operations: Turns::default(),
-            refreshes: Turns::default(),
+            operations: KeyedLocks::default(),
+            refreshes: KeyedLocks::default(),
             stopping: Mutex::default(),
             closed: Cancel::new(),
             env,

@@ -63,7 +63,7 @@ impl Node {
 
     /// Brings one pod up to date. Only objects whose state has changed are inspected.
     pub(crate) async fn refresh(&self, uid: &str) -> Result<()> {
-        let _turn = self.refreshes.take(uid).await;
+        let _turn = self.refreshes.acquire(uid).await;
         let known = self.cache.pod(uid);
         let (sandboxes, containers) = self.list(Some(uid)).await?;
         let mut pod = Pod {
@@ -109,7 +109,7 @@ impl Node {
 
     /// Marks a container as exited unless it has started. CRI cannot stop such a container.
     pub(crate) async fn abandon(&self, uid: &str, id: &ContainerId) {
-        let _turn = self.refreshes.take(uid).await;
+        let _turn = self.refreshes.acquire(uid).await;
         let mut pod = Pod::clone(&self.cache.pod(uid));
         let mut all = pod.containers.iter_mut().map(|c| &mut c.status);
         if let Some(status) = all.find(|c| c.id == *id && c.state == State::Created) {

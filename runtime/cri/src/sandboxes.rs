@@ -22,7 +22,7 @@ impl Node {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let turn = self.operations.take(uid).await;
+        let turn = self.operations.acquire(uid).await;
         let work = Box::pin(work(self.clone()));
         let task = self.env.spawn("cri operation", async move {
             let _turn = turn;

@@ -130,7 +130,7 @@ impl Node {
     /// Reads a pod until `id` has ended. CRI shows that some time after containerd's event.
     async fn settle(self: Arc<Self>, uid: String, id: String) {
         // An operation in progress ends with a refresh.
-        drop(self.operations.take(&uid).await);
+        drop(self.operations.acquire(&uid).await);
         let mut delay = MIN_SETTLE_DELAY;
         while self.cache.is_alive(&id) && delay < MAX_SETTLE_DELAY {
             self.env.sleep(delay).await;

@@ -17,7 +17,7 @@ use bollard::{
 use ledger::Ledger;
 use luthier_env::Env;
 use luthier_runtime::{
-    Error, ErrorKind, FsUsage, Image, ImageReference, ImageService, PullRequest, Result,
+    Error, ErrorKind, FsUsage, Image, ImageReference, ImageService, KeyedLocks, PullRequest, Result,
 };
 use std::{
     io,
@@ -36,6 +36,8 @@ pub(crate) struct Images {
     /// The daemon's data directory.
     root: PathBuf,
     ledger: Arc<Mutex<Ledger>>,
+    /// A lock for each name that is being pulled.
+    pulls: KeyedLocks,
     pub(crate) volumes: Arc<Volumes>,
 }
 
@@ -60,6 +62,7 @@ impl Images {
             ledger: Arc::new(Mutex::new(Ledger::load(
                 options.directory.join("images.json"),
             )?)),
+            pulls: KeyedLocks::default(),
             volumes: Arc::new(volumes),
         })
     }

@@ -1,136 +1,65 @@
-//! Downloads of layer blobs, shared between the pulls that need them at the same time.
+//! Downloads of layer blobs into temporary files.
 
 use crate::{
     content::Lease,
     digest::Verifier,
     error::{ImageError, ImageResult},
+    flight::{Flight, Meter},
     manifest::Descriptor,
-    registry::Session,
+    registry::{Blob, Session},
     space::SpaceMonitor,
 };
-use futures::future::{AbortHandle, BoxFuture, FutureExt, Shared, abortable};
-use luthier_env::{Env, TaskError};
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::{self, Write},
-    sync::{
-        Arc, Mutex, PoisonError, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
-};
+use luthier_env::Env;
+use luthier_runtime::Progress;
+use std::{fs::File, io::Write, sync::Arc};
 
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 
-/// The downloads in use, by registry host and digest. Hosts do not share, so that a slow registry
-/// delays no other.
-#[derive(Default)]
-pub(crate) struct Downloads(Mutex<BTreeMap<(String, String), Weak<Download>>>);
+/// A download. Its result is the verified blob.
+pub(crate) type Download = Flight<Arc<File>>;
 
-/// A blob being downloaded into a temporary file. Dropping the last handle cancels the transfer.
-pub(crate) struct Download {
-    /// The session whose credentials it uses.
-    pub(crate) session: Arc<Session>,
-    status: Arc<Status>,
-    result: Shared<BoxFuture<'static, ImageResult<Arc<File>>>>,
-    abort: AbortHandle,
-}
-
-#[derive(Default)]
-struct Status {
-    received: AtomicU64,
-    failed: AtomicBool,
-}
-
-impl Downloads {
-    /// Joins the blob's download, or starts one.
-    pub(crate) fn get(
-        &self,
-        env: &Env,
-        session: &Arc<Session>,
-        lease: &Lease,
-        blob: &Descriptor,
-    ) -> io::Result<Arc<Download>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, download| download.strong_count() > 0);
-        let key = (session.host().to_owned(), blob.digest.clone());
-        let running = all.get(&key).and_then(Weak::upgrade);
-        if let Some(running) = running.filter(|d| !d.status.failed.load(Relaxed)) {
-            return Ok(running);
-        }
-        let new = Download::start(env, session, lease, blob)?;
-        all.insert(key, Arc::downgrade(&new));
-        Ok(new)
-    }
-}
-
-impl Download {
-    /// Starts a download that is not shared.
-    pub(crate) fn start(
-        env: &Env,
-        session: &Arc<Session>,
-        lease: &Lease,
-        blob: &Descriptor,
-    ) -> io::Result<Arc<Self>> {
-        let file = lease.temporary_file()?;
-        let status = Arc::<Status>::default();
-        let owned = (env.clone(), session.clone(), blob.clone(), status.clone());
-        let (work, abort) = abortable(async move {
-            let (env, session, blob, status) = owned;
-            let result = transfer(&env, &session, &blob, file, &status.received).await;
-            status.failed.store(result.is_err(), Relaxed);
-            result.map(Arc::new)
-        });
-        let task = env.spawn("download a layer", work);
-        let result = async move { task.await?.map_err(|_| TaskError)? };
-        Ok(Arc::new(Self {
-            session: session.clone(),
-            status,
-            result: result.boxed().shared(),
-            abort,
-        }))
-    }
-
-    pub(crate) fn received(&self) -> u64 {
-        self.status.received.load(Relaxed)
-    }
-
-    /// Waits for the verified blob.
-    pub(crate) async fn file(&self) -> ImageResult<Arc<File>> {
-        self.result.clone().await
-    }
-}
-
-impl Drop for Download {
-    fn drop(&mut self) {
-        self.abort.abort();
-    }
+pub(crate) fn start(
+    env: &Env,
+    session: &Arc<Session>,
+    lease: &Lease,
+    blob: &Descriptor,
+) -> ImageResult<Download> {
+    let file = lease.temporary_file()?;
+    let work = |meter| transfer(env.clone(), session.clone(), blob.clone(), file, meter);
+    Ok(Flight::start(
+        env,
+        "download a layer",
+        session.scope(),
+        work,
+    ))
 }
 
 async fn transfer(
-    env: &Env,
-    session: &Session,
-    blob: &Descriptor,
+    env: Env,
+    session: Arc<Session>,
+    blob: Descriptor,
     file: File,
-    received: &AtomicU64,
-) -> ImageResult<File> {
-    let size =
+    meter: Meter,
+) -> ImageResult<Arc<File>> {
+    let total =
         (blob.size).ok_or_else(|| ImageError::invalid("the manifest gives no size for it"))?;
-    let mut response = session.blob(&blob.digest).await?;
+    let mut source = Blob::new(&session, &blob.digest, blob.size);
     let monitor = SpaceMonitor::new(file.try_clone()?);
     let mut sink = (file, Verifier::new(&blob.digest), monitor);
-    let (mut total, mut ended) = (0, false);
+
+    let mut done = 0;
+    let mut ended = false;
     while !ended {
         let mut batch = Vec::new();
         while !ended && batch.len() < WRITE_BATCH_BYTES {
-            let chunk = response.chunk().await?.unwrap_or_default();
+            let chunk = source.chunk().await?.unwrap_or_default();
             ended = chunk.is_empty();
-            total += chunk.len() as u64;
-            if total > size {
-                let why = format!("size mismatch: expected {size} bytes, got more");
+            done += chunk.len() as u64;
+            if done > total {
+                let why = format!("size mismatch: expected {total} bytes, got more");
                 return Err(ImageError::invalid(why));
             }
-            received.store(total, Relaxed);
+            meter.set(Progress { done, total });
             batch.extend_from_slice(&chunk);
         }
         let write = move || {
@@ -141,8 +70,9 @@ async fn transfer(
         };
         sink = env.blocking(write).await??;
     }
-    blob.verify_size(total)?;
+
+    blob.verify_size(done)?;
     let (file, verifier, _) = sink;
     verifier.finish()?;
-    Ok(file)
+    Ok(Arc::new(file))
 }

@@ -1,7 +1,7 @@
 //! The internal error of image operations, before the operation and the image are attached.
 
 use luthier_runtime::{Error, ErrorKind, ImageFailure};
-use std::{fmt::Display, io};
+use std::{fmt::Display, io, time::Duration};
 
 /// A failure to obtain or store an image.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -9,14 +9,29 @@ use std::{fmt::Display, io};
 pub(crate) struct ImageError {
     pub(crate) failure: ImageFailure,
     pub(crate) why: String,
+    pub(crate) transience: Transience,
+}
+
+/// The prospect that a failed request succeeds if it is repeated.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Transience {
+    Permanent,
+    /// No connection could be made: an outage, or a wrong address.
+    Unreachable,
+    Transient,
+    /// Transient, and the server has named the time to wait.
+    RetryAfter(Duration),
 }
 
 pub(crate) type ImageResult<T> = Result<T, ImageError>;
 
 impl ImageError {
     pub(crate) fn new(failure: ImageFailure, why: impl Into<String>) -> Self {
-        let why = why.into();
-        Self { failure, why }
+        Self {
+            failure,
+            why: why.into(),
+            transience: Transience::Permanent,
+        }
     }
 
     pub(crate) fn invalid(why: impl Into<String>) -> Self {
@@ -29,7 +44,12 @@ impl ImageError {
 
     /// Prefixes the message with the part that failed.
     pub(crate) fn context(self, part: impl Display) -> Self {
-        Self::new(self.failure, format!("{part}: {}", self.why))
+        let why = format!("{part}: {}", self.why);
+        Self { why, ..self }
+    }
+
+    pub(crate) fn with_transience(self, transience: Transience) -> Self {
+        Self { transience, ..self }
     }
 
     pub(crate) fn into_error(self, op: &'static str, image: &str) -> Error {

@@ -55,6 +55,8 @@
 //!   image.
 //! - Credentials go only to the endpoint that asks for them and to its token service, never to the
 //!   target of a redirect. A pull shares layers only after its own credentials were accepted.
+//! - Concurrent pulls of one image fetch each manifest and layer once. A broken download resumes
+//!   where it stopped.
 //! - No process-wide crypto provider and no system CA certificates are needed.
 //!
 //! ## Bounds
@@ -66,6 +68,9 @@
 //! | manifest, index, configuration | 8 MiB |
 //! | token response; tar header | 1 MiB |
 //! | blob | the size in the manifest |
+//! | attempts at a request that add less than 1 KiB; while a registry is unreachable | 5; 8 |
+//! | `Retry-After` within a pull; across pulls | 2 min; 1 h |
+//! | manifests kept in memory; the oldest are dropped | 1,024 in 16 MiB |
 //! | redirects; nested indexes; layers; nested directories | 10; 4; 256; 256 |
 //! | `VOLUME` paths, checked when a container is created | 256 |
 //! | zstd window | 128 MiB |
@@ -83,6 +88,7 @@ mod digest;
 mod download;
 mod error;
 mod flatten;
+mod flight;
 mod go_json;
 mod identity;
 mod images;

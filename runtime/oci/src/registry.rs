@@ -5,12 +5,18 @@
 //! without a limit, and has neither client certificates nor identity tokens.
 
 mod auth;
+mod blob;
 mod config;
 mod file;
+mod manifests;
+mod retry;
 mod session;
 mod tls;
 mod transport;
 mod url;
 
+pub(crate) use blob::Blob;
 pub use config::Registries;
-pub(crate) use session::Session;
+pub(crate) use manifests::Manifests;
+pub(crate) use retry::Holds;
+pub(crate) use session::{Scope, Session};

@@ -25,7 +25,7 @@ impl Images {
     pub(super) async fn mount_snapshot(&self, image: &str, target: &Path) -> Result<()> {
         let error = |kind| Error::new(kind, "mount", image);
         let target = absolute(target).map_err(error)?;
-        let turn = self.mount_points.take(&target).await;
+        let turn = self.mount_points.acquire(&target).await;
         if self.is_mounted(&target).await? {
             return Ok(());
         }
@@ -88,7 +88,7 @@ impl Images {
                 let Some(target) = labels.get(TARGET_LABEL).filter(|_| is_own) else {
                     continue;
                 };
-                let _turn = self.mount_points.take(target).await;
+                let _turn = self.mount_points.acquire(target).await;
                 if all || !self.is_mounted(target).await? {
                     let request = SnapshotRequest {
                         snapshotter: snapshotter.clone(),

@@ -73,6 +73,9 @@ async fn private_image_needs_its_credentials_also_after_a_restart() {
     let local = async |password| images.pull(&with(password).with_local_only(true)).await;
     assert_eq!(failure(local("wrong").await), ImageFailure::Unauthorized);
     assert_eq!(local("secret").await.unwrap(), id);
+    let as_node = with("secret").with_node_auth(true);
+    assert_eq!(images.pull(&as_node).await.unwrap(), id);
+    assert_eq!(local("wrong").await.unwrap(), id);
     let collectable = images
         .list()
         .await

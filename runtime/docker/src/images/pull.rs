@@ -37,6 +37,8 @@ impl Images {
         let by_id = || failure(image, ImageFailure::InvalidName, "an ID cannot be pulled");
         let from = reference(image)?.ok_or_else(by_id)?;
         let (name, key) = (lookup_name(&from), self.credentials_hash(request));
+        // The daemon would fetch the manifests for each of the pulls that run at once
+        let _turn = self.pulls.acquire(&name).await;
         let before = self.summaries(true).await?;
         // The daemon may finish the pull after the agent has died
         let was_pending = lock(&self.ledger).pending.contains(&name);
@@ -131,9 +133,11 @@ impl Images {
         }
     }
 
-    /// Returns a salted hash of the request's credentials, or an empty string if it has none.
+    /// Returns a salted hash of the request's credentials, or an empty string if it has none or
+    /// the node's.
     fn credentials_hash(&self, request: &PullRequest) -> String {
-        let Some(c) = request.auth.as_ref().map(credentials) else {
+        let pod_auth = request.auth.as_ref().filter(|_| !request.node_auth);
+        let Some(c) = pod_auth.map(credentials) else {
             return String::new();
         };
         let parts = serde_json::json!([

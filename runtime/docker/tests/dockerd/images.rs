@@ -59,6 +59,11 @@ async fn only_unused_images_that_the_runtime_pulled_can_be_removed() {
             .unwrap(),
         id
     );
+    images
+        .pull(&with("node").with_node_auth(true))
+        .await
+        .unwrap();
+    assert!(!images.status(APP).await.unwrap().unwrap().needs_credentials);
     let collectable = images
         .list()
         .await

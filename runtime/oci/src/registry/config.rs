@@ -35,6 +35,7 @@ pub struct Registries {
     hosts: BTreeMap<String, Host>,
     default_endpoint: bool,
     pub(super) idle_timeout: Duration,
+    pub(super) retry_delay: Duration,
     pub(super) proxies: Option<Arc<Matcher>>,
     pub(super) system_roots: Arc<SystemRoots>,
 }
@@ -75,6 +76,8 @@ pub(crate) struct Endpoint {
     pub(super) mirror_of: Option<String>,
     /// The node's credentials.
     pub(super) auth: Option<Auth>,
+    /// Whether no other endpoint is tried after it.
+    pub(super) is_last: bool,
 }
 
 impl Default for Registries {
@@ -84,6 +87,7 @@ impl Default for Registries {
             hosts: BTreeMap::new(),
             default_endpoint: true,
             idle_timeout: Duration::from_secs(30),
+            retry_delay: Duration::from_millis(500),
             proxies: None,
             system_roots: Arc::default(),
         }
@@ -137,6 +141,14 @@ impl Registries {
         self
     }
 
+    /// Sets the delay after a request's first transient failure. It doubles with each further one.
+    /// The default is 0.5 s.
+    #[must_use]
+    pub fn with_retry_delay(mut self, delay: Duration) -> Self {
+        self.retry_delay = delay;
+        self
+    }
+
     /// Reads `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY` (also in lowercase),
     /// `SSL_CERT_FILE` and `SSL_CERT_DIR`. Without this call the environment is not used. Loopback
     /// addresses never go through a proxy.
@@ -158,6 +170,7 @@ impl Registries {
                 mirror_of: (host != registry).then(|| image.registry.clone()),
                 address,
                 repository,
+                is_last: false,
             }
         };
         let mut endpoints = Vec::new();
@@ -173,6 +186,9 @@ impl Registries {
         });
         if mirror.is_none() || self.default_endpoint && !listed {
             endpoints.push(endpoint(default, image.repository.clone()));
+        }
+        if let Some(last) = endpoints.last_mut() {
+            last.is_last = true;
         }
         endpoints
     }

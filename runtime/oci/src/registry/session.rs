@@ -1,26 +1,27 @@
 //! The requests of one pull to one endpoint: redirects, authentication and error responses.
 //!
 //! Credentials are sent only after the endpoint's own origin has asked for them, and only to that
-//! origin or the token service it names. Tokens live no longer than the session, so no pull can
-//! use another's.
+//! origin or the token service it names. Tokens live no longer than the session, which serves only
+//! pulls with the same [`Scope`].
 
 use super::{
     Registries,
     auth::{self, Challenge},
-    config::Endpoint,
+    config::{Address, Endpoint},
+    retry::{self, Holds},
     transport::{self, Failure, Response},
     url::{self, Origin},
 };
 use crate::{
     digest,
-    error::{ImageError, ImageResult},
+    error::{ImageError, ImageResult, Transience},
     manifest::{MAX_DOCUMENT_BYTES, MEDIA_TYPES},
 };
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use luthier_env::Env;
-use luthier_runtime::{Auth, ImageFailure, ImageReference};
+use luthier_runtime::{Auth, ImageFailure, ImageReference, PullRequest};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
@@ -33,12 +34,26 @@ const MAX_ERROR_BYTES: u64 = 64 << 10;
 const DIGEST_HEADER: &str = "docker-content-digest";
 
 pub(crate) struct Session {
-    env: Env,
-    registries: Arc<Registries>,
+    pub(super) env: Env,
+    pub(super) registries: Arc<Registries>,
+    pub(super) holds: Arc<Holds>,
     endpoint: Endpoint,
-    /// The pod's credentials, unless the endpoint has its own that take precedence.
-    pod_auth: Option<Auth>,
+    /// The request's credentials, or else the endpoint's.
+    auth: Option<Auth>,
+    /// Whether `auth` is a pod's, as opposed to the node's.
+    is_private: bool,
     state: Mutex<State>,
+}
+
+/// A repository at an endpoint, and credentials. Sessions with equal scopes get the same response
+/// to the same request.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Scope {
+    address: Address,
+    repository: String,
+    mirror_of: Option<String>,
+    auth: Option<Auth>,
+    is_private: bool,
 }
 
 #[derive(Default)]
@@ -47,6 +62,8 @@ struct State {
     fell_back: bool,
     /// Whether the endpoint has asked for credentials.
     challenged: bool,
+    /// Whether a request has succeeded.
+    responded: bool,
     authorization: BTreeMap<Origin, HeaderValue>,
 }
 
@@ -54,15 +71,19 @@ impl Session {
     pub(crate) fn new(
         env: Env,
         registries: Arc<Registries>,
+        holds: Arc<Holds>,
         endpoint: Endpoint,
-        pod_auth: Option<&Auth>,
+        request: &PullRequest,
     ) -> Self {
-        // The pod's credentials are meant for the registry in the image's name
+        // The request's credentials are meant for the registry in the image's name
         let has_own = endpoint.mirror_of.is_some() && endpoint.auth.is_some();
+        let given = request.auth.clone().filter(|_| !has_own);
         Self {
-            pod_auth: pod_auth.filter(|_| !has_own).cloned(),
+            is_private: given.is_some() && !request.node_auth,
+            auth: given.or_else(|| endpoint.auth.clone()),
             env,
             registries,
+            holds,
             endpoint,
             state: Mutex::default(),
         }
@@ -73,55 +94,107 @@ impl Session {
         &self.endpoint.address.authority
     }
 
-    /// Returns whether two sessions of one host would get the same response to the same request.
-    pub(crate) fn is_like(&self, other: &Self) -> bool {
-        (&self.endpoint.repository, &self.pod_auth) == (&other.endpoint.repository, &other.pod_auth)
+    pub(crate) fn scope(&self) -> Scope {
+        Scope {
+            address: self.endpoint.address.clone(),
+            repository: self.endpoint.repository.clone(),
+            mirror_of: self.endpoint.mirror_of.clone(),
+            auth: self.auth.clone(),
+            is_private: self.is_private,
+        }
+    }
+
+    /// Returns a key for `name` in this repository of this endpoint.
+    pub(super) fn location(&self, name: &str) -> String {
+        let endpoint = &self.endpoint;
+        let root = format!("{}{}", self.host(), endpoint.address.path);
+        let upstream = endpoint.mirror_of.as_deref().unwrap_or_default();
+        format!("{root} {upstream} {} {name}", endpoint.repository)
+    }
+
+    pub(crate) fn pod_auth(&self) -> Option<&Auth> {
+        self.auth.as_ref().filter(|_| self.is_private)
     }
 
     /// Returns the pod's credentials if the endpoint has asked for them.
     pub(crate) fn used_pod_auth(&self) -> Option<Auth> {
-        self.pod_auth.clone().filter(|_| self.state().challenged)
+        self.pod_auth().filter(|_| self.state().challenged).cloned()
     }
 
-    /// Returns the digest that a HEAD request reports, which rate limits do not count. `None` if
-    /// the registry refuses it: the response to a GET then has the reason.
-    pub(crate) async fn manifest_digest(&self, tag_or_digest: &str) -> ImageResult<Option<String>> {
-        let response = (self.request(Method::HEAD, "manifests", tag_or_digest)).await?;
-        let digest = response.header(DIGEST_HEADER);
-        let digest =
-            digest.filter(|d| response.status.is_success() && ImageReference::is_digest(d));
-        Ok(digest.map(Into::into))
+    pub(super) fn has_responded(&self) -> bool {
+        self.state().responded
+    }
+
+    /// Returns `false` for a mirror that has served nothing yet: the next endpoint is the retry.
+    pub(super) fn is_worth_retrying(&self) -> bool {
+        self.endpoint.is_last || self.has_responded()
+    }
+
+    pub(super) fn forget_tokens(&self) {
+        self.state().authorization.clear();
+    }
+
+    /// Returns the digest that a HEAD request reports. `None` means that a GET is needed: the
+    /// registry does not implement HEAD or omits the digest, or only a body can tell why it refuses.
+    pub(super) async fn manifest_digest(&self, tag_or_digest: &str) -> ImageResult<Option<String>> {
+        let mut response = (self.request(Method::HEAD, "manifests", tag_or_digest, 0)).await?;
+        if response.status.is_success() {
+            return Ok(claimed_digest(tag_or_digest, &response));
+        }
+        let fault = self.refusal(&mut response).await;
+        let is_transient = fault.transience != Transience::Permanent;
+        if is_transient || response.status == StatusCode::UNAUTHORIZED {
+            return Err(fault);
+        }
+        Ok(None)
     }
 
     /// Returns a manifest or index and its verified digest.
-    pub(crate) async fn manifest(&self, tag_or_digest: &str) -> ImageResult<(Vec<u8>, String)> {
-        let response = self
-            .request(Method::GET, "manifests", tag_or_digest)
-            .await?;
-        let mut response = successful(response).await?;
+    pub(super) async fn manifest(&self, tag_or_digest: &str) -> ImageResult<(Bytes, String)> {
+        let mut response = (self.request(Method::GET, "manifests", tag_or_digest, 0)).await?;
+        if response.status != StatusCode::OK {
+            return Err(self.refusal(&mut response).await);
+        }
         let body = response.bytes(MAX_DOCUMENT_BYTES).await?;
-        let claimed = [Some(tag_or_digest), response.header(DIGEST_HEADER)];
-        let claimed = (claimed.into_iter().flatten()).find(|d| ImageReference::is_digest(d));
-        let digest = claimed.map_or_else(|| digest::sha256(&body), Into::into);
+
+        let claimed = claimed_digest(tag_or_digest, &response);
+        let digest = claimed.unwrap_or_else(|| digest::sha256(&body));
         let verified = digest::verify(&body, &digest).map_err(ImageError::from);
         verified.map_err(|e| e.context(url::without_query(&response.url)))?;
-        Ok((body, digest))
+        Ok((body.into(), digest))
     }
 
-    /// Requests a blob. The caller verifies it.
-    pub(crate) async fn blob(&self, digest: &str) -> ImageResult<Response> {
-        successful(self.request(Method::GET, "blobs", digest).await?).await
+    /// Requests a blob from `offset` on, and returns the response whatever its status.
+    pub(super) async fn blob(&self, digest: &str, offset: u64) -> ImageResult<Response> {
+        self.request(Method::GET, "blobs", digest, offset).await
+    }
+
+    /// Converts an error response.
+    pub(super) async fn refusal(&self, response: &mut Response) -> ImageError {
+        let transience = retry::transience(response.status, &response.headers, self.env.wall());
+        describe(response).await.with_transience(transience)
     }
 
     /// Returns the first response that is neither a redirect nor a challenge that can be answered.
-    async fn request(&self, method: Method, kind: &str, name: &str) -> ImageResult<Response> {
+    async fn request(
+        &self,
+        method: Method,
+        kind: &str,
+        name: &str,
+        offset: u64,
+    ) -> ImageResult<Response> {
         let mut url = self.url(kind, name)?;
         let (mut redirects, mut authorized) = (0, false);
         loop {
             let origin = Origin::of(&url);
             let authorization = self.state().authorization.get(&origin).cloned();
             let accept = if kind == "blobs" { "*/*" } else { MEDIA_TYPES };
-            let request = build(method.clone(), &url, accept, authorization);
+            let mut request = build(method.clone(), &url, accept, authorization);
+            if offset > 0
+                && let Ok(range) = HeaderValue::try_from(format!("bytes={offset}-"))
+            {
+                request.headers_mut().insert(header::RANGE, range);
+            }
             let response = match self.send(request).await {
                 Err(e) if e.no_tls && redirects == 0 && !authorized && self.fall_back(&origin) => {
                     url = self.url(kind, name)?;
@@ -135,6 +208,7 @@ impl Session {
                 url = next;
                 continue;
             }
+            self.state().responded |= response.status.is_success();
             if response.status != StatusCode::UNAUTHORIZED || authorized {
                 return Ok(response);
             }
@@ -149,6 +223,8 @@ impl Session {
     /// Switches a loopback endpoint without a scheme to plain HTTP, as containerd does.
     fn fall_back(&self, failed: &Origin) -> bool {
         let may = failed.tls && failed.is_loopback() && self.endpoint.address.tls.is_none();
+        // A registry that has served TLS has only lost a connection
+        let may = may && !self.has_responded();
         self.state().fell_back |= may;
         may
     }
@@ -160,7 +236,7 @@ impl Session {
             (own.port, origin.port) == (80, 443) && origin.tls && own.host == origin.host;
         let trusted = origin == own || upgraded;
         self.state().challenged |= trusted;
-        let credentials = self.pod_auth.as_ref().or(self.endpoint.auth.as_ref());
+        let credentials = self.auth.as_ref();
         let challenge = Challenge::preferred(&refusal.headers);
         let bearer = challenge.as_ref().and_then(|c| Some((c, c.realm()?)));
         match (credentials.filter(|_| trusted), bearer) {
@@ -218,7 +294,7 @@ impl Session {
             }
         };
         if !response.status.is_success() {
-            let mut fault = refusal(&mut response).await;
+            let mut fault = self.refusal(&mut response).await;
             // OAuth 2 rejects a bad grant with 400
             if response.status == StatusCode::BAD_REQUEST {
                 fault.failure = ImageFailure::Unauthorized;
@@ -287,16 +363,16 @@ fn redirect(
     Err(ImageError::registry(why).context(url::without_query(&response.url)))
 }
 
-async fn successful(mut response: Response) -> ImageResult<Response> {
-    match response.status {
-        StatusCode::OK => Ok(response),
-        _ => Err(refusal(&mut response).await),
-    }
+/// Returns the digest that was asked for, or else the one that the response names.
+fn claimed_digest(tag_or_digest: &str, response: &Response) -> Option<String> {
+    let claims = [Some(tag_or_digest), response.header(DIGEST_HEADER)];
+    let claimed = (claims.into_iter().flatten()).find(|d| ImageReference::is_digest(d));
+    claimed.map(Into::into)
 }
 
 /// Describes an error response. Only a registry's error list is quoted: the text reaches a pod's
 /// status, and the pod's author chose the host.
-async fn refusal(response: &mut Response) -> ImageError {
+async fn describe(response: &mut Response) -> ImageError {
     #[derive(Deserialize)]
     struct Envelope {
         errors: Vec<Entry>,

@@ -4,7 +4,7 @@ use super::{
     Registries,
     url::{self, Origin},
 };
-use crate::error::{ImageError, ImageResult};
+use crate::error::{ImageError, ImageResult, Transience};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
@@ -73,8 +73,9 @@ pub(super) async fn send(
     mut request: Request<Full<Bytes>>,
 ) -> Result<Response, Failure> {
     let url = request.uri().clone();
-    let failed = |why: String, no_tls: bool| Failure {
-        fault: ImageError::registry(format!("{}: {why}", url::without_query(&url))),
+    let failed = |why: String, no_tls: bool, transience: Transience| Failure {
+        fault: ImageError::registry(format!("{}: {why}", url::without_query(&url)))
+            .with_transience(transience),
         no_tls,
     };
     let limit = registries.idle_timeout;
@@ -82,7 +83,7 @@ pub(super) async fn send(
     let origin = Origin::of(&url);
     let connected = env.timeout(limit, connect(registries, &mut request)).await;
     let tcp = (connected.unwrap_or_else(|_| Err(late("connection"))))
-        .map_err(|why| failed(why, url.port().is_none()))?;
+        .map_err(|why| failed(why, url.port().is_none(), Transience::Unreachable))?;
     let stream: Box<dyn Stream> = if origin.tls {
         let limit = match origin.is_loopback() {
             true => limit.min(LOOPBACK_HANDSHAKE_TIMEOUT),
@@ -92,19 +93,19 @@ pub(super) async fn send(
         let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         secured.map_err(|e| {
             let (why, no_tls) = explain(&e);
-            failed(why, no_tls)
+            failed(why, no_tls, handshake_transience(&e))
         })?
     } else {
         Box::new(tcp)
     };
-    let broken = |e: hyper::Error| failed(causes(&e), false);
+    let broken = |e: hyper::Error| failed(causes(&e), false, Transience::Transient);
     let (mut sender, connection) =
         (http1::handshake(TokioIo::new(stream)).await).map_err(broken)?;
     // Its errors also reach the response or the body
     let connection = async move { drop(connection.await) };
     let connection = Connection(env.spawn("registry connection", connection));
     let response = env.timeout(limit, sender.send_request(request)).await;
-    let response = response.map_err(|_| failed(late("response"), false))?;
+    let response = response.map_err(|_| failed(late("response"), false, Transience::Transient))?;
     let (head, body) = response.map_err(broken)?.into_parts();
     Ok(Response {
         url,
@@ -189,6 +190,14 @@ fn explain(e: &io::Error) -> (String, bool) {
     (format!("TLS handshake failed: {e}{hint}"), no_tls)
 }
 
+/// Tells a handshake that the network broke from one that either side refused.
+fn handshake_transience(e: &io::Error) -> Transience {
+    match e.kind() {
+        io::ErrorKind::InvalidData | io::ErrorKind::Other => Transience::Permanent,
+        _ => Transience::Transient,
+    }
+}
+
 fn causes(e: &(dyn std::error::Error + 'static)) -> String {
     let chain = std::iter::successors(Some(e), |e| e.source());
     let texts: Vec<_> = chain.map(ToString::to_string).collect();
@@ -221,7 +230,8 @@ impl Response {
                     self.idle_timeout
                 ),
             };
-            return Err(ImageError::registry(why).context(url::without_query(&self.url)));
+            let fault = ImageError::registry(why).with_transience(Transience::Transient);
+            return Err(fault.context(url::without_query(&self.url)));
         }
     }
 
@@ -236,6 +246,11 @@ impl Response {
             all.extend_from_slice(&chunk);
         }
         Ok(all)
+    }
+
+    /// Returns whether the response states its length, so that a cut cannot go unnoticed.
+    pub(super) fn has_length(&self) -> bool {
+        self.headers.contains_key(header::CONTENT_LENGTH)
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {

@@ -57,14 +57,14 @@ async fn each_fault_gives_its_reason_and_leaves_nothing_behind() {
     let default_timeout = node.images("");
     let short_timeout = node
         .registries("")
-        .with_idle_timeout(Duration::from_secs(2));
+        .with_idle_timeout(Duration::from_secs(1));
     let short_timeout = node.offline().with_registries(short_timeout);
     pull(&default_timeout, "127.0.0.1:5000/a/b:good")
         .await
         .unwrap();
     let by_digest = format!("manifest/unlabelled@{}", image.digest);
     for (name, failure, reason) in [
-        ("manifest/silent:1", Registry, "no response within 2s"),
+        ("manifest/silent:1", Registry, "no response within 1s"),
         ("layer/trickle:1", Registry, "timed out: less than"),
         ("manifest/cut:1", Registry, "cut off"),
         ("layer/cut:1", Registry, "cut off"),

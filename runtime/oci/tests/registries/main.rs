@@ -11,4 +11,6 @@ mod image;
 mod mock;
 mod node;
 mod pulls;
+mod quotas;
+mod retries;
 mod store;

@@ -27,6 +27,12 @@ impl Request {
     pub(crate) fn authorization(&self) -> &str {
         self.headers.get("authorization").map_or("", |value| value)
     }
+
+    /// Returns the start of the `Range`, or 0.
+    pub(crate) fn offset(&self) -> usize {
+        let first = |range: &String| range["bytes=".len()..].trim_end_matches('-').parse();
+        self.headers.get("range").map_or(Ok(0), first).unwrap()
+    }
 }
 
 pub(crate) enum Reply {
@@ -38,6 +44,12 @@ pub(crate) enum Reply {
     With(u16, String, Vec<u8>),
     /// Half of the default body, after which the connection closes.
     CutOff,
+    /// Half of the default body, after which the connection stays silent.
+    Stall,
+    /// A status with header lines, and what is sent of the body before the connection closes.
+    Raw(String, Vec<u8>),
+    /// The connection closes without a response.
+    Close,
     /// The default body at ten bytes per second.
     Trickle,
     /// A body without end.
@@ -131,6 +143,11 @@ impl Mock {
             Reply::With(s, h, b) => (status, header, body) = (*s, h.clone(), b.clone()),
             Reply::After(gate) => drop(gate.acquire().await),
             Reply::Silence => return stream.read_u8().await.map(drop),
+            Reply::Close => return Ok(()),
+            Reply::Raw(head, body) => {
+                let head = format!("HTTP/1.1 {head}\r\n\r\n");
+                return stream.write_all(&[head.as_bytes(), body].concat()).await;
+            }
             Reply::Endless => {
                 stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
                 return (tokio::io::copy(&mut tokio::io::repeat(b' '), &mut stream).await)
@@ -141,7 +158,7 @@ impl Mock {
                 stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
                 return (tokio::io::copy_bidirectional(&mut stream, &mut server).await).map(drop);
             }
-            Reply::Default | Reply::CutOff | Reply::Trickle => {}
+            Reply::Default | Reply::CutOff | Reply::Stall | Reply::Trickle => {}
         }
         let length = body.len();
         let head = format!("HTTP/1.1 {status} -\r\n{header}\r\ncontent-length: {length}\r\n\r\n");
@@ -149,6 +166,10 @@ impl Mock {
         match reply {
             _ if request.method == "HEAD" => {}
             Reply::CutOff => stream.write_all(&body[..length / 2]).await?,
+            Reply::Stall => {
+                stream.write_all(&body[..length / 2]).await?;
+                stream.read_u8().await?;
+            }
             Reply::Trickle => {
                 for byte in body {
                     stream.write_u8(byte).await?;

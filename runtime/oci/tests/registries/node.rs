@@ -65,7 +65,8 @@ impl Node {
     }
 
     pub(crate) fn registries(&self, yaml: &str) -> Registries {
-        Registries::load(self.write("registries.yaml", yaml)).unwrap()
+        let registries = Registries::load(self.write("registries.yaml", yaml)).unwrap();
+        registries.with_retry_delay(Duration::from_millis(1))
     }
 
     pub(crate) fn offline(&self) -> Images {

@@ -88,7 +88,8 @@ mirrors:
     let tags = ["docker.io/library/nginx:1", "r.test/team/app:1"];
     assert_eq!(images.list().await.unwrap()[0].tags, tags);
     let asked: Vec<_> = empty.requests("").into_iter().map(|r| r.target).collect();
-    assert_eq!(asked, ["/v2/cache/nginx/manifests/1?ns=docker.io"]);
+    // A HEAD, and a GET for the reason
+    assert_eq!(asked, ["/v2/cache/nginx/manifests/1?ns=docker.io"; 2]);
 }
 
 #[tokio::test]
