@@ -11,6 +11,7 @@ pub(crate) mod worker_state;
 use crate::{
     addresses::NodeAddresses,
     capacity::ResourceTracker,
+    credentials::ImageCredentials,
     environment::namespace,
     locks::{KeyedLocks, lock},
     machine::Machine,
@@ -60,6 +61,7 @@ pub(crate) struct Agent {
     pub(crate) allocatable: ResourceList,
     pub(crate) machine: Machine,
     pub(crate) options: KubeletOptions,
+    pub(crate) credentials: Arc<ImageCredentials>,
     pub(crate) pods: Arc<PodManager>,
     pub(crate) node_state: Arc<NodeState>,
     pub(crate) stats: Arc<StatsCache>,

@@ -203,7 +203,7 @@ async fn claims_and_tokens(
             let old = before.tokens.get(&key);
             let token = match old.filter(|t| t.renew > agent.env.wall()) {
                 Some(token) => Ok(token.clone()),
-                None => request(agent, pod, wanted).await,
+                None => request_token(agent, pod, wanted).await,
             };
             match (token, old) {
                 (Ok(token), _) => drop(out.tokens.insert(key, token)),
@@ -268,7 +268,7 @@ async fn bound_volume(
     Ok(found)
 }
 
-async fn request(
+pub(crate) async fn request_token(
     agent: &Agent,
     pod: &Pod,
     wanted: &ServiceAccountTokenProjection,

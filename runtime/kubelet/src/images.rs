@@ -1,16 +1,17 @@
 //! Image pulls: the pull policy, credentials, events and back-off (Kubernetes: pkg/kubelet/images).
 
-mod credentials;
+mod account;
 
 use crate::{
     actions::{StartFailure, StatusReason},
     agent::Agent,
     checkpoint::{self, Item},
+    credentials::{Keyring, PodAccount, Requester},
     environment::namespace,
     pod_containers::PodContainer,
     runtime_calls, runtime_class,
 };
-use credentials::Keyring;
+use account::Account;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
 use luthier_kube::ApiError;
@@ -103,11 +104,11 @@ pub(crate) async fn ensure(
     };
     // Another pod's credentials may have pulled it (KEP-2535)
     let unverified = |image: &Image| image.needs_credentials && !has_run(pod, image);
-    let mut credentials = Vec::new();
+    let mut secrets = Vec::new();
     if present.as_ref().is_none_or(unverified) {
-        credentials = pull_credentials(agent, pod, name).await;
+        secrets = pull_credentials(agent, pod, name).await;
         let local = PullRequest::new(name).with_local_only(true);
-        if present.is_some() && pull(images, local, &credentials).await.is_err() {
+        if present.is_some() && pull(agent, pod, images, local, &secrets).await.is_err() {
             present = None;
         }
     }
@@ -140,7 +141,7 @@ pub(crate) async fn ensure(
         let note = format!("Pulling image {name:?}: {done:.1} of {total:.1} MB");
         agent.record_container_event(pod, pod_container, false, "Pulling", note);
     };
-    match pull_with_progress(agent, images, name, &credentials, report).await {
+    match pull_with_progress(agent, pod, images, name, &secrets, report).await {
         Ok(None) => {
             let message = format!("image {name:?} was removed right after its pull");
             Err(fails("ErrImagePull", message, true))
@@ -196,9 +197,10 @@ fn has_run(pod: &Pod, image: &Image) -> bool {
 
 async fn pull_with_progress(
     agent: &Agent,
+    pod: &Pod,
     images: &dyn ImageService,
     name: &str,
-    credentials: &[Auth],
+    secrets: &[Auth],
     report: impl Fn(Progress),
 ) -> luthier_runtime::Result<Option<Image>> {
     let latest = Arc::new(Mutex::new(Progress::default()));
@@ -207,7 +209,7 @@ async fn pull_with_progress(
         *written.lock().unwrap_or_else(PoisonError::into_inner) = progress;
     });
     let request = PullRequest::new(name).with_progress(on_progress);
-    let mut pulled = pin!(pull(images, request, credentials));
+    let mut pulled = pin!(pull(agent, pod, images, request, secrets));
     let mut interval = FIRST_PROGRESS_INTERVAL;
     loop {
         if let Ok(id) = agent.env.timeout(interval, &mut pulled).await {
@@ -221,26 +223,20 @@ async fn pull_with_progress(
     }
 }
 
-/// Pulls with each of the pod's credentials, then without any, which falls back to the node's.
-/// Returns the image ID, or the first denial.
+/// Pulls with the pod's credentials, then with the node's, then without any. Returns the image ID.
 async fn pull(
+    agent: &Agent,
+    pod: &Pod,
     images: &dyn ImageService,
     request: PullRequest,
-    credentials: &[Auth],
+    secrets: &[Auth],
 ) -> luthier_runtime::Result<String> {
-    // Some registries return "not found" to unauthorized clients.
-    let is_denied = |e: &luthier_runtime::Error| {
-        use ImageFailure::{NotFound, Unauthorized};
-        matches!(e.kind, ErrorKind::Image(Unauthorized | NotFound, _))
+    let account = Account::of(agent, pod);
+    let requester = Requester {
+        secrets,
+        account: account.as_ref().map(|account| account as &dyn PodAccount),
     };
-    let mut first = None;
-    for auth in credentials {
-        match images.pull(&request.clone().with_auth(auth.clone())).await {
-            Err(e) if is_denied(&e) => first = first.or(Some(e)),
-            other => return other,
-        }
-    }
-    (images.pull(&request).await).map_err(|e| first.filter(|_| is_denied(&e)).unwrap_or(e))
+    agent.credentials.pull_for(images, request, requester).await
 }
 
 /// Returns the entries of the pod's imagePullSecrets that match the image.
@@ -249,7 +245,7 @@ async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
         return Vec::new();
     };
     let names = (pod.spec.iter()).flat_map(|s| s.image_pull_secrets.iter().flatten());
-    let mut keyring = Keyring::default();
+    let mut keyring = Keyring::<Auth>::default();
     for (index, name) in names
         .map(|n| &n.name)
         .filter(|name| !name.is_empty())

@@ -61,6 +61,10 @@
 //! pods before a [shutdown](Kubelet::shut_down_node), as its [`KubeletOptions`] say. Its server has
 //! `/stats/summary`, `/metrics/resource` and `/metrics`. `docs/node-pressure.md` has the rules.
 //!
+//! # Registry credentials
+//! With every runtime, a pull tries the pod's `imagePullSecrets`, then the node's
+//! [`ImageCredentials`], and last no credentials. `docs/images.md` has the rules.
+//!
 //! # Health
 //! The checks `registration`, `heartbeat` and `node-status` of the agent's
 //! [`Env`](luthier_env::Env) decide its server's `/readyz` and `/healthz`. `pod-setup`,
@@ -109,6 +113,8 @@
 //! | a request to the API | 10 s; a watch of a mounted object 300 s | it fails and is retried |
 //! | a request for the runtime's status; for its stats | 8 s; 15 s | the node is NotReady; no pod is evicted |
 //! | a runtime call for a pod; one that only reads | 4 min; 8 s | it fails and is retried |
+//! | a credential helper; a credential provider | 20 s; 60 s; 1 MiB of output each | it is killed, and the pull goes on without it |
+//! | cached responses of a credential provider | 1,024 | the one that expires first is dropped |
 //! | a static pod's manifest | 1 MiB | it is rejected |
 //! | the delay of a minor change to a pod's status | 2 s | |
 //! | cached token and access reviews | 1,024 each | the one that expires first is dropped |
@@ -137,6 +143,7 @@ mod capacity;
 mod check;
 mod checkpoint;
 mod compat;
+mod credentials;
 mod disk_usage;
 mod dns;
 mod environment;
@@ -199,6 +206,7 @@ pub use addresses::{AddressFault, NodeAddresses};
 pub use agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource};
 #[allow(deprecated)]
 pub use compat::*;
+pub use credentials::ImageCredentials;
 pub use environment::{ConfigError, References, environment};
 pub use error::{Error, ErrorKind, Result};
 pub use kubelet::{API_SERVER_USER, Builder, Kubelet};

@@ -13,9 +13,16 @@ use crate::{
     thresholds::{Amount, EvictionPolicy, Signal},
 };
 use policies::{ImageGcPolicy, LogPolicy, ShutdownPolicy, SwapBehavior};
-use std::{collections::BTreeMap, io, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+};
 
-/// The settings for eviction, reservations, image collection, node shutdown and pods, by the names
+pub(crate) const PROVIDER_CONFIG_FLAG: &str = "image-credential-provider-config";
+pub(crate) const PROVIDER_BIN_DIR_FLAG: &str = "image-credential-provider-bin-dir";
+
+/// The settings for eviction, reservations, images, node shutdown and pods, by the names
 /// and in the syntax of the kubelet's [flags](Self::FLAGS).
 ///
 /// # Examples
@@ -38,6 +45,9 @@ pub struct KubeletOptions {
     pub(crate) static_pod_path: Option<PathBuf>,
     pub(crate) pod_max_pids: Option<u64>,
     pub(crate) swap_behavior: SwapBehavior,
+    provider_config: Option<PathBuf>,
+    provider_bin_dir: Option<PathBuf>,
+    pub(crate) docker_config: Vec<PathBuf>,
 }
 
 impl KubeletOptions {
@@ -56,6 +66,20 @@ impl KubeletOptions {
         };
         (flag.set)(&mut self, value).map_err(|why| invalid(name, why))?;
         Ok(self)
+    }
+
+    /// Sets the files in which to look for Docker's `config.json`, or `.dockercfg` by that name. The
+    /// default is none.
+    ///
+    /// Each pull reads the first that has credentials or names a credential helper. Helpers are
+    /// found in `PATH`. Every pod of the node can pull what these credentials give access to.
+    #[must_use]
+    pub fn with_docker_config(
+        mut self,
+        files: impl IntoIterator<Item = impl Into<PathBuf>>,
+    ) -> Self {
+        self.docker_config = files.into_iter().map(Into::into).collect();
+        self
     }
 
     /// Checks the flags against each other, as [`Builder::start`](crate::Builder::start) does.
@@ -88,7 +112,20 @@ impl KubeletOptions {
             let why = "cannot be combined with shutdown-grace-period";
             return Err(invalid("shutdown-grace-period-by-pod-priority", why));
         }
-        Ok(())
+        self.credential_providers().map(drop)
+    }
+
+    /// Returns the configuration of the credential providers, and the directory of their programs.
+    pub(crate) fn credential_providers(&self) -> Result<Option<(&Path, &Path)>> {
+        let needs = |flag, other: &str| Err(invalid(flag, format!("it needs {other} too")));
+        match (
+            self.provider_config.as_deref(),
+            self.provider_bin_dir.as_deref(),
+        ) {
+            (Some(_), None) => needs(PROVIDER_CONFIG_FLAG, PROVIDER_BIN_DIR_FLAG),
+            (None, Some(_)) => needs(PROVIDER_BIN_DIR_FLAG, PROVIDER_CONFIG_FLAG),
+            (config, bin_dir) => Ok(config.zip(bin_dir)),
+        }
     }
 
     /// Returns the free bytes below which pods are evicted at once, on a disk of `capacity` bytes.

@@ -6,6 +6,7 @@ use crate::{
         Agent, config::Policy, id_ranges::IdRanges, pod_manager::PodManager,
         pod_network::PodNetwork,
     },
+    credentials::ImageCredentials,
     error::{Error, ErrorKind, Result},
     eviction::EvictionManager,
     image_gc,
@@ -44,6 +45,7 @@ impl Builder {
     /// [`ErrorKind::Server`], [`ErrorKind::InvalidConfig`].
     pub async fn start(self) -> Result<Kubelet> {
         self.options.validate()?;
+        let credentials = ImageCredentials::new(self.env.clone(), &self.options)?;
         if let Some(root) = &self.root {
             volumes::protect_pods_directory(root).map_err(|e| {
                 Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
@@ -127,6 +129,7 @@ impl Builder {
             allocatable,
             machine,
             options: self.options,
+            credentials: Arc::new(credentials),
             node_state: Arc::default(),
             stats: Arc::default(),
             policy,

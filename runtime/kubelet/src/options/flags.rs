@@ -1,6 +1,6 @@
 //! The table of flags, and the parsers of their values.
 
-use super::KubeletOptions;
+use super::{KubeletOptions, PROVIDER_BIN_DIR_FLAG, PROVIDER_CONFIG_FLAG};
 use crate::thresholds::{Amount, Signal};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use luthier_kube::ParsedQuantity;
@@ -108,6 +108,20 @@ pub(super) const ALL: &[KubeletFlag] = &[
         default: "0s",
         help: "Time after which an unused image is removed at any disk usage. 0 is never",
         set: |o, text| duration(text).map(|v| o.image_gc.max_age = v),
+    },
+    KubeletFlag {
+        name: PROVIDER_CONFIG_FLAG,
+        value_name: "FILE",
+        default: "",
+        help: "CredentialProviderConfig for image pulls, or a directory of such files",
+        set: |o, text| path(text).map(|v| o.provider_config = v),
+    },
+    KubeletFlag {
+        name: PROVIDER_BIN_DIR_FLAG,
+        value_name: "DIR",
+        default: "",
+        help: "Directory with the programs of the credential providers",
+        set: |o, text| path(text).map(|v| o.provider_bin_dir = v),
     },
     KubeletFlag {
         name: "shutdown-grace-period",

@@ -46,6 +46,7 @@ fn invalid_flag_is_rejected_with_its_name_and_the_cause() {
         ("shutdown-grace-period-critical-pods", "1s", "exceed"),
         ("container-log-max-size", "0", "positive"),
         ("container-log-max-files", "1", "at least 2"),
+        ("image-credential-provider-config", "a", "bin-dir too"),
         ("swap-behavior", "UnlimitedSwap", "expected NoSwap"),
     ] {
         let options = KubeletOptions::default().with_flag(name, value);

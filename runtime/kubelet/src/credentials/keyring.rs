@@ -1,4 +1,4 @@
-//! The keyring of a pod's imagePullSecrets (Kubernetes: pkg/credentialprovider/keyring.go).
+//! Credentials by the images that they match (Kubernetes: pkg/credentialprovider/keyring.go).
 
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use k8s_openapi::api::core::v1::Secret;
@@ -7,15 +7,21 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
 /// Credentials by `HOST[:PORT][/PATH]`, where the host's labels may have wildcards.
-#[derive(Debug, Default)]
-pub(super) struct Keyring(BTreeMap<String, Vec<Auth>>);
+#[derive(Debug)]
+pub(crate) struct Keyring<T = Auth>(BTreeMap<String, Vec<T>>);
+
+impl<T> Default for Keyring<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
 
 impl Keyring {
     /// Adds a secret's entries.
     ///
     /// # Errors
     /// The reason that the secret, or one of its entries, is unusable. The other entries are added.
-    pub(super) fn add(&mut self, secret: &Secret) -> Result<(), String> {
+    pub(crate) fn add(&mut self, secret: &Secret) -> Result<(), String> {
         let (key, nested) = match secret.type_.as_deref().unwrap_or("Opaque") {
             "kubernetes.io/dockerconfigjson" => (".dockerconfigjson", true),
             "kubernetes.io/dockercfg" => (".dockercfg", false),
@@ -31,19 +37,37 @@ impl Keyring {
             true => field(config, "auths")?.as_object(),
             false => Some(config),
         });
+        self.add_entries(entries.ok_or_else(|| format!("{key} lists no registries"))?)
+    }
+
+    /// Adds the `auths` of a Docker configuration, and fails like [`add`](Self::add).
+    pub(super) fn add_entries(&mut self, entries: &Map<String, Value>) -> Result<(), String> {
         let mut result = Ok(());
-        for (location, entry) in entries.ok_or_else(|| format!("{key} lists no registries"))? {
+        for (location, entry) in entries {
             match entry.as_object().map_or(Ok(None), auth) {
                 Ok(None) => {}
-                Ok(Some(auth)) => self.0.entry(normalized(location)).or_default().push(auth),
+                Ok(Some(auth)) => self.extend([(location.clone(), auth)]),
                 Err(why) => result = Err(format!("{location}: {why}")),
             }
         }
         result
     }
+}
+
+impl<T: Clone + PartialEq> Keyring<T> {
+    /// Adds credentials, each with its location.
+    pub(super) fn extend(&mut self, entries: impl IntoIterator<Item = (String, T)>) {
+        for (location, entry) in entries {
+            self.0.entry(normalized(&location)).or_default().push(entry);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
 
     /// Returns the credentials for an image, the most specific first.
-    pub(super) fn lookup(&self, image: &ImageReference) -> Vec<Auth> {
+    pub(crate) fn lookup(&self, image: &ImageReference) -> Vec<T> {
         let matching = self.0.iter().rev().filter(|(key, _)| matches(key, image));
         let mut found: Vec<_> = matching.flat_map(|(_, auths)| auths).collect();
         if found.is_empty() && image.registry == "docker.io" {
@@ -60,7 +84,7 @@ impl Keyring {
 }
 
 /// Finds a field case-insensitively, as Go's JSON decoder does.
-fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+pub(super) fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     let found = object.iter().find(|(k, _)| k.eq_ignore_ascii_case(name));
     found.map(|(_, value)| value)
 }
@@ -87,7 +111,7 @@ fn auth(entry: &Map<String, Value>) -> Result<Option<Auth>, &'static str> {
 }
 
 /// Strips the scheme and the API version from a location.
-fn normalized(location: &str) -> String {
+pub(super) fn normalized(location: &str) -> String {
     let without = |scheme| location.strip_prefix(scheme);
     let location = without("https://")
         .or(without("http://"))
@@ -100,7 +124,7 @@ fn normalized(location: &str) -> String {
     }
 }
 
-fn matches(key: &str, image: &ImageReference) -> bool {
+pub(super) fn matches(key: &str, image: &ImageReference) -> bool {
     fn labels_and_port(host: &str) -> (Vec<&str>, Option<&str>) {
         match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
             Some((name, port)) => (name.split('.').collect(), Some(port)),
@@ -202,7 +226,7 @@ mod tests {
             (secret("dockerconfigjson", json!({})), "no registries"),
             (bad_auth, "r.test: auth must be"),
         ] {
-            let why = Keyring::default().add(&secret).unwrap_err();
+            let why = Keyring::<Auth>::default().add(&secret).unwrap_err();
             assert!(why.contains(cause), "{why}");
         }
     }
