@@ -10,7 +10,7 @@
 //! | verify a store, or survive the loss of quorum | [`check`], [`recover`] | a stopped server's data directory |
 //! | back up and restore | `Snapshot` | the feature `etcd` |
 //! | run a store for etcd's clients | `EtcdMember` | the feature `etcd` |
-//! | import and remove a node's images | `Images` | the feature `oci` |
+//! | pull, import and remove a node's images | `Images` | the feature `oci` |
 //!
 //! A [`ControlPlane`](crate::ControlPlane) has shortcuts for the first three:
 //!

@@ -86,7 +86,7 @@ pub(crate) enum Command {
     Snapshot(Snapshot),
     /// Verify the integrity of a stopped server's store
     Check(Check),
-    /// Import, list and remove the container images of a node
+    /// Pull, import, list and remove the container images of a node
     #[command(subcommand)]
     Image(crate::image::Command),
     /// Act as a CNI plugin, with the request in the CNI_* variables and on standard input. This is

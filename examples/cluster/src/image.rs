@@ -1,8 +1,16 @@
-//! `luthier image`: imports, lists and removes the images of a running or stopped node.
+//! `luthier image`: pulls, imports, lists and removes the images of a running or stopped node.
 
-use crate::{Outcome, args::DataDir, failure::Context, output::print};
+use crate::{
+    Outcome, args::DataDir, failure::Context, output::print, progress::Progress,
+    registries::PullFlags,
+};
 use clap::Subcommand;
-use luthier::{admin::Images, runtime::Image};
+use luthier::{
+    admin::Images,
+    env::Env,
+    kubelet::ImageCredentials,
+    runtime::{self, Image, ImageReference, OnProgress, PullRequest},
+};
 use std::{
     io::{self, IsTerminal},
     path::{Path, PathBuf},
@@ -12,6 +20,16 @@ const SHORT_ID_DIGITS: usize = Images::SHORT_ID_DIGITS;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Pull images from their registries, with the node's mirrors and credentials
+    Pull {
+        /// Image reference, such as nginx:1.27
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+        #[command(flatten)]
+        flags: PullFlags,
+        #[command(flatten)]
+        data: DataDir,
+    },
     /// Import images from a `docker save` or OCI layout archive (plain, gzip or zstd)
     Import {
         /// Path to the archive; `-` reads standard input
@@ -37,8 +55,9 @@ pub(crate) enum Command {
     },
 }
 
-pub(crate) fn run(command: Command) -> Outcome {
+pub(crate) async fn run(command: Command) -> Outcome {
     match command {
+        Command::Pull { names, flags, data } => pull(&names, flags, &data.data_dir).await,
         Command::Import { file, data } => import(&file, &data.data_dir),
         Command::List { data } => print(&table(&Images::open(data.data_dir)?.list()?)),
         Command::Rm { names, data } => {
@@ -51,6 +70,42 @@ pub(crate) fn run(command: Command) -> Outcome {
             }
         }
     }
+}
+
+/// Pulls each image, also after another has failed.
+async fn pull(names: &[String], flags: PullFlags, data_dir: &Path) -> Outcome {
+    let references = names.iter().map(|name| name.parse::<ImageReference>());
+    let references: Vec<_> = references.collect::<Result<_, _>>()?;
+    let env = Env::real();
+    let flags = flags.or_recorded(data_dir)?;
+    let registries = flags.registries(data_dir)?;
+    let credentials = ImageCredentials::new(env.clone(), &flags.kubelet_options(data_dir)?)?;
+    let images = Images::create(data_dir)?.service(env.clone(), registries)?;
+
+    let mut failed = Vec::new();
+    for name in references.iter().map(ToString::to_string) {
+        let request = PullRequest::new(&name).with_progress(spinner(&env, &name));
+        match credentials.pull(&images, request).await {
+            Ok(id) => print(&format!("pulled {name} ({id})\n"))?,
+            Err(error) => failed.push(luthier::env::error_chain(&error)),
+        }
+    }
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(failed.join("; ").into())
+    }
+}
+
+/// Shows a pull's progress on a terminal, until the result is dropped.
+fn spinner(env: &Env, name: &str) -> OnProgress {
+    let progress = Progress::new(env);
+    let step = format!("pulling {name}");
+    progress.begin(&step);
+    OnProgress::new(move |runtime::Progress { done, total }| {
+        let [done, total] = [done, total].map(|bytes| bytes as f64 / 1e6);
+        progress.begin(format!("{step}: {done:.1} of {total:.1} MB"));
+    })
 }
 
 fn import(file: &Path, data_dir: &Path) -> Outcome {

@@ -32,6 +32,7 @@ mod node_problems;
 mod open_files;
 mod output;
 mod progress;
+mod registries;
 mod secrets_encrypt;
 mod server;
 mod server_files;
@@ -122,7 +123,7 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::SecretsEncrypt(command) => secrets_encrypt::run(command).await,
         Command::Console(args) => console::run(args).await,
         Command::Snapshot(command) => snapshot::run(command).await,
-        Command::Image(command) => image::run(command),
+        Command::Image(command) => image::run(command).await,
         Command::Cni => unreachable!("`main` runs it, outside the async runtime"),
         Command::Check(args) => member::check(&args.data_dir.unwrap_or(args.dir)).await,
         Command::Down(args) => down::run(&args.data.data_dir).await,

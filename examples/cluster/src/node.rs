@@ -4,13 +4,14 @@ use crate::{
     Outcome,
     args::{NetworkKind, Node, RuntimeKind},
     progress::Progress,
+    registries::{PullFlags, docker_config_files},
 };
 use k8s_openapi::api::core::v1::Taint;
 use luthier::{
     ControlPlane, DataDir, Worker,
     env::{Cancel, Env},
+    kubelet::ImageCredentials,
     machine,
-    runtime_oci::Registries,
     worker::{self, Builder},
 };
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
@@ -34,7 +35,7 @@ pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)
 /// Rejects the values that [`configure`] would, before anything is created.
 pub(crate) fn check(args: &Node) -> Outcome {
     addresses(args)?;
-    args.kubelet.options()?;
+    ImageCredentials::new(Env::real(), &args.kubelet.options()?)?;
     args.node_label
         .iter()
         .try_for_each(|text| label(text).map(drop))?;
@@ -85,12 +86,9 @@ pub(crate) fn configure(
     for text in &args.node_taint {
         b = b.with_taint(taint(text)?);
     }
-    let registries = match &args.registry.private_registry {
-        Some(file) => Registries::load(file),
-        None => Registries::load_if_exists(data.join("registries.yaml")),
-    };
-    let registries =
-        registries?.with_default_endpoint(!args.registry.disable_default_registry_endpoint);
+    let pull_flags = PullFlags::of(args);
+    let registries = pull_flags.registries(data.path())?;
+    pull_flags.record(data.path())?;
     if args.registry.private_registry.is_some() && args.runtimes.daemon().is_some() {
         progress.note(
             "--private-registry applies only to the oci runtime: a daemon has its own settings",
@@ -137,11 +135,12 @@ pub(crate) fn configure(
     b = with(b, net.resolv_conf, Builder::with_resolv_conf);
     b = with(b, storage, Builder::with_local_storage_path);
     let options = args.kubelet.options()?;
+    let options = options.with_docker_config(docker_config_files(data.path()));
     Ok(b.for_command_line()
         .with_max_pods(args.max_pods)
         .with_kubelet(|kubelet| kubelet.options(options))
         .with_allowed_unsafe_sysctls(&args.allowed_unsafe_sysctls)
-        .with_registries(registries.with_environment())
+        .with_registries(registries)
         .with_progress(move |event| progress.report(event)))
 }
 

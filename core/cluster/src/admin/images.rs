@@ -5,9 +5,13 @@ use crate::{
     data_dir::{create_private_dir, explain},
     server::store::failed,
 };
+use luthier_env::Env;
 use luthier_runtime::Image;
-use luthier_runtime_oci::ImageStore;
-use std::{io::Read, path::Path};
+use luthier_runtime_oci::{ImageStore, Registries};
+use std::{
+    io::Read,
+    path::{Path, PathBuf},
+};
 
 /// The images of a running or stopped node. All methods block, and need root.
 ///
@@ -18,7 +22,10 @@ use std::{io::Read, path::Path};
 /// # Ok::<(), luthier::Error>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct Images(ImageStore);
+pub struct Images {
+    store: ImageStore,
+    dir: PathBuf,
+}
 
 impl Images {
     /// The least number of hex digits of an ID that identify an image.
@@ -38,7 +45,10 @@ impl Images {
             return Err(error.with_op("open"));
         }
         let store = ImageStore::open(dir.join("containers"));
-        store.map(Self).map_err(failed(ErrorKind::Runtime, "open"))
+        Ok(Self {
+            store: store.map_err(failed(ErrorKind::Runtime, "open"))?,
+            dir: dir.to_owned(),
+        })
     }
 
     /// Creates the data directory if it is missing, so that images can be imported before the
@@ -52,13 +62,29 @@ impl Images {
         Self::open(dir)
     }
 
+    /// Returns an [`ImageService`](luthier_runtime::ImageService) that pulls into this directory as
+    /// its node would: from the archives in `images`, or else from `registries`.
+    ///
+    /// # Errors
+    /// Fails like [`open`](Self::open).
+    pub fn service(
+        &self,
+        env: Env,
+        registries: Registries,
+    ) -> Result<luthier_runtime_oci::Images, Error> {
+        let store = self.dir.join("containers");
+        let opened = luthier_runtime_oci::Images::open(env, store, self.dir.join("images"));
+        let images = opened.map_err(failed(ErrorKind::Runtime, "open"))?;
+        Ok(images.with_registries(registries))
+    }
+
     /// Imports the images of a `docker save` or OCI layout archive: plain, gzip or zstd. Each
     /// result has the tags that the archive gave it.
     ///
     /// # Errors
     /// Fails if the archive is unreadable or invalid.
     pub fn import(&self, archive: impl AsRef<Path>) -> Result<Vec<Image>, Error> {
-        let imported = self.0.import(archive.as_ref());
+        let imported = self.store.import(archive.as_ref());
         imported.map_err(failed(ErrorKind::Runtime, "import"))
     }
 
@@ -67,7 +93,7 @@ impl Images {
     /// # Errors
     /// Fails like [`import`](Self::import).
     pub fn import_from(&self, archive: impl Read) -> Result<Vec<Image>, Error> {
-        let imported = self.0.import_from(archive);
+        let imported = self.store.import_from(archive);
         imported.map_err(failed(ErrorKind::Runtime, "import"))
     }
 
@@ -76,7 +102,9 @@ impl Images {
     /// # Errors
     /// Fails if the directory cannot be read.
     pub fn list(&self) -> Result<Vec<Image>, Error> {
-        self.0.list().map_err(failed(ErrorKind::Runtime, "list"))
+        self.store
+            .list()
+            .map_err(failed(ErrorKind::Runtime, "list"))
     }
 
     /// Removes a reference, or an image by its ID or [a prefix](Self::SHORT_ID_DIGITS) of it. An
@@ -99,7 +127,7 @@ impl Images {
             return Err(Error::message(ErrorKind::Runtime, text).with_op(OP));
         }
         if self
-            .0
+            .store
             .remove(target)
             .map_err(failed(ErrorKind::Runtime, OP))?
         {

@@ -62,7 +62,7 @@ flag of their own:
 | `XDG_RUNTIME_DIR` | Where a non-root user's sockets are kept, under `luthier`. If it is unset, \
 they are in `luthier-UID` under `TMPDIR` or `/tmp`. Root uses `/run/luthier` |
 
-[Images](images.md) describes the variables for registry proxies and CA certificates.
+[Images](images.md) describes the variables for registry proxies, credentials and CA certificates.
 "
     );
     let common = rows(&root);

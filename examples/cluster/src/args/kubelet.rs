@@ -15,6 +15,11 @@ impl KubeletArgs {
         !self.0.is_empty()
     }
 
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        let found = self.0.iter().find(|(given, _)| given == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
     pub(crate) fn options(&self) -> Outcome<KubeletOptions> {
         let mut options = KubeletOptions::default();
         for (index, (name, value)) in self.0.iter().enumerate() {

@@ -1,5 +1,8 @@
 //! Pods that use images from a private registry and from `luthier image import`.
 
+mod credentials;
+mod transfers;
+
 use crate::sandbox::Sandbox;
 use luthier_lab::{Daemon, Image, Registry, find_program};
 use std::process::Command;
@@ -22,6 +25,25 @@ fn sandbox() -> Option<Sandbox> {
 fn archive(name: &str, text: &str) -> Vec<u8> {
     let image = Image::busybox().unwrap().with_file("/text", text);
     image.with_command(&["cat", "/text"]).archive(name).unwrap()
+}
+
+/// Starts an open registry on port 5000, and one with the same images on port 5001 that asks for a
+/// password and logs its requests to `registry/private.log`.
+fn registries(sandbox: &Sandbox) -> (Registry, Daemon) {
+    let directory = sandbox.path().join("registry");
+    let open = Registry::start(&directory, "127.0.0.1:5000".parse().unwrap()).unwrap();
+    sandbox.file("htpasswd", HTPASSWD);
+    let mut command = Command::new(find_program("docker-registry").unwrap());
+    command.arg("serve").arg(directory.join("config.json"));
+    command.env("REGISTRY_HTTP_ADDR", "127.0.0.1:5001");
+    command.env("REGISTRY_LOG_ACCESSLOG_DISABLED", "false");
+    command.env("REGISTRY_AUTH_HTPASSWD_REALM", "test");
+    command.env(
+        "REGISTRY_AUTH_HTPASSWD_PATH",
+        sandbox.path().join("htpasswd"),
+    );
+    let private = Daemon::start(command, &directory.join("private.log"), "listening on").unwrap();
+    (open, private)
 }
 
 /// Runs a pod, and returns its log or the reason why its image cannot be used.
@@ -49,19 +71,8 @@ fn outcome(sandbox: &Sandbox, pod: &str, image: &str, policy: &str, secrets: &[&
 #[test]
 fn private_image_runs_only_in_pods_whose_secret_the_registry_accepts() {
     let Some(sandbox) = sandbox() else { return };
-    let directory = sandbox.path().join("registry");
-    let open = Registry::start(&directory, "127.0.0.1:5000".parse().unwrap()).unwrap();
+    let (open, _private) = registries(&sandbox);
     open.push(&archive(PRIVATE, "first")).unwrap();
-    sandbox.file("htpasswd", HTPASSWD);
-    let mut command = Command::new(find_program("docker-registry").unwrap());
-    command.arg("serve").arg(directory.join("config.json"));
-    command.env("REGISTRY_HTTP_ADDR", "127.0.0.1:5001");
-    command.env("REGISTRY_AUTH_HTPASSWD_REALM", "test");
-    command.env(
-        "REGISTRY_AUTH_HTPASSWD_PATH",
-        sandbox.path().join("htpasswd"),
-    );
-    let _private = Daemon::start(command, &directory.join("private.log"), "listening on").unwrap();
     let _cluster = sandbox.up(&[]);
     sandbox.sh("for password in secret wrong; do
         kubectl create secret docker-registry $password --docker-server=127.0.0.1:5001 \

@@ -24,7 +24,9 @@ impl Machines {
     }
 
     fn client_address(&self, host: usize) -> String {
-        let address = self.kubectl(&format!("get pod client-{host} -o jsonpath={{.status.podIP}}"));
+        let address = self.kubectl(&format!(
+            "get pod client-{host} -o jsonpath={{.status.podIP}}"
+        ));
         address.trim().to_owned()
     }
 
@@ -105,7 +107,9 @@ fn open_link_gets_plain_routes_and_a_rolling_upgrade_keeps_them_without_loss() {
     ));
     let answered = |machines: &Machines| -> Vec<usize> {
         let log = machines.kubectl("logs ping 2>&1 || true");
-        let numbers = log.split_whitespace().filter_map(|w| w.strip_prefix("seq="));
+        let numbers = log
+            .split_whitespace()
+            .filter_map(|w| w.strip_prefix("seq="));
         numbers.map(|number| number.parse().unwrap()).collect()
     };
     let wait_for_more = |machines: &Machines| {
@@ -124,7 +128,10 @@ fn open_link_gets_plain_routes_and_a_rolling_upgrade_keeps_them_without_loss() {
     machines.kubectl("annotate node node-0 luthier.dev/direct-routing=true");
     machines.cluster.kill(0);
     for host in 0..2 {
-        machines.on_host(host, "ip neighbour flush nud permanent dev $(ip -br link | grep -o '^lvx4[0-9a-f]*')");
+        machines.on_host(
+            host,
+            "ip neighbour flush nud permanent dev $(ip -br link | grep -o '^lvx4[0-9a-f]*')",
+        );
     }
 
     for host in 0..2 {
@@ -140,7 +147,8 @@ fn open_link_gets_plain_routes_and_a_rolling_upgrade_keeps_them_without_loss() {
     let all = wait_for_more(&machines);
     assert_eq!(all, Vec::from_iter(all[0]..all[0] + all.len()));
     machines.wait_for_routes_through("eth0");
-    let kept = r"get nodes -o 'jsonpath={.items[*].metadata.annotations.luthier\.dev/direct-routing}'";
+    let kept =
+        r"get nodes -o 'jsonpath={.items[*].metadata.annotations.luthier\.dev/direct-routing}'";
     assert_eq!(machines.kubectl(kept).trim(), "true true");
 }
 
@@ -166,9 +174,11 @@ fn node_port_and_load_balancer_answer_on_a_later_address_unless_a_flag_restricts
     let flags = ["--nodeport-addresses", "primary"];
     machines.cluster.start_with_defaults(0, &flags).unwrap();
     for port in [node_port, 80] {
-        eventually("the further address refuses", || match get(VPN_ADDRESS, port) {
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
-            other => Err(other),
+        eventually("the further address refuses", || {
+            match get(VPN_ADDRESS, port) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
+                other => Err(other),
+            }
         });
         wait_for_page(&primary, port);
     }
