@@ -6,7 +6,7 @@ use super::{
     url,
 };
 use http::Uri;
-use hyper_util::client::proxy::matcher::Matcher;
+use luthier_outbound::Proxies;
 use luthier_runtime::{Auth, Error, ErrorKind, ImageReference, Result};
 use regex::Regex;
 use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
@@ -36,7 +36,7 @@ pub struct Registries {
     default_endpoint: bool,
     pub(super) idle_timeout: Duration,
     pub(super) retry_delay: Duration,
-    pub(super) proxies: Option<Arc<Matcher>>,
+    pub(super) proxies: Proxies,
     pub(super) system_roots: Arc<SystemRoots>,
 }
 
@@ -88,7 +88,7 @@ impl Default for Registries {
             default_endpoint: true,
             idle_timeout: Duration::from_secs(30),
             retry_delay: Duration::from_millis(500),
-            proxies: None,
+            proxies: Proxies::default(),
             system_roots: Arc::default(),
         }
     }
@@ -154,7 +154,11 @@ impl Registries {
     /// addresses never go through a proxy.
     #[must_use]
     pub fn with_environment(mut self) -> Self {
-        self.proxies = Some(Arc::new(Matcher::from_env()));
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        self.proxies = Proxies::from_variables(variable);
+        if let Some(url) = variable("ALL_PROXY").or_else(|| variable("all_proxy")) {
+            self.proxies = self.proxies.with_fallback(&url);
+        }
         self.system_roots = Arc::new(SystemRoots::from_environment());
         self
     }

@@ -9,17 +9,11 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::{
-    client::legacy::connect::{HttpConnector, proxy::Tunnel},
-    rt::TokioIo,
-};
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use luthier_env::{Env, Task};
 use rustls::pki_types::ServerName;
 use std::{io, sync::Arc, time::Duration};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt;
 
@@ -96,7 +90,7 @@ pub(super) async fn send(
             failed(why, no_tls, handshake_transience(&e))
         })?
     } else {
-        Box::new(tcp)
+        tcp
     };
     let broken = |e: hyper::Error| failed(causes(&e), false, Transience::Transient);
     let (mut sender, connection) =
@@ -123,50 +117,38 @@ pub(super) async fn send(
 async fn connect(
     registries: &Registries,
     request: &mut Request<Full<Bytes>>,
-) -> Result<TcpStream, String> {
+) -> Result<Box<dyn Stream>, String> {
     let url = request.uri().clone();
-    let origin = Origin::of(&url);
     let host = HeaderValue::from_str(url.authority().map_or("", |a| a.as_str()));
     let headers = request.headers_mut();
     headers.insert(header::HOST, host.map_err(|e| e.to_string())?);
     headers.insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
+
+    let proxy = registries.proxies.select(&url).map_err(|e| e.to_string())?;
+    if let Some(proxy) = proxy.as_ref().filter(|proxy| proxy.forwards(&url)) {
+        proxy.authorize(headers);
+    } else if let Some(target) = url.path_and_query() {
+        *request.uri_mut() = target.clone().into();
+    }
+    if let Some(proxy) = proxy {
+        let stream = proxy.connect(&url).await.map_err(|e| e.to_string())?;
+        return Ok(Box::new(stream));
+    }
+
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
     // Divided among the host's addresses
     connector.set_connect_timeout(Some(registries.idle_timeout));
-    let proxies = (registries.proxies.as_ref()).filter(|_| !origin.is_loopback());
-    let proxy = proxies.and_then(|proxies| proxies.intercept(&url));
-    if let Some(target) = url
-        .path_and_query()
-        .filter(|_| proxy.is_none() || origin.tls)
-    {
-        *request.uri_mut() = target.clone().into();
-    }
-    let Some(proxy) = proxy else {
-        let connected = connector.oneshot(url).await;
-        return connected.map(TokioIo::into_inner).map_err(|e| causes(&e));
-    };
-    let through = |why: String| format!("proxy {}: {why}", proxy.uri());
-    if proxy.uri().scheme_str() != Some("http") {
-        return Err(through("only http:// proxies are supported".into()));
-    }
-    let auth = proxy.basic_auth().cloned();
-    let connected = if origin.tls {
-        let mut tunnel = Tunnel::new(proxy.uri().clone(), connector);
-        if let Some(auth) = auth {
-            tunnel = tunnel.with_auth(auth);
-        }
-        tunnel.oneshot(url).await.map_err(|e| causes(&e))
-    } else {
-        let auth = auth.map(|auth| (header::PROXY_AUTHORIZATION, auth));
-        request.headers_mut().extend(auth);
-        (connector.oneshot(proxy.uri().clone()).await).map_err(|e| causes(&e))
-    };
-    connected.map(TokioIo::into_inner).map_err(through)
+    let connected = connector.oneshot(url).await.map_err(|e| causes(&e))?;
+    Ok(Box::new(connected.into_inner()))
 }
 
-async fn secure(registries: &Registries, url: &Uri, tcp: TcpStream) -> io::Result<Box<dyn Stream>> {
+async fn secure(
+    registries: &Registries,
+    url: &Uri,
+    tcp: Box<dyn Stream>,
+) -> io::Result<Box<dyn Stream>> {
     let config = registries.tls(url).client_config(&registries.system_roots);
     let connector = TlsConnector::from(Arc::new(config.map_err(io::Error::other)?));
     let name = ServerName::try_from(Origin::of(url).host).map_err(io::Error::other)?;
@@ -187,7 +169,8 @@ fn explain(e: &io::Error) -> (String, bool) {
         ),
         cause => ("", cause.is_none()),
     };
-    (format!("TLS handshake failed: {e}{hint}"), no_tls)
+    let why = luthier_pki::explain_tls_error(e).unwrap_or_else(|| e.to_string());
+    (format!("TLS handshake failed: {why}{hint}"), no_tls)
 }
 
 /// Tells a handshake that the network broke from one that either side refused.

@@ -1,5 +1,7 @@
 //! URL operations that `http::Uri` lacks.
 
+pub(super) use luthier_outbound::resolve_location as resolve;
+
 use http::Uri;
 use std::{fmt::Write, net::IpAddr};
 
@@ -39,34 +41,6 @@ pub(super) fn parse(text: &str) -> Option<Uri> {
     (http && plain && !host.is_empty()).then_some(url)
 }
 
-/// Resolves a `Location` header against the URL that returned it (RFC 3986, 5.2).
-pub(super) fn resolve(base: &Uri, location: &str) -> Option<Uri> {
-    let (scheme, authority) = (base.scheme_str()?, base.authority()?);
-    let first = location.split(['/', '?', '#']).next()?;
-    if first.contains(':') {
-        return parse(location);
-    }
-    if location.starts_with("//") {
-        return parse(&format!("{scheme}:{location}"));
-    }
-    let (path, query) = location.split_at(location.find(['?', '#']).unwrap_or(location.len()));
-    let merged = match path.chars().next() {
-        None => base.path().to_owned(),
-        Some('/') => path.to_owned(),
-        Some(_) => format!("{}/{path}", base.path().rsplit_once('/')?.0),
-    };
-    let mut segments = Vec::new();
-    for segment in merged.split('/').skip(1) {
-        match segment {
-            "." => {}
-            ".." => drop(segments.pop()),
-            other => segments.push(other),
-        }
-    }
-    let path = segments.join("/");
-    parse(&format!("{scheme}://{authority}/{path}{query}"))
-}
-
 /// Returns the URL for messages, without its query: signed URLs have secrets there.
 pub(super) fn without_query(url: &Uri) -> String {
     let authority = url.authority().map_or("", |a| a.as_str());
@@ -87,27 +61,4 @@ pub(super) fn form(pairs: &[(&str, &str)]) -> String {
         }
     }
     text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn locations_are_resolved_against_the_request() {
-        let base = parse("https://r.test:5000/v2/a/blobs/x?ns=y").unwrap();
-        for (location, resolved) in [
-            ("http://s.test/b?sig=1", Some("http://s.test/b?sig=1")),
-            ("//s.test/b", Some("https://s.test/b")),
-            ("/b//c?u=/../", Some("https://r.test:5000/b//c?u=/../")),
-            ("../data/./z", Some("https://r.test:5000/v2/a/data/z")),
-            ("?again", Some("https://r.test:5000/v2/a/blobs/x?again")),
-            ("ftp://s.test/b", None),
-            ("https://r.test:5000@s.test/", None),
-            ("https://s.test:port/", None),
-        ] {
-            let got = resolve(&base, location).map(|url| url.to_string());
-            assert_eq!(got.as_deref(), resolved, "{location}");
-        }
-    }
 }

@@ -139,12 +139,12 @@ async fn tls_is_verified_against_the_configured_authorities() {
     }
     let mutual = "ca_file: ca.crt, cert_file: client.crt, key_file: client.key";
     for (port, tls, refusal) in [
-        (5000, "", Some("UnknownIssuer")),
-        (5000, "ca_file: self.crt", Some("UnknownIssuer")),
+        (5000, "", Some("unknown authority")),
+        (5000, "ca_file: self.crt", Some("unknown authority")),
         (5000, "ca_file: ca.crt", None),
         (5000, "insecure_skip_verify: true", None),
-        (5001, "ca_file: ca.crt", Some("not valid for name")),
-        (5002, "ca_file: ca.crt", Some("invalid peer certificate")),
+        (5001, "ca_file: ca.crt", Some("any IP SANs")),
+        (5002, "ca_file: ca.crt", Some("unknown authority")),
         (5002, "ca_file: self.crt", None),
         (5003, "ca_file: expired.crt", Some("expired")),
         (5004, "ca_file: ca.crt", Some("https://127.0.0.1:5004/")),
@@ -196,6 +196,38 @@ async fn proxy_and_authorities_of_the_environment_are_used_on_request() {
     );
     assert_eq!(requests[1].target, "r.test:443");
     assert!((requests.iter()).all(|r| r.headers["proxy-authorization"] == "Basic dTpw"));
+}
+
+#[tokio::test]
+async fn self_signed_p521_certificate_is_trusted_through_ssl_cert_file() {
+    if pull_if_child().await {
+        return;
+    }
+    let Some(node) = Node::new(&["docker-registry", "openssl"]) else {
+        return;
+    };
+    publish(&node, "app", "1", &Image::of(&["secure"]));
+    let words = "req -x509 -config /dev/null -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-521 \
+        -keyout self.key -out self.crt -subj /CN=registry -addext basicConstraints=CA:TRUE \
+        -addext subjectAltName=IP:127.0.0.1";
+    let mut openssl = std::process::Command::new("openssl");
+    openssl
+        .args(words.split_whitespace())
+        .current_dir(node.path(""));
+    assert!(openssl.output().unwrap().status.success());
+    let settings = [
+        ("HTTP_TLS_CERTIFICATE", "self.crt"),
+        ("HTTP_TLS_KEY", "self.key"),
+    ];
+    let _registry = start(&node, 5000, &settings).await;
+
+    let name = "127.0.0.1:5000/app:1";
+    let untrusted = pull(&node.images(""), name).await;
+    assert_fails(untrusted, ImageFailure::Registry, "unknown authority");
+    let mut child = node.child(name);
+    child.env("SSL_CERT_FILE", node.path("self.crt"));
+    assert!(child.status().await.unwrap().success());
+    assert_eq!(node.unpacked("file"), ["secure"]);
 }
 
 #[tokio::test]
