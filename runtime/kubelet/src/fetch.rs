@@ -3,6 +3,7 @@
 use crate::{
     agent::{Agent, watches::Source},
     environment::namespace,
+    error::describe,
     fetched::{Fetched, Token},
     placement,
     pod_containers::pod_containers,
@@ -167,8 +168,9 @@ pub(crate) async fn for_volumes(
 async fn objects(agent: &Agent, pod: &Pod, names: Names) -> Result<Fetched, String> {
     let ns = namespace(pod);
     let mut out = Fetched::default();
-    let failed =
-        |kind: &str, name: &str, e: kube::Error| format!("reading {kind} {ns}/{name}: {e}");
+    let failed = |kind: &str, name: &str, e: kube::Error| {
+        format!("reading {kind} {ns}/{name}: {}", describe(&e))
+    };
     let maps = Api::<ConfigMap>::namespaced(agent.client.clone(), ns);
     for name in names.config_maps {
         let found = agent.call(maps.get_opt(&name)).await;
@@ -232,7 +234,7 @@ async fn bound_volume(
     let ns = namespace(pod);
     let claims = Api::<PersistentVolumeClaim>::namespaced(agent.client.clone(), ns);
     let claim = agent.call(claims.get(name)).await;
-    let claim = claim.map_err(|e| format!("reading the claim {ns}/{name}: {e}"))?;
+    let claim = claim.map_err(|e| format!("reading the claim {ns}/{name}: {}", describe(&e)))?;
     if must_own && controller_of(&claim).map(|owner| &owner.uid) != pod.metadata.uid.as_ref() {
         return Err(format!(
             "the claim {ns}/{name} was not created for this pod"
@@ -247,7 +249,7 @@ async fn bound_volume(
     let volume = volume.filter(|v| !v.is_empty()).ok_or_else(unbound)?;
     let volumes = Api::<PersistentVolume>::all(agent.client.clone());
     let found = agent.call(volumes.get(&volume)).await;
-    let found = found.map_err(|e| format!("reading the volume {volume}: {e}"))?;
+    let found = found.map_err(|e| format!("reading the volume {volume}: {}", describe(&e)))?;
     let spec = found.spec.as_ref();
     if spec.and_then(|s| s.claim_ref.as_ref()?.uid.as_ref()) != claim.metadata.uid.as_ref() {
         return Err(format!(
@@ -295,7 +297,10 @@ pub(crate) async fn request_token(
     let issued = agent
         .call(accounts.create_token_request(account, &PostParams::default(), &token_request))
         .await
-        .map_err(|e| format!("requesting a token for service account {account}: {e}"))?;
+        .map_err(|e| {
+            let why = describe(&e);
+            format!("requesting a token for service account {account}: {why}")
+        })?;
     let issued = issued.status.unwrap_or_default();
     let text = issued
         .token

@@ -71,6 +71,42 @@ fn wrong_clock_at_the_first_start_spoils_nothing_and_a_later_one_is_explained() 
     hosts.fails("grep ApiError h1.log");
 }
 
+#[test]
+fn api_and_kubelet_ignore_a_foreign_certificate_and_accept_a_signed_p521_request() {
+    let Some(mut hosts) = Hosts::new(1) else {
+        return;
+    };
+    hosts.server_until(0, "", "is ready");
+    hosts.sh(
+        r#"key="-newkey ec -pkeyopt ec_paramgen_curve:P-521 -nodes -sha512"
+           openssl req -x509 $key -keyout foreign.key -out foreign.crt -subj /CN=ann/O=system:masters
+           openssl req $key -keyout ann.key -out ann.csr -subj /CN=ann -addext subjectAltName=email:ann@a.test
+           kubectl create -f - <<< '{"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+             "metadata": {"name": "ann"}, "spec": {"request": "'$(base64 -w0 ann.csr)'", "usages": ["client auth"],
+             "signerName": "kubernetes.io/kube-apiserver-client"}}'
+           kubectl certificate approve ann
+           kubectl wait --timeout 60s --for 'jsonpath={.status.certificate}' csr/ann
+           kubectl get csr/ann -o 'jsonpath={.status.certificate}' | base64 -d > ann.crt
+           kubectl create serviceaccount reader
+           kubectl create clusterrolebinding readers --clusterrole cluster-admin --user ann --serviceaccount default:reader
+           kubectl create token reader > token"#,
+    );
+
+    let ip = hosts.network.ipv4(0);
+    for (port, path) in [(6443, "/api/v1/pods"), (10250, "/pods")] {
+        let get = |user: &str, more: &str| {
+            format!(
+                "{KUBECTL} --kubeconfig /dev/null --server https://{ip}:{port} \
+                 --client-certificate {user}.crt --client-key {user}.key {more} get --raw {path}"
+            )
+        };
+        hosts.sh(&get("ann", ""));
+        hosts.sh(&get("foreign", "--token $(cat token)"));
+        let refusal = hosts.fails(&get("foreign", ""));
+        assert!(refusal.contains("must be logged in"), "{refusal}");
+    }
+}
+
 /// Runs a new pod on each node, and reads its log through each server.
 fn check_pods(hosts: &Hosts, name: &str) {
     hosts.file("set.json", daemon_set(name));
