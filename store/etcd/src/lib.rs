@@ -67,6 +67,7 @@ pub mod snapshot;
 mod status;
 mod streams;
 mod sync;
+mod tls;
 mod wire;
 
 pub use client::{Channel, ClientOptions, EtcdStore};

@@ -322,7 +322,10 @@ impl Inner {
         match &self.tls {
             Some(tls) if endpoint.tls => {
                 let name = ServerName::try_from(endpoint.host.clone())?;
-                let stream = tls.connect(name, stream).await.map_err(readable)?;
+                let stream = tls
+                    .connect(name, stream)
+                    .await
+                    .map_err(crate::tls::readable)?;
                 self.handshake(stream).await
             }
             _ => self.handshake(stream).await,
@@ -400,19 +403,6 @@ impl tower::Service<http::Request<Body>> for Channel {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         self.0.clone().send(request).boxed()
     }
-}
-
-/// Unwraps the reason of a custom certificate verifier, which rustls would display with `Debug`.
-fn readable(error: io::Error) -> io::Error {
-    use rustls::{CertificateError, Error::InvalidCertificate};
-    let why = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(InvalidCertificate(CertificateError::Other(why))) => why.to_string(),
-        Some(InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "certificate signed by unknown authority".to_owned()
-        }
-        _ => return error,
-    };
-    io::Error::new(error.kind(), format!("invalid peer certificate: {why}"))
 }
 
 #[cfg(test)]

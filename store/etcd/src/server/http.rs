@@ -116,6 +116,7 @@ pub(super) async fn serve<S: Socket>(
                 Ok(Ok(stream)) => serve_connection(&task_env, services, stream, closing).await,
                 Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                     if let Ok(_permit) = warnings.try_acquire() {
+                        let error = crate::tls::readable(error);
                         tracing::warn!(%error, "a client's TLS handshake failed");
                         task_env
                             .timeout(WARNING_INTERVAL, closing.cancelled())
