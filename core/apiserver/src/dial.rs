@@ -150,7 +150,7 @@ impl Dialer {
     ) -> Result<Response<Incoming>, String> {
         let request = json_request(method, first, json)?;
         let mut response = self.send(cx, first, request, true).await?;
-        if !response.status().is_redirection() {
+        if !first.follows_redirects || !response.status().is_redirection() {
             return Ok(response);
         }
 

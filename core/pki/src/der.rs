@@ -8,7 +8,7 @@ use crate::{Error, ErrorKind, Result};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use x509_parser::{
     asn1_rs::Tag,
-    prelude::{AttributeTypeAndValue, FromDer, X509Certificate},
+    prelude::{AttributeTypeAndValue, FromDer, X509Certificate, X509Name},
 };
 
 pub(crate) const SEQUENCE: u8 = 0x30;
@@ -52,6 +52,16 @@ pub(crate) fn complete(
     fields: &Fields<'_>,
     sign: impl FnOnce(&[u8]) -> Result<Vec<u8>>,
 ) -> Result<Vec<u8>> {
+    // A field whose length is wrong would shift all that follows, and so let a requester's bytes be
+    // read as extensions.
+    let inserted = [fields.issuer, fields.subject, fields.public_key_info];
+    if inserted
+        .iter()
+        .any(|der| exact_children(SEQUENCE, der).is_none())
+    {
+        return Err(malformed());
+    }
+
     // The layout is that of RFC 5280, section 4.1.
     let [tbs, drafted_algorithm, _] = children(draft)?[..] else {
         return Err(malformed());
@@ -87,6 +97,33 @@ pub(crate) fn envelope(tbs: &[u8], algorithm: &[u8], signature: &[u8]) -> Vec<u8
 pub(crate) fn read<T>(der: &[u8], inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> Result<T> {
     let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed())?;
     Ok(inspect(&certificate))
+}
+
+/// Returns whether the parsed attributes of a name are all that its encoding has. x509-parser stops
+/// without an error at an element that it cannot read, and cuts the raw bytes there.
+pub(crate) fn is_whole(name: &X509Name<'_>) -> bool {
+    let Some(sets) = exact_children(SEQUENCE, name.as_raw()) else {
+        return false;
+    };
+    let mut count = 0;
+    for set in sets {
+        let Some(attributes) = exact_children(SET, set) else {
+            return false;
+        };
+        for attribute in attributes {
+            if exact_children(SEQUENCE, attribute).is_none_or(|pair| pair.len() != 2) {
+                return false;
+            }
+            count += 1;
+        }
+    }
+    count == name.iter_attributes().count()
+}
+
+/// Returns the children of `der`, if it is exactly one element with this tag.
+fn exact_children(tag: u8, der: &[u8]) -> Option<Vec<&[u8]>> {
+    let all = children(der).ok()?;
+    (element(tag, &all.concat()) == der).then_some(all)
 }
 
 /// Decodes an attribute of a name, in the encodings that Go reads.
@@ -206,4 +243,47 @@ fn header(der: &[u8]) -> Result<(usize, usize)> {
         2 + bytes,
         length.iter().fold(0, |n, b| n << 8 | usize::from(*b)),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SigningRequest;
+    use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SigningKey};
+    use rustls_pki_types::alg_id;
+
+    /// Returns a correctly signed request whose subject has this content.
+    fn request(subject: &[u8]) -> String {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        let fields = [
+            element(INTEGER, &[0]),
+            element(SEQUENCE, subject),
+            key.subject_public_key_info(),
+            element(0xa0, &[]),
+        ];
+        let info = element(SEQUENCE, &fields.concat());
+        let algorithm = element(SEQUENCE, alg_id::ECDSA_SHA256.as_ref());
+        let signature = key.sign(&info).unwrap();
+        pem(
+            "CERTIFICATE REQUEST",
+            &envelope(&info, &algorithm, &signature),
+        )
+    }
+
+    #[test]
+    fn request_whose_subject_has_bytes_that_are_no_attribute_is_rejected() {
+        let ann = name("ann", &[]);
+        let set = children(&ann).unwrap()[0].to_vec();
+        let parsed = SigningRequest::parse(&request(&set)).unwrap();
+        assert_eq!(parsed.subject.user, "ann");
+
+        let attribute = children(&set).unwrap()[0].to_vec();
+        for subject in [
+            [set.clone(), vec![0, 0]].concat(),
+            [set.clone(), vec![5, 0], set.clone()].concat(),
+            element(SET, &[attribute.clone(), vec![5, 0], attribute].concat()),
+        ] {
+            assert!(SigningRequest::parse(&request(&subject)).is_err());
+        }
+    }
 }

@@ -50,6 +50,10 @@ impl SigningRequest {
         verify_signature(&parsed).map_err(|e| malformed().with_source(e))?;
         let info = &parsed.certification_request_info;
         // The subject is signed as it is, and other programs would read a name that no rule saw.
+        if !crate::der::is_whole(&info.subject) {
+            let why = "the subject has bytes that are no attribute";
+            return Err(malformed().with_source(std::io::Error::other(why)));
+        }
         let mut identity = info
             .subject
             .iter_common_name()

@@ -35,6 +35,7 @@ pub(crate) struct Target {
     pub(super) tls: Option<tls::Options>,
     headers: Vec<(&'static str, String)>,
     pub(super) is_confidential: bool,
+    pub(super) follows_redirects: bool,
     pub(super) chooser: Chooser,
     /// The proxy that replaces those of the server.
     pub(super) proxy: Option<Proxy>,
@@ -93,6 +94,7 @@ impl Target {
             path: uri.path().to_owned(),
             headers: Vec::new(),
             is_confidential: false,
+            follows_redirects: true,
             chooser: Chooser::Administrator,
             proxy: None,
         };
@@ -128,6 +130,12 @@ impl Target {
         next.is_confidential = self.is_confidential;
         next.proxy.clone_from(&self.proxy);
         Ok(next)
+    }
+
+    /// Makes a redirect a failed response.
+    pub(crate) fn without_redirects(mut self) -> Self {
+        self.follows_redirects = false;
+        self
     }
 
     /// Sends all requests through `proxy`, whatever the server's own settings are.

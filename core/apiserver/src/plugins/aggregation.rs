@@ -185,11 +185,13 @@ impl Aggregator {
         }
     }
 
-    /// Reads a document in the server's own name.
+    /// Reads a document in the server's own name. No redirect is followed, because any other
+    /// aggregated server would honour that name too.
     async fn fetch(&self, cx: &Context, backend: &Backend, path: &str) -> Result<Bytes, String> {
         let target = self
             .target(cx, backend)?
             .with_path(path)
+            .without_redirects()
             .with_header("x-remote-user", "system:kube-aggregator")
             .with_header("x-remote-group", "system:masters");
         self.dialer

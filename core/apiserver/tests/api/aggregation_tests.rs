@@ -109,6 +109,21 @@ async fn in_process() -> (ApiServer, LocalServices) {
     (api, local)
 }
 
+#[tokio::test(start_paused = true)]
+async fn redirect_of_the_discovery_check_is_not_followed() {
+    let (env, local) = (Env::simulated(1), LocalServices::default());
+    let redirect = |_: Request<kube::client::Body>| {
+        let response = Response::builder().status(302).header("location", "/moved");
+        std::future::ready(response.body(Body::full("")))
+    };
+    local.insert_service("default", "x", tower::service_fn(redirect));
+    let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
+    let api = builder.with_local_services(local).build().await.unwrap();
+
+    register(&api, 443).await;
+    until_status(&api, "responded with 302").await;
+}
+
 async fn discovered(api: &ApiServer) -> Value {
     let accept = [(
         "accept",

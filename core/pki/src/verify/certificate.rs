@@ -167,6 +167,9 @@ fn check_form(parsed: &X509Certificate<'_>) -> Result<(), &'static str> {
     if !has_plain_envelope(parsed) {
         return Err("its signature is misencoded, or it names two algorithms for it");
     }
+    if !der::is_whole(parsed.subject()) || !der::is_whole(parsed.issuer()) {
+        return Err("its subject or issuer has bytes that are no attribute");
+    }
     let subject = parsed.subject().iter_attributes();
     let mut attributes = subject.chain(parsed.issuer().iter_attributes());
     if attributes.any(|attribute| der::text(attribute).is_none()) {
