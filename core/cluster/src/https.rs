@@ -8,8 +8,8 @@ use luthier_pki::{
 };
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr},
-    sync::Arc,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 use tokio::net::{TcpListener, TcpSocket};
@@ -105,18 +105,20 @@ impl Pki {
         names: impl IntoIterator<Item = String>,
         proxy_authority_pem: Option<&str>,
     ) -> Result<ServerTls, Error> {
-        let mut names = Vec::from_iter(names.into_iter().chain(STANDARD_NAMES.map(String::from)));
-        names.sort_unstable();
-        names.dedup();
+        let identity = self.api_identity(names, &[])?;
+        self.serving_as(&identity, proxy_authority_pem)
+    }
+
+    /// Returns the API's identity, valid for `names`, the standard names and `addresses`.
+    pub(crate) fn api_identity(
+        &self,
+        names: impl IntoIterator<Item = String>,
+        addresses: &[IpAddr],
+    ) -> Result<ChangingIdentity, Error> {
+        let names = names.into_iter().chain(STANDARD_NAMES.map(String::from));
         let template = CertificateTemplate::server("kube-apiserver", names);
-        let identity = self.identity("kube-apiserver", &template);
-        let trusted = [
-            self.authority.certificate_pem(),
-            proxy_authority_pem.unwrap_or_default(),
-        ]
-        .join("\n");
-        let config = identity.and_then(|own| ServerTls::new(&self.env, &own, &trusted));
-        config.map_err(|e| {
+        let identity = self.changing_identity("kube-apiserver", template, addresses);
+        identity.map_err(|e| {
             if e.kind() == pki::ErrorKind::Clock {
                 return certificate_error(e);
             }
@@ -125,6 +127,46 @@ impl Pki {
                 format!("cannot issue the server's certificate (check {option}): {why}")
             })
         })
+    }
+
+    /// Returns the TLS identity `name`, for the names of `base` and for addresses that may change.
+    pub(crate) fn changing_identity(
+        &self,
+        name: &str,
+        base: CertificateTemplate,
+        addresses: &[IpAddr],
+    ) -> pki::Result<ChangingIdentity> {
+        let first = with_addresses(&base, addresses);
+        let template = Arc::new(Mutex::new(first.clone()));
+        let identity = match &self.dir {
+            Some(dir) => {
+                let template = template.clone();
+                dir.identity_with(name, move || lock(&template).clone())?
+            }
+            None => self.identity(name, &first)?,
+        };
+        Ok(ChangingIdentity {
+            issuer: self.clone(),
+            name: name.to_owned(),
+            base,
+            template,
+            addresses: addresses.to_vec(),
+            identity,
+        })
+    }
+
+    /// As [`serving`](Self::serving), with an identity from [`api_identity`](Self::api_identity).
+    pub(crate) fn serving_as(
+        &self,
+        identity: &ChangingIdentity,
+        proxy_authority_pem: Option<&str>,
+    ) -> Result<ServerTls, Error> {
+        let trusted = [
+            self.authority.certificate_pem(),
+            proxy_authority_pem.unwrap_or_default(),
+        ]
+        .join("\n");
+        ServerTls::new(&self.env, identity.identity(), &trusted).map_err(certificate_error)
     }
 
     /// Returns the administrator's certificate and key.
@@ -143,6 +185,60 @@ impl Pki {
         );
         Ok(pki::kubeconfig("luthier", &url, authority, &admin))
     }
+}
+
+/// A TLS identity whose certificate is issued again when the machine's addresses change.
+#[allow(dead_code, reason = "which fields are used depends on the features")]
+pub(crate) struct ChangingIdentity {
+    issuer: Pki,
+    name: String,
+    /// The template without the addresses.
+    base: CertificateTemplate,
+    /// The template from which the identity renews itself.
+    template: Arc<Mutex<CertificateTemplate>>,
+    /// The addresses of the certificate in use.
+    addresses: Vec<IpAddr>,
+    identity: ServerIdentity,
+}
+
+#[allow(dead_code, reason = "which methods are used depends on the features")]
+impl ChangingIdentity {
+    pub(crate) fn identity(&self) -> &ServerIdentity {
+        &self.identity
+    }
+
+    /// Presents a certificate for `addresses` from the next handshake on. Idempotent.
+    pub(crate) fn set_addresses(&mut self, addresses: &[IpAddr]) -> pki::Result<()> {
+        if self.addresses == addresses {
+            return Ok(());
+        }
+        let template = with_addresses(&self.base, addresses);
+        *lock(&self.template) = template.clone();
+        // After a failure, the certificate's addresses are unknown.
+        self.addresses.clear();
+        match &self.issuer.dir {
+            Some(dir) => dir.reload_identities()?,
+            None => {
+                let credentials = self.issuer.credentials(&self.name, &template)?;
+                self.identity.replace(&credentials)?;
+            }
+        }
+        self.addresses = addresses.to_vec();
+        Ok(())
+    }
+}
+
+fn with_addresses(base: &CertificateTemplate, addresses: &[IpAddr]) -> CertificateTemplate {
+    let mut template = base.clone();
+    let names = &mut template.names;
+    names.extend(addresses.iter().map(IpAddr::to_string));
+    names.sort_unstable();
+    names.dedup();
+    template
+}
+
+fn lock(template: &Mutex<CertificateTemplate>) -> MutexGuard<'_, CertificateTemplate> {
+    template.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn certificate_error(error: pki::Error) -> Error {

@@ -40,6 +40,7 @@
 //! Servers that share an external etcd, or a store of your own, instead need a copy of the first
 //! one's `pki` directory. Every server serves the API; the loops run on an elected one.
 
+pub(crate) mod address;
 pub(crate) mod bindings;
 pub(crate) mod datastore;
 pub(crate) mod etcd;

@@ -18,7 +18,10 @@ pub use runtime::{BuiltInRuntime, RuntimeKind};
 pub use settings::{Event, NetworkKind};
 
 use crate::{
-    ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind, data_dir::Claim, error::Wording,
+    ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind,
+    data_dir::Claim,
+    error::Wording,
+    machine::{latest::Latest, node_name},
 };
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
@@ -26,7 +29,7 @@ use kube::{Api, Client, runtime::wait::await_condition};
 use luthier_core::{Runner, ShutdownReport};
 use luthier_env::{Cancel, Env, Task, error_chain};
 use luthier_kube::Informers;
-use luthier_kubelet::Kubelet;
+use luthier_kubelet::{Kubelet, NodeAddresses};
 use luthier_pki::ServerIdentity;
 use luthier_runtime::ContainerRuntime;
 use network::Network;
@@ -83,18 +86,20 @@ const ROLE: &str = "worker";
 /// - Pods outlive the worker, unless it is [shut down](Self::shutdown). The next worker on the same
 ///   data directory adopts them. Dropping a worker stops it.
 /// - A worker that has joined renews its certificates, and needs its token only once.
+/// - A worker that was given no address follows the machine's, without restarting a container.
 ///
 /// # Assumptions
 /// With a built-in runtime, `main` calls [`run_if_asked`](crate::run_if_asked) first.
 #[must_use = "dropping it stops the worker"]
 pub struct Worker {
     env: Env,
-    address: IpAddr,
+    addresses: Latest<Vec<IpAddr>>,
     client: Client,
     kubelet: Kubelet,
     runtimes: purge::Runtimes,
     network: Network,
     loops: Loops,
+    following: Loops,
     has_certificate: Cancel,
     claim: Claim,
     data: DataDir,
@@ -104,7 +109,7 @@ impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut s = f.debug_struct("Worker");
         s.field("name", &self.name())
-            .field("address", &self.address)
+            .field("address", &self.address())
             .finish_non_exhaustive()
     }
 }
@@ -121,9 +126,9 @@ impl Worker {
         self.kubelet.node_name()
     }
 
-    /// Returns the node's IP address.
+    /// Returns the node's current IP address.
     pub fn address(&self) -> IpAddr {
-        self.address
+        self.addresses.get()[0]
     }
 
     /// Returns a client with the permissions of this node.
@@ -157,6 +162,7 @@ impl Worker {
     pub async fn stop(self) {
         self.kubelet.stop().await;
         self.network.stop().await;
+        self.following.stop().await;
         self.loops.stop().await;
     }
 
@@ -171,6 +177,7 @@ impl Worker {
     /// [`purge`](Self::purge) tries again.
     pub async fn shutdown(self) -> Result<(), Error> {
         self.kubelet.drain(SHUTDOWN_GRACE_PERIOD).await;
+        self.following.stop().await;
         self.loops.stop().await;
         let network = self.network.tear_down().await;
         let purged = purge::purge(&self.env, &self.data, &self.runtimes).await;
@@ -204,6 +211,7 @@ impl Worker {
     /// Starts the node's components, once it has access to its cluster.
     async fn start(
         cx: Context,
+        addresses: addresses::Addresses,
         claim: Claim,
         attachment: runtime::Attachment,
         hooks: Vec<builder::Hook>,
@@ -218,13 +226,27 @@ impl Worker {
                 address
             );
         }
+        // From now on, because the kubelet of an agent that starts offline waits for its server.
+        let of_kubelet = NodeAddresses::new(cx.addresses.clone());
+        let connection = cx.access.certificates.connection();
+        let follow = addresses.follow(
+            env.clone(),
+            of_kubelet.clone(),
+            connection,
+            settings.wording,
+        );
+        let mut runner = Runner::new(env.clone());
+        add_service(&mut runner, "addresses", follow);
+        let following = Loops::spawn(env, "addresses", runner);
+
         let mut runner = Runner::new(env.clone());
         storage::add(&cx, &mut runner)?;
         let has_certificate = Cancel::new();
         let network = Network::start(&cx, attachment).await?;
         let kubelet = async {
             let runtime = runtime::open(&cx, &network).await?;
-            let builder = network.configure(&cx, kubelet_builder(&cx, runtime).await?);
+            let builder = kubelet_builder(&cx, runtime).await?;
+            let builder = network.configure(&cx, builder.changing_addresses(of_kubelet));
             let builder = hooks
                 .into_iter()
                 .fold(builder, |builder, hook| hook(builder));
@@ -237,14 +259,29 @@ impl Worker {
                 return Err(error);
             }
         };
-        match cx.access.renewal {
-            Some(renewal) => renewal.add(&mut runner, cx.access.serving, has_certificate.clone()),
-            None => has_certificate.cancel(),
+        if let Err(error) = node_name::record(cx.data.path(), kubelet.node_name()) {
+            tracing::warn!("cannot save the node's name for the next start: {error}");
+        }
+
+        let (env, addresses) = (cx.env.clone(), cx.latest_addresses.clone());
+        match cx.access.certificates {
+            Certificates::Requested(renewal) => {
+                let installed = has_certificate.clone();
+                let work = renewal.keep_valid(env, addresses, cx.access.serving, installed);
+                add_service(&mut runner, "certificates", work);
+            }
+            #[cfg(feature = "server")]
+            Certificates::Local(serving) => {
+                let work = local::follow_addresses(env, serving, addresses);
+                add_service(&mut runner, "certificates", work);
+                has_certificate.cancel();
+            }
         }
         Ok(Self {
             loops: Loops::spawn(&cx.env, "worker", runner),
             env: cx.env,
-            address: cx.address,
+            addresses: cx.latest_addresses,
+            following,
             client: cx.access.client,
             kubelet,
             runtimes: purge::Runtimes::of(&cx.settings),
@@ -263,7 +300,9 @@ struct Context {
     name: String,
     /// The first of `addresses`.
     address: IpAddr,
+    /// The addresses at the start, the primary one first.
     addresses: Vec<IpAddr>,
+    latest_addresses: Latest<Vec<IpAddr>>,
     /// The cluster's network settings, with this node's overrides.
     network: ClusterNetwork,
     data: DataDir,
@@ -277,8 +316,7 @@ struct Access {
     authority_pem: String,
     /// The kubelet's serving certificate.
     serving: ServerIdentity,
-    /// The source of the certificates of a node that has joined.
-    renewal: Option<join::Renewal>,
+    certificates: Certificates,
     /// The API server address for pods on the host's network, which has no ClusterIPs.
     api: Option<SocketAddr>,
     /// The same for pods on another network without ClusterIPs.
@@ -287,6 +325,26 @@ struct Access {
     /// The cluster DNS domain.
     domain: String,
     network: ClusterNetwork,
+}
+
+/// The source of a node's certificates.
+enum Certificates {
+    /// The cluster that the node has joined signs them.
+    Requested(Box<join::Renewal>),
+    /// The control plane in this process issues them.
+    #[cfg(feature = "server")]
+    Local(Box<crate::https::ChangingIdentity>),
+}
+
+impl Certificates {
+    /// Returns the connection of a node that has joined.
+    fn connection(&self) -> Option<crate::remote::Failover> {
+        match self {
+            Self::Requested(renewal) => Some(renewal.connection()),
+            #[cfg(feature = "server")]
+            Self::Local(_) => None,
+        }
+    }
 }
 
 /// The Service and pod CIDRs from a server's settings. Empty if the API server publishes none.
@@ -326,6 +384,20 @@ impl Drop for Loops {
     }
 }
 
+/// Runs `work` until it ends or the runner stops. The service itself ends only with the runner.
+fn add_service(
+    runner: &mut Runner,
+    name: &'static str,
+    work: impl Future<Output = ()> + Send + 'static,
+) {
+    runner.service(name, |_, stop| async move {
+        luthier_env::select! {
+            () = stop.cancelled() => {}
+            () = work => stop.cancelled().await,
+        }
+    });
+}
+
 async fn kubelet_builder(
     cx: &Context,
     runtime: Arc<dyn ContainerRuntime>,
@@ -338,7 +410,6 @@ async fn kubelet_builder(
     let tls = tls.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
     let builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
         .node_name(&cx.name)
-        .addresses(cx.addresses.clone())
         .root_dir(cx.data.join(KUBELET_DIR))
         .labels(settings.labels.clone())
         .taints(settings.taints.clone())

@@ -33,10 +33,13 @@ pub(crate) async fn run(args: Agent) -> Outcome {
     if let Some(token) = token(&args.token)? {
         builder = builder.with_token(token);
     }
+    if let Some(name) = &args.node.node_name {
+        builder = builder.with_name(name);
+    }
     // Startup waits for the server without a timeout.
     let worker = luthier::env::select! {
         () = shutdown.cancelled() => return Ok(()),
-        worker = builder.with_name(node::name(&args.node)).start() => worker?,
+        worker = builder.start() => worker?,
     };
     progress.done("pods can run here; they keep running when the agent exits");
     drop(progress);

@@ -206,11 +206,11 @@ pub(crate) struct Node {
         env = "LUTHIER_CONFIG_FILE"
     )]
     _config_file: Option<PathBuf>,
-    /// Node name [default: the hostname]
+    /// Node name [default: its last name, else the hostname]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// IP addresses of the node, comma-separated, one per IP family [default: the source address of
-    /// the default route]
+    /// IP addresses of the node, comma-separated, one per IP family [default: the machine's,
+    /// followed as it changes]
     #[arg(short = 'i', long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_ip: Vec<IpAddr>,
     /// Label to register the node with; repeatable

@@ -11,7 +11,7 @@ use luthier::{
     admin::{self, Invitation, MemberId, Members, Removal},
     env::Env,
 };
-use std::path::Path;
+use std::{net::SocketAddr, path::Path};
 
 pub(crate) async fn run(command: Member) -> Outcome {
     let env = Env::real();
@@ -21,7 +21,14 @@ pub(crate) async fn run(command: Member) -> Outcome {
             let ttl = Some(ttl).filter(|ttl| !ttl.is_zero());
             let Invitation { server, token, .. } =
                 admin::invite_server(&env, data.data_dir, ttl).await?;
-            outln!("On the new machine:\n\n  luthier server --server {server} --token {token}\n")?;
+            let place = if is_on_loopback(&server) {
+                "This server is on loopback, which no other machine can reach. Connect this \
+                 machine to a network, or restart the server with an address of one in --node-ip, \
+                 and run this command again.\nFor another server on this machine"
+            } else {
+                "On the new machine"
+            };
+            outln!("{place}:\n\n  luthier server --server {server} --token {token}\n")?;
         }
         Member::List { api } => list(Servers::read(&env, &api.client(&env)?).await?)?,
         Member::Remove { api, id } => match members(&api)?.remove(parse(&id)?).await? {
@@ -98,6 +105,11 @@ fn list(servers: Servers) -> Outcome {
         }
     }
     Ok(())
+}
+
+fn is_on_loopback(url: &str) -> bool {
+    let address = url.trim_start_matches("https://").parse::<SocketAddr>();
+    address.is_ok_and(|address| address.ip().is_loopback())
 }
 
 fn parse(id: &str) -> Result<MemberId, String> {

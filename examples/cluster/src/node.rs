@@ -16,10 +16,6 @@ use luthier::{
 };
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-pub(crate) fn name(args: &Node) -> String {
-    args.node_name.clone().unwrap_or_else(machine::name)
-}
-
 /// Returns the primary and the secondary address of `--node-ip`.
 pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)> {
     match args.node_ip[..] {
@@ -53,7 +49,8 @@ pub(crate) async fn start_local(
     progress: &Progress,
     shutdown: &Cancel,
 ) -> Outcome<Option<Worker>> {
-    let name = name(args);
+    let name = args.node_name.clone();
+    let name = name.unwrap_or_else(|| machine::name_in(data.path()));
     progress.begin(format!("starting node {name}"));
     let builder = configure(cluster.local_worker(&name), args, data, progress)?;
     let worker = luthier::env::select! {

@@ -14,9 +14,10 @@ impl ControlPlane {
     }
 
     /// Returns the URL at which other machines reach the API, or `None` without
-    /// [`listen`](crate::Builder::listen).
+    /// [`listen`](crate::Builder::listen). It changes with the machine's address, and names
+    /// loopback while the machine has no other.
     pub fn url(&self) -> Option<String> {
-        Some(format!("https://{}", self.served()?.advertised?))
+        Some(format!("https://{}", self.served()?.advertised()?))
     }
 
     /// Returns the text of a kubeconfig with full permissions, for clients on this machine, or

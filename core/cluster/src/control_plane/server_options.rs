@@ -46,7 +46,7 @@ impl Builder {
     }
 
     /// Sets this server's name, for its certificate, the elections and the member list. The default
-    /// is the hostname.
+    /// is the name of the data directory's Node, or else the hostname.
     pub fn with_node_name(self, name: impl Into<String>) -> Self {
         let name = name.into();
         if name.contains(char::is_control) {
@@ -56,8 +56,8 @@ impl Builder {
             .set("with_node_name", |b| &mut b.server.node_name, name)
     }
 
-    /// Sets the address of this machine, at which other servers reach it. The default is the source
-    /// address of the default route.
+    /// Sets the address of this machine, at which other servers reach it. By default the server starts
+    /// with [the machine's](crate::machine::address), and follows its changes.
     pub fn with_node_ip(self, ip: impl Into<IpAddr>) -> Self {
         self.requires("with_node_ip", Requirement::DataDirOrListen)
             .set("with_node_ip", |b| &mut b.server.node_ip, ip.into())

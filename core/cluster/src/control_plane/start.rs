@@ -4,8 +4,9 @@ use crate::{
     Builder, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     https::{Pki, ReservedPort, certificate_error},
     join::expiry,
-    machine,
+    machine::{self, node_name},
     server::{
+        address::{Dependents, ServerAddress},
         bindings,
         datastore::Choice,
         keys,
@@ -24,12 +25,7 @@ use luthier_net::Protocol;
 use luthier_net_kube::LoadBalancers;
 use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
 use luthier_store::{MemoryStore, Store};
-use std::{
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 /// Duration of the leader-election Leases.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
@@ -58,10 +54,14 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     let requested = Choice::requested(&options, builder.store.is_some())?;
     let data = options.data.take().map(DataDirSource::open).transpose()?;
     let claim = data.as_ref().map(|data| data.claim("control plane"));
+    let name = options.node_name.clone().unwrap_or_else(|| match &data {
+        Some(data) => node_name::default_in(data.path()),
+        None => machine::name(),
+    });
     let mut starting = Starting {
         env: builder.env.clone(),
-        name: options.node_name.clone().unwrap_or_else(machine::name),
-        ip: options.node_ip.unwrap_or_else(|| default_ip(&options)),
+        name,
+        ip: ServerAddress::new(&options, data.as_ref()),
         resources: Resources::new(&builder.env, claim.transpose()?),
         options,
         data,
@@ -78,24 +78,16 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
         pki: access.pki,
         settings: access.settings,
         address: access.address,
-        advertised: access.advertised,
+        advertised_ip: starting.options.advertised_ip(),
         kubeconfig: access.kubeconfig,
         kubeconfig_path: access.kubeconfig_path,
         node_name: starting.name,
-        node_address: starting.ip,
+        node_address: starting.ip.latest(),
+        is_address_followed: access.is_address_followed,
         data: starting.data,
         resources: starting.resources,
     }));
     Ok(cluster)
-}
-
-/// Returns this machine's address in the family of the first Service range that was given.
-fn default_ip(options: &Options) -> IpAddr {
-    let is_ipv6 = options
-        .service_cidrs
-        .first()
-        .is_some_and(|r| r.contains(':'));
-    machine::routed_address(is_ipv6).unwrap_or_else(machine::address)
 }
 
 /// A server that is starting.
@@ -104,7 +96,7 @@ struct Starting {
     options: Options,
     data: Option<DataDir>,
     name: String,
-    ip: IpAddr,
+    ip: ServerAddress,
     resources: Resources,
 }
 
@@ -125,7 +117,7 @@ struct Access {
     pki: Pki,
     settings: Settings,
     address: Option<SocketAddr>,
-    advertised: Option<SocketAddr>,
+    is_address_followed: bool,
     kubeconfig: Option<String>,
     kubeconfig_path: Option<PathBuf>,
 }
@@ -159,24 +151,26 @@ impl Starting {
             }
         };
 
-        if self.options.node_ip.is_none() && state.settings.services[0].addr().is_ipv6() {
-            self.ip = machine::routed_address(true).unwrap_or(self.ip);
-        }
+        self.ip.apply_settings(&self.options, &state.settings);
+        let own_ip = self.ip.get();
 
         let address = port.as_ref().map(ReservedPort::local_address);
-        let ip = self.options.advertise.or(self.options.bound_ip());
-        let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(self.ip), at.port()));
-        if self.ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
+        let ip = self.options.advertised_ip();
+        let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(own_ip), at.port()));
+        if own_ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
             return Err(Error::worded(ErrorKind::Config, |w| {
                 format!(
                     "pods and agents would use the API at {}, but it listens on IPv4 only: {}",
-                    self.ip,
+                    own_ip,
                     w.pick("`listen` on `[::]`", "pass --bind-address ::")
                 )
             }));
         }
         let https = match port {
-            Some(port) => Some((port.listen()?, state.pki.serving(self.names(&state), None)?)),
+            Some(port) => {
+                let identity = state.pki.api_identity(self.names(&state), &[own_ip])?;
+                Some((port.listen()?, identity))
+            }
             None => None,
         };
         self.configure_components(&mut builder, &state);
@@ -193,10 +187,11 @@ impl Starting {
             port.serve(data, raft.clone(), cluster.admin(), stop.clone())
                 .await;
         }
-        if let Some((listener, mut tls)) = https {
-            if let Some(pem) = cluster.api().proxy_authority_pem() {
-                tls = state.pki.serving(self.names(&state), Some(pem))?;
-            }
+        let mut certificate = None;
+        if let Some((listener, identity)) = https {
+            let proxies = cluster.api().proxy_authority_pem();
+            let tls = state.pki.serving_as(&identity, proxies)?;
+            certificate = Some(identity);
             let (api, stop) = (cluster.api().clone(), stop.clone());
             let mounts = vec![
                 #[cfg(feature = "console")]
@@ -219,11 +214,21 @@ impl Starting {
             self.resources
                 .spawn(&self.env, "snapshots", snapshots.run());
         }
+        let dependents = Dependents {
+            api: cluster.api().clone(),
+            certificate,
+            bound: self.options.bound_ip(),
+            is_advertised: ip.is_none(),
+        };
+        let is_address_followed = self.ip.is_followed();
+        let following = self.ip.follow(self.env.clone(), dependents);
+        self.resources.spawn(&self.env, "address", following);
+
         let access = Access {
             pki: state.pki,
             settings: state.settings,
             address,
-            advertised,
+            is_address_followed,
             kubeconfig,
             kubeconfig_path,
         };
@@ -269,7 +274,8 @@ impl Starting {
         let store: Arc<dyn Store> = match (own, &choice) {
             (Some(own), _) => own,
             (None, Choice::Raft) => {
-                let (node, slot) = ((&*self.name, self.ip), self.resources.transport.clone());
+                let node = (&*self.name, self.ip.latest());
+                let slot = self.resources.transport.clone();
                 let port = peer_port.insert(PeerPort::new(env, options, data, &keys, node, slot));
                 let network = port.at_start(options, join).await?;
                 let limits = store::limits(quota, network.is_some());
@@ -326,14 +332,14 @@ impl Starting {
         })
     }
 
-    /// Returns the names in the API's certificate, besides the standard ones.
+    /// Returns the names in the API's certificate, besides the standard ones and the machine's
+    /// address.
     fn names(&self, state: &State) -> Vec<String> {
         let Settings {
             domain, services, ..
         } = &state.settings;
         let ips = services.iter().map(|range| settings::first_address(*range));
         let ips = ips
-            .chain([self.ip])
             .chain(self.options.bound_ip())
             .chain(self.options.advertise);
         let mut names = vec![
@@ -420,7 +426,7 @@ impl Starting {
         let settings = &state.settings;
         let mut api = ApiServer::builder(self.env.clone(), state.store.clone())
             .with_authenticator(authenticator)
-            .with_loopback_endpoints(self.ip.is_loopback())
+            .with_loopback_endpoints(self.ip.get().is_loopback())
             .with_service_ranges(settings.services[0], settings.node_ports.clone())
             .with_dialer(dialer(&self.env, &state.pki).map_err(certificate_error)?);
         if let Some(range) = settings.secondary_services() {

@@ -73,6 +73,15 @@ pub(crate) fn address(url: &str) -> Result<(String, u16), Error> {
     })
 }
 
+/// Returns the IP addresses of the servers in a comma-separated list of URLs. Blocks.
+#[cfg(any(feature = "server", feature = "worker"))]
+pub(crate) fn resolve(urls: &str) -> Vec<std::net::IpAddr> {
+    use std::net::ToSocketAddrs;
+    let hosts = urls.split(',').filter_map(|url| address(url.trim()).ok());
+    let found = hosts.filter_map(|host| host.to_socket_addrs().ok());
+    found.flatten().map(|address| address.ip()).collect()
+}
+
 async fn verify(env: &Env, url: &str, token: &JoinToken) -> Result<String, Error> {
     let (host, port) = address(url)?;
     let name = ServerName::try_from(host.clone()).map_err(|e| Error::new(ErrorKind::Join, e))?;

@@ -24,7 +24,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of times that one request may move to another server.
 const MAX_RESENDS: u32 = 2;
 const ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
-const ABANDONED: &str = "the server stopped responding, and another one is now in use";
+const ABANDONED: &str = "the server stopped responding, and another connection is now in use";
 
 /// A connection to whichever of a cluster's API servers responds.
 ///
@@ -144,6 +144,18 @@ impl Failover {
         state.session.transport = Session::new(&config, state.session.url.clone())?.transport;
         state.config = config;
         Ok(())
+    }
+
+    /// Ends the connections and the requests in flight, after this machine has lost the address
+    /// that they may use.
+    #[cfg(feature = "worker")]
+    pub(crate) fn reconnect(&self) {
+        let mut state = self.0.lock();
+        // The same configuration has made the current session.
+        if let Ok(session) = Session::new(&state.config, state.session.url.clone()) {
+            let old = std::mem::replace(&mut state.session, session);
+            old.abandoned.cancel();
+        }
     }
 }
 

@@ -2,7 +2,11 @@
 
 use http::Uri;
 use k8s_openapi::api::core::v1::Endpoints;
-use std::{io, net::SocketAddr, path::PathBuf};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
 
 /// A server that is down may return, so an address is dropped only to stay within this limit.
 const MAX_LEARNED_SERVERS: usize = 16;
@@ -52,6 +56,10 @@ impl Servers {
     /// Adds the servers in the Endpoints `default/kubernetes`.
     pub(super) fn learn(&mut self, endpoints: &Endpoints) {
         let mut learned = urls(endpoints);
+        // The loopback address of a server on another machine leads to this one.
+        if !self.given.iter().any(is_loopback) {
+            learned.retain(|url| !is_loopback(url));
+        }
         learned.truncate(MAX_LEARNED_SERVERS);
         if learned.iter().all(|url| self.learned.contains(url)) {
             return;
@@ -69,6 +77,11 @@ impl Servers {
             tracing::warn!("cannot save the known servers for the next start in {file}: {error}");
         }
     }
+}
+
+fn is_loopback(url: &Uri) -> bool {
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 fn urls(endpoints: &Endpoints) -> Vec<Uri> {
@@ -103,6 +116,19 @@ mod tests {
         let ports = json!([{ "name": "https", "port": 1 }]);
         let subset = json!({ "addresses": [{ "ip": ip }], "ports": ports });
         serde_json::from_value(json!({ "subsets": [subset] })).unwrap()
+    }
+
+    #[test]
+    fn loopback_is_learned_only_from_a_server_on_loopback() {
+        for (given, count) in [
+            ("https://a", 1),
+            ("https://localhost", 2),
+            ("https://[::1]", 2),
+        ] {
+            let mut servers = Servers::load(vec![Uri::from_static(given)], None);
+            servers.learn(&endpoints("127.0.0.1"));
+            assert_eq!(servers.all().len(), count, "{given}");
+        }
     }
 
     #[test]

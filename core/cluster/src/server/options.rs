@@ -68,6 +68,11 @@ impl Options {
         Some(self.listen?.ip()).filter(|ip| !ip.is_unspecified())
     }
 
+    /// Returns the IP at which pods and other machines reach the API, unless it is the machine's.
+    pub(crate) fn advertised_ip(&self) -> Option<IpAddr> {
+        self.advertise.or(self.bound_ip())
+    }
+
     /// Rejects calls that contradict each other, or that would have no effect.
     pub(crate) fn check(&self, has_store: bool, has_authority: bool) -> Result<(), Error> {
         let conflict = |text: &str| Err(Error::message(ErrorKind::Config, text));

@@ -2,8 +2,12 @@
 
 use super::{Options, members};
 use crate::{
-    DataDir, Error, ErrorKind, Join, data_dir::write_atomically, https::certificate_error,
-    join::check_authority, server::socket::PeerRequests,
+    DataDir, Error, ErrorKind, Join,
+    data_dir::write_atomically,
+    https::certificate_error,
+    join::{check_authority, server_list},
+    machine::{latest::Latest, survey::Survey},
+    server::socket::PeerRequests,
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
@@ -115,7 +119,9 @@ pub(crate) struct PeerPort {
     /// The IP of the API's listener. A server without one has no peer port either.
     ip: Option<IpAddr>,
     port: Option<u16>,
-    advertised: IpAddr,
+    advertised: Latest<IpAddr>,
+    /// Whether `advertised` was given, and so never changes.
+    is_given: bool,
     name: String,
     address_file: PathBuf,
     /// The listener, once it is open. The server closes it after the store.
@@ -129,15 +135,17 @@ impl PeerPort {
         options: &Options,
         data: &DataDir,
         pki: &PkiDir,
-        (name, node_ip): (&str, IpAddr),
+        (name, node_ip): (&str, Latest<IpAddr>),
         transport: TransportSlot,
     ) -> Self {
+        let given = options.node_ip.or(options.bound_ip());
         Self {
             env: env.clone(),
             pki: pki.clone(),
             ip: options.listen.map(|address| address.ip()),
             port: options.peer_port,
-            advertised: options.node_ip.or(options.bound_ip()).unwrap_or(node_ip),
+            advertised: given.map_or(node_ip, Latest::new),
+            is_given: given.is_some(),
             name: name.to_owned(),
             address_file: data.join(ADDRESS_FILE),
             transport,
@@ -154,6 +162,9 @@ impl PeerPort {
         self.open = options.cluster_init || options.join.is_some() || self.address_file.exists();
         if !self.open {
             return Ok(None);
+        }
+        if let Some(server) = options.join.as_ref().filter(|_| !join.is_empty()) {
+            refuse_loopback(server, self.advertised.get(), &join)?;
         }
         let mut network = self.bind().await?.with_join(join);
         network.learns = options.learner;
@@ -176,6 +187,17 @@ impl PeerPort {
         } else if let Err(e) = members::sync(&raft, &[], &maps, true).await {
             // A restored snapshot contains the member list of the original cluster.
             tracing::warn!("cannot clear the member list of a previous cluster: {e}");
+        }
+        if !self.is_given {
+            let (file, stopped) = (self.address_file.clone(), stop.cancelled());
+            let following = follow_address(self.advertised.clone(), file, raft.clone());
+            let following = async move {
+                luthier_env::select! {
+                    () = stopped => {}
+                    () = following => {}
+                }
+            };
+            env.spawn("peer address", following).detach();
         }
         let requests = match PeerRequests::listen(data) {
             Ok(requests) => requests,
@@ -229,7 +251,8 @@ impl PeerPort {
             })
         };
         // The other members know this one by the port of its previous run.
-        let previous = recorded_address(&self.address_file).map(|address| address.port());
+        let recorded = recorded_address(&self.address_file);
+        let previous = recorded.map(|address| address.port());
         let transport = match (self.port, previous) {
             (Some(0), Some(previous)) => match listen(previous).await {
                 Ok(transport) => transport,
@@ -237,10 +260,77 @@ impl PeerPort {
             },
             (given, previous) => listen(given.or(previous).unwrap_or(DEFAULT_PORT)).await?,
         };
-        let address = SocketAddr::new(self.advertised, transport.address().port()).to_string();
+        let mut advertised = self.advertised.get();
+        if advertised.is_loopback() && !self.is_given {
+            // The machine is offline, and the other members are not to learn of loopback.
+            advertised = recorded.map_or(advertised, |address| address.ip());
+        }
+        let address = SocketAddr::new(advertised, transport.address().port()).to_string();
         write_atomically(&self.address_file, &address)?;
         *self.transport.lock() = Arc::downgrade(&transport);
         Ok(Network::new(transport, address).with_name(&self.name))
+    }
+}
+
+/// Rejects a join across machines in which a peer address, `own` or one of `members`, is loopback.
+fn refuse_loopback(server: &str, own: IpAddr, members: &[String]) -> Result<(), Error> {
+    let survey = Survey::take(&[]);
+    let servers = server_list::resolve(server);
+    if servers.iter().any(|ip| survey.has(*ip)) {
+        return Ok(());
+    }
+    let is_loopback = |at: &&String| at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
+    let (whose, address) = match members.iter().find(is_loopback) {
+        _ if own.is_loopback() => ("this server", own.to_string()),
+        Some(member) => ("a server of that cluster", member.clone()),
+        None => return Ok(()),
+    };
+    Err(Error::worded(ErrorKind::Join, |w| {
+        format!(
+            "{server} is on another machine, but {whose} has the loopback address {address}: \
+             start it with an address of its network in {}",
+            w.pick("`with_node_ip`", "--node-ip")
+        )
+    }))
+}
+
+/// Keeps the member's peer address equal to the machine's, once the peer port is open.
+///
+/// A lone member commits the change itself. One of several logs the command that tells the others,
+/// if they can no longer reach it.
+async fn follow_address(machine: Latest<IpAddr>, file: PathBuf, raft: Arc<RaftStore>) {
+    let mut ip = machine.get();
+    loop {
+        if let Some(old) = recorded_address(&file)
+            && old.ip() != ip
+            && old.is_ipv6() == ip.is_ipv6()
+            && !ip.is_loopback()
+        {
+            move_member(&raft, &file, old, SocketAddr::new(ip, old.port())).await;
+        }
+        ip = machine.other_than(&ip).await;
+    }
+}
+
+async fn move_member(raft: &RaftStore, file: &Path, old: SocketAddr, new: SocketAddr) {
+    let has_peers = raft.members().await.is_ok_and(|all| all.len() > 1);
+    if has_peers && old.ip().is_loopback() {
+        return; // members on one machine's loopback keep their quorum when it is offline again
+    }
+
+    if let Err(error) = write_atomically(file, &new.to_string()) {
+        tracing::warn!("cannot save the peer address {new}: {error}");
+    }
+    if let Err(error) = raft.set_address(new.to_string()).await {
+        tracing::warn!("cannot advertise the peer address {new}: {error}");
+    }
+    if has_peers && !Survey::take(&[]).has(old.ip()) {
+        tracing::warn!(
+            "the other servers still dial this one at {old}: run `luthier member update {:x} \
+             {new}` on one of them. If they are no majority, return to {} first",
+            raft.member(),
+            old.ip()
+        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! A running server: its addresses, its credentials and its shutdown.
 
 use super::{peers::TransportSlot, settings::Settings};
-use crate::{DataDir, data_dir::Claim, https::Pki};
+use crate::{DataDir, data_dir::Claim, https::Pki, machine::latest::Latest};
 use luthier_apiserver::ApiServer;
 use luthier_env::{Cancel, Env, Task};
 use luthier_store_raft::RaftStore;
@@ -18,10 +18,12 @@ pub(crate) struct Served {
     pub(crate) pki: Pki,
     /// The address of the API for clients on this machine.
     pub(crate) address: Option<SocketAddr>,
-    /// The address of the API for pods and other machines.
-    pub(crate) advertised: Option<SocketAddr>,
+    /// The IP of the API for pods and other machines, unless it is the machine's.
+    pub(crate) advertised_ip: Option<IpAddr>,
     pub(crate) node_name: String,
-    pub(crate) node_address: IpAddr,
+    pub(crate) node_address: Latest<IpAddr>,
+    /// Whether `node_address` follows the machine's address.
+    pub(crate) is_address_followed: bool,
     pub(crate) data: Option<DataDir>,
     pub(crate) settings: Settings,
     pub(crate) kubeconfig: Option<String>,
@@ -39,6 +41,14 @@ impl fmt::Debug for Served {
 }
 
 impl Served {
+    /// Returns the address of the API for pods and other machines.
+    pub(crate) fn advertised(&self) -> Option<SocketAddr> {
+        let ip = self
+            .advertised_ip
+            .unwrap_or_else(|| self.node_address.get());
+        Some(SocketAddr::new(ip, self.address?.port()))
+    }
+
     /// Drains the requests in flight, stops the API server, and closes the store.
     pub(crate) async fn stop(mut self, api: &ApiServer) {
         self.resources.serving.cancel();

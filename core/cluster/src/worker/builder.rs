@@ -5,7 +5,7 @@ use super::{
     network, runtime,
     settings::{Choice, RuntimeChoice, Settings, invalid},
 };
-use crate::{ClusterNetwork, DataDirSource, Error, error::Wording, machine};
+use crate::{ClusterNetwork, DataDirSource, Error, error::Wording, machine::node_name};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_env::Env;
 use luthier_kube::Informers;
@@ -127,7 +127,8 @@ impl Builder {
         self
     }
 
-    /// Sets the name of the Node. The default is the [hostname](machine::name).
+    /// Sets the name of the Node. The default is the name that the data directory
+    /// [remembers](crate::machine::name_in), or else the hostname.
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         let what = "the node's name (`with_name` or `local_worker`)";
         self.mistake.set(&mut self.name, name.into(), what);
@@ -135,7 +136,8 @@ impl Builder {
     }
 
     /// Sets the address at which servers and other nodes reach this one. The default is that of a
-    /// local control plane, or else [that of the default route](machine::address).
+    /// local control plane, or else [the machine's](crate::machine::address), and follows its
+    /// changes. The Node reports a given address that the machine lacks.
     pub fn with_address(mut self, address: impl Into<IpAddr>) -> Self {
         self.mistake
             .set(&mut self.address, address.into(), "`with_address`");
@@ -475,13 +477,20 @@ impl Builder {
         };
         let data = data.ok_or_else(|| invalid("the worker needs a directory: call `data_dir`"))?;
         let given = addresses::Given::new(address, self.secondary_address)?;
+        #[cfg(feature = "server")]
+        if let Cluster::Local(local) = &cluster {
+            // An address that is followed keeps its family.
+            let primary = address.unwrap_or_else(|| local.node_address());
+            addresses::Given::new(Some(primary), self.secondary_address)?;
+        }
         // Before joining, which takes the node's name for good.
         let attachment = runtime::check(&settings)?;
         network::check(&settings, attachment)?;
         let data = data.open()?;
         let claim = data.claim(ROLE)?;
         runtime::check_record(&settings, &data)?;
-        let name = self.name.unwrap_or_else(machine::name);
+        let name = (self.name).unwrap_or_else(|| node_name::default_in(data.path()));
+        node_name::prepare(data.path(), &name)?;
         let (access, addresses) = match cluster {
             Cluster::Remote(server) => {
                 let mut join = crate::Join::new(server, &name, vec![], data.join("pki"));
@@ -491,17 +500,19 @@ impl Builder {
             #[cfg(feature = "server")]
             Cluster::Local(local) => local.access(&name, given, &data, &settings)?,
         };
+        let first = addresses.latest().get();
         let cx = Context {
             informers: Informers::new(env.clone(), access.client.clone()),
             network: settings.own_network().or(&access.network)?,
             env,
             settings,
             name,
-            address: addresses[0],
-            addresses,
+            address: first[0],
+            addresses: first,
+            latest_addresses: addresses.latest(),
             data,
             access,
         };
-        Box::pin(Worker::start(cx, claim, attachment, self.hooks)).await
+        Box::pin(Worker::start(cx, addresses, claim, attachment, self.hooks)).await
     }
 }

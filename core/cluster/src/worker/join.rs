@@ -1,6 +1,10 @@
 //! A worker that joins over the network: credentials, their renewal, and the cluster's settings.
 
-use super::{Access, Event, KnownRanges, addresses::Given, settings::Settings};
+use super::{
+    Access, Certificates, Event, KnownRanges,
+    addresses::{Addresses, Given, Servers},
+    settings::Settings,
+};
 use crate::{
     ClusterNetwork, DataDir, Error, ErrorKind, Join, Joined,
     data_dir::write_atomically,
@@ -9,11 +13,12 @@ use crate::{
         expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
         server_list,
     },
+    machine::{follower::RECORD_FILE, latest::Latest, survey::Survey},
     published,
+    remote::Failover,
 };
 use futures::future::select_ok;
 use kube::Client;
-use luthier_core::Runner;
 use luthier_env::{Cancel, Check, Env, Impact, WallTime, error_chain};
 use luthier_pki::ServerIdentity;
 use std::{
@@ -42,11 +47,11 @@ const DOMAIN_FILE: &str = "cluster-domain";
 /// Joins the cluster, or reconnects with the stored certificate.
 pub(super) async fn access(
     env: &Env,
-    mut join: Join,
+    join: Join,
     given: Given,
     data: &DataDir,
     settings: &Settings,
-) -> Result<(Access, Vec<IpAddr>), Error> {
+) -> Result<(Access, Addresses), Error> {
     let server = join.server.clone();
     settings.report(Event::Joining {
         server: server.clone(),
@@ -60,6 +65,9 @@ pub(super) async fn access(
             wait_until_listening(env, &join).await;
         }
     }
+    // Before joining, which takes the node's name for good.
+    let servers = server_list::resolve(&server);
+    given.check(&servers, &Survey::take(&[]))?;
     let joined = join.run(env).await.map_err(|e| {
         Error::worded(ErrorKind::Join, |w| {
             format!("{} {server}: {}", w.pick("joining", "--server"), e.text(w))
@@ -77,8 +85,9 @@ pub(super) async fn access(
         services: cidrs(published::SERVICE_CIDR),
         pods: cidrs(published::CLUSTER_CIDR),
     };
-    let addresses = given.complete(&ranges);
-    join.addresses.clone_from(&addresses);
+    let survey = Survey::take(&servers);
+    let record = Some(data.join(RECORD_FILE));
+    let addresses = given.complete(&ranges, Servers::At(servers), record, survey)?;
     let access = Access {
         client: joined.client.clone(),
         authority_pem: joined.authority_pem.clone(),
@@ -88,7 +97,7 @@ pub(super) async fn access(
         ranges,
         domain: domain(recorded.get(published::CLUSTER_DOMAIN), settings),
         network: ClusterNetwork::from_values(&recorded)?,
-        renewal: Some(Renewal { join, joined }),
+        certificates: Certificates::Requested(Box::new(Renewal { join, joined })),
     };
     Ok((access, addresses))
 }
@@ -190,15 +199,27 @@ pub(super) struct Renewal {
 }
 
 impl Renewal {
-    /// Adds a service that renews both whenever they are due. It signals `installed` once `serving`
-    /// has a certificate.
-    pub(super) fn add(self, runner: &mut Runner, serving: ServerIdentity, installed: Cancel) {
-        runner.service("certificates", |env, stop| async move {
+    pub(super) fn connection(&self) -> Failover {
+        self.joined.connection.clone()
+    }
+
+    /// Renews both whenever they are due, and the serving certificate when `addresses` change. It
+    /// signals `installed` once `serving` has a certificate.
+    pub(super) async fn keep_valid(
+        mut self,
+        env: Env,
+        addresses: Latest<Vec<IpAddr>>,
+        serving: ServerIdentity,
+        installed: Cancel,
+    ) {
+        loop {
+            self.join.addresses = addresses.get();
+            // A request for former addresses would never be signed, so it is not awaited.
             luthier_env::select! {
-                () = stop.cancelled() => {}
+                _ = addresses.other_than(&self.join.addresses) => {}
                 () = self.run(&env, &serving, &installed) => {}
             }
-        });
+        }
     }
 
     async fn run(&self, env: &Env, serving: &ServerIdentity, installed: &Cancel) {

@@ -1,11 +1,18 @@
 //! A worker in the process of its control plane.
 
-use super::{Access, Builder, KnownRanges, Worker, addresses::Given, settings::Settings};
+use super::{
+    Access, Builder, Certificates, KnownRanges, Worker,
+    addresses::{Addresses, Given, Servers},
+    settings::Settings,
+};
 use crate::{
     ClusterNetwork, ControlPlane, DataDir, DataDirSource, Error,
-    https::{Pki, certificate_error},
+    https::{ChangingIdentity, Pki, certificate_error},
+    join::expiry::RETRY_INTERVAL,
+    machine::{latest::Latest, survey::Survey},
 };
 use luthier_apiserver::{ApiServer, Identity};
+use luthier_env::{Env, Impact, error_chain};
 use luthier_pki::CertificateTemplate;
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,8 +33,9 @@ impl ControlPlane {
             api: self.api().clone(),
             pki: served.pki.clone(),
             address: served.address,
-            advertised: served.advertised,
-            node_address: served.node_address,
+            advertised: served.advertised(),
+            node_address: served.node_address.clone(),
+            is_address_followed: served.is_address_followed,
             data: served.data.clone(),
             ranges: KnownRanges {
                 services: served.settings.services.clone(),
@@ -52,7 +60,8 @@ pub(super) struct Local {
     pki: Pki,
     address: Option<SocketAddr>,
     advertised: Option<SocketAddr>,
-    node_address: IpAddr,
+    node_address: Latest<IpAddr>,
+    is_address_followed: bool,
     data: Option<DataDir>,
     ranges: KnownRanges,
     domain: String,
@@ -60,7 +69,11 @@ pub(super) struct Local {
 }
 
 impl Local {
-    /// Fills in the control plane's data directory and address.
+    pub(super) fn node_address(&self) -> IpAddr {
+        self.node_address.get()
+    }
+
+    /// Fills in the control plane's data directory, and its address if that never changes.
     pub(super) fn complete(
         &self,
         data: Option<DataDirSource>,
@@ -73,7 +86,8 @@ impl Local {
         // Opening the control plane's directory again would fail on its lock.
         let data = data.filter(|source| !is_shared(source));
         let data = data.or_else(|| self.data.as_ref().map(Into::into));
-        (data, address.or(Some(self.node_address)))
+        let fixed = (!self.is_address_followed).then(|| self.node_address());
+        (data, address.or(fixed))
     }
 
     pub(super) fn access(
@@ -82,36 +96,34 @@ impl Local {
         given: Given,
         data: &DataDir,
         settings: &Settings,
-    ) -> Result<(Access, Vec<IpAddr>), Error> {
-        let addresses = given.complete(&self.ranges);
+    ) -> Result<(Access, Addresses), Error> {
+        let servers = Servers::InProcess(self.node_address);
+        let addresses = given.complete(&self.ranges, servers, None, Survey::take(&[]))?;
+        let ips = addresses.latest().get();
         if let Some(api) = self.advertised.map(|api| api.ip())
             && api.is_loopback()
-            && !addresses[0].is_loopback()
+            && !ips[0].is_loopback()
         {
             tracing::warn!(
                 "pods cannot reach the API at {api}: listen on the node's address too, or pass {} {api}",
                 settings.wording.pick("`with_address`", "--node-ip")
             );
         }
-        let ips = addresses.iter().map(IpAddr::to_string);
-        let names = [name.to_owned()]
-            .into_iter()
-            .chain(ips)
-            .chain(["127.0.0.1".to_owned()]);
-        let template = CertificateTemplate::kubelet_server(name, names);
+        let template = CertificateTemplate::kubelet_server(name, [name, "127.0.0.1"]);
         // The certificates of all local workers are kept with the control plane's keys.
         let file = match self.data.is_some_and(|own| own.path() == data.path()) {
             true => "kubelet-serving".to_owned(),
             false => format!("kubelet-serving-{name}"),
         };
         let serving = self.pki.for_nodes();
-        let serving = serving.and_then(|pki| pki.identity(&file, &template));
+        let serving = serving.and_then(|pki| pki.changing_identity(&file, template, &ips));
+        let serving = serving.map_err(certificate_error)?;
         let user = Identity::new(format!("system:node:{name}")).group("system:nodes");
         let access = Access {
             client: self.api.client(user),
             authority_pem: self.pki.authority().certificate_pem().to_owned(),
-            serving: serving.map_err(certificate_error)?,
-            renewal: None,
+            serving: serving.identity().clone(),
+            certificates: Certificates::Local(Box::new(serving)),
             api: self.address,
             advertised_api: self.advertised,
             ranges: self.ranges,
@@ -119,5 +131,25 @@ impl Local {
             network: self.network,
         };
         Ok((access, addresses))
+    }
+}
+
+/// Keeps the kubelet's certificate valid for the node's addresses.
+pub(super) async fn follow_addresses(
+    env: Env,
+    mut serving: Box<ChangingIdentity>,
+    addresses: Latest<Vec<IpAddr>>,
+) {
+    let subject = "the node's serving certificate, required for logs and exec";
+    let check = env.check("certificates", subject, Impact::Unhealthy);
+    loop {
+        let current = addresses.get();
+        if let Err(error) = serving.set_addresses(&current) {
+            check.failed(error_chain(&error));
+            env.sleep(RETRY_INTERVAL).await;
+        } else {
+            check.passed();
+            addresses.other_than(&current).await;
+        }
     }
 }

@@ -11,6 +11,8 @@ mod dns;
 mod linux;
 #[cfg(feature = "net-linux")]
 mod overlay;
+#[cfg(feature = "net-linux")]
+mod uplink;
 
 #[cfg(feature = "cri")]
 pub(super) use cri::purge_cri;

@@ -26,7 +26,7 @@ const SEE_LOG: &str = "see its log, as with `journalctl -u luthier`";
 
 pub(super) fn node_name(start: &Start<'_>) -> String {
     let given = start.node.node_name.clone();
-    given.unwrap_or_else(luthier::machine::name)
+    given.unwrap_or_else(|| luthier::machine::name_in(start.data_dir))
 }
 
 /// Checks that a machine which joins can reach a server, and that its token is of that cluster.

@@ -2,6 +2,7 @@
 //!
 //! Each module prepares one kind of machine, in network namespaces of its own.
 
+mod addresses;
 mod links;
 
 use crate::{

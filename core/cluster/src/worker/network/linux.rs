@@ -1,6 +1,8 @@
 //! The built-in pod networks: the attachment of pods, and the loops around it.
 
-use super::{Context, DIRECTORY, NetworkKind, PodNetwork, cni, dns, kind_error, overlay};
+use super::{
+    Context, DIRECTORY, NetworkKind, PodNetwork, cni, dns, kind_error, overlay, uplink::Uplink,
+};
 use crate::{DataDir, Error, ErrorKind, data_dir::explain};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -122,11 +124,21 @@ async fn add_loops(
     };
     runner.add(ranges, Options::default());
     opened.overlay.add_loops(cx, &opened.engine, runner);
-    if !cx.network.no_load_balancers {
-        let announcer = Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
-        let announcements = Announcements::new(informers, name, announcer);
+    let announcer = || Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
+    let announcer = (!cx.network.no_load_balancers).then(announcer);
+    if let Some(announcer) = &announcer {
+        let announcements = Announcements::new(informers, name, announcer.clone());
         runner.add(announcements, Options::default());
     }
+    let uplink = Uplink {
+        addresses: cx.latest_addresses.clone(),
+        engine: opened.engine.clone(),
+        overlay: opened.overlay.overlay(),
+        announcer,
+        mtu: cx.settings.mtu,
+    };
+    let first = cx.addresses.clone();
+    runner.service("uplink", |env, stop| uplink.follow(env, first, stop));
 
     let unenforced = match (&opened.nft, kind) {
         _ if cx.network.no_policy => Some("the policy controller is disabled"),

@@ -1,0 +1,39 @@
+//! A value that one task changes and others follow.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// A shared value with a way to wait for its next change. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Latest<T>(Arc<(Mutex<T>, Notify)>);
+
+impl<T: Clone + PartialEq> Latest<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self(Arc::new((Mutex::new(value), Notify::new())))
+    }
+
+    pub(crate) fn get(&self) -> T {
+        self.lock().clone()
+    }
+
+    pub(crate) fn set(&self, value: T) {
+        *self.lock() = value;
+        self.0.1.notify_waiters();
+    }
+
+    /// Waits until the value differs from `known`, and returns it.
+    pub(crate) async fn other_than(&self, known: &T) -> T {
+        loop {
+            let changed = self.0.1.notified();
+            let value = self.get();
+            if value != *known {
+                return value;
+            }
+            changed.await;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, T> {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,130 @@
+//! Reading the machine's addresses and the routes that use them. No packet is sent.
+
+use luthier_env::Env;
+use nix::{
+    ifaddrs::{InterfaceAddress, getifaddrs},
+    net::if_::InterfaceFlags,
+};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
+    time::Duration,
+};
+
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// A DHCP client removes an address, adds the next and then its route. A survey that differs from
+/// the last is repeated after this long, so that the steps in between are not acted on.
+const SETTLE_DELAY: Duration = Duration::from_millis(300);
+const MAX_SETTLE_ROUNDS: usize = 5;
+
+/// Addresses for documentation, which only a default route covers.
+const BEYOND_THE_GATEWAY: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 1)),
+];
+
+/// The machine's network at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Survey {
+    /// The addresses on links that are up, other than loopback and link-local ones.
+    pub(super) addresses: Vec<LinkAddress>,
+    /// The source addresses of the default routes, and then of the routes to the destinations.
+    pub(super) sources: Vec<IpAddr>,
+}
+
+/// An address of the machine, and the link that has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LinkAddress {
+    pub(super) ip: IpAddr,
+    pub(super) link: String,
+    pub(super) has_carrier: bool,
+    /// Whether the link is shared with other machines, unlike loopback and the tunnel of a VPN.
+    pub(super) is_lan: bool,
+}
+
+impl Survey {
+    /// Reads the addresses, and the routes to the Internet and to `destinations`. Blocks briefly.
+    pub(crate) fn take(destinations: &[IpAddr]) -> Self {
+        let destinations = BEYOND_THE_GATEWAY.iter().chain(destinations);
+        let mut sources = Vec::from_iter(destinations.filter_map(|to| source_towards(*to)));
+        sources.retain(|ip| is_routable(*ip));
+
+        let addresses = match getifaddrs() {
+            Ok(all) => all.filter_map(LinkAddress::of).collect(),
+            // A sandbox may deny netlink. The routes still name the addresses that matter.
+            Err(_) => Vec::from_iter(sources.iter().map(|ip| LinkAddress {
+                ip: *ip,
+                link: String::new(),
+                has_carrier: true,
+                is_lan: false,
+            })),
+        };
+        Self { addresses, sources }
+    }
+
+    /// Waits, and returns the next survey after this one.
+    pub(crate) async fn next(&self, env: &Env, destinations: &[IpAddr]) -> Self {
+        let mut last = self.clone();
+        env.sleep(SURVEY_INTERVAL).await;
+        for _ in 0..MAX_SETTLE_ROUNDS {
+            let destinations = destinations.to_vec();
+            match env.blocking(move || Self::take(&destinations)).await {
+                Ok(survey) if survey != last => last = survey,
+                _ => break,
+            }
+            env.sleep(SETTLE_DELAY).await;
+        }
+        last
+    }
+
+    /// Returns whether `ip` is an address of this machine.
+    pub(crate) fn has(&self, ip: IpAddr) -> bool {
+        ip.is_loopback() || self.addresses.iter().any(|address| address.ip == ip)
+    }
+
+    /// Returns whether a route leads from this machine to another.
+    #[cfg(feature = "server")]
+    pub(crate) fn has_route(&self) -> bool {
+        !self.sources.is_empty()
+    }
+}
+
+impl LinkAddress {
+    fn of(entry: InterfaceAddress) -> Option<Self> {
+        let address = entry.address?;
+        let ipv4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
+        let ip = ipv4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))?;
+        if !is_routable(ip) || !entry.flags.contains(InterfaceFlags::IFF_UP) {
+            return None;
+        }
+
+        // An IPv4 address may have a label such as `eth0:1`.
+        let link = entry.interface_name.split(':').next().unwrap_or_default();
+        let private = InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_POINTOPOINT;
+        Some(Self {
+            ip,
+            link: link.to_owned(),
+            has_carrier: entry.flags.contains(InterfaceFlags::IFF_RUNNING),
+            is_lan: !entry.flags.intersects(private),
+        })
+    }
+}
+
+/// Returns whether a Node may have this address (`validateNodeIP` in Kubernetes'
+/// `pkg/kubelet/kubelet_node_status.go`).
+fn is_routable(ip: IpAddr) -> bool {
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !(is_link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
+}
+
+fn source_towards(destination: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr = match destination {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((destination, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}

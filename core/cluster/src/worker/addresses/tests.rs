@@ -1,0 +1,107 @@
+use super::*;
+use crate::machine::follower::tests::survey;
+
+const DUAL_STACK_MACHINE: &str = "eth0=192.0.2.1* eth0=2001:db8::1*";
+
+fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(words: &str) -> Vec<T> {
+    Vec::from_iter(words.split_whitespace().map(|word| word.parse().unwrap()))
+}
+
+fn given(words: &str) -> Given {
+    let mut ips = parse(words).into_iter();
+    Given::new(ips.next(), ips.next()).unwrap()
+}
+
+fn agent(own: &str, cidrs: &str, server: &str, machine: &str) -> Result<Addresses, Error> {
+    let ranges = KnownRanges {
+        services: parse(cidrs),
+        pods: parse(cidrs),
+    };
+    given(own).complete(&ranges, Servers::At(parse(server)), None, survey(machine))
+}
+
+/// Returns the addresses after the machine has changed.
+fn after(addresses: &mut Addresses, machine: &str) -> String {
+    addresses.survey = survey(machine);
+    let new = addresses.choose();
+    addresses.note_presence(&new);
+    addresses.current.set(new.clone());
+    list(&new)
+}
+
+#[test]
+fn node_gets_a_routed_address_for_each_family_of_the_cluster_that_it_was_not_given() {
+    let (v4, v6, dual) = ("10.0.0.0/8", "fd00::/8", "10.0.0.0/8 fd00::/8");
+    for (own, cidrs, expected) in [
+        ("", "", "192.0.2.1"),
+        ("", v4, "192.0.2.1"),
+        ("", v6, "2001:db8::1"),
+        ("", dual, "192.0.2.1,2001:db8::1"),
+        ("", "fd00::/8 10.0.0.0/8", "2001:db8::1,192.0.2.1"),
+        ("127.0.0.1", dual, "127.0.0.1"),
+        ("2001:db8::2", dual, "2001:db8::2,192.0.2.1"),
+        ("192.0.2.2 2001:db8::2", v4, "192.0.2.2,2001:db8::2"),
+    ] {
+        let addresses = agent(own, cidrs, "", DUAL_STACK_MACHINE).unwrap();
+        let all = list(&addresses.current.get());
+        assert_eq!(all, expected, "given `{own}` in {cidrs}");
+    }
+}
+
+#[test]
+fn agent_of_a_remote_server_never_gets_loopback() {
+    for server in ["192.0.2.9", ""] {
+        let error = agent("", "", server, "").unwrap_err();
+        assert!(error.command_line_message().contains("--node-ip"));
+
+        let mut addresses = agent("", "", server, DUAL_STACK_MACHINE).unwrap();
+        assert_eq!(after(&mut addresses, ""), "192.0.2.1");
+        assert_eq!(after(&mut addresses, "eth0=192.0.2.2"), "192.0.2.2");
+    }
+}
+
+#[test]
+fn agent_that_starts_offline_has_its_last_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |machine| {
+        let (servers, record) = (Servers::At(parse("192.0.2.9")), dir.path().join("record"));
+        let ranges = KnownRanges::default();
+        let addresses = given("").complete(&ranges, servers, Some(record), survey(machine));
+        list(&addresses.unwrap().current.get())
+    };
+    assert_eq!(start(DUAL_STACK_MACHINE), "192.0.2.1");
+    assert_eq!(start(""), "192.0.2.1");
+}
+
+#[test]
+fn agent_beside_its_server_is_on_loopback_while_the_machine_is_offline() {
+    let mut addresses = agent("", "10.0.0.0/8 fd00::/8", "127.0.0.1", "").unwrap();
+    assert_eq!(list(&addresses.current.get()), "127.0.0.1");
+    let online = after(&mut addresses, DUAL_STACK_MACHINE);
+    assert_eq!(online, "192.0.2.1,2001:db8::1");
+    assert_eq!(after(&mut addresses, "eth0=192.0.2.1*"), "192.0.2.1");
+    assert_eq!(after(&mut addresses, "eth0=2001:db8::1*"), "127.0.0.1");
+}
+
+#[test]
+fn given_loopback_is_rejected_only_for_a_server_on_another_machine() {
+    let check = |server| given("127.0.0.2").check(&parse(server), &survey(DUAL_STACK_MACHINE));
+    assert!(check("127.0.0.1").is_ok());
+    assert!(check("192.0.2.1").is_ok());
+    let refusal = check("192.0.2.9").unwrap_err().command_line_message();
+    assert!(refusal.contains("--node-ip"), "{refusal}");
+}
+
+#[test]
+fn only_an_agent_that_had_its_given_address_is_unreachable_without_it() {
+    let ip = [192, 0, 2, 1].into();
+    let is_unreachable = |at_start, is_agent| {
+        let mut addresses = agent("192.0.2.1", "", "192.0.2.9", at_start).unwrap();
+        assert_eq!(after(&mut addresses, "eth0=192.0.2.2*"), "192.0.2.1");
+        let fault = addresses.fault(ip, is_agent, Wording::CommandLine);
+        matches!(fault, AddressFault::Unreachable(_))
+    };
+    assert!(is_unreachable(DUAL_STACK_MACHINE, true));
+    assert!(!is_unreachable(DUAL_STACK_MACHINE, false));
+    assert!(!is_unreachable("eth0=192.0.2.2*", true));
+}
