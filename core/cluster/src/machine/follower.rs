@@ -2,8 +2,8 @@
 //!
 //! Other machines depend on the address, so it changes only when it must. The first of these wins:
 //!
-//! 1. An address on the node's first link. A VPN that takes the default route moves nothing, and a
-//!    node that had to leave its link returns to it.
+//! 1. An address on the node's first link, preferably the source of a route. A VPN that takes the
+//!    default route moves nothing, and a node that had to leave its link returns to it.
 //! 2. The current address.
 //! 3. The source address of the default route, or of the route to a server; a tunnel's comes last.
 //! 4. The current address, on a link that has lost its carrier.
@@ -17,6 +17,10 @@ use std::{net::IpAddr, path::PathBuf};
 
 /// Name of the file in a data directory that holds the choice of the primary address.
 pub(crate) const RECORD_FILE: &str = "node-address";
+
+/// A node on another LAN returns to its first link once that has worked in this many surveys in a
+/// row, so that a loose cable does not move it back and forth.
+const SURVEYS_BEFORE_RETURN: u32 = 10;
 
 /// The prefixes of the links that hold a node's addresses in its pod range.
 const POD_LINKS: [&str; 2] = ["luthier", "lvx"];
@@ -35,13 +39,15 @@ pub(crate) struct Follower {
     file: Option<PathBuf>,
     /// The cluster's own ranges, in which a CNI plugin gives the machine addresses.
     ranges: Vec<IpNet>,
+    /// The surveys for which the first link must still work before the node returns to it.
+    surveys_until_return: u32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Record {
     address: Option<IpAddr>,
-    /// The first link with an address that was chosen, other than a tunnel.
+    /// The first link whose address was chosen for its route, other than a tunnel.
     link: Option<String>,
 }
 
@@ -56,6 +62,7 @@ impl Follower {
             record: record.filter(is_of_family).unwrap_or_default(),
             file,
             ranges: vec![],
+            surveys_until_return: 0,
         }
     }
 
@@ -79,9 +86,24 @@ impl Follower {
     pub(crate) fn adopt(&mut self, survey: &Survey) -> Option<IpAddr> {
         let best = self.best(survey)?;
         let first_link = self.record.link.clone();
+        self.surveys_until_return = match &first_link {
+            Some(link) if best.is_lan && best.link != *link => {
+                let mut all = survey.addresses.iter();
+                let is_of_family = |a: &LinkAddress| a.ip.is_ipv6() == self.is_ipv6;
+                if all.any(|a| a.link == *link && a.has_carrier && is_of_family(a)) {
+                    self.surveys_until_return.saturating_sub(1)
+                } else {
+                    SURVEYS_BEFORE_RETURN
+                }
+            }
+            _ => 0,
+        };
+
+        // Without a route that uses it, an address is only a guess.
+        let is_confirmed = best.is_lan && survey.sources.contains(&best.ip);
         let record = Record {
             address: Some(best.ip),
-            link: first_link.or_else(|| best.is_lan.then(|| best.link.clone())),
+            link: first_link.or_else(|| is_confirmed.then(|| best.link.clone())),
         };
         if record != self.record {
             self.record = record;
@@ -108,20 +130,33 @@ impl Follower {
         let current = self.record.address.as_ref().and_then(find);
         let mut routed = Vec::from_iter(survey.sources.iter().filter_map(find));
         routed.sort_by_key(|address| !address.is_lan);
-        let preferred = || current.into_iter().chain(routed.iter().copied());
+        let routed = || routed.iter().copied();
+        let with_subnet = || all.iter().copied().filter(|address| address.has_subnet);
 
-        let is_on_first_link =
-            |a: &&LinkAddress| a.has_carrier && self.record.link.as_ref() == Some(&a.link);
+        // The source of an IPv6 route is often a temporary address, which is replaced daily.
+        let stable = current.filter(|_| self.is_ipv6);
+        let mut by_rank = stable
+            .into_iter()
+            .chain(routed())
+            .chain(current)
+            .chain(with_subnet());
+        let at_home = match &self.record.link {
+            Some(link) => by_rank.find(|a| a.has_carrier && a.link == *link),
+            None => routed().find(|a| a.has_carrier && a.is_lan),
+        };
+        let working = current.filter(|address| address.has_carrier);
+        let is_on_probation = working.is_some() && self.surveys_until_return > 0;
+
         let leads_elsewhere = |a: &&LinkAddress| {
             let is_of_cluster = self.ranges.iter().any(|range| range.contains(&a.ip));
             a.has_carrier && a.is_lan && !is_of_cluster && !is_named(a, &GUEST_LINKS)
         };
-        (preferred()
-            .chain(all.iter().copied())
-            .find(is_on_first_link))
-        .or_else(|| preferred().find(|address| address.has_carrier))
-        .or_else(|| preferred().next())
-        .or_else(|| all.iter().copied().find(leads_elsewhere))
+        (at_home.filter(|_| !is_on_probation))
+            .or(working)
+            .or_else(|| routed().find(|address| address.has_carrier))
+            .or(current)
+            .or_else(|| routed().next())
+            .or_else(|| with_subnet().find(leads_elsewhere))
     }
 }
 
@@ -129,12 +164,15 @@ impl Follower {
 pub(crate) mod tests {
     use super::*;
 
-    /// Parses words such as `eth0=192.0.2.1`. A `*` after one marks the source of a route, and a
-    /// `!` a link without a carrier. The links `tun0` and `lo` are no LAN.
+    /// Parses words such as `eth0=192.0.2.1`. A `*` after one marks the source of a route, a `!` a
+    /// link without a carrier, and a `/` a /32. The links `tun0` and `lo` are no LAN.
     pub(crate) fn survey(text: &str) -> Survey {
         let mut survey = Survey::default();
         for word in text.split_whitespace() {
-            let (link, ip) = word.trim_end_matches(['*', '!']).split_once('=').unwrap();
+            let (link, ip) = word
+                .trim_end_matches(['*', '!', '/'])
+                .split_once('=')
+                .unwrap();
             let ip = ip.parse().unwrap();
             survey.sources.extend(word.contains('*').then_some(ip));
             survey.addresses.push(LinkAddress {
@@ -142,6 +180,7 @@ pub(crate) mod tests {
                 link: link.to_owned(),
                 has_carrier: !word.contains('!'),
                 is_lan: !["tun0", "lo"].contains(&link),
+                has_subnet: !word.contains('/'),
             });
         }
         survey
@@ -181,12 +220,32 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn further_address_on_the_link_does_not_replace_the_current_one() {
+    fn further_address_on_the_link_yields_to_that_of_the_route() {
         assert_choices(&[
-            ("eth0=10.0.0.1*", "10.0.0.1"),
-            ("eth0=10.0.0.9* eth0=10.0.0.1", "10.0.0.1"),
-            ("eth0=10.0.0.8 eth0=10.0.0.9*", "10.0.0.9"),
+            ("eth0=10.0.0.100/ eth0=10.0.0.1*", "10.0.0.1"),
+            ("eth0=10.0.0.100/", ""),
+            ("eth0=10.0.0.100/ eth0=10.0.0.9", "10.0.0.9"),
+            ("eth0=10.0.0.9 eth0=10.0.0.1*", "10.0.0.1"),
         ]);
+    }
+
+    #[test]
+    fn address_without_a_route_yields_to_a_routed_link_but_not_to_a_tunnel() {
+        assert_choices(&[
+            ("eth1=10.0.1.1", "10.0.1.1"),
+            ("eth1=10.0.1.1 tun0=10.8.0.2*", "10.0.1.1"),
+            ("eth1=10.0.1.1 eth0=10.0.0.1*", "10.0.0.1"),
+        ]);
+    }
+
+    #[test]
+    fn node_returns_to_a_flapping_link_only_once_it_stays_up() {
+        let down = ("eth0=10.0.0.1! wlan0=10.0.1.1*", "10.0.1.1");
+        let up = "eth0=10.0.0.1* wlan0=10.0.1.1";
+        let mut steps = vec![(up, "10.0.0.1"), down, (up, "10.0.1.1"), down];
+        steps.extend([(up, "10.0.1.1"); SURVEYS_BEFORE_RETURN as usize]);
+        steps.push((up, "10.0.0.1"));
+        assert_choices(&steps);
     }
 
     #[test]

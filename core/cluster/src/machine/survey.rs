@@ -1,9 +1,11 @@
 //! Reading the machine's addresses and the routes that use them. No packet is sent.
 
+use ipnet::IpNet;
 use luthier_env::Env;
 use nix::{
     ifaddrs::{InterfaceAddress, getifaddrs},
     net::if_::InterfaceFlags,
+    sys::socket::SockaddrStorage,
 };
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
@@ -39,6 +41,8 @@ pub(super) struct LinkAddress {
     pub(super) has_carrier: bool,
     /// Whether the link is shared with other machines, unlike loopback and the tunnel of a VPN.
     pub(super) is_lan: bool,
+    /// Whether it has a network around it, unlike the floating /32 of keepalived or kube-vip.
+    pub(super) has_subnet: bool,
 }
 
 impl Survey {
@@ -56,6 +60,7 @@ impl Survey {
                 link: String::new(),
                 has_carrier: true,
                 is_lan: false,
+                has_subnet: false,
             })),
         };
         Self { addresses, sources }
@@ -90,9 +95,7 @@ impl Survey {
 
 impl LinkAddress {
     fn of(entry: InterfaceAddress) -> Option<Self> {
-        let address = entry.address?;
-        let ipv4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
-        let ip = ipv4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))?;
+        let ip = entry.address.as_ref().and_then(ip_of)?;
         if !is_routable(ip) || !entry.flags.contains(InterfaceFlags::IFF_UP) {
             return None;
         }
@@ -100,13 +103,21 @@ impl LinkAddress {
         // An IPv4 address may have a label such as `eth0:1`.
         let link = entry.interface_name.split(':').next().unwrap_or_default();
         let private = InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_POINTOPOINT;
+        let mask = entry.netmask.as_ref().and_then(ip_of);
+        let network = mask.and_then(|mask| IpNet::with_netmask(ip, mask).ok());
         Some(Self {
             ip,
             link: link.to_owned(),
             has_carrier: entry.flags.contains(InterfaceFlags::IFF_RUNNING),
             is_lan: !entry.flags.intersects(private),
+            has_subnet: network.is_some_and(|net| net.prefix_len() < net.max_prefix_len()),
         })
     }
+}
+
+fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
+    let ipv4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
+    ipv4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
 }
 
 /// Returns whether a Node may have this address (`validateNodeIP` in Kubernetes'
