@@ -99,7 +99,7 @@ struct Trial<'a> {
     images: &'a dyn ImageService,
     request: PullRequest,
     tried: Vec<Credential>,
-    first_denial: Option<Error>,
+    first_failure: Option<Error>,
     faults: Vec<Fault>,
 }
 
@@ -135,8 +135,8 @@ impl ImageCredentials {
     /// `request` or none. Returns the image's ID.
     ///
     /// # Errors
-    /// The first denial, or any other failure of [`ImageService::pull`]. The message also names each
-    /// source of credentials that failed.
+    /// Those of [`ImageService::pull`]. The message also names each source of credentials that
+    /// failed.
     pub async fn pull(
         &self,
         images: &dyn ImageService,
@@ -173,7 +173,7 @@ impl ImageCredentials {
             images,
             request,
             tried: Vec::new(),
-            first_denial: None,
+            first_failure: None,
             faults: Vec::new(),
         };
         let (Break(mut pulled) | Continue(mut pulled)) =
@@ -196,7 +196,7 @@ impl ImageCredentials {
         pulled
     }
 
-    /// Consults each source only after those before it were denied.
+    /// Consults each source only after those before it have failed.
     async fn try_in_order(
         &self,
         trial: &mut Trial<'_>,
@@ -245,8 +245,9 @@ impl ImageCredentials {
         if let Some(call) = slow_helper {
             trial.attempt_answer(call.result().await).await?;
         }
-        let denial = trial.first_denial.take().filter(|_| is_denial(&error));
-        Continue(Err(denial.unwrap_or(error)))
+        // A denial without credentials says less than the failure with them
+        let first = trial.first_failure.take().filter(|_| is_denial(&error));
+        Continue(Err(first.unwrap_or(error)))
     }
 }
 
@@ -262,7 +263,9 @@ impl Trial<'_> {
             self.tried.push(credential);
 
             match self.images.pull(&request).await {
-                Err(error) if is_denial(&error) => _ = self.first_denial.get_or_insert(error),
+                Err(error) if may_depend_on_credentials(&error) => {
+                    self.first_failure.get_or_insert(error);
+                }
                 other => return Break(other),
             }
         }
@@ -291,6 +294,11 @@ impl Fault {
         self.summary = format!("{source} {}", self.summary);
         self
     }
+}
+
+/// A registry may fail for one account only, as when its quota is used up.
+fn may_depend_on_credentials(error: &Error) -> bool {
+    is_denial(error) || matches!(error.kind, ErrorKind::Image(ImageFailure::Registry, _))
 }
 
 /// Some registries return "not found" to unauthorized clients.

@@ -26,7 +26,11 @@ impl ImageService for Registry {
         if user == "right" || request.image.contains("public") {
             return Ok("id".into());
         }
-        let kind = ErrorKind::Image(ImageFailure::Unauthorized, format!("denied {user}"));
+        let failure = match user {
+            "limited" => ImageFailure::Registry,
+            _ => ImageFailure::Unauthorized,
+        };
+        let kind = ErrorKind::Image(failure, format!("denied {user}"));
         Err(Error::new(kind, "pull", &request.image))
     }
     async fn status(&self, _: &str) -> luthier_runtime::Result<Option<Image>> {
@@ -190,6 +194,18 @@ async fn secrets_come_before_docker_config_providers_and_no_credentials() {
         "pod nobody"
     );
     assert_eq!(node.requests().len(), 1);
+}
+
+#[tokio::test]
+async fn account_over_its_quota_does_not_end_the_pull() {
+    let credentials = open(&KubeletOptions::default());
+    let secrets = ["limited", "right"].map(|user| Auth::Basic(user.into(), String::new()));
+    let pod = Requester {
+        secrets: &secrets,
+        account: None,
+    };
+    let (attempts, error) = pull(&credentials, "r.test/app", pod).await;
+    assert_eq!((&*attempts, &*error), ("pod limited, pod right", ""));
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 //!
 //! Docker Hub counts each GET of a manifest against a quota, and no HEAD.
 
-use super::{Blob, Session, retry::retrying};
+use super::{Blob, Session, retry::Attempts};
 use crate::{digest, error::ImageResult, manifest::MAX_DOCUMENT_BYTES};
 use bytes::Bytes;
 use luthier_runtime::{ImageFailure, KeyedLocks};
@@ -30,17 +30,22 @@ impl Manifests {
     /// Returns the digest of a tag, or confirms that the repository has a digest. It always asks
     /// the registry.
     pub(crate) async fn resolve(&self, session: &Session, target: &str) -> ImageResult<String> {
-        if let Some(digest) = retrying(session, || session.manifest_digest(target)).await? {
+        let head = Attempts::for_head(session).run(|| session.manifest_digest(target));
+        if let Some(digest) = head.await? {
             return Ok(digest);
         }
-        let (text, digest) = retrying(session, || fetch(session, target)).await?;
+        let (text, digest) = Attempts::new(session)
+            .run(|| fetch(session, target))
+            .await?;
         self.insert(session.location(&digest), text);
         Ok(digest)
     }
 
     /// Returns a verified manifest or index. `session` must have resolved it, or an index above it.
     pub(crate) async fn get(&self, session: &Session, digest: &str) -> ImageResult<Bytes> {
-        retrying(session, || self.get_once(session, digest)).await
+        Attempts::new(session)
+            .run(|| self.get_once(session, digest))
+            .await
     }
 
     /// Fetches a tag's manifest or index, and returns it with its digest.
@@ -49,7 +54,7 @@ impl Manifests {
         session: &Session,
         tag: &str,
     ) -> ImageResult<(Bytes, String)> {
-        let (text, digest) = retrying(session, || session.manifest(tag)).await?;
+        let (text, digest) = Attempts::new(session).run(|| session.manifest(tag)).await?;
         self.insert(session.location(&digest), text.clone());
         Ok((text, digest))
     }

@@ -32,36 +32,47 @@ struct Hold {
     scope: Scope,
     until: MonotonicTime,
     fault: ImageError,
+    /// Whether a HEAD was refused. A registry whose quota of GETs is used up still answers HEAD,
+    /// which is all that an image on the node needs.
+    stops_head: bool,
 }
 
 /// The attempts at one manifest or blob.
 pub(super) struct Attempts<'a> {
     session: &'a Session,
+    is_head: bool,
     failures: u32,
     jitter: Rng,
-}
-
-/// Repeats `request` while its failures are transient.
-pub(super) async fn retrying<T, F>(session: &Session, request: impl Fn() -> F) -> ImageResult<T>
-where
-    F: Future<Output = ImageResult<T>>,
-{
-    let mut attempts = Attempts::new(session);
-    loop {
-        attempts.begin().await?;
-        match request().await {
-            Ok(value) => return Ok(value),
-            Err(fault) => attempts.failed(fault).await?,
-        }
-    }
 }
 
 impl<'a> Attempts<'a> {
     pub(super) fn new(session: &'a Session) -> Self {
         Self {
             session,
+            is_head: false,
             failures: 0,
             jitter: session.env.rng(&session.location("retries")),
+        }
+    }
+
+    pub(super) fn for_head(session: &'a Session) -> Self {
+        Self {
+            is_head: true,
+            ..Self::new(session)
+        }
+    }
+
+    /// Repeats `request` while its failures are transient.
+    pub(super) async fn run<T, F>(mut self, request: impl Fn() -> F) -> ImageResult<T>
+    where
+        F: Future<Output = ImageResult<T>>,
+    {
+        loop {
+            self.begin().await?;
+            match request().await {
+                Ok(value) => return Ok(value),
+                Err(fault) => self.failed(fault).await?,
+            }
         }
     }
 
@@ -69,7 +80,7 @@ impl<'a> Attempts<'a> {
     pub(super) async fn begin(&self) -> ImageResult<()> {
         let session = self.session;
         let now = session.env.now();
-        let Some(hold) = session.holds.find(&session.scope(), now) else {
+        let Some(hold) = session.holds.find(&session.scope(), self.is_head, now) else {
             return Ok(());
         };
         let left = hold.until - now;
@@ -88,6 +99,7 @@ impl<'a> Attempts<'a> {
                 scope: session.scope(),
                 until: session.env.now() + wait.min(MAX_HOLD),
                 fault: fault.clone(),
+                stops_head: self.is_head,
             });
             if wait > MAX_WAIT {
                 return Err(with_wait(fault, wait));
@@ -130,10 +142,11 @@ impl Holds {
         all.push(hold);
     }
 
-    fn find(&self, scope: &Scope, now: MonotonicTime) -> Option<Hold> {
+    fn find(&self, scope: &Scope, is_head: bool, now: MonotonicTime) -> Option<Hold> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|hold| hold.until > now);
         let own = all.iter().filter(|hold| hold.scope == *scope);
+        let own = own.filter(|hold| hold.stops_head || !is_head);
         own.max_by_key(|hold| hold.until).cloned()
     }
 }

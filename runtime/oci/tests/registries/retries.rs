@@ -273,3 +273,28 @@ async fn long_retry_after_stops_later_pulls_with_the_same_credentials_only() {
     }
     images.pull(&login(NAME, "b", "p")).await.unwrap();
 }
+
+#[tokio::test]
+async fn exhausted_quota_of_gets_spares_the_images_that_the_node_has() {
+    let Some(node) = Node::new(&[]) else { return };
+    let new = Image::of(&["new"]);
+    let limited = new.digest.clone();
+    let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {
+        if r.method == "GET" && r.target.ends_with(&limited) {
+            Reply::With(429, "retry-after: 3000".into(), Vec::new())
+        } else {
+            Reply::Default
+        }
+    });
+    let mock = mock.await;
+    mock.publish("1", &Image::of(&["stored"]));
+    mock.publish("2", &new);
+
+    let images = node.images("");
+    for _ in 0..2 {
+        pull(&images, NAME).await.unwrap();
+        let refused = pull(&images, "127.0.0.1:5000/app:2").await;
+        assert_fails(refused, ImageFailure::Registry, "429 Too Many Requests");
+    }
+    assert_eq!(mock.requests(&new.digest).len(), 1);
+}
