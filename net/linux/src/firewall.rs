@@ -18,7 +18,7 @@ mod traffic;
 pub use traffic::ClusterTraffic;
 
 use crate::{NodeId, family::Family, nfnetlink::Socket};
-use found::{Filter, Found, mentions_pods};
+use found::{FIREWALLD, Filter, Found, mentions_pods};
 use luthier_env::{Env, MonotonicTime};
 use luthier_net::{Error, ErrorKind, Result};
 use std::{
@@ -151,6 +151,13 @@ impl HostFirewall {
             // The firewall's own program may have changed it between the listing and the edit.
             result = self.open(&traffic).await;
         }
+        if matches!(result, Ok(true)) {
+            // `seen` is from before the edit, and a reload of iptables-legacy can return to it.
+            self.last = None;
+            self.list_legacy_at = self.env.now();
+            return Ok(());
+        }
+        let result = result.map(drop);
         self.last = Some(Pass {
             seen: self.seen.clone(),
             traffic,
@@ -191,15 +198,16 @@ impl HostFirewall {
         Ok(())
     }
 
-    async fn open(&self, traffic: &ClusterTraffic) -> Result<()> {
+    /// Returns whether it has edited a table.
+    async fn open(&self, traffic: &ClusterTraffic) -> Result<bool> {
         if !self.adds_rules {
             Self::purge(&self.env, self.id, &self.directory).await?;
         }
         let found = read(&self.env).await?;
-        let mut faults = if self.adds_rules {
+        let (has_edited, mut faults) = if self.adds_rules {
             self.add_rules(&found, traffic).await
         } else {
-            self.unopened(&found, traffic)
+            (false, self.unopened(&found, traffic))
         };
 
         for (name, error) in &found.unreadable {
@@ -211,7 +219,7 @@ impl HostFirewall {
             }
         }
         if faults.is_empty() {
-            return Ok(());
+            return Ok(has_edited);
         }
         Err(Error::new(
             ErrorKind::Failed(faults.join("; ")),
@@ -220,12 +228,15 @@ impl HostFirewall {
         ))
     }
 
-    /// Returns a text for each firewall that could not be opened.
-    async fn add_rules(&self, found: &Found, traffic: &ClusterTraffic) -> Vec<String> {
+    /// Returns whether it has edited a table, and a text for each firewall that it could not open.
+    async fn add_rules(&self, found: &Found, traffic: &ClusterTraffic) -> (bool, Vec<String>) {
+        let mut has_edited = false;
         let mut results = vec![];
         for filter in &found.filters {
             if !filter.is_delegated && filter.sees(traffic) {
-                results.push((filter.name.as_str(), filter.open(self.id, traffic).await));
+                let edited = filter.open(self.id, traffic).await;
+                has_edited |= matches!(edited, Ok(true));
+                results.push((filter.name.as_str(), edited.map(drop)));
             }
         }
         if let Some(firewalld) = &found.firewalld {
@@ -239,7 +250,7 @@ impl HostFirewall {
                 "{name} denies by default and cannot be opened: {cause}"
             ))
         };
-        results.into_iter().filter_map(fault).collect()
+        (has_edited, results.into_iter().filter_map(fault).collect())
     }
 
     /// Returns a text for each firewall that no administrator seems to have opened.
@@ -265,15 +276,18 @@ async fn close(found: &Found, id: NodeId, directory: &Path) -> Result<()> {
     for filter in &found.filters {
         result = result.and(filter.close(id).await);
     }
-    // A table that cannot be read for want of its program has never been changed.
-    let mut unreadable = found.unreadable.iter().map(|(_, error)| error);
-    if let Some(error) = unreadable.find(|e| !matches!(e.kind, ErrorKind::Unsupported(_))) {
+    if let Some(error) = &found.hides_chains {
         result = result.and(Err(error.clone()));
     }
 
     let record = directory.join(FIREWALLD_RECORD);
-    if let Some(firewalld) = &found.firewalld {
-        result = result.and(firewalld.close(&record).await);
+    if record.exists() {
+        if let Some(firewalld) = &found.firewalld {
+            result = result.and(firewalld.close(&record).await);
+        }
+        if let Some((_, error)) = found.unreadable.iter().find(|(name, _)| name == FIREWALLD) {
+            result = result.and(Err(error.clone()));
+        }
     }
     result?;
     match std::fs::remove_file(&record) {

@@ -15,7 +15,7 @@ use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, Result};
 use std::net::IpAddr;
 
-const FIREWALLD: &str = "firewalld";
+pub(super) const FIREWALLD: &str = "firewalld";
 /// A chain that firewalld has with its iptables backend.
 const FIREWALLD_CHAIN: &str = "INPUT_ZONES";
 
@@ -26,6 +26,8 @@ pub(super) struct Found {
     pub(super) filters: Vec<Filter>,
     /// The name of each firewall that cannot be read, and the reason.
     pub(super) unreadable: Vec<(String, Error)>,
+    /// The error of an unreadable table that may have the chains of a node.
+    pub(super) hides_chains: Option<Error>,
 }
 
 /// A table of iptables or nftables.
@@ -59,12 +61,12 @@ impl Found {
         for table in tables.iter().filter(is_lasting) {
             let name = format!("the nftables table {} {}", table.family, table.name);
             let filter = Filter::of_nftables(env, table, name.clone()).await;
-            found.add(name, filter);
+            found.add(name, filter, table.has_node_chain);
         }
         for family in Family::ALL {
             if iptables::has_legacy_table(family) {
                 let filter = Filter::of_legacy(env, family).await;
-                found.add(iptables::name(Backend::Legacy, family), filter);
+                found.add(iptables::name(Backend::Legacy, family), filter, true);
             }
         }
 
@@ -83,10 +85,16 @@ impl Found {
         found
     }
 
-    fn add(&mut self, name: String, filter: Result<Filter>) {
+    fn add(&mut self, name: String, filter: Result<Filter>, may_have_chains: bool) {
         match filter {
             Ok(filter) => self.filters.push(filter),
-            Err(error) => self.unreadable.push((name, error)),
+            Err(error) => {
+                // A table whose program is missing has never been changed.
+                if may_have_chains && !matches!(error.kind, ErrorKind::Unsupported(_)) {
+                    self.hides_chains = Some(error.clone());
+                }
+                self.unreadable.push((name, error));
+            }
         }
     }
 }
@@ -194,14 +202,15 @@ impl Filter {
         denying.any(|(_, chain)| chain.hook != Some(Hook::Output))
     }
 
-    pub(super) async fn open(&self, id: NodeId, traffic: &ClusterTraffic) -> Result<()> {
+    /// Returns whether the table had to be edited.
+    pub(super) async fn open(&self, id: NodeId, traffic: &ClusterTraffic) -> Result<bool> {
         let wanted = rules::chains(id, traffic, &self.families);
         let edits = edits::open(&self.ruleset, id, &wanted);
         self.edit(&edits).await?;
         if !edits.is_empty() && !self.is_opened() {
             tracing::info!("opened {} for the cluster's traffic", self.name);
         }
-        Ok(())
+        Ok(!edits.is_empty())
     }
 
     pub(super) async fn close(&self, id: NodeId) -> Result<()> {

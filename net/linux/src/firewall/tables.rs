@@ -43,6 +43,7 @@ pub(super) struct Table {
     pub(super) is_owned: bool,
     /// Whether its name and those of its base chains are those that iptables-nft uses.
     pub(super) is_of_iptables: bool,
+    pub(super) has_node_chain: bool,
     /// Changes when the table is replaced, or gains or loses a chain, a policy or a rule.
     digest: u32,
 }
@@ -96,6 +97,7 @@ pub(super) fn list() -> io::Result<Vec<Table>> {
                 ip_families,
                 is_owned: flags & NFT_TABLE_F_OWNER != 0,
                 is_of_iptables: has_names_of_iptables && name == "filter",
+                has_node_chain,
                 digest: digest.finalize(),
             });
         }

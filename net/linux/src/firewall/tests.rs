@@ -181,6 +181,23 @@ fn firewall_that_starts_later_or_reloads_is_opened_at_the_next_sync() {
 }
 
 #[test]
+fn iptables_legacy_that_reloads_right_after_the_edit_is_opened_again() {
+    if !has_iptables() {
+        return;
+    }
+    isolated(async || {
+        let directory = tempfile::tempdir().unwrap();
+        let mut firewall = HostFirewall::new(&Env::real(), NodeId::new(1), directory.path());
+
+        for _ in 0..2 {
+            sh("for step in -F -X '-P FORWARD DROP'; do iptables-legacy -w $step; done");
+            firewall.sync(|| traffic(Mode::Ptp)).await.unwrap();
+            assert_eq!(states().await, [FirewallState::Opened]);
+        }
+    });
+}
+
+#[test]
 fn two_nodes_open_one_firewall_and_then_change_nothing() {
     if !has_iptables() {
         return;
