@@ -125,6 +125,9 @@ pub(crate) fn configure(
     b = b.with_cluster_network(net.shared());
     b = with(b, net.mtu, Builder::with_mtu);
     b = with(b, net.nodeport_addresses, Builder::with_node_port_addresses);
+    if net.disable_firewall_rules {
+        b = b.without_firewall_rules();
+    }
     b = with(b, net.cni_conf_dir, Builder::with_cni_conf_dir);
     b = with(b, net.cni_timeout, Builder::with_cni_timeout);
     b = net.cni_bin_dir.iter().fold(b, Builder::with_cni_bin_dir);

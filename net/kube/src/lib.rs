@@ -10,6 +10,7 @@
 //! - [`Ranges`] passes the node's podCIDRs and the service CIDRs to a
 //!   [`luthier_net::NetworkPlugin`].
 //! - [`Routes`] passes the other nodes to a [`luthier_net::Overlay`].
+//! - [`NodeConditions`] reports the faults of a node's network as conditions of its Node.
 //!
 //! The following program proxies node ports in userspace:
 //!
@@ -37,6 +38,7 @@
 //! and from then on deltas.
 
 mod compat;
+mod conditions;
 mod dns;
 mod endpoints;
 mod health;
@@ -50,6 +52,7 @@ mod tracker;
 
 #[allow(deprecated)]
 pub use compat::Feed;
+pub use conditions::NodeConditions;
 pub use dns::DnsRecords;
 pub use load_balancer::{AddressPool, Announcements, LoadBalancers};
 pub use nodes::{Ranges, Routes};

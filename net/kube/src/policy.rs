@@ -9,6 +9,7 @@ mod unenforced;
 
 pub use unenforced::UnenforcedPolicies;
 
+use crate::conditions::NodeConditions;
 use crate::sync::lock;
 use async_trait::async_trait;
 use enforcer::Enforcer;
@@ -18,7 +19,7 @@ use luthier_env::Env;
 use luthier_kube::Informers;
 use luthier_net::{Error, NetworkPlugin, PolicyDataplane, Wrapped};
 use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
-use unenforced::Condition;
+use unenforced::condition;
 
 const VERIFY_PERIOD: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -63,7 +64,7 @@ pub enum PolicyKey {
 #[derive(Debug)]
 pub struct Policies {
     enforcer: Arc<Enforcer>,
-    condition: Condition,
+    condition: NodeConditions,
 }
 
 impl Policies {
@@ -76,7 +77,7 @@ impl Policies {
     ) -> Self {
         let node = node.into();
         Self {
-            condition: Condition::new(informers, &node, None),
+            condition: condition(informers, &node, None),
             enforcer: Arc::new(Enforcer::new(env, informers, node, dataplane)),
         }
     }
@@ -142,7 +143,7 @@ impl ControlLoop for Policies {
             Some((vec![PolicyKey::Policies], changes))
         }));
         sources.once(PolicyKey::Policies);
-        self.condition.watch(sources);
+        self.condition.watch(sources, PolicyKey::Condition);
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &PolicyKey) -> Result<Next, Error> {

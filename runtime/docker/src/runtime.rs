@@ -50,6 +50,18 @@ impl DockerRuntime {
             engine
                 .spawn("docker firewall", engine.clone().keep_firewall_open())
                 .detach();
+        } else {
+            let remove = |engine: &Engine| {
+                let recorded = engine::installation(&engine.options.directory)?;
+                if recorded.is_some_and(|recorded| recorded.has_firewall_rules) {
+                    firewall::sync(&engine.options.owner, &[])?;
+                }
+                Ok(())
+            };
+            let subject = "the firewall rules of an earlier run";
+            if let Err(error) = engine.blocking("remove", subject, remove).await {
+                tracing::warn!("{}", luthier_env::error_chain(&error));
+            }
         }
         Ok(Self(engine))
     }

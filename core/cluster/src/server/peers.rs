@@ -94,6 +94,12 @@ pub(crate) fn address(dir: &Path) -> Option<IpAddr> {
     Some(recorded_address(&dir.join(ADDRESS_FILE))?.ip())
 }
 
+/// Returns the peer port, if it has been opened.
+#[cfg(all(feature = "worker", feature = "net-linux"))]
+pub(crate) fn port(dir: &Path) -> Option<u16> {
+    Some(recorded_address(&dir.join(ADDRESS_FILE))?.port())
+}
+
 fn recorded_address(file: &Path) -> Option<SocketAddr> {
     fs::read_to_string(file).ok()?.parse().ok()
 }

@@ -353,6 +353,13 @@ impl Builder {
         self
     }
 
+    /// Leaves the machine's firewall alone. By default a built-in pod network adds the rules that
+    /// let the cluster's traffic through Docker's rules, ufw, firewalld and others.
+    pub fn without_firewall_rules(mut self) -> Self {
+        self.settings.no_firewall_rules = true;
+        self
+    }
+
     /// Sets the directory with the network configuration for [`NetworkKind::Cni`]. The default is
     /// `/etc/cni/net.d`.
     pub fn with_cni_conf_dir(mut self, dir: impl Into<PathBuf>) -> Self {

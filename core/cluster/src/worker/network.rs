@@ -7,10 +7,14 @@ mod cni;
 mod cri;
 #[cfg(feature = "net-linux")]
 mod dns;
+#[cfg(feature = "net-linux")]
+mod faults;
 #[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
 mod linux;
 #[cfg(feature = "net-linux")]
 mod overlay;
+#[cfg(feature = "net-linux")]
+mod traffic;
 #[cfg(feature = "net-linux")]
 mod uplink;
 
@@ -26,7 +30,7 @@ use super::{
 use crate::{Error, ErrorKind, error::Wording};
 use luthier_core::{Options, Runner};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
-use luthier_net_kube::{Announcements, Ranges, Services, UnenforcedPolicies};
+use luthier_net_kube::{Announcements, NodeConditions, Ranges, Services, UnenforcedPolicies};
 use std::{
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -41,6 +45,9 @@ const CNI_DIRECTORY: &str = "cni";
 /// The valid MTUs: from the size that every IPv4 host accepts to a veth's maximum.
 const MTU_BYTES: RangeInclusive<u32> = 576..=65_535;
 const MIN_IPV6_MTU_BYTES: u32 = 1280;
+/// The conditions that a Node has while its pod network does not work in full.
+const DATAPLANE_UNAVAILABLE: &str = "DataplaneUnavailable";
+const FIREWALL_BLOCKS_PODS: &str = "FirewallBlocksPods";
 const ATTACHABLE_RUNTIME: &str = "a runtime with `NetworkOwner::Agent`, or `RuntimeKind::Oci`";
 
 #[derive(Debug)]
@@ -205,6 +212,8 @@ impl Network {
         let mut runner = Runner::new(env.clone());
         #[cfg(feature = "cri")]
         let listener = cri::listen(cx)?;
+        let conditions = NodeConditions::new(&cx.informers, &cx.name);
+        let mut failure = None;
         let pods = match &settings.network {
             Some(Choice::Own(plugin)) => {
                 remove_stale_network(cx).await;
@@ -228,7 +237,12 @@ impl Network {
                 };
                 let started = match obstacle(settings, kind, attachment) {
                     Some(why) => Err(why),
-                    None => linux::start(cx, kind, &addresses, &mut runner).await?,
+                    None => {
+                        let started = linux::start(cx, kind, &addresses, &conditions, &mut runner);
+                        started
+                            .await?
+                            .inspect_err(|why| failure = Some(why.clone()))
+                    }
                 };
                 let note = |why: &String| {
                     settings.note(format!(
@@ -244,6 +258,12 @@ impl Network {
         if pods.is_none() {
             remove_stale_network(cx).await;
         }
+        if !pods.as_ref().is_some_and(|pods| pods.is_built_in) {
+            let message = failure.map(|why| format!("pods share the machine's network: {why}"));
+            conditions.report(DATAPLANE_UNAVAILABLE, "NoPodNetwork", message);
+            conditions.report(FIREWALL_BLOCKS_PODS, "", None);
+        }
+        runner.add(conditions, Options::default());
         let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
         let userspace = || {
             let is_wanted = !cx.network.no_proxy;

@@ -130,10 +130,8 @@ async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
             )
         }));
     }
-    let mut options = DockerOptions::new(cx.data.id(), cx.data.join(DOCKER_DIR))
-        .with_endpoint(endpoint)
-        .with_pod_interfaces(format!("l{}", cx.data.id()))
-        .with_pod_interfaces(format!("luthier{}", cx.data.id()));
+    let mut options =
+        DockerOptions::new(cx.data.id(), cx.data.join(DOCKER_DIR)).with_endpoint(endpoint);
     if let Some(image) = &cx.settings.pause_image {
         options = options.with_pause_image(image);
     }

@@ -106,6 +106,7 @@ pub(super) struct Settings {
     pub(super) dataplane: Option<Arc<dyn ServiceDataplane>>,
     pub(super) cluster_dns: Option<IpAddr>,
     pub(super) cluster_network: Option<ClusterNetwork>,
+    pub(super) no_firewall_rules: bool,
     pub(super) mtu: Option<u32>,
     pub(super) node_port_addresses: Option<luthier_net_kube::NodePortAddresses>,
     pub(super) cni_conf_dir: Option<PathBuf>,

@@ -36,6 +36,9 @@ pub(crate) struct NetworkArgs {
     /// Leave NetworkPolicies to another program. On a server, saved in the cluster
     #[arg(long)]
     disable_network_policy: bool,
+    /// Leave this machine's firewall alone, instead of opening it for the cluster's traffic
+    #[arg(long)]
+    pub(crate) disable_firewall_rules: bool,
     /// IP addresses of the cluster DNS, comma-separated, one per IP family. A server's value is
     /// saved in the cluster [default: the tenth address of each Service range]
     #[arg(long, value_name = "IP", value_parser = dns_address, value_delimiter = ',')]

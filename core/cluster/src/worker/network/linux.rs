@@ -1,7 +1,10 @@
 //! The built-in pod networks: the attachment of pods, and the loops around it.
 
 use super::{
-    Context, DIRECTORY, NetworkKind, PodNetwork, cni, dns, kind_error, overlay, uplink::Uplink,
+    Context, DIRECTORY, NetworkKind, PodNetwork, cni, dns,
+    faults::{self, Dataplanes},
+    kind_error, overlay,
+    uplink::Uplink,
 };
 use crate::{DataDir, Error, ErrorKind, data_dir::explain};
 use ipnet::IpNet;
@@ -10,9 +13,9 @@ use luthier_core::{Options, Runner};
 use luthier_env::Env;
 use luthier_net::{NetworkPlugin, NodeRanges, ServiceDataplane, UserspaceProxy};
 use luthier_net_dns::Zone;
-use luthier_net_kube::{Announcements, DnsRecords, Policies, Ranges};
+use luthier_net_kube::{Announcements, DnsRecords, NodeConditions, Policies, Ranges};
 use luthier_net_linux::{
-    LinkAnnouncer, Mode, Nft, NftPolicies, NftServices, NodeId, PodNetwork as Engine,
+    HostFirewall, LinkAnnouncer, Mode, Nft, NftPolicies, NftServices, NodeId, PodNetwork as Engine,
     PodNetworkOptions, Vxlan,
 };
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -28,6 +31,9 @@ pub(super) struct Opened {
     pub(super) nft: Option<Nft>,
     pub(super) dns_addresses: Vec<IpAddr>,
     id: NodeId,
+    mode: Mode,
+    /// What pods lack if `nft` is missing, and why it is.
+    without_nft: Option<String>,
     overlay: overlay::Chosen,
 }
 
@@ -39,6 +45,7 @@ pub(super) async fn start(
     cx: &Context,
     kind: NetworkKind,
     addresses: &[IpAddr],
+    conditions: &NodeConditions,
     runner: &mut Runner,
 ) -> Result<Result<PodNetwork, String>, Error> {
     let zone = Zone::new(&cx.access.domain).map_err(|e| Error::caused(ErrorKind::Config, &e))?;
@@ -63,7 +70,7 @@ pub(super) async fn start(
             return Err(kind_error(kind, ErrorKind::Network, &e));
         }
     };
-    let mut network = match add_loops(cx, kind, &opened, addresses, runner).await {
+    let mut network = match add_loops(cx, kind, &opened, addresses, conditions, runner).await {
         Ok(network) => network,
         Err(e) => {
             if !inherited {
@@ -92,6 +99,7 @@ async fn add_loops(
     kind: NetworkKind,
     opened: &Opened,
     addresses: &[IpAddr],
+    conditions: &NodeConditions,
     runner: &mut Runner,
 ) -> luthier_net::Result<PodNetwork> {
     let (env, informers, name) = (&cx.env, &cx.informers, &cx.name);
@@ -102,6 +110,10 @@ async fn add_loops(
     };
     let mut ranges = Ranges::new(informers, name, plugin.clone());
 
+    let mut dataplanes = Dataplanes {
+        without_nft: opened.without_nft.clone(),
+        ..Dataplanes::default()
+    };
     let is_served_elsewhere = cx.settings.dataplane.is_some() || cx.network.no_proxy;
     let dataplane: Option<Arc<dyn ServiceDataplane>> = match &opened.nft {
         Some(nft) if is_served_elsewhere => {
@@ -111,6 +123,10 @@ async fn add_loops(
         Some(nft) => {
             let kernel = NftServices::open(env, nft.clone(), opened.id, addresses.to_vec());
             let kernel = Arc::new(kernel?);
+            if let Err(error) = kernel.check().await {
+                cx.settings.note(faults::services_fault(&error));
+            }
+            dataplanes.services = Some(kernel.clone());
             set_ranges(kernel.clone(), opened.engine.ranges()).await?;
             let consumer = kernel.clone();
             ranges = ranges.with_consumer(move |ranges| set_ranges(consumer.clone(), ranges));
@@ -151,6 +167,7 @@ async fn add_loops(
     match (&opened.nft, unenforced) {
         (Some(nft), None) => {
             let kernel = Arc::new(NftPolicies::open(env, nft.clone(), opened.id)?);
+            dataplanes.policies = Some(kernel.clone());
             let policies = Policies::new(env, informers, name, kernel)
                 .with_state_dir(cx.data.join(DIRECTORY).join(POLICY_DIRECTORY))?
                 .with_cluster_dns(opened.dns_addresses.clone());
@@ -160,6 +177,17 @@ async fn add_loops(
         (Some(nft), Some(_)) => NftPolicies::purge(nft, opened.id).await?,
         (None, _) => {}
     }
+    let engine = opened.engine.clone();
+    let plugin = faults::add(
+        cx,
+        opened.id,
+        opened.mode,
+        engine,
+        dataplanes,
+        plugin,
+        conditions,
+        runner,
+    );
     Ok(PodNetwork {
         plugin,
         dataplane,
@@ -205,17 +233,20 @@ async fn open(cx: &Context, kind: NetworkKind, id: NodeId) -> luthier_net::Resul
         .with_service_ranges(services)
         .with_dns_addresses(dns_addresses.clone());
     let engine = Engine::open(&cx.env, options).await?;
-    if let Err(why) = &nft {
-        cx.settings.note(format!(
+    let without_nft = nft.as_ref().err().map(|why| {
+        format!(
             "without nft the userspace proxy serves Services, and pods have no host ports, no \
              masquerading and no NetworkPolicy ({why})"
-        ));
-    }
+        )
+    });
+    without_nft.iter().for_each(|note| cx.settings.note(note));
     Ok(Opened {
         engine,
         nft: nft.ok(),
         dns_addresses,
         id,
+        mode,
+        without_nft,
         overlay,
     })
 }
@@ -254,7 +285,7 @@ fn node_id(data: &DataDir) -> Result<NodeId, Error> {
     })
 }
 
-/// Removes the node's interfaces, routes and tables, and restores the sysctls.
+/// Removes the node's interfaces, routes, tables and firewall rules, and restores the sysctls.
 pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
     let directory = data.join(DIRECTORY);
     let mut result = cni::purge(env, data).await;
@@ -263,6 +294,7 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
         .map_err(|e| explain(&directory, &e))?
     {
         let id = node_id(data)?;
+        result = result.and(HostFirewall::purge(env, id, &directory).await);
         let mut options = PodNetworkOptions::new(id, directory);
         let nft = usable_nft(env).await.ok();
         if let Some(nft) = &nft {

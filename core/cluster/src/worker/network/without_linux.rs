@@ -4,12 +4,14 @@ use super::{Context, DIRECTORY, NetworkKind, PodNetwork};
 use crate::{DataDir, Error, ErrorKind};
 use luthier_core::Runner;
 use luthier_env::Env;
+use luthier_net_kube::NodeConditions;
 use std::net::IpAddr;
 
 pub(super) async fn start(
     _: &Context,
     _: NetworkKind,
     _: &[IpAddr],
+    _: &NodeConditions,
     _: &mut Runner,
 ) -> Result<Result<PodNetwork, String>, Error> {
     Ok(Err("it is not compiled in".to_owned()))

@@ -6,14 +6,7 @@ use luthier_lab::{Daemon, Image, Registry, manual::block};
 
 #[test]
 fn examples_for_one_node_work_as_written() {
-    let programs = [
-        "busybox",
-        "curl",
-        "docker-registry",
-        "iptables",
-        "nginx",
-        "openssl",
-    ];
+    let programs = ["busybox", "curl", "docker-registry", "nginx", "openssl"];
     let Some(machines) = Machines::new(&programs) else {
         return;
     };
@@ -28,7 +21,6 @@ fn examples_for_one_node_work_as_written() {
     health_checks_and_the_store_respond(&a);
     host_program_logs(&a);
     service_map_lists_the_pod(&a);
-    firewall_rules_let_pods_through(&a);
     image_is_imported_listed_and_removed(&a);
     claim_gets_a_directory(&a);
     refused_pod_names_the_field(&a);
@@ -75,20 +67,6 @@ fn service_map_lists_the_pod(a: &Machine<'_>) {
     let pod = a.sh("kubectl get pods -l app=web -o jsonpath={.items[0].status.podIP}");
     let map = a.run(&block("list-endpoints"));
     assert!(map.contains(&format!("{pod} . 80")), "{map}");
-}
-
-fn firewall_rules_let_pods_through(a: &Machine<'_>) {
-    // The pod's connection to its own Service is forwarded by the node.
-    let fetch = |seconds: u32| {
-        a.sh(&format!(
-            "ip=$(kubectl get service web -o jsonpath={{.spec.clusterIP}})
-            kubectl exec deployment/web -- timeout {seconds} wget -qO- $ip || echo blocked"
-        ))
-    };
-    a.sh("iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER");
-    assert_eq!(fetch(1), "blocked\n");
-    a.run(&block("docker-firewall"));
-    assert_eq!(fetch(60), "Welcome");
 }
 
 fn image_is_imported_listed_and_removed(a: &Machine<'_>) {

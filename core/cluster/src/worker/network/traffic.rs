@@ -1,0 +1,249 @@
+//! Derives the traffic that the machine's firewall must let through from the cluster's objects.
+
+use super::Context;
+use futures::{
+    FutureExt, StreamExt,
+    stream::{self, BoxStream},
+};
+use k8s_openapi::api::{
+    core::v1::{Node, Service},
+    discovery::v1::EndpointSlice,
+};
+use luthier_kube::{ObjectKey, Objects};
+use luthier_net::{NodeRanges, Protocol};
+use luthier_net_linux::{ClusterTraffic, Mode};
+use std::{collections::BTreeSet, net::IpAddr};
+
+/// The slice that lists the API servers.
+const API_SERVERS: (&str, &str) = ("default", "kubernetes");
+const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
+
+/// The caches from which a node's [`ClusterTraffic`] is derived.
+pub(super) struct TrafficSource {
+    node: ObjectKey,
+    nodes: Objects<Node>,
+    services: Objects<Service>,
+    slices: Objects<EndpointSlice>,
+    /// Yields an item when a Service or a slice has changed.
+    changes: BoxStream<'static, ()>,
+    /// The traffic without any Service.
+    base: ClusterTraffic,
+    /// The traffic with all Services, and the node's addresses for which it was derived.
+    cached: Option<(BTreeSet<IpAddr>, ClusterTraffic)>,
+    #[cfg(feature = "server")]
+    data: crate::DataDir,
+}
+
+impl TrafficSource {
+    pub(super) fn new(cx: &Context, mode: Mode, has_userspace_proxy: bool) -> Self {
+        let mut base = ClusterTraffic::new(mode, NodeRanges::default());
+        base.has_userspace_proxy = has_userspace_proxy;
+        let is_in_server = cx.access.certificates.connection().is_none();
+        if is_in_server && let Some(api) = cx.access.api {
+            base.member_ports.insert((Protocol::Tcp, api.port()));
+        }
+
+        let services = cx.informers.all::<Service>();
+        let slices = cx.informers.all::<EndpointSlice>();
+        let changes = stream::select(services.subscribe().map(drop), slices.subscribe().map(drop));
+        Self {
+            node: ObjectKey::new("", &cx.name),
+            nodes: cx.informers.all(),
+            services,
+            slices,
+            changes: changes.boxed(),
+            base,
+            cached: None,
+            #[cfg(feature = "server")]
+            data: cx.data.clone(),
+        }
+    }
+
+    /// Waits until the caches are filled.
+    pub(super) fn ready(&self) -> impl Future<Output = ()> + Send + use<> {
+        let all = [
+            self.nodes.ready(),
+            self.services.ready(),
+            self.slices.ready(),
+        ];
+        futures::future::join_all(all).map(drop)
+    }
+
+    /// Takes the pending changes of the caches.
+    pub(super) fn catch_up(&mut self) {
+        while self.changes.next().now_or_never().flatten().is_some() {
+            self.cached = None;
+        }
+    }
+
+    pub(super) fn traffic(&mut self, ranges: NodeRanges) -> ClusterTraffic {
+        let node = self.nodes.get(&self.node);
+        let status = node.as_ref().and_then(|node| node.status.as_ref());
+        let addresses = status
+            .iter()
+            .flat_map(|status| status.addresses.iter().flatten());
+        let own = BTreeSet::from_iter(addresses.filter_map(|a| a.address.parse().ok()));
+
+        let cached = self
+            .cached
+            .take()
+            .filter(|(addresses, _)| *addresses == own);
+        let cached = cached.unwrap_or_else(|| {
+            let mut traffic = self.base.clone();
+            for service in self.services.list() {
+                add_service(&mut traffic, &service);
+            }
+            for slice in self.slices.list() {
+                add_slice(&mut traffic, &slice, &own);
+            }
+            (own, traffic)
+        });
+        let mut traffic = self.cached.insert(cached).1.clone();
+
+        traffic.ranges = ranges;
+        let endpoints = status.and_then(|status| status.daemon_endpoints.as_ref());
+        let kubelet = endpoints.and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());
+        traffic
+            .member_ports
+            .extend(port(None, kubelet.map(|kubelet| kubelet.port)));
+        #[cfg(feature = "server")]
+        if let Some(raft) = crate::server::peers::port(self.data.path()) {
+            traffic.member_ports.insert((Protocol::Tcp, raft));
+        }
+        traffic
+    }
+}
+
+/// Adds the ports on which the node itself listens for a Service. All others are translated.
+fn add_service(traffic: &mut ClusterTraffic, service: &Service) {
+    let Some(spec) = &service.spec else {
+        return;
+    };
+    traffic
+        .public_ports
+        .extend(port(None, spec.health_check_node_port));
+    if !traffic.has_userspace_proxy {
+        return;
+    }
+
+    // Not a load balancer's ports: a tenant could name any port of the machine there.
+    let ports = spec.ports.iter().flatten();
+    let ports = ports.filter_map(|served| port(served.protocol.as_deref(), served.node_port));
+    traffic.public_ports.extend(ports);
+}
+
+/// Adds the endpoints that are not in a pod range.
+fn add_slice(traffic: &mut ClusterTraffic, slice: &EndpointSlice, own: &BTreeSet<IpAddr>) {
+    let (namespace, name) = (&slice.metadata.namespace, &slice.metadata.name);
+    let lists_servers = namespace.as_deref().zip(name.as_deref()) == Some(API_SERVERS);
+    let labels = slice.metadata.labels.as_ref();
+    let manager = labels.and_then(|labels| labels.get(MANAGED_BY));
+    let is_of_pods = manager.is_some_and(|manager| manager == SLICE_CONTROLLER);
+
+    for endpoint in slice.endpoints.iter().flatten() {
+        let first = endpoint.addresses.first();
+        let Some(address) = first.and_then(|text| text.parse::<IpAddr>().ok()) else {
+            continue;
+        };
+        if own.contains(&address) {
+            // A slice that a user wrote could name any port of the machine.
+            if !lists_servers && !is_of_pods {
+                continue;
+            }
+            let ports = slice.ports.iter().flatten();
+            let ports = ports.filter_map(|served| port(served.protocol.as_deref(), served.port));
+            traffic.endpoint_ports.extend(ports);
+        } else if lists_servers {
+            traffic.servers.insert(address);
+        } else if endpoint.target_ref.is_none() {
+            traffic.external_endpoints.insert(address);
+        }
+    }
+}
+
+fn port(protocol: Option<&str>, number: Option<i32>) -> Option<(Protocol, u16)> {
+    let protocol = match protocol {
+        None | Some("TCP") => Protocol::Tcp,
+        Some("UDP") => Protocol::Udp,
+        Some("SCTP") => Protocol::Sctp,
+        Some(_) => return None,
+    };
+    let number = u16::try_from(number?).ok().filter(|number| *number != 0)?;
+    Some((protocol, number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    fn empty() -> ClusterTraffic {
+        ClusterTraffic::new(Mode::Ptp, NodeRanges::default())
+    }
+
+    #[test]
+    fn node_ports_are_public_only_with_the_userspace_proxy() {
+        let ports = json!([{ "port": 53, "nodePort": 30053, "protocol": "UDP" }]);
+        let spec = json!({ "type": "LoadBalancer", "healthCheckNodePort": 31000, "ports": ports });
+        let service = from_value(json!({ "spec": spec })).unwrap();
+        let mut traffic = empty();
+
+        add_service(&mut traffic, &service);
+        assert_eq!(traffic.public_ports, [(Protocol::Tcp, 31000)].into());
+
+        traffic.has_userspace_proxy = true;
+        add_service(&mut traffic, &service);
+        let all = [(Protocol::Tcp, 31000), (Protocol::Udp, 30053)];
+        assert_eq!(traffic.public_ports, all.into());
+    }
+
+    #[test]
+    fn endpoints_are_told_apart_as_own_servers_and_external() {
+        let slice = |name: &str, other: &str, port: u16| {
+            let pod = json!({ "addresses": ["10.42.0.2"], "targetRef": { "kind": "Pod" } });
+            let mut endpoints = vec![json!({ "addresses": ["192.0.2.1"] })];
+            endpoints.push(json!({ "addresses": [other] }));
+            endpoints.extend((name != "kubernetes").then_some(pod));
+            let manager = if name == "exporter" {
+                SLICE_CONTROLLER
+            } else {
+                "user"
+            };
+            let labels = json!({ MANAGED_BY: manager });
+            from_value(json!({
+                "metadata": { "namespace": "default", "name": name, "labels": labels },
+                "addressType": "IPv4",
+                "endpoints": endpoints,
+                "ports": [{ "port": port }],
+            }))
+        };
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let own = [ip("192.0.2.1")].into();
+        let mut traffic = empty();
+
+        add_slice(
+            &mut traffic,
+            &slice("kubernetes", "192.0.2.2", 6443).unwrap(),
+            &own,
+        );
+        add_slice(
+            &mut traffic,
+            &slice("database", "192.0.2.3", 5432).unwrap(),
+            &own,
+        );
+
+        add_slice(
+            &mut traffic,
+            &slice("exporter", "192.0.2.1", 9100).unwrap(),
+            &own,
+        );
+
+        assert_eq!(traffic.servers, [ip("192.0.2.2")].into());
+        assert_eq!(traffic.external_endpoints, [ip("192.0.2.3")].into());
+        assert_eq!(
+            traffic.endpoint_ports,
+            [(Protocol::Tcp, 6443), (Protocol::Tcp, 9100)].into()
+        );
+    }
+}
