@@ -50,7 +50,7 @@ pub(crate) fn plan<'a>(
     let covered: Vec<_> = mounts.iter().map(|m| m.container_path.clone()).collect();
     let mut targets = BTreeSet::new();
     for path in paths {
-        let target = layers.resolve(Path::new(path), &covered);
+        let target = layers.resolve_target(Path::new(path), &covered);
         let target = target.map_err(|e| fault(Path::new(path), e))?;
         if !is_system_path(&target) && !covered.iter().any(|mount| target.starts_with(mount)) {
             targets.insert(target);

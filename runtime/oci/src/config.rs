@@ -7,7 +7,7 @@ use crate::{
 };
 use luthier_runtime::{ImageFailure, ImageReference};
 use regex::Regex;
-use serde::{Deserialize, de::IgnoredAny};
+use serde::{Deserialize, Deserializer, de::IgnoredAny};
 use std::collections::BTreeMap;
 
 /// The maximum number of layers. One overlayfs mount takes 500.
@@ -45,6 +45,7 @@ pub(crate) struct ExecutionConfig {
     pub(crate) working_dir: String,
     pub(crate) stop_signal: String,
     /// The `VOLUME` paths.
+    #[serde(deserialize_with = "object_or_empty")]
     pub(crate) volumes: BTreeMap<String, IgnoredAny>,
 }
 
@@ -153,6 +154,25 @@ impl ImageConfig {
     }
 }
 
+/// Earlier releases stored images whose `Volumes` has another type, and those must still run.
+fn object_or_empty<'a, D: Deserializer<'a>>(
+    from: D,
+) -> Result<BTreeMap<String, IgnoredAny>, D::Error> {
+    Ok(BTreeMap::deserialize(from).unwrap_or_default())
+}
+
 fn malformed(why: impl std::fmt::Display) -> ImageError {
     ImageError::invalid(format!("malformed configuration: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_of_another_type_are_refused_in_a_new_image_and_ignored_in_a_stored_one() {
+        let text = br#"{"config":{"Volumes":["/data"]}}"#;
+        assert!(ImageConfig::read_new(text).is_err());
+        assert!(ImageConfig::read(text).unwrap().config.volumes.is_empty());
+    }
 }

@@ -13,13 +13,16 @@
 use serde::{
     Deserialize, Deserializer,
     de::{
-        DeserializeOwned, Error as _, IntoDeserializer, MapAccess, Visitor,
+        DeserializeOwned, Error as _, IntoDeserializer, MapAccess, SeqAccess, Visitor,
         value::{MapDeserializer, SeqDeserializer},
     },
     forward_to_deserialize_any,
 };
 use serde_json::{Error, Result, value::RawValue};
 use std::{collections::BTreeMap, fmt};
+
+/// The maximum length of a list or an object. `{}` has two bytes, and may decode to hundreds.
+const MAX_ITEMS: usize = 1 << 16;
 
 /// Decodes a whole document.
 pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
@@ -89,6 +92,7 @@ impl<'a> Values<'a> {
         let mut all = Vec::new();
         for value in self.0.iter().filter(|value| !is_null(value)) {
             all.extend(parse::<Members<'a>>(value)?.0);
+            check_length::<Error>(all.len())?;
         }
         Ok(all)
     }
@@ -125,7 +129,7 @@ impl<'a> Deserializer<'a> for Values<'a> {
     }
 
     fn deserialize_seq<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value> {
-        let items: Vec<&RawValue> = self.since_last_null().last()?;
+        let Items(items) = self.since_last_null().last::<Items<'a>>()?;
         let items = items.into_iter().map(|item| Values(vec![item]));
         visitor.visit_seq(SeqDeserializer::<_, Error>::new(items))
     }
@@ -194,9 +198,43 @@ impl<'a> Visitor<'a> for Members<'a> {
     fn visit_map<A: MapAccess<'a>>(mut self, mut map: A) -> std::result::Result<Self, A::Error> {
         while let Some(member) = map.next_entry()? {
             self.0.push(member);
+            check_length::<A::Error>(self.0.len())?;
         }
         Ok(self)
     }
+}
+
+/// The items of a list.
+#[derive(Default)]
+struct Items<'a>(Vec<&'a RawValue>);
+
+impl<'a> Deserialize<'a> for Items<'a> {
+    fn deserialize<D: Deserializer<'a>>(from: D) -> std::result::Result<Self, D::Error> {
+        from.deserialize_seq(Self(Vec::new()))
+    }
+}
+
+impl<'a> Visitor<'a> for Items<'a> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(mut self, mut list: A) -> std::result::Result<Self, A::Error> {
+        while let Some(item) = list.next_element()? {
+            self.0.push(item);
+            check_length::<A::Error>(self.0.len())?;
+        }
+        Ok(self)
+    }
+}
+
+fn check_length<E: serde::de::Error>(length: usize) -> std::result::Result<(), E> {
+    if length > MAX_ITEMS {
+        return Err(E::custom(format_args!("over {MAX_ITEMS} items")));
+    }
+    Ok(())
 }
 
 /// Decodes one value. An error quotes it, because its line and column are not the document's.
@@ -263,6 +301,17 @@ mod tests {
         ] {
             let expected: Sample = serde_json::from_str(plain).unwrap();
             assert_eq!(from_slice::<Sample>(odd).unwrap(), expected, "{plain}");
+        }
+    }
+
+    #[test]
+    fn long_list_or_object_is_rejected() {
+        for text in [
+            format!(r#"{{"list":[{}null]}}"#, "null,".repeat(MAX_ITEMS)),
+            format!(r#"{{{}"x":0}}"#, r#""x":0,"#.repeat(MAX_ITEMS)),
+        ] {
+            let error = from_slice::<Sample>(text.as_bytes()).unwrap_err();
+            assert!(error.to_string().contains("over 65536 items"), "{error}");
         }
     }
 

@@ -29,8 +29,7 @@ impl Identity {
         group: &str,
     ) -> Result<Self, String> {
         let (user, image_group) = match image.split_once(':') {
-            // For containerd, an empty group is not the user's own
-            Some((user, "")) => (user, Some("0")),
+            Some((user, "")) => (user, None),
             Some((user, group)) => (user, Some(group)),
             None => (image, None),
         };
@@ -135,8 +134,7 @@ mod tests {
         let web = (33, 34, vec![34, 50], "/var/www".to_owned());
         assert_eq!(find(&unset, ""), Ok((0, 0, vec![0], "/root".into())));
         assert_eq!(find(&unset, "web"), Ok(web.clone()));
-        let in_root_group = (33, 0, vec![0, 50], "/var/www".to_owned());
-        assert_eq!(find(&unset, "web:"), Ok(in_root_group));
+        assert_eq!(find(&unset, "web:"), Ok(web.clone()));
         assert_eq!(find(&unset, "33"), Ok(web));
         assert_eq!(
             find(&unset, "1000:www"),

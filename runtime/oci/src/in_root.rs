@@ -17,7 +17,9 @@ const MAX_ATTEMPTS: usize = 64;
 
 /// Creates a directory and its parents.
 pub(crate) fn create_dir_in_root(root: &Path, path: &Path) -> io::Result<()> {
-    let parts = (path.components()).filter(|part| matches!(part, Component::Normal(_)));
+    let is_step =
+        |part: &Component<'_>| matches!(part, Component::Normal(_) | Component::ParentDir);
+    let parts = path.components().filter(is_step);
     let path: PathBuf = parts.collect();
     // A volume may be a FIFO, whose opening would wait
     let flags = OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;

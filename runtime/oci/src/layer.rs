@@ -158,7 +158,12 @@ impl Unpacker<'_> {
             }
             // overlayfs takes this device for a whiteout
             Kind::CharDevice if header.device == (0, 0) => return self.hide(path),
-            Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => inode::create_node(&at, header)?,
+            Kind::CharDevice | Kind::BlockDevice => match inode::create_node(&at, header) {
+                // No device can be created in a user namespace, and containerd skips them there
+                Err(e) if e.kind() == ErrorKind::PermissionDenied => return Ok(()),
+                other => other?,
+            },
+            Kind::Fifo => inode::create_node(&at, header)?,
             Kind::Other(flag) => {
                 let why = format!(
                     "entries of type '{}' are not supported",

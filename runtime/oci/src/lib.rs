@@ -73,6 +73,7 @@
 //! | manifests kept in memory; the oldest are dropped | 1,024 in 16 MiB |
 //! | redirects; nested indexes; layers; nested directories | 10; 4; 256; 256 |
 //! | `VOLUME` paths, checked when a container is created | 256 |
+//! | items of one JSON list or object | 65,536 |
 //! | zstd window | 128 MiB |
 //! | free disk space, checked every 32 MiB written | at least 128 MiB |
 

@@ -89,13 +89,11 @@ impl Document {
         }
         match (fields.manifests, fields.config) {
             (Some(entries), None) => Ok(Self::Index(entries)),
-            (entries, Some(config)) if entries.as_ref().is_none_or(Vec::is_empty) => {
-                Ok(Self::Manifest(Box::new(Manifest {
-                    config,
-                    layers: fields.layers.unwrap_or_default(),
-                    has_listed_platform: false,
-                })))
-            }
+            (None, Some(config)) => Ok(Self::Manifest(Box::new(Manifest {
+                config,
+                layers: fields.layers.unwrap_or_default(),
+                has_listed_platform: false,
+            }))),
             _ => Err(ImageError::invalid(
                 "malformed manifest: expected either `manifests` or `config`",
             )),

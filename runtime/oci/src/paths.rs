@@ -74,7 +74,7 @@ impl Layers {
         for volume in volumes {
             let (source, target) = (volume.host_path.display(), volume.container_path.display());
             let fail = |why: String| format!("mount {source} at {target}: {why}");
-            let at = self.resolve(&volume.container_path, &covered);
+            let at = self.resolve_target(&volume.container_path, &covered);
             let at = at.map_err(|e| fail(e.to_string()))?;
             if is_reserved(&at) && !is_dev_of_node(&volume.host_path, &at) {
                 let at = at.display();
@@ -102,8 +102,18 @@ impl Layers {
         Ok(())
     }
 
+    /// Resolves the target of a mount, which `config.json` must be able to hold.
+    pub(crate) fn resolve_target(&self, path: &Path, covered: &[PathBuf]) -> io::Result<PathBuf> {
+        let target = self.resolve(path, covered)?;
+        if target.to_str().is_none() {
+            let why = format!("a link of the image leads to {target:?}, which is not UTF-8");
+            return Err(io::Error::other(why));
+        }
+        Ok(target)
+    }
+
     /// Returns the absolute path without links and `..`. Below `covered`, the image is hidden.
-    pub(crate) fn resolve(&self, path: &Path, covered: &[PathBuf]) -> io::Result<PathBuf> {
+    fn resolve(&self, path: &Path, covered: &[PathBuf]) -> io::Result<PathBuf> {
         links::resolve(path, |at| {
             if covered.iter().any(|mount| at.starts_with(mount)) {
                 return Ok(None);
@@ -141,7 +151,10 @@ fn is_reserved(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::symlink;
+    use std::{
+        ffi::OsStr,
+        os::unix::{ffi::OsStrExt, fs::symlink},
+    };
     use tempfile::TempDir;
 
     /// Returns two layers. The upper one has these links.
@@ -189,6 +202,14 @@ mod tests {
         let targets = resolved_targets(&layers, &["/etc", "run/./x", "/etc/link", "/proc/meminfo"]);
         let wanted = ["/etc", "/var/run/x", "/etc/link", "/proc/meminfo"];
         assert_eq!(targets.unwrap(), wanted);
+    }
+
+    #[test]
+    fn target_that_is_not_utf8_is_rejected() {
+        let (_dir, layers) = image(&[]);
+        symlink(OsStr::from_bytes(b"\xff"), layers.0[1].join("v")).unwrap();
+        let error = resolved_targets(&layers, &["/v"]).unwrap_err();
+        assert!(error.contains("not UTF-8"), "{error}");
     }
 
     #[test]

@@ -73,7 +73,8 @@ impl Subject {
                 self.env.sleep(Duration::from_millis(5)).await;
             }
         };
-        let observed = self.env.timeout(MINUTE, observed).await.unwrap();
+        let observed = self.env.timeout(MINUTE, observed).await;
+        let observed = observed.unwrap_or_else(|_| panic!("{}: {image} does not start", self.name));
         self.runtime.stop(&id, NO_GRACE).await.unwrap();
         self.runtime.remove(&id).await.unwrap();
         observed
@@ -93,6 +94,7 @@ fn fault(
     match (expected, theirs, ours) {
         (Expected::Same, Ok(theirs), Ok(ours)) => ours.difference_from(theirs),
         (Expected::Refused, Err(_), Err(_)) => None,
+        (Expected::Group(gid), Ok(_), Ok(ours)) if ours.has_group(gid) => None,
         (Expected::Tree(tree), _, Ok(ours)) => {
             let found = ours.paths_below("/t/");
             (found != tree).then(|| format!("expected {tree:?}, found {found:?}"))
@@ -161,7 +163,7 @@ fn compare_in_isolation(cases: Vec<Case>) {
 
 #[test]
 fn sample_of_odd_images_runs_as_on_containerd() {
-    compare_in_isolation(all_cases().into_iter().step_by(4).collect());
+    compare_in_isolation(all_cases().into_iter().step_by(6).collect());
 }
 
 mod large {

@@ -19,7 +19,7 @@ const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") {
 };
 
 const PASSWD: &str = "root:x:0:0::/root:/bin/sh\n\n# comment\nweb:x:33:34::/srv:/bin/sh\n\
-    alias:x:33:35::/alias:/bin/sh\n  padded:x:40:41::/padded:/bin/sh\nshort:x:42:43\n";
+    alias:x:33:35::/alias:/bin/sh\n  padded:x:40:41::/padded:/bin/sh\nshort:x:42:43::/short\n";
 const GROUP: &str = "root:x:0:\nwww:x:34:\nweb:x:36:web\nlogs:x:50:web,short\nother:x:51:alias\n";
 
 /// The layer with busybox, and `/bin/hold`, which runs until it is killed.
@@ -46,6 +46,9 @@ pub(super) enum Expected {
     /// It has these paths below `/t`, as the OCI specification or Go's tar reader has it.
     /// containerd's overlayfs snapshotter refuses it, or shows files that it deletes.
     Tree(&'static [&'static str]),
+    /// It has this group ID, which the image's `User` names. A kubelet passes only the user to
+    /// containerd, so the group is lost there.
+    Group(u32),
 }
 
 /// An image. Its documents are templates, in which `$NAME` stands for a generated part.

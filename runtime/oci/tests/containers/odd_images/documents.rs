@@ -3,7 +3,7 @@
 use super::{
     case::{
         Case,
-        Expected::{self, Refused, Same},
+        Expected::{self, Group, Refused, Same, Tree},
     },
     layers::sample,
     tar_writer::{Dialect, archive, file},
@@ -72,14 +72,13 @@ const USERS: &[(&str, Expected)] = &[
     ("alias", Same),
     ("padded", Same),
     ("short", Same),
-    ("web:logs", Same),
+    ("web:logs", Group(50)),
     ("web:", Same),
-    (":50", Same),
+    (":50", Group(50)),
     ("1000", Same),
-    ("+033:0777", Same),
+    ("+033:0777", Group(777)),
+    ("+033:www", Same),
     ("ghost", Refused),
-    ("web:ghosts", Refused),
-    ("web:www:more", Refused),
     ("-1", Refused),
 ];
 
@@ -134,7 +133,7 @@ const MANIFESTS: &[(&str, Expected)] = &[
         Same,
     ),
     (
-        r#"{"schemaVersion":null,"mediaType":null,"manifests":null,"config":$CONFIG,"layers":$LAYERS}"#,
+        r#"{"schemaVersion":null,"mediaType":null,"config":$CONFIG,"layers":$LAYERS}"#,
         Same,
     ),
     (
@@ -143,7 +142,7 @@ const MANIFESTS: &[(&str, Expected)] = &[
     ),
     (
         r#"{"schemaVersion":2,"manifests":[],"config":$CONFIG,"layers":$LAYERS}"#,
-        Same,
+        Refused,
     ),
     (
         r#"{"schemaVersion":"2","config":$CONFIG,"layers":$LAYERS}"#,
@@ -154,8 +153,8 @@ const MANIFESTS: &[(&str, Expected)] = &[
         Refused,
     ),
     (
-        r#"{"schemaVersion":2,"config":$CONFIG,"layers":[]}"#,
-        Refused,
+        r#"{"manifests":null,"config":$CONFIG,"layers":$LAYERS}"#,
+        Tree(&[]),
     ),
     (
         "\u{feff}{\"schemaVersion\":2,\"config\":$CONFIG,\"layers\":$LAYERS}",

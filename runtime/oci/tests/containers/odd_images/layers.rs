@@ -92,7 +92,7 @@ fn endings() -> Vec<Case> {
         cut("part of the padding", 1024 + 100),
         cut("part of a trailer block", 100).expect(Refused),
         cut("truncated content", 1024 + 510).expect(Refused),
-        cut("no bytes", whole.len()),
+        cut("no bytes", whole.len()).expect(Tree(&[])),
         one("only a trailer", &[]),
         followed("garbage after the trailer", 0, b"garbage"),
         followed("archive after the trailer", 0, &more),

@@ -37,7 +37,7 @@ impl Observation {
         let processes = fs::read_dir("/proc").unwrap().flatten();
         let process = processes.map(|entry| entry.path()).find(|process| {
             let has = |file, part: &str| text(&process.join(file)).contains(part);
-            has("cmdline", "/bin/hold")
+            has("cmdline", "hold\\x00")
                 && has("environ", &format!("{MARKER}={marker}\\x00"))
                 && status(process, "NSpid:").ends_with("\t1")
         })?;
@@ -79,6 +79,10 @@ impl Observation {
             (ours != theirs && !is_free).then(|| format!("\n  {name}: {ours:?}, not {theirs:?}"))
         });
         Some(differences.collect::<String>()).filter(|text| !text.is_empty())
+    }
+
+    pub(super) fn has_group(&self, gid: u32) -> bool {
+        self.0["Gid:"].ends_with(&format!("\t{gid}"))
     }
 
     pub(super) fn paths_below(&self, prefix: &str) -> Vec<&str> {
