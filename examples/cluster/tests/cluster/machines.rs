@@ -4,6 +4,7 @@
 
 mod addresses;
 mod links;
+mod overlayfs;
 
 use crate::{
     applications::nginx,
