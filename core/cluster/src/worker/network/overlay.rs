@@ -65,7 +65,7 @@ impl Chosen {
         }
     }
 
-    /// Adds the loops that keep the routes to other nodes, and the masquerading that depends on them.
+    /// Adds the loops that keep the routes to other nodes, and the masquerading that follows them.
     pub(super) fn add_loops(&self, cx: &Context, engine: &PodNetwork, runner: &mut Runner) {
         if let Some(overlay) = self.overlay() {
             let routes = Routes::new(&cx.informers, &cx.name, overlay);

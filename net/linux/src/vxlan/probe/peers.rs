@@ -169,7 +169,7 @@ impl Peers {
         Vec::from_iter(action)
     }
 
-    /// Anyone on the link can send a request, so it changes no path. It only brings a probe forward.
+    /// Anyone on the link can send a request, so it only brings a probe forward.
     fn receive_request(&mut self, now: MonotonicTime, request: Packet, on: Via) -> Option<Action> {
         let peer = self.all.get(&request.source)?;
         if peer.target.source != Some(request.destination) || request.via != on {
@@ -221,7 +221,7 @@ impl Peers {
 
         let mut action = None;
         if !peer.is_direct && stance == Stance::Direct {
-            // Whatever connections it costs: a strict `rp_filter` drops the peer's packets until then.
+            // Even if it ends connections: until then a strict `rp_filter` drops all of the peer's.
             action = Some(peer.switch(Via::Link));
         } else if peer.may_leave_tunnel(now) {
             self.unsettled.insert(key);
