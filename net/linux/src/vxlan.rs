@@ -49,8 +49,7 @@ const IPV6_OVERHEAD_BYTES: u32 = 70;
 ///   peers, and pods cannot send to it through masquerading.
 /// - A peer without valid annotations gets a direct route if it is on a link of this node, and
 ///   otherwise one warning. The other peers are not affected.
-/// - The tunnel follows the node's addresses when those given to `configure` change, and the MTU of
-///   their link.
+/// - The tunnel's MTU follows that of the node's link.
 ///
 /// # Caveats
 /// - Packets are neither encrypted nor authenticated: any host that can forge a node's address can
@@ -90,6 +89,7 @@ pub struct Vxlan {
 struct Settings {
     id: NodeId,
     addresses: Vec<IpAddr>,
+    follows_addresses: bool,
     direct_routing: DirectRouting,
     mtu: Option<u32>,
 }
@@ -114,6 +114,7 @@ impl Vxlan {
             settings: std::sync::Mutex::new(Settings {
                 id,
                 addresses: node_addresses,
+                follows_addresses: false,
                 direct_routing: DirectRouting::Never,
                 mtu: None,
             }),
@@ -163,6 +164,13 @@ impl Vxlan {
     /// second. With retries, at most 50 probes a second go on the links.
     pub fn with_probed_routing(self) -> Self {
         self.settings().direct_routing = DirectRouting::Probed;
+        self
+    }
+
+    /// Moves the tunnel endpoints to the node's addresses as [`configure`](Overlay::configure) gets
+    /// them, whenever the machine has those. Without it they stay as given to [`new`](Self::new).
+    pub fn with_changing_addresses(self) -> Self {
+        self.settings().follows_addresses = true;
         self
     }
 
@@ -223,21 +231,17 @@ impl Vxlan {
         self.settings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adopts the addresses of `own` if they have changed, or if the machine has lost the present
-    /// ones. Otherwise they may be those of an earlier run, which the node has yet to replace.
-    async fn follow_addresses(&self, before: Option<NodeRoute>, own: &NodeRoute) -> Result<()> {
-        let present = self.settings().addresses.clone();
-        if own.via.is_empty() || own.via == present {
+    /// Adopts the addresses of `own` if the machine has them. Otherwise they are those of an
+    /// earlier run, which the node has yet to replace.
+    async fn follow_addresses(&self, own: &NodeRoute) -> Result<()> {
+        let settings = self.settings().clone();
+        if !settings.follows_addresses || own.via.is_empty() || own.via == settings.addresses {
             return Ok(());
         }
 
-        let has_changed = before.is_some_and(|before| before.via != own.via);
-        let is_lost = with_netlink(&self.env, "configure", "VXLAN", move |netlink| {
-            let held = netlink.addresses()?;
-            let is_held = |address: &IpAddr| held.iter().any(|(_, a)| a.addr() == *address);
-            Ok(!present.iter().all(|a| a.is_loopback() || is_held(a)))
-        });
-        if has_changed || is_lost.await? {
+        let held = with_netlink(&self.env, "configure", "VXLAN", Netlink::addresses).await?;
+        let is_held = |address: &IpAddr| held.iter().any(|(_, a)| a.addr() == *address);
+        if own.via.iter().all(|a| a.is_loopback() || is_held(a)) {
             self.settings().addresses = own.via.clone();
         }
         Ok(())
@@ -251,8 +255,8 @@ impl Overlay for Vxlan {
     }
 
     async fn configure(&self, own: &NodeRoute) -> Result<Annotations> {
-        let before = self.state.lock().await.own.replace(own.clone());
-        self.follow_addresses(before, own).await?;
+        self.state.lock().await.own = Some(own.clone());
+        self.follow_addresses(own).await?;
 
         let settings = self.settings();
         let direct = settings.direct_routing;

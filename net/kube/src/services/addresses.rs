@@ -91,8 +91,6 @@ pub(super) struct Follower {
 #[derive(Debug, Default)]
 struct State {
     primary: BTreeSet<IpAddr>,
-    /// The InternalIPs of the Node at the last poll.
-    published: Option<BTreeSet<IpAddr>>,
     polled_at: Option<MonotonicTime>,
     is_truncated: bool,
 }
@@ -153,16 +151,10 @@ impl State {
         own: Option<&NodeRoute>,
         peers: &[NodeRoute],
     ) -> NodeAddresses {
-        // At first the Node may still have the addresses of an earlier run.
-        if let Some(own) = own.filter(|own| !own.via.is_empty()) {
-            let published = BTreeSet::from_iter(own.via.iter().copied());
-            let has_changed = self.published.as_ref().is_some_and(|old| *old != published);
-            let is_held = |address: &IpAddr| address.is_loopback() || machine.contains(address);
-            let has_moved = !self.primary.iter().all(is_held) && published.iter().all(is_held);
-            if has_changed || has_moved {
-                self.primary = published.clone();
-            }
-            self.published = Some(published);
+        // Addresses that the machine lacks are those of an earlier run, and about to be replaced.
+        let is_held = |address: &IpAddr| address.is_loopback() || machine.contains(address);
+        if let Some(own) = own.filter(|own| !own.via.is_empty() && own.via.iter().all(is_held)) {
+            self.primary = own.via.iter().copied().collect();
         }
 
         let admits = |address: &IpAddr| choice.admits(*address, &self.primary);
@@ -186,7 +178,11 @@ impl State {
 
 /// Returns whether a client can have a reason to use this address of the machine for this node.
 fn is_usable(address: IpAddr, own: Option<&NodeRoute>, peers: &[NodeRoute]) -> bool {
-    let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    // These are for the machine's own programs, such as a DNS cache on 169.254.20.10.
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
     let mut own_pods = own.iter().flat_map(|own| &own.pods);
     let is_tunnels = own_pods.any(|range| range.network() == address);
     // Several nodes can share a network namespace, and each serves its own addresses.
@@ -230,7 +226,7 @@ mod tests {
     fn node_ports_get_the_chosen_addresses_but_not_those_of_other_nodes() {
         let machine = addresses(
             "127.0.0.1 ::1 fe80::1 192.0.2.1 192.0.2.2 100.64.0.1 fd00::1 \
-             10.42.0.0 10.42.0.1 10.42.1.1",
+             10.42.0.0 10.42.0.1 10.42.1.1 169.254.20.10",
         );
         let sibling = [node("10.42.1.0/24", "192.0.2.2")];
         for (primary, choice, expected) in [
@@ -255,10 +251,11 @@ mod tests {
     }
 
     #[test]
-    fn primary_address_follows_the_node_but_not_the_status_of_an_earlier_run() {
-        let mut state = state("192.0.2.1");
+    fn primary_address_follows_the_node_to_addresses_that_the_machine_has() {
+        let mut state = state("127.0.0.1");
         for (machine, published, expected) in [
-            ("192.0.2.1 192.0.2.9", "192.0.2.9", "192.0.2.1"),
+            ("", "192.0.2.9", "127.0.0.1"),
+            ("192.0.2.9", "192.0.2.9", "192.0.2.9"),
             ("192.0.2.1 192.0.2.9", "192.0.2.1", "192.0.2.1"),
             ("", "127.0.0.1", "127.0.0.1"),
             ("192.0.2.3", "192.0.2.3", "192.0.2.3"),

@@ -28,7 +28,7 @@ pub(super) async fn choose(
     nft: Option<&Nft>,
 ) -> Result<(Chosen, Option<u32>)> {
     let (env, mtu) = (&cx.env, cx.settings.mtu);
-    let vxlan = Vxlan::new(env, id, cx.addresses.clone());
+    let vxlan = Vxlan::new(env, id, cx.addresses.clone()).with_changing_addresses();
     let mut vxlan = match cx.network.overlay.unwrap_or_default() {
         OverlayKind::Auto => vxlan.with_probed_routing(),
         OverlayKind::Vxlan => vxlan,

@@ -29,7 +29,7 @@ impl<'a> Process<'a> {
         let (env, overlay) = runtime.block_on(async { (Env::real(), node.overlay()) });
         let mut process = Self {
             node,
-            overlay: overlay.with_probed_routing(),
+            overlay: overlay.with_probed_routing().with_changing_addresses(),
             env,
             route: published.clone(),
             runtime,
