@@ -23,6 +23,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("iptables", "iptables"),
     ("nftables", "nft"),
     ("openssl", "openssl"),
+    ("python3", "/usr/bin/python3"),
     ("python3-pip", "pip3"),
     ("redis-tools", "redis-cli"),
 ];
@@ -42,6 +43,10 @@ const DEBIAN_SERVERS: &[(&str, &[&str])] = &[
     ("nginx", &["nginx"]),
     ("runc", &["runc"]),
 ];
+
+/// Debian packages that are unpacked whole, each into a directory of its name, because installing
+/// one could change the machine's firewall.
+const DEBIAN_TREES: &[&str] = &["ufw"];
 
 /// conda-forge packages, each with its programs and the names under which tests look for them.
 /// Paths are relative to the package's `bin`, and a directory of programs is linked as a whole.
@@ -111,6 +116,11 @@ pub(crate) fn install(target: &Path) -> Tools {
             tools.missing.push(format!("{package}: {why}"));
         }
     }
+    for package in DEBIAN_TREES {
+        if let Err(why) = debian_tree(package, &tools.dir) {
+            tools.missing.push(format!("{package}: {why}"));
+        }
+    }
     for (package, programs) in CONDA {
         if let Err(why) = conda(package, programs, &tools.dir) {
             tools.missing.push(format!("{package}: {why}"));
@@ -176,11 +186,7 @@ fn debian_server(package: &str, programs: &[&str], into: &Path) -> Result<(), St
         return Ok(());
     }
     in_temp_dir(into, |dir| {
-        let download = format!("apt-get download {package}");
-        let script = format!(
-            "({download} || (apt-get update && {download})) && for p in *.deb; do dpkg-deb -x $p .; done"
-        );
-        run_quietly(Command::new("sh").args(["-c", &script]).current_dir(dir))?;
+        unpack(package, dir, ".")?;
         programs.iter().try_for_each(|name| {
             let mut places = ["usr/bin", "usr/sbin"]
                 .iter()
@@ -192,6 +198,26 @@ fn debian_server(package: &str, programs: &[&str], into: &Path) -> Result<(), St
             )
         })
     })
+}
+
+fn debian_tree(package: &str, into: &Path) -> Result<(), String> {
+    let tree = into.join(package);
+    if tree.exists() {
+        return Ok(());
+    }
+    in_temp_dir(into, |dir| {
+        unpack(package, dir, "tree")?;
+        move_file(&dir.join("tree"), &tree)
+    })
+}
+
+/// Downloads Debian packages into `dir`, and unpacks them into its subdirectory `target`.
+fn unpack(packages: &str, dir: &Path, target: &str) -> Result<(), String> {
+    let download = format!("apt-get download {packages}");
+    let script = format!(
+        "({download} || (apt-get update && {download})) && for p in *.deb; do dpkg-deb -x $p {target}; done"
+    );
+    run_quietly(Command::new("sh").args(["-c", &script]).current_dir(dir))
 }
 
 /// Links a package's programs into `into`: from conda-forge, or else from the path.

@@ -40,8 +40,8 @@ const PROXIED_REGISTRIES: [&str; 6] = [
     "r.test",
 ];
 
-/// A Docker Engine with the runtimes `runc` and `second`, and without a default bridge. Dropping it
-/// kills the daemon, its shims and its containers, and removes their mounts.
+/// A Docker Engine with the runtimes `runc` and `second`, and by default without a bridge. Dropping
+/// it kills the daemon, its shims and its containers, and removes their mounts.
 ///
 /// It shares the caller's mount namespace, because it must see the volumes that a kubelet mounts.
 /// As on any machine, it sets the `FORWARD` policy of its network namespace to `DROP`.
@@ -51,6 +51,7 @@ pub struct Dockerd {
     namespace: File,
     mirror: SocketAddr,
     live_restore: bool,
+    has_bridge: bool,
     daemon: Option<Daemon>,
     containerd: Option<Daemon>,
 }
@@ -75,12 +76,35 @@ impl Dockerd {
         namespace: impl AsRef<Path>,
         mirror: SocketAddr,
     ) -> Outcome<Self> {
+        Self::launch(directory, namespace.as_ref(), mirror, false)
+    }
+
+    /// As [`Dockerd::start`], with the bridge `docker0` and its firewall rules, as Docker has by
+    /// default.
+    ///
+    /// # Errors
+    /// As [`Dockerd::start`].
+    pub fn start_with_bridge(
+        directory: &Path,
+        namespace: impl AsRef<Path>,
+        mirror: SocketAddr,
+    ) -> Outcome<Self> {
+        Self::launch(directory, namespace.as_ref(), mirror, true)
+    }
+
+    fn launch(
+        directory: &Path,
+        namespace: &Path,
+        mirror: SocketAddr,
+        has_bridge: bool,
+    ) -> Outcome<Self> {
         fs::create_dir_all(directory)?;
         let mut dockerd = Self {
             directory: directory.to_owned(),
             namespace: File::open(namespace)?,
             mirror,
             live_restore: true,
+            has_bridge,
             daemon: None,
             containerd: None,
         };
@@ -111,12 +135,14 @@ impl Dockerd {
             "pidfile": file("pid"),
             "hosts": [self.endpoint()],
             "containerd": file("containerd/sock"),
-            "bridge": "none",
             "live-restore": self.live_restore,
             "registry-mirrors": [mirror],
             "insecure-registries": PROXIED_REGISTRIES,
             "runtimes": { "second": { "path": "runc" } },
         });
+        if !self.has_bridge {
+            config["bridge"] = json!("none");
+        }
         if output(self.command("dockerd")?.arg("--version"))?.contains("version 20.") {
             // The default is in /etc.
             config["deprecated-key-path"] = json!(file("key.json"));

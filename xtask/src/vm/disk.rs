@@ -12,10 +12,13 @@ use std::{
 
 pub(super) const FILE: &str = "disk.img";
 
-const PACKAGES: [&str; 7] = [
+const PACKAGES: [&str; 10] = [
     "busybox-static",
     "dbus",
+    "firewalld",
+    "iproute2",
     "kmod",
+    "netbase",
     "nftables",
     "systemd",
     "usr-is-merged",
@@ -51,6 +54,8 @@ pub(super) fn build(dir: &Path, luthier: &Path, tools: &Path, groups: &[&str]) -
         .find(|version| *version != "cloud-amd64")
         .ok_or("apt offers no kernel")?;
     let mut packages = with_dependencies(&PACKAGES)?;
+    // Root needs no polkit, which cannot start without the user that its installation creates.
+    packages.retain(|name| name != "polkitd");
     packages.push(format!("linux-image-{version}"));
     let guest = Tree::unpack(dir.join("guest"), &packages)?;
     configure(&guest, version)?;
@@ -60,7 +65,7 @@ pub(super) fn build(dir: &Path, luthier: &Path, tools: &Path, groups: &[&str]) -
         fs::copy(from, guest.path("usr/bin").join(name))
             .map_err(|e| format!("{}: {e}", from.display()))?;
     }
-    for name in ["guest.sh", "pods.yaml"] {
+    for name in ["guest.sh", "pods.yaml", "web.yaml"] {
         fs::copy(
             root().join("xtask/src/vm").join(name),
             guest.path("test").join(name),
@@ -97,6 +102,7 @@ fn configure(guest: &Tree, kernel_version: &str) -> Outcome {
         "sys",
         "test",
         "tmp",
+        "var/log",
     ] {
         fs::create_dir_all(guest.path(name))?;
     }

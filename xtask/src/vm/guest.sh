@@ -151,6 +151,68 @@ END
   down
 }
 
+# add_machine NAME NETWORK: creates a machine at NETWORK.2, whose default gateway is this one.
+add_machine() {
+  /bin/ip netns add $1
+  /bin/ip link add to-$1 up type veth peer name eth0 netns $1
+  ip address add $2.1/24 dev to-$1
+  printf '%s\n' "link set lo up" "link set eth0 up" "address add $2.2/24 dev eth0" \
+    "route add default via $2.1" | /bin/ip -n $1 -batch -
+}
+
+# Each client gets the page of the other node by its Service's name, and reaches the API.
+await_pages() {
+  rm -f /out/vm /out/agent
+  await '[ -s /out/vm ] && [ -s /out/agent ]'
+  check "$1" "agent vm" $(cat /out/vm /out/agent)
+}
+
+# The server is behind firewalld. The agent and a stranger have network namespaces of their own.
+test_firewalld() {
+  add_machine agent 198.51.100
+  add_machine stranger 203.0.113
+  stranger() { /usr/bin/nsenter --net=/run/netns/stranger timeout 5 "$@" 2>/dev/null; }
+  local sizes=/proc/sys/net/netfilter/nf_conntrack_max
+  must systemctl start firewalld
+  must firewall-cmd --permanent --add-port=6443/tcp
+  must firewall-cmd --reload
+  local zones=$(firewall-cmd --list-all-zones | md5sum) files=$(cat /etc/firewalld/zones/* | md5sum)
+  local size=$(cat $sizes)
+
+  must luthier install server $FLAGS
+  mkdir -p /agent/images
+  cp /test/busybox.tar /agent/images
+  must systemd-run --unit agent -p Delegate=yes /usr/bin/nsenter --net=/run/netns/agent \
+    luthier agent --data-dir /agent --node-name agent --server https://192.0.2.1:6443 \
+    --token "$(luthier token create --kubeconfig $KUBECONFIG)"
+  await 'kubectl get node agent'
+  { sed 's/NODE/vm/g; s/OTHER/agent/; s/PORT/30001/' /test/web.yaml; echo ---
+    sed 's/NODE/agent/g; s/OTHER/vm/; s/PORT/30002/' /test/web.yaml; } >/test/both.yaml
+  must kubectl create --validate=false -f /test/both.yaml
+  await_pages "pods reach Services on the other node, DNS and the API"
+  check "node ports lead to both nodes" "vm agent" \
+    $(stranger wget -qO- 192.0.2.1:30001) $(stranger wget -qO- 192.0.2.1:30002)
+  check "the kubelet's port is closed to a stranger" closed \
+    $(stranger nc 192.0.2.1 10250 -e true || echo closed)
+  check "the kubelet's port is open to a node" open \
+    $(/usr/bin/nsenter --net=/run/netns/agent nc 192.0.2.1 10250 -e true && echo open)
+  check "the table of firewalld is not changed directly" "" \
+    $(nft list table inet firewalld | grep 'chain luthier')
+  check "conntrack's table has grown" 131072 $(cat $sizes)
+
+  must firewall-cmd --reload
+  await_pages "they do so again after a reload"
+  check "the Node has no condition about the firewall" "" \
+    $(kubectl get node vm -o 'jsonpath={.status.conditions[*].type}' | grep -o Firewall)
+
+  systemctl stop agent
+  must /usr/bin/nsenter --net=/run/netns/agent luthier down --data-dir /agent
+  down
+  check "down restores the zones" "$zones" "$(firewall-cmd --list-all-zones | md5sum)"
+  check "the permanent zones are untouched" "$files" "$(cat /etc/firewalld/zones/* | md5sum)"
+  check "down restores the size of conntrack's table" $size $(cat $sizes)
+}
+
 test_shutdown() {
   must luthier install server $FLAGS --shutdown-grace-period=60s
   start_pods name=limits
@@ -172,8 +234,8 @@ for group; do
   mkdir -p $DATA/images /out
   cp /test/busybox.tar $DATA/images
   (test_$group; report "finished $group")
-  systemctl stop luthier nested 2>/dev/null
+  systemctl stop luthier nested agent 2>/dev/null
   luthier down --data-dir $DATA >/dev/null
-  systemctl stop containerd 2>/dev/null
+  systemctl stop containerd firewalld 2>/dev/null
 done
 poweroff -f
