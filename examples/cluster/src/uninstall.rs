@@ -9,9 +9,22 @@ use crate::{
 };
 use luthier::DataDir;
 use std::{
-    fs, io,
+    fs,
+    io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy},
     path::{Path, PathBuf},
 };
+
+/// The entries that a server or an agent creates in its data directory. The ID is last, so that the
+/// directory is still recognized after a failure to delete another.
+#[rustfmt::skip]
+const OWN_ENTRIES: &[&str] = &[
+    "admin", "agent", "cluster", "cluster-domain", "cluster-settings.json", "cni", "containers",
+    "cri", "cri.json", "datastore", "docker", "given-servers", "kubeconfig", "kubeconfig.servers",
+    "network", "node-address", "node-name", "peer-address", "pki", "pull-flags", "runtimes",
+    "snapshot-dir", "snapshots", "storage", "store", "store.restoring", "lock", "lock-gate", "id",
+];
+/// The entries that a user puts there for Luthier. Among other files, they may have further uses.
+const INPUT_ENTRIES: &[&str] = &["images", "manifests", "registries.yaml"];
 
 pub(crate) async fn run(args: &Uninstall) -> Outcome {
     let unit = Unit::read(&args.unit_dir)?;
@@ -29,7 +42,6 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
         announce("removed the pods and their network");
         if args.remove_data {
             remove_data(&data)?;
-            announce(&format!("removed {}", path.display()));
         } else {
             announce(&format!(
                 "the data is kept: `luthier uninstall --remove-data --data-dir {}` deletes it",
@@ -40,12 +52,8 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
 
     // Last, because after a failure above the next attempt needs the unit to find the data.
     if let Some(unit) = unit {
-        for file in [unit::environment_file(&unit.path), unit.path.clone()] {
-            match fs::remove_file(&file) {
-                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                removed => removed.context(file.display())?,
-            }
-        }
+        remove(&unit::environment_file(&unit.path))?;
+        remove(&unit.path)?;
         announce(&format!("removed {}", unit.path.display()));
     }
     if uses_systemctl {
@@ -86,7 +94,7 @@ fn data_dir(args: &Uninstall, unit: Option<&Unit>) -> Outcome<PathBuf> {
     }
 }
 
-/// Deletes a data directory. One that is a mount point is left empty.
+/// Deletes a data directory. One that is a mount point, or has files of the user's, stays.
 fn remove_data(data: &DataDir) -> Outcome {
     let path = data.path();
     let mounts = fs::read("/proc/self/mountinfo").context("/proc/self/mountinfo")?;
@@ -98,23 +106,48 @@ fn remove_data(data: &DataDir) -> Outcome {
         .into());
     }
 
-    // The ID goes last, so that the directory is still recognized after a failure.
-    let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    let mut entries = entries.context(path.display())?;
-    entries.sort_by_key(|entry| entry.file_name() == "id");
-    for entry in entries {
-        let removed = if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            fs::remove_dir_all(entry.path())
-        } else {
-            fs::remove_file(entry.path())
-        };
-        removed.context(entry.path().display())?;
+    let mut foreign = Vec::new();
+    for entry in fs::read_dir(path).context(path.display())? {
+        let name = entry.context(path.display())?.file_name();
+        let name = name.to_string_lossy();
+        let stem = name.strip_suffix(".new").unwrap_or(&name);
+        if !OWN_ENTRIES.contains(&stem) && !INPUT_ENTRIES.contains(&stem) && name != "lost+found" {
+            foreign.push(name.into_owned());
+        }
     }
 
-    match fs::remove_dir(path) {
-        Err(e) if e.kind() == io::ErrorKind::ResourceBusy => Ok(()),
-        removed => removed.context(path.display()),
+    let inputs = INPUT_ENTRIES.iter().filter(|_| foreign.is_empty());
+    for name in inputs.chain(OWN_ENTRIES) {
+        // The first is what an interrupted replacement of the file leaves.
+        remove(&path.join(format!("{name}.new")))?;
+        remove(&path.join(name))?;
     }
+
+    let shown = path.display();
+    match fs::remove_dir(path) {
+        Ok(()) => announce(&format!("removed {shown}")),
+        Err(e) if matches!(e.kind(), ResourceBusy | DirectoryNotEmpty) => {
+            announce(&format!("removed the cluster's data from {shown}"));
+        }
+        Err(e) => return Err(e).context(shown),
+    }
+    if let Some(example) = foreign.iter().min() {
+        announce(&format!(
+            "kept the files that Luthier did not create, such as {example}"
+        ));
+    }
+    Ok(())
+}
+
+/// Removes a file or a tree, if it exists. It follows no link.
+fn remove(path: &Path) -> Outcome {
+    let removed = match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(e) if e.kind() == NotFound => Ok(()),
+        Err(e) => Err(e),
+    };
+    removed.context(path.display())
 }
 
 /// Returns the first mount point inside `directory`, as mountinfo spells it.
