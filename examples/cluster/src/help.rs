@@ -23,26 +23,47 @@ type Row = (String, String);
 
 /// Gives `command`, whose full name is `path`, and its subcommands the help of `--help`.
 pub(crate) fn long(command: Command, path: &str) -> Command {
-    let lines = |text: &dyn ToString| wrap(&text.to_string(), LONG_TEXT_COLUMNS).join("\n");
     let has_groups = has_flag_groups(&command);
-    let about = command.get_about().map(|about| lines(about));
+    let about = command.get_about().map(ToString::to_string);
+    let about = wrap(&about.unwrap_or_default(), LONG_TEXT_COLUMNS).join("\n");
     let footer = [examples(&command, path), footer(&command)].concat();
 
     let command = command.mut_args(|arg| {
-        let text = arg.get_help().map(|help| lines(help)).unwrap_or_default();
+        let arg = with_long_text(arg);
         let is_member = |group: &&tables::FlagGroup| group.has(arg.get_long().unwrap_or_default());
         match FLAG_GROUPS.iter().find(is_member).filter(|_| has_groups) {
-            Some(group) => arg.long_help(text).help_heading(group.heading),
-            None => arg.long_help(text),
+            Some(group) => arg.help_heading(group.heading),
+            None => arg,
         }
     });
     command
-        .about(about.unwrap_or_default())
+        .about(about)
         .after_long_help(footer.trim().to_owned())
         .mut_subcommands(|inner| {
             let path = format!("{path} {}", inner.get_name());
             long(inner, &path)
         })
+}
+
+/// Wraps the description of a flag and those of its values, which clap would leave on one line.
+fn with_long_text(arg: Arg) -> Arg {
+    let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+    let mut lines = wrap(&help, LONG_TEXT_COLUMNS);
+
+    let mut has_values = false;
+    for value in arg.get_possible_values() {
+        if let Some(help) = value.get_help() {
+            let item = format!("- {}: {help}", value.get_name());
+            lines.push(wrap(&item, LONG_TEXT_COLUMNS).join("\n  "));
+            has_values = true;
+        }
+    }
+    let arg = arg.long_help(lines.join("\n"));
+    if has_values {
+        arg.hide_possible_values(true)
+    } else {
+        arg
+    }
 }
 
 /// Gives `command`, whose full name is `path`, and its subcommands the help of `-h`.

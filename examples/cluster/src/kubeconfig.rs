@@ -3,15 +3,21 @@
 use crate::{Context, Outcome, discovery};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
-use luthier::env::Env;
+use luthier::{DataDir, env::Env};
 use nix::{
     errno::Errno,
     unistd::{AccessFlags, access},
 };
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    net::TcpStream,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 /// The name of the administrator's kubeconfig in a data directory.
 pub(crate) const FILE_NAME: &str = "kubeconfig";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Kubeconfig {
@@ -108,11 +114,31 @@ impl Kubeconfig {
     }
 
     pub(crate) fn client(&self, env: &Env) -> Outcome<Client> {
-        self.client_with(env, self.config()?)
+        let config = self.config()?;
+        if let Some(dir) = self.local_data_dir()
+            && !DataDir::is_locked(&dir)
+            && refuses_connections(&config)
+        {
+            return Err(
+                format!("no server is running in {}: start it first", dir.display()).into(),
+            );
+        }
+        self.client_with(env, config)
     }
 
     /// Connects with a configuration that has been read. A pipe can be read only once.
     pub(crate) fn client_with(&self, env: &Env, config: Config) -> Outcome<Client> {
         luthier::connect(env, config).context(self.path_list())
     }
+}
+
+/// Returns whether the server is at an IP address, and nothing listens there. The lock of a data
+/// directory alone does not show that, because another user cannot test it.
+fn refuses_connections(config: &Config) -> bool {
+    let authority = config.cluster_url.authority();
+    let Some(address) = authority.and_then(|own| own.as_str().parse().ok()) else {
+        return false;
+    };
+    let connected = TcpStream::connect_timeout(&address, PROBE_TIMEOUT);
+    connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }

@@ -25,6 +25,9 @@ pub(super) async fn servers(env: &Env, client: &Client) -> Outcome<Section> {
     Ok(match Servers::read(env, client).await? {
         Servers::Members(members) => describe_members(&members),
         Servers::Single(name) => Section::new(format!("1: {name}")),
+        Servers::WithoutRaft(names) if names.is_empty() => {
+            Section::new("none advertises an address")
+        }
         Servers::WithoutRaft(names) => Section::new(format!(
             "{}, without the built-in Raft store: {}",
             names.len(),

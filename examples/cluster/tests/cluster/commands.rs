@@ -132,7 +132,9 @@ fn single_server_is_shown_and_its_snapshots_are_listed_until_its_store_is_damage
     }
     server.signal("TERM");
     assert!(server.wait());
-    assert_has(&sandbox.fails("luthier status"), &["No server is running"]);
+    for command in ["luthier status", "luthier token list"] {
+        assert_has(&sandbox.fails(command), &["o server is running in"]);
+    }
 
     sandbox
         .sh("echo damage | dd of=$(ls data/store/log-* | sed -n 1p) bs=1 seek=1600 conv=notrunc");
@@ -178,6 +180,23 @@ fn server_names_where_it_listens_and_why_a_memory_store_has_no_members() {
         &sandbox.sh("luthier member list 2>&1"),
         &["do not use the built-in Raft"],
     );
+}
+
+#[test]
+fn server_on_an_external_etcd_is_listed_and_explains_how_to_add_another() {
+    let Some(sandbox) = Sandbox::new() else {
+        return;
+    };
+    let url = format!("http://{}:2379", sandbox.address);
+    let flags = ["etcd", "-d", "etcd", "--listen-client-urls", &url];
+    let _etcd = sandbox.run("etcd", &flags, "clients of etcd");
+    let _server = sandbox.server(&["--datastore-endpoint", &url]);
+
+    let refusal = sandbox.fails("luthier member add");
+
+    assert_has(&refusal, &[&url, "data/pki", "--datastore-endpoint"]);
+    assert!(!refusal.contains("member add"), "{refusal}");
+    sandbox.sh("until luthier member list | grep \" $IP$\"; do sleep 0.2; done");
 }
 
 #[test]
@@ -262,9 +281,16 @@ fn uninstall_removes_the_service_and_its_pods_and_the_data_only_when_asked() {
     let refusal = sandbox.fails(&format!("{uninstall} --remove-data -d other"));
     assert_has(&refusal, &["not a Luthier data directory"]);
     sandbox.sh(&format!(
-        "ln -s ../other data/link; {uninstall} --remove-data -d data; ls other/file"
+        "ln -s ../other data/manifests; {uninstall} --remove-data -d data; ls other/file"
     ));
     assert!(!sandbox.data().exists());
+
+    for name in ["id", "pki/key", "manifests/app.yaml", "photos/a"] {
+        sandbox.file(&format!("shared/{name}"), "0123abcd");
+    }
+    let output = sandbox.sh(&format!("{uninstall} --remove-data -d shared"));
+    assert_has(&output, &["did not create, such as photos"]);
+    assert_eq!(sandbox.sh("ls shared"), "manifests\nphotos\n");
 
     sandbox.file("units/luthier.service", "[Unit]");
     assert_has(

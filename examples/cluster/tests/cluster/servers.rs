@@ -77,8 +77,14 @@ fn cluster_grows_to_three_servers_and_leader_kill_loses_no_write() {
     }
 
     // The restarted server catches up. Then the third server is removed.
-    let _first = a.server(&[]);
+    let first = a.server(&[]);
     a.sh("kubectl get configmap b-80 c-80");
+    assert!(!first.log().contains("cannot campaign"), "{}", first.log());
+    let status = a.sh("luthier status");
+    assert!(
+        status.contains(" of 3 reachable; the leader is "),
+        "{status}"
+    );
     let id = format!(
         "luthier member list --kubeconfig data/kubeconfig | grep {}: | cut -d' ' -f1",
         c.address
