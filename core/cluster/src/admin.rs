@@ -8,6 +8,7 @@
 //! | list and replace certificates | [`certificates()`], [`rotate_certificates`] | a server's or agent's data directory |
 //! | rotate the key for Secrets | [`encryption_status`], [`rotate_encryption_key`] | a running server's data directory |
 //! | verify a store, or survive the loss of quorum | [`check`], [`recover`] | a stopped server's data directory |
+//! | read the cluster's settings offline | [`recorded_settings`] | a stopped server's, or an agent's, data directory |
 //! | back up and restore | `Snapshot` | the feature `etcd` |
 //! | run a store for etcd's clients | `EtcdMember` | the feature `etcd` |
 //! | pull, import and remove a node's images | `Images` | the feature `oci` |
@@ -45,6 +46,7 @@ mod images;
 mod invitation;
 mod members;
 mod recovery;
+mod settings;
 #[cfg(feature = "etcd")]
 mod snapshot;
 mod tokens;
@@ -62,6 +64,7 @@ pub use images::Images;
 pub use invitation::{Invitation, invite_server};
 pub use members::{Member, MemberId, Members, Removal};
 pub use recovery::recover;
+pub use settings::recorded_settings;
 #[cfg(feature = "etcd")]
 pub use snapshot::{Restored, Snapshot, SnapshotFile};
 pub use tokens::{JoinTokens, TokenInfo, authority_pem};

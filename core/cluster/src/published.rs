@@ -12,6 +12,9 @@ pub(crate) const NAMESPACE: &str = "kube-public";
 /// The name of the ConfigMap.
 pub(crate) const NAME: &str = "luthier-settings";
 
+/// The file in which an agent keeps a copy of the settings, as JSON.
+pub(crate) const CACHE_FILE: &str = "cluster-settings.json";
+
 /// The key of the cluster's DNS domain.
 pub(crate) const CLUSTER_DOMAIN: &str = "cluster-domain";
 /// The key of the pod ranges, which are comma-separated.

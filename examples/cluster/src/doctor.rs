@@ -51,7 +51,7 @@ type Findings = Result<Vec<Problem>, Skipped>;
 
 pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
     let of_service = flags_of_service(invocation)?;
-    let start = Start::new(of_service.as_ref().unwrap_or(args));
+    let start = Start::new(of_service.as_ref().unwrap_or(args)).await;
     if args.verbose {
         print(&format!("{}\n", start.describe()))?;
     }
@@ -72,14 +72,18 @@ pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
 async fn check(start: &Start<'_>) -> Vec<(&'static str, Findings)> {
     vec![
         ("root", host::root(start)),
+        ("kernel", host::kernel(start)),
         ("cgroups", host::cgroups(start)),
         ("open-files", host::open_files(start)),
         ("runtime", host::runtime(start).await),
+        ("clock", host::clock(start)),
         ("data-dir", storage::data_dir(start)),
         ("disk", storage::disk(start)),
-        ("store", storage::store(start).await),
+        ("store", storage::store(start)),
         ("certificates", storage::certificates(start)),
         ("files", storage::files(start)),
+        ("nft", network::nft(start).await),
+        ("firewall", network::firewall(start).await),
         ("forwarding", network::forwarding(start)),
         ("ports", network::ports(start)),
         ("ranges", ranges::check(start)),

@@ -14,7 +14,8 @@ use crate::{
 use ipnet::IpNet;
 use luthier_env::Env;
 use luthier_pki::PkiDir;
-use luthier_store::{self as store, Revision, Store, StoreExt};
+use luthier_store::{self as store, RangeRequest, Revision, Store, StoreExt};
+use luthier_store_raft::DataDirReport;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, path::Path};
@@ -467,8 +468,19 @@ async fn load(store: &dyn Store) -> Result<(Values, Revision), Error> {
     let Some(kv) = store.get(KEY).await.map_err(read_error)? else {
         return Ok(Default::default());
     };
-    match serde_json::from_slice::<Record>(&kv.value) {
-        Ok(record) if record.version <= VERSION => Ok((record.settings, kv.modified)),
+    Ok((decode(&kv.value)?, kv.modified))
+}
+
+/// Returns the values in the store of a stopped server.
+pub(crate) fn recorded_in(report: &DataDirReport) -> Result<Values, Error> {
+    let found = report.state.range(&RangeRequest::new(KEY));
+    let record = found.map_err(read_error)?.kvs.pop();
+    record.map_or(Ok(Values::new()), |kv| decode(&kv.value))
+}
+
+fn decode(json: &[u8]) -> Result<Values, Error> {
+    match serde_json::from_slice::<Record>(json) {
+        Ok(record) if record.version <= VERSION => Ok(record.settings),
         Ok(_) => Err(store_error(format!(
             "{KEY} in the store was written by a newer release"
         ))),

@@ -39,9 +39,7 @@ const MAX_RENEWAL_DELAY: Duration = Duration::from_secs(600);
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for a node that has never read the settings, and so would run with the wrong ones.
 const FIRST_SETTINGS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Name of the file that caches the cluster's settings.
-const SETTINGS_FILE: &str = "cluster-settings.json";
-/// Name of the file that caches the cluster domain, in a data directory without `SETTINGS_FILE`.
+/// Name of the file that caches the cluster domain, in a data directory without `published::CACHE_FILE`.
 const DOMAIN_FILE: &str = "cluster-domain";
 
 /// Joins the cluster, or reconnects with the stored certificate.
@@ -146,7 +144,7 @@ async fn recorded_settings(
     client: &Client,
     data: &DataDir,
 ) -> Result<BTreeMap<String, String>, Error> {
-    let file = data.join(SETTINGS_FILE);
+    let file = data.join(published::CACHE_FILE);
     let cached = std::fs::read(&file).ok();
     let cached = cached
         .and_then(|json| serde_json::from_slice(&json).ok())

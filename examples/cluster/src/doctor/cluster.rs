@@ -5,7 +5,7 @@ use super::{
     start::{Start, skip_if},
 };
 use crate::{
-    Failure, Outcome, agent,
+    Outcome, agent,
     health::{Health, ask},
     kubeconfig::{FILE_NAME, Kubeconfig},
     node_problems,
@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, Config};
 use luthier::{
     Failover, Join,
-    env::Env,
+    env::{Env, error_chain},
     pki::{self, Credentials},
 };
 use std::{fs, time::Duration};
@@ -46,8 +46,9 @@ pub(super) async fn server(start: &Start<'_>) -> Findings {
     };
     let join = Join::new(urls.join(","), node_name(start), Vec::new(), start.data_dir);
     let foreign = join.greet(&start.env, &token).await.err().map(|error| {
+        let cause = error_chain(std::error::Error::source(&error).unwrap_or(&error));
         Problem::new(
-            Failure::from(error),
+            format!("the token does not verify the server: {cause}"),
             "correct --server, or get a token on that server: `luthier token create` for an agent, \
              `luthier member add` for a server",
         )

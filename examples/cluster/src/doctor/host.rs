@@ -6,12 +6,14 @@ use super::{
 };
 use luthier::{
     runtime::{cgroup::Cgroup, shim::may_isolate},
-    worker::BuiltInRuntime,
+    runtime_oci::{MIN_KERNEL, check_kernel},
+    worker::{BuiltInRuntime, RuntimeKind},
 };
 use nix::sys::{
     resource::{Resource, getrlimit},
     statvfs::{FsFlags, statvfs},
 };
+use std::fs;
 use tokio::net::UnixStream;
 
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
@@ -35,6 +37,25 @@ pub(super) fn root(start: &Start<'_>) -> Findings {
         )
     });
     Ok(Vec::from_iter(denied))
+}
+
+pub(super) fn kernel(start: &Start<'_>) -> Findings {
+    start.needs_containers()?;
+    let has_own_runtime = start.runtimes().contains(&RuntimeKind::Oci.into());
+    skip_if(!has_own_runtime, "a daemon runs the containers")?;
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease");
+    let release = release.map_err(|_| Skipped("/proc does not show the kernel's release"))?;
+
+    let release = release.trim();
+    let (major, minor) = MIN_KERNEL;
+    let old = check_kernel(release).err().map(|_| {
+        Problem::new(
+            format!("Linux {release} is too old: the built-in runtime needs {major}.{minor}"),
+            "install a newer kernel, or run pods in containerd (--container-runtime-endpoint) or \
+             in Docker (--docker)",
+        )
+    });
+    Ok(Vec::from_iter(old))
 }
 
 pub(super) fn cgroups(start: &Start<'_>) -> Findings {
@@ -112,4 +133,19 @@ pub(super) async fn runtime(start: &Start<'_>) -> Findings {
         }
     }
     Ok(problems)
+}
+
+pub(super) fn clock(start: &Start<'_>) -> Findings {
+    let now = start.env.wall();
+    let wrong = luthier::pki::check_clock(now).err().map(|_| {
+        Problem::new(
+            format!(
+                "the clock reads {}, which cannot be right, so no certificate can be issued or \
+                 verified",
+                crate::output::timestamp(now)
+            ),
+            "set the clock, as with `timedatectl set-ntp true`",
+        )
+    });
+    Ok(Vec::from_iter(wrong))
 }

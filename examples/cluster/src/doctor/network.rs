@@ -1,7 +1,14 @@
 //! The checks of nftables, the firewall, forwarding and ports.
 
-use super::{Findings, Problem, start::Start};
+use super::{
+    Findings, Problem, Skipped,
+    start::{Start, skip_if},
+};
 use crate::server::bind_address;
+use luthier::{
+    net::ErrorKind,
+    net_linux::{FirewallReport, FirewallState, check_nftables, find_firewalls},
+};
 use nix::unistd::{AccessFlags, access};
 use std::{
     fs, io,
@@ -10,6 +17,59 @@ use std::{
 use tokio::net::TcpSocket;
 
 const FORWARDING_SYSCTL: &str = "/proc/sys/net/ipv4/ip_forward";
+
+pub(super) async fn nft(start: &Start<'_>) -> Findings {
+    start.needs_pod_network()?;
+    start.needs_root()?;
+    let Err(error) = check_nftables(&start.env).await else {
+        return Ok(Vec::new());
+    };
+
+    Ok(vec![match &error.kind {
+        ErrorKind::Unsupported(_) => Problem::new(
+            "nft is not installed, so pods have no masquerading, host ports or NetworkPolicy",
+            "install the package nftables",
+        ),
+        ErrorKind::Denied(_) => Problem::new(
+            "root may not change the network here, so pods get none of their own",
+            "give the process CAP_NET_ADMIN. In a container, run it with --privileged",
+        ),
+        other => with_own_remedy(&format!("the rules for Services cannot be loaded: {other}")),
+    }])
+}
+
+pub(super) async fn firewall(start: &Start<'_>) -> Findings {
+    start.needs_pod_network()?;
+    start.needs_root()?;
+    let reports = find_firewalls(&start.env).await;
+    let reports = reports.map_err(|_| Skipped("the rules cannot be listed"))?;
+
+    let mut problems = Vec::new();
+    let mut is_incomplete = false;
+    for FirewallReport { name, state, .. } in reports {
+        match state {
+            FirewallState::Blocked(why) => problems.push(with_own_remedy(&format!(
+                "{name} denies by default, and the node cannot open it for pods: {why}"
+            ))),
+            // Such a table is most often empty, so the node passes over it too.
+            FirewallState::Unknown(_) => is_incomplete = true,
+            _ => {}
+        }
+    }
+    skip_if(
+        is_incomplete && problems.is_empty(),
+        "a table of iptables cannot be read",
+    )?;
+    Ok(problems)
+}
+
+/// Splits a message of the form "cause; remedy".
+fn with_own_remedy(message: &str) -> Problem {
+    match message.rsplit_once("; ") {
+        Some((cause, remedy)) => Problem::new(cause, remedy),
+        None => Problem::new(message, "see docs/firewalls.md"),
+    }
+}
 
 pub(super) fn forwarding(start: &Start<'_>) -> Findings {
     start.needs_pod_network()?;
@@ -29,7 +89,7 @@ pub(super) fn forwarding(start: &Start<'_>) -> Findings {
 }
 
 /// Checks the ports that a start cannot do without. A kubelet whose port is not given picks a free
-/// one.
+/// one. `--node-ip` is not checked, because it may be an address that NAT forwards here.
 pub(super) fn ports(start: &Start<'_>) -> Findings {
     start.needs_no_process()?;
     let server = start.server;
@@ -57,9 +117,6 @@ pub(super) fn ports(start: &Start<'_>) -> Findings {
             .kubelet_port
             .map(|port| SocketAddr::new(any, port));
         wanted.extend(kubelet.map(|at| (at, "--kubelet-port", "--node-ip")));
-    }
-    for ip in &start.node.node_ip {
-        wanted.push((SocketAddr::new(*ip, 0), "--node-ip", "--node-ip"));
     }
 
     let mut problems = Vec::new();

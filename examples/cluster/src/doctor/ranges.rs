@@ -12,6 +12,7 @@ use luthier::{
 };
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use std::{
+    collections::BTreeMap,
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
@@ -38,23 +39,37 @@ struct HostNetwork {
 
 pub(super) fn check(start: &Start<'_>) -> Findings {
     start.needs_pod_network()?;
-    let saved = saved_ranges(start);
     // Other clusters' nodes matter only to a new cluster. A node of an existing one may share the
     // machine with its peers.
-    let is_new = saved.is_none() && start.server.clustering.server.is_none() && !start.is_agent;
+    let joins = start.is_agent || start.server.clustering.server.is_some();
+    let is_new = !joins && !start.data_dir.join("pki").exists();
+    let recorded = recorded_ranges(start);
 
     let mut problems = Vec::new();
-    let mut ranges = Vec::new();
+    let mut ranges = Vec::<(Purpose, IpNet)>::new();
     for purpose in [Purpose::Pods, Purpose::Services] {
-        match ranges_for(start, purpose, saved.as_ref(), is_new) {
-            Ok(found) => ranges.extend(found.into_iter().map(|range| (purpose, range))),
-            Err(problem) => problems.push(problem),
+        let (given, default) = match purpose {
+            Purpose::Pods => (&start.server.loops.cluster_cidr, DEFAULT_PODS),
+            Purpose::Services => (&start.server.service_cidr, DEFAULT_SERVICES),
+        };
+        let texts = match recorded.get(purpose.setting()) {
+            _ if !given.is_empty() => given.join(","),
+            Some(recorded) => recorded.clone(),
+            None if is_new => default.to_owned(),
+            None => continue,
+        };
+        for text in texts.split_terminator(',') {
+            match text.trim().parse() {
+                Ok(range) => ranges.push((purpose, range)),
+                Err(_) => problems.push(Problem::new(
+                    format!("`{text}` is not a {}", purpose.noun()),
+                    format!("give --{} a range such as {default}", purpose.setting()),
+                )),
+            }
         }
     }
     if ranges.is_empty() && problems.is_empty() {
-        return Err(Skipped(
-            "the cluster's ranges are unknown until this node has joined",
-        ));
+        return Err(Skipped("the cluster's ranges are not recorded here"));
     }
     problems.extend(overlap_of_ranges(&ranges));
 
@@ -90,45 +105,37 @@ impl Purpose {
     }
 }
 
-/// Returns the ranges that the node's network had when it last ran.
+/// Returns the comma-separated ranges of an existing cluster, by the name of their setting.
+fn recorded_ranges(start: &Start<'_>) -> BTreeMap<String, String> {
+    // The check of the store reports why one cannot be read.
+    if let Ok(recorded) = &start.recorded
+        && !recorded.is_empty()
+    {
+        return recorded.clone();
+    }
+
+    // The node's network knows the ranges that are in use.
+    let Some(saved) = saved_ranges(start) else {
+        return BTreeMap::new();
+    };
+    let of_peers = saved.peers.into_iter().flat_map(|peer| peer.pods);
+    let pods = Vec::from_iter(saved.pods.into_iter().chain(of_peers));
+    let entry = |purpose: Purpose, ranges: &[IpNet]| {
+        let texts = Vec::from_iter(ranges.iter().map(IpNet::to_string));
+        (purpose.setting().to_owned(), texts.join(","))
+    };
+    BTreeMap::from([
+        entry(Purpose::Pods, &pods),
+        entry(Purpose::Services, &saved.services),
+    ])
+}
+
 fn saved_ranges(start: &Start<'_>) -> Option<NodeRanges> {
     let id = fs::read_to_string(start.data_dir.join("id")).ok()?;
     let id = id.trim().parse::<NodeId>().ok()?;
     let options = PodNetworkOptions::new(id, start.data_dir.join("network"));
-    // `luthier down` removes them, and the cluster's may then differ from the defaults.
-    let has_cluster = start.data_dir.join("pki").exists();
-    has_cluster.then(|| PodNetwork::saved_ranges(&options).unwrap_or_default())
-}
-
-fn ranges_for(
-    start: &Start<'_>,
-    purpose: Purpose,
-    saved: Option<&NodeRanges>,
-    is_new: bool,
-) -> Result<Vec<IpNet>, Problem> {
-    let (given, default) = match purpose {
-        Purpose::Pods => (&start.server.loops.cluster_cidr, DEFAULT_PODS),
-        Purpose::Services => (&start.server.service_cidr, DEFAULT_SERVICES),
-    };
-    let mut texts = Vec::from_iter(given.iter().map(|text| text.trim()));
-    if texts.is_empty() && is_new {
-        texts.push(default);
-    }
-
-    if let Some(saved) = saved.filter(|_| texts.is_empty()) {
-        let of_peers = saved.peers.iter().flat_map(|peer| &peer.pods);
-        return Ok(match purpose {
-            Purpose::Pods => saved.pods.iter().chain(of_peers).copied().collect(),
-            Purpose::Services => saved.services.clone(),
-        });
-    }
-    let parse = |text: &str| {
-        text.parse().map_err(|_| {
-            let remedy = format!("give --{} a range such as {default}", purpose.setting());
-            Problem::new(format!("`{text}` is not a {}", purpose.noun()), remedy)
-        })
-    };
-    texts.into_iter().map(parse).collect()
+    let saved = PodNetwork::saved_ranges(&options).ok();
+    saved.filter(|saved| !saved.services.is_empty())
 }
 
 fn overlap(a: IpNet, b: IpNet) -> bool {

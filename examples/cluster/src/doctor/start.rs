@@ -5,8 +5,8 @@ use crate::{
     agent,
     args::{NetworkKind, Node, RuntimeKind, Server, doctor::Doctor},
 };
-use luthier::{DataDir, env::Env, worker::BuiltInRuntime};
-use std::{fs, io, path::Path};
+use luthier::{DataDir, admin::recorded_settings, env::Env, worker::BuiltInRuntime};
+use std::{collections::BTreeMap, fs, io, path::Path};
 
 #[derive(Debug)]
 pub(super) struct Start<'a> {
@@ -17,20 +17,33 @@ pub(super) struct Start<'a> {
     pub(super) data_dir: &'a Path,
     pub(super) is_agent: bool,
     pub(super) is_running: bool,
+    /// The cluster's settings. Reading them verifies the store of a stopped server, which takes time
+    /// and locks it, so all checks share one result.
+    pub(super) recorded: Result<BTreeMap<String, String>, luthier::Error>,
 }
 
 impl<'a> Start<'a> {
-    pub(super) fn new(args: &'a Doctor) -> Self {
+    pub(super) async fn new(args: &'a Doctor) -> Self {
+        let env = Env::real();
         let server = &args.up.server;
         let data_dir = server.data.data_dir.as_path();
+        let is_agent = args.agent || is_agent(server);
+        let is_running = DataDir::is_locked(data_dir);
+
+        let recorded = if is_running && !is_agent {
+            Ok(BTreeMap::new())
+        } else {
+            recorded_settings(&env, data_dir).await
+        };
         Self {
-            env: Env::real(),
+            env,
             args,
             server,
             node: &server.node,
             data_dir,
-            is_agent: args.agent || is_agent(server),
-            is_running: DataDir::is_locked(data_dir),
+            is_agent,
+            is_running,
+            recorded,
         }
     }
 

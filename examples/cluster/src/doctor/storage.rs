@@ -111,12 +111,12 @@ pub(super) fn disk(start: &Start<'_>) -> Findings {
     Ok(problems)
 }
 
-pub(super) async fn store(start: &Start<'_>) -> Findings {
+pub(super) fn store(start: &Start<'_>) -> Findings {
     start.needs_no_process()?;
     let has_store = start.data_dir.join("store/identity").exists();
     skip_if(!has_store, "the data directory has none")?;
 
-    let Err(error) = admin::check(&start.env, start.data_dir).await else {
+    let Err(error) = &start.recorded else {
         return Ok(Vec::new());
     };
     let message = error.command_line_message();

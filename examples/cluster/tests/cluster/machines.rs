@@ -3,6 +3,7 @@
 //! Each module prepares one kind of machine, in network namespaces of its own.
 
 mod addresses;
+mod doctor;
 mod firewalls;
 mod links;
 mod overlayfs;

@@ -1,0 +1,38 @@
+//! The cluster's settings, as a machine's data directory has them.
+
+use crate::{
+    Error, ErrorKind,
+    data_dir::explain,
+    published::CACHE_FILE,
+    server::{settings, store::check},
+};
+use luthier_env::Env;
+use std::{collections::BTreeMap, fs, io, path::Path};
+
+/// Returns the cluster's recorded settings by name, such as `cluster-cidr`, without a running
+/// server. They come from a stopped server's store, or from an agent's copy. The result is empty if
+/// the data directory `dir` has neither.
+///
+/// # Errors
+/// Fails like [`check`] on a server, and if an agent's copy cannot be read.
+pub async fn recorded_settings(
+    env: &Env,
+    dir: impl AsRef<Path>,
+) -> Result<BTreeMap<String, String>, Error> {
+    let dir = dir.as_ref();
+    let read = async {
+        if dir.join("store").is_dir() {
+            return settings::recorded_in(&check(env, dir).await?);
+        }
+
+        let file = dir.join(CACHE_FILE);
+        match fs::read(&file) {
+            Ok(json) => serde_json::from_slice(&json).map_err(|e| {
+                Error::message(ErrorKind::DataDir, format!("{}: {e}", file.display()))
+            }),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+            Err(e) => Err(explain(&file, &e)),
+        }
+    };
+    read.await.map_err(|e| e.with_op("read"))
+}
