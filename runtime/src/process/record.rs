@@ -206,6 +206,27 @@ mod tests {
         "cpu_quota":null,"cpu_period":null,"memory":null,"pids":null,"oom_score_adj":1000}}"#;
     const STATUSES_V1: &str = r#"{"version":1,"generation":2,"finished":false,
         "containers":{"c":{"pid":7,"started":1,"ended":null,"notices":[]}}}"#;
+    const RECORD_V4: &str = r#"{"created":1,"name":"web","attempt":0,"image":"box:1",
+        "image_id":"box@sha256:1c","kind":"oci","stop_signal":15,"notices":[],
+        "writable_layer":"/data/upper","labels":{},"annotations":{}}"#;
+    const LAUNCH_V4: &str = r#"{"version":4,"kind":"oci","spec":"{}","stdin":false,
+        "stdin_once":false,"tty":false,"log":"/logs/0.log","group":"","limits":{"cpu_shares":2,
+        "cpu_quota":null,"cpu_period":null,"memory":null,"pids":null,"oom_score_adj":1000,"swap":0,
+        "hugepages":{"2097152":0},"oom_group":true},"pid_target":null}"#;
+    const STATUSES_V4: &str = r#"{"version":4,"generation":2,"finished":false,
+        "containers":{"c":{"pid":85,"started":1,"ended":null,"notices":[]}}}"#;
+
+    #[test]
+    fn files_of_protocol_version_4_describe_a_running_container_without_image_volumes() {
+        let record: ContainerRecord = serde_json::from_str(RECORD_V4).unwrap();
+        assert_eq!(record.writable_layer, Some("/data/upper".into()));
+        assert_eq!(record.anonymous_volumes, None);
+
+        let launch: Launch = serde_json::from_str(LAUNCH_V4).unwrap();
+        assert_eq!(launch.limits.cpu_shares, Some(2));
+        let statuses: Statuses = serde_json::from_str(STATUSES_V4).unwrap();
+        assert!(statuses.containers["c"].state().is_running());
+    }
 
     #[test]
     fn files_of_protocol_version_1_describe_a_pod_on_the_nodes_network() {
