@@ -190,7 +190,7 @@ impl Origin {
             return;
         }
         let _ = known;
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 }
 

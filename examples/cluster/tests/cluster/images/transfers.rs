@@ -213,7 +213,7 @@ impl CuttingRegistry {
             listener
                 .incoming()
                 .flatten()
-                .for_each(|to| drop(self.serve(&to)))
+                .for_each(|to| drop(self.serve(&to)));
         };
         thread::Builder::new().spawn(serve).unwrap();
     }

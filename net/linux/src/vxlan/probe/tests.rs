@@ -252,7 +252,7 @@ fn five_thousand_silent_peers_are_all_probed_within_the_rate() {
         for action in peers.start_round(now, probed.len() as u64) {
             match action {
                 Action::Send(_, packet) if packet.via == Via::Link => {
-                    probed.push(packet.destination)
+                    probed.push(packet.destination);
                 }
                 Action::Send(..) => {}
                 Action::Route(..) => panic!("silence has moved a route: {action:?}"),
