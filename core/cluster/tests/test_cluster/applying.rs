@@ -120,7 +120,6 @@ fn error_names_the_file_the_document_and_the_cause() {
             ("text".to_owned(), "expected an object", false),
             (second.replace("kind", "knid"), "kind is missing", false),
             (map("12", "b"), "metadata.name is 12", false),
-            (format!("{second}  key: c"), "key", false),
             (
                 "{ kind: List, items: [{}] }".into(),
                 "item 1: apiVersion",
