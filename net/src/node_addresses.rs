@@ -1,6 +1,5 @@
 //! The addresses on which a node serves node ports and the ports of load balancers.
 
-use crate::IpFamily;
 use std::{collections::BTreeSet, net::IpAddr};
 
 /// The addresses of a node, for a [`ServiceDataplane`](crate::ServiceDataplane).
@@ -58,7 +57,7 @@ impl NodeAddresses {
         let all = self.node_ports.iter().copied();
         all.filter(move |address| {
             is_primary
-                && IpFamily::of(*address) == IpFamily::of(ingress)
+                && address.is_ipv4() == ingress.is_ipv4()
                 && self.is_secondary(*address)
         })
     }
