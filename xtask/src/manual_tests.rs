@@ -174,7 +174,8 @@ fn manifest_for_embedders_resolves_to_the_versions_that_luthier_uses() {
     fs::write(directory.join("Cargo.lock"), read("Cargo.lock")).unwrap();
 
     let mut cargo = crate::cargo();
-    cargo.args(["update", "--workspace", "--offline"]);
+    // Not offline: the README enables features whose crates the workspace does not use.
+    cargo.args(["update", "--workspace"]);
     output(cargo.current_dir(&directory)).unwrap();
     let lock = read(directory.join("Cargo.lock"));
     fs::remove_dir_all(directory).unwrap();
