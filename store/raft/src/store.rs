@@ -163,9 +163,8 @@ impl RaftStore {
         let (proceed, work) = oneshot::channel::<(Driver, Box<Member>)>();
         let running = env.thread("store", async move {
             let _ = report.send(directory::load(disk, &new, &options, rng));
-            if let Ok((driver, member)) = work.await {
-                driver.run(member).await;
-            }
+            let (driver, member) = work.await.ok()?;
+            driver.run(member).await
         });
         let loaded = loaded.await;
         let (files, node, log, machine) =
@@ -206,8 +205,10 @@ impl RaftStore {
         // Wait until the local log, and any later entries from the other members, are applied.
         while let Err(e) = sequencer.read_index().await {
             if sequencer.requests.is_closed() {
-                let _ = running.await; // this unlocks the directory
-                return Err(root_cause(&e).unwrap_or(e));
+                // This unlocks the directory. `e` lacks the cause if the member had stopped before
+                // the read reached it.
+                let failure = running.await.ok().flatten();
+                return Err(failure.unwrap_or(e));
             }
             tracing::info!(error = %luthier_env::error_chain(&e), "waiting for the other members of the store");
         }

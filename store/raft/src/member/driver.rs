@@ -96,7 +96,9 @@ impl Driver {
     }
 
     /// Runs the member until it is closed, dropped or fails.
-    pub(crate) async fn run(mut self, mut member: Box<Member>) {
+    ///
+    /// Returns the failure that stopped the member, if any.
+    pub(crate) async fn run(mut self, mut member: Box<Member>) -> Option<Error> {
         let mut events = Events::default();
         let mut outcome = member.start().await;
         let mut timer = (
@@ -120,9 +122,11 @@ impl Driver {
             outcome = member.handle(&mut events).await;
         }
         drop(self.done); // queued results may own files in the directory
+        let failure = outcome.err();
         member
-            .stop(events.requests, self.requests, outcome.err())
+            .stop(events.requests, self.requests, failure.clone())
             .await;
+        failure
     }
 
     fn swap(&self, member: Option<Box<Member>>) -> Option<Box<Member>> {
