@@ -56,9 +56,7 @@ impl NodeAddresses {
         let is_primary = self.primary.contains(&ingress);
         let all = self.node_ports.iter().copied();
         all.filter(move |address| {
-            is_primary
-                && address.is_ipv4() == ingress.is_ipv4()
-                && self.is_secondary(*address)
+            is_primary && address.is_ipv4() == ingress.is_ipv4() && self.is_secondary(*address)
         })
     }
 }
