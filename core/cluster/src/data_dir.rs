@@ -17,7 +17,7 @@ use std::{
 
 /// The file whose lock is the directory's. It has the PID of the last process that locked it.
 const LOCK_FILE: &str = "lock";
-/// The file that is locked for a moment around each use of [`LOCK_FILE`]. So nobody reads the PID
+/// The file that is locked for a moment around each use of [`LOCK_FILE`]. So no process reads the PID
 /// of an earlier holder, and a process that only tests the lock does not make another's start fail.
 const GATE_FILE: &str = "lock-gate";
 
@@ -48,7 +48,7 @@ pub struct DataDir {
 #[derive(Debug)]
 struct Lock {
     /// The locked file. It keeps the PID of this process afterwards: emptying it first would leave
-    /// a moment in which the directory is locked by nobody that can be named.
+    /// a moment in which the directory is locked and its holder is unknown.
     _file: Flock<File>,
     /// The roles that have a [`Claim`].
     roles: Mutex<Vec<&'static str>>,

@@ -2,7 +2,7 @@
 //!
 //! The rules are those of Go's `crypto/x509` (`verify.go`, `parser.go`, `constraints.go`), because
 //! the certificates in a cluster were made to satisfy Kubernetes. webpki follows the stricter rules
-//! of browsers, and cannot be told to accept version 1 or a leaf that is marked as a CA.
+//! of browsers, and has no option to accept version 1 or a leaf that is marked as a CA.
 
 mod certificate;
 mod chain;

@@ -86,7 +86,7 @@ pub struct HostFirewall {
     last: Option<Pass>,
 }
 
-/// What is cheap to read of the firewalls, and changes whenever one does.
+/// A fingerprint of the firewalls that is cheap to read, and changes whenever one does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Seen {
     tables: Vec<Table>,
@@ -318,7 +318,7 @@ async fn list_tables(env: &Env) -> Result<Vec<Table>> {
 pub struct FirewallReport {
     /// Its name for the user, such as `ufw (iptables-nft)`.
     pub name: String,
-    /// What it means for a node.
+    /// Its effect on a node.
     pub state: FirewallState,
 }
 

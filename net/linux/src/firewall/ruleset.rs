@@ -119,7 +119,7 @@ impl Ruleset {
             _ => chain.has_drop_policy,
         };
 
-        // What is logged just before the default is reported as blocked.
+        // A packet that is logged just before the default is reported as blocked.
         let mut position = end;
         for (index, rule) in rules[..end].iter().enumerate().rev() {
             match self.logs(rule, 0) {

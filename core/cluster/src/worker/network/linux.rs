@@ -32,7 +32,7 @@ pub(super) struct Opened {
     pub(super) dns_addresses: Vec<IpAddr>,
     id: NodeId,
     mode: Mode,
-    /// What pods lack if `nft` is missing, and why it is.
+    /// The features that pods lack if `nft` is missing, and the cause.
     without_nft: Option<String>,
     overlay: overlay::Chosen,
 }
