@@ -2,11 +2,13 @@
 
 use std::{any::Any, fmt::Debug, io};
 
+mod atomic;
 mod memory;
 mod real;
 
+pub use atomic::{AtomicFile, replace_disk_file, replace_file, replace_file_unsynced};
 pub use memory::MemoryDisk;
-pub use real::{RealDisk, replace_file};
+pub use real::RealDisk;
 
 /// A flat directory of files with explicit durability. File names contain no path separators.
 ///

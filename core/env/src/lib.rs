@@ -50,7 +50,10 @@ pub use cancel::Cancel;
 pub use clock::{Clock, MonotonicTime, SkewedClock, SystemClock, VirtualClock, WallTime};
 #[allow(deprecated)]
 pub use compat::{Gone, Mono, Skewed, Wall};
-pub use disk::{Disk, DiskFile, DiskLock, MemoryDisk, RealDisk, replace_file};
+pub use disk::{
+    AtomicFile, Disk, DiskFile, DiskLock, MemoryDisk, RealDisk, replace_disk_file, replace_file,
+    replace_file_unsynced,
+};
 pub use error::error_chain;
 pub use hash::{HashMap, HashSet};
 pub use health::{Check, CheckMetrics, Health, Impact};

@@ -68,7 +68,6 @@ struct State {
 }
 
 const LEASE_FILE: &str = "leases";
-const TEMP_FILE: &str = "leases.next";
 
 impl DiskIpam {
     /// Opens the lease file in `disk`, which it locks exclusively. Each new lease gets one address
@@ -173,11 +172,7 @@ impl Shared {
                 state.changes,
             )
         };
-        let mut file = self.disk.create(TEMP_FILE)?;
-        file.write(0, &bytes)?;
-        file.sync()?;
-        self.disk.rename(TEMP_FILE, LEASE_FILE)?;
-        self.disk.sync()?;
+        luthier_env::replace_disk_file(&*self.disk, LEASE_FILE, |file| file.write(0, &bytes))?;
         self.lock().on_disk = changes;
         Ok(())
     }

@@ -4,7 +4,7 @@ use crate::{
     Input, MemberStatus, Node, Options, checkpoint,
     data_dir::DataDir,
     entries::{Entries, WalRecord},
-    header::{Header, io_error, publish},
+    header::{Header, io_error},
     log::{self, Wal},
     metadata::SnapshotMetadata,
     overlay_disk::OverlayDisk,
@@ -62,7 +62,7 @@ pub(crate) fn initialize(disk: &Arc<dyn Disk>, new: &NewMember, state: &State) -
         length: 0,
     };
     // Written last, because its presence implies that the checkpoint exists.
-    publish(&**disk, IDENTITY, |file| file.write(0, &identity.encode()))?;
+    luthier_env::replace_disk_file(&**disk, IDENTITY, |file| file.write(0, &identity.encode()))?;
     Ok(())
 }
 

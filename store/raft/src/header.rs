@@ -1,6 +1,6 @@
 //! The header that every data file starts with, and atomic file creation.
 
-use luthier_env::{Disk, DiskFile};
+use luthier_env::DiskFile;
 use luthier_store::{Error, ErrorKind, Result};
 use std::io;
 
@@ -125,24 +125,6 @@ pub(crate) fn io_error(op: &'static str, name: &str, e: io::Error) -> Error {
     Error::new(kind, op).with_subject(name).with_source(e)
 }
 
-/// Creates a file atomically: it gets its name only when it is complete and durable.
-pub(crate) fn publish(
-    disk: &dyn Disk,
-    name: &str,
-    write: impl FnOnce(&mut dyn DiskFile) -> io::Result<()>,
-) -> io::Result<Box<dyn DiskFile>> {
-    let temp_name = format!("{name}{TEMP_SUFFIX}");
-    let mut file = disk.create(&temp_name)?;
-    let written = write(&mut *file)
-        .and_then(|()| file.sync())
-        .and_then(|()| disk.rename(&temp_name, name))
-        .and_then(|()| disk.sync());
-    if let Err(e) = written {
-        let _ = disk.remove(&temp_name); // the disk may be full
-        return Err(e);
-    }
-    Ok(file)
-}
-
 /// The name suffix of incomplete files, which are removed when the directory is opened.
+/// [`luthier_env::replace_disk_file`] uses it too.
 pub(crate) const TEMP_SUFFIX: &str = ".new";

@@ -1,7 +1,7 @@
 //! The write-ahead log (WAL).
 
 use crate::header::{
-    Header, SECTOR_BYTES, SYNC_INTERVAL_BYTES, TEMP_SUFFIX, io_error, publish, u32_at, u64_at,
+    Header, SECTOR_BYTES, SYNC_INTERVAL_BYTES, TEMP_SUFFIX, io_error, u32_at, u64_at,
 };
 use luthier_env::{Disk, DiskFile};
 use luthier_store::{Error, ErrorKind, Result, Revision};
@@ -91,7 +91,7 @@ fn create_segment(
     awaited: &AtomicBool,
 ) -> io::Result<Box<dyn DiskFile>> {
     let zeros = vec![0; SYNC_INTERVAL_BYTES.min(size as usize)];
-    publish(disk, &name(number), |file| {
+    luthier_env::replace_disk_file(disk, &name(number), |file| {
         for at in (0..size).step_by(SYNC_INTERVAL_BYTES) {
             file.write_direct(at, &zeros[..SYNC_INTERVAL_BYTES.min((size - at) as usize)])?;
             if !awaited.load(Ordering::Relaxed) && at + (SYNC_INTERVAL_BYTES as u64) < size {

@@ -65,34 +65,6 @@ impl RealDisk {
     }
 }
 
-/// Atomically and durably replaces a small file with one that only its owner can read.
-///
-/// After a crash the file has either the old or the new content. Once this function returns, it has
-/// the new content.
-///
-/// # Assumptions
-/// There is no concurrent writer of the file or of its temporary sibling, `<path>.new`.
-///
-/// # Errors
-/// Returns any file system error.
-pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let path = std::path::absolute(path)?;
-    let new = path.with_added_extension("new");
-    match fs::remove_file(&new) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {} // a file left by an interrupted write may have had another mode
-    }
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all_at(content, 0)?;
-    file.sync()?;
-    fs::rename(&new, &path)?;
-    File::open(path.parent().unwrap_or(&path))?.sync_all()
-}
-
 impl Disk for RealDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
@@ -118,6 +90,7 @@ impl Disk for RealDisk {
             OpenOptions::new().create(true).truncate(true),
         )?))
     }
+    #[allow(clippy::disallowed_methods, reason = "the primitive itself")]
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.check_writable()?;
         fs::rename(self.path.join(from), self.path.join(to))
@@ -207,7 +180,6 @@ impl DiskFile for File {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn read_only_disk_rejects_changes_and_respects_lock() {
@@ -252,18 +224,5 @@ mod tests {
             file.read(1, &mut found).unwrap();
             assert!(found == expected[1..], "after write {n}");
         }
-    }
-
-    #[test]
-    fn replace_file_sets_mode_0600_despite_stale_temporary_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("key.pem");
-        for left in [path.clone(), path.with_added_extension("new")] {
-            fs::write(left, "a longer text").unwrap();
-        }
-        replace_file(&path, b"short").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"short");
-        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
     }
 }
