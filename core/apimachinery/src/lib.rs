@@ -40,6 +40,8 @@ k8s_openapi::k8s_if_le_1_35! {
 pub mod cron;
 pub mod duration;
 mod error;
+#[doc(hidden)]
+pub mod name;
 pub mod quantity;
 
 pub use error::{Error, ErrorKind};

@@ -8,13 +8,12 @@ use crate::{
     sink::CachedResource,
 };
 use k8s_openapi::NamespaceResourceScope;
+use luthier_apimachinery::name::is_label;
 use luthier_core::MemoryCache;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
-
-const MAX_NAMESPACE_BYTES: usize = 63;
 
 /// A builder for a cache, from [`Informers::of`].
 ///
@@ -71,7 +70,7 @@ impl<K: CachedResource<DynamicType = ()>> InformerBuilder<K> {
     {
         let namespace = namespace.into();
         assert!(
-            is_namespace_name(&namespace),
+            is_label(&namespace),
             "{namespace:?} is not the name of a namespace; to watch all, do not call namespace()"
         );
         if let Some(other) = self.namespace.replace(namespace.clone()) {
@@ -157,14 +156,6 @@ impl<K: CachedResource<DynamicType = ()>> InformerBuilder<K> {
 fn join(selectors: impl Iterator<Item = String>) -> String {
     let selectors: Vec<_> = selectors.filter(|s| !s.trim().is_empty()).collect();
     selectors.join(",")
-}
-
-/// Returns whether `name` is an RFC 1123 label.
-pub(crate) fn is_namespace_name(name: &str) -> bool {
-    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-    (1..=MAX_NAMESPACE_BYTES).contains(&name.len())
-        && name.bytes().all(is_allowed)
-        && name.trim_matches('-') == name
 }
 
 impl Informers {

@@ -2,9 +2,10 @@
 
 use crate::{
     Error, ErrorKind, Informers, LeaseElector, Monitoring, ObjectKey, Writer, crds, fenced,
-    informer::lock, informer_builder::is_namespace_name, monitoring::unsynced,
+    informer::lock, monitoring::unsynced,
 };
 use kube::{Client, CustomResourceExt};
+use luthier_apimachinery::name::{is_label, is_subdomain};
 use luthier_core::{ControlLoop, Metrics, Options, Runner, ShutdownReport, lead};
 use luthier_env::{Cancel, Env};
 use serde_json::Value;
@@ -274,7 +275,7 @@ impl Operator {
                 None => Ok(None),
             };
         };
-        if !is_namespace_name(&lease.namespace) || !lease.name.split('.').all(is_namespace_name) {
+        if !is_label(&lease.namespace) || !is_subdomain(&lease.name) {
             return Err(invalid(format!(
                 "the Lease {:?} needs a namespace and a name of lower-case letters, digits and '-'",
                 lease.to_string()

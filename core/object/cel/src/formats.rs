@@ -1,9 +1,9 @@
 //! The string formats that a schema can require, as Kubernetes checks them. An unknown format
 //! requires nothing; the definition gets a warning for it.
 
-pub mod name;
 mod timestamp;
 
+pub use luthier_apimachinery::name;
 pub use timestamp::Timestamp;
 pub(crate) use timestamp::offset_seconds;
 

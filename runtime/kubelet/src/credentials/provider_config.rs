@@ -6,6 +6,7 @@ use crate::{
     error::Result,
     options::{KubeletOptions, PROVIDER_BIN_DIR_FLAG, PROVIDER_CONFIG_FLAG, invalid},
 };
+use luthier_apimachinery::name::qualified;
 use serde::Deserialize;
 use std::{
     collections::BTreeSet,
@@ -204,8 +205,7 @@ impl TokenAttributes {
             .iter()
             .chain(self.optional_annotations.iter().flatten())
         {
-            let is_key_byte = |b: u8| b.is_ascii_alphanumeric() || b"-_./".contains(&b);
-            let is_key = !key.is_empty() && key.bytes().all(is_key_byte);
+            let is_key = qualified(&key.to_ascii_lowercase()).is_empty();
             require(is_key, &format!("{key:?} is not an annotation key"))?;
             require(
                 seen.insert(key),

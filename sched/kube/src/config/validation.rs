@@ -6,7 +6,7 @@ use crate::config_file::{
     Point, PreemptionArgs, ProfileFile, ResourceWeight, SpreadArgs, VolumeArgs, weights,
 };
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm};
-use luthier_apimachinery::duration;
+use luthier_apimachinery::{duration, name::qualified};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -415,38 +415,7 @@ fn extenders(extenders: &[ExtenderFile], errors: &mut ValidationErrors) {
 
 /// Validates a qualified name, such as `name` or `example.com/name`.
 fn qualified_name(name: &str, path: &str, errors: &mut ValidationErrors) {
-    let (prefix, rest) = match name.split_once('/') {
-        Some((prefix, rest)) => (Some(prefix), rest),
-        None => (None, name),
-    };
-    let edge = |c: char| c.is_ascii_alphanumeric();
-    let inner = |c: char| edge(c) || matches!(c, '-' | '_' | '.');
-    let lower = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let part = |label: &str| {
-        !label.is_empty()
-            && label.starts_with(lower)
-            && label.ends_with(lower)
-            && label.chars().all(|c| lower(c) || c == '-')
-    };
-    if prefix.is_some_and(str::is_empty) {
-        errors.invalid(path, name, "prefix part must be non-empty");
-    } else if prefix.is_some_and(|p| !p.split('.').all(part)) {
-        errors.invalid(
-            path,
-            name,
-            "prefix part a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')",
-        );
-    }
-    if rest.is_empty() {
-        errors.invalid(path, name, "name part must be non-empty");
-    } else if rest.len() > 63 {
-        errors.invalid(path, name, "name part must be no more than 63 bytes");
-    }
-    if !(rest.starts_with(edge) && rest.ends_with(edge) && rest.chars().all(inner)) {
-        errors.invalid(
-            path,
-            name,
-            "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')",
-        );
+    for fault in qualified(name) {
+        errors.invalid(path, name, &fault);
     }
 }

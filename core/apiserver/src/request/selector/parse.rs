@@ -1,6 +1,7 @@
 //! The grammars of label and field selectors.
 
 use super::{Operator, Requirement};
+use luthier_apimachinery::name;
 
 #[derive(Clone, Debug, PartialEq)]
 enum Token {
@@ -190,43 +191,17 @@ pub(super) fn parse_labels(text: &str) -> Result<Vec<Requirement>, String> {
     }
 }
 
-const NAME: &str = "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
-const VALUE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
-
-fn is_name(text: &str) -> bool {
-    let ends = |c: Option<u8>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    let bytes = text.as_bytes();
-    ends(bytes.first().copied())
-        && ends(bytes.last().copied())
-        && bytes
-            .iter()
-            .all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(c))
-}
-
 fn bad_key(key: &str) -> Option<String> {
-    let is_label =
-        |label: &str| is_name(label) && !label.contains(|c| matches!(c, '_' | 'A'..='Z'));
-    let why = match key
-        .split_once('/')
-        .map_or((None, key), |(prefix, name)| (Some(prefix), name))
-    {
-        (Some(""), _) => "prefix part must be non-empty",
-        (Some(prefix), _) if prefix.len() > 253 => "prefix part must be no more than 253 bytes",
-        (Some(prefix), _) if !prefix.split('.').all(is_label) => {
-            "prefix part must be a lowercase RFC 1123 subdomain"
-        }
-        (_, name) if name.len() > 63 => "name part must be no more than 63 bytes",
-        (_, name) if !is_name(name) => NAME,
-        _ => return None,
-    };
+    let why = joined(name::qualified(key))?;
     Some(format!("<nil>: Invalid value: \"{key}\": {why}"))
 }
 
 fn bad_value(value: &str) -> Option<String> {
-    if value.len() > 63 {
-        return Some("must be no more than 63 bytes".into());
-    }
-    (!value.is_empty() && !is_name(value)).then(|| VALUE.to_owned())
+    joined(name::label_value(value))
+}
+
+fn joined(faults: name::Faults) -> Option<String> {
+    (!faults.is_empty()).then(|| faults.join("; "))
 }
 
 pub(super) fn parse_fields(text: &str) -> Result<Vec<(String, bool, String)>, String> {

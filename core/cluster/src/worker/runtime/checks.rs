@@ -6,6 +6,7 @@ use crate::{
     error::Wording,
     worker::settings::{Settings, invalid},
 };
+use luthier_apimachinery::name::is_label;
 use luthier_runtime::{NetworkOwner, Shim};
 
 /// Checks that the settings fit the runtimes and this machine, and that the shim can start.
@@ -30,12 +31,6 @@ pub(in crate::worker) fn check(settings: &Settings) -> Result<Attachment, Error>
 }
 
 fn check_handlers(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), Error> {
-    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-    let is_label = |name: &str| {
-        (1..=63).contains(&name.len())
-            && name.bytes().all(is_allowed)
-            && name.trim_matches('-') == name
-    };
     if let Some(name) = settings.handlers.keys().find(|name| !is_label(name)) {
         return Err(invalid(format!(
             "the runtime handler `{name}`: expected a DNS label, as in a RuntimeClass"

@@ -4,6 +4,7 @@ use crate::{
     environment::namespace, pod_containers::pod_containers, pod_spec::volumes, quantity::milli,
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
+use luthier_apimachinery::name::{is_label, is_subdomain};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -35,7 +36,7 @@ const ENUMS: &[(&str, &str)] = &[
 /// The first invalid field, with the expected form.
 pub(super) fn check(pod: &Pod) -> Result<(), String> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    if name.len() > 253 || !name.split('.').all(has_label_syntax) {
+    if !is_subdomain(name) {
         return Err(format!(
             "metadata.name: {name:?} is not a lowercase DNS name"
         ));
@@ -154,7 +155,7 @@ fn unique_labels<'a>(
 ) -> Result<BTreeSet<&'a str>, String> {
     let mut seen = BTreeSet::new();
     for name in names {
-        if name.len() > 63 || !has_label_syntax(name) {
+        if !is_label(name) {
             return Err(format!("{path}: {name:?} is not a lowercase DNS label"));
         }
         if !seen.insert(name) {
@@ -162,9 +163,4 @@ fn unique_labels<'a>(
         }
     }
     Ok(seen)
-}
-
-fn has_label_syntax(text: &str) -> bool {
-    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    !text.is_empty() && text.trim_matches('-') == text && text.bytes().all(is_allowed)
 }
