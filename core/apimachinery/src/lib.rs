@@ -42,6 +42,8 @@ pub mod duration;
 mod error;
 #[doc(hidden)]
 pub mod name;
+#[doc(hidden)]
+pub mod pod;
 pub mod quantity;
 
 pub use error::{Error, ErrorKind};

@@ -165,6 +165,25 @@ fn interpret(suffix: &str) -> Option<(i32, u32, Style)> {
 }
 
 impl Quantity {
+    pub(crate) const ZERO: Self = Self::decimal(0, 0);
+
+    /// Returns `value` times ten to the power of `scale`, which is at least -9.
+    #[doc(hidden)]
+    pub const fn decimal(value: i128, scale: i32) -> Self {
+        Self {
+            value,
+            scale,
+            style: Style::Decimal,
+        }
+    }
+
+    /// Returns a sum, clamped, in the notation of its first term that is not zero.
+    #[doc(hidden)]
+    pub fn plus(&self, other: &Self) -> Self {
+        let notation = if self.value == 0 { other } else { self };
+        notation.with_nano(self.nano().saturating_add(other.nano()))
+    }
+
     /// Returns the value in billionths, the smallest unit. Values beyond 10^29 are clamped.
     pub fn nano(&self) -> i128 {
         self.checked_nano()

@@ -17,12 +17,14 @@
 mod definition;
 mod derived;
 mod pod;
+mod pod_view;
 mod read;
 mod strategy;
 mod table;
 
 pub use definition::{Definition, ScalePaths};
 pub use pod::container_totals;
+pub use pod_view::{PodView, is_sidecar};
 pub use strategy::Strategy;
 pub use table::Table;
 

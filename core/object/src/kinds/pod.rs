@@ -1,8 +1,9 @@
 //! The defaults of pods that are computed from other fields.
 
-use super::derived::copy_missing;
-use crate::schema::quantity::{self, Quantity};
+use super::{derived::copy_missing, pod_view::PodView};
+use crate::schema::quantity::Quantity;
 use crate::tree::{FieldIndex, NodeId, Tree};
+use luthier_apimachinery::pod::{Side, Totals, is_pod_level_resource};
 use std::collections::BTreeMap;
 
 /// The annotations that held init containers before Kubernetes 1.8. Old kubelets would obey them.
@@ -21,37 +22,16 @@ const HOST_PROGRAM: &str = "host:";
 /// `requests` or `limits`. Init containers run one by one, beside the sidecars before them.
 #[doc(hidden)]
 pub fn container_totals(tree: &Tree, spec: NodeId, list: &str) -> BTreeMap<String, Quantity> {
-    let mut running: BTreeMap<&str, Quantity> = BTreeMap::new();
-    let mut peak: BTreeMap<String, Quantity> = BTreeMap::new();
-    for field in ["initContainers", "containers"] {
-        for container in tree
-            .get(spec, field)
-            .into_iter()
-            .flat_map(|all| tree.items(all))
-        {
-            let stays =
-                field == "containers" || tree.text(container, &["restartPolicy"]) == "Always";
-            let amounts = tree.path_from(container, &["resources", list]);
-            for (name, at) in amounts.into_iter().flat_map(|all| tree.fields(all)) {
-                let Some(own) = quantity::parse(&tree.text(at, &[])) else {
-                    continue;
-                };
-                let total = running.get(name).map_or(own, |sum| {
-                    sum.with_nano(sum.nano().saturating_add(own.nano()))
-                });
-                if stays {
-                    running.insert(name, total);
-                }
-                if peak
-                    .get(name)
-                    .is_none_or(|most| most.nano() <= total.nano())
-                {
-                    peak.insert(name.to_owned(), total);
-                }
-            }
-        }
-    }
-    peak
+    let side = if list == "limits" {
+        Side::Limits
+    } else {
+        Side::Requests
+    };
+    Totals::CONTAINERS
+        .of(&PodView::of_spec(tree, Some(spec)), side)
+        .into_iter()
+        .map(|(name, total)| (name.to_owned(), total))
+        .collect()
 }
 
 /// Calls `change` with each regular and init container of a pod.
@@ -89,9 +69,7 @@ pub(super) fn requests(tree: &mut Tree, pod: NodeId) {
         add_totals(tree, spec, resources, "requests", |name| {
             matches!(name, "cpu" | "memory")
         });
-        copy_missing(tree, resources, "limits", "requests", |name| {
-            matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
-        });
+        copy_missing(tree, resources, "limits", "requests", is_pod_level_resource);
     }
 }
 

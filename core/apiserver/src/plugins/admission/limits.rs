@@ -2,6 +2,7 @@
 
 use super::{Plugin, forbidden, is_core, is_create, is_pod_part, totals};
 use crate::{extend::Context, request::Write};
+use luthier_apimachinery::pod::{Side, Totals};
 use luthier_object::{
     schema::quantity,
     status::{Result, aggregate},
@@ -116,7 +117,7 @@ fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
                     }
                 }
                 "Pod" if of_pod => {
-                    let (requests, limits) = (total(new, "requests"), total(new, "limits"));
+                    let (requests, limits) = (total(new, Side::Requests), total(new, Side::Limits));
                     judge(&kind, &bounds, &requests, &limits, &mut wrong);
                 }
                 "PersistentVolumeClaim" if !of_pod => {
@@ -224,8 +225,12 @@ fn too_large(
     }
 }
 
-fn total(pod: &Tree, field: &str) -> Amounts {
-    totals::specified(pod, field)
+fn total(pod: &Tree, side: Side) -> Amounts {
+    let without_overhead = Totals {
+        with_overhead: false,
+        ..Totals::SPEC
+    };
+    totals::of_pod(pod, without_overhead, side)
         .into_iter()
         .map(|(name, amount)| (name, amount.to_string()))
         .collect()

@@ -9,7 +9,7 @@ mod usage;
 
 use super::{
     forbidden, is_core, is_create, is_pod_part, is_to,
-    totals::{Quantities, quantities, sum},
+    totals::{Quantities, quantities},
 };
 use crate::{
     extend::{Admission, Context, Review},
@@ -159,7 +159,7 @@ fn charge(cx: &Context, write: &Write<'_>, new: &Tree, stored: &Object) -> Resul
     let status = quota.object_at(quota.root(), "status");
     let (at, mut exceeded) = (quota.object_at(status, "used"), Vec::new());
     for (resource, amount) in &requested {
-        let total = sum(&used[resource], amount);
+        let total = used[resource].plus(amount);
         quota.set(at, resource, &*total.to_string());
         // A status reports what is already allocated, so it is charged and never rejected.
         if total.nano() > hard[resource].nano() && write.subresource != "status" {

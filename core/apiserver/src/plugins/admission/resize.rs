@@ -2,7 +2,9 @@
 
 use super::{Plugin, forbidden, is_pod_part, items, totals};
 use crate::{extend::Context, request::Write, storage::Object};
+use luthier_apimachinery::pod::{Side, Totals};
 use luthier_object::{
+    kinds::is_sidecar,
     schema::quantity,
     status::{Cause, Result, go_quote},
     tree::{NodeId, Tree},
@@ -77,8 +79,7 @@ fn check_features(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     let changes = |path: &[&str]| differs(new.path(path), old.path(path));
     let init = |pod| items(pod, Tree::root(pod), &["spec", "initContainers"]);
     let resizes_init = init(new).zip(init(old)).any(|(is, was)| {
-        new.text(is, &["restartPolicy"]) != "Always"
-            && differs(new.get(is, "resources"), old.get(was, "resources"))
+        !is_sidecar(new, is) && differs(new.get(is, "resources"), old.get(was, "resources"))
     });
     let declares = |feature: &str| {
         let list = node.path(&["status", "declaredFeatures"]).into_iter();
@@ -107,11 +108,10 @@ fn check_features(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
 
 /// Describes each request that is above the node's allocatable amount, in millicores and bytes.
 fn excess(pod: &Tree, node: &Tree) -> Vec<String> {
-    let requests = totals::specified(pod, "requests");
+    let requests = totals::of_pod(pod, Totals::SPEC, Side::Requests);
     let nano = |text: &str| quantity::parse(text).map(|amount| amount.nano());
     let describe = |(resource, unit): (&str, i128)| {
-        let overhead = nano(&pod.text(pod.root(), &["spec", "overhead", resource])).unwrap_or(0);
-        let asked = requests.get(resource)?.nano().saturating_add(overhead);
+        let asked = requests.get(resource)?.nano();
         let most = nano(&node.text(node.root(), &["status", "allocatable", resource])).unwrap_or(0);
         (asked > most).then(|| {
             format!(

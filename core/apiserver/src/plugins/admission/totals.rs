@@ -1,7 +1,8 @@
-//! The resources of a whole pod.
+//! Lists of quantities, and their sums.
 
-use super::items;
+use luthier_apimachinery::pod::{Side, Totals};
 use luthier_object::{
+    kinds::PodView,
     schema::quantity::{self, Quantity},
     tree::{NodeId, Tree},
 };
@@ -20,16 +21,10 @@ pub(super) fn quantities(tree: &Tree, at: NodeId, path: &[&str]) -> Quantities {
         .collect()
 }
 
-/// Returns a sum, in the notation of its first term that is not zero.
-pub(super) fn sum(a: &Quantity, b: &Quantity) -> Quantity {
-    let style = if a.nano() == 0 { b } else { a };
-    style.with_nano(a.nano().saturating_add(b.nano()))
-}
-
 pub(super) fn add(sums: &mut Quantities, more: Quantities) {
     for (name, amount) in more {
         sums.entry(name)
-            .and_modify(|own| *own = sum(own, &amount))
+            .and_modify(|own| *own = own.plus(&amount))
             .or_insert(amount);
     }
 }
@@ -46,60 +41,11 @@ pub(super) fn raise(peaks: &mut Quantities, other: Quantities) {
     }
 }
 
-/// Returns the `requests` or `limits` in a pod's spec, without its overhead.
-pub(super) fn specified(pod: &Tree, field: &str) -> Quantities {
-    total(pod, field, &|container| {
-        quantities(pod, container, &["resources", field])
-    })
-}
-
-/// Returns the `requests` or `limits` that a pod occupies: with its overhead, and with what its
-/// containers still hold during a resize.
-pub(super) fn occupied(pod: &Tree, field: &str) -> Quantities {
-    let status = |list| items(pod, pod.root(), &["status", list]);
-    let is_infeasible = status("conditions").any(|at| {
-        pod.text(at, &["type"]) == "PodResizePending" && pod.text(at, &["reason"]) == "Infeasible"
-    });
-    let mut all = total(pod, field, &|container| {
-        let mut own = quantities(pod, container, &["resources", field]);
-        let mut statuses = status("containerStatuses").chain(status("initContainerStatuses"));
-        let found = statuses.find(|at| pod.text(*at, &["name"]) == pod.text(container, &["name"]));
-        if let Some(at) = found.filter(|at| pod.get(*at, "resources").is_some()) {
-            if is_infeasible {
-                own.clear();
-            }
-            raise(&mut own, quantities(pod, at, &["resources", field]));
-            if field == "requests" {
-                raise(&mut own, quantities(pod, at, &["allocatedResources"]));
-            }
-        }
-        own
-    });
-    let mut overhead = quantities(pod, pod.root(), &["spec", "overhead"]);
-    overhead.retain(|name, _| {
-        field == "requests" || all.get(name).is_some_and(|limit| limit.nano() != 0)
-    });
-    add(&mut all, overhead);
-    all
-}
-
-/// Returns the pod's own amounts, or else the sum of its containers and sidecars, or the peak
-/// during initialization if that is higher.
-fn total(pod: &Tree, field: &str, of: &dyn Fn(NodeId) -> Quantities) -> Quantities {
-    let [mut all, mut sidecars, mut peak]: [Quantities; 3] = Default::default();
-    for container in items(pod, pod.root(), &["spec", "containers"]) {
-        add(&mut all, of(container));
-    }
-    for container in items(pod, pod.root(), &["spec", "initContainers"]) {
-        let mut running = of(container);
-        add(&mut running, sidecars.clone());
-        if pod.text(container, &["restartPolicy"]) == "Always" {
-            sidecars.clone_from(&running);
-        }
-        raise(&mut peak, running);
-    }
-    add(&mut all, sidecars);
-    raise(&mut all, peak);
-    all.extend(quantities(pod, pod.root(), &["spec", "resources", field]));
-    all
+/// Returns the requests or limits of a whole pod.
+pub(super) fn of_pod(pod: &Tree, totals: Totals<'_>, side: Side) -> Quantities {
+    totals
+        .of(&PodView::of(pod), side)
+        .into_iter()
+        .map(|(name, total)| (name.to_owned(), total))
+        .collect()
 }

@@ -56,7 +56,8 @@ pub(super) fn validate_all(scope: &Scope<'_>, errors: &mut Errors) {
 }
 
 pub(super) fn is_sidecar(init_container: &Field<'_>) -> bool {
-    init_container.get("restartPolicy").is("Always")
+    let (tree, at) = init_container.position();
+    at.is_some_and(|at| luthier_object::kinds::is_sidecar(tree, at))
 }
 
 fn init_container(container: &Field<'_>, scope: &Scope<'_>, errors: &mut Errors) {

@@ -5,7 +5,11 @@ use crate::{
     builtin::core::resources::{self, is_huge_pages, is_overcommittable},
     validation::{Errors, Field, name},
 };
-use luthier_object::{kinds::container_totals, status::FieldError};
+use luthier_apimachinery::pod::{self, is_pod_level_resource};
+use luthier_object::{
+    kinds::{PodView, container_totals},
+    status::FieldError,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const CPU_AND_MEMORY: [&str; 2] = ["cpu", "memory"];
@@ -52,10 +56,7 @@ pub(super) fn of_pod(scope: &Scope<'_>, errors: &mut Errors) {
 }
 
 fn pod_resource_name(field: &Field<'_>, resource: &str, errors: &mut Errors) {
-    if resources::resource_name(field, resource, errors)
-        && !CPU_AND_MEMORY.contains(&resource)
-        && !is_huge_pages(resource)
-    {
+    if resources::resource_name(field, resource, errors) && !is_pod_level_resource(resource) {
         errors.push(FieldError::not_supported(
             field.path(),
             resource,
@@ -172,31 +173,6 @@ fn containers_fit(resources: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) 
 
 /// Returns the QoS class. Resources of the pod itself take the place of its containers'.
 pub(super) fn qos_class(spec: &Field<'_>) -> &'static str {
-    let (mut totals, mut is_limited) = ([[0_i128; 2]; 2], true);
-    let mut add = |owner: Field<'_>| {
-        for (resource, total) in CPU_AND_MEMORY.into_iter().zip(&mut totals) {
-            let [request, limit] = ["resources.requests", "resources.limits"]
-                .map(|list| owner.peek(list).get(resource).nano().unwrap_or(0).max(0));
-            *total = [
-                total[0].saturating_add(request),
-                total[1].saturating_add(limit),
-            ];
-            is_limited &= limit > 0;
-        }
-    };
-    match spec.get("resources").exists() {
-        true => add(*spec),
-        false => spec
-            .get("containers")
-            .each()
-            .chain(spec.get("initContainers").each())
-            .for_each(add),
-    }
-    if totals == [[0; 2]; 2] {
-        "BestEffort"
-    } else if is_limited && totals.iter().all(|[request, limit]| request == limit) {
-        "Guaranteed"
-    } else {
-        "Burstable"
-    }
+    let (tree, at) = spec.position();
+    pod::qos_class(&PodView::of_spec(tree, at)).name()
 }

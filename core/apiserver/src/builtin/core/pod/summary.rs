@@ -3,7 +3,10 @@
 use jiff::Timestamp;
 
 use crate::tables::{Row, since};
-use luthier_object::tree::{NodeId, Tree};
+use luthier_object::{
+    kinds::is_sidecar,
+    tree::{NodeId, Tree},
+};
 
 /// The values of a pod's columns.
 pub(super) struct Summary {
@@ -114,10 +117,9 @@ pub(super) fn summary(pod: &Tree, now: Timestamp) -> Summary {
 
     // Sidecar init containers count as regular containers.
     let init = list(&["spec", "initContainers"]);
-    let sidecar = |at: &NodeId| pod.field_str(*at, "restartPolicy").as_deref() == Some("Always");
     let sidecars: Vec<_> = init
         .iter()
-        .filter(|at| sidecar(at))
+        .filter(|at| is_sidecar(pod, **at))
         .filter_map(|at| pod.field_str(*at, "name"))
         .collect();
     let total = list(&["spec", "containers"]).len() + sidecars.len();

@@ -4,11 +4,12 @@ use crate::{
     plugins::admission::{
         is_to, items,
         storage::class_of,
-        totals::{Quantities, add, occupied, quantities, raise},
+        totals::{self, Quantities, add, quantities, raise},
     },
     request::Write,
     storage::View,
 };
+use luthier_apimachinery::pod::{Side, Totals};
 use luthier_object::{schema::quantity, tree::Tree};
 
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
@@ -130,9 +131,10 @@ fn of_pod(_: &View, pod: &Tree) -> Quantities {
         return Quantities::new();
     }
     let mut usage = count("pods", 1);
-    let requests = occupied(pod, "requests");
+    let requests = totals::of_pod(pod, Totals::QUOTA, Side::Requests);
+    let limits = totals::of_pod(pod, Totals::QUOTA, Side::Limits);
     usage.extend(requests.clone());
-    for (field, amounts) in [("requests", requests), ("limits", occupied(pod, "limits"))] {
+    for (field, amounts) in [("requests", requests), ("limits", limits)] {
         usage.extend(
             amounts
                 .into_iter()
