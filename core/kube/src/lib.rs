@@ -104,6 +104,8 @@ mod quantity;
 mod reflector;
 mod repair;
 mod requests;
+#[doc(hidden)]
+pub mod rules;
 mod sink;
 mod sources;
 mod versions;

@@ -27,6 +27,10 @@ impl ParsedQuantity {
         parse(quantity.0.trim()).map(Self)
     }
 
+    pub(crate) const fn from_nano(billionths: i128) -> Self {
+        Self(billionths)
+    }
+
     /// Creates a quantity from whole units.
     pub const fn whole(units: i64) -> Self {
         Self(units as i128 * NANOS_PER_UNIT)
