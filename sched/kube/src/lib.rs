@@ -66,6 +66,8 @@ mod image;
 mod informer_caches;
 mod metrics;
 mod node;
+#[cfg(test)]
+mod placement_tests;
 mod pod;
 mod profiles;
 mod requests;

@@ -5,8 +5,9 @@ use crate::{
     requests::requests,
     storage::with_volumes,
 };
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Toleration as ApiToleration};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, Toleration as ApiToleration};
 use luthier_env::WallTime;
+use luthier_kube::rules::{is_sidecar, required_node_affinity};
 use luthier_sched::{HostPort, NodeSelector, PodInfo, PreferredNodeTerm, Protocol, Toleration};
 use std::net::IpAddr;
 
@@ -127,14 +128,7 @@ fn features(spec: &PodSpec) -> impl Iterator<Item = &'static str> {
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
 fn selector(spec: &PodSpec) -> Option<NodeSelector> {
-    let affinity = spec
-        .affinity
-        .as_ref()
-        .and_then(|a| a.node_affinity.as_ref());
-    let required = affinity.and_then(|a| {
-        a.required_during_scheduling_ignored_during_execution
-            .as_ref()
-    });
+    let required = required_node_affinity(spec);
     if spec.node_selector.is_none() && required.is_none() {
         return None;
     }
@@ -160,8 +154,11 @@ fn toleration(t: &ApiToleration) -> Option<Toleration> {
 }
 
 fn host_ports(spec: &PodSpec) -> impl Iterator<Item = HostPort> {
-    let is_sidecar = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
-    let sidecars = spec.init_containers.iter().flatten().filter(is_sidecar);
+    let sidecars = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .filter(|c| is_sidecar(c));
     let ports = sidecars
         .chain(&spec.containers)
         .flat_map(|c| c.ports.iter().flatten());

@@ -67,7 +67,7 @@ impl PodFacts {
         addresses.dedup();
         let containers = spec.into_iter().flat_map(|spec| {
             let init = spec.init_containers.iter().flatten();
-            let sidecars = init.filter(|c| c.restart_policy.as_deref() == Some("Always"));
+            let sidecars = init.filter(|c| luthier_kube::rules::is_sidecar(c));
             spec.containers.iter().chain(sidecars)
         });
         let ports = containers.flat_map(|container| container.ports.iter().flatten());
