@@ -4,8 +4,6 @@ mod claims;
 mod reservations;
 mod usage;
 
-pub(crate) use usage::compute_usage;
-
 use crate::{
     discovery::{self, DiscoveryResult},
     error::{Error, Result},

@@ -4,12 +4,14 @@ use super::Outcome;
 use crate::{
     options::Options,
     pod_status::{condition, is_ready, is_terminating, phase},
-    quota::compute_usage,
 };
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use luthier_kube::ParsedQuantity;
+use luthier_kube::{
+    ParsedQuantity,
+    rules::{Side, Totals, is_sidecar, pod_totals},
+};
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 const NO_PODS: &str = "no pods returned by selector while calculating replica count";
@@ -219,12 +221,13 @@ impl PodTarget<'_> {
         let name = pod.name_any();
         let of_pod = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
         if container.is_none() && of_pod.is_some_and(|requests| !requests.is_empty()) {
-            let request = compute_usage(pod, resource).map(ParsedQuantity::to_milli);
+            let requests = pod_totals(pod, Totals::SPEC, Side::Requests);
+            let request = requests.get(resource).map(|request| request.to_milli());
             let missing = || format!("missing pod-level request for {resource} in Pod {name}");
             return request.filter(|request| *request > 0).ok_or_else(missing);
         }
         let init = spec.init_containers.iter().flatten();
-        let sidecars = init.filter(|c| c.restart_policy.as_deref() == Some("Always"));
+        let sidecars = init.filter(|c| is_sidecar(c));
         let running = spec.containers.iter().chain(sidecars);
         let mut counted = running
             .filter(|c| container.is_none_or(|only| only == c.name))

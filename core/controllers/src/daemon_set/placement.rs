@@ -1,11 +1,12 @@
 //! The nodes on which a DaemonSet should run a pod, by the scheduler's rules.
 
-use crate::nodes::taints::{self, tolerates};
+use crate::nodes::taints;
 use k8s_openapi::api::core::v1::{
     Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
     PodSpec, Toleration,
 };
 use kube::ResourceExt;
+use luthier_kube::rules::{missing_node_label, required_node_affinity, selects_node, tolerates};
 
 /// The eligibility of a node for a DaemonSet's pod.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -81,50 +82,8 @@ pub(crate) fn eligibility(spec: &PodSpec, node: &Node) -> Eligibility {
 
 /// Returns whether the node satisfies the pod's node selector and required node affinity.
 fn matches_node_affinity(spec: &PodSpec, node: &Node) -> bool {
-    let selector = spec.node_selector.iter().flatten();
-    let labels = node.labels();
-    let affinity = spec
-        .affinity
-        .as_ref()
-        .and_then(|a| a.node_affinity.as_ref());
-    let required = affinity.and_then(|a| {
-        a.required_during_scheduling_ignored_during_execution
-            .as_ref()
-    });
-    let term = |t: &NodeSelectorTerm| {
-        let expressions = t.match_expressions.as_deref().unwrap_or(&[]);
-        let fields = t.match_fields.as_deref().unwrap_or(&[]);
-        let name = node.name_any();
-        !(expressions.is_empty() && fields.is_empty())
-            && expressions
-                .iter()
-                .all(|r| matches_requirement(r, labels.get(&r.key).map(String::as_str)))
-            && fields
-                .iter()
-                .all(|r| r.key == "metadata.name" && matches_requirement(r, Some(&name)))
-    };
-    selector.into_iter().all(|(k, v)| labels.get(k) == Some(v))
-        && required.is_none_or(|r| r.node_selector_terms.iter().any(term))
-}
-
-fn matches_requirement(r: &NodeSelectorRequirement, has: Option<&str>) -> bool {
-    let values = r.values.as_deref().unwrap_or(&[]);
-    let listed = || has.is_some_and(|h| values.iter().any(|v| v == h));
-    let numbers = || {
-        Some((
-            has?.parse::<i64>().ok()?,
-            values.first()?.parse::<i64>().ok()?,
-        ))
-    };
-    match r.operator.as_str() {
-        "In" => listed(),
-        "NotIn" => !listed(),
-        "Exists" => has.is_some(),
-        "DoesNotExist" => has.is_none(),
-        "Gt" => numbers().is_some_and(|(has, limit)| has > limit),
-        "Lt" => numbers().is_some_and(|(has, limit)| has < limit),
-        _ => false,
-    }
+    missing_node_label(spec, node).is_none()
+        && required_node_affinity(spec).is_none_or(|required| selects_node(required, node))
 }
 
 /// Pins a pod to one node through node affinity, which leaves the binding to the scheduler.

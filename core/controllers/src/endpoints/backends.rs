@@ -6,7 +6,7 @@ use k8s_openapi::{
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use kube::ResourceExt;
-use luthier_kube::{ObjectKey, Objects, key_of};
+use luthier_kube::{ObjectKey, Objects, key_of, rules::is_sidecar};
 use std::{net::IpAddr, sync::Arc};
 
 /// Returns whether the controllers manage a Service's endpoints: it has a selector and is not of
@@ -69,7 +69,7 @@ pub(crate) fn port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     };
     let spec = pod.spec.as_ref()?;
     let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    let sidecars = sidecars.filter(|c| is_sidecar(c));
     let protocol = |p: &Option<String>| p.clone().unwrap_or_else(|| "TCP".into());
     spec.containers
         .iter()

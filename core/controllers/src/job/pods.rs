@@ -16,6 +16,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::OwnerReference,
 };
 use kube::ResourceExt;
+use luthier_kube::rules::is_sidecar;
 
 /// The finalizer that keeps a pod until it is counted.
 pub(crate) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -66,7 +67,7 @@ pub(crate) fn finished_at(pod: &Pod) -> Timestamp {
         .spec
         .iter()
         .flat_map(|s| s.init_containers.iter().flatten());
-    let sidecars = init.filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    let sidecars = init.filter(|c| is_sidecar(c));
     let containers = pod.status.iter().flat_map(|s| {
         let init = s.init_container_statuses.iter().flatten();
         let sidecars = init.filter(|c| sidecars.clone().any(|s| s.name == c.name));

@@ -1,7 +1,7 @@
 //! The taint eviction controller: evicts pods from nodes with a `NoExecute` taint that they do not
 //! tolerate, or whose toleration has expired.
 
-use super::taints::{taints_of, tolerates};
+use super::taints::taints_of;
 use crate::{
     error::{Error, Result},
     pod_status::{is_active, node},
@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, Taint, Toleration};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{HashMap, MonotonicTime};
-use luthier_kube::{ObjectKey, Objects, Recorder, key_of};
+use luthier_kube::{ObjectKey, Objects, Recorder, key_of, rules::tolerates};
 use std::{sync::Mutex, time::Duration};
 
 /// The retry delay when the API server contradicts the caches.

@@ -1,8 +1,8 @@
-//! Node taints and toleration matching.
+//! The taints that follow from a node's state.
 
 use crate::conditions;
 use k8s_openapi::{
-    api::core::v1::{Node, NodeCondition, Taint, Toleration},
+    api::core::v1::{Node, NodeCondition, Taint},
     apimachinery::pkg::apis::meta::v1::Time,
 };
 
@@ -97,26 +97,6 @@ pub(crate) fn desired_taints(node: &Node, evict: bool, at: &Time) -> Vec<Taint> 
     all
 }
 
-/// Returns whether a toleration matches a taint.
-pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let empty = |t: &Option<String>| t.as_ref().is_none_or(String::is_empty);
-    let value = |t: &Option<String>| t.clone().unwrap_or_default();
-    let key = empty(&toleration.key) || toleration.key.as_ref() == Some(&taint.key);
-    let effect = empty(&toleration.effect) || toleration.effect.as_ref() == Some(&taint.effect);
-    let operator = toleration.operator.as_deref().unwrap_or("");
-    let number = |t: &Option<String>| value(t).parse::<i64>().ok();
-    let value_matches = match operator {
-        "Exists" => true,
-        "Lt" | "Gt" => match (number(&taint.value), number(&toleration.value)) {
-            (Some(has), Some(limit)) if operator == "Lt" => has < limit,
-            (Some(has), Some(limit)) => has > limit,
-            _ => false,
-        },
-        _ => !empty(&toleration.key) && value(&toleration.value) == value(&taint.value),
-    };
-    key && effect && value_matches
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -190,28 +170,5 @@ mod tests {
             Some(Time(at(1))),
             "a taint keeps its time"
         );
-    }
-
-    #[test]
-    fn tolerations_match_by_key_value_and_effect() {
-        let taint = Taint {
-            key: "a".into(),
-            value: Some("5".into()),
-            effect: "NoExecute".into(),
-            time_added: None,
-        };
-        let t = |key: &str, operator: &str, value: &str, effect: &str| Toleration {
-            key: Some(key.into()),
-            operator: Some(operator.into()),
-            value: Some(value.into()),
-            effect: Some(effect.into()),
-            toleration_seconds: None,
-        };
-        assert!(tolerates(&t("a", "Equal", "5", ""), &taint));
-        assert!(tolerates(&t("", "Exists", "", ""), &taint));
-        assert!(tolerates(&t("a", "Lt", "6", "NoExecute"), &taint));
-        assert!(!tolerates(&t("a", "Equal", "6", ""), &taint));
-        assert!(!tolerates(&t("a", "Exists", "", "NoSchedule"), &taint));
-        assert!(!tolerates(&t("b", "Exists", "", ""), &taint));
     }
 }

@@ -3,15 +3,13 @@
 use crate::pod_status::is_terminal;
 use jiff::Timestamp;
 use k8s_openapi::{
-    api::core::v1::{
-        Container, Pod, PodSpec, ResourceQuotaSpec, ScopedResourceSelectorRequirement,
-    },
+    api::core::v1::{Pod, PodSpec, ResourceQuotaSpec, ScopedResourceSelectorRequirement},
     apimachinery::pkg::api::resource::Quantity,
 };
-use luthier_kube::ParsedQuantity;
-use std::collections::BTreeMap;
-
-type Quantities = Option<BTreeMap<String, Quantity>>;
+use luthier_kube::{
+    ParsedQuantity,
+    rules::{QosClass, Side, Totals, pod_totals, qos_class},
+};
 
 /// Returns whether a pod counts against quota: it is not terminal or past its deletion grace
 /// period.
@@ -27,63 +25,22 @@ pub(crate) fn is_charged(pod: &Pod, at: Timestamp) -> bool {
 /// Returns a pod's usage of `name`, such as `cpu`, `limits.memory` or `requests.example.com/gpu`.
 /// Returns `None` if `name` is not a compute resource of pods.
 pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
-    let (limits, resource) = match name.split_once('.') {
-        Some(("requests", r)) => (false, r),
-        Some(("limits", r)) => (true, r),
+    let (side, resource) = match name.split_once('.') {
+        Some(("requests", r)) => (Side::Requests, r),
+        Some(("limits", r)) => (Side::Limits, r),
         _ if matches!(name, "cpu" | "memory" | "ephemeral-storage")
             || name.starts_with("hugepages-") =>
         {
-            (false, name)
+            (Side::Requests, name)
         }
         _ => return None,
     };
     if resource == "storage" {
         return None;
     }
-    let spec = pod.spec.as_ref()?;
-    let pick = |r: &Quantities| {
-        r.as_ref()
-            .and_then(|r| r.get(resource))
-            .and_then(ParsedQuantity::of)
-    };
-    let whole = spec
-        .resources
-        .as_ref()
-        .and_then(|r| pick(if limits { &r.limits } else { &r.requests }));
-    let of = |c: &Container| {
-        // During a resize, a container uses the larger of its actual and its desired resources.
-        let statuses = pod.status.iter().flat_map(|s| {
-            s.container_statuses
-                .iter()
-                .chain(&s.init_container_statuses)
-        });
-        let has = statuses
-            .flatten()
-            .filter(|s| s.name == c.name)
-            .flat_map(|s| &s.resources);
-        let amounts = c.resources.iter().chain(has);
-        let amounts = amounts.filter_map(|r| pick(if limits { &r.limits } else { &r.requests }));
-        amounts.max().unwrap_or_default()
-    };
-    Some(
-        whole.unwrap_or_else(|| effective_total(spec, of))
-            + pick(&spec.overhead).unwrap_or_default(),
-    )
-}
 
-/// Returns the larger of the sum over containers and sidecars and the peak during initialization
-/// (KEP-753).
-fn effective_total(spec: &PodSpec, of: impl Fn(&Container) -> ParsedQuantity) -> ParsedQuantity {
-    let (mut sidecars, mut start) = (ParsedQuantity::default(), ParsedQuantity::default());
-    for c in spec.init_containers.iter().flatten() {
-        if c.restart_policy.as_deref() == Some("Always") {
-            sidecars = sidecars + of(c);
-            start = start.max(sidecars);
-        } else {
-            start = start.max(sidecars + of(c));
-        }
-    }
-    start.max(sidecars + spec.containers.iter().map(of).sum())
+    let totals = pod_totals(pod, Totals::QUOTA, side);
+    Some(totals.get(resource).copied().unwrap_or_default())
 }
 
 /// Returns whether a pod matches all scopes of a quota.
@@ -122,31 +79,11 @@ pub(super) fn selects(
 fn in_scope(pod: &Pod, scope: &str, by: Option<&ScopedResourceSelectorRequirement>) -> bool {
     let spec = pod.spec.as_ref();
     let has_deadline = spec.is_some_and(|s| s.active_deadline_seconds.is_some());
-    let best_effort = || {
-        if let Some(class) = pod.status.as_ref().and_then(|s| s.qos_class.as_ref()) {
-            return class == "BestEffort";
-        }
-        let requesting = |c: &Container| {
-            let r = c.resources.as_ref();
-            r.is_some_and(|r| {
-                r.requests
-                    .iter()
-                    .chain(&r.limits)
-                    .any(|q| q.contains_key("cpu") || q.contains_key("memory"))
-            })
-        };
-        spec.is_none_or(|s| {
-            !s.containers
-                .iter()
-                .chain(s.init_containers.iter().flatten())
-                .any(requesting)
-        })
-    };
     match scope {
         "Terminating" => has_deadline,
         "NotTerminating" => !has_deadline,
-        "BestEffort" => best_effort(),
-        "NotBestEffort" => !best_effort(),
+        "BestEffort" => qos_class(pod) == QosClass::BestEffort,
+        "NotBestEffort" => qos_class(pod) != QosClass::BestEffort,
         "PriorityClass" => selects(by, spec.and_then(|s| s.priority_class_name.as_ref())),
         "CrossNamespacePodAffinity" => has_cross_namespace_affinity(spec),
         _ => false,
@@ -219,7 +156,7 @@ pub(crate) fn quantity(amount: ParsedQuantity, name: &str) -> Quantity {
 mod tests {
     use super::*;
     use crate::pod_status::test_pods::pod;
-    use k8s_openapi::api::core::v1::ResourceRequirements;
+    use k8s_openapi::api::core::v1::{Container, ResourceRequirements};
 
     fn requesting(cpu: &str, policy: Option<&str>) -> Container {
         Container {

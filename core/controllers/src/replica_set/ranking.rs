@@ -3,6 +3,7 @@
 use crate::pod_status::{is_active, is_ready, node, phase, ready_since};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use luthier_kube::rules::is_sidecar;
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 /// Returns the `count` pods to delete first. `related` are all pods of the same rollout, which
@@ -89,10 +90,7 @@ pub(crate) fn restarts(pod: &Pod) -> (i32, i32) {
     };
     let sidecar = |name: &str| {
         let all = pod.spec.as_ref().and_then(|s| s.init_containers.as_ref());
-        all.is_some_and(|c| {
-            c.iter()
-                .any(|c| c.name == name && c.restart_policy.as_deref() == Some("Always"))
-        })
+        all.is_some_and(|c| c.iter().any(|c| c.name == name && is_sidecar(c)))
     };
     let max_or_zero = |of: Option<i32>| of.unwrap_or(0);
     (
