@@ -5,18 +5,19 @@
 //! it waits. So pods are admitted in creation order, whatever the order of their reconciles.
 
 use crate::{
-    pod_containers::{ContainerRole, pod_containers},
-    pod_resources::qos_class,
     pod_spec::{host_ports, uid_of},
     quantity::ResourceList,
     rejection::Rejection,
 };
-use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use luthier_env::MonotonicTime;
-use luthier_kube::{ObjectKey, ParsedQuantity, controller_of, key_of, version_of};
+use luthier_kube::{
+    ObjectKey, ParsedQuantity, controller_of, key_of,
+    rules::{QosClass, Side, Totals, pod_totals, qos_class},
+    version_of,
+};
 use luthier_net::HostPort;
 use std::{
-    borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -217,7 +218,11 @@ impl ResourceTracker {
         }
         let priority = pod.spec.as_ref().and_then(|s| s.priority).unwrap_or(0);
         let since = self.deferred.get(uid).map_or(now, |(rank, _)| rank.2);
-        let rank = (Reverse(priority), qos_class(pod) != "Guaranteed", since);
+        let rank = (
+            Reverse(priority),
+            qos_class(pod) != QosClass::Guaranteed,
+            since,
+        );
         let mut ahead: Vec<_> = self
             .deferred
             .iter()
@@ -292,53 +297,10 @@ pub(crate) fn allocatable(machine: &ResourceList, node: &Node) -> Units {
 
 /// Returns the pod's peak requests, including its overhead.
 pub(crate) fn requests(pod: &Pod) -> Units {
-    let mut all = peak(pod, |r| r.requests.as_ref());
-    let spec = pod.spec.as_ref();
-    all.extend(amounts(
-        spec.and_then(|s| s.resources.as_ref()?.requests.as_ref()),
-    ));
-    for (name, amount) in amounts(spec.and_then(|s| s.overhead.as_ref())) {
-        let sum = all.entry(name).or_default();
-        *sum = *sum + amount;
-    }
-    let all = all
+    let all = pod_totals(pod, Totals::SPEC, Side::Requests)
         .into_iter()
         .map(|(name, sum)| (name.to_owned(), units(name, sum)));
     all.chain([("pods".to_owned(), 1)]).collect()
-}
-
-/// Returns the largest sum of requests or limits over containers that run at the same time.
-pub(crate) fn peak(
-    pod: &Pod,
-    which: fn(&ResourceRequirements) -> Option<&ResourceList>,
-) -> BTreeMap<&str, ParsedQuantity> {
-    let (mut running, mut peak) = (BTreeMap::new(), BTreeMap::new());
-    for pod_container in pod_containers(pod) {
-        // Ephemeral containers, the only owned ones, have no resources.
-        let Cow::Borrowed(container) = pod_container.container else {
-            continue;
-        };
-        for (name, amount) in amounts(container.resources.as_ref().and_then(which)) {
-            let beside: &mut ParsedQuantity = running.entry(name).or_default();
-            let most: &mut ParsedQuantity = peak.entry(name).or_default();
-            *most = (*most).max(*beside + amount);
-            if pod_container.role != ContainerRole::Init {
-                *beside = *beside + amount;
-            }
-        }
-    }
-    peak
-}
-
-/// Parses a resource list. A quantity that is too large to parse counts as the maximum.
-fn amounts(list: Option<&ResourceList>) -> impl Iterator<Item = (&str, ParsedQuantity)> {
-    let all = list.into_iter().flatten();
-    all.map(|(name, q)| {
-        (
-            &**name,
-            ParsedQuantity::of(q).unwrap_or(ParsedQuantity::whole(i64::MAX)),
-        )
-    })
 }
 
 fn units(name: &str, amount: ParsedQuantity) -> i128 {

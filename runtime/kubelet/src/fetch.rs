@@ -5,7 +5,6 @@ use crate::{
     environment::namespace,
     error::describe,
     fetched::{Fetched, Token},
-    placement,
     pod_containers::pod_containers,
     pod_spec::{claim_name, volumes},
 };
@@ -18,7 +17,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, api::PostParams};
 use luthier_env::WallTime;
-use luthier_kube::controller_of;
+use luthier_kube::{controller_of, rules::selects_node};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The finalizer that keeps a deleted claim for as long as a pod uses it.
@@ -262,7 +261,7 @@ async fn bound_volume(
         ));
     }
     let affinity = spec.and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
-    if affinity.is_some_and(|required| !placement::selects(required, &agent.node())) {
+    if affinity.is_some_and(|required| !selects_node(required, &agent.node())) {
         return Err(format!(
             "the nodeAffinity of the volume {volume} does not match this node"
         ));

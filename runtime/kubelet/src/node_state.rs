@@ -1,11 +1,9 @@
 //! The state of the node that its loops publish to admission, the Node's status and the metrics.
 
-use crate::{
-    locks::lock, placement::tolerates, pod_resources::qos_class, pod_spec::is_critical,
-    rejection::Rejection, thresholds::Pressure,
-};
+use crate::{locks::lock, pod_spec::is_critical, rejection::Rejection, thresholds::Pressure};
 use k8s_openapi::api::core::v1::{ContainerImage, Pod, Taint};
 use luthier_env::MonotonicTime;
+use luthier_kube::rules::{QosClass, qos_class, tolerates};
 use luthier_runtime::RuntimeStatus;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -89,7 +87,7 @@ pub(crate) fn admit(conditions: &BTreeSet<Pressure>, pod: &Pod) -> Result<(), Re
             ..Taint::default()
         };
         let mut tolerations = pod.spec.iter().flat_map(|s| s.tolerations.iter().flatten());
-        qos_class(pod) != "BestEffort" || tolerations.any(|t| tolerates(t, &taint))
+        qos_class(pod) != QosClass::BestEffort || tolerations.any(|t| tolerates(t, &taint))
     };
     let tolerated = |c: &Pressure| *c == Pressure::Memory && tolerates_memory_pressure();
     if conditions.iter().all(tolerated) || is_critical(pod) {

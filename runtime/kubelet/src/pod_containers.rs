@@ -1,6 +1,7 @@
 //! A uniform view of a pod's containers in start order, with their restart policies and back-off.
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};
+use luthier_kube::rules::is_sidecar;
 use luthier_runtime::{ContainerStatus, Exit};
 use std::{borrow::Cow, time::Duration};
 
@@ -69,9 +70,8 @@ pub fn pod_containers(pod: &Pod) -> Vec<PodContainer<'_>> {
         container: Cow::Borrowed(container),
     };
     let init = spec.init_containers.iter().flatten().map(|c| {
-        let sidecar = c.restart_policy.as_deref() == Some("Always");
         pod_container(
-            if sidecar {
+            if is_sidecar(c) {
                 ContainerRole::Sidecar
             } else {
                 ContainerRole::Init

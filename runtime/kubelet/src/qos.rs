@@ -1,10 +1,10 @@
-//! QoS classes, and the cgroup settings and OOM scores of pods and containers.
+//! The cgroup settings and OOM scores of pods and containers.
 
 use crate::{
     agent::Agent,
     capacity,
     options::policies::SwapBehavior,
-    pod_resources::{containers, limits, qos_class, request},
+    pod_resources::{containers, limits, request},
     pod_spec::is_critical,
     quantity::{ResourceList, milli, whole},
     runtime_class,
@@ -13,7 +13,10 @@ use k8s_openapi::{
     api::core::v1::{Container, Pod},
     apimachinery::pkg::api::resource::Quantity,
 };
-use luthier_kube::ParsedQuantity;
+use luthier_kube::{
+    ParsedQuantity,
+    rules::{QosClass, Side, Totals, is_sidecar, pod_totals, qos_class},
+};
 use luthier_runtime::{Capabilities, Feature, Resources};
 
 /// The properties of the node and of a pod's runtime from which cgroup settings are computed.
@@ -70,7 +73,7 @@ impl<'a> NodeLimits<'a> {
         let requests = capacity::requests(pod);
         let cpu = requests
             .get("cpu")
-            .filter(|_| qos_class(pod) != "BestEffort");
+            .filter(|_| qos_class(pod) != QosClass::BestEffort);
         let limit =
             |name, feature| total_limit(pod, name).filter(|_| self.limits_pod(pod, feature));
         let mut out = Resources::default();
@@ -99,7 +102,7 @@ impl<'a> NodeLimits<'a> {
         let swaps = (1..=self.memory_bytes).contains(&request)
             && amount(limits(c), "memory").map(bytes) != Some(request)
             && self.supports(c, Feature::Swap)
-            && qos_class(pod) == "Burstable"
+            && qos_class(pod) == QosClass::Burstable
             && !is_critical(pod);
         match swaps {
             true => {
@@ -129,12 +132,16 @@ impl<'a> NodeLimits<'a> {
 /// Returns the pod-level limit, or else the peak of the containers' limits if each has one. Both
 /// include the overhead.
 pub(crate) fn total_limit(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
-    let of_containers = || {
-        let is_declared = containers(pod).all(|c| amount(limits(c), name).is_some());
-        is_declared.then(|| capacity::peak(pod, |r| r.limits.as_ref()).remove(name))?
+    let is_limited = amount(pod_limits(pod), name).is_some();
+    if !is_limited && containers(pod).any(|c| amount(limits(c), name).is_none()) {
+        return None;
+    }
+
+    let totals = Totals {
+        with_pod_level: is_limited,
+        ..Totals::SPEC
     };
-    let limit = amount(pod_limits(pod), name).or_else(of_containers)?;
-    Some(limit + amount(pod.spec.as_ref()?.overhead.as_ref(), name).unwrap_or_default())
+    pod_totals(pod, totals, Side::Limits).remove(name)
 }
 
 /// Returns the page size and the bytes of each `hugepages-*` entry.
@@ -191,12 +198,13 @@ fn oom_score(pod: &Pod, c: &Container, capacity: u64) -> i32 {
     let is_node_critical =
         is_critical(pod) && spec.priority_class_name.as_deref() == Some("system-node-critical");
     match qos_class(pod) {
-        class if class == "Guaranteed" || is_node_critical => return -997,
-        "BestEffort" => return 1000,
+        class if class == QosClass::Guaranteed || is_node_critical => return -997,
+        QosClass::BestEffort => return 1000,
         _ => {}
     }
     let mut request = memory_request(c);
-    if c.restart_policy.as_deref() == Some("Always") {
+    let mut init = spec.init_containers.iter().flatten();
+    if is_sidecar(c) && init.any(|init| init.name == c.name) {
         // A sidecar is not killed before the containers that it serves.
         request = request.max(
             spec.containers
@@ -211,7 +219,7 @@ fn oom_score(pod: &Pod, c: &Container, capacity: u64) -> i32 {
         spec.resources.as_ref().and_then(|r| r.requests.as_ref()),
         "memory",
     );
-    let of_containers = capacity::peak(pod, |r| r.requests.as_ref()).remove("memory");
+    let of_containers = pod_totals(pod, Totals::CONTAINERS, Side::Requests).remove("memory");
     let rest = of_pod
         .map_or(0, bytes)
         .saturating_sub(of_containers.map_or(0, bytes));
@@ -228,30 +236,6 @@ mod tests {
     fn pod(resources: serde_json::Value) -> Pod {
         from_value(json!({"spec": {"containers": [{"name": "a", "resources": resources}]}}))
             .unwrap()
-    }
-
-    #[test]
-    fn qos_class_follows_from_requests_and_limits() {
-        for (resources, class) in [
-            (json!({}), "BestEffort"),
-            (json!({"requests": {"cpu": "0"}}), "BestEffort"),
-            (json!({"requests": {"cpu": "1"}}), "Burstable"),
-            (json!({"limits": {"cpu": "1"}}), "Burstable"),
-            (
-                json!({"limits": {"cpu": "1", "memory": "1Gi"}}),
-                "Guaranteed",
-            ),
-            (
-                json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1000m", "memory": "1024Mi"}}),
-                "Guaranteed",
-            ),
-            (
-                json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "500m"}}),
-                "Burstable",
-            ),
-        ] {
-            assert_eq!(qos_class(&pod(resources.clone())), class, "{resources}");
-        }
     }
 
     /// Returns the settings of a pod and then of its containers, on a node with 1 GiB of memory,

@@ -39,14 +39,6 @@ pub(crate) fn divided(q: &Quantity, divisor: Option<&Quantity>) -> Option<i64> {
     by.and_then(|by| q.in_units_of(by)).or(Some(q.to_whole()))
 }
 
-/// Returns whether the named quantity is present and greater than zero.
-pub(crate) fn positive(amounts: Option<&ResourceList>, name: &str) -> bool {
-    let amount = amounts
-        .and_then(|a| a.get(name))
-        .and_then(ParsedQuantity::of);
-    amount.is_some_and(|a| a > ParsedQuantity::default())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

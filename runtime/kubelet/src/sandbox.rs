@@ -7,7 +7,6 @@ use crate::{
     hosts,
     network_mode::{has_own_network, has_pod_networks},
     pod_containers::pod_containers,
-    pod_resources::qos_class,
     pod_spec::{self, is, is_host_program, runs_host_programs, uses_host_network},
     qos::NodeLimits,
     runtime_class,
@@ -15,6 +14,7 @@ use crate::{
     volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_kube::rules::{QosClass, qos_class};
 use luthier_net::Protocol;
 use luthier_runtime::{PortMapping, SandboxConfig};
 use std::collections::BTreeMap;
@@ -45,8 +45,8 @@ pub(crate) async fn config(
     let meta = &pod.metadata;
     let uid = meta.uid.clone().unwrap_or_default();
     let group = match qos_class(pod) {
-        "Guaranteed" => format!("pod{uid}"),
-        class => format!("{}/pod{uid}", class.to_ascii_lowercase()),
+        QosClass::Guaranteed => format!("pod{uid}"),
+        class => format!("{}/pod{uid}", class.name().to_ascii_lowercase()),
     };
     let user_namespace = match is(pod, |s| s.host_users, false) {
         true => Some(id_ranges::allocate(agent, &uid).await?),

@@ -12,7 +12,6 @@ pub(crate) use patch::{has_status, status_patch};
 use crate::{
     actions::{PodActions, PodSyncState, StatusReason},
     pod_containers::{ContainerRole, pod_containers},
-    pod_resources::qos_class,
 };
 use k8s_openapi::{
     api::core::v1::{HostIP, Pod, PodCondition, PodIP, PodStatus},
@@ -20,6 +19,7 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use luthier_env::WallTime;
+use luthier_kube::rules::qos_class;
 use luthier_runtime::{PodStatus as RuntimePodStatus, SandboxNetwork};
 use std::net::IpAddr;
 
@@ -93,7 +93,7 @@ pub fn pod_status(
         qos_class: Some(
             old.qos_class
                 .clone()
-                .unwrap_or_else(|| qos_class(pod).into()),
+                .unwrap_or_else(|| qos_class(pod).name().into()),
         ),
         start_time: old.start_time.clone().or_else(|| Some(time(now))),
         host_ip: context.host_ips.first().map(ToString::to_string),

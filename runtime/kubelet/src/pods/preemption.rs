@@ -4,11 +4,11 @@ use crate::{
     agent::{Agent, pod_manager::Termination},
     capacity::{self, AdmissionState, Shortfall, Units},
     locks::lock,
-    pod_resources::qos_class,
     pod_spec::{is_critical, uid_of},
     rejection::Rejection,
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_kube::rules::{QosClass, qos_class};
 use std::sync::Arc;
 
 const REASON: &str = "Preempting";
@@ -58,7 +58,11 @@ fn victims<'a>(candidates: &'a [Arc<Pod>], missing: &Units) -> Option<Vec<&'a Po
         .map(|pod| (&**pod, capacity::requests(pod)))
         .collect();
     let mut chosen = Vec::new();
-    for class in ["Guaranteed", "Burstable", "BestEffort"] {
+    for class in [
+        QosClass::Guaranteed,
+        QosClass::Burstable,
+        QosClass::BestEffort,
+    ] {
         let mut peers: Vec<_> = lower
             .extract_if(.., |(pod, _)| qos_class(pod) == class)
             .collect();

@@ -5,12 +5,12 @@ use crate::{
     agent::Agent,
     capacity,
     options::policies::SwapBehavior,
-    pod_resources::qos_class,
     qos::{self, cpu_shares},
     quantity::{milli, whole},
     runtime_calls,
 };
 use luthier_env::{Cancel, Impact};
+use luthier_kube::rules::{QosClass, qos_class};
 use luthier_runtime::{ErrorKind, Feature, Resources};
 use std::{sync::Arc, time::Duration};
 
@@ -73,7 +73,9 @@ fn groups(agent: &Agent) -> [(&'static str, Resources); 3] {
         all.pids_limit = qos::pids_limit(left);
     }
     let active = agent.pods.active();
-    let burstable = active.iter().filter(|pod| qos_class(pod) == "Burstable");
+    let burstable = active
+        .iter()
+        .filter(|pod| qos_class(pod) == QosClass::Burstable);
     let requested = burstable.filter_map(|pod| capacity::requests(pod).remove("cpu"));
     [
         ("", all),

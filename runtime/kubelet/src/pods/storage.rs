@@ -4,7 +4,7 @@
 use super::pod_sync::PodSync;
 use crate::{
     agent::{Agent, pod_manager::Termination},
-    capacity, disk_usage,
+    disk_usage,
     locks::lock,
     pod_containers::pod_containers,
     pod_spec::{is_critical, uid_of, volumes},
@@ -13,6 +13,7 @@ use crate::{
     stats_cache::PodDiskUsage,
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
+use luthier_kube::rules::{Side, Totals, pod_totals};
 use std::{sync::Arc, time::Duration};
 
 pub(super) const EVICTED: &str = "Evicted";
@@ -143,7 +144,7 @@ fn exceeded_limit(pod: &Pod, usage: &PodDiskUsage) -> Option<String> {
 }
 
 fn pod_limit(pod: &Pod) -> Option<u64> {
-    let limit = capacity::peak(pod, |r| r.limits.as_ref()).remove(RESOURCE)?;
+    let limit = pod_totals(pod, Totals::SPEC, Side::Limits).remove(RESOURCE)?;
     u64::try_from(limit.to_whole())
         .ok()
         .filter(|bytes| *bytes > 0)
