@@ -2,10 +2,11 @@
 //!
 //! The [`Provisioner`] runs with the other controllers and is the only writer of PersistentVolumes.
 //! [`LocalDirectories`] runs on each node and creates and removes directories. They exchange
-//! [tasks](task) through annotations of the Node, so a node needs no permission beyond those on its
-//! own Node object.
+//! [tasks](task) through annotations of the Node, and a node [confirms](confirmation) each removal
+//! with the PersistentVolume.
 
 mod class;
+mod confirmation;
 mod directories;
 mod disk;
 mod provisioner;

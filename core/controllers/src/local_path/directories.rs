@@ -1,7 +1,7 @@
 //! The node's side of the provisioner: performs the tasks in its Node's annotations.
 
 use super::{
-    disk,
+    confirmation, disk,
     task::{self, Outcome, Task, Work},
 };
 use crate::{
@@ -27,10 +27,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// It is the counterpart of [`Options::with_local_storage`](crate::Options::with_local_storage).
 ///
 /// # Guarantees
-/// - It reads and updates only its own Node object, so a node's credentials suffice.
+/// - It updates only its own Node object and reads only the PersistentVolumes of its node, so a
+///   node's credentials suffice. Other API servers than Luthier's must grant `get` on the volumes.
 /// - It touches only direct children of its root directory that are named after their volume. It
 ///   follows no symbolic link, and refuses to remove a directory that contains a mount point.
-/// - It reads its Node from the API server again before each removal.
+/// - It removes data only after it has read from the API server that the volume is Released, has
+///   the reclaim policy Delete, and is that directory of this node. An absent volume's data stays.
 ///
 /// # Errors
 /// A failure is recorded as an event on the claim or the volume, and is retried every 15 seconds.
@@ -126,6 +128,18 @@ impl ControlLoop for LocalDirectories {
             task::replace(&self.writer, &node, volume, Some(finished)).await?;
             return Ok(Next::After(RETRY_INTERVAL));
         }
+
+        let refusal =
+            confirmation::refusal(&self.writer, &self.node.name, volume, &task.work).await?;
+        if let Some(refusal) = refusal {
+            let outcome = Some(Outcome::Failed(refusal.to_string()));
+            if outcome != task.outcome {
+                tracing::warn!("local volume {volume}: refusing a task: {refusal}");
+            }
+            task::replace(&self.writer, &node, volume, Some(Task { outcome, ..task })).await?;
+            return Ok(Next::After(RETRY_INTERVAL));
+        }
+
         if self.simulated {
             let (Work::Create(name) | Work::Discard(name) | Work::Delete(name)) = &task.work;
             let outcome = Some(Outcome::Done(self.root.join(name).display().to_string()));

@@ -31,7 +31,10 @@ fn enabled(context: ControllerContext) -> ControllerContext {
 
 impl Cluster {
     async fn start() -> Self {
-        let w = TestCluster::with(1, enabled).await;
+        Self::on(TestCluster::with(1, enabled).await).await
+    }
+
+    async fn on(w: TestCluster) -> Self {
         let nodes = Api::all(w.client.clone());
         let labels = json!({ "metadata": { "labels": { "kubernetes.io/hostname": "host0" } } });
         let params = PatchParams::default();
@@ -119,6 +122,45 @@ impl Cluster {
         let tasks = tasks.filter(|key| key.starts_with("local-path.")).count();
         let directories = self.root().read_dir().map_or(0, Iterator::count);
         [volumes.items.len(), directories, tasks]
+    }
+
+    /// Writes a task that the provisioner has not asked for, and returns its outcome.
+    async fn forge(&self, volume: &str, work: Value) -> Value {
+        let key = format!("local-path.luthier.dev/{volume}");
+        let annotations = json!({ &key: json!({ "work": work }).to_string() });
+        let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
+        self.nodes
+            .patch("n0", &PatchParams::default(), &patch)
+            .await
+            .unwrap();
+        self.settle().await;
+
+        let node = self.nodes.get("n0").await.unwrap();
+        let task: Value = serde_json::from_str(&node.annotations()[&key]).unwrap();
+        task["outcome"].clone()
+    }
+
+    /// Creates a volume as the provisioner would, for the claim `data` with this `uid`.
+    async fn volume(&self, name: &str, node: &str, policy: &str, uid: &str) {
+        let annotations = json!({
+            "pv.kubernetes.io/provisioned-by": "rancher.io/local-path",
+            "local.path.provisioner/selected-node": node,
+        });
+        let on_node = json!({ "matchExpressions": [{ "key": "a", "operator": "Exists" }] });
+        let spec = json!({
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": { "storage": "1Gi" },
+            "claimRef": { "namespace": "default", "name": "data", "uid": uid },
+            "local": { "path": self.root().join(format!("{name}_default_data")) },
+            "nodeAffinity": { "required": { "nodeSelectorTerms": [on_node] } },
+            "persistentVolumeReclaimPolicy": policy,
+        });
+        let metadata = json!({ "name": name, "annotations": annotations });
+        let volume = from(json!({ "metadata": metadata, "spec": spec }));
+        self.volumes
+            .create(&Default::default(), &volume)
+            .await
+            .unwrap();
     }
 
     async fn has_failure(&self, claim: &str, cause: &str) -> bool {
@@ -243,6 +285,41 @@ async fn path_from_a_node_that_is_not_the_volumes_directory_is_refused() {
     c.settle().await;
     assert!(c.has_failure("data", "unexpected path").await);
     assert_eq!(c.counts().await[0], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_removes_only_a_directory_that_its_volume_confirms() {
+    // Without the provisioner, which could withdraw a task before the node sees it.
+    let c = Cluster::on(TestCluster::start(1).await).await;
+    c.start_node();
+    let claim = c.claim("data", json!({ "volumeName": "bound" })).await;
+    c.volume("bound", "n0", "Delete", claim.trim_start_matches("pvc-"))
+        .await;
+    c.volume("retained", "n0", "Retain", "gone").await;
+    c.volume("elsewhere", "n1", "Delete", "gone").await;
+    c.volume("due", "n0", "Delete", "gone").await;
+    c.settle().await;
+
+    for (volume, work, directory, cause) in [
+        ("bound", "delete", "bound_default_data", "not Released"),
+        ("bound", "discard", "bound_default_data", "belongs to"),
+        ("bound_default", "discard", "bound_default_data", "the name"),
+        ("retained", "delete", "retained_default_data", "policy"),
+        ("elsewhere", "delete", "elsewhere_default_data", "its own"),
+        ("absent", "delete", "absent_default_data", "its own"),
+        ("due", "delete", "due_default_other", "another path"),
+    ] {
+        let path = c.root().join(directory);
+        fs::create_dir_all(&path).unwrap();
+        let outcome = c.forge(volume, json!({ work: path })).await;
+        assert!(path.exists(), "{work} {volume}");
+        assert!(outcome["failed"].to_string().contains(cause), "{outcome}");
+    }
+
+    let path = c.root().join("due_default_data");
+    fs::create_dir(&path).unwrap();
+    c.forge("due", json!({ "delete": path })).await;
+    assert!(!path.exists());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,7 @@
 //! The Node authorizer: a kubelet may read the objects that the pods on its node refer to.
+//!
+//! Unlike in Kubernetes, it may also get the `local-path` volumes on its node. It confirms with
+//! them that a directory is to be removed, at a time when no pod refers to them.
 
 use super::references::{Key, Reference, granted_by, volume};
 use crate::{
@@ -50,7 +53,7 @@ fn has_same_references(old: &Object, new: &Object) -> bool {
 pub(super) struct NodeGraph {
     /// The bound pods, by node and key.
     pods: BTreeMap<String, BTreeMap<Arc<str>, BoundPod>>,
-    /// The node of each VolumeAttachment and ResourceSlice, by resource and name.
+    /// The node of each VolumeAttachment, ResourceSlice and local volume, by resource and name.
     placed: BTreeMap<(String, String), String>,
     /// For each volume, its claim and the Secrets needed to mount it.
     volumes: BTreeMap<String, (Key, BTreeSet<Key>)>,
@@ -64,13 +67,25 @@ pub(crate) fn node_of(who: &Identity) -> Option<&str> {
     who.is_in("system:nodes").then_some(name)
 }
 
+/// Returns the node on which the `local-path` provisioner has created a PersistentVolume.
+fn node_of_local_volume(volume: &Tree) -> Option<String> {
+    volume.path(&["spec", "local"])?;
+    let annotations = volume.path(&["metadata", "annotations"])?;
+    let provisioner = volume.text(annotations, &["pv.kubernetes.io/provisioned-by"]);
+    let node = volume.text(annotations, &["local.path.provisioner/selected-node"]);
+    (provisioner == "rancher.io/local-path").then(|| node.into_owned())
+}
+
 impl NodeGraph {
     /// Updates the graph with the new state of an object.
     pub(super) fn set(&mut self, resource: &str, namespace: &str, name: &str, new: Option<&Tree>) {
         let node = new.map(|tree| tree.text(tree.root(), &["spec", "nodeName"]).into_owned());
         let node = node.filter(|node| !node.is_empty());
         match (resource, node) {
-            ("persistentvolumes", _) => self.set_volume(name, new),
+            ("persistentvolumes", _) => {
+                self.set_volume(name, new);
+                self.place(resource, name, new.and_then(node_of_local_volume));
+            }
             ("pods", node) => {
                 let key = Arc::<str>::from(key_of(namespace, name));
                 self.pods
@@ -83,9 +98,21 @@ impl NodeGraph {
                     self.pods.entry(node).or_default().insert(key, pod);
                 }
             }
-            (_, Some(node)) => drop(self.placed.insert((resource.into(), name.into()), node)),
-            (_, None) => drop(self.placed.remove(&(resource.into(), name.into()))),
+            (_, node) => self.place(resource, name, node),
         }
+    }
+
+    fn place(&mut self, resource: &str, name: &str, node: Option<String>) {
+        let key = (resource.to_owned(), name.to_owned());
+        match node {
+            Some(node) => self.placed.insert(key, node),
+            None => self.placed.remove(&key),
+        };
+    }
+
+    fn is_placed(&self, node: &str, (resource, namespace, name): &Key) -> bool {
+        let owner = self.placed.get(&((*resource).to_owned(), name.clone()));
+        namespace.is_empty() && owner.is_some_and(|owner| owner == node)
     }
 
     /// Follows a change of a stored pod without parsing it.
@@ -160,14 +187,8 @@ impl NodeGraph {
         };
         match key.0 {
             "pods" => pods.is_some_and(|pods| pods.contains_key(&*key_of(&key.1, &key.2))),
-            "volumeattachments" | "resourceslices" => {
-                key.1.is_empty()
-                    && self
-                        .placed
-                        .get(&(key.0.into(), key.2.clone()))
-                        .is_some_and(|own| own == node)
-            }
-            "persistentvolumes" => volume(&key.2),
+            "volumeattachments" | "resourceslices" => self.is_placed(node, key),
+            "persistentvolumes" => self.is_placed(node, key) || volume(&key.2),
             "secrets" => {
                 direct(key)
                     || self
