@@ -15,6 +15,7 @@ mod plugin;
 mod pod;
 mod priority;
 mod quota;
+mod reserved;
 mod resize;
 mod runtime_class;
 mod security;
@@ -77,6 +78,8 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
         // Kubernetes has these two and the escalation check in its registries.
         Arc::new(device::ADMIN_ACCESS),
         Arc::new(claim_status::AUTHORIZATION),
+        // Only Luthier has this one.
+        Arc::new(reserved::ReservedMetadata),
     ];
     plugins.extend(dynamic::mutating(settings.dialer.clone()));
     plugins.push(mutating_hooks);

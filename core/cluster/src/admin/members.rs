@@ -84,6 +84,7 @@ impl fmt::Debug for Members {
 
 impl Members {
     /// Manages servers through `client`, which needs access to the ConfigMaps in `kube-system`.
+    /// Changes also need the right to `update` `servers` in the API group `luthier.dev`.
     pub fn new(env: Env, client: Client) -> Self {
         let maps = Api::namespaced(client, NAMESPACE);
         Self { env, maps }

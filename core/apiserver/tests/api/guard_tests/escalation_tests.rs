@@ -113,6 +113,24 @@ async fn certificate_for_administrators_raft_peers_or_another_node_cannot_be_req
 }
 
 #[tokio::test(start_paused = true)]
+async fn requester_cannot_mark_its_request_as_registered() {
+    let api = server().await;
+    let line = format!("POST {REQUESTS}?dryRun=All");
+    let mut request = signing_request(&CertificateTemplate::client("ann"), "example.com/a");
+    grant(
+        &api,
+        "ann",
+        "",
+        rule(&["create"], "certificatesigningrequests"),
+    )
+    .await;
+    expect(&api, "ann", &line, request.clone(), 201).await;
+
+    request["metadata"]["annotations"] = json!({"luthier.dev/node-registered": "true"});
+    expect(&api, "ann", &line, request, 403).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn approving_and_signing_need_the_right_for_the_signer() {
     let api = server().await;
     let request = signing_request(&CertificateTemplate::client("ann"), "example.com/a");
