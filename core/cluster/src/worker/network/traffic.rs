@@ -1,12 +1,14 @@
 //! Derives the traffic that the machine's firewall must let through from the cluster's objects.
 
+mod host_endpoints;
+
 use super::Context;
 use futures::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
 };
 use k8s_openapi::api::{
-    core::v1::{Node, Service},
+    core::v1::{Node, Pod, Service},
     discovery::v1::EndpointSlice,
 };
 use luthier_kube::{ObjectKey, Objects};
@@ -16,13 +18,13 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 /// The slice that lists the API servers.
 const API_SERVERS: (&str, &str) = ("default", "kubernetes");
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 
 /// The caches from which a node's [`ClusterTraffic`] is derived.
 pub(super) struct TrafficSource {
     node: ObjectKey,
     nodes: Objects<Node>,
+    /// The pods of this node.
+    pods: Objects<Pod>,
     services: Objects<Service>,
     slices: Objects<EndpointSlice>,
     /// Yields an item when a Service or a slice has changed.
@@ -50,6 +52,7 @@ impl TrafficSource {
         Self {
             node: ObjectKey::new("", &cx.name),
             nodes: cx.informers.all(),
+            pods: cx.informers.fields(&format!("spec.nodeName={}", cx.name)),
             services,
             slices,
             changes: changes.boxed(),
@@ -64,6 +67,7 @@ impl TrafficSource {
     pub(super) fn ready(&self) -> impl Future<Output = ()> + Send + use<> {
         let all = [
             self.nodes.ready(),
+            self.pods.ready(),
             self.services.ready(),
             self.slices.ready(),
         ];
@@ -84,6 +88,7 @@ impl TrafficSource {
             .iter()
             .flat_map(|status| status.addresses.iter().flatten());
         let own = BTreeSet::from_iter(addresses.filter_map(|a| a.address.parse().ok()));
+        let pod_ports = self.ports_of_host_pods(&own);
 
         let cached = self
             .cached
@@ -102,6 +107,7 @@ impl TrafficSource {
         let mut traffic = self.cached.insert(cached).1.clone();
 
         traffic.ranges = ranges;
+        traffic.endpoint_ports.extend(pod_ports);
         let endpoints = status.and_then(|status| status.daemon_endpoints.as_ref());
         let kubelet = endpoints.and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());
         traffic
@@ -112,6 +118,23 @@ impl TrafficSource {
             traffic.member_ports.insert((Protocol::Tcp, raft));
         }
         traffic
+    }
+
+    /// Returns the target ports of the Services that select a pod on the host's network.
+    fn ports_of_host_pods(&self, own: &BTreeSet<IpAddr>) -> BTreeSet<(Protocol, u16)> {
+        let mut pods = self.pods.list();
+        pods.retain(|pod| host_endpoints::is_on_host(pod, own));
+
+        let mut ports = BTreeSet::new();
+        for pod in pods {
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            for service in self.services.by_index("namespace", namespace) {
+                for (protocol, number) in host_endpoints::target_ports(&service, &pod) {
+                    ports.extend(port(protocol, Some(number)));
+                }
+            }
+        }
+        ports
     }
 }
 
@@ -137,9 +160,6 @@ fn add_service(traffic: &mut ClusterTraffic, service: &Service) {
 fn add_slice(traffic: &mut ClusterTraffic, slice: &EndpointSlice, own: &BTreeSet<IpAddr>) {
     let (namespace, name) = (&slice.metadata.namespace, &slice.metadata.name);
     let lists_servers = namespace.as_deref().zip(name.as_deref()) == Some(API_SERVERS);
-    let labels = slice.metadata.labels.as_ref();
-    let manager = labels.and_then(|labels| labels.get(MANAGED_BY));
-    let is_of_pods = manager.is_some_and(|manager| manager == SLICE_CONTROLLER);
 
     for endpoint in slice.endpoints.iter().flatten() {
         let first = endpoint.addresses.first();
@@ -147,8 +167,8 @@ fn add_slice(traffic: &mut ClusterTraffic, slice: &EndpointSlice, own: &BTreeSet
             continue;
         };
         if own.contains(&address) {
-            // A slice that a user wrote could name any port of the machine.
-            if !lists_servers && !is_of_pods {
+            // Admission reserves that slice. Any other could name any port of the machine.
+            if !lists_servers {
                 continue;
             }
             let ports = slice.ports.iter().flatten();
@@ -199,18 +219,15 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_told_apart_as_own_servers_and_external() {
+    fn slices_give_servers_and_external_endpoints_and_open_no_port_by_their_label() {
         let slice = |name: &str, other: &str, port: u16| {
             let pod = json!({ "addresses": ["10.42.0.2"], "targetRef": { "kind": "Pod" } });
             let mut endpoints = vec![json!({ "addresses": ["192.0.2.1"] })];
             endpoints.push(json!({ "addresses": [other] }));
             endpoints.extend((name != "kubernetes").then_some(pod));
-            let manager = if name == "exporter" {
-                SLICE_CONTROLLER
-            } else {
-                "user"
-            };
-            let labels = json!({ MANAGED_BY: manager });
+            // Any writer of a slice can set the controller's label.
+            let manager = "endpointslice-controller.k8s.io";
+            let labels = json!({ "endpointslice.kubernetes.io/managed-by": manager });
             from_value(json!({
                 "metadata": { "namespace": "default", "name": name, "labels": labels },
                 "addressType": "IPv4",
@@ -241,9 +258,6 @@ mod tests {
 
         assert_eq!(traffic.servers, [ip("192.0.2.2")].into());
         assert_eq!(traffic.external_endpoints, [ip("192.0.2.3")].into());
-        assert_eq!(
-            traffic.endpoint_ports,
-            [(Protocol::Tcp, 6443), (Protocol::Tcp, 9100)].into()
-        );
+        assert_eq!(traffic.endpoint_ports, [(Protocol::Tcp, 6443)].into());
     }
 }
