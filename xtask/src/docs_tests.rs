@@ -1,7 +1,7 @@
 //! Checks that the manual agrees with the repository.
 
 use crate::process::root;
-use std::{fs, path::Path};
+use std::{collections::BTreeSet, fs, path::Path};
 
 /// Returns the text of every file below `directory` whose name ends in `extension`.
 pub(crate) fn read_all(directory: &Path, extension: &str) -> String {
@@ -33,6 +33,60 @@ fn every_test_that_the_threat_model_cites_exists() {
     let is_missing = |name: &&&str| !code.contains(&format!("fn {name}("));
     let missing: Vec<_> = cited.iter().filter(is_missing).collect();
     assert!(missing.is_empty(), "no such tests: {missing:?}");
+}
+
+/// Returns the words of `text` that have the form of an annotation or a label of Luthier. A key
+/// whose name is computed ends at its `/`.
+fn own_keys(text: &str) -> BTreeSet<&str> {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"./-_".contains(c);
+    let lines = text.lines().filter(|line| line.contains("luthier"));
+    lines
+        .flat_map(|line| line.split(is_separator))
+        .map(|word| word.trim_end_matches('.'))
+        .filter(|word| is_own_key(word))
+        .collect()
+}
+
+fn is_own_key(word: &str) -> bool {
+    let Some((domain, name)) = word.split_once('/') else {
+        return false;
+    };
+    let is_path_or_version = name.contains('/') || name.starts_with("v1");
+    let is_own = match domain {
+        "luthier" => name.starts_with(char::is_lowercase),
+        "example.luthier.dev" => false,
+        _ => domain.ends_with("luthier.dev"),
+    };
+    is_own && !is_path_or_version
+}
+
+#[test]
+fn every_annotation_and_label_of_luthier_is_in_the_table() {
+    const STORE_KEYS: [&str; 2] = ["luthier/masterleases", "luthier/nodeports"];
+    let folders = [
+        "core",
+        "examples/cluster/src",
+        "net",
+        "runtime",
+        "sched",
+        "store",
+    ];
+    let code = folders.map(|f| read_all(&root().join(f), "rs")).concat();
+    let page = fs::read_to_string(root().join("docs/annotations.md")).unwrap();
+    let listed = own_keys(&page);
+    let mut used = own_keys(&code);
+
+    let outdated = Vec::from_iter(listed.difference(&used));
+    assert!(outdated.is_empty(), "no such keys: {outdated:?}");
+
+    used.retain(|key| {
+        let prefix = key.split_inclusive('/').next().unwrap();
+        !listed.contains(key) && !listed.contains(prefix) && !STORE_KEYS.contains(key)
+    });
+    assert!(
+        used.is_empty(),
+        "decide who may set {used:?} and what that can cause, and add it to docs/annotations.md"
+    );
 }
 
 #[test]
