@@ -49,7 +49,7 @@ pub type Objects<K> = Arc<dyn Cache<ObjectKey, K>>;
 /// Clones share the caches. A watch ends when all clones, all its [`Objects`] and all subscriptions
 /// are dropped.
 #[derive(Clone)]
-pub struct Informers(Arc<Inner>);
+pub struct Informers(Arc<Inner>, Client);
 
 impl Debug for Informers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -174,17 +174,24 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
 impl Informers {
     /// Creates a factory. Each watch starts when its cache is first requested.
     pub fn new(env: Env, client: Client) -> Self {
-        Self(Arc::new(Inner {
+        let inner = Inner {
             env,
-            client,
+            client: client.clone(),
             started: Mutex::default(),
             watches: Mutex::default(),
-        }))
+        };
+        Self(Arc::new(inner), client)
     }
 
-    /// Returns the client used for lists and watches.
+    /// Sets the result of [`client`](Self::client) for this handle and its clones, so that users
+    /// with different permissions can share the caches. Lists and watches keep their client.
+    pub fn with_client(self, client: Client) -> Self {
+        Self(self.0, client)
+    }
+
+    /// Returns the client used for lists and watches, or that of [`with_client`](Self::with_client).
     pub fn client(&self) -> &Client {
-        &self.0.client
+        &self.1
     }
 
     /// Returns the cache of all objects of a kind, in all namespaces.
