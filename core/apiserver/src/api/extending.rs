@@ -36,7 +36,7 @@ impl Builder {
     }
 
     /// Adds a rule of access. It is asked before the Node authorizer and RBAC, so it can deny what
-    /// they allow.
+    /// they allow, except to a [component](crate::Identity::component).
     pub fn add_authorizer(mut self, authorizer: impl Authorizer) -> Self {
         self.additions.authorizers.push(Arc::new(authorizer));
         self

@@ -143,6 +143,7 @@ impl Builder {
         let failed = |e| {
             BuildError::new(BuildErrorKind::Store, "create", "the built-in objects").with_source(e)
         };
+        authorization::reconcile(&cx, &roles).await;
         builtin::initial::create(&cx, &settings, self.port, roles)
             .await
             .map_err(failed)?;

@@ -63,5 +63,6 @@ pub(crate) fn read_user(tree: &Tree, at: NodeId, name_field: &str) -> Identity {
             .into_iter()
             .flat_map(entries)
             .collect(),
+        ..Identity::default()
     }
 }

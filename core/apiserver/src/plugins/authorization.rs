@@ -6,12 +6,15 @@
 //!
 //! # Guarantees
 //! - Members of `system:masters` may do everything, whatever the roles and bindings are.
+//! - A component of the control plane may do what its roles allow, whatever the embedder's
+//!   authorizers decide.
 //! - A user cannot grant a permission that they lack, unless a rule allows `escalate` or `bind`.
 
 mod bootstrap;
 pub(crate) mod grant;
 mod node;
 mod rbac;
+mod reconcile;
 mod references;
 pub(crate) mod review;
 mod rule;
@@ -20,6 +23,7 @@ mod webhook;
 
 pub(crate) use bootstrap::initial_objects;
 pub(crate) use node::node_of;
+pub(crate) use reconcile::reconcile;
 pub(crate) use references::refers_to;
 pub use rule::Rule;
 pub(crate) use rule::path_covers;
@@ -31,7 +35,7 @@ use crate::{
     storage::{Object, Observer},
 };
 use async_trait::async_trait;
-use luthier_object::{status::Result, tree::Tree};
+use luthier_object::{kinds::Table, status::Result, tree::Tree};
 use std::sync::{Arc, LazyLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 const MASTERS: &str = "system:masters";
@@ -45,7 +49,16 @@ pub(crate) fn install(
     authorizer: &Authorizer,
     first: Vec<Arc<dyn extend::Authorizer>>,
 ) {
-    extensions.add_authorizer(Arc::new(allow_masters));
+    let served = extensions.catalog.kinds();
+    let roles = if served.versions(RBAC, "clusterroles").next().is_some() {
+        authorizer.clone()
+    } else {
+        Authorizer::with_default_roles(&served)
+    };
+    extensions.add_authorizer(Arc::new(move |attributes: &Attributes<'_>| {
+        allow_control_plane(&roles, attributes)
+    }));
+
     first
         .into_iter()
         .for_each(|other| extensions.add_authorizer(other));
@@ -65,11 +78,17 @@ pub(crate) fn install(
     });
 }
 
-fn allow_masters(attributes: &Attributes<'_>) -> extend::Decision {
-    match attributes.user.is_in(MASTERS) {
-        true => extend::Decision::Allow(String::new()),
-        false => extend::Decision::ABSTAIN,
+/// Allows everything to `system:masters`, and to a component what `roles` allows it.
+fn allow_control_plane(roles: &Authorizer, attributes: &Attributes<'_>) -> extend::Decision {
+    if attributes.user.is_in(MASTERS) {
+        return extend::Decision::Allow(String::new());
     }
+    if attributes.user.is_component
+        && let allowed @ extend::Decision::Allow(_) = roles.evaluate(attributes)
+    {
+        return allowed;
+    }
+    extend::Decision::ABSTAIN
 }
 
 /// The Node and RBAC authorizers, over an index of the live roles, bindings and pods. Clones share
@@ -99,6 +118,23 @@ pub struct Decision {
 static NODE_RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| bootstrap::rules_of("system:node"));
 
 impl Authorizer {
+    /// Returns an authorizer that knows the default roles and bindings.
+    fn with_default_roles(served: &Table) -> Self {
+        let authorizer = Self::default();
+        for initial in initial_objects(served) {
+            let tree = Tree::from_serialize(&initial.object).expect("a default role is valid JSON");
+            let name = tree.text(tree.root(), &["metadata", "name"]);
+            authorizer.observe(
+                RBAC,
+                initial.resource,
+                &initial.namespace,
+                &name,
+                Some(&tree),
+            );
+        }
+        authorizer
+    }
+
     /// Returns whether decisions depend on objects of this resource.
     pub fn observes(group: &str, resource: &str) -> bool {
         matches!(

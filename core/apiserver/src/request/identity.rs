@@ -23,6 +23,8 @@ pub struct Identity {
     pub groups: Vec<String>,
     /// Additional attributes from the authenticator, such as the pod that a token is bound to.
     pub extra: BTreeMap<String, Vec<String>>,
+    /// Set by [`component`](Self::component). No credential or impersonation yields it.
+    pub(crate) is_component: bool,
 }
 
 impl Identity {
@@ -38,6 +40,23 @@ impl Identity {
     /// Returns `system:admin`, a member of `system:masters`, who has every permission.
     pub fn admin() -> Self {
         Self::new("system:admin").group("system:masters")
+    }
+
+    /// Returns the user of a ServiceAccount, with the groups that its tokens have.
+    pub fn service_account(namespace: &str, name: &str) -> Self {
+        Self::new(format!("system:serviceaccount:{namespace}:{name}"))
+            .group(format!("system:serviceaccounts:{namespace}"))
+            .group("system:serviceaccounts")
+    }
+
+    /// Marks the user of an in-process client as a component of the control plane.
+    ///
+    /// An [added authorizer](crate::Builder::add_authorizer) cannot deny what the component's roles
+    /// allow. A server without the RBAC group gives it the default roles of its user.
+    #[must_use]
+    pub fn component(mut self) -> Self {
+        self.is_component = true;
+        self
     }
 
     /// Returns `system:anonymous`, the identity of a request without credentials.

@@ -6,12 +6,17 @@ use luthier_object::kinds::Table;
 use serde_json::{Value, json};
 
 const TABLE: &str = include_str!("roles.txt");
+const OWN_TABLE: &str = include_str!("own_roles.txt");
+/// The annotation whose value `false` keeps a default role or binding as it is.
+pub(super) const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Returns Kubernetes' 69 cluster roles and 50 bindings, and the 7 roles and bindings in
-/// kube-system and kube-public, and those for the optional kinds in `served`.
+/// kube-system and kube-public, those of Luthier's own loops, and those for the optional kinds in
+/// `served`.
 pub(crate) fn initial_objects(served: &Table) -> Vec<Initial> {
     let mut objects = read(TABLE);
+    objects.extend(read(OWN_TABLE));
     if served
         .versions("scheduling.k8s.io", "podgroups")
         .next()
@@ -25,14 +30,18 @@ pub(crate) fn initial_objects(served: &Table) -> Vec<Initial> {
     objects
 }
 
-/// Returns the scheduler's role and binding for PodGroups. The role is separate, because PodGroups
+/// Returns the roles and bindings for PodGroups. The scheduler's is separate, because PodGroups
 /// may be enabled in a cluster whose default roles already exist.
 fn for_pod_groups() -> Vec<Initial> {
     read(
         "role * luthier:pod-group-scheduler
   get,list,watch scheduling.k8s.io podgroups
   patch,update scheduling.k8s.io podgroups/status
-binding * luthier:pod-group-scheduler luthier:pod-group-scheduler User=system:kube-scheduler",
+binding * luthier:pod-group-scheduler luthier:pod-group-scheduler User=system:kube-scheduler
+role * system:controller:podgroup-protection-controller
+  get,list,update,watch scheduling.k8s.io podgroups
+  get,list,watch core pods
+binding * system:controller:podgroup-protection-controller system:controller:podgroup-protection-controller ServiceAccount=kube-system/podgroup-protection-controller",
     )
 }
 
@@ -136,7 +145,7 @@ fn object(
     let which = usize::from(!of_cluster);
     let mut metadata = json!({
         "name": name,
-        "annotations": {"rbac.authorization.kubernetes.io/autoupdate": "true"},
+        "annotations": {AUTO_UPDATE: "true"},
         "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"}
     });
     let namespace = if of_cluster { "" } else { namespace };

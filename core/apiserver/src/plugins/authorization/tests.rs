@@ -8,18 +8,7 @@ fn tree(json: serde_json::Value) -> Tree {
 
 /// Returns an authorizer with the default roles.
 fn authorizer() -> Authorizer {
-    let authorizer = Authorizer::default();
-    for o in initial_objects(&Default::default()) {
-        let name = o.object["metadata"]["name"].as_str().unwrap().to_owned();
-        authorizer.observe(
-            o.group,
-            o.resource,
-            &o.namespace,
-            &name,
-            Some(&tree(o.object)),
-        );
-    }
-    authorizer
+    Authorizer::with_default_roles(&Table::default())
 }
 
 fn info(method: Method, uri: &str) -> Info {

@@ -140,6 +140,7 @@ impl Mapping {
             uid,
             groups,
             extra,
+            ..
         } = &user;
         let tree =
             tree_of(&json!({"username": name, "uid": uid, "groups": groups, "extra": extra}))?;
