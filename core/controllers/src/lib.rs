@@ -30,6 +30,8 @@
 //! nodes. Each node then has to run [`LocalDirectories`].
 //!
 //! # Guarantees
+//! - With [`ControllerContext::with_service_accounts`], each controller needs no more than the
+//!   default role of its account in Kubernetes.
 //! - A lagging cache never causes a duplicate pod: a controller records its writes and waits until
 //!   the cache has observed them. After a lost response or a change of leader it lists the pods
 //!   first. It generates pod names itself, so a create that is repeated or arrives late gets a 409.
@@ -54,6 +56,7 @@
 //! gives the rules, periods and limits of garbage collection, eviction and volume binding, and
 //! where they differ from Kubernetes. `docs/metrics.md` does so for autoscaling.
 
+mod accounts;
 mod aliases;
 mod autoscaler;
 mod bootstrap_signer;
@@ -106,4 +109,4 @@ pub use compat::Parts;
 pub use error::{Error, ErrorKind, Result};
 pub use local_path::LocalDirectories;
 pub use options::Options;
-pub use registry::{ControllerContext, names, register};
+pub use registry::{ControllerContext, names, register, service_accounts};

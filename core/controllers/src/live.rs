@@ -2,12 +2,12 @@
 
 use crate::{
     error::{Error, Result},
-    writer::{FIELD_MANAGER, Kind},
+    writer::Kind,
 };
 use futures::{StreamExt, stream};
 use kube::{
     Client,
-    api::{ListParams, PatchParams},
+    api::ListParams,
     core::{ObjectList, PartialObjectMeta, Request},
 };
 use serde::de::DeserializeOwned;
@@ -62,12 +62,4 @@ async fn list_pages<T: Clone + DeserializeOwned>(
 pub(crate) async fn concurrently<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
     let running = stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS);
     running.collect().await
-}
-
-/// Returns the parameters of a controller's patch.
-pub(crate) fn patch_params() -> PatchParams {
-    PatchParams {
-        field_manager: Some(FIELD_MANAGER.into()),
-        ..Default::default()
-    }
 }

@@ -1,8 +1,12 @@
 //! The controller registry: each controller's name and constructor.
 
+mod context;
 mod validate;
 
+pub use context::ControllerContext;
+
 use crate::{
+    accounts::{LEASE_SHORTENER, SERVING_APPROVER, account_of},
     autoscaler::AutoscalerController,
     bootstrap_signer::{BootstrapSigner, CLUSTER_INFO},
     certificates::{CsrApprover, CsrCleaner, CsrSigner},
@@ -21,7 +25,6 @@ use crate::{
         NodeIpamController, NodeLifecycleController, PodGcController, TaintEvictionController,
         TtlController,
     },
-    options::Options,
     pod_groups::PodGroupProtectionController,
     quota::ResourceQuotaController,
     replica_set::ReplicaSetController,
@@ -39,117 +42,19 @@ use crate::{
         EphemeralVolumeController, PersistentVolumeBinder, PvProtectionController,
         PvcProtectionController, VacProtectionController,
     },
-    writer::Writer,
 };
+use context::Scoped;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ServiceAccount;
-use kube::{Client, discovery::ApiResource};
+use kube::discovery::ApiResource;
 use luthier_core::{ControlLoop, Runner};
-use luthier_env::Env;
-use luthier_kube::{Informers, Recorder};
-use luthier_pki::CertificateAuthority;
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-/// The dependencies and options from which the controllers are built.
-///
-/// Create a new context for each leadership term, with a client that fences its writes.
-///
-/// ```
-/// use luthier_apiserver::{ApiServer, Identity};
-/// use luthier_controllers::{ControllerContext, Options, register};
-/// use luthier_core::Runner;
-/// use luthier_env::{Cancel, Env};
-/// use luthier_kube::Informers;
-/// use luthier_store::MemoryStore;
-/// use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
-/// use kube::Api;
-/// use std::{sync::Arc, time::Duration};
-///
-/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-/// # async fn main() {
-/// let env = Env::simulated(1);
-/// let store = Arc::new(MemoryStore::new(&env));
-/// let server = ApiServer::builder(env.clone(), store).build().await.unwrap();
-/// let client = server.client(Identity::admin());
-///
-/// let informers = Informers::new(env.clone(), client.clone());
-/// let context = ControllerContext::new(env.clone(), client.clone(), informers)
-///     .with_options(Options::default().with_root_ca("PEM"));
-/// let mut runner = Runner::new(env.clone());
-/// register(&mut runner, &context);
-/// env.spawn("controllers", runner.run(Cancel::new())).detach();
-///
-/// let mut team = Namespace::default();
-/// team.metadata.name = Some("team".into());
-/// let namespaces = Api::<Namespace>::all(client.clone());
-/// namespaces.create(&Default::default(), &team).await.unwrap();
-/// env.sleep(Duration::from_secs(10)).await;
-///
-/// let maps = Api::<ConfigMap>::namespaced(client, "team");
-/// let published = maps.get("kube-root-ca.crt").await.unwrap();
-/// assert_eq!(published.data.unwrap()["ca.crt"], "PEM");
-/// # }
-/// ```
-#[non_exhaustive]
-#[derive(Clone)]
-pub struct ControllerContext {
-    /// The source of time, random numbers and tasks.
-    pub env: Env,
-    /// The client for writes and for reads that bypass the caches.
-    pub client: Client,
-    /// The shared informer caches that the controllers read.
-    pub informers: Informers,
-    /// The configuration of the controllers.
-    pub options: Options,
-    /// The CA that signs approved CertificateSigningRequests. Without one, the signer does not run.
-    pub authority: Option<Arc<CertificateAuthority>>,
-}
-
-impl std::fmt::Debug for ControllerContext {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ControllerContext")
-            .field("options", &self.options)
-            .finish_non_exhaustive()
-    }
-}
-
-impl ControllerContext {
-    /// Creates a context with default options and no CA.
-    pub fn new(env: Env, client: Client, informers: Informers) -> Self {
-        Self {
-            env,
-            client,
-            informers,
-            options: Options::default(),
-            authority: None,
-        }
-    }
-
-    /// Sets the CA that signs approved CertificateSigningRequests.
-    pub fn with_authority(mut self, authority: Arc<CertificateAuthority>) -> Self {
-        self.authority = Some(authority);
-        self
-    }
-
-    /// Sets the options.
-    pub fn with_options(mut self, options: Options) -> Self {
-        self.options = options;
-        self
-    }
-
-    fn writer(&self) -> Writer {
-        Writer::new(self.client.clone())
-    }
-
-    fn recorder(&self, name: &str) -> Recorder {
-        Recorder::new(&self.env, self.client.clone(), name, "")
-    }
-}
-
-type InitFn = fn(&ControllerContext, &mut Runner, &'static str);
+type InitFn = fn(&Scoped<'_>, &mut Runner, &'static str);
 
 /// Each controller's name, as in kube-controller-manager's `--controllers`, and the function that
 /// adds it to a runner.
@@ -254,7 +159,13 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         let grace = cx.options.node_monitor_grace_period;
         add(
             runner,
-            NodeLifecycleController::new(&cx.informers, grace, cx.writer(), cx.recorder(name)),
+            NodeLifecycleController::new(
+                &cx.informers,
+                grace,
+                cx.writer(),
+                cx.writer_as(LEASE_SHORTENER),
+                cx.recorder(name),
+            ),
         );
     }),
     ("taint-eviction-controller", |cx, runner, name| {
@@ -284,7 +195,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         );
     }),
     ("node-ipam-controller", |cx, runner, name| {
-        let o = &cx.options;
+        let o = cx.options;
         let prefix = |n: &IpNet| {
             if n.addr().is_ipv6() {
                 o.node_mask_v6
@@ -315,6 +226,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 CsrApprover {
                     requests: i.all(),
                     claims: Default::default(),
+                    serving_writer: cx.writer_as(SERVING_APPROVER),
                     nodes: i.all(),
                     writer: cx.writer(),
                 },
@@ -657,8 +569,21 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     CONTROLLERS.iter().map(|(name, _)| *name)
 }
 
+/// Returns the names of the controllers' service accounts in `kube-system`, in order. Those that
+/// Kubernetes does not have start with `luthier-`.
+///
+/// ```
+/// assert!(luthier_controllers::service_accounts().any(|name| name == "node-controller"));
+/// ```
+pub fn service_accounts() -> impl Iterator<Item = &'static str> {
+    let all = names()
+        .filter_map(account_of)
+        .chain([LEASE_SHORTENER, SERVING_APPROVER]);
+    BTreeSet::from_iter(all).into_iter()
+}
+
 /// Adds the controllers that the context's options enable to `runner`. A name that
-/// [`Options::validate`] rejects is logged and selects nothing.
+/// [`Options::validate`](crate::Options::validate) rejects is logged and selects nothing.
 ///
 /// See [`ControllerContext`] for an example.
 pub fn register(runner: &mut Runner, context: &ControllerContext) {
@@ -667,7 +592,7 @@ pub fn register(runner: &mut Runner, context: &ControllerContext) {
     }
     for (name, init) in CONTROLLERS {
         if context.options.is_enabled(name) {
-            init(context, runner, name);
+            init(&Scoped::new(context, name), runner, name);
         }
     }
 }

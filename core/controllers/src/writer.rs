@@ -1,13 +1,22 @@
 //! Typed requests to the API server, with retries on conflict.
 
-use crate::error::{Error, Result};
+mod merge_patch;
+
+use crate::{
+    accounts::MissingVerbs,
+    error::{Error, Result},
+};
 use kube::{
     Client, Resource, ResourceExt,
-    api::{DeleteParams, GetParams, PostParams, Preconditions, PropagationPolicy},
-    core::{PartialObjectMeta, Request},
+    api::{
+        DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, Preconditions,
+        PropagationPolicy,
+    },
+    core::{ObjectList, PartialObjectMeta, Request},
 };
 use luthier_kube::version_of;
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
 use std::fmt::Debug;
 
 /// A Kubernetes resource type whose group, version and kind are known at compile time.
@@ -38,6 +47,8 @@ const MAX_UPDATE_ATTEMPTS: usize = 4;
 #[derive(Clone)]
 pub(crate) struct Writer {
     client: Client,
+    manager: Client,
+    missing: MissingVerbs,
 }
 
 #[derive(Copy, Clone)]
@@ -48,7 +59,22 @@ enum Target {
 
 impl Writer {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client }
+        Self::for_account(client.clone(), client, MissingVerbs::default())
+    }
+
+    /// Creates a writer that stays within a role. It patches what it may not update, and lists as
+    /// `manager` what it may not get.
+    pub(crate) fn for_account(client: Client, manager: Client, missing: MissingVerbs) -> Self {
+        Self {
+            client,
+            manager,
+            missing,
+        }
+    }
+
+    /// Returns the controller manager's client, which may list everything that the caches hold.
+    pub(crate) fn manager(&self) -> &Client {
+        &self.manager
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -110,6 +136,10 @@ impl Writer {
         namespace: Option<&str>,
         name: &str,
     ) -> Result<Option<K>> {
+        if self.missing.get.contains(&&*K::plural(&())) {
+            let found = self.list_one(namespace, name).await;
+            return found.map_err(|e| Error::api("read", format!("{} {name}", K::kind(&())), e));
+        }
         let request = requests::<K>(namespace)
             .get(name, &GetParams::default())
             .map_err(|e| Error::api("read", name, kube::Error::BuildRequest(e)))?;
@@ -118,6 +148,24 @@ impl Writer {
             Err(kube::Error::Api(s)) if s.code == 404 => Ok(None),
             Err(e) => Err(Error::api("read", format!("{} {name}", K::kind(&())), e)),
         }
+    }
+
+    /// Reads an object by a list without a resourceVersion, which is as consistent as a get.
+    async fn list_one<K: Kind>(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> kube::Result<Option<K>> {
+        // The name may come from an annotation or a certificate, and must not add a requirement.
+        let name = name
+            .replace('\\', r"\\")
+            .replace(',', r"\,")
+            .replace('=', r"\=");
+        let params = ListParams::default().fields(&format!("metadata.name={name}"));
+        let request = requests::<K>(namespace).list(&params);
+        let request = request.map_err(kube::Error::BuildRequest)?;
+        let mut list: ObjectList<K> = self.manager.request(request).await?;
+        Ok(list.items.pop())
     }
 
     /// Updates an object. `change` is applied to a copy of `cached` and, after each conflict, to
@@ -171,12 +219,14 @@ impl Writer {
         target: Target,
         change: impl Fn(&mut K) -> bool,
     ) -> Result<K> {
+        let must_patch = self.missing.update.contains(&&*K::plural(&()));
         let mut copy = cached.clone();
         for left in (0..MAX_UPDATE_ATTEMPTS).rev() {
+            let base = must_patch.then(|| json!(copy));
             if !change(&mut copy) {
                 return Err(Error::conflict("update", subject(cached)));
             }
-            match self.put_once(&copy, target).await {
+            match self.put_once(&copy, base, target).await {
                 Err(e) if e.has_code(409) && left > 0 => match self.get_live(cached).await? {
                     Some(k) => copy = k,
                     None => return Err(Error::conflict("update", subject(cached))),
@@ -187,15 +237,31 @@ impl Writer {
         Err(Error::conflict("update", subject(cached)))
     }
 
-    async fn put_once<K: Kind>(&self, object: &K, target: Target) -> Result<K> {
-        let body = serde_json::to_vec(object).expect("API objects always serialize to JSON");
+    /// Replaces an object or, given the version that it was made from, sends an equivalent patch.
+    async fn put_once<K: Kind>(
+        &self,
+        object: &K,
+        base: Option<Value>,
+        target: Target,
+    ) -> Result<K> {
         let at = requests::<K>(object.namespace().as_deref());
-        let (name, params) = (object.name_any(), post_params());
-        let request = match target {
-            Target::Object => at.replace(&name, &params, body),
-            Target::Subresource(s) => at.replace_subresource(s, &name, &params, body),
-        }
-        .map_err(|e| Error::api("update", subject(object), kube::Error::BuildRequest(e)))?;
+        let name = object.name_any();
+        let request = if let Some(base) = base {
+            let patch = Patch::Merge(merge_patch::conditional(&base, &json!(object)));
+            match target {
+                Target::Object => at.patch(&name, &patch_params(), &patch),
+                Target::Subresource(s) => at.patch_subresource(s, &name, &patch_params(), &patch),
+            }
+        } else {
+            let body = serde_json::to_vec(object).expect("API objects always serialize to JSON");
+            match target {
+                Target::Object => at.replace(&name, &post_params(), body),
+                Target::Subresource(s) => at.replace_subresource(s, &name, &post_params(), body),
+            }
+        };
+
+        let request = request
+            .map_err(|e| Error::api("update", subject(object), kube::Error::BuildRequest(e)))?;
         let response = self.client.request(request).await;
         response.map_err(|e| Error::api("update", subject(object), e))
     }
@@ -266,6 +332,14 @@ pub(crate) fn post_params() -> PostParams {
     PostParams {
         field_manager: Some(FIELD_MANAGER.into()),
         dry_run: false,
+    }
+}
+
+/// Returns the parameters of a controller's patch.
+pub(crate) fn patch_params() -> PatchParams {
+    PatchParams {
+        field_manager: Some(FIELD_MANAGER.into()),
+        ..Default::default()
     }
 }
 

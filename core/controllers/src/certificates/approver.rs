@@ -35,6 +35,8 @@ pub(crate) struct CsrApprover {
     pub(crate) nodes: Objects<Node>,
     pub(crate) claims: NameClaims,
     pub(crate) writer: Writer,
+    /// The writer that may approve serving certificates.
+    pub(crate) serving_writer: Writer,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -218,7 +220,12 @@ impl CsrApprover {
                 last_transition_time: Some(at.clone()),
             });
         };
-        self.writer
+        let writer = if request.spec.signer_name == NODE_SERVING {
+            &self.serving_writer
+        } else {
+            &self.writer
+        };
+        writer
             .update_subresource(request, "approval", add)
             .await
             .map(drop)

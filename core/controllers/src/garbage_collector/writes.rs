@@ -9,7 +9,7 @@ use super::{
 use crate::{
     discovery::ServedKind,
     error::{Error, Result},
-    live::patch_params,
+    writer::patch_params,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::{

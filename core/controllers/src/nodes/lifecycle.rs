@@ -60,6 +60,7 @@ pub(crate) struct NodeLifecycleController {
     leases: Objects<Lease>,
     grace: Duration,
     writer: Writer,
+    lease_writer: Writer,
     recorder: Recorder,
     heartbeats: Mutex<Heartbeats>,
     /// For each unready node, the time at which its pods were last marked as not ready.
@@ -121,6 +122,7 @@ impl NodeLifecycleController {
         informers: &Informers,
         grace: Duration,
         writer: Writer,
+        lease_writer: Writer,
         recorder: Recorder,
     ) -> Self {
         Self {
@@ -129,6 +131,7 @@ impl NodeLifecycleController {
             leases: informers.fields(&format!("metadata.namespace={LEASE_NAMESPACE}")),
             grace,
             writer,
+            lease_writer,
             recorder,
             heartbeats: Mutex::default(),
             last_zone_pass: Mutex::default(),
@@ -346,7 +349,7 @@ impl NodeLifecycleController {
             lease.spec.get_or_insert_default().lease_duration_seconds = Some(max_seconds);
             true
         };
-        ignore_obsolete(self.writer.update(&*lease, shorten).await)
+        ignore_obsolete(self.lease_writer.update(&*lease, shorten).await)
     }
 
     async fn mark_pods_unready(&self, node: &str, at: Timestamp) -> Result<()> {

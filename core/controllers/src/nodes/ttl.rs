@@ -3,8 +3,8 @@
 
 use crate::{
     error::{Error, Result},
-    live::{concurrently, patch_params},
-    writer::Writer,
+    live::concurrently,
+    writer::{Writer, patch_params},
 };
 use async_trait::async_trait;
 use futures::StreamExt;

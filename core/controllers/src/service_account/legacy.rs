@@ -113,7 +113,7 @@ impl LegacyTokenCleaner {
         // Any string in the spec counts, which covers every field that can name a Secret.
         let quoted = format!("\"{}\"", key.name);
         let names_it = |pod: &Pod| serde_json::json!(pod.spec).to_string().contains(&quoted);
-        Ok(live::list(self.writer.client(), namespace, names_it)
+        Ok(live::list(self.writer.manager(), namespace, names_it)
             .await?
             .is_empty())
     }

@@ -1,5 +1,6 @@
 //! Controllers behind a connection that delays watches and fails requests.
 
+use crate::accounts::register;
 use crate::harness::TestCluster;
 use futures::StreamExt;
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
@@ -8,7 +9,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams, PostParams, PropagationPolicy},
     core::Request,
 };
-use luthier_controllers::{ControllerContext, Options, register};
+use luthier_controllers::{ControllerContext, Options};
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;

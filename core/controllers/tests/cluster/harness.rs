@@ -1,6 +1,7 @@
 //! A test cluster in one process and in virtual time: the API server, all controllers, and fake
 //! nodes that only report status.
 
+use crate::accounts::{assert_nothing_was_denied, register};
 use futures::StreamExt;
 use k8s_openapi::{
     NamespaceResourceScope,
@@ -15,7 +16,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams, PostParams},
 };
 use luthier_apiserver::{ApiServer, Identity};
-use luthier_controllers::{ControllerContext, register};
+use luthier_controllers::ControllerContext;
 use luthier_core::{Delta, ReconcileOutcome, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{Informers, Objects};
@@ -233,6 +234,9 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         self.cancel.cancel();
+        if !std::thread::panicking() {
+            assert_nothing_was_denied();
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The StorageClass `local-path`, with a node that has only a node's credentials.
 
+use crate::accounts::register;
 use crate::harness::{TestCluster, from};
 use k8s_openapi::api::{
     core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim},
@@ -10,7 +11,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams},
 };
 use luthier_apiserver::Identity;
-use luthier_controllers::{ControllerContext, LocalDirectories, Options, register};
+use luthier_controllers::{ControllerContext, LocalDirectories, Options};
 use luthier_core::Runner;
 use luthier_env::Cancel;
 use luthier_kube::Informers;

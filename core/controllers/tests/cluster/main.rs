@@ -1,6 +1,7 @@
 //! Integration tests of the controllers against an in-process API server, in virtual time.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "tests")]
 
+mod accounts;
 mod autoscaling;
 mod cascading_deletion;
 mod endpoints;

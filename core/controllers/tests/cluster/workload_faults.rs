@@ -1,5 +1,6 @@
 //! The workload controllers with lost responses, late requests and stale watches.
 
+use crate::accounts::register;
 use crate::{
     harness::TestCluster,
     workloads::{deployment, images, rolled_out, template},
@@ -17,7 +18,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams},
     client::Body,
 };
-use luthier_controllers::{ControllerContext, Options, register};
+use luthier_controllers::{ControllerContext, Options};
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;
