@@ -34,6 +34,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+#[cfg(feature = "controllers")]
+mod accounts;
 mod certificates;
 mod cluster;
 #[cfg(feature = "controllers")]
@@ -53,6 +55,8 @@ mod tokens;
 
 pub use crate::server::socket::EncryptionStatus;
 pub use crate::server::store::check;
+#[cfg(feature = "controllers")]
+pub use accounts::impersonate_service_accounts;
 pub use certificates::{CertificateInfo, CertificateRotation, certificates, rotate_certificates};
 #[cfg(feature = "controllers")]
 pub use controllers::{report_denials, signing_authority, standalone_controllers};

@@ -4,7 +4,7 @@ use crate::election;
 use kube::Client;
 #[cfg(feature = "controllers")]
 use luthier_controllers::ControllerContext;
-use luthier_core::{Metrics, Observer, Runner, ShutdownReport};
+use luthier_core::{Leadership, Metrics, Observer, Runner, ShutdownReport};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{Informers, ObjectKey};
 #[cfg(feature = "controllers")]
@@ -39,25 +39,10 @@ impl ControlPlaneComponent {
             ControlPlaneComponent::Scheduler(_) => "kube-scheduler",
         }
     }
-
-    fn add(&self, runner: &mut Runner, env: &Env, client: Client, informers: &Informers) {
-        match self {
-            #[cfg(feature = "controllers")]
-            ControlPlaneComponent::Controllers(options, authority) => {
-                let mut context = ControllerContext::new(env.clone(), client, informers.clone())
-                    .with_options(options.clone());
-                context.authority.clone_from(authority);
-                luthier_controllers::register(runner, &context);
-            }
-            #[cfg(feature = "scheduler")]
-            ControlPlaneComponent::Scheduler(profiles) => {
-                let scheduling =
-                    Scheduling::with_profiles(env, client, informers, profiles.clone());
-                runner.add(scheduling, luthier_core::Options::default());
-            }
-        }
-    }
 }
+
+#[cfg(feature = "controllers")]
+type AccountClients = Arc<dyn Fn(&str) -> Client + Send + Sync>;
 
 /// A runner for a [`ControlPlaneComponent`] against any API server, with optional leader election.
 #[derive(Clone)]
@@ -70,6 +55,8 @@ pub struct ComponentRunner {
     lease: ObjectKey,
     metrics: Metrics,
     observer: Option<Observer>,
+    #[cfg(feature = "controllers")]
+    accounts: Option<AccountClients>,
 }
 
 impl Debug for ComponentRunner {
@@ -99,6 +86,8 @@ impl ComponentRunner {
             election: None,
             metrics: Metrics::default(),
             observer: None,
+            #[cfg(feature = "controllers")]
+            accounts: None,
         }
     }
 
@@ -117,6 +106,17 @@ impl ComponentRunner {
         Self { lease, ..self }
     }
 
+    /// Runs each controller as its service account: see
+    /// [`ControllerContext::with_service_accounts`]. With an election, the clients are fenced.
+    #[cfg(feature = "controllers")]
+    pub fn with_service_accounts(
+        mut self,
+        client_of: impl Fn(&str) -> Client + Send + Sync + 'static,
+    ) -> Self {
+        self.accounts = Some(Arc::new(client_of));
+        self
+    }
+
     /// Records metrics in `metrics`.
     pub fn with_metrics(self, metrics: Metrics) -> Self {
         Self { metrics, ..self }
@@ -131,14 +131,43 @@ impl ComponentRunner {
     pub async fn run(self, cancel: Cancel) -> ShutdownReport {
         let (env, client) = (self.env.clone(), self.client.clone());
         let (lease, candidacy) = (self.lease.clone(), self.election.clone());
-        let runner = |client| self.runner(client);
+        let runner = |client, term: Option<&Leadership>| self.runner(client, term);
         election::run(env, client, lease, candidacy, cancel, runner).await
     }
 
-    fn runner(&self, client: Client) -> Runner {
+    #[cfg(feature = "controllers")]
+    fn controller_context(&self, client: Client, term: Option<&Leadership>) -> ControllerContext {
+        let context = ControllerContext::new(self.env.clone(), client, self.informers.clone());
+        let Some(client_of) = self.accounts.clone() else {
+            return context;
+        };
+        let term = term.cloned();
+        context.with_service_accounts(move |account| match &term {
+            Some(term) => luthier_kube::fenced(client_of(account), term),
+            None => client_of(account),
+        })
+    }
+
+    #[cfg_attr(not(feature = "controllers"), allow(unused_variables))]
+    fn runner(&self, client: Client, term: Option<&Leadership>) -> Runner {
         let mut runner = Runner::new(self.env.clone());
-        self.component
-            .add(&mut runner, &self.env, client, &self.informers);
+        match &self.component {
+            #[cfg(feature = "controllers")]
+            ControlPlaneComponent::Controllers(options, authority) => {
+                let mut context = self
+                    .controller_context(client, term)
+                    .with_options(options.clone());
+                context.authority.clone_from(authority);
+                luthier_controllers::register(&mut runner, &context);
+            }
+            #[cfg(feature = "scheduler")]
+            ControlPlaneComponent::Scheduler(profiles) => {
+                let scheduling =
+                    Scheduling::with_profiles(&self.env, client, &self.informers, profiles.clone());
+                runner.add(scheduling, luthier_core::Options::default());
+            }
+        }
+
         runner.count_into(self.metrics.clone());
         if let Some(observer) = &self.observer {
             runner.observe(Arc::clone(observer));

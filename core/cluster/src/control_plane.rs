@@ -1,5 +1,7 @@
 //! The handle of a control plane that runs in this process.
 
+#[cfg(feature = "controllers")]
+mod accounts;
 mod builder;
 #[cfg(feature = "operator")]
 mod components;

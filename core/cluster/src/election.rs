@@ -1,7 +1,7 @@
 //! Running control loops on one of several candidates at a time.
 
 use kube::Client;
-use luthier_core::{Runner, ShutdownReport, lead};
+use luthier_core::{Leadership, Runner, ShutdownReport, lead};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{LeaseElector, ObjectKey, fenced};
 use std::time::Duration;
@@ -17,14 +17,14 @@ pub(crate) async fn run(
     lease: ObjectKey,
     candidacy: Option<Candidacy>,
     cancel: Cancel,
-    runner: impl Fn(Client) -> Runner + Send + Sync,
+    runner: impl Fn(Client, Option<&Leadership>) -> Runner + Send + Sync,
 ) -> ShutdownReport {
     let Some((holder, term)) = candidacy else {
-        return runner(client).run(cancel).await;
+        return runner(client, None).run(cancel).await;
     };
     let elector = LeaseElector::new(env.clone(), client.clone(), lease, holder).with_term(term);
     lead(env, elector, cancel, |term| {
-        runner(fenced(client.clone(), term))
+        runner(fenced(client.clone(), term), Some(term))
     })
     .await
 }

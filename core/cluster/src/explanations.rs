@@ -35,7 +35,7 @@ impl Computed for Explanations {
     }
 
     fn reader(&self) -> Identity {
-        Identity::new("system:kube-scheduler")
+        Identity::new("system:kube-scheduler").component()
     }
 
     async fn get(

@@ -97,9 +97,13 @@ async fn run(
         (server.context(format!("cannot serve metrics on {address}"))?).detach();
     }
     let informers = Informers::new(env.clone(), client.clone());
-    let mut runner = ComponentRunner::new(env.clone(), role, client, informers)
+    let has_accounts = matches!(role, ControlPlaneComponent::Controllers(..));
+    let mut runner = ComponentRunner::new(env.clone(), role, client.clone(), informers)
         .with_metrics(metrics)
         .with_observer(Some(admin::report_denials(env.clone())));
+    if has_accounts {
+        runner = runner.with_service_accounts(admin::impersonate_service_accounts(client).await?);
+    }
     let mut status = "is running without leader election".to_owned();
     if let Some(lease) = lease {
         status = format!("is running with leader election on the Lease {lease}");

@@ -12,6 +12,7 @@ use crate::{
 };
 use luthier::{
     ControlPlane, DataDir, Worker,
+    apiserver::Identity,
     env::{Cancel, Env},
     manifests::apply_continuously,
 };
@@ -108,7 +109,9 @@ async fn start(
     progress.done(&format!("the administrator's kubeconfig is {config}"));
     let manifests = apply_continuously(
         env.clone(),
-        cluster.admin(),
+        cluster
+            .api()
+            .client(Identity::new("system:luthier-manifests")),
         data.join("manifests"),
         shutdown.clone(),
     );

@@ -4,7 +4,9 @@ use super::Builder;
 use crate::election::{self, Candidacy};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList;
 use luthier_apiserver::{ApiServer, Identity};
-use luthier_core::{ControlLoop, Metrics, Observer, ReconcileEvent, Runner, ShutdownReport};
+use luthier_core::{
+    ControlLoop, Leadership, Metrics, Observer, ReconcileEvent, Runner, ShutdownReport,
+};
 use luthier_env::{Cancel, Env, Task};
 use luthier_kube::{ApiError, Informers, ObjectKey, Parts};
 use luthier_pki::CertificateAuthority;
@@ -22,7 +24,8 @@ use luthier_sched_kube::Profiles;
 /// They do not share the controllers' Lease, whose holder may be a process without these loops.
 const LOOPS: &str = "luthier-loops";
 
-/// The name of the Lease of the loop for LoadBalancer Services, which runs beside any controllers.
+/// The name of the Lease and the account of the loop for LoadBalancer Services, which runs beside
+/// any controllers.
 #[cfg(feature = "server")]
 const LOAD_BALANCERS: &str = "luthier-load-balancers";
 
@@ -273,9 +276,10 @@ impl Components {
         metrics: &Metrics,
         stop: &Cancel,
     ) -> (Informers, Vec<Task<ShutdownReport>>) {
-        // The controllers update and delete objects of every kind, including custom ones, so they
-        // get full permissions. The scheduler shares their informers.
-        let manager = Identity::new("system:kube-controller-manager").group("system:masters");
+        // As in Kubernetes, the manager holds the Lease and fills the caches. The scheduler shares
+        // them, which saves a second copy of every pod.
+        let manager = Identity::new("system:kube-controller-manager").component();
+        let embedder = Identity::new(format!("system:{LOOPS}")).group("system:masters");
         let informers = Informers::new(env.clone(), api.client(manager.clone()));
         let observer = combine(self.observers);
         let mut tasks = vec![];
@@ -290,31 +294,44 @@ impl Components {
             if let Some((holder, term)) = &self.election {
                 runner = runner.with_election(holder, *term);
             }
+            #[cfg(feature = "controllers")]
+            {
+                let api = api.clone();
+                runner = runner.with_service_accounts(move |name| api.client(account(name)));
+            }
             env.spawn(name, runner.run(stop.clone()))
         };
         #[cfg(feature = "controllers")]
         if let Some(options) = self.controllers.settings() {
             let component = ControlPlaneComponent::Controllers(options.clone(), authority);
+            if self.is_durable {
+                let client = api.client(manager.clone());
+                tasks.push(env.spawn("accounts", super::accounts::create(client, stop.clone())));
+            }
             tasks.push(spawn(component, manager));
         }
         #[cfg(feature = "scheduler")]
         if let Some(profiles) = self.scheduler.settings() {
             let component = ControlPlaneComponent::Scheduler(profiles.clone());
-            tasks.push(spawn(component, Identity::new("system:kube-scheduler")));
+            tasks.push(spawn(
+                component,
+                Identity::new("system:kube-scheduler").component(),
+            ));
         }
 
         let groups = [
-            (LOOPS, self.loops, None::<Informers>),
+            (LOOPS, self.loops, embedder.clone(), None::<Informers>),
             #[cfg(feature = "server")]
             (
                 LOAD_BALANCERS,
                 Vec::from_iter(self.load_balancers),
+                account(LOAD_BALANCERS),
                 Some(informers.clone()),
             ),
         ];
-        for (name, loops, shared) in groups.into_iter().filter(|group| !group.1.is_empty()) {
+        for (name, loops, user, shared) in groups.into_iter().filter(|group| !group.1.is_empty()) {
             let (node, metrics, observer) = (env.clone(), metrics.clone(), observer.clone());
-            let runner = move |client| {
+            let runner = move |client, _: Option<&Leadership>| {
                 let (mut parts, mut runner) =
                     (Parts::new(node.clone(), client), Runner::new(node.clone()));
                 if let Some(shared) = &shared {
@@ -327,7 +344,6 @@ impl Components {
                 }
                 runner
             };
-            let user = Identity::new(format!("system:{name}")).group("system:masters");
             let (client, lease) = (api.client(user), ObjectKey::new("kube-system", name));
             let run = election::run(
                 env.clone(),
@@ -339,8 +355,14 @@ impl Components {
             );
             tasks.push(env.spawn(name, run));
         }
-        (informers, tasks)
+        (informers.with_client(api.client(embedder)), tasks)
     }
+}
+
+/// Returns the identity of a built-in loop: the service account `name` in `kube-system`.
+#[cfg(any(feature = "controllers", feature = "server"))]
+pub(super) fn account(name: &str) -> Identity {
+    Identity::service_account("kube-system", name).component()
 }
 
 /// Rejects an API on which no election can be held, and so no elected loop would ever run.

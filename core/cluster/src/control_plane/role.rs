@@ -1,5 +1,6 @@
 //! The role label of a server's Node. A kubelet may not set it on its own Node.
 
+use super::components::account;
 use crate::ControlPlane;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
@@ -18,7 +19,8 @@ impl ControlPlane {
     /// Labels the Node `name` whenever it exists without the label, until this server stops.
     pub(crate) fn keep_role_label(&self, name: String) {
         let Some(served) = self.served() else { return };
-        let (env, nodes) = (self.env().clone(), Api::all(self.admin()));
+        let env = self.env().clone();
+        let nodes = Api::all(self.api().client(account("luthier-node-role-labeler")));
         let check = env.check(
             "node-role",
             format!("labelling node {name}"),

@@ -91,9 +91,7 @@ impl TestCluster {
     /// RoleBindings and ClusterRoleBindings give that account, so apply the operator's RBAC
     /// manifests too. As in a pod, `namespace` is the default namespace of its clients.
     pub fn service_account(&self, namespace: &str, name: &str) -> Identity {
-        Identity::new(format!("system:serviceaccount:{namespace}:{name}"))
-            .group(format!("system:serviceaccounts:{namespace}"))
-            .group("system:serviceaccounts")
+        Identity::service_account(namespace, name)
     }
 
     /// Returns the [test client's](Self::client) API for `K`, in the namespace `default` unless `K`

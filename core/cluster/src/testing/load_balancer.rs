@@ -17,7 +17,8 @@ const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) fn start(shared: &Arc<Shared>) {
-    let client = shared.client(LOAD_BALANCER, Identity::admin());
+    let account = Identity::service_account("kube-system", "luthier-load-balancers");
+    let client = shared.client(LOAD_BALANCER, account.component());
     let env = shared.env.clone();
     let work = async move {
         let mut addresses = (FIRST_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
