@@ -1,0 +1,48 @@
+//! Directory trees whose shape a pod or an image chooses, and that a pod may be changing.
+//!
+//! `std::fs::remove_dir_all` takes a stack frame and a descriptor for each level, so a pod could
+//! abort the process that cleans up after it. Here [`walk()`] is the only traversal. [`usage()`],
+//! [`remove()`] and [`share_with_group`] are built on it, as is the copy of an image's layers in
+//! luthier-runtime-oci. Every function blocks.
+//!
+//! ```
+//! # let temp = tempfile::tempdir()?;
+//! let volume = temp.path().join("volume");
+//! std::fs::create_dir_all(volume.join("a/b"))?;
+//! assert_eq!(luthier_fstree::usage(&volume, u64::MAX)?.inodes, 2);
+//! luthier_fstree::remove(&volume)?;
+//! assert!(!volume.exists());
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # Guarantees
+//! - Each step is relative to an open directory, so paths may exceed `PATH_MAX`.
+//! - No symbolic link is followed, no mount is entered, and no FIFO or device is opened.
+//! - A directory that is renamed during a walk does not lead the walk into its new parent.
+//!
+//! # Assumptions
+//! The path that leads to the root of a tree is trusted.
+//!
+//! # Caveats
+//! Before Linux 5.6, only [`remove()`] recognizes a bind mount from the same file system.
+//!
+//! # Bounds
+//! | what | bound | at the bound |
+//! |---|---|---|
+//! | open directories | 33, with a buffer of 8 KiB each | others are reopened through `..` |
+//! | names and positions of the directories above an entry | 16 MiB: 58,000 to 490,000 levels | [`Event::TooDeep`]; removal still succeeds |
+//! | files with several names that [`usage()`] remembers | 262,144 | each name counts for its share |
+
+mod directory;
+mod group;
+mod remove;
+#[cfg(test)]
+mod tests;
+mod usage;
+mod walk;
+
+pub use directory::is_mount_point;
+pub use group::{is_shared_with_group, share_with_group};
+pub use remove::remove;
+pub use usage::{Usage, usage};
+pub use walk::{Entry, Event, Next, walk};
