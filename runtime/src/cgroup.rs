@@ -3,6 +3,7 @@
 //! [`Cgroup`] is one group. [`PodCgroups`] manages the groups of pods and QoS classes for a runtime
 //! whose daemon creates those of containers. Functions that access a group block.
 
+mod descendants;
 mod limits;
 mod pods;
 pub(crate) mod systemd;
@@ -11,9 +12,10 @@ pub use limits::page_size_name;
 pub use pods::{CgroupDriver, PodCgroups};
 
 use crate::ContainerStats;
+use descendants::{children, members, remove};
 use std::{
     fs, io,
-    os::unix::fs::{MetadataExt, PermissionsExt},
+    os::unix::fs::PermissionsExt,
     path::{Component, Path, PathBuf},
     sync::Arc,
 };
@@ -313,32 +315,6 @@ fn set(dir: &Path, file: &str, value: impl ToString) -> io::Result<()> {
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines()
         .find_map(|l| l.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
-}
-
-fn members(dir: &Path, found: &mut Vec<i32>) {
-    let procs = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-    found.extend(procs.lines().filter_map(|l| l.parse::<i32>().ok()));
-    for child in children(dir) {
-        members(&child, found);
-    }
-}
-
-fn children(dir: &Path) -> Vec<PathBuf> {
-    // A leaf has two links. Listing its dozens of files would take far longer.
-    if !fs::metadata(dir).is_ok_and(|metadata| metadata.nlink() != 2) {
-        return Vec::new();
-    }
-    let all = fs::read_dir(dir).into_iter().flatten().flatten();
-    let directories = all.filter(|child| child.file_type().is_ok_and(|t| t.is_dir()));
-    directories.map(|child| child.path()).collect()
-}
-
-fn remove(dir: &Path) -> io::Result<()> {
-    children(dir).iter().try_for_each(|child| remove(child))?;
-    match fs::remove_dir(dir) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
 }
 
 /// Creates a cgroup if it is missing. Whatever the umask, every user may enter it: containers read

@@ -155,7 +155,7 @@ fn enter_namespaces(args: &Args, words: &[String]) -> luthier_lab::Outcome {
 fn run_suite(args: &Args, luthier: &Path) -> luthier_lab::Outcome {
     let state = args.output.join("state");
     if state.exists() {
-        fs::remove_dir_all(&state)?;
+        luthier_fstree::remove(&state)?;
     }
     let mut cluster = Cluster::new(luthier, &state, NODES)?;
     for entry in fs::read_dir(&args.images)? {

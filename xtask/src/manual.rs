@@ -54,7 +54,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         failures += usize::from(result.is_err());
         report.push(format!("{line}: {}", result.unwrap_or_else(|why| why)));
     }
-    let _ = fs::remove_dir_all(scratch);
+    let _ = luthier_fstree::remove(scratch);
     println!("\n{}", report.join("\n"));
     match (report.len(), failures) {
         (0, _) => Err(format!("no command contains `{filter}`")),

@@ -178,7 +178,7 @@ fn manifest_for_embedders_resolves_to_the_versions_that_luthier_uses() {
     cargo.args(["update", "--workspace"]);
     output(cargo.current_dir(&directory)).unwrap();
     let lock = read(directory.join("Cargo.lock"));
-    fs::remove_dir_all(directory).unwrap();
+    luthier_fstree::remove(directory).unwrap();
     let optimized = profile.lines().filter_map(|l| l.split_once(".opt-level"));
     for name in optimized
         .map(|(name, _)| name)

@@ -119,6 +119,6 @@ impl Project {
 
 impl Drop for Project {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = luthier_fstree::remove(&self.0);
     }
 }

@@ -55,7 +55,7 @@ pub(crate) fn python(root: &Path, skipped: &mut Vec<String>) -> Outcome {
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let assets = to.join("assets");
     if assets.exists() {
-        fs::remove_dir_all(&assets)?;
+        luthier_fstree::remove(&assets)?;
     }
     fs::create_dir_all(&assets)?;
     for entry in fs::read_dir(from.join("assets"))? {

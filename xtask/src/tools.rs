@@ -250,7 +250,7 @@ fn in_temp_dir(into: &Path, work: impl FnOnce(&Path) -> Result<(), String>) -> R
     let dir = into.join(format!("unpack-{}", std::process::id()));
     fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     let result = work(&dir);
-    let _ = fs::remove_dir_all(&dir);
+    let _ = luthier_fstree::remove(&dir);
     result
 }
 

@@ -10,7 +10,7 @@ use crate::{
 use luthier::DataDir;
 use std::{
     fs,
-    io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy},
+    io::ErrorKind::{DirectoryNotEmpty, ResourceBusy},
     path::{Path, PathBuf},
 };
 
@@ -141,13 +141,7 @@ fn remove_data(data: &DataDir) -> Outcome {
 
 /// Removes a file or a tree, if it exists. It follows no link.
 fn remove(path: &Path) -> Outcome {
-    let removed = match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(e) if e.kind() == NotFound => Ok(()),
-        Err(e) => Err(e),
-    };
-    removed.context(path.display())
+    luthier_fstree::remove(path).context(path.display())
 }
 
 /// Returns the first mount point inside `directory`, as mountinfo spells it.

@@ -5,7 +5,7 @@ mod create;
 use crate::{
     client::{POLL_INTERVAL, REQUEST_TIMEOUT, unavailable},
     engine::Engine,
-    record::{self, Cause, KILLED_EXIT_CODE, Progress},
+    record::{Cause, KILLED_EXIT_CODE, Progress},
     state::{Entry, lock},
 };
 use futures::{FutureExt, future::try_join_all};
@@ -189,7 +189,7 @@ impl Engine {
             if others.is_empty() {
                 engine.cgroups.remove(cgroup)?;
             }
-            record::remove_all(&entry.directory)?;
+            luthier_fstree::remove(&entry.directory)?;
             let mut table = lock(&engine.table);
             table.entries.remove(&entry.id);
             table.touch(uid);

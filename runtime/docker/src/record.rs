@@ -164,14 +164,6 @@ pub(crate) fn store(path: &Path, record: &impl Serialize) -> io::Result<()> {
     fs::rename(new, path)
 }
 
-/// Removes a directory with its content, if it exists.
-pub(crate) fn remove_all(directory: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(directory) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
-}
-
 /// The label with the owner of a container.
 pub(crate) const OWNER_LABEL: &str = "luthier.owner";
 

@@ -5,7 +5,7 @@ use crate::{
     engine::{self, Engine},
     firewall,
     logs::LogCopier,
-    record, spec,
+    spec,
     state::{Entry, lock},
 };
 use async_trait::async_trait;
@@ -99,7 +99,7 @@ impl DockerRuntime {
                 firewall::sync(&options.owner, &[])?;
             }
             engine.cgroups.remove("")?;
-            record::remove_all(&options.directory.join("volumes"))?;
+            luthier_fstree::remove(options.directory.join("volumes"))?;
             fs::remove_file(options.directory.join("runtime.json"))
         };
         engine.blocking("purge", &subject, finish).await

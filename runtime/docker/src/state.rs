@@ -151,10 +151,10 @@ impl Table {
             let id = file.file_name().to_string_lossy().into_owned();
             match Entry::load(id, file.path()) {
                 Ok(Some(entry)) => table.insert(Arc::new(entry)),
-                Ok(None) => record::remove_all(&file.path())?,
+                Ok(None) => luthier_fstree::remove(file.path())?,
                 Err(e) if e.kind() == io::ErrorKind::InvalidData => {
                     tracing::warn!("removing a Docker container whose record is damaged: {e}");
-                    record::remove_all(&file.path())?;
+                    luthier_fstree::remove(file.path())?;
                 }
                 Err(e) => return Err(e),
             }

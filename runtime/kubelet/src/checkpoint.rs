@@ -3,7 +3,7 @@
 //! They are needed only while the pod's sandbox lives, so they are not synced. If they can hold
 //! Secrets, the directory is a tmpfs where the agent may mount one.
 
-use crate::{agent::Agent, fetch, tree, volumes};
+use crate::{agent::Agent, fetch, volumes};
 use k8s_openapi::{api::core::v1::Pod, serde::de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
@@ -93,8 +93,9 @@ pub(crate) async fn load<T: DeserializeOwned>(
 
 /// Removes the saved pod, so that nothing of it restarts without the API.
 pub(crate) async fn remove_pod(agent: &Agent, uid: &str) {
-    let remove =
-        |pod_dir: &Path| tree::remove(&pod_dir.join(DIRECTORY).join(Item::Pod.file_name()));
+    let remove = |pod_dir: &Path| {
+        luthier_fstree::remove(pod_dir.join(DIRECTORY).join(Item::Pod.file_name()))
+    };
     if let Err(e) = volumes::in_pod_directory(agent, uid, remove).await {
         tracing::warn!(pod = uid, "cannot remove the checkpoint: {e}");
     }

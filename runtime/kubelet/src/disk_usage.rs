@@ -6,9 +6,9 @@ use crate::{
     pod_spec::{claim_name, is_projected, uid_of, volumes},
     runtime_calls,
     stats_cache::{ContainerDiskUsage, PodDiskUsage},
-    tree::{self, Usage},
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_fstree::Usage;
 use luthier_runtime::{ContainerStatus, PodStatus};
 use std::{fs, io, path::Path, sync::Arc};
 
@@ -75,11 +75,13 @@ fn walk(
             .as_ref()
             .map(|dir| dir.medium.as_deref().unwrap_or_default());
         if medium == Some("") || volume.config_map.is_some() {
-            usage.volumes.insert(name, tree::usage(&path, limit)?);
+            usage
+                .volumes
+                .insert(name, luthier_fstree::usage(&path, limit)?);
         } else if medium.is_some() || is_projected(volume) {
             usage
                 .memory_volumes
-                .insert(name, tree::usage(&path, u64::MAX)?);
+                .insert(name, luthier_fstree::usage(&path, u64::MAX)?);
         } else if let Some(claim) = claim_name(pod, volume) {
             usage.claims.insert(name, (claim, path));
         }
@@ -87,7 +89,7 @@ fn walk(
     for container in running(view) {
         let mut rootfs = Usage::default();
         for directory in written_directories(container) {
-            rootfs = rootfs + tree::usage(directory, limit)?;
+            rootfs = rootfs + luthier_fstree::usage(directory, limit)?;
         }
         let own = ContainerDiskUsage {
             rootfs,
@@ -95,7 +97,7 @@ fn walk(
         };
         usage.containers.insert(container.name.clone(), own);
     }
-    usage.other = tree::usage(&directory.join("containers"), limit)?;
+    usage.other = luthier_fstree::usage(&directory.join("containers"), limit)?;
     if let Ok(hosts) = fs::symlink_metadata(directory.join("hosts")) {
         usage.other = usage.other + Usage::of_file(&hosts);
     }

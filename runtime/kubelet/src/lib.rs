@@ -169,6 +169,7 @@ mod offline;
 mod options;
 mod placement;
 mod pod_containers;
+mod pod_file;
 mod pod_resources;
 mod pod_spec;
 mod pods;
@@ -190,7 +191,6 @@ mod sysctls;
 mod termination;
 mod termination_message;
 mod thresholds;
-mod tree;
 mod volumes;
 
 #[cfg(test)]

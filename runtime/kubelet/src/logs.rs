@@ -10,7 +10,7 @@ mod rotate;
 pub(crate) use read::{LogOptions, read, read_memory};
 pub(crate) use rotate::rotate_logs;
 
-use crate::tree::Usage;
+use luthier_fstree::Usage;
 use std::{
     fs, io,
     path::{Path, PathBuf},

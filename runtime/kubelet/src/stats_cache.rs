@@ -2,8 +2,8 @@
 
 pub(crate) mod cpu;
 
-use crate::tree::Usage;
 use luthier_env::MonotonicTime;
+use luthier_fstree::Usage;
 use luthier_runtime::FsUsage;
 use std::{
     collections::BTreeMap,

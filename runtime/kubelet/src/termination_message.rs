@@ -3,7 +3,7 @@
 use crate::{
     agent::Agent,
     pod_containers::{pod_container, pod_containers},
-    tree::read_end,
+    pod_file::read_end,
     volumes::{simulated, termination_file},
 };
 use k8s_openapi::api::core::v1::Pod;

@@ -43,7 +43,7 @@ use crate::{
     fetched::Fetched,
     locks::lock,
     pod_spec::{claim_name, is_projected, uid_of, volumes},
-    runtime_class, tree,
+    runtime_class,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::error_chain;
@@ -152,7 +152,7 @@ pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> R
     }
     let work = move |directory: &Path| {
         for directory in [directory].into_iter().chain(logs.as_deref()) {
-            if let Err(e) = tree::remove(directory) {
+            if let Err(e) = luthier_fstree::remove(directory) {
                 tracing::warn!(directory = %directory.display(), "cannot remove the directory: {e}");
             }
         }

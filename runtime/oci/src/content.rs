@@ -20,13 +20,14 @@ pub(crate) use lease::Lease;
 pub(crate) use record::{Label, Record};
 
 use crate::{error::ImageResult, layer, marks::Marks};
+use luthier_fstree::{Event, Next, walk};
 use luthier_runtime::{Error, ImageReference, Result};
 use record::Unreadable;
 use std::{
     collections::BTreeSet,
     fs::{self, File},
     io::{self, ErrorKind, Read},
-    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
@@ -140,7 +141,7 @@ impl ContentStore {
             .and_then(|()| fs::rename(&new, self.layer(name)));
         if added.is_err() {
             // The lease retries this, and logs a failure
-            let _ = fs::remove_dir_all(&new);
+            let _ = luthier_fstree::remove(&new);
         }
         match added {
             // Another process was faster
@@ -163,9 +164,7 @@ impl ContentStore {
             new.layers.clone_from(&image.layers);
             new.size = 0;
             for layer in &image.layers {
-                walk(&self.layer(layer), |_, file| {
-                    new.size += file.blocks() * 512;
-                })?;
+                new.size += luthier_fstree::usage(&self.layer(layer), u64::MAX)?.bytes;
             }
         }
         new.pinned = new.pinned.max(image.pinned);
@@ -341,29 +340,21 @@ fn sync(path: &Path) -> io::Result<()> {
 /// programs' data too.
 fn sync_tree(root: &Path) -> io::Result<()> {
     let mut paths = vec![root.to_owned()];
-    walk(root, |path, file| {
-        if (file.is_file() || file.is_dir()) && paths.len() <= MAX_SINGLE_SYNCS {
-            paths.push(path.to_owned());
-        }
-    })?;
-    match paths.len() > MAX_SINGLE_SYNCS {
-        true => Ok(nix::unistd::syncfs(File::open(root)?)?),
-        false => paths.iter().try_for_each(|path| sync(path)),
-    }
-}
-
-/// Visits everything below a directory, without following symbolic links.
-fn walk(root: &Path, mut visit: impl FnMut(&Path, &fs::Metadata)) -> io::Result<()> {
-    let mut directories = vec![root.to_owned()];
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory)? {
-            let entry = entry?;
-            let (path, file) = (entry.path(), entry.metadata()?);
-            visit(&path, &file);
-            if file.is_dir() {
-                directories.push(path);
+    walk(root, |event| {
+        if let Event::Found(entry) = event {
+            let path = root.join(entry.path());
+            if entry.is_dir() || path.symlink_metadata()?.is_file() {
+                paths.push(path);
             }
         }
+        if paths.len() > MAX_SINGLE_SYNCS {
+            return Ok(Next::Stop);
+        }
+        Ok(Next::Continue)
+    })?;
+
+    if paths.len() > MAX_SINGLE_SYNCS {
+        return Ok(nix::unistd::syncfs(File::open(root)?)?);
     }
-    Ok(())
+    paths.iter().try_for_each(|path| sync(path))
 }

@@ -9,6 +9,7 @@ use crate::{
     merged::{Directory, Entry},
     space::SpaceMonitor,
 };
+use luthier_fstree::{Event, Next, walk};
 use nix::{
     errno::Errno,
     fcntl::AT_FDCWD,
@@ -28,6 +29,8 @@ use std::{
 
 /// The most bytes that are copied between two checks of the free space.
 const MAX_STEP_BYTES: u64 = 32 << 20;
+/// The maximum memory for the paths of files with several names.
+const MAX_LINKED_BYTES: usize = 128 << 20;
 
 /// Copies the content of `from` into the empty directory `to`, which nothing else may change
 /// meanwhile.
@@ -35,8 +38,12 @@ pub(crate) fn copy_content(from: &Directory, to: &Path) -> io::Result<()> {
     let mut copier = Copier {
         space: SpaceMonitor::new(File::open(to)?),
         linked: BTreeMap::new(),
+        linked_bytes: 0,
     };
-    copier.copy_content(from, to)
+    for part in from.parts() {
+        copier.copy_part(from, part, to)?;
+    }
+    Ok(())
 }
 
 /// Gives `to` the owner, extended attributes, mode and times of `from`, whose metadata is given.
@@ -58,32 +65,64 @@ struct Copier {
     space: SpaceMonitor,
     /// The first copy of each file that has several names, by device and inode.
     linked: BTreeMap<(u64, u64), PathBuf>,
+    linked_bytes: usize,
 }
 
 impl Copier {
-    /// Recurses no deeper than the directories of a layer are nested, which is bounded.
-    fn copy_content(&mut self, from: &Directory, to: &Path) -> io::Result<()> {
-        for name in from.names()? {
-            if let Some(entry) = from.child(&name)? {
-                self.copy(&entry, &to.join(name))?;
+    /// Copies what is visible of one layer's `part` of `from`. The parts above it are done.
+    fn copy_part(&mut self, from: &Directory, part: &Path, to: &Path) -> io::Result<()> {
+        // The merged directories that the walk is in. Unpacking has bounded their depth.
+        let mut parents = Vec::<Entry>::new();
+
+        walk(part, |event| match event {
+            Event::Found(found) => {
+                let parent = parents.last().map_or(from, |parent| &parent.content);
+                let Some(visible) = parent.child(found.name())? else {
+                    return Ok(Next::Skip);
+                };
+                let own = part.join(found.path());
+                if visible.path == own {
+                    self.copy(&visible, &to.join(found.path()))?;
+                }
+                if !visible.content.parts().contains(&own) {
+                    return Ok(Next::Skip);
+                }
+                parents.push(visible);
+                Ok(Next::Continue)
             }
-        }
-        Ok(())
+            Event::Left(left) => {
+                // After all its content, which would change its time and inherit its default ACL
+                if let Some(done) = parents.pop()
+                    && done.content.parts().last() == Some(&part.join(left.path()))
+                {
+                    copy_metadata(&done.path, &done.metadata, &to.join(left.path()))?;
+                }
+                Ok(Next::Continue)
+            }
+            _ => Err(io::Error::other(
+                "the layer has changed since it was unpacked",
+            )),
+        })
     }
 
+    /// Copies an entry. A directory gets its content and metadata later.
     fn copy(&mut self, entry: &Entry, to: &Path) -> io::Result<()> {
         let metadata = &entry.metadata;
-        if !metadata.is_dir() && metadata.nlink() > 1 {
+        if metadata.is_dir() {
+            return fs::create_dir(to);
+        }
+        if metadata.nlink() > 1 {
             match self.linked.entry((metadata.dev(), metadata.ino())) {
                 btree_map::Entry::Occupied(first) => return fs::hard_link(first.get(), to),
                 btree_map::Entry::Vacant(place) => place.insert(to.to_owned()),
             };
+            self.linked_bytes += to.as_os_str().len() + size_of::<((u64, u64), PathBuf)>();
+            if self.linked_bytes > MAX_LINKED_BYTES {
+                return Err(io::Error::other("the image has too many hard links"));
+            }
         }
 
-        if metadata.is_dir() {
-            fs::create_dir(to)?;
-            self.copy_content(&entry.content, to)?;
-        } else if metadata.is_file() {
+        if metadata.is_file() {
             self.copy_file(&entry.path, metadata.len(), to)?;
         } else if metadata.is_symlink() {
             symlink(fs::read_link(&entry.path)?, to)?;
@@ -92,7 +131,6 @@ impl Copier {
             mknod(to, kind, Mode::S_IRWXU, metadata.rdev())?;
         }
 
-        // After a directory's content, which would change its time and inherit its default ACL
         copy_metadata(&entry.path, metadata, to)
     }
 

@@ -7,7 +7,6 @@ use crate::{
     error::{ImageError, ImageResult},
     import, prepare,
     pull::Puller,
-    removal::remove_tree,
     store::open_content,
 };
 use async_trait::async_trait;
@@ -93,8 +92,10 @@ impl Images {
         let all = fs::read_dir(self.content.containers());
         for entry in all.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if !containers.contains(&name) {
-                let _ = remove_tree(&entry.path());
+            if !containers.contains(&name)
+                && let Err(error) = luthier_fstree::remove(entry.path())
+            {
+                tracing::warn!(container = name, %error, "cannot remove a writable layer");
             }
         }
     }
@@ -212,11 +213,11 @@ impl ContainerBackend for Images {
         };
         let own = self.content.containers().join(id);
         self.with_store(move |content| {
-            match remove_tree(&own) {
-                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Err(Error::failed("remove", own.display().to_string(), e)),
+            let failed = |e| Error::failed("remove", own.display().to_string(), e);
+            if own.try_exists().map_err(failed)? {
+                luthier_fstree::remove(&own).map_err(failed)?;
                 // It may have been the last user of a removed image's layers
-                Ok(()) => content.collect(),
+                content.collect();
             }
             Ok(())
         })

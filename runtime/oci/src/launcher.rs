@@ -154,7 +154,7 @@ impl Launcher for Oci {
     }
 
     fn clean(&mut self, context: &LaunchContext<'_>) {
-        let _ = fs::remove_dir_all(context.dir.join("state"));
+        let _ = luthier_fstree::remove(context.dir.join("state"));
     }
 }
 

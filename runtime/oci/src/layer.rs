@@ -22,6 +22,7 @@ use crate::{
     tar_reader::{Header, Kind, TarReader},
 };
 use inode::Times;
+use luthier_fstree::remove;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
@@ -43,7 +44,7 @@ const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
 /// The maximum memory for the directories and whiteouts of one layer, which are applied last.
 const MAX_DEFERRED_BYTES: usize = 128 << 20;
-/// The maximum directory depth. Removal recurses, with a descriptor for each level.
+/// The maximum directory depth. Resolving a path takes a step for each level.
 const MAX_DEPTH: usize = 256;
 
 /// Unpacks a plain or compressed layer into the empty directory `root`, and verifies `diff_id`.
@@ -257,7 +258,7 @@ impl Unpacker<'_> {
     fn hide(&mut self, path: PathBuf) -> io::Result<()> {
         // With nothing below, containerd applies a whiteout to the entries before it
         if self.lower.is_empty() {
-            return remove(&self.root.join(path));
+            return remove(self.root.join(path));
         }
         self.defer(&path)?;
         self.whiteouts.insert(path);
@@ -318,15 +319,6 @@ impl Unpacker<'_> {
             return Err(invalid("the layer has too many directories and whiteouts"));
         }
         Ok(())
-    }
-}
-
-/// Removes what an earlier entry of the archive put there.
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
-        Err(e) if e.kind() == ErrorKind::IsADirectory => fs::remove_dir_all(path),
-        other => other,
     }
 }
 

@@ -108,7 +108,6 @@ mod platform;
 mod prepare;
 mod pull;
 mod registry;
-mod removal;
 mod section;
 mod space;
 mod spec;
@@ -258,11 +257,6 @@ fn may_run() -> std::result::Result<(), String> {
 pub async fn purge(env: &Env, options: &Options) -> Result<()> {
     ProcessRuntime::purge(env, &options.process).await?;
     let written = options.data_dir.join("containers");
-    match removal::remove_tree(&written) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            let subject = written.display().to_string();
-            Err(Error::failed("remove", subject, e))
-        }
-        _ => Ok(()),
-    }
+    luthier_fstree::remove(&written)
+        .map_err(|e| Error::failed("remove", written.display().to_string(), e))
 }

@@ -39,7 +39,7 @@ impl Marks {
         fs::create_dir(&scratch)?;
         let tried = (Self::Overlay.create_whiteout(root, &scratch.join("whiteout")))
             .and_then(|()| Self::Overlay.make_opaque(root, &scratch));
-        fs::remove_dir_all(scratch)?;
+        luthier_fstree::remove(scratch)?;
 
         match tried {
             Ok(()) => Ok(Self::Overlay),

@@ -26,7 +26,15 @@ pub(crate) struct Directory(Vec<PathBuf>);
 impl Directory {
     /// Returns the root of `layers`, which are lowest first.
     pub(crate) fn root(layers: &[PathBuf]) -> Self {
-        Self(layers.iter().rev().cloned().collect())
+        // A layer that occurs twice shows nothing more at its lower place
+        let mut seen = BTreeSet::new();
+        let distinct = layers.iter().rev().filter(|layer| seen.insert(*layer));
+        Self(distinct.cloned().collect())
+    }
+
+    /// Returns its directory in each layer that contributes to it, topmost first.
+    pub(crate) fn parts(&self) -> &[PathBuf] {
+        &self.0
     }
 
     /// Finds the entry at a relative path without `..`. No symbolic link is followed.

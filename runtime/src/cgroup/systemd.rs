@@ -3,7 +3,6 @@
 use super::limits::{DEFAULT_PERIOD_MICROS, positive_or, swap_limit, weight};
 use crate::Resources;
 use std::{
-    fs,
     io::{self, Read, Write},
     path::Path,
     process::{Command, Output, Stdio},
@@ -39,10 +38,7 @@ pub(crate) fn remove(unit: &str) -> io::Result<()> {
         return Err(e);
     }
     // `systemctl revert` would reload all units
-    match fs::remove_dir_all(Path::new(DROP_INS).join(format!("{unit}.d"))) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
+    luthier_fstree::remove(Path::new(DROP_INS).join(format!("{unit}.d")))
 }
 
 /// Records `resources` in a unit. systemd resets its cgroup to the recorded values at each reload.

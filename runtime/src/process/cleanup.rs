@@ -113,7 +113,7 @@ pub(super) async fn purge(env: &Env, run_dir: &Path) -> io::Result<()> {
     for (_, dir) in record::subdirectories(run_dir) {
         record::remove_pod(&dir)?;
     }
-    record::remove(run_dir)
+    luthier_fstree::remove(run_dir)
 }
 
 /// Reads a container's resource usage, from its cgroup or else from `/proc`.

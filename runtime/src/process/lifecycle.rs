@@ -31,7 +31,7 @@ impl ProcessRuntime {
                 tracing::warn!(dir = %dir.display(), error = %e, "cannot release the container's resources");
             }
         }
-        if let Err(e) = record::remove(dir) {
+        if let Err(e) = luthier_fstree::remove(dir) {
             tracing::warn!(dir = %dir.display(), error = %e, "cannot remove the container's directory");
         }
     }

@@ -181,15 +181,7 @@ pub(super) fn subdirectories(path: &Path) -> Vec<(String, PathBuf)> {
 /// Removes a pod's directory, with the mount of its network namespace.
 pub(super) fn remove_pod(dir: &Path) -> io::Result<()> {
     super::netns::unpin(dir);
-    remove(dir)
-}
-
-/// Removes a directory recursively. Succeeds if it does not exist.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
+    luthier_fstree::remove(dir)
 }
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ fn compare(measurements: &mut Measurements, sizes: &Sizes, directory: &Path) -> 
     })?;
     cluster.down(CONTAINERD)?;
     // Without its data directory, dropping the cluster does not ask the stopped daemon again.
-    fs::remove_dir_all(cluster.data_dir(CONTAINERD))?;
+    luthier_fstree::remove(cluster.data_dir(CONTAINERD))?;
     cluster.containerd(CONTAINERD).stop();
 
     let kubelet = Kubelet::start(&mut cluster, KUBELET, directory, &cgroup)?;

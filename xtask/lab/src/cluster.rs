@@ -309,7 +309,7 @@ impl Cluster {
                 umount2(point, MntFlags::MNT_DETACH).map_err(|e| format!("{point}: {e}"))?;
             }
         }
-        fs::remove_dir_all(&run_dir).map_err(|e| format!("{run_dir}: {e}"))?;
+        luthier_fstree::remove(&run_dir).map_err(|e| format!("{run_dir}: {e}"))?;
         self.network.replace(host)
     }
 

@@ -19,7 +19,7 @@ impl Tree {
             dir.display()
         );
         if dir.exists() {
-            fs::remove_dir_all(&dir)?;
+            luthier_fstree::remove(&dir)?;
         }
         fs::create_dir_all(&downloads)?;
         output(
@@ -36,7 +36,7 @@ impl Tree {
                     .arg(&dir),
             )?;
         }
-        fs::remove_dir_all(downloads)?;
+        luthier_fstree::remove(downloads)?;
         // From Debian 13 on, packages have these directories only below /usr
         for name in ["bin", "sbin", "lib", "lib64"] {
             if !dir.join(name).exists() {

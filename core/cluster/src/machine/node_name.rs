@@ -142,7 +142,7 @@ mod tests {
     async fn keys_copied_from_another_server_give_no_name() {
         let dir = tempfile::tempdir().unwrap();
         leave_certificate(dir.path(), "kubelet-serving.pem", "other");
-        fs::remove_dir_all(dir.path().join("agent")).unwrap();
+        luthier_fstree::remove(dir.path().join("agent")).unwrap();
         assert_eq!(remembered(dir.path()), None);
     }
 

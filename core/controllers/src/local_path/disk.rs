@@ -34,7 +34,7 @@ pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, 
     let done = match work {
         Work::Create(_) => create(&path),
         Work::Discard(_) => fs::remove_dir(&path).or_else(ignore(ErrorKind::NotFound)),
-        Work::Delete(_) => delete(&path).or_else(ignore(ErrorKind::NotFound)),
+        Work::Delete(_) => delete(&path),
     };
     done.and_then(|()| File::open(&root)?.sync_all())
         .map(|()| text.to_owned())
@@ -55,7 +55,7 @@ fn create(path: &Path) -> io::Result<()> {
 }
 
 fn delete(path: &Path) -> io::Result<()> {
-    // `remove_dir_all` follows no link, but it does descend into mounts.
+    // The removal would stop at a mount too, but only after it has deleted other files.
     let mounts = match fs::read("/proc/self/mountinfo") {
         Err(error) if error.kind() == ErrorKind::NotFound => vec![],
         read => read?,
@@ -63,13 +63,7 @@ fn delete(path: &Path) -> io::Result<()> {
     if let Some(mount) = mount_within(&String::from_utf8_lossy(&mounts), path) {
         return Err(io::Error::other(format!("{mount} is a mount point")));
     }
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            make_writable(path)?;
-            fs::remove_dir_all(path)
-        }
-        result => result,
-    }
+    luthier_fstree::remove(path)
 }
 
 /// Returns a mount point at or below `path`.
@@ -88,23 +82,6 @@ fn mount_within(mountinfo: &str, path: &Path) -> Option<String> {
     points
         .map(unescape)
         .find(|p| Path::new(p).starts_with(path))
-}
-
-/// Makes every directory under `path` writable. An unprivileged process cannot otherwise empty a
-/// read-only directory that a pod left behind.
-fn make_writable(path: &Path) -> io::Result<()> {
-    let mut pending = vec![path.to_owned()];
-    while let Some(directory) = pending.pop() {
-        if !directory.symlink_metadata()?.is_dir() {
-            continue;
-        }
-        fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
-        for entry in directory.read_dir()? {
-            let entry = entry?;
-            pending.extend(entry.file_type()?.is_dir().then(|| entry.path()));
-        }
-    }
-    Ok(())
 }
 
 fn ignore(kind: ErrorKind) -> impl Fn(io::Error) -> io::Result<()> {

@@ -109,7 +109,7 @@ fn lost_ipam_state_gives_no_address_twice() {
         node.configure("1.0.0", &[node.main_plugin("bridge")]);
         let (cni, a, b) = (node.open().await, Host::new(), Host::new());
         let first = cni.attach(&a.request("a")).await.unwrap();
-        fs::remove_dir_all(node.path("ipam")).unwrap();
+        luthier_fstree::remove(node.path("ipam")).unwrap();
         let error = cni.attach(&b.request("b")).await.unwrap_err();
         assert!(
             error.to_string().contains("also gave to pods/a/eth0"),

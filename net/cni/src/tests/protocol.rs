@@ -89,7 +89,7 @@ fn del_runs_in_reverse_with_the_input_of_add_after_the_configuration_is_gone() {
             .with_label("namespace", "shop")
             .with_host_port(HostPort::new(Protocol::Udp, 53, 5353));
         node.open().await.attach(&request).await.unwrap();
-        fs::remove_dir_all(node.path("conf")).unwrap();
+        luthier_fstree::remove(node.path("conf")).unwrap();
         let bare = CniOptions::new(node.path("state"));
         Cni::purge(&Env::real(), &bare).await.unwrap();
 

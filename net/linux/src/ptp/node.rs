@@ -308,10 +308,7 @@ pub(super) async fn purge(env: &Env, options: &PodNetworkOptions, sysctls: Recor
     if matches!(Saved::read(&state), Err(e) if matches!(e.kind, ErrorKind::Corrupt(_))) {
         fs::remove_file(&state).map_err(|e| Error::io("remove", state.display().to_string(), e))?;
     }
-    match fs::remove_dir_all(&leases) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => {
-            Err(Error::io("remove", leases.display().to_string(), e))
-        }
-        _ => table.and(routes),
-    }
+    luthier_fstree::remove(&leases)
+        .map_err(|e| Error::io("remove", leases.display().to_string(), e))?;
+    table.and(routes)
 }

@@ -3,7 +3,7 @@
 
 use super::Images;
 use crate::{
-    record::{self, NAME_LABEL, OWNER_LABEL},
+    record::{NAME_LABEL, OWNER_LABEL},
     state::lock,
 };
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
@@ -127,7 +127,7 @@ impl Volumes {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if !self.is_exporting(&name) && !mountinfo()?.contains(&format!("/volumes/{name}")) {
-                record::remove_all(&entry.path())?;
+                luthier_fstree::remove(entry.path())?;
             }
         }
         Ok(())

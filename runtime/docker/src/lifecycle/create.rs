@@ -257,7 +257,7 @@ impl Engine {
         fs::create_dir(&entry.directory)?;
         self.with_log(entry, &mut lock(&entry.log), |_| Ok(()))
             .and_then(|()| record::store(&entry.directory.join("record.json"), &entry.record))
-            .or_else(|e| record::remove_all(&entry.directory).and(Err(e)))
+            .or_else(|e| luthier_fstree::remove(&entry.directory).and(Err(e)))
     }
 }
 

@@ -9,9 +9,9 @@ use crate::{
     pod_spec::is_critical,
     stats::{self, FileSystems},
     thresholds::{Observations, Pressure, Signal, Thresholds},
-    tree::{self, Usage},
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_fstree::Usage;
 use luthier_runtime::{ContainerStats, PodStats};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -147,7 +147,8 @@ async fn exited_layers(agent: &Agent, pod: &Pod) -> Option<Usage> {
     let measure = move || {
         let exited = view.containers.iter().filter(|c| c.state.exit().is_some());
         let written = exited.flat_map(written_directories);
-        let layers = written.filter_map(|directory| tree::usage(directory, u64::MAX).ok());
+        let layers =
+            written.filter_map(|directory| luthier_fstree::usage(directory, u64::MAX).ok());
         layers.reduce(|sum, layer| sum + layer)
     };
     agent.env.blocking(measure).await.ok()?

@@ -9,7 +9,7 @@ use crate::{
     images,
     pod_containers::PodContainer,
     pod_spec::{uid_of, volumes},
-    runtime_calls, runtime_class, tree,
+    runtime_calls, runtime_class,
 };
 use k8s_openapi::api::core::v1::Pod;
 use std::io;
@@ -61,7 +61,9 @@ async fn is_mounted(agent: &Agent, pod: &Pod, name: &str) -> io::Result<bool> {
         return Ok(false);
     };
     let path = directory.volume(name);
-    directory.run(move |_| tree::is_mount_point(&path)).await
+    directory
+        .run(move |_| luthier_fstree::is_mount_point(&path))
+        .await
 }
 
 async fn mount(agent: &Agent, pod: &Pod, name: &str, image: String) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! Reads and follows container logs.
 
 use super::files;
-use crate::tree::open_regular;
+use crate::pod_file::open_regular;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, stream};
 use k8s_openapi::jiff::Timestamp;

@@ -9,7 +9,7 @@ use crate::{
     locks::lock,
     network, network_mode,
     pod_containers::pod_container,
-    runtime_calls, runtime_class, sandbox, tree, volumes,
+    runtime_calls, runtime_class, sandbox, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{NetworkOwner, PodStatus, SandboxStatus};
@@ -67,7 +67,7 @@ async fn steps(
             let (name, attempt) = (old.name.clone(), old.attempt);
             let remove = move |directory: &Path| {
                 crate::logs::remove(&logs.join(&name), attempt);
-                tree::remove(&volumes::termination_file(directory, &name, attempt))
+                luthier_fstree::remove(volumes::termination_file(directory, &name, attempt))
             };
             if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
                 tracing::warn!(container = %old.id, "cannot remove the termination log: {e}");
@@ -303,7 +303,7 @@ pub(super) async fn remove(
     };
     // First, because the next agent would know their directory only from a sandbox.
     if let Some(logs) = pod.and_then(|p| agent.pod_log_dir(p)).or_else(of_view) {
-        let remove = move |_: &Path| tree::remove(&logs);
+        let remove = move |_: &Path| luthier_fstree::remove(&logs);
         if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
             tracing::warn!(pod = view.pod_uid, "cannot remove the logs: {e}");
         }

@@ -13,10 +13,10 @@ use crate::{
     qos,
     quantity::whole,
     stats_cache::{PodDiskUsage, cpu::MIN_RATE_WINDOW},
-    tree::Usage,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::WallTime;
+use luthier_fstree::Usage;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc};
 

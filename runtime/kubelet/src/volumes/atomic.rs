@@ -6,7 +6,8 @@
 //! links, so the mount points of nested mounts stay.
 
 use super::payload::File;
-use crate::tree;
+use crate::pod_file;
+use luthier_fstree::{Event, Next, walk};
 use std::{
     collections::BTreeSet,
     fs,
@@ -41,7 +42,7 @@ pub(super) fn write(directory: &Path, files: &[File], group: Option<u32>) -> io:
         name = Some(next);
     }
     // These steps also run without a change, since an agent may have been killed before them.
-    link(directory, Path::new(""))?;
+    link_all(directory)?;
     remove_other_versions(directory, name.as_deref())
 }
 
@@ -59,11 +60,11 @@ pub(super) fn resolve<'a>(directory: &Path, path: &'a Path) -> io::Result<(PathB
 
 /// Creates a mount point that updates leave alone. It hides a file of the same path, and no other.
 pub(super) fn add_mount_point(directory: &Path, path: &Path, is_dir: bool) -> io::Result<()> {
-    if path.as_os_str().as_encoded_bytes().starts_with(b"..") {
+    if is_reserved(path) {
         return Err(io::Error::other("names that begin with '..' are reserved"));
     }
     create_mount_point(directory, path, is_dir)?;
-    link(directory, Path::new(""))
+    link_all(directory)
 }
 
 /// Creates a directory or an empty file without permissions at `path` below `base`. Links on the
@@ -111,7 +112,7 @@ fn remove_other_versions(directory: &Path, keep: Option<&str>) -> io::Result<()>
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.starts_with(VERSION_PREFIX) && keep != Some(&*name) {
-            tree::remove(&entry.path())?;
+            luthier_fstree::remove(entry.path())?;
         }
     }
     Ok(())
@@ -137,8 +138,24 @@ fn fill(to: &Path, files: &[File], group: Option<u32>) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns whether a path in the volume belongs to the writer, as `..data` does.
+fn is_reserved(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().starts_with(b"..")
+}
+
+/// Brings all links up to date. Real directories lead to mount points, and get links of their own.
+fn link_all(directory: &Path) -> io::Result<()> {
+    link(directory, Path::new(""))?;
+    walk(directory, |event| match event {
+        Event::Found(entry) if entry.is_dir() && !is_reserved(entry.path()) => {
+            link(directory, entry.path()).map(|()| Next::Continue)
+        }
+        _ => Ok(Next::Skip),
+    })
+}
+
 /// Brings the links in the directory `inside` of the volume up to date: one for each entry of
-/// `..data` there. Real directories lead to mount points, and get links of their own.
+/// `..data` there.
 fn link(directory: &Path, inside: &Path) -> io::Result<()> {
     let (visible, data) = (directory.join(inside), directory.join(DATA).join(inside));
     let mut missing = BTreeSet::new();
@@ -150,13 +167,11 @@ fn link(directory: &Path, inside: &Path) -> io::Result<()> {
     for entry in fs::read_dir(&visible)? {
         let entry = entry?;
         let (name, kind) = (entry.file_name(), entry.file_type()?);
-        if inside.as_os_str().is_empty() && name.as_encoded_bytes().starts_with(b"..") {
+        if is_reserved(&inside.join(&name)) {
             continue;
         }
         let wanted = missing.remove(&name);
-        if kind.is_dir() {
-            link(directory, &inside.join(name))?;
-        } else if kind.is_symlink() && !wanted {
+        if kind.is_symlink() && !wanted {
             fs::remove_file(entry.path())?;
         }
     }
@@ -173,7 +188,7 @@ fn has_files(data: &Path, files: &[File]) -> bool {
         let path = data.join(&file.path);
         let mode = fs::metadata(&path).map(|m| m.permissions().mode() & 0o777);
         mode.is_ok_and(|mode| mode == file.mode || mode == file.mode | FS_GROUP_BITS)
-            && tree::has_content(&path, &file.data)
+            && pod_file::has_content(&path, &file.data)
     };
     let wanted: BTreeSet<_> = files.iter().map(|file| data.join(&file.path)).collect();
     files.iter().all(is_there) && has_only(data, &wanted).unwrap_or(false)
@@ -181,19 +196,19 @@ fn has_files(data: &Path, files: &[File]) -> bool {
 
 /// Returns whether each file below `directory` is wanted or a mount point.
 fn has_only(directory: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<bool> {
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let (path, found) = (entry.path(), entry.metadata()?);
-        let is_mount_point = found.len() == 0 && found.permissions().mode() & 0o777 == 0;
-        let fits = match found.is_dir() {
-            true => has_only(&path, wanted)?,
-            false => is_mount_point || wanted.contains(&path),
-        };
-        if !fits {
-            return Ok(false);
+    let mut fits = true;
+    walk(directory, |event| {
+        if let Event::Found(entry) = event
+            && !entry.is_dir()
+        {
+            let path = directory.join(entry.path());
+            let found = fs::symlink_metadata(&path)?;
+            let is_mount_point = found.len() == 0 && found.permissions().mode() & 0o777 == 0;
+            fits = is_mount_point || wanted.contains(&path);
         }
-    }
-    Ok(true)
+        Ok(if fits { Next::Continue } else { Next::Stop })
+    })?;
+    Ok(fits)
 }
 
 /// Creates a directory that every user can read, whatever the umask.
@@ -284,7 +299,7 @@ mod tests {
         let (at, outside) = (dir.path().join("v"), dir.path().join("outside"));
         write(&outside, &[file("a", "1")], None).unwrap();
         write(&at, &[file("a", "1")], None).unwrap();
-        fs::remove_dir_all(at.join("..v1")).unwrap();
+        luthier_fstree::remove(at.join("..v1")).unwrap();
         symlink(outside.join("..v1"), at.join("..v1")).unwrap();
         assert_eq!(current(&at), None);
         write(&at, &[file("a", "2")], None).unwrap();

@@ -5,8 +5,9 @@ use crate::{
     agent::Agent,
     environment::{Budget, ConfigError},
     pod_containers::PodContainer,
+    pod_file,
     pod_spec::{is_projected, volumes},
-    runtime_class, tree,
+    runtime_class,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
 use luthier_runtime::{Feature, MemoryDisk, Mount, Propagation};
@@ -190,7 +191,7 @@ impl MountPlan {
         if let Some(text) = self.hosts.as_ref().filter(|_| !has_own_hosts) {
             let path = self.directory.join("hosts");
             // Running containers have this file mounted, and would see it empty for a moment.
-            if !tree::has_content(&path, text.as_bytes()) {
+            if !pod_file::has_content(&path, text.as_bytes()) {
                 write(&path, text, 0o644)?;
             }
             mounts.push(Mount::new(path, HOSTS_PATH).with_generated(true));

@@ -1,24 +1,7 @@
 //! `fsGroup` for volumes that have content before the pod starts.
 
-use nix::{
-    errno::Errno,
-    fcntl::{AtFlags, OFlag, open, openat},
-    sys::stat::{Mode, SFlag, fstat},
-    unistd::{Gid, fchownat},
-};
-use std::{
-    fs, io,
-    os::{
-        fd::{AsRawFd, OwnedFd},
-        unix::fs::PermissionsExt,
-    },
-    path::Path,
-};
-
-const FILE_BITS: u32 = 0o660;
-const DIRECTORY_BITS: u32 = 0o2770;
-/// The maximum directory depth. Each level holds two file descriptors.
-const MAX_DEPTH: usize = 256;
+use luthier_fstree::{is_shared_with_group, share_with_group};
+use std::{io, path::Path};
 
 /// A pod's `fsGroup` and `fsGroupChangePolicy`.
 #[derive(Copy, Clone, Debug)]
@@ -32,46 +15,10 @@ impl FsGroup {
     /// Gives the group read and write access to everything in `volume`. Symbolic links inside are
     /// never followed, even if another pod swaps one in meanwhile.
     pub(super) fn apply(self, volume: &Path) -> io::Result<()> {
-        let root = open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-        let stat = fstat(&root)?;
-        let matches = stat.st_gid == self.id && stat.st_mode & DIRECTORY_BITS == DIRECTORY_BITS;
-        if self.trust_root && matches {
+        if self.trust_root && is_shared_with_group(volume, self.id)? {
             return Ok(());
         }
-        self.change(&root, 0)
-    }
-
-    /// Changes a directory after its content, so that a matching root proves a finished walk.
-    fn change(self, file: &OwnedFd, depth: usize) -> io::Result<()> {
-        let stat = fstat(file)?;
-        let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let mut bits = FILE_BITS;
-        if kind == SFlag::S_IFDIR {
-            if depth == MAX_DEPTH {
-                let why = format!("directories are nested more than {MAX_DEPTH} deep");
-                return Err(io::Error::other(why));
-            }
-            bits = DIRECTORY_BITS;
-            let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-            for entry in fs::read_dir(&path)? {
-                match openat(file, entry?.file_name().as_os_str(), flags, Mode::empty()) {
-                    Ok(child) => self.change(&child, depth + 1)?,
-                    Err(Errno::ENOENT) => {}
-                    Err(e) => return Err(e.into()),
-                }
-            }
-        }
-        if stat.st_gid != self.id {
-            let group = Some(Gid::from_raw(self.id));
-            fchownat(file, "", None, group, AtFlags::AT_EMPTY_PATH)?;
-        }
-        // A change of the group clears the setuid and setgid bits.
-        if kind != SFlag::S_IFLNK && (stat.st_gid != self.id || stat.st_mode & bits != bits) {
-            let mode = stat.st_mode & 0o7777 | bits;
-            fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
-        }
-        Ok(())
+        share_with_group(volume, self.id)
     }
 }
 
@@ -79,7 +26,10 @@ impl FsGroup {
 mod tests {
     use super::*;
     use nix::unistd::{getegid, geteuid};
-    use std::os::unix::fs::{MetadataExt, symlink};
+    use std::{
+        fs,
+        os::unix::fs::{MetadataExt, PermissionsExt, symlink},
+    };
 
     #[test]
     fn group_gets_access_without_following_links_and_a_matching_root_can_skip_the_walk() {

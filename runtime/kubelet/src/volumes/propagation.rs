@@ -1,7 +1,7 @@
 //! Mount propagation through an `emptyDir` on a node whose mounts are private, as without systemd.
 
 use super::unmount::unescape;
-use crate::{pod_containers::pod_containers, tree};
+use crate::pod_containers::pod_containers;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use nix::mount::{MsFlags, mount};
 use std::{fs, io, path::Path};
@@ -38,7 +38,7 @@ pub(super) fn share(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     let none: Option<&str> = None;
-    if !tree::is_mount_point(&directory)? {
+    if !luthier_fstree::is_mount_point(&directory)? {
         mount(Some(&directory), &directory, none, MsFlags::MS_BIND, none)?;
     }
     Ok(mount(none, &directory, none, MsFlags::MS_SHARED, none)?)

@@ -110,7 +110,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.path) {
+        if let Err(error) = luthier_fstree::remove(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove a work directory");
         }
     }

@@ -140,7 +140,7 @@ async fn image_stored_on_overlayfs_hides_deleted_files_also_after_the_store_move
     assert_eq!(pod.output(script(text)).await, "new\nnew");
     assert_eq!(list_as_volume(&first, &pod, "d").await, ["new"]);
 
-    fs::remove_dir_all(second.options().archives).unwrap();
+    luthier_fstree::remove(second.options().archives).unwrap();
     let mut copy = Command::new("cp");
     copy.arg("-a")
         .args([&first, &second].map(|n| n.options().data_dir));

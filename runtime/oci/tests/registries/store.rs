@@ -125,7 +125,7 @@ async fn damaged_record_or_lost_layer_affects_only_its_image() {
     node.write(&record(&damaged), "");
     for layer in fs::read_dir(node.path("store/layers")).unwrap().flatten() {
         if fs::read(layer.path().join("file")).unwrap() == b"lost" {
-            fs::remove_dir_all(layer.path()).unwrap();
+            luthier_fstree::remove(layer.path()).unwrap();
         }
     }
     for images in [images, node.offline()] {

@@ -141,7 +141,7 @@ impl Servers {
 
     pub(super) async fn wipe(&self, host: usize) -> Outcome {
         let data = self.data(host);
-        Ok(self.env.blocking(|| fs::remove_dir_all(data)).await??)
+        Ok(self.env.blocking(|| luthier_fstree::remove(data)).await??)
     }
 
     pub(super) fn print_logs(&self) {

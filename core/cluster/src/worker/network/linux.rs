@@ -308,8 +308,8 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
             result = result.and(NftPolicies::purge(nft, id).await);
         }
         let sandboxes = data.join(DIRECTORY).join(POLICY_DIRECTORY);
-        if result.is_ok() && sandboxes.exists() {
-            std::fs::remove_dir_all(&sandboxes).map_err(|e| explain(&sandboxes, &e))?;
+        if result.is_ok() {
+            luthier_fstree::remove(&sandboxes).map_err(|e| explain(&sandboxes, &e))?;
         }
     }
     result.map_err(|e| {

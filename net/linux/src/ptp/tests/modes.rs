@@ -345,7 +345,7 @@ fn corrupt_leases_and_a_full_range_are_named_and_running_pods_stay_connected() {
         assert_eq!(pod.seen_as("10.42.0.1:80", &server), address);
         drop(network);
 
-        std::fs::remove_dir_all(dir.path().join("1/ipam")).unwrap();
+        luthier_fstree::remove(dir.path().join("1/ipam")).unwrap();
         let network = open(Mode::Bridge, &[small], dir.path()).await;
         let again = network.attach(&late.request("b")).await.unwrap();
         assert_eq!(
