@@ -159,9 +159,7 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 
 /// Replaces a record atomically, without syncing it.
 pub(crate) fn store(path: &Path, record: &impl Serialize) -> io::Result<()> {
-    let new = path.with_extension("new");
-    fs::write(&new, serde_json::to_vec(record)?)?;
-    fs::rename(new, path)
+    luthier_env::replace_file_unsynced(path, &serde_json::to_vec(record)?)
 }
 
 /// The label with the owner of a container.

@@ -6,13 +6,7 @@
 use crate::{agent::Agent, fetch, volumes};
 use k8s_openapi::{api::core::v1::Pod, serde::de::DeserializeOwned};
 use serde_json::{Value, json};
-use std::{
-    fs,
-    io::{self, Write},
-    net::IpAddr,
-    os::unix::fs::OpenOptionsExt,
-    path::Path,
-};
+use std::{fs, io, net::IpAddr, path::Path};
 
 const DIRECTORY: &str = "checkpoint";
 /// The magic and version that precede the JSON of each file.
@@ -55,11 +49,7 @@ pub(crate) async fn save(agent: &Agent, pod: &Pod, item: Item<'_>, value: impl F
         let directory = pod_dir.join(DIRECTORY);
         fs::create_dir_all(pod_dir)?;
         volumes::private_directory(&directory, in_memory)?;
-        let new = directory.join(".new");
-        let mut options = fs::OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        options.open(&new)?.write_all(text.as_bytes())?;
-        fs::rename(new, directory.join(name))
+        luthier_env::replace_file_unsynced(&directory.join(name), text.as_bytes())
     };
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     if let Err(e) = volumes::in_pod_directory(agent, uid, write).await {

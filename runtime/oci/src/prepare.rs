@@ -11,6 +11,7 @@ use crate::{
     paths::{Layers, is_dev_of_node},
     spec::{CGROUPS, SpecInputs, spec, volumes, working_dir},
 };
+use luthier_env::AtomicFile;
 use luthier_runtime::{
     Error, ErrorKind, Feature, Mount, PrepareContext, PreparedContainer, Propagation, Result,
     confine::{CapabilitySet, SeccompFilter},
@@ -18,7 +19,7 @@ use luthier_runtime::{
 use std::{
     collections::BTreeSet,
     fs::{self, Permissions},
-    io,
+    io::{self, Write},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
@@ -305,10 +306,11 @@ fn write_shared_files(p: &PrepareContext<'_>) -> io::Result<()> {
         let path = p.pod_dir.join(name);
         if !path.exists() {
             // A file that a killed agent left incomplete would stay for the life of the sandbox
-            let new = path.with_extension("new");
-            fs::write(&new, text)?;
-            fs::set_permissions(&new, Permissions::from_mode(0o644))?;
-            fs::rename(new, path)?;
+            let mut file = AtomicFile::create(&path)?;
+            file.write_all(text.as_bytes())?;
+            file.as_file()
+                .set_permissions(Permissions::from_mode(0o644))?;
+            file.commit_unsynced()?;
         }
     }
     Ok(())

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
     fs,
-    io::{self, ErrorKind, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    io::{self, ErrorKind},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -147,15 +147,7 @@ pub(super) fn private_dir(path: &Path) -> io::Result<()> {
 
 /// Atomically writes `value` as JSON to a file with mode 0600.
 pub(super) fn store(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let _ = fs::remove_file(&new);
-    let mut file = fs::File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    fs::rename(new, path)
+    luthier_env::replace_file_unsynced(path, &serde_json::to_vec(value)?)
 }
 
 /// Reads a file written by [`store`]. Returns `None` if it does not exist.

@@ -245,13 +245,9 @@ impl Supervisor {
         if self.saved == self.generation {
             return;
         }
-        let (file, new) = (
-            self.dir.join("statuses.json"),
-            self.dir.join("statuses.new"),
-        );
         let text = serde_json::to_vec(&self.statuses()).unwrap_or_default();
         // A full disk must not terminate the pod. The next call retries the write.
-        match fs::write(&new, text).and_then(|()| fs::rename(new, file)) {
+        match luthier_env::replace_file_unsynced(&self.dir.join("statuses.json"), &text) {
             Ok(()) => self.saved = self.generation,
             Err(e) => eprintln!("statuses.json: {e}"),
         }

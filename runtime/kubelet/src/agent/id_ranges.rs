@@ -7,8 +7,7 @@ use crate::{agent::Agent, locks::lock};
 use luthier_runtime::IdRange;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
-    io::{self, Write},
+    fs, io,
     path::Path,
     sync::Mutex,
 };
@@ -103,11 +102,7 @@ fn write_record(directory: &Path, first: u32) -> io::Result<()> {
         return Ok(());
     }
     fs::create_dir_all(directory)?;
-    let new = path.with_extension("new");
-    let mut file = fs::File::create(&new)?;
-    writeln!(file, "{RECORD_PREFIX}{first}")?;
-    file.sync_data()?;
-    fs::rename(new, path)
+    luthier_env::replace_file(&path, format!("{RECORD_PREFIX}{first}\n").as_bytes())
 }
 
 #[cfg(test)]

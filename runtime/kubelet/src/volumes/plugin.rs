@@ -139,7 +139,7 @@ fn records(pod_dir: &Path) -> io::Result<Vec<Record>> {
     let mut paths = entries
         .map(|entry| Ok(entry?.path()))
         .collect::<io::Result<Vec<_>>>()?;
-    paths.retain(|path| !path.ends_with(record::TEMPORARY_NAME));
+    paths.retain(|path| !record::is_temporary(path));
     paths.sort();
     paths.iter().map(|path| record::read(path)).collect()
 }

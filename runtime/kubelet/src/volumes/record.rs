@@ -2,34 +2,21 @@
 
 use k8s_openapi::serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::{
-    fs,
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
 /// The magic and version that precede the JSON.
 const HEADER: &str = "luthier-pod-record 1\n";
-/// The name of a file that is still being written.
-pub(super) const TEMPORARY_NAME: &str = ".new";
+
+/// Returns whether an interrupted [`write()`] has left this file. Volume names have no dots.
+pub(super) fn is_temporary(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().ends_with(b".new")
+}
 
 /// Replaces the file at `path` atomically. The caller holds the pod's directory lock.
 pub(crate) fn write(path: &Path, value: &Value) -> io::Result<()> {
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory)?;
-    let new = directory.join(TEMPORARY_NAME);
-    let mut options = fs::OpenOptions::new();
-    let mut file = options
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all(format!("{HEADER}{value}").as_bytes())?;
-    file.sync_all()?;
-    fs::rename(new, path)?;
-    fs::File::open(directory)?.sync_all()
+    luthier_env::replace_file(path, format!("{HEADER}{value}").as_bytes())
 }
 
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
