@@ -13,7 +13,7 @@ pub use yaml::{read as from_yaml, write as to_yaml};
 #[doc(hidden)]
 pub use pretty::indented;
 #[doc(hidden)]
-pub use yaml::{DocumentError, read_bytes as from_yaml_bytes, read_manifests};
+pub use yaml::{DocumentError, read_bytes as from_yaml_bytes, read_manifests, split_manifests};
 
 #[cfg(test)]
 mod tests;

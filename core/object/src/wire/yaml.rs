@@ -5,7 +5,7 @@ mod manifests;
 mod scalar;
 mod write;
 
-pub use manifests::{DocumentError, read as read_manifests};
+pub use manifests::{DocumentError, read as read_manifests, split as split_manifests};
 pub use write::write;
 
 use crate::limits::MAX_VALUES;
@@ -15,6 +15,8 @@ use std::{borrow::Cow, mem};
 
 /// The most text that is parsed again because a comment follows a token without a space.
 const MAX_REPARSED_BYTES: usize = 1 << 20;
+/// Counted for a document besides its text, which bounds the number of empty ones.
+const DOCUMENT_BYTES: usize = 128;
 
 /// A document as JSON, and a message for each duplicate key.
 type Converted = (Vec<u8>, Vec<String>);
@@ -23,7 +25,10 @@ type Converted = (Vec<u8>, Vec<String>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Extent {
     First,
-    All,
+    /// All of them, if they take no more memory together.
+    All {
+        max_bytes: usize,
+    },
 }
 
 /// Converts the first document to JSON. Also returns the duplicate keys, which strict validation
@@ -88,6 +93,7 @@ fn parse(
     };
 
     let mut document = Document::new(max_values);
+    let mut bytes = 0;
     for event in Parser::new_from_str_with_options(text, options) {
         let is_done = match event? {
             (Event::DocumentEnd, _) => true,
@@ -101,15 +107,28 @@ fn parse(
             continue;
         }
 
-        match mem::replace(&mut document, Document::new(max_values)).into_json() {
-            Ok(converted) => documents.push(converted),
+        let converted = match mem::replace(&mut document, Document::new(max_values)).into_json() {
+            Ok(converted) => converted,
             Err(fault) => return Ok(Err(fault)),
-        }
-        if extent == Extent::First {
+        };
+        let Extent::All { max_bytes } = extent else {
+            documents.push(converted);
             break;
+        };
+
+        // Aliases are bounded for each document, which does not bound their sum.
+        let (json, _duplicates) = converted;
+        bytes += DOCUMENT_BYTES + json.len();
+        if bytes > max_bytes {
+            return Ok(Err(too_large(max_bytes)));
         }
+        documents.push((json, Vec::new()));
     }
     Ok(Ok(()))
+}
+
+fn too_large(max_bytes: usize) -> String {
+    format!("the documents are too large as JSON, limit is {max_bytes} bytes")
 }
 
 /// Returns whether a character may stand in YAML without an escape.

@@ -1,8 +1,8 @@
 //! Files of several documents, read as kubectl reads them (`YAMLOrJSONDecoder` in
 //! k8s.io/apimachinery/pkg/util/yaml).
 
-use super::{Extent, convert};
-use serde_json::Value;
+use super::{DOCUMENT_BYTES, Extent, convert, too_large};
+use serde_json::{Value, value::RawValue};
 
 /// A document that cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -30,9 +30,47 @@ pub fn read(text: &str, max_values: usize) -> Result<Vec<Value>, DocumentError> 
     Ok(documents)
 }
 
+/// Returns the documents of a manifest as JSON texts. The caller can judge untrusted ones before
+/// it builds a tree, which may take a hundred times the memory.
+///
+/// # Errors
+/// As `read_manifests`, and if the texts exceed `max_bytes` together.
+pub fn split(
+    text: &str,
+    max_values: usize,
+    max_bytes: usize,
+) -> Result<Vec<Vec<u8>>, DocumentError> {
+    let text = text.trim_start_matches('\u{feff}');
+    let mut converted = vec![];
+    let mut outcome = Ok(());
+    let mut bytes = 0;
+    for value in serde_json::Deserializer::from_str(text).into_iter::<&RawValue>() {
+        let Ok(value) = value else {
+            outcome = convert(text, Extent::All { max_bytes }, max_values, &mut converted);
+            break;
+        };
+        bytes += DOCUMENT_BYTES + value.get().len();
+        if bytes > max_bytes {
+            outcome = Err(too_large(max_bytes));
+            break;
+        }
+        converted.push((value.get().as_bytes().to_vec(), Vec::new()));
+    }
+
+    outcome.map_err(|cause| DocumentError {
+        number: converted.len() + 1,
+        cause,
+    })?;
+    let texts = converted.into_iter().map(|(json, _duplicates)| json);
+    Ok(texts.filter(|json| json != b"null").collect())
+}
+
 fn read_yaml(text: &str, max_values: usize) -> Result<Vec<Value>, DocumentError> {
     let mut converted = vec![];
-    let outcome = convert(text, Extent::All, max_values, &mut converted);
+    let all = Extent::All {
+        max_bytes: usize::MAX,
+    };
+    let outcome = convert(text, all, max_values, &mut converted);
 
     let mut documents: Vec<Value> = vec![];
     for (json, _duplicates) in &converted {
