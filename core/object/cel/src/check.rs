@@ -18,8 +18,6 @@ const INDEX: &str = "list(A), int -> A; map(A, B), A -> B";
 const OPTIONAL_INDEX: &str = "list(A), int -> optional_type(A); map(A, B), A -> optional_type(B)";
 const INDEX_OF_OPTIONAL: &str = "optional_type(list(A)), int -> optional_type(A); \
                                  optional_type(map(A, B)), A -> optional_type(B)";
-/// The bytes that the trial of an expression's literal arguments may allocate or scan.
-const MAX_TRIAL_BYTES: u64 = 256 << 20;
 
 /// Returns the type of each node, by its ID.
 pub(crate) fn check(
@@ -321,12 +319,12 @@ impl<'a> Checker<'a> {
                 self.mismatch(node, &first, &other);
             }
         }
-        let mut meter = Meter::new(u64::MAX, MAX_TRIAL_BYTES);
-        self.issues.extend(
+        let fault = Meter::compiling(|meter| {
             self.calls
                 .iter()
-                .find_map(|(function, args)| literals::fault(function, args, types, &mut meter)),
-        );
+                .find_map(|(function, args)| literals::fault(function, args, types, meter))
+        });
+        self.issues.extend(fault);
     }
 }
 

@@ -101,6 +101,10 @@ pub(crate) struct Issue {
 pub struct CompileError(String);
 
 impl CompileError {
+    pub(crate) fn out_of_allowance() -> Self {
+        Self(crate::allowance::EXHAUSTED.to_owned())
+    }
+
     pub(crate) fn new(source: &str, mut issues: Vec<Issue>) -> Self {
         issues.sort_by_key(|issue| issue.offset);
         let mut text = String::new();

@@ -16,6 +16,8 @@
 //! # Ok::<_, Box<dyn std::error::Error>>(())
 //! ```
 
+#[doc(hidden)]
+pub mod allowance;
 mod check;
 mod declaration;
 pub mod device;

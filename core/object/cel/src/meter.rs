@@ -1,6 +1,10 @@
 //! The accounting of one evaluation.
 
-use crate::{error::Error, pattern::Pattern};
+use crate::{
+    allowance::{self, COMPILATION_BYTES_PER_COST},
+    error::Error,
+    pattern::Pattern,
+};
 use luthier_object::tree::{Kind, NodeId, Tree, hash};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,6 +14,8 @@ const MAX_SCANNED_CHILDREN: usize = 48;
 const INDEX_WORK_BYTES: u64 = 64;
 /// The text that one unit of cost stands for.
 const COST_BYTES: u64 = 10;
+/// The bytes that one pass over an expression's literal arguments may allocate or scan.
+const MAX_COMPILATION_BYTES: u64 = 256 << 20;
 
 /// The cost of one evaluation. A call costs 1, unless it charges something itself.
 #[derive(Debug, Default)]
@@ -34,6 +40,16 @@ impl Meter {
             work,
             ..Self::default()
         }
+    }
+
+    /// Runs a pass of a compilation, and takes its work from the allowance.
+    pub(crate) fn compiling<T>(pass: impl FnOnce(&mut Self) -> T) -> T {
+        let allowed = allowance::remaining().saturating_mul(COMPILATION_BYTES_PER_COST);
+        let work = allowed.min(MAX_COMPILATION_BYTES);
+        let mut meter = Self::new(u64::MAX, work);
+        let result = pass(&mut meter);
+        allowance::spend((work - meter.work) / COMPILATION_BYTES_PER_COST);
+        result
     }
 
     /// Charges Kubernetes' cost, before the work is done.

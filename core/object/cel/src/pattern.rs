@@ -25,6 +25,11 @@ const MAX_DEFINITION_INSTRUCTIONS: u64 = 1_000_000;
 const MIN_PATTERN_INSTRUCTIONS: u64 = 200;
 /// Code points and ranges visited while the character classes of one definition are built.
 const MAX_CLASS_STEPS: u64 = 20_000_000;
+const STEPS_PER_INSTRUCTION: u64 = MAX_CLASS_STEPS / MAX_DEFINITION_INSTRUCTIONS;
+/// The cost in CEL's units of compiling an instruction, and the pairs of an instruction and a byte
+/// of text that cost 1 in a search.
+const INSTRUCTION_COST: u64 = 32;
+const PAIRS_PER_COST: u64 = 256;
 /// Memory for a compiled pattern: a fixed part, and a part for each instruction.
 const BASE_BYTES: usize = 256 << 10;
 const INSTRUCTION_BYTES: usize = 512;
@@ -39,10 +44,18 @@ pub struct Patterns {
 }
 
 impl Patterns {
+    /// Creates a set that stops building character classes once its [`size`](Self::size) is certain
+    /// to exceed `size`.
+    pub(crate) fn abandoned_above(size: u64) -> Self {
+        let mut patterns = Self::default();
+        patterns.budget.max_steps = Some(size.saturating_mul(STEPS_PER_INSTRUCTION));
+        patterns
+    }
+
     /// Returns the effort of compiling these patterns, in instructions.
     pub(crate) fn size(&self) -> u64 {
         self.budget.instructions.max(MIN_PATTERN_INSTRUCTIONS)
-            + self.budget.steps / (MAX_CLASS_STEPS / MAX_DEFINITION_INSTRUCTIONS)
+            + self.budget.steps / STEPS_PER_INSTRUCTION
     }
 
     /// Returns the pattern of `source`. An invalid one reports its error whenever it is used.
@@ -85,6 +98,15 @@ impl Pattern {
         Ok(regex.is_match(&alphabet.reduce(text)))
     }
 
+    /// Estimates the cost of [`is_match`](Self::is_match), in the units of CEL.
+    pub fn match_cost(&self, text: &str) -> u64 {
+        let search = self.instructions() * text.len() as u64 / PAIRS_PER_COST;
+        match self.regex.get() {
+            Some(_) => search,
+            None => search + self.instructions().max(MIN_PATTERN_INSTRUCTIONS) * INSTRUCTION_COST,
+        }
+    }
+
     /// Returns the first `limit` matches that do not overlap, or why the pattern does not compile.
     pub(crate) fn find_all(&self, text: &str, limit: usize) -> Result<Vec<String>, &str> {
         let (regex, alphabet) = self.compiled()?;
@@ -119,12 +141,13 @@ impl Pattern {
 struct Budget {
     instructions: u64,
     steps: u64,
+    max_steps: Option<u64>,
 }
 
 impl Budget {
     fn spend_steps(&mut self, steps: usize) -> Result<(), String> {
         self.steps += steps as u64;
-        if self.steps > MAX_CLASS_STEPS {
+        if self.steps > MAX_CLASS_STEPS || self.max_steps.is_some_and(|max| self.steps > max) {
             return Err(format!(
                 "the character classes of this definition's patterns are too large: they take \
                  more than {MAX_CLASS_STEPS} steps to build"

@@ -1,6 +1,7 @@
 //! Environments, and the programs that they compile.
 
 use crate::{
+    allowance::{self, EVALUATION_BYTES_PER_COST, EXPRESSION_COST, SOURCE_BYTE_COST},
     check::check,
     declaration::Declaration,
     declaration::Type,
@@ -81,6 +82,19 @@ impl Environment {
     /// # Errors
     /// If it is malformed or too large, uses an unknown name, or has a type error.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
+        allowance::spend(EXPRESSION_COST + SOURCE_BYTE_COST * source.len() as u64);
+        if allowance::remaining() == 0 {
+            return Err(CompileError::out_of_allowance());
+        }
+        let program = self.build(source);
+        // A pass that was cut short has a misleading error, or has left constants unfolded.
+        if allowance::remaining() == 0 {
+            return Err(CompileError::out_of_allowance());
+        }
+        program
+    }
+
+    fn build(&self, source: &str) -> Result<Program, CompileError> {
         let checked = |with_positions| {
             let root = syntax::parse(source, &self.variables, self.has_bindings, with_positions)?;
             check(&root, &self.variables, self.has_patch_types).map(|types| (root, types))
@@ -89,10 +103,10 @@ impl Environment {
         let (mut root, types) = checked(false)
             .map_err(|issues| CompileError::new(source, checked(true).err().unwrap_or(issues)))?;
         let max_cost = estimate::max_cost(&root, &types, &self.variables);
+        Meter::compiling(|meter| root.walk(&mut |expr| optimize(expr, &types, meter)));
+
         let mut uses = BTreeMap::<_, BTreeSet<_>>::new();
-        let mut meter = Meter::new(u64::MAX, MAX_WORK_BYTES);
         root.walk(&mut |expr| {
-            optimize(expr, &types, &mut meter);
             let (operand, field) = match &*expr {
                 Expr::Select(operand, field, _) => (&operand.expr, Some(&**field)),
                 Expr::Index(both, _) => (&both[0].expr, both[1].literal().and_then(Value::as_str)),
@@ -145,10 +159,11 @@ impl Program {
         variables: &[Value<'a>],
         budget: &mut Budget,
     ) -> Result<Value<'a>, Error> {
-        let (limit, work) = (
-            budget.cost.min(MAX_EXPRESSION_COST),
-            budget.work.min(MAX_WORK_BYTES),
-        );
+        let allowed = allowance::remaining();
+        let allowed_work = allowed.saturating_mul(EVALUATION_BYTES_PER_COST);
+        let limit = budget.cost.min(MAX_EXPRESSION_COST).min(allowed);
+        let work = budget.work.min(MAX_WORK_BYTES).min(allowed_work);
+
         let mut meter = Meter::new(limit, work);
         let result = evaluate::evaluate(&self.root, variables, &mut meter).and_then(|value| {
             budget.result_bytes += value.measure(&mut meter)?;
@@ -159,6 +174,13 @@ impl Program {
         });
         budget.work -= work - meter.work;
         budget.cost = budget.cost.saturating_sub(meter.spent);
+
+        // A call that is refused for its cost has not run, so only the limit counts.
+        let cost = meter.spent.min(limit) + (work - meter.work) / EVALUATION_BYTES_PER_COST;
+        allowance::spend(cost.max(1));
+        if allowance::remaining() == 0 {
+            return Err(Error::new(ErrorKind::OutOfBudget, allowance::EXHAUSTED));
+        }
         if meter.spent > limit && limit < MAX_EXPRESSION_COST {
             return Err(Error::new(
                 ErrorKind::OutOfBudget,

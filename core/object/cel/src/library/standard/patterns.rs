@@ -102,10 +102,10 @@ fn compile(source: &str, meter: &mut Meter) -> Result<Arc<Pattern>> {
     if let Some(known) = meter.patterns.get(source) {
         return Ok(known.clone());
     }
-    let mut patterns = Patterns::default();
+    meter.reserve(source.len() as u64 * COMPILE_BYTES)?;
+    let mut patterns = Patterns::abandoned_above(meter.work / COMPILE_BYTES);
     let pattern = patterns.get(source);
-    let instructions = patterns.size() + source.len() as u64;
-    meter.reserve(instructions * COMPILE_BYTES)?;
+    meter.reserve(patterns.size() * COMPILE_BYTES)?;
     meter.patterns.insert(source.to_owned(), pattern.clone());
     Ok(pattern)
 }
