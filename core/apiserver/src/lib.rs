@@ -50,6 +50,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `request`, `response`, `validation`, `tables` | the types that all layers share |
+//! | `offload` | threads for long work, and the CEL budget of a request |
 //! | `storage` | keys, encryption, commits, and the cache that serves lists and watches |
 //! | `extend` | the traits, and the catalog of resources |
 //! | `dial` | connections to webhooks, aggregated APIs, pods and nodes |
@@ -115,6 +116,8 @@
 //! | an admission webhook | its `timeoutSeconds`; a response of 8 MiB | its failure policy |
 //! | a conversion webhook | 30 s; a response of 8 times the request and 3 MiB | 500 |
 //! | the cost of CEL | 1 million an expression, 10 million an object or a policy | 422, or the failure policy |
+//! | all CEL of a request, with compilation | 50 million | 422 |
+//! | threads for long work | half of the cores for each user | a queue, then 429 |
 //! | a discovery or OpenAPI document of an aggregated API | 5 s, 16 MiB | it is left out |
 //! | each cache of tokens, certificates and reviews | 16 MiB | the oldest are verified again |
 //! | audit events not yet written | 32 MiB | events are dropped, and a health check fails |
@@ -133,6 +136,7 @@ pub mod extend;
 #[doc(hidden)]
 pub mod http;
 mod loopback;
+mod offload;
 mod plugins;
 #[doc(hidden)]
 pub mod registry;

@@ -5,6 +5,7 @@ use crate::{
     builtin::admissionregistration::REVIEW_VERSIONS,
     dial::{Dialer, Target, check_authorities},
     extend::{Context, Converter},
+    offload,
     validation::{Errors, Field, metadata},
 };
 use async_trait::async_trait;
@@ -80,6 +81,7 @@ impl Webhook {
             .dialer
             .post(cx, target, body.into(), TIMEOUT, max_bytes)
             .await?;
+        offload::shared_stage_of(body.len()).await;
         let review =
             Tree::parse(body).map_err(|error| format!("the response is not JSON: {error}"))?;
         let root = Json::root(&review);

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     extend::{Context, FieldMask, Resource, Strategy, Subresource},
+    offload,
     registry::Scale,
     request::Write,
     storage::Claims,
@@ -85,6 +86,12 @@ impl Strategy for CustomStrategy {
                 "the kind has lost the schema of its definition",
             )];
         };
+        if !version.is_compiled() && offload::is_deferred(u64::MAX) {
+            return vec![FieldError::forbidden(
+                "kind",
+                "its schema is not compiled yet",
+            )];
+        }
         let mut warn = |warning| write.request.warn(warning);
         version.validate(
             write.kind,

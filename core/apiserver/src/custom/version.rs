@@ -4,7 +4,7 @@ use super::{check::Check, columns, json::Json, strategy, structure};
 use crate::{extend::Resource, tables::Printer};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use luthier_cel::pattern::Patterns;
+use luthier_cel::{allowance, pattern::Patterns};
 use luthier_object::{
     kinds::{Definition, Kind, ScalePaths, Strategy, Subresource, Verbs},
     schema::Name,
@@ -49,10 +49,14 @@ impl Version {
         self.fingerprint.get_or_init(hash).as_ref()
     }
 
+    pub(super) fn is_compiled(&self) -> bool {
+        self.check.get().is_some()
+    }
+
     pub(super) fn check(&self) -> &Check {
         self.check
             .get_or_init(|| match self.schema_in(&self.definition()) {
-                Some(schema) => Check::new(schema, &mut Patterns::default()),
+                Some(schema) => allowance::exempt(|| Check::new(schema, &mut Patterns::default())),
                 None => Check::default(),
             })
     }

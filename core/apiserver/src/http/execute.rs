@@ -6,24 +6,29 @@ use super::{
     handle::{Peer, Progress},
     paths,
     receive::{self, SMALL_BYTES},
-    render::Link,
+    render::{Link, weight},
     route,
 };
 use crate::{
     extend::{Context, Input, Redaction, Subresource},
+    offload::{self, MAX_INLINE_BYTES},
     plugins::{
         aggregation::Backend,
+        audit::Record,
         fairness::{Seats, Ticket},
     },
     registry::{Call, Reply},
     request::{Info, Request},
-    response::{ApiResponse, Incoming},
+    response::{ApiResponse, Format, Incoming},
 };
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use http::{Method, header, request::Parts};
 use luthier_env::Env;
-use luthier_object::status::{Result, Status};
+use luthier_object::{
+    limits::MAX_BODY_BYTES,
+    status::{Result, Status},
+};
 use std::{
     panic::AssertUnwindSafe,
     pin::{Pin, pin},
@@ -89,6 +94,12 @@ impl Exchange<'_> {
         if let Some(backend) = backend {
             return self.forward(&backend, request).boxed().await;
         }
+        if !info.is_resource && info.path.starts_with("/openapi/") {
+            let router = self.peer.router.clone();
+            let method = self.head.method.clone();
+            let work = async move { paths::respond(&router, &request, &method).await };
+            return self.run_job(work.boxed()).boxed().await?;
+        }
         if !info.is_resource {
             let response = deadline
                 .run(
@@ -113,6 +124,9 @@ impl Exchange<'_> {
         let slot = is_stream.then(|| self.account.open_stream()).transpose()?;
         let reply = if is_stream {
             self.connect(&call).boxed().await?
+        } else if call.request.info.verb == "list" {
+            let work = job(&call, self.input(Bytes::new()), 0);
+            self.run_job(work).boxed().await??
         } else if is_read {
             let work = call.run(self.input(Bytes::new()));
             deadline
@@ -122,29 +136,81 @@ impl Exchange<'_> {
         } else {
             self.write(&call).boxed().await?
         };
-        if let Some(record) = &self.progress.record {
-            record.reply(&call, &reply);
-        }
+        let reply = match self.progress.record.clone() {
+            Some(record) => self.audit_reply(record, &call, reply).boxed().await?,
+            None => reply,
+        };
         if !self.account.has_room_to_send() {
             self.seats = None; // a list now waits for its user's other clients
         }
-        let link = Link {
-            upgrade: self.head.extensions.remove(),
-            closing: self.peer.closing.clone(),
-            account: self.account.clone(),
-        };
-        let response = deadline
-            .run(
-                &cx.env,
-                pin!(router.renderer.render(&call, format, reply, link)),
-            )
-            .await;
-        let mut response = response.ok_or_else(|| deadline.exceeded())??;
+        let mut response = self.render(&call, format, reply).await?;
         match slot {
             Some(slot) => response.body.attach(slot),
             None => response.body = self.ticket.pace(response.body),
         }
         Ok(response)
+    }
+
+    /// Runs a job within the deadline. The request keeps its seats unless the job has to queue.
+    async fn run_job<T: Send + 'static>(&mut self, work: BoxFuture<'static, T>) -> Result<T> {
+        let env = &self.cx.env;
+        let job = pin!(self.account.threads(env).run(&mut self.seats, work));
+        let deadline = self.deadline;
+        deadline
+            .run(env, job)
+            .await
+            .ok_or_else(|| deadline.exceeded())?
+    }
+
+    async fn audit_reply(
+        &mut self,
+        record: Record,
+        call: &Arc<Call>,
+        reply: Reply,
+    ) -> Result<Reply> {
+        let call = call.clone();
+        let work = async move {
+            if record.has_response_object() {
+                offload::stage_of(reply.stored_bytes()).await;
+            }
+            record.reply(&call, &reply);
+            reply
+        };
+        self.run_job(work.boxed()).await
+    }
+
+    async fn render(
+        &mut self,
+        call: &Arc<Call>,
+        format: Format,
+        reply: Reply,
+    ) -> Result<ApiResponse> {
+        let weight = weight::of_reply(call, format, &reply);
+        let link = Link {
+            upgrade: self.head.extensions.remove(),
+            closing: self.peer.closing.clone(),
+            account: self.account.clone(),
+        };
+        if weight <= MAX_INLINE_BYTES && !matches!(reply, Reply::List(_)) {
+            let work = pin!(
+                self.peer
+                    .router
+                    .renderer
+                    .render(call, format, reply, weight, link)
+            );
+            let response = self.deadline.run(&self.cx.env, work).await;
+            return response.ok_or_else(|| self.deadline.exceeded())?;
+        }
+
+        let router = self.peer.router.clone();
+        let call = call.clone();
+        let work = async move {
+            router
+                .renderer
+                .render(&call, format, reply, weight, link)
+                .await
+        };
+        self.run_job(work.boxed()).boxed().await?
     }
 
     async fn take_seats(&mut self) -> Result<()> {
@@ -211,34 +277,44 @@ impl Exchange<'_> {
         Ok((self.input(body), charge))
     }
 
-    async fn connect(&mut self, call: &Call) -> Result<Reply> {
+    async fn connect(&mut self, call: &Arc<Call>) -> Result<Reply> {
         let (input, _charge) = self.receive(&call.request.info).await?;
-        call.run(input).await
+        let threads = self.account.threads(&self.cx.env);
+        threads.run(&mut self.seats, job(call, input, 0)).await?
     }
 
     async fn write(&mut self, call: &Arc<Call>) -> Result<Reply> {
         let (env, deadline) = (&self.cx.env, self.deadline);
         let (input, received) = self.receive(&call.request.info).await?;
-        if let Some(record) = &self.progress.record {
-            let kind = match call.resource.subresource(call.subresource()) {
-                Some(Subresource::Action(kind, _) | Subresource::Projection(kind, _)) => kind,
-                _ => &call.kind,
-            };
-            record.request_body(kind, &call.request, &input.body);
+        let stored = stored_bytes(call);
+        let weight = body_weight(&call.request, &input.body);
+        let threads = self.account.threads(env).clone();
+        if let Some(record) = self.progress.record.clone() {
+            let call = call.clone();
+            let body = input.body.clone();
+            let audited = threads.call(weight, move || audit_body(&record, &call, &body));
+            deadline
+                .run(env, audited.boxed())
+                .await
+                .ok_or_else(|| deadline.exceeded())??;
         }
+
         let memory = self
             .account
-            .reserve(
-                env,
-                input.body.len() + stored_bytes(call),
-                deadline.patience(),
-            )
+            .reserve(env, input.body.len() + stored, deadline.patience())
             .await?;
+        // The loops in this process bound their own requests.
+        if self.peer.identity.is_none() {
+            threads.wait_for_room(deadline.patience()).await?;
+        }
         self.take_seats().await?;
-        let (call, held) = (call.clone(), (self.seats.take(), received, memory));
+
+        let mut seats = self.seats.take();
+        let held = (received, memory, self.account.clone());
+        let work = job(call, input, weight.saturating_add(stored));
         let work = async move {
             let _held = held;
-            call.run(input).await
+            threads.run(&mut seats, work).await?
         };
         let mut write = Unfinished {
             env,
@@ -280,6 +356,35 @@ impl Exchange<'_> {
         response.body.attach(slot);
         Ok(response)
     }
+}
+
+/// Returns the job of a call that begins by working on `weight` bytes of JSON.
+fn job(call: &Arc<Call>, input: Input, weight: usize) -> BoxFuture<'static, Result<Reply>> {
+    let call = call.clone();
+    Box::pin(async move {
+        offload::stage_of(weight).await;
+        call.run(input).await
+    })
+}
+
+/// Returns the size that a body may reach. Aliases in YAML and copies in a JSON patch multiply it.
+fn body_weight(request: &Request, body: &[u8]) -> usize {
+    let media = request.header(header::CONTENT_TYPE).unwrap_or_default();
+    let has = |text: &[u8]| memchr::memmem::find(body, text).is_some();
+    if media.contains("yaml") && has(b"&") && has(b"*")
+        || media.contains("json-patch") && has(b"copy")
+    {
+        return MAX_BODY_BYTES;
+    }
+    body.len()
+}
+
+fn audit_body(record: &Record, call: &Call, body: &Bytes) {
+    let kind = match call.resource.subresource(call.subresource()) {
+        Some(Subresource::Action(kind, _) | Subresource::Projection(kind, _)) => kind,
+        _ => &call.kind,
+    };
+    record.request_body(kind, &call.request, body);
 }
 
 async fn authorize(

@@ -5,7 +5,11 @@
 //! Within a class a user gets at most half of each budget, so one user cannot starve the rest.
 
 use super::receive::{REQUEST_BYTES, SMALL_BYTES};
-use crate::{request::Identity, response::Attachment};
+use crate::{
+    offload::{Pool, Share},
+    request::Identity,
+    response::Attachment,
+};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use luthier_env::{Env, HashMap};
@@ -15,7 +19,7 @@ use luthier_object::{
 };
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
@@ -67,6 +71,7 @@ struct Class {
     /// Responses that wait until others have been read.
     held_back: AtomicUsize,
     sent: Notify,
+    threads: OnceLock<Pool>,
 }
 
 impl Default for Class {
@@ -75,6 +80,7 @@ impl Default for Class {
             budget: Budget::new(2 * MAX_WORKING_BYTES),
             held_back: AtomicUsize::new(0),
             sent: Notify::new(),
+            threads: OnceLock::new(),
         }
     }
 }
@@ -107,6 +113,7 @@ impl Flow {
         let account = Arc::new(Account {
             class: class.clone(),
             budget: Budget::new(MAX_WORKING_BYTES),
+            threads: OnceLock::new(),
         });
         accounts.insert(name.to_owned(), account.clone());
         account
@@ -149,6 +156,7 @@ impl Flow {
 pub(crate) struct Account {
     class: Arc<Class>,
     budget: Budget,
+    threads: OnceLock<Arc<Share>>,
 }
 
 /// Returns the 429 for an exceeded limit.
@@ -158,6 +166,14 @@ pub(super) fn too_many(what: &str, limit: usize) -> Status {
 }
 
 impl Account {
+    /// Returns the user's share of the threads for long work.
+    pub(crate) fn threads(&self, env: &Env) -> &Arc<Share> {
+        self.threads.get_or_init(|| {
+            let pool = self.class.threads.get_or_init(|| Pool::new(env));
+            pool.share(env)
+        })
+    }
+
     /// Returns the user's budget, then that of the class.
     fn budgets(&self) -> [&Budget; 2] {
         [&self.budget, &self.class.budget]

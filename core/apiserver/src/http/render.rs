@@ -9,10 +9,12 @@ mod list;
 mod messages;
 mod object;
 mod shared;
+pub(super) mod weight;
 
 use super::flow::Account;
 use crate::{
     extend::Outcome,
+    offload::{self, MAX_INLINE_BYTES},
     registry::{Call, Reply},
     response::{ApiResponse, Body, Format, Media, Shape, choices},
     storage::Object,
@@ -53,12 +55,28 @@ struct Encoder {
     meta_version: &'static str,
 }
 
+impl Account {
+    /// Waits for room to send a response, and for a thread if its weight needs one.
+    async fn wait_to_encode(&self, weight: usize) {
+        loop {
+            self.room_to_send().await;
+            offload::stage_of(weight).await;
+            // The responses that were ahead in the queue may have taken the room.
+            if self.has_room_to_send() {
+                return;
+            }
+        }
+    }
+}
+
 impl Renderer {
+    /// Encodes a reply whose weight is that of [`weight::of_reply`].
     pub(crate) async fn render(
         &self,
         call: &Arc<Call>,
         format: Format,
         reply: Reply,
+        weight: usize,
         link: Link,
     ) -> Result<ApiResponse> {
         let meta_version = match representation(call, format) {
@@ -70,8 +88,14 @@ impl Renderer {
             format,
             meta_version,
         };
+        if weight > MAX_INLINE_BYTES && matches!(reply, Reply::Outcome(_)) {
+            offload::long_stage().await;
+        }
         let (code, bytes) = match reply {
             Reply::Stored(code, mut object) => {
+                if weight > MAX_INLINE_BYTES {
+                    Box::pin(link.account.wait_to_encode(weight)).await;
+                }
                 if encoder.needs_conversion(&object) {
                     Box::pin(call.convert_all(slice::from_mut(&mut object))).await?;
                 }
@@ -84,8 +108,13 @@ impl Renderer {
             Reply::Outcome(Outcome::Response(response)) => return Ok(response),
             Reply::Outcome(Outcome::List(trees)) => return encoder.computed_list(trees),
             Reply::List(list) => {
-                link.account.room_to_send().await;
-                return Box::pin(encoder.stored_list(list, &self.messages)).await;
+                Box::pin(link.account.wait_to_encode(weight)).await;
+                let mut response = Box::pin(encoder.stored_list(list, &self.messages)).await?;
+                if response.body.whole().is_none() && !weight::is_copied(call, format) {
+                    let threads = link.account.threads(&call.cx.env).clone();
+                    response.body = list::in_jobs(threads, response.body, weight);
+                }
+                return Ok(response);
             }
             Reply::Watch(watch) => {
                 return events::respond(encoder, self.shared.clone(), watch, link);

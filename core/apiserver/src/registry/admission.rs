@@ -1,6 +1,9 @@
 //! Runs the chain of admission plugins.
 
-use crate::extend::{Context, Reinvocation, Review};
+use crate::{
+    extend::{Context, Reinvocation, Review},
+    offload,
+};
 use luthier_object::{status::Result, tree::Tree};
 
 /// Runs mutating admission, and repeats it once if a plugin asks for that.
@@ -13,9 +16,11 @@ pub(crate) async fn mutate(
     loop {
         for plugin in &cx.admission {
             if plugin.applies(cx, review) {
-                plugin
+                offload::stage().await;
+                let verdict = plugin
                     .mutate(cx, review, new.as_deref_mut(), &mut pass)
-                    .await?;
+                    .await;
+                offload::check_cel_budget().and(verdict)?;
             }
         }
         if pass.is_repeat || !pass.is_requested {
@@ -29,7 +34,9 @@ pub(crate) async fn mutate(
 pub(crate) async fn admit(cx: &Context, review: &Review<'_>, new: Option<&Tree>) -> Result<()> {
     for plugin in &cx.admission {
         if plugin.applies(cx, review) {
-            plugin.validate(cx, review, new).await?;
+            offload::stage().await;
+            let verdict = plugin.validate(cx, review, new).await;
+            offload::check_cel_budget().and(verdict)?;
         }
     }
     Ok(())

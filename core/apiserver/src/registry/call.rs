@@ -3,6 +3,7 @@
 use super::Reply;
 use crate::{
     extend::{Backend, Context, Input, Resource, Review, Strategy, Subresource},
+    offload,
     request::{Identity, Info, Operation, Query, Request, Write},
     storage::{Object, key_of},
 };
@@ -210,6 +211,7 @@ impl Call {
 
     /// Returns a stored object in the requested version.
     pub(crate) async fn tree(&self, object: &Object) -> Result<Tree> {
+        offload::stage_of(object.stored().len()).await;
         let mut tree = self.parse(object);
         if !self.is_current(object) {
             self.resource

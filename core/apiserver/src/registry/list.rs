@@ -3,8 +3,9 @@
 mod options;
 mod token;
 
-use super::{Call, List, Reply};
+use super::{Call, List, Reply, reply::total_bytes};
 use crate::{
+    offload,
     request::Selector,
     storage::{Collection, Object, Scope, cache::stored_field, key_of},
 };
@@ -15,6 +16,9 @@ use token::ContinueToken;
 
 /// The maximum number of candidates that a page reads at once.
 const MAX_KEYS_PER_READ: usize = 10_000;
+
+/// The factor by which matching an object against a selector is faster than parsing it.
+const SELECTION_SPEEDUP: usize = 256;
 
 /// A continue token of an earlier revision expires after this time, kube-apiserver's compaction
 /// interval, also where the store keeps its history for longer.
@@ -213,6 +217,9 @@ impl Call {
                 .filter(|_| batch == Some(candidates.len()));
             let next = last.map(|last| format!("{}\0", last.key()));
             self.make_selectable(selector, &mut candidates).await?;
+            if !selector.is_empty() {
+                offload::stage_of(total_bytes(&candidates) / SELECTION_SPEEDUP).await;
+            }
             for object in candidates {
                 if options.limit > 0 && objects.len() == options.limit {
                     let has_more = !matches!(scope, Scope::Object(_));

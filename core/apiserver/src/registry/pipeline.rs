@@ -6,7 +6,7 @@
 //! 3. [`Call::commit`]: one transaction of the store.
 //!
 //! The verbs differ only in how they obtain the desired object, and in what they repeat when the
-//! transaction fails.
+//! transaction fails. Each stage that follows a wait begins with a call of [`offload`].
 
 use super::{
     Call, Reply, admission,
@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     extend::{Outcome, Review, Subresource},
+    offload,
     request::Operation,
     storage::{Claims, Commit, Committed, Encoded, Object, fill_required_times, key_of},
 };
@@ -96,6 +97,7 @@ impl Call {
             deduplicate_owners(&self.request, new);
         }
         admission::mutate(&self.cx, &review, Some(new)).await?;
+        offload::stage().await;
         deduplicate_owners(&self.request, new);
         self.match_namespace(new)?;
         self.mask(new, old);
@@ -108,8 +110,10 @@ impl Call {
         let (stored, old) = old.unzip();
         let name = name_of(old.unwrap_or(new));
         let review = self.review_of(&name, old);
+        offload::stage().await;
         let mut claims = self.prepare(&review, new)?;
-        self.validate(&review, new)?;
+        let verdict = offload::attempt(|| self.validate(&review, new)).await;
+        offload::check_cel_budget().and(verdict)?;
         fill_required_times(&self.resource.collection, new);
 
         // Encoding comes before validating admission, which charges quotas.

@@ -1,8 +1,9 @@
 //! The verb `get`, and the conversion of objects that are read.
 
-use super::{Call, Reply};
+use super::{Call, Reply, reply::total_bytes};
 use crate::{
     extend::Resource,
+    offload,
     storage::{Encoded, Object},
 };
 use luthier_object::status::{Result, Status, go_quote};
@@ -54,11 +55,15 @@ impl Call {
             MAX_CONVERTED_OBJECTS
         }) {
             let stored = Vec::from_iter(batch.iter().map(|object| Arc::clone(object)));
+            let bytes = total_bytes(&stored);
+            offload::stage_of(bytes).await;
             let _room = if is_one_call {
-                self.room_to_convert(&stored).await
+                self.room_to_convert(bytes).await
             } else {
                 None
             };
+            offload::shared_stage_of(bytes).await;
+
             let trees = self.trees(&stored).await?;
             for (object, tree) in batch.iter_mut().zip(trees) {
                 let encoded = Encoded::new("", object.key(), &tree);
@@ -68,17 +73,13 @@ impl Call {
                 converted.is_converted = true;
                 **object = Arc::new(converted);
             }
-            if batch.len() == MAX_CONVERTED_OBJECTS {
-                tokio::task::yield_now().await;
-            }
         }
         Ok(())
     }
 
-    /// Waits until `objects` fit beside the other conversions of this version. A list larger than
+    /// Waits until `bytes` fit beside the other conversions of this version. A list larger than
     /// the limit takes all of it.
-    async fn room_to_convert(&self, objects: &[Arc<Object>]) -> Option<SemaphorePermit<'_>> {
-        let bytes: usize = objects.iter().map(|object| object.stored().len()).sum();
+    async fn room_to_convert(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         let bytes = bytes.min(Resource::MAX_CONVERTING_BYTES) as u32;
         // The semaphore is never closed.
         self.resource.conversion_room.acquire_many(bytes).await.ok()

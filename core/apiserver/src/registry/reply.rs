@@ -16,6 +16,21 @@ pub(crate) enum Reply {
     Watch(Box<Watch>),
 }
 
+impl Reply {
+    /// Returns the size of the stored objects in the reply.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        match self {
+            Self::Stored(_, object) => object.stored().len(),
+            Self::List(list) => total_bytes(&list.objects),
+            Self::Outcome(_) | Self::Watch(_) => 0,
+        }
+    }
+}
+
+pub(super) fn total_bytes(objects: &[Arc<Object>]) -> usize {
+    objects.iter().map(|object| object.stored().len()).sum()
+}
+
 /// A list, or one page of it.
 #[derive(Debug)]
 pub(crate) struct List {

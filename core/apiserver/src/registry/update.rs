@@ -7,6 +7,7 @@ use super::{
     pipeline::{Plan, Written},
 };
 use crate::{
+    offload,
     request::{check_patch_options, check_write_options},
     storage::{Claims, Committed, Object},
 };
@@ -217,7 +218,7 @@ impl Call {
                 return Err(self.not_found(self.name()));
             }
         };
-        let mut new = change.apply(self, old.as_ref())?;
+        let mut new = offload::attempt(|| change.apply(self, old.as_ref())).await?;
         self.mutate(&mut new, old.as_ref()).await?;
         if let Some(stored) = stored {
             self.match_revision(&mut new, stored.revision())?;

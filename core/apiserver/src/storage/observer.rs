@@ -33,7 +33,30 @@ struct Made<T> {
     collections: Vec<u64>,
 }
 
+impl<T> Made<T> {
+    fn value_for(&mut self, view: &View, resources: &[&str]) -> Option<Arc<T>> {
+        if self.view < view.generation()
+            && generations(view, resources).ne(self.collections.iter().copied())
+        {
+            return None;
+        }
+        self.view = self.view.max(view.generation());
+        Some(self.value.clone())
+    }
+}
+
+fn generations(view: &View, resources: &[&str]) -> impl Iterator<Item = u64> {
+    resources
+        .iter()
+        .map(move |resource| view.collection(resource).generation())
+}
+
 impl<T> Derived<T> {
+    /// Returns the value for `view` or a later one, if it is already made.
+    pub(crate) fn current(&self, view: &View, resources: &[&str]) -> Option<Arc<T>> {
+        lock(&self.0).as_mut()?.value_for(view, resources)
+    }
+
     /// Returns the value for `view` or a later one. `make` receives the previous value. `resources`
     /// must be the same in every call.
     pub(crate) fn get(
@@ -42,24 +65,18 @@ impl<T> Derived<T> {
         resources: &[&str],
         make: impl FnOnce(Option<&T>) -> T,
     ) -> Arc<T> {
-        let generations = || {
-            resources
-                .iter()
-                .map(|resource| view.collection(resource).generation())
-        };
         let mut made = lock(&self.0);
-        if let Some(made) = &mut *made
-            && (made.view >= view.generation()
-                || generations().eq(made.collections.iter().copied()))
+        if let Some(value) = made
+            .as_mut()
+            .and_then(|made| made.value_for(view, resources))
         {
-            made.view = made.view.max(view.generation());
-            return made.value.clone();
+            return value;
         }
         let value = Arc::new(make(made.as_ref().map(|made| &*made.value)));
         *made = Some(Made {
             value: value.clone(),
             view: view.generation(),
-            collections: generations().collect(),
+            collections: generations(view, resources).collect(),
         });
         value
     }

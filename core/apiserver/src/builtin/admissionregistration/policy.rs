@@ -40,6 +40,10 @@ pub(super) const VALIDATING_COLUMNS: &[Column] = &[
 ];
 
 pub(super) fn validate_mutating(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
+    // A stored policy may exceed the CEL budget of a request, and must still lose its finalizers.
+    if old.is_some_and(|old| spec.same(old)) {
+        return;
+    }
     let (compiler, mutations) = (shared(spec, old, errors), spec.get("mutations"));
     matching::mutable_operations(&spec.get("matchConstraints"), errors);
     if mutations.is_empty() {
@@ -65,6 +69,9 @@ pub(super) fn validate_mutating(spec: &Field<'_>, old: Option<&Field<'_>>, error
 }
 
 pub(super) fn validate_validating(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
+    if old.is_some_and(|old| spec.same(old)) {
+        return;
+    }
     let compiler = shared(spec, old, errors);
     let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
     if validations.is_empty() && annotations.is_empty() {

@@ -64,7 +64,10 @@ fn validate_template(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Err
             _ => {}
         }
     }
-    validate(&spec.get("spec"), None, errors);
+    // Stored selectors may exceed the CEL budget of a request, so they are not compiled again.
+    if !old.is_some_and(|old| spec.same(old)) {
+        validate(&spec.get("spec"), None, errors);
+    }
     if let Some(old) = old {
         errors.unchanged(spec, old);
     }

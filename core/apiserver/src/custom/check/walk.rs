@@ -1,7 +1,10 @@
 //! The pass for OpenAPI's keywords, with Kubernetes' error messages.
 
 use super::{Check, Count, Limits, Path, Place, number::Number};
-use crate::custom::json::{canonical, shown};
+use crate::{
+    custom::json::{canonical, shown},
+    offload,
+};
 use luthier_object::{
     limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged},
     status::{BadValue, FieldError, FieldErrorKind, go_quote},
@@ -255,7 +258,9 @@ impl Walk<'_> {
                 text.into(),
                 &format!("should be at least {min} chars long"),
             );
-        } else if let Some(pattern) = &limits.pattern {
+        } else if let Some(pattern) = &limits.pattern
+            && !offload::is_deferred(pattern.match_cost(text))
+        {
             let source = pattern.source();
             match pattern.is_match(text) {
                 Ok(true) => {}

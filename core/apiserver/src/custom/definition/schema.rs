@@ -8,6 +8,7 @@ use crate::{
         schemas::schemas_below,
         structure::{EMBEDDED, INT_OR_STRING, LIST_KEYS, LIST_TYPE, MAP_TYPE},
     },
+    offload,
     validation::{Errors, Field},
 };
 use luthier_cel::pattern::Patterns;
@@ -37,6 +38,10 @@ pub(super) fn validate(root: &Field<'_>, patterns: &mut Patterns, errors: &mut E
     let Some(schema) = json(root) else {
         return;
     };
+    // A short schema can have patterns that take long to compile.
+    if offload::is_deferred(u64::MAX) {
+        return errors.forbidden(root, "the schema is not compiled yet");
+    }
     if root.get("nullable").flag() {
         errors.forbidden(&root.get("nullable"), "nullable cannot be true at the root");
     }

@@ -87,12 +87,7 @@ impl Publisher {
         (!parts.is_empty()).then(|| dialect.join(&parts))
     }
 
-    pub(super) fn custom_part(
-        &self,
-        table: &Table,
-        kind: &Arc<Kind>,
-        dialect: Dialect,
-    ) -> Arc<Part> {
+    fn custom_part(&self, table: &Table, kind: &Arc<Kind>, dialect: Dialect) -> Arc<Part> {
         let key = format!("{}/{}", path_of(&kind.group, &kind.version), kind.plural);
         self.cached(dialect, key, &[kind], &|| {
             let mut schemas = Schemas::new(table, dialect, Descriptions::new([]));

@@ -5,6 +5,7 @@ use http::{HeaderValue, header};
 use super::{Dialect, Publisher, Remote, hash, index, kinds_at, publisher::root_operation, url_of};
 use crate::{
     extend::Context,
+    offload,
     request::Request,
     response::{ApiResponse, Body, choices, header_items},
 };
@@ -30,6 +31,8 @@ impl Publisher {
         request: &Request,
         remote: &Remote,
     ) -> ApiResponse {
+        // The first request hashes and renders every definition.
+        offload::long_stage().await;
         let table = cx.kinds();
         let (path, protobuf, dialects) = match request
             .info
@@ -45,21 +48,18 @@ impl Publisher {
             _ => return ApiResponse::text(404, "404 page not found\n"),
         };
         match negotiate(request, protobuf) {
-            Some(media) => {
-                self.serve(
-                    &table,
-                    request,
-                    path,
-                    (media, dialects[usize::from(media != JSON)]),
-                    remote,
-                )
-                .await
-            }
+            Some(media) => self.serve(
+                &table,
+                request,
+                path,
+                (media, dialects[usize::from(media != JSON)]),
+                remote,
+            ),
             None => empty(406),
         }
     }
 
-    async fn serve(
+    fn serve(
         &self,
         table: &Table,
         request: &Request,
@@ -84,13 +84,6 @@ impl Publisher {
         let tag = format!("\"{hash}{}\"", if media == JSON { "" } else { "01" });
         let mut response = empty(304);
         if !header_items(&request.headers, header::IF_NONE_MATCH).any(|known| known == tag) {
-            // The first request renders every definition, and must not keep its thread so long.
-            for kind in kinds {
-                if kind.custom {
-                    self.custom_part(table, kind, dialect);
-                    tokio::task::yield_now().await;
-                }
-            }
             let document = self.document(table, path, dialect, remote);
             response = document.map_or_else(
                 || empty(404),

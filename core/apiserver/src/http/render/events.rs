@@ -4,9 +4,11 @@ use super::{
     Encoder, Link,
     object::{INITIAL_EVENTS_END, Item},
     shared::Encodings,
+    weight,
 };
 use crate::{
     http::flow::Charge,
+    offload,
     registry::{Event, Watch},
     response::{
         ApiResponse, Body, Media, Shape,
@@ -48,6 +50,11 @@ pub(super) fn respond(
     let handshake = websocket::is_requested(headers)
         .then(|| Handshake::new(headers, link.upgrade, websocket::protocols(headers).next()))
         .transpose()?;
+    // Most watches only copy stored text, and do without jobs.
+    let is_copied = encoder.format.is_plain()
+        && !call.kind.custom
+        && call.resource.is_storage_version()
+        && !call.is_redacted();
     let events = Events {
         encoder,
         shared,
@@ -60,6 +67,11 @@ pub(super) fn respond(
     let chunks = stream::unfold(events, |mut events| async {
         Some((events.next().await?, events))
     });
+    let chunks = if is_copied {
+        chunks.boxed()
+    } else {
+        link.account.threads(&call.cx.env).clone().stream(chunks)
+    };
     if let Some(handshake) = handshake {
         let messages = link
             .account
@@ -98,6 +110,10 @@ impl Events {
     async fn write(&mut self, event: Event, out: &mut Vec<u8>) -> Result<()> {
         match event {
             Event::Initial(objects) => {
+                let weight = weight::of_list(&self.encoder.call, self.encoder.format, &objects);
+                if weight > 0 {
+                    offload::stage_of(weight).await;
+                }
                 for item in self.encoder.items(objects).await? {
                     self.write_item("ADDED", &item, out)?;
                 }
@@ -105,6 +121,10 @@ impl Events {
             Event::Changes(changes) => {
                 for (kind, object, revision) in changes {
                     let format = self.encoder.format;
+                    let weight = weight::of_object(&self.encoder.call, format, &object);
+                    if weight > 0 {
+                        offload::stage_of(weight).await;
+                    }
                     if format.is_plain() && !self.encoder.needs_conversion(&object) {
                         self.write_item(kind, &Item::Stored(object, revision), out)?;
                     } else if format.shape == Shape::Table {

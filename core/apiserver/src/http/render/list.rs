@@ -6,12 +6,15 @@ use super::{
     object::{Item, open},
 };
 use crate::{
+    offload::{self, Share},
     registry::List,
     response::{ApiResponse, Body, Media, Shape},
     storage::Object,
     tables::Row,
 };
 use bytes::Bytes;
+use futures::stream;
+use http_body_util::BodyExt;
 use luthier_object::{
     status::{Result, Status},
     tree::Tree,
@@ -42,6 +45,20 @@ struct Chunks {
     protobuf: Option<Arc<Messages>>,
 }
 
+/// Returns a body that encodes each chunk of `body` in a job.
+pub(super) fn in_jobs(threads: Arc<Share>, body: Body, weight: usize) -> Body {
+    let chunks = stream::unfold((body, weight), |(mut body, mut weight)| async move {
+        offload::stage_of(weight).await;
+        // Pacing ends when a body first waits. From then on only the turns let other requests run.
+        if offload::is_on_thread() {
+            weight = usize::MAX;
+        }
+        let Ok(frame) = body.frame().await?;
+        Some((frame.into_data().unwrap_or_default(), (body, weight)))
+    });
+    Body::stream(threads.stream(chunks))
+}
+
 impl Encoder {
     pub(super) async fn stored_list(
         self,
@@ -49,6 +66,7 @@ impl Encoder {
         messages: &Arc<Messages>,
     ) -> Result<ApiResponse> {
         let items = self.items(mem::take(&mut list.objects)).await?;
+        offload::stage().await;
         let (is_custom, is_whole) = (self.call.kind.custom, self.format.shape == Shape::Whole);
         if self.format.media == Media::Protobuf && is_whole && !is_custom {
             return Ok(self.protobuf_chunks(&list, items, messages).await.respond());
@@ -66,14 +84,7 @@ impl Encoder {
             metadata += &format!(r#","remainingItemCount":{count}"#);
         }
         metadata.push('}');
-        let is_streamed = self.format.media == Media::Json && !self.format.pretty;
-        if is_streamed || items.iter().map(Item::size_hint).sum::<usize>() <= CHUNK_BYTES {
-            return self.list(metadata, items);
-        }
-        // The other formats are encoded in one piece, which would hold up this thread's requests.
-        let env = self.call.cx.env.clone();
-        let encoded = env.blocking(move || self.list(metadata, items)).await;
-        encoded.map_err(Status::internal)?
+        self.list(metadata, items)
     }
 
     pub(super) fn computed_list(self, trees: Vec<Tree>) -> Result<ApiResponse> {
@@ -176,6 +187,7 @@ impl Encoder {
             }
             if has_worked {
                 tokio::task::yield_now().await;
+                offload::stage().await;
             }
         }
         let (kind, mut names, mut head) = (&self.call.kind, Vec::new(), b"k8s\0".to_vec());

@@ -16,8 +16,10 @@ pub(crate) use type_checking::check_types;
 use crate::{
     dial::Dialer,
     extend::{Admission, Context, Operation, Review},
-    storage::{Derived, Object},
+    offload,
+    storage::{Derived, Object, View},
 };
+use luthier_cel::allowance;
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
@@ -58,7 +60,10 @@ type Entries<T> = BTreeMap<Arc<str>, (u64, Arc<T>)>;
 struct Compiled<T> {
     collection: String,
     compile: fn(&Context, &Object) -> T,
+    /// Locked during a compilation, so it is used only off the runtime.
     entries: Derived<Entries<T>>,
+    /// A copy of `entries` that is never locked for long.
+    published: Derived<Entries<T>>,
 }
 
 impl<T> Compiled<T> {
@@ -67,6 +72,7 @@ impl<T> Compiled<T> {
             collection: format!("{GROUP}/{plural}"),
             compile,
             entries: Derived::default(),
+            published: Derived::default(),
         }
     }
 
@@ -74,9 +80,21 @@ impl<T> Compiled<T> {
         cx.view().collection(&self.collection).is_empty()
     }
 
-    fn get(&self, cx: &Context) -> Arc<Entries<T>> {
+    async fn get(&self, cx: &Context) -> Arc<Entries<T>> {
+        let resources = [self.collection.as_str()];
+        if let Some(entries) = self.published.current(&cx.view(), &resources) {
+            return entries;
+        }
+
+        offload::long_stage().await;
         let view = cx.view();
-        self.entries.get(&view, &[&self.collection], |before| {
+        let entries = allowance::exempt(|| self.compile_changes(cx, &view));
+        self.published
+            .get(&view, &resources, |_| Entries::clone(&entries))
+    }
+
+    fn compile_changes(&self, cx: &Context, view: &View) -> Arc<Entries<T>> {
+        self.entries.get(view, &[&self.collection], |before| {
             let mut all = Entries::new();
             for object in view.collection(&self.collection).iter() {
                 let known = before

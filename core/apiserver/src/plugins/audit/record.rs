@@ -104,6 +104,10 @@ impl Record {
         }
     }
 
+    pub(crate) fn has_response_object(&self) -> bool {
+        self.event().extent.level >= Level::RequestResponse
+    }
+
     /// Records the result of a call. Stored objects are logged in the version in which they are stored.
     pub(crate) fn reply(&self, call: &Call, reply: &Reply) {
         if let Reply::Outcome(Outcome::Success(status)) = reply {

@@ -4,6 +4,7 @@ use super::subject::{Subject, namespace_of};
 use crate::{
     builtin::admissionregistration::{self, Role},
     extend::{Attributes, Context},
+    offload,
     plugins::admission::{items, namespace},
     request::{Identity, Info, Selector},
     validation::name,
@@ -20,8 +21,6 @@ use serde_json::Value;
 use std::{collections::BTreeSet, sync::Arc};
 
 const CONDITIONS_COST_BUDGET: u64 = 2_500_000;
-/// The cost of an expression after which other requests get their turn.
-const YIELD_COST: u64 = 10_000;
 const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
@@ -340,14 +339,15 @@ impl<'a> Inputs<'a> {
     ) -> Result<Result<Cel<'v>, Error>, &'static str> {
         loop {
             let mut budget = left.clone();
-            let result = expression.run(values, &mut budget);
+            let result = offload::attempt(|| {
+                budget.clone_from(left);
+                expression.run(values, &mut budget)
+            })
+            .await;
             if let Some(query) = self.decisions.take_pending() {
                 let decision = self.authorize(&query).await;
                 self.decisions.insert(query, decision);
                 continue;
-            }
-            if left.remaining() - budget.remaining() > YIELD_COST {
-                tokio::task::yield_now().await;
             }
             *left = budget;
             return match result {

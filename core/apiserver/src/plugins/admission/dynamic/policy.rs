@@ -10,6 +10,7 @@ use super::{
 use crate::{
     builtin::admissionregistration::Role,
     extend::{Context, Review},
+    offload,
     plugins::{
         access::{lookup, strings},
         admission::{items, served},
@@ -120,7 +121,8 @@ impl Policies {
         review: &Review<'_>,
         new: Option<&Tree>,
     ) -> (Vec<Invocation>, Vec<Denial>) {
-        let (policies, bindings) = (self.policies.get(cx), self.bindings.get(cx));
+        let policies = self.policies.get(cx).await;
+        let bindings = self.bindings.get(cx).await;
         let (mut invocations, mut denials) = (Vec::new(), Vec::new());
         for (_, binding) in bindings.values() {
             let Some((_, policy)) = policies.get(&*binding.policy) else {
@@ -332,6 +334,8 @@ impl ParameterRef {
             (name, _) => Vec::from_iter(lookup(cx, &resource.collection, namespace, name).await?),
         };
         found.retain(|object| self.selector.matches_labels(|key| object.label(key)));
+        let bytes = found.iter().map(|object| object.stored().len()).sum();
+        offload::stage_of(bytes).await;
         let mut trees = Vec::from_iter(found.iter().map(|object| object.tree()));
         if kind.custom || !resource.is_storage_version() {
             resource.convert_stored(cx, &mut trees).await?;

@@ -18,7 +18,7 @@ use luthier_env::Impact;
 use luthier_object::{
     kinds::Kind,
     schema::{Schema, Shape, TypeId},
-    status::Result,
+    status::{Result, Status},
     tree::{NodeId, Tree, Value},
 };
 use std::{sync::Arc, time::Duration};
@@ -90,16 +90,29 @@ async fn check_all(cx: &Arc<Context>) -> Result<()> {
             "",
             stored.name(),
         )?;
+
+        // Each expression is compiled once for each kind.
+        let checked = generation(&policy);
+        let context = cx.clone();
+        let found = cx.env.blocking(move || warnings(&context, &policy)).await;
+        let found = found.map_err(Status::internal)?;
+
         let report = |policy: &mut Tree| {
+            // A policy that has changed meanwhile is checked in the next round.
+            if generation(policy) != checked
+                || policy.text(policy.root(), &["metadata", "uid"]) != stored.uid()
+            {
+                return Ok(());
+            }
             let status = policy.object_at(policy.root(), "status");
             policy.set(status, "observedGeneration", generation(policy));
             let checking = policy.object_at(status, "typeChecking");
             policy.clear(checking);
-            for (field, warning) in warnings(cx, policy) {
+            for (field, warning) in &found {
                 let list = policy.array_at(checking, "expressionWarnings");
                 let item = policy.push(list, Value::Object);
-                policy.set(item, "fieldRef", &*field);
-                policy.set(item, "warning", &*warning);
+                policy.set(item, "fieldRef", field.as_str());
+                policy.set(item, "warning", warning.as_str());
             }
             Ok(())
         };

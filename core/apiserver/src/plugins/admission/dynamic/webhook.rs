@@ -12,6 +12,7 @@ use super::{
 use crate::{
     dial::Dialer,
     extend::{Admission, Context, Reinvocation, Review},
+    offload,
     plugins::admission::items,
     storage::Object,
 };
@@ -72,10 +73,8 @@ impl Admission for Webhooks {
         if !self.mutates {
             return Ok(());
         }
-        let (all, mut repeats) = (
-            self.configurations.get(cx),
-            Repeats::resume(Owner::Webhooks, pass, new.as_deref()),
-        );
+        let all = self.configurations.get(cx).await;
+        let mut repeats = Repeats::resume(Owner::Webhooks, pass, new.as_deref());
         let hooks = Vec::from_iter(all.values().flat_map(|(_, hooks)| hooks.iter()));
         for (index, hook) in hooks.into_iter().enumerate() {
             let key = format!("{}/{}", hook.configuration, hook.name);
@@ -117,7 +116,7 @@ impl Admission for Webhooks {
         if self.mutates {
             return Ok(());
         }
-        let all = self.configurations.get(cx);
+        let all = self.configurations.get(cx).await;
         let (hooks, mut calls) = (
             Vec::from_iter(all.values().flat_map(|(_, hooks)| hooks.iter())),
             Vec::new(),
@@ -206,6 +205,7 @@ impl Webhooks {
         else {
             return Ok(None);
         };
+        offload::stage().await;
         let fail = |why: &str| {
             Status::internal(format!(
                 "the patch of admission webhook {} {why}",
@@ -264,6 +264,7 @@ impl Webhook {
         let Some(resource) = self.criteria.select(cx, review, new).await? else {
             return Ok(None);
         };
+        offload::stage().await;
         let subject = Subject::new(cx, review, resource, new).await?;
         match self.conditions.hold(&Inputs::new(cx, &subject, None)).await {
             Ok(true) => Ok(Some(subject)),
