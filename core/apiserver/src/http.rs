@@ -12,6 +12,7 @@ mod metrics;
 mod mount;
 pub(crate) mod openapi;
 mod paths;
+mod position;
 mod receive;
 pub(crate) mod render;
 mod route;

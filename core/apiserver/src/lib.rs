@@ -168,4 +168,4 @@ pub use plugins::{
 };
 #[doc(inline)]
 pub use request::{Identity, Operation};
-pub use storage::encryption;
+pub use storage::{encryption, timelines};

@@ -10,6 +10,7 @@ mod keys;
 mod metrics;
 mod observer;
 mod space;
+pub mod timelines;
 
 pub use cache::{Cache, Change, Collection, Lagged, Object, Scope, View, Watcher, encode};
 pub(crate) use cache::{Encoded, fill_required_times};
@@ -46,6 +47,7 @@ pub(crate) struct Storage {
     pub(crate) cache: Arc<Cache>,
     pub(crate) metrics: metrics::Metrics,
     pub(crate) encryptor: Option<Encryptor>,
+    pub(crate) timelines: Derived<timelines::Record>,
     observers: Vec<Arc<dyn Observer>>,
     in_flight: commit::InFlight,
     /// For each time to live, the lease of new objects and the time until which it is used.
@@ -70,6 +72,7 @@ impl Storage {
             cache_lag: cache_lag.with_grace(Duration::ZERO),
             cache: Arc::default(),
             metrics: Default::default(),
+            timelines: Derived::default(),
             in_flight: Default::default(),
             leases: Mutex::default(),
             env,

@@ -3,7 +3,11 @@
 pub(crate) mod expiry;
 pub(crate) mod server_list;
 
-use crate::{Error, ErrorKind, error::Wording, remote::Failover};
+use crate::{
+    Error, ErrorKind,
+    error::Wording,
+    remote::{ClusterGuard, Failover},
+};
 use k8s_openapi::{
     ByteString,
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
@@ -137,7 +141,9 @@ impl Join {
             tracing::warn!("{why}");
         }
         let config = config(&kubeconfig("node", &servers[0], &authority_pem, &node))?;
-        let connection = Failover::new(env, config, &servers, Some(self.folder.join(SERVERS_FILE)));
+        let guard = ClusterGuard::saved_in(env, &self.folder);
+        let learned = Some(self.folder.join(SERVERS_FILE));
+        let connection = Failover::guarded(env, config, &servers, learned, guard);
         let connection = connection.map_err(|e| Error::new(ErrorKind::Join, e))?;
         Ok(Joined {
             client: connection.client(),

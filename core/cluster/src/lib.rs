@@ -141,7 +141,7 @@ pub use error::{Error, ErrorKind};
 #[cfg(feature = "client")]
 pub use join::{Join, Joined};
 #[cfg(feature = "client")]
-pub use remote::{Failover, connect};
+pub use remote::{ClusterGuard, Failover, connect};
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use server::private_file::write_private;

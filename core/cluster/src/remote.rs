@@ -3,6 +3,7 @@
 mod failover;
 #[cfg(test)]
 mod failover_tests;
+pub(crate) mod guard;
 mod servers;
 mod tls;
 #[cfg(test)]
@@ -10,6 +11,7 @@ mod tls_tests;
 mod transport;
 
 pub use failover::Failover;
+pub use guard::ClusterGuard;
 
 use http::{Request, Response, StatusCode, Uri, header::RETRY_AFTER};
 use kube::{Client, Config, client::Body};
@@ -38,13 +40,15 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 ///   retried only after 429, because after 503 or 504 it may have been applied.
 /// - Transport errors name the server and the cause. Persistent transport errors and 401 responses
 ///   fail the health check `api-connection`.
+/// - It stays with the cluster of its first response: see [`ClusterGuard`].
 ///
 /// # Errors
 /// Fails if the URL has no scheme or host, or the certificates or credentials are unusable.
 pub fn connect(env: &Env, config: Config) -> Result<Client, kube::Error> {
     let server = server_name(&config.cluster_url);
     server_url(&server)?;
-    let remote = Remote::new(env, Some(server), transport::client(&config)?);
+    let transport = ClusterGuard::new().client(transport::client(&config)?);
+    let remote = Remote::new(env, Some(server), transport);
     Ok(remote.into_client(config.default_namespace))
 }
 

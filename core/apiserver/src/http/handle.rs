@@ -7,6 +7,7 @@ use super::{
     execute::{Exchange, catch_panic},
     flow::Account,
     metrics::InFlight,
+    position::Seen,
     receive, render, warnings,
 };
 use crate::{
@@ -125,6 +126,10 @@ impl Peer {
             .run(&cx.env, pin!(self.authenticate(head, &info, progress)))
             .await;
         let identity = identity.ok_or_else(|| deadline.exceeded())??;
+        let seen = Seen::take(&mut head.headers, &identity);
+        if let Some(seen) = &seen {
+            seen.admit(&cx.storage).await?;
+        }
         websocket::remove_token(&mut head.headers);
         let request = Request::new(identity, info, query, std::mem::take(&mut head.headers));
         if let Some(record) = &progress.record {
@@ -135,7 +140,7 @@ impl Peer {
             flow.account(&request.identity),
         );
         (progress.ticket, progress.account) = (Some(ticket.clone()), Some(account.clone()));
-        Exchange {
+        let result = Exchange {
             peer: self,
             cx,
             head,
@@ -147,7 +152,11 @@ impl Peer {
             seats: None,
         }
         .run(request)
-        .await
+        .await;
+        match seen {
+            Some(seen) => seen.stamp(&cx.storage, result),
+            None => result,
+        }
     }
 
     /// Authenticates by a proxy's headers, or else by a token. A client that has shown a certificate

@@ -1,6 +1,8 @@
 //! A client that moves to another API server when its own fails.
 
-use super::{Remote, cause, server_name, servers::Servers, transport};
+use super::{
+    ClusterGuard, Remote, cause, guard::Refusal, server_name, servers::Servers, transport,
+};
 use futures::{StreamExt, future::select_ok, stream};
 use http::{Request, Response, StatusCode, Uri, header::UPGRADE};
 use http_body_util::{BodyStream, StreamBody};
@@ -39,6 +41,7 @@ const ABANDONED: &str = "the server stopped responding, and another connection i
 /// - On a move, the watches and requests in flight on the old server end at once.
 /// - A read is sent again to the new server. A write or an upgrade is sent again only if no
 ///   connection was made; otherwise it fails, with an error that says it may have been applied.
+/// - It never moves to a server of another cluster, or to one that went back in time.
 /// - Servers are learned only if the configuration uses HTTPS and names its CA. Up to 16 are kept.
 ///
 /// # Caveats
@@ -48,6 +51,7 @@ pub struct Failover(Arc<Shared>);
 
 struct Shared {
     env: Env,
+    guard: ClusterGuard,
     state: Mutex<State>,
     monitor: Once,
     /// Starts the next probe early.
@@ -88,19 +92,31 @@ impl Failover {
         servers: &[String],
         file: Option<PathBuf>,
     ) -> Result<Self, kube::Error> {
+        Self::guarded(env, config, servers, file, ClusterGuard::new())
+    }
+
+    /// Creates a connection that uses only the servers which `guard` accepts.
+    pub(crate) fn guarded(
+        env: &Env,
+        config: Config,
+        servers: &[String],
+        file: Option<PathBuf>,
+        guard: ClusterGuard,
+    ) -> Result<Self, kube::Error> {
         let parse = |text: &String| super::server_url(text.trim());
         let mut given = servers.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         if given.is_empty() {
             given.push(parse(&server_name(&config.cluster_url))?);
         }
         let state = State {
-            session: Session::new(&config, given[0].clone())?,
+            session: Session::new(&guard, &config, given[0].clone())?,
             servers: Servers::load(given, file.filter(|_| may_learn(&config))),
             config,
             next_round: Cancel::new(),
         };
         Ok(Self(Arc::new(Shared {
             env: env.clone(),
+            guard,
             state: Mutex::new(state),
             monitor: Once::new(),
             suspicion: Arc::default(),
@@ -141,7 +157,8 @@ impl Failover {
     /// Fails if they are unusable. The previous ones then stay in use.
     pub fn set_credentials(&self, config: Config) -> Result<(), kube::Error> {
         let mut state = self.0.lock();
-        state.session.transport = Session::new(&config, state.session.url.clone())?.transport;
+        state.session.transport =
+            Session::new(&self.0.guard, &config, state.session.url.clone())?.transport;
         state.config = config;
         Ok(())
     }
@@ -152,7 +169,7 @@ impl Failover {
     pub(crate) fn reconnect(&self) {
         let mut state = self.0.lock();
         // The same configuration has made the current session.
-        if let Ok(session) = Session::new(&state.config, state.session.url.clone()) {
+        if let Ok(session) = Session::new(&self.0.guard, &state.config, state.session.url.clone()) {
             let old = std::mem::replace(&mut state.session, session);
             old.abandoned.cancel();
         }
@@ -190,7 +207,7 @@ impl Shared {
             };
             self.suspicion.notify_one();
             let failure = format!("{}: {}", server_name(&session.url), cause(&error));
-            if !is_read && !is_unsent(&error) {
+            if !is_read && !is_unsent(&error) && Refusal::of(&error).is_none() {
                 return Err(format!("{failure}; the request may have been applied").into());
             }
             let has_moved = resends < MAX_RESENDS && self.moves_from(&session).await;
@@ -223,7 +240,7 @@ impl Shared {
         }
         let config = self.lock().config.clone();
         let probes = urls.into_iter().map(|url| {
-            let session = Session::new(&config, url);
+            let session = Session::new(&self.guard, &config, url);
             Box::pin(async move {
                 let session = session.map_err(|e| cause(&e))?;
                 self.probe(&session).await.map(|()| session.url)
@@ -235,7 +252,7 @@ impl Shared {
         let mut state = self.lock();
         // The probe's session is not reused, because the credentials may have changed since.
         if url != current.url
-            && let Ok(session) = Session::new(&state.config, url)
+            && let Ok(session) = Session::new(&self.guard, &state.config, url)
         {
             let (old, new) = (server_name(&current.url), server_name(&session.url));
             tracing::warn!("moving to the API server at {new}, because {old} failed: {why}");
@@ -270,12 +287,12 @@ impl Shared {
 }
 
 impl Session {
-    fn new(config: &Config, url: Uri) -> Result<Self, kube::Error> {
+    fn new(guard: &ClusterGuard, config: &Config, url: Uri) -> Result<Self, kube::Error> {
         let mut config = config.clone();
         config.cluster_url = url.clone();
         Ok(Self {
             url,
-            transport: transport::client(&config)?,
+            transport: guard.client(transport::client(&config)?),
             abandoned: Cancel::new(),
         })
     }

@@ -4,6 +4,7 @@ use super::{Change, Object, view::INDEXED_BY_NODE};
 use crate::storage::{
     Storage,
     keys::{self, ROOT},
+    timelines,
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -243,6 +244,15 @@ async fn load(storage: &Storage) -> luthier_store::Result<Revision> {
     let revision = at.unwrap_or_default();
     let before = storage.cache.view();
     super::rewind::check(&before, &kvs, revision)?;
+    if revision.0 < before.revision() && timelines::Record::of(&before).is_some() {
+        // The store is about to reuse revisions that clients have seen.
+        match timelines::begin(&storage.env, &*storage.store).await {
+            Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => {
+                tracing::warn!("cannot record that the store went back: {error}");
+            }
+            begun => begun?,
+        }
+    }
     let mut gone: BTreeMap<(Arc<str>, Arc<str>), u64> = before
         .resources()
         .flat_map(|(r, all)| {
