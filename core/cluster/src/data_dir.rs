@@ -131,7 +131,9 @@ pub(crate) const CLUSTER_ID_FILE: &str = "cluster";
 /// Reads the cluster ID from a [`CLUSTER_ID_FILE`].
 #[cfg(feature = "server")]
 pub(crate) fn recorded_cluster(file: &Path) -> Option<u64> {
-    u64::from_str_radix(std::fs::read_to_string(file).ok()?.trim(), 16).ok()
+    // Without its newline the file was cut short, and would name another cluster.
+    let text = fs::read_to_string(file).ok()?;
+    u64::from_str_radix(text.strip_suffix('\n')?.trim(), 16).ok()
 }
 
 impl DataDir {
@@ -352,6 +354,14 @@ pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<(), Error> {
         return Ok(()); // succeeds even on a full disk
     }
     luthier_env::replace_file(path, text.as_bytes()).map_err(|e| explain(path, &e))
+}
+
+/// Removes a file, if it exists.
+pub(crate) fn remove_file(path: &Path) -> Result<(), Error> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != ErrorKind::NotFound => Err(explain(path, &e)),
+        _ => Ok(()),
+    }
 }
 
 /// Formats an I/O error in the data directory, with a remedy if there is one.

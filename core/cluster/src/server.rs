@@ -29,7 +29,8 @@
 //! and the fingerprints of its keys in the store. A later start, or another server, adopts the ones
 //! that it is not given, and fails if it is given a different one, unless
 //! [`with_changed_setting`](crate::Builder::with_changed_setting) names that [`Setting`]. Likewise,
-//! a data directory records its [`Datastore`].
+//! a data directory records its [`Datastore`], and a server refuses to start on a store that has
+//! lost its cluster or gone back in time.
 //!
 //! A setting of [`ClusterNetwork`](crate::ClusterNetwork) is recorded by the first start that gives
 //! it. [`Setting::Network`] replaces them all, so it can also reset one to its default.
@@ -44,6 +45,7 @@ pub(crate) mod address;
 pub(crate) mod bindings;
 pub(crate) mod datastore;
 pub(crate) mod etcd;
+pub(crate) mod identity;
 mod keyring;
 pub(crate) mod keys;
 mod members;

@@ -465,6 +465,8 @@ pub(crate) enum Setting {
     /// All of --flannel-backend, --cluster-dns, --disable-kube-proxy, --disable-network-policy,
     /// --disable servicelb and --load-balancer-pool; those not given return to their defaults
     Network,
+    /// A store that was replaced by an older copy; nodes accept it, and stop the pods that it lacks
+    History,
 }
 
 impl From<Setting> for luthier::server::Setting {
@@ -477,6 +479,7 @@ impl From<Setting> for luthier::server::Setting {
             Setting::Keys => Self::Keys,
             Setting::Datastore => Self::Datastore,
             Setting::Network => Self::Network,
+            Setting::History => Self::History,
         }
     }
 }

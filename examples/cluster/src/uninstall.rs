@@ -21,7 +21,8 @@ const OWN_ENTRIES: &[&str] = &[
     "admin", "agent", "cluster", "cluster-domain", "cluster-settings.json", "cni", "containers",
     "cri", "cri.json", "datastore", "docker", "given-servers", "kubeconfig", "kubeconfig.servers",
     "network", "node-address", "node-name", "peer-address", "pki", "pull-flags", "runtimes",
-    "snapshot-dir", "snapshots", "storage", "store", "store.restoring", "lock", "lock-gate", "id",
+    "snapshot-dir", "snapshots", "storage", "store", "store.restoring", "node-takeover", "position",
+    "restored", "id-copy", "lock", "lock-gate", "id",
 ];
 /// The entries that a user puts there for Luthier. Among other files, they may have further uses.
 const INPUT_ENTRIES: &[&str] = &["images", "manifests", "registries.yaml"];

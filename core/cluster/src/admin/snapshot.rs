@@ -2,9 +2,11 @@
 
 use crate::{
     DataDir, DataDirSource, Error, ErrorKind,
-    data_dir::{CLUSTER_ID_FILE, explain},
+    data_dir::{CLUSTER_ID_FILE, explain, remove_file, write_atomically},
+    remote::guard::POSITION_FILE,
     server::{
         datastore::Choice,
+        identity::RESTORED_FILE,
         snapshot_file::{corrupt, file_error, save},
         snapshots::recorded_dir,
         store::failed,
@@ -212,15 +214,22 @@ async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Err
     let objects = RangeRequest::new(KeyRange::prefix("/registry/core/")).with_limit(1);
     let has_api_objects = state.range(&objects).is_ok_and(|found| found.count > 0);
     let status = state.status();
-    let _ = fs::remove_file(data.join(CLUSTER_ID_FILE)); // the cluster gets a new ID
+
     // Restore under another name first: a server would treat a partial store as a new one.
     let staging = data.join("store.restoring");
     let _ = fs::remove_dir_all(&staging);
     let restored = RaftStore::restore(env, &staging, Options::default(), state).await;
     restored.map_err(failed(ErrorKind::Store, "restore"))?;
+
+    // From here on, a restore that is interrupted leaves a directory that misses its store.
+    Choice::Raft.record(&data)?;
+    remove_file(&data.join(CLUSTER_ID_FILE))?; // the members get a new ID
+    remove_file(&data.join(POSITION_FILE))?;
+    if has_api_objects {
+        write_atomically(&data.join(RESTORED_FILE), "")?;
+    }
     let moved = fs::rename(&staging, &store).and_then(|()| File::open(data.path())?.sync_all());
     moved.map_err(|e| explain(&store, &e))?;
-    Choice::Raft.record(&data)?;
     Ok(Restored {
         status,
         missing_keys: (has_api_objects && !keys.exists()).then_some(keys),

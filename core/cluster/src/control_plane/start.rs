@@ -1,7 +1,7 @@
 //! Starting a server: the store and the keys first, then the API, then the ports.
 
 use crate::{
-    Builder, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
+    Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     https::{Pki, ReservedPort, certificate_error},
     join::expiry,
     machine::{self, node_name},
@@ -9,6 +9,7 @@ use crate::{
         address::{Dependents, ServerAddress},
         bindings,
         datastore::Choice,
+        identity::Remembered,
         keys,
         options::Options,
         peers::{self, PeerPort},
@@ -76,6 +77,7 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     starting.resources.is_started = true;
     cluster.served = Some(Box::new(Served {
         pki: access.pki,
+        guard: access.guard,
         settings: access.settings,
         address: access.address,
         advertised_ip: starting.options.advertised_ip(),
@@ -110,10 +112,13 @@ struct State {
     keys: Option<PkiDir>,
     upkeep: Option<Upkeep>,
     peer_port: Option<PeerPort>,
+    remembered: Option<Remembered>,
+    guard: ClusterGuard,
 }
 
 /// The ways to reach a server that has started.
 struct Access {
+    guard: ClusterGuard,
     pki: Pki,
     settings: Settings,
     address: Option<SocketAddr>,
@@ -181,6 +186,11 @@ impl Starting {
         let profiles = builder.components.scheduler.settings().cloned();
         let cluster = builder.launch(api, self.resources.serving.child()).await?;
 
+        if let Some(remembered) = &state.remembered {
+            remembered
+                .check_position(&state.guard, cluster.admin())
+                .await?;
+        }
         self.record(&cluster, &state).await?;
         let (raft, stop) = (self.resources.raft.get(), &self.resources.serving);
         if let (Some(port), Some(raft), Some(data)) = (state.peer_port.take(), raft, &self.data) {
@@ -225,6 +235,7 @@ impl Starting {
         self.resources.spawn(&self.env, "address", following);
 
         let access = Access {
+            guard: state.guard,
             pki: state.pki,
             settings: state.settings,
             address,
@@ -252,7 +263,11 @@ impl Starting {
                     .into()
             }));
         }
+        let remembered = Remembered::read(data, &choice, options)?;
         let join = peers::join(env, options, data).await?;
+        if join.is_empty() {
+            remembered.check_store_exists()?;
+        }
         let pki_dir = data.join("pki");
         request.missing_keys = keys::missing(&pki_dir);
         let has_members = data.has_store() && peers::address(data.path()).is_some();
@@ -294,11 +309,14 @@ impl Starting {
             }
             (None, Choice::Memory | Choice::Custom) => Arc::new(MemoryStore::new(env)),
         };
-        choice.check_content(options, data, &*store).await?;
+        remembered.check_content(&*store).await?;
         let settings = request.reconcile(env, &*store, &keys, &pki_dir).await?;
         generated.keep();
         let upkeep = Upkeep::load(env, data, &keys, store.clone(), &self.resources).await?;
+        let guard = remembered.begin_timeline(env, &*store).await?;
         Ok(State {
+            guard,
+            remembered: Some(remembered),
             upkeep: Some(upkeep),
             store,
             choice,
@@ -329,6 +347,8 @@ impl Starting {
             keys: None,
             upkeep: None,
             peer_port: None,
+            remembered: None,
+            guard: ClusterGuard::new(),
         })
     }
 

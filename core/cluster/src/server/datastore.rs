@@ -1,11 +1,10 @@
 //! A server's datastore, and the choice saved in its data directory.
 
-use super::{ExternalEtcd, Options, Setting, settings};
+use super::{ExternalEtcd, Options, Setting};
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, write_atomically},
 };
-use luthier_store::Store;
 use serde::{Deserialize, Serialize};
 use std::{fs, io, path::Path};
 
@@ -46,7 +45,8 @@ impl Choice {
         match fs::read(&file) {
             Ok(json) => serde_json::from_slice(&json).map_err(|e| {
                 let file = file.display();
-                let text = format!("{file} is corrupt or was written by a newer release: {e}");
+                let text = format!("{file} is corrupt or was written by a newer release: {e}. To recover, remove {file}, \
+                     and name an external datastore again at the next start");
                 Error::message(ErrorKind::DataDir, text)
             }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -91,7 +91,7 @@ impl Choice {
         };
         match (Self::recorded(data.path())?, requested) {
             (Some(Self::Etcd(old)), None) => Ok(Self::Etcd(old)),
-            // Endpoints may change; `check_content` and the keys verify the cluster's identity.
+            // Endpoints may change; `Remembered` and the keys verify the cluster's identity.
             (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_))) => Ok(new),
             (Some(Self::Etcd(old)), Some(_)) => refuse(&old.to_string()),
             (Some(Self::Custom), Some(Self::Custom)) => Ok(Self::Custom),
@@ -130,30 +130,6 @@ impl Choice {
         }
     }
 
-    /// Rejects an empty etcd if this server previously kept a cluster in etcd.
-    pub(crate) async fn check_content(
-        &self,
-        options: &Options,
-        data: &DataDir,
-        store: &dyn Store,
-    ) -> Result<(), Error> {
-        if let Self::Etcd(new) = self
-            && !options.changes.contains(&Setting::Datastore)
-            && let Some(Self::Etcd(old)) = Self::recorded(data.path())?
-            && !settings::has_cluster(store).await?
-        {
-            return Err(Error::worded(ErrorKind::Settings, |w| {
-                format!(
-                    "{new} holds no cluster, but this server previously used {old}. Correct {} or \
-                     restore the etcd; or to start an empty cluster, {}",
-                    w.pick("the endpoints", "--datastore-endpoint"),
-                    Setting::Datastore.how_to_change(w)
-                )
-            }));
-        }
-        Ok(())
-    }
-
     /// Saves the choice. Call it once the store holds a cluster.
     pub(crate) fn record(&self, data: &DataDir) -> Result<(), Error> {
         let json = serde_json::to_string(self);
@@ -165,15 +141,13 @@ impl Choice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luthier_env::Env;
-    use luthier_store::MemoryStore;
 
     fn etcd() -> Option<Choice> {
         Some(Choice::Etcd(ExternalEtcd::new(["http://a:2379"])))
     }
 
-    #[tokio::test]
-    async fn saved_etcd_is_reused_and_other_or_empty_datastore_is_rejected() {
+    #[test]
+    fn saved_etcd_is_reused_and_other_datastore_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (data, mut options) = (DataDir::open(dir.path()).unwrap(), Options::default());
         let etcd = Choice::of(etcd(), &options, &data).unwrap();
@@ -183,14 +157,6 @@ mod tests {
             let refusal = Choice::of(Some(other), &options, &data).unwrap_err();
             assert!(refusal.to_string().contains("http://a:2379"), "{refusal}");
         }
-        let empty = MemoryStore::new(&Env::real());
-        let refusal = etcd.check_content(&options, &data, &empty).await;
-        assert!(
-            refusal
-                .unwrap_err()
-                .to_string()
-                .contains("holds no cluster")
-        );
         options.changes.push(Setting::Datastore);
         assert_eq!(Choice::of(None, &options, &data).unwrap(), Choice::Raft);
     }

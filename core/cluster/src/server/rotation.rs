@@ -69,7 +69,10 @@ impl Rotation {
                 salt,
             })) => Some(format!("{salt:016x}")),
             Some(_) => {
-                let text = format!("{KEY} in the store is corrupt, or from a newer release");
+                let text = format!(
+                    "{KEY} in the store is corrupt, or from a newer release: run that release, or \
+                     restore a snapshot"
+                );
                 return Err(Error::message(ErrorKind::Store, text));
             }
         };

@@ -1,7 +1,7 @@
 //! A running server: its addresses, its credentials and its shutdown.
 
 use super::{peers::TransportSlot, settings::Settings};
-use crate::{DataDir, data_dir::Claim, https::Pki, machine::latest::Latest};
+use crate::{ClusterGuard, DataDir, data_dir::Claim, https::Pki, machine::latest::Latest};
 use luthier_apiserver::ApiServer;
 use luthier_env::{Cancel, Env, Task};
 use luthier_store_raft::RaftStore;
@@ -16,6 +16,8 @@ use std::{
 #[allow(dead_code, reason = "only a local worker reads some fields")]
 pub(crate) struct Served {
     pub(crate) pki: Pki,
+    /// The guard of the nodes in this process.
+    pub(crate) guard: ClusterGuard,
     /// The address of the API for clients on this machine.
     pub(crate) address: Option<SocketAddr>,
     /// The IP of the API for pods and other machines, unless it is the machine's.
@@ -56,6 +58,7 @@ impl Served {
             let _ = listener.await;
         }
         api.stop();
+        self.guard.save();
         self.resources.close().await;
     }
 }

@@ -55,6 +55,9 @@ pub enum Setting {
     /// All settings of [`ClusterNetwork`]. Those that are not given return to their defaults. A
     /// node follows when it is restarted.
     Network,
+    /// The store's history, after it was replaced by an older copy in another way than by
+    /// restoring a snapshot. Nodes accept it, and stop the pods that it lacks.
+    History,
 }
 
 impl Setting {
@@ -68,6 +71,7 @@ impl Setting {
             Self::Keys => "keys",
             Self::Datastore => "datastore",
             Self::Network => "network",
+            Self::History => "history",
         }
     }
 
@@ -482,9 +486,11 @@ fn decode(json: &[u8]) -> Result<Values, Error> {
     match serde_json::from_slice::<Record>(json) {
         Ok(record) if record.version <= VERSION => Ok(record.settings),
         Ok(_) => Err(store_error(format!(
-            "{KEY} in the store was written by a newer release"
+            "{KEY} in the store was written by a newer release: run that release"
         ))),
-        Err(e) => Err(store_error(format!("{KEY} in the store is corrupt: {e}"))),
+        Err(e) => Err(store_error(format!(
+            "{KEY} in the store is corrupt: {e}. Restore a snapshot"
+        ))),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{
     DataDir, Error, ErrorKind,
-    data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, write_atomically},
+    data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, remove_file, write_atomically},
     error::Wording,
 };
 use luthier_env::{Env, RealDisk, error_chain};
@@ -44,8 +44,20 @@ pub(crate) async fn open(
     if data.has_store() {
         options.cluster = recorded_cluster(&record);
     } else {
-        // A new store gets a new cluster ID, or that of the cluster it joins.
-        let _ = std::fs::remove_file(&record);
+        let has_peers = |network: &Network| network.join.iter().any(|at| *at != network.address);
+        if record.exists() && !network.as_ref().is_some_and(has_peers) {
+            return Err(Error::worded(ErrorKind::Store, |w| {
+                format!(
+                    "the store in {} is missing or incomplete, but this data directory remembers a \
+                     cluster. {}. To start an empty store, remove {}",
+                    dir.display(),
+                    remedy(data.path(), w),
+                    record.display()
+                )
+            }));
+        }
+        // The cluster that it joins may have got a new ID in a restore.
+        remove_file(&record)?;
     }
     let opened = match network {
         None => RaftStore::open(env, &dir, options).await,
@@ -56,24 +68,25 @@ pub(crate) async fn open(
     };
     let store = Arc::new(opened.map_err(|e| {
         Error::worded(ErrorKind::Store, |w| {
-            let remedy = match e.kind() {
+            let advice = match e.kind() {
                 store::ErrorKind::Foreign if options.cluster.is_some() => format!(
                     ". If the whole store was replaced on purpose, remove {}",
                     record.display()
                 ),
                 store::ErrorKind::Member(MemberRefusal::Removed) => format!(
-                    ". To rejoin, move {} away and start with {}; without them, this member \
-                     starts a new cluster",
+                    ". To rejoin, move {} away and start with {}",
                     dir.display(),
                     w.pick(
                         "`join` and the token of a new invitation",
                         "the flags that `luthier member add` or `etcdctl member add` prints"
                     )
                 ),
-                store::ErrorKind::Corrupt => damage_remedy(data.path(), w),
+                store::ErrorKind::Corrupt => format!(". {}", remedy(data.path(), w)),
+                store::ErrorKind::Foreign => format!(". {}", remedy(data.path(), w)),
+                store::ErrorKind::Unsupported => ". Run the release that wrote it".to_owned(),
                 _ => String::new(),
             };
-            format!("cannot open the store: {}{remedy}", error_chain(&e))
+            format!("cannot open the store: {}{advice}", error_chain(&e))
         })
     })?);
     if let Err(why) = write_atomically(&record, &format!("{:x}\n", store.cluster())) {
@@ -87,8 +100,8 @@ pub(crate) async fn open(
     Ok(store)
 }
 
-/// Returns the sentences that follow the report of a damaged store in the data directory `dir`.
-fn damage_remedy(dir: &Path, w: Wording) -> String {
+/// Returns the sentences that follow the report of a damaged or lost store in `dir`.
+pub(super) fn remedy(dir: &Path, w: Wording) -> String {
     let join = w.pick(
         "start with `join` and the token of a new invitation",
         "start with the flags that `luthier member add` prints on another server",
@@ -101,11 +114,13 @@ fn damage_remedy(dir: &Path, w: Wording) -> String {
             dir.display()
         ),
     );
-    format!(
-        ". To recover, move {} away. If the cluster has other servers, {join}. Otherwise, \
-         {restore}. A start without one of these does not bring the cluster's data back",
-        dir.join("store").display()
-    )
+    let store = dir.join("store");
+    let first = if store.exists() {
+        format!("To recover, move {} away. ", store.display())
+    } else {
+        String::new()
+    };
+    format!("{first}If the cluster has other servers, {join}. Otherwise, {restore}")
 }
 
 /// Converts a failure to read or recover the store in the data directory `dir`.
@@ -120,7 +135,7 @@ pub(crate) fn offline_error(dir: &Path, cause: &store::Error) -> Error {
                 w.pick("", ". `luthier status` shows the health of one that runs")
             )
         }
-        store::ErrorKind::Corrupt => error_chain(cause) + &damage_remedy(dir, w),
+        store::ErrorKind::Corrupt => format!("{}. {}", error_chain(cause), remedy(dir, w)),
         _ => error_chain(cause),
     })
 }
@@ -143,6 +158,16 @@ pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Er
     let dir = dir.as_ref();
     let (store, record) = (dir.join("store"), dir.join(CLUSTER_ID_FILE));
     let invalid = |text: String| Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
+    if record.exists() && !store.join("identity").exists() {
+        let lost = Error::worded(ErrorKind::DataDir, |w| {
+            let store = store.display();
+            format!(
+                "the store in {store} is missing or incomplete. {}",
+                remedy(dir, w)
+            )
+        });
+        return Err(lost.with_op(OP));
+    }
     if !store.is_dir() {
         return invalid(format!(
             "{} is not a server's data directory",

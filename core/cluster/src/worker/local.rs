@@ -6,7 +6,7 @@ use super::{
     settings::Settings,
 };
 use crate::{
-    ClusterNetwork, ControlPlane, DataDir, DataDirSource, Error,
+    ClusterGuard, ClusterNetwork, ControlPlane, DataDir, DataDirSource, Error,
     https::{ChangingIdentity, Pki, certificate_error},
     join::expiry::RETRY_INTERVAL,
     machine::{latest::Latest, survey::Survey},
@@ -31,6 +31,7 @@ impl ControlPlane {
         self.keep_role_label(name.clone());
         let local = self.served().map(|served| Local {
             api: self.api().clone(),
+            guard: served.guard.clone(),
             pki: served.pki.clone(),
             address: served.address,
             advertised: served.advertised(),
@@ -57,6 +58,7 @@ impl ControlPlane {
 /// The parts of a control plane that its worker uses.
 pub(super) struct Local {
     api: ApiServer,
+    guard: ClusterGuard,
     pki: Pki,
     address: Option<SocketAddr>,
     advertised: Option<SocketAddr>,
@@ -120,7 +122,7 @@ impl Local {
         let serving = serving.map_err(certificate_error)?;
         let user = Identity::new(format!("system:node:{name}")).group("system:nodes");
         let access = Access {
-            client: self.api.client(user),
+            client: self.guard.client(self.api.client(user)),
             authority_pem: self.pki.authority().certificate_pem().to_owned(),
             serving: serving.identity().clone(),
             certificates: Certificates::Local(Box::new(serving)),

@@ -4,7 +4,7 @@
 use super::{BuiltInRuntime, RuntimeKind};
 use crate::{
     DataDir, Error, ErrorKind,
-    data_dir::{explain, write_atomically},
+    data_dir::{explain, remove_file, write_atomically},
 };
 use std::{fs, io};
 
@@ -37,11 +37,7 @@ pub(super) fn write(data: &DataDir, chosen: &[BuiltInRuntime]) -> Result<(), Err
 }
 
 pub(in crate::worker) fn remove(data: &DataDir) -> Result<(), Error> {
-    let path = data.join(FILE);
-    match fs::remove_file(&path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(explain(&path, &e)),
-        _ => Ok(()),
-    }
+    remove_file(&data.join(FILE))
 }
 
 fn read(data: &DataDir) -> Result<Vec<String>, Error> {
