@@ -19,7 +19,7 @@ pub use settings::{Event, NetworkKind};
 
 use crate::{
     ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind,
-    data_dir::Claim,
+    data_dir::{Claim, remove_file},
     error::Wording,
     machine::{latest::Latest, node_name},
 };
@@ -250,7 +250,10 @@ impl Worker {
             let builder = hooks
                 .into_iter()
                 .fold(builder, |builder, hook| hook(builder));
-            builder.start().await.map_err(|e| kubelet_error(&e))
+            builder
+                .start()
+                .await
+                .map_err(|e| kubelet_error(&e, &cx.data))
         };
         let kubelet = match kubelet.await {
             Ok(kubelet) => kubelet,
@@ -261,6 +264,9 @@ impl Worker {
         };
         if let Err(error) = node_name::record(cx.data.path(), kubelet.node_name()) {
             tracing::warn!("cannot save the node's name for the next start: {error}");
+        }
+        if let Err(error) = remove_file(&cx.data.join(node_name::TAKEOVER_FILE)) {
+            tracing::warn!("the next start may take over the Node again: {error}");
         }
 
         let (env, addresses) = (cx.env.clone(), cx.latest_addresses.clone());
@@ -408,13 +414,16 @@ async fn kubelet_builder(
     let listener = kubelet_listener(cx).await?;
     let tls = luthier_pki::ServerTls::new(&cx.env, &access.serving, &access.authority_pem);
     let tls = tls.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
-    let builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
+    let mut builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
         .node_name(&cx.name)
         .root_dir(cx.data.join(KUBELET_DIR))
         .labels(settings.labels.clone())
         .taints(settings.taints.clone())
         .allowed_unsafe_sysctls(settings.unsafe_sysctls.clone())
         .serve_https(listener, tls);
+    if cx.data.join(node_name::TAKEOVER_FILE).exists() {
+        builder = builder.take_over_node();
+    }
     Ok(match settings.max_pods {
         Some(count) => builder.max_pods(count),
         None => builder,
@@ -444,14 +453,16 @@ async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
     })
 }
 
-fn kubelet_error(error: &luthier_kubelet::Error) -> Error {
+fn kubelet_error(error: &luthier_kubelet::Error, data: &DataDir) -> Error {
     Error::worded(ErrorKind::Node, |w| {
         let hint = match error.kind() {
-            luthier_kubelet::ErrorKind::NameTaken => w.pick(
-                " (`with_name` or `local_worker` sets the name)",
-                " (--node-name sets the name)",
+            luthier_kubelet::ErrorKind::NameTaken => format!(
+                " ({} sets the name). If this machine replaces that node, create the file {} to \
+                 keep the Node and its volumes",
+                w.pick("`with_name` or `local_worker`", "--node-name"),
+                data.join(node_name::TAKEOVER_FILE).display()
             ),
-            _ => "",
+            _ => String::new(),
         };
         format!("{}{hint}", error_chain(error))
     })

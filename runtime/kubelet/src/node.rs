@@ -64,13 +64,13 @@ impl NodeManager {
     /// for as long as the API server is unreachable.
     ///
     /// # Errors
-    /// [`ErrorKind::NameTaken`], or a permanent rejection by the API server.
-    pub(crate) async fn register(&self) -> Result<(Node, NodeStatus), Error> {
+    /// [`ErrorKind::NameTaken`] unless it `takes_over`, or a permanent rejection by the API server.
+    pub(crate) async fn register(&self, takes_over: bool) -> Result<(Node, NodeStatus), Error> {
         let mut wait = Duration::from_millis(50);
         let check = self.check("registration", Impact::Unready);
         let mut denied_since = None;
         loop {
-            match self.claim().await {
+            match self.claim(takes_over).await {
                 Ok(claimed) => return Ok(claimed),
                 Err(RegisterError::Permanent(e)) => return Err(e),
                 Err(RegisterError::Denied(e)) => {
@@ -95,7 +95,7 @@ impl NodeManager {
         self.agent.env.check(name, &*self.agent.name, impact)
     }
 
-    async fn claim(&self) -> Result<(Node, NodeStatus), RegisterError> {
+    async fn claim(&self, takes_over: bool) -> Result<(Node, NodeStatus), RegisterError> {
         let api = Api::<Node>::all(self.agent.client.clone());
         let name = &self.agent.name;
         let fails = |e: kube::Error| {
@@ -128,7 +128,7 @@ impl NodeManager {
         };
         let annotations = node.metadata.annotations.as_ref();
         let holder = annotations.and_then(|a| a.get(AGENT_ANNOTATION));
-        if holder.is_some_and(|h| *h != self.identity) {
+        if !takes_over && holder.is_some_and(|h| *h != self.identity) {
             let e = Error::new(ErrorKind::NameTaken, "register", name);
             return Err(RegisterError::Permanent(e));
         }
@@ -137,7 +137,7 @@ impl NodeManager {
             let existing = existing.cloned().unwrap_or_default();
             labels.iter().all(|(k, v)| existing.get(k) == Some(v))
         };
-        if holder.is_none() || !has_all(node.metadata.labels.as_ref()) {
+        if holder != Some(&self.identity) || !has_all(node.metadata.labels.as_ref()) {
             // The resourceVersion makes one of two concurrent claims fail.
             let claim = json!({"metadata": {
                 "resourceVersion": node.metadata.resource_version,
@@ -253,7 +253,7 @@ impl NodeManager {
                     node = agent.name,
                     "the Node was deleted: registering it again"
                 );
-                let claimed = self.claim().await;
+                let claimed = self.claim(false).await;
                 let (node, status) = claimed.map_err(
                     |(RegisterError::Permanent(e)
                      | RegisterError::Denied(e)

@@ -3,6 +3,7 @@
 use crate::{
     DataDir, DataDirSource, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, remove_file, write_atomically},
+    machine::node_name::TAKEOVER_FILE,
     remote::guard::POSITION_FILE,
     server::{
         datastore::Choice,
@@ -169,6 +170,9 @@ impl Snapshot {
 
     /// Restores the snapshot into a data directory, as the only member of a new cluster.
     ///
+    /// The server that starts there takes over the Node of its name, with its local volumes. Agents
+    /// accept its older state, and stop the pods that it lacks.
+    ///
     /// # Errors
     /// Fails if the directory is in use, has a store already, or cannot be written.
     pub async fn restore(
@@ -227,6 +231,7 @@ async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Err
     remove_file(&data.join(POSITION_FILE))?;
     if has_api_objects {
         write_atomically(&data.join(RESTORED_FILE), "")?;
+        write_atomically(&data.join(TAKEOVER_FILE), "")?;
     }
     let moved = fs::rename(&staging, &store).and_then(|()| File::open(data.path())?.sync_all());
     moved.map_err(|e| explain(&store, &e))?;

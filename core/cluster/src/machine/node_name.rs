@@ -7,6 +7,11 @@ use std::{fs, path::Path};
 
 /// Name of the file that holds the name. It is empty until a Node has been registered.
 const RECORD_FILE: &str = "node-name";
+/// Name of the file that lets the next registration take over a Node from an earlier identity.
+#[cfg(any(feature = "worker", feature = "etcd"))]
+pub(crate) const TAKEOVER_FILE: &str = "node-takeover";
+/// The file in which the kubelet keeps its identity, a UUID.
+const IDENTITY_FILE: &str = "agent/agent-id";
 
 /// Returns the hostname, converted to a valid node name.
 pub(super) fn of_host() -> String {
@@ -56,13 +61,19 @@ pub(super) fn remembered(dir: &Path) -> Option<String> {
     if !name.chars().all(is_allowed) {
         return from_certificates(dir);
     }
+    // A record that was cut short would name another node.
+    if !text.ends_with('\n')
+        && let Some(whole) = from_certificates(dir).filter(|whole| whole.starts_with(name))
+    {
+        return Some(whole);
+    }
     (!name.is_empty()).then(|| name.to_owned())
 }
 
 /// Finds the name in a directory without the record, as earlier releases left it.
 fn from_certificates(dir: &Path) -> Option<String> {
     // Keys that were copied from another server name that server's node.
-    if !dir.join("agent").join("agent-id").exists() {
+    if !dir.join(IDENTITY_FILE).exists() {
         return None;
     }
 
@@ -91,6 +102,16 @@ pub(crate) fn prepare(dir: &Path, name: &str) -> Result<(), crate::Error> {
              to keep them, or else run `kubectl delete node {former}`"
         );
     }
+
+    // The Node is this directory's, so a lost identity must not lock it out.
+    const UUID_BYTES: usize = 36;
+    let identity = dir.join(IDENTITY_FILE);
+    let is_whole = |text: String| text.trim_matches(['\0', '\n']).len() == UUID_BYTES;
+    if former == name && !fs::read_to_string(&identity).is_ok_and(is_whole) {
+        crate::data_dir::write_atomically(&dir.join(TAKEOVER_FILE), "")?;
+        crate::data_dir::remove_file(&identity)?;
+    }
+
     // Otherwise the certificates of a start that fails would pass for those of an earlier release.
     record(dir, &former)
 }

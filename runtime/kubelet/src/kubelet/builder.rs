@@ -69,6 +69,7 @@ pub struct Builder {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) taints: Vec<Taint>,
     pub(super) identity: Option<String>,
+    pub(super) takes_over: bool,
     pub(super) informers: Option<Informers>,
     pub(super) network: Option<Arc<dyn NetworkPlugin>>,
     pub(super) events: bool,
@@ -121,6 +122,7 @@ impl Builder {
             labels: BTreeMap::new(),
             taints: Vec::new(),
             identity: None,
+            takes_over: false,
             informers: None,
             network: None,
             events: true,
@@ -210,6 +212,15 @@ impl Builder {
     /// The default is a UUID stored in the root directory, or the node's name if there is none.
     pub fn identity(mut self, identity: impl Into<String>) -> Self {
         self.identity = Some(identity.into());
+        self
+    }
+
+    /// Takes over the Node at the start even if another agent has registered it, for a machine that
+    /// has lost its root directory. That agent must not be running.
+    ///
+    /// It has no effect with a given [`identity`](Self::identity), which cannot be lost.
+    pub fn take_over_node(mut self) -> Self {
+        self.takes_over = true;
         self
     }
 

@@ -51,6 +51,7 @@ impl Builder {
                 Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
             })?;
         }
+        let takes_over = self.takes_over && self.identity.is_none();
         let identity = match (self.identity, &self.root) {
             (Some(identity), _) => identity,
             (None, Some(root)) => load_or_create_identity(&self.env, root).map_err(|e| {
@@ -157,7 +158,7 @@ impl Builder {
                 true => Some(EvictionManager::new(agent.clone()).await),
                 false => None,
             };
-            let registered = node_manager.register().await?;
+            let registered = node_manager.register(takes_over).await?;
             agent.services.ready().await; // needed for Service variables
             Ok((registered, eviction))
         };
@@ -271,8 +272,6 @@ fn load_or_create_identity(env: &Env, root: &Path) -> std::io::Result<String> {
         return Ok(text.trim().to_owned());
     }
     let id = env.rng("agent identity").uuid();
-    let new = root.join("agent-id.new");
-    fs::write(&new, &id)?;
-    fs::rename(new, file)?;
+    luthier_env::replace_file(&file, id.as_bytes())?;
     Ok(id)
 }
