@@ -150,7 +150,7 @@ impl DataDir {
             _file: acquire(&path)?,
             roles: Mutex::default(),
         });
-        let id = read_or_create_id(&path).map_err(describe)?;
+        let id = read_or_create_id(&path)?;
         Ok(Self { path, id, lock })
     }
 
@@ -327,24 +327,45 @@ pub(crate) fn create_private_dir(path: &Path) -> std::io::Result<()> {
 }
 
 /// Reads the directory's ID, generating it on first use.
-fn read_or_create_id(path: &Path) -> std::io::Result<String> {
-    let file = path.join("id");
-    match fs::read_to_string(&file) {
-        Ok(id) if id.trim().len() == 8 => return Ok(id.trim().to_owned()),
-        Ok(_) => {
-            return Err(std::io::Error::new(
-                ErrorKind::InvalidData,
-                "invalid file `id`: expected 8 hex digits",
-            ));
+///
+/// It is kept twice: under a new ID, a node would not find its running pods, and start them again.
+fn read_or_create_id(path: &Path) -> Result<String, Error> {
+    let [file, copy] = ["id", "id-copy"].map(|name| path.join(name));
+    let id = match read_id(&file)?.or(read_id(&copy)?) {
+        Some(id) => id,
+        None if file.exists() => {
+            let text = format!(
+                "{} is damaged: expected 8 hex digits. Write the name of this node's directory in \
+                 /run/luthier into it, or remove it and reboot, so that no pod runs twice",
+                file.display()
+            );
+            return Err(Error::message(Kind, text));
         }
-        Err(e) if e.kind() == ErrorKind::NotFound => {}
-        Err(e) => return Err(e),
+        None => {
+            let mut random = [0; 4];
+            let read = File::open("/dev/urandom").and_then(|mut f| f.read_exact(&mut random));
+            read.map_err(|e| explain(path, &e))?;
+            format!("{:08x}", u32::from_ne_bytes(random))
+        }
+    };
+
+    write_atomically(&file, &id)?;
+    if let Err(error) = write_atomically(&copy, &id) {
+        // Not fatal: on a full disk, only a running server can free space.
+        tracing::warn!("cannot keep a copy of the data directory's ID: {error}");
     }
-    let mut random = [0; 4];
-    File::open("/dev/urandom")?.read_exact(&mut random)?;
-    let id = format!("{:08x}", u32::from_ne_bytes(random));
-    fs::write(&file, &id)?;
     Ok(id)
+}
+
+/// Returns `None` if the file is missing or damaged.
+fn read_id(file: &Path) -> Result<Option<String>, Error> {
+    let bytes = match fs::read(file) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|e| explain(file, &e))?,
+    };
+    let id = bytes.trim_ascii();
+    let is_valid = id.len() == 8 && id.iter().all(u8::is_ascii_graphic);
+    Ok(is_valid.then(|| String::from_utf8_lossy(id).into_owned()))
 }
 
 /// [Atomically replaces](luthier_env::replace_file) a small file, unless it already contains

@@ -18,9 +18,7 @@ use luthier_env::Env;
 use luthier_pki::{
     CertificateTemplate, Credentials, JoinToken, Validity, kubeconfig, kubeconfig_with_token,
 };
-use std::{
-    collections::BTreeSet, fmt, fs::File, io::Write, net::IpAddr, path::PathBuf, time::Duration,
-};
+use std::{collections::BTreeSet, fmt, net::IpAddr, path::PathBuf, time::Duration};
 
 /// Timeout for the first handshake, for a request, and for the cluster to sign a certificate.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,20 +115,24 @@ impl Join {
         };
         let servers = self.servers()?;
         // Keep a certificate that is due for renewal: `renew` needs it to request the next one.
-        let stored = stored_ca.zip(self.load("node")?.filter(|stored| !is_expired(env, stored)));
-        let (authority_pem, node) = match stored {
-            Some(stored) => stored,
-            None => {
+        let stored = self.load("node")?.filter(|stored| !is_expired(env, stored));
+        let stored_ca = stored_ca.filter(|pem| Validity::of_pem(pem).is_ok());
+        let (authority_pem, node) = match (stored_ca, stored) {
+            (Some(pem), Some(node)) => (pem, node),
+            (None, Some(node)) => {
+                let token = self.token.as_ref().ok_or_else(|| {
+                    let file = authority_file.display();
+                    let message = format!("{file} is missing or damaged: give a token");
+                    Error::from_message(ErrorKind::Join, message)
+                })?;
+                // The cluster would sign no new certificate while the Node exists.
+                (self.fetch_authority(env, token).await?.1, node)
+            }
+            (_, None) => {
                 let token = self.token.as_ref().ok_or_else(|| self.needs_token(env))?;
-                luthier_pki::check_clock_of(env).map_err(|e| Error::new(ErrorKind::Join, e))?;
-                let (verified, pem) = self.first_verified(env, token).await?;
+                // The CA comes first, so that a certificate is never stored without it.
+                let (verified, pem) = self.fetch_authority(env, token).await?;
                 let client = verified.bearer(&pem, token)?;
-                // Save the CA first, so that a certificate is never stored without it.
-                let saved = File::create(&authority_file).and_then(|mut file| {
-                    file.write_all(pem.as_bytes())?;
-                    file.sync_all()
-                });
-                saved.map_err(|e| Error::new(ErrorKind::Join, e))?;
                 (pem, self.request_client_certificate(env, &client).await?)
             }
         };
@@ -444,7 +446,10 @@ pub(crate) fn check_authority(pki_dir: &std::path::Path, token: &JoinToken) -> R
             format!("{dir} has the keys of another cluster: choose a new directory with {option}")
         })),
         Err(e) => {
-            let message = format!("{dir}: {}", luthier_env::error_chain(&e));
+            let message = format!(
+                "{dir}/authority.pem is damaged: {}. To recover, remove {dir}/authority.pem",
+                luthier_env::error_chain(&e)
+            );
             Err(Error::message(ErrorKind::Certificate, message))
         }
     }

@@ -268,6 +268,7 @@ impl Starting {
         if join.is_empty() {
             remembered.check_store_exists()?;
         }
+        peers::recover_address(env, data).await?;
         let pki_dir = data.join("pki");
         request.missing_keys = keys::missing(&pki_dir);
         let has_members = data.has_store() && peers::address(data.path()).is_some();
@@ -280,8 +281,7 @@ impl Starting {
             return Err(keys::refusal(&pki_dir, &request.missing_keys));
         }
         let generated = keys::Generated::in_dir(&pki_dir);
-        let keys = PkiDir::open_with(env.clone(), &pki_dir, TokenKey::generate_rsa)
-            .map_err(certificate_error)?;
+        let keys = keys::open(env, &pki_dir)?;
         let validity = keys.authority().validity().map_err(certificate_error)?;
         expiry::require_unexpired(validity, env.wall())?;
 

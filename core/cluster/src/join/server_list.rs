@@ -20,6 +20,20 @@ impl Join {
             .collect()
     }
 
+    /// Returns the result of [`first_verified`](Self::first_verified), and saves the CA certificate.
+    pub(super) async fn fetch_authority(
+        &self,
+        env: &Env,
+        token: &JoinToken,
+    ) -> Result<(Self, String), Error> {
+        luthier_pki::check_clock_of(env).map_err(|e| Error::new(ErrorKind::Join, e))?;
+        let (verified, pem) = self.first_verified(env, token).await?;
+
+        let saved = luthier_env::replace_file(&self.folder.join("authority.pem"), pem.as_bytes());
+        saved.map_err(|e| Error::new(ErrorKind::Join, e))?;
+        Ok((verified, pem))
+    }
+
     /// Returns this configuration with only the first server that proves to be of the token's
     /// cluster, and that cluster's CA certificate.
     pub(crate) async fn first_verified(

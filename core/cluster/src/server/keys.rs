@@ -1,10 +1,10 @@
 //! The keys that all servers must share, and the Secrets encrypted with them.
 
 use super::Setting;
-use crate::{Error, ErrorKind, published::AUTHORITY};
+use crate::{Error, ErrorKind, https::certificate_error, published::AUTHORITY};
 use luthier_apiserver::encryption::Encryptor;
-use luthier_env::Env;
-use luthier_pki::PkiDir;
+use luthier_env::{Env, error_chain};
+use luthier_pki::{self as pki, PkiDir, TokenKey};
 use luthier_store::{
     self as store, Compare, Delete, KeyRange, KeyValue, Put, Revision, Store, StoreExt, Txn,
 };
@@ -20,6 +20,25 @@ const SEALING_KEY: &str = "sealing-key.pem";
 pub(super) const SECRETS_PREFIX: &str = "/registry/core/secrets/";
 /// Key prefix for Secrets whose encryption key was replaced. The original store key follows it.
 const QUARANTINE_PREFIX: &str = "/luthier/unreadable";
+
+/// Opens the keys in `dir`, and generates those that are missing.
+pub(crate) fn open(env: &Env, dir: &Path) -> Result<PkiDir, Error> {
+    PkiDir::open_with(env.clone(), dir, TokenKey::generate_rsa).map_err(|error| {
+        if error.kind() == pki::ErrorKind::Clock {
+            return certificate_error(error);
+        }
+        Error::worded(ErrorKind::Certificate, |w| {
+            format!(
+                "cannot use the keys in {}: {}. Copy that directory from another server or a \
+                 backup if {AUTHORITY}, {TOKEN_KEY} or {SEALING_KEY} is damaged; if that key is \
+                 lost, move its file away and {}",
+                dir.display(),
+                error_chain(&error),
+                Setting::Keys.how_to_change(w)
+            )
+        })
+    })
+}
 
 /// Returns a fingerprint for each shared key, by the name of its file.
 pub(super) fn fingerprints(env: &Env, pki: &PkiDir) -> [(&'static str, String); 3] {

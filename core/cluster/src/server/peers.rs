@@ -1,9 +1,9 @@
 //! Clusters with several servers: joining, and the Raft peer transport.
 
-use super::{Options, members};
+use super::{Options, members, store};
 use crate::{
     DataDir, Error, ErrorKind, Join,
-    data_dir::write_atomically,
+    data_dir::{remove_file, write_atomically},
     https::certificate_error,
     join::{check_authority, server_list},
     machine::{latest::Latest, survey::Survey},
@@ -77,7 +77,8 @@ pub(crate) async fn join(
         .await
         .map_err(|e| {
             let text = format!(
-                "cannot fetch the cluster's keys from {server} (the token may have expired): {e}"
+                "cannot fetch the cluster's keys from {server} (the token may have expired): {e}. \
+                 `luthier member add` on that server makes a new one"
             );
             Error::message(ErrorKind::Join, text)
         })?;
@@ -87,6 +88,24 @@ pub(crate) async fn join(
     keys.save(&pki_dir).map_err(certificate_error)?;
     let stores = String::from_utf8_lossy(of("stores"));
     Ok(stores.split_whitespace().map(str::to_owned).collect())
+}
+
+/// Restores a lost record of the peer address from the store. Without it, a member would keep its
+/// peer port closed, and wait for a quorum for ever.
+pub(crate) async fn recover_address(env: &Env, data: &DataDir) -> Result<(), Error> {
+    let file = data.join(ADDRESS_FILE);
+    let certificate = data.join("pki/store-server.pem");
+    if recorded_address(&file).is_some() || !data.has_store() || !certificate.exists() {
+        return Ok(());
+    }
+
+    let report = store::check(env, data.path()).await?;
+    let own = report.members.iter().find(|one| one.id == report.member);
+    match own.filter(|own| !own.address.is_empty()) {
+        Some(own) => write_atomically(&file, &own.address),
+        // It came with another server's keys. Without it, later starts read the store only once.
+        None => remove_file(&certificate),
+    }
 }
 
 /// Returns the advertised peer IP of the server whose data directory is `dir`.

@@ -43,12 +43,16 @@ pub(in crate::worker) fn remove(data: &DataDir) -> Result<(), Error> {
 fn read(data: &DataDir) -> Result<Vec<String>, Error> {
     let path = data.join(FILE);
     match fs::read_to_string(&path) {
-        Ok(text) => match text.strip_prefix(HEADER) {
+        Ok(text) => match text.strip_prefix(HEADER).filter(|_| text.ends_with('\n')) {
             Some(lines) => Ok(lines.lines().map(str::to_owned).collect()),
-            None => Err(explain(
-                &path,
-                &io::Error::other("written in an unknown format"),
-            )),
+            None => {
+                let path = path.display();
+                let text = format!(
+                    "{path} is damaged or of a newer version. To recover, remove {path} and start \
+                     with the runtimes of the last run"
+                );
+                Err(Error::message(ErrorKind::DataDir, text))
+            }
         },
         // A release without this file had only the local runtime.
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
