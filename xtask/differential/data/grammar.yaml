@@ -145,7 +145,13 @@ policy-test:
   - "object.spec.paused"
   - "namespaceObject.metadata.name == request.namespace"
   - "authorizer.serviceAccount('default', 'a').group('').resource('pods').check('get').allowed()"
+  - "'system:masters' in request.userInfo.groups"
+  - "request.userInfo.username.startsWith('system:serviceaccount:kube-system:')"
+  - "request.userInfo.groups.size() @order@ @int@"
+  - "authorizer.requestResource.check('delete').allowed()"
+  - "authorizer.group('').resource('secrets').namespace(request.namespace).check('get').allowed()"
 mutation:
+  - {patchType: ApplyConfiguration, applyConfiguration: {expression: "Object{metadata: Object.metadata{annotations: {'text': request.userInfo.username + ' ' + request.userInfo.groups.join(',')}}}"}}
   - {patchType: ApplyConfiguration, applyConfiguration: {expression: "Object{metadata: Object.metadata{annotations: {'text': @text@, 'int': string(@int@), 'bool': string(@bool@)}}}"}}
   - {patchType: ApplyConfiguration, applyConfiguration: {expression: "Object{spec: Object.spec{replicas: object.spec.replicas + 1}}"}}
   - {patchType: JSONPatch, jsonPatch: {expression: "[JSONPatch{op: 'add', path: '/spec/template/spec/containers/0/args', value: [@text@, string(@int@)]}]"}}

@@ -87,8 +87,12 @@ impl Aliases {
             }
         });
         for pointer in ["/status/resourceRules", "/status/nonResourceRules"] {
-            if let Some(Value::Array(rules)) = body.pointer_mut(pointer) {
-                rules.sort_by_key(Value::to_string);
+            if let Some(rules) = body.pointer_mut(pointer) {
+                *rules = items(rules)
+                    .iter()
+                    .flat_map(rights)
+                    .map(|right| (right, true))
+                    .collect();
             }
         }
         // The order of the entries depends on the second in which each was written.
@@ -107,6 +111,30 @@ impl Aliases {
         }
         *value = self.values[index].1.clone();
     }
+}
+
+/// Returns the single rights in a rule, such as `:get:apps:deployments`, so that each is compared.
+fn rights(rule: &Value) -> Vec<String> {
+    let mut all = vec![String::new()];
+    for field in [
+        "verbs",
+        "apiGroups",
+        "resources",
+        "resourceNames",
+        "nonResourceURLs",
+    ] {
+        if items(&rule[field]).is_empty() {
+            continue;
+        }
+        for start in std::mem::take(&mut all) {
+            all.extend(
+                items(&rule[field])
+                    .iter()
+                    .map(|word| format!("{start}:{}", text(word))),
+            );
+        }
+    }
+    all
 }
 
 fn replace(value: &mut Value, from: &str, to: &str) {

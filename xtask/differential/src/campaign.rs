@@ -2,7 +2,7 @@
 //! change. So objects grow deep, and an invalid one has one fault.
 
 use crate::{
-    case::{Edit, Step, Verb},
+    case::{Actor, COLLECTION, Edit, Step, Verb},
     fixtures::{Fixtures, create_namespace, create_node},
     generate::{Generator, Vocabulary},
     known::Known,
@@ -12,6 +12,7 @@ use crate::{
     servers::{Request, Servers},
     session::Session,
     subject::Subject,
+    users::Users,
 };
 use luthier_env::Rng;
 use luthier_lab::Outcome;
@@ -58,7 +59,9 @@ pub(crate) fn run(options: &Options) -> Outcome {
     for namespace in subjects.iter().flat_map(|(subject, _)| &subject.namespace) {
         create_namespace(&servers, namespace)?;
     }
+    create_namespace(&servers, "default")?;
     create_node(&servers)?;
+    let users = Users::create(&servers)?;
     let [custom, policy] =
         FIXTURE_SHARES.map(|(name, shares)| if is_wanted(name) { shares } else { 0 });
     let shares = custom
@@ -73,6 +76,12 @@ pub(crate) fn run(options: &Options) -> Outcome {
     if let Some(saved) = saved {
         rerun(&servers, &builtin, &vocabulary, &saved, &mut report)?;
         return report.finish();
+    }
+    for (subject, _) in subjects
+        .iter()
+        .filter(|(subject, _)| subject.name == "SelfSubjectRulesReview")
+    {
+        compare_rights(&servers, subject, &users, &mut report)?;
     }
     let round_count = options.count.div_ceil(ROUND_REQUESTS).max(1);
     let share = options.count.div_ceil(round_count * shares);
@@ -102,6 +111,7 @@ pub(crate) fn run(options: &Options) -> Outcome {
                     &servers,
                     subject,
                     corpus.pick(seed),
+                    users.pick(subject, &mut vocabulary.generator(!seed)),
                     vocabulary.generator(seed),
                     &mut report,
                 )?;
@@ -121,6 +131,33 @@ pub(crate) fn run(options: &Options) -> Outcome {
         }
     }
     report.finish()
+}
+
+/// Compares all that RBAC allows each user, which generated requests only sample.
+fn compare_rights(
+    servers: &Servers,
+    reviews: &Subject,
+    users: &Users,
+    report: &mut Report,
+) -> Outcome {
+    for user in users.names() {
+        for namespace in ["default", "kube-public", "kube-system"] {
+            let mut review = reviews.corpus[0].clone();
+            review["spec"]["namespace"] = namespace.into();
+            let actor = Actor {
+                user: user.clone(),
+                creates: true,
+            };
+            report.record(&mut Session::start(
+                servers,
+                reviews,
+                review,
+                false,
+                Some(actor),
+            ))?;
+        }
+    }
+    Ok(())
 }
 
 fn rerun(
@@ -182,6 +219,7 @@ fn run_case<'a>(
     servers: &'a Servers,
     subject: &'a Subject,
     base: &Value,
+    mut actor: Option<Actor>,
     mut generator: Generator<'a>,
     report: &mut Report,
 ) -> Outcome<Option<Value>> {
@@ -191,11 +229,14 @@ fn run_case<'a>(
     let mut object = change.applied(base);
     if subject.is_stored && generator.one_in(40) {
         object["metadata"]["name"] = generator.word("wrong:string");
-        report.record(&mut Session::start(servers, subject, object, true))?;
+        report.record(&mut Session::start(servers, subject, object, true, None))?;
         return Ok(None);
     }
     let is_dry_run = subject.is_stored && !generator.one_in(4);
-    let mut session = Session::start(servers, subject, object.clone(), is_dry_run);
+    if let Some(actor) = &mut actor {
+        actor.creates |= is_dry_run || !subject.is_stored;
+    }
+    let mut session = Session::start(servers, subject, object.clone(), is_dry_run, actor);
     let is_accepted = session.accepted > 0;
     if session.can_continue() {
         let status = run_steps(&mut session, &mut generator);
@@ -237,10 +278,14 @@ fn run_steps<'a>(session: &mut Session<'a>, generator: &mut Generator<'a>) -> Op
         read.media = TABLE.into();
     }
     session.step(Step::Send(read));
+    let is_collective = session.case.actor.is_some() && generator.one_in(3);
+    if is_collective {
+        session.step(Step::Send(Request::get(COLLECTION)));
+    }
     if generator.one_in(2) {
         session.step(Step::Send(Request::new(
             "DELETE",
-            "",
+            if is_collective { COLLECTION } else { "" },
             generator.word("DeleteOptions"),
         )));
         if !subject.is_reconciled() && generator.one_in(2) {

@@ -14,7 +14,20 @@ pub(crate) struct Case {
     pub(crate) object: Value,
     pub(crate) is_dry_run: bool,
     pub(crate) steps: Vec<Step>,
+    /// The sender of the requests, if that is not the administrator.
+    #[serde(default)]
+    pub(crate) actor: Option<Actor>,
 }
+
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Actor {
+    pub(crate) user: String,
+    /// Whether the user also creates the object. Many may only change one.
+    pub(crate) creates: bool,
+}
+
+/// The relative path of the collection, with a selector for the object.
+pub(crate) const COLLECTION: &str = "/..";
 
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) enum Step {
@@ -136,6 +149,7 @@ impl Step {
             path: format!("{suffix}{query}"),
             media: media.into(),
             body,
+            user: None,
         }
     }
 }
@@ -156,6 +170,10 @@ fn part(value: &Value, keys: &[String], is_keyed: bool) -> Value {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(Actor { user, creates }) = &self.actor {
+            let start = if *creates { "from" } else { "after" };
+            writeln!(f, "  As {user} {start} the create")?;
+        }
         let mode = if self.is_dry_run { " (dry run)" } else { "" };
         write!(f, "  Create{mode} {}", self.object)?;
         for step in &self.steps {

@@ -26,7 +26,22 @@ pub(crate) struct Difference {
     pub(crate) detail: String,
 }
 
-pub(crate) fn compare([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
+pub(crate) fn compare(responses: &[Response; 2]) -> Vec<Difference> {
+    let [theirs, ours] = responses;
+    let mut found = contents(responses);
+    // A request that only one server rejects differs already, and ends at another stage.
+    if theirs.code == ours.code || ours.is_success() && theirs.is_success() {
+        let mut calls = Vec::new();
+        values("webhook", &theirs.calls, &ours.calls, &mut calls);
+        for call in &mut calls {
+            call.detail += &format!("\n  with {} {}", theirs.code, messages(theirs));
+        }
+        found.extend(calls);
+    }
+    found
+}
+
+fn contents([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
     let mut found = Vec::new();
     if theirs.is_success() && theirs.code == ours.code {
         match theirs.body["kind"] == "Table" {
@@ -202,7 +217,7 @@ mod tests {
         let responses = responses.map(|(code, body)| Response {
             code,
             body,
-            warning: None,
+            ..Response::default()
         });
         compare(&responses)
             .into_iter()
@@ -224,6 +239,19 @@ mod tests {
         assert_eq!(
             signatures([rejection("x", 1), (201, json!({}))]),
             ["missing Invalid a[].b"]
+        );
+    }
+
+    #[test]
+    fn skipped_webhook_call_differs_although_the_responses_are_equal() {
+        let responses = [json!({"validating": {}}), json!({})].map(|calls| Response {
+            code: 200,
+            calls,
+            ..Response::default()
+        });
+        assert_eq!(
+            compare(&responses)[0].signature,
+            "missing value webhook.validating"
         );
     }
 

@@ -1,6 +1,7 @@
-//! Evidence that the generated CEL expressions decide responses.
+//! Evidence that the generated CEL expressions and the users decide responses.
 
 use crate::{
+    json::fields,
     servers::{Request, Response},
     subject::Subject,
 };
@@ -41,4 +42,16 @@ pub(crate) fn cel_effect(
         }
         _ => None,
     }
+}
+
+/// Returns the outcome of a request that is not the administrator's, and its calls to webhooks.
+pub(crate) fn user_effects(request: &Request, response: &Response) -> Vec<&'static str> {
+    let outcome = match response.code {
+        _ if request.user.is_none() => return Vec::new(),
+        200..300 => "user's request accepted",
+        403 => "user's request forbidden",
+        _ => "user's request failed otherwise",
+    };
+    let calls = fields(&response.calls).map(|_| "webhook called");
+    calls.chain([outcome]).collect()
 }

@@ -8,6 +8,7 @@ use crate::{
     servers::{POLICIES, Request, Servers},
     session::Session,
     subject::{Subject, identified},
+    users::{RBAC, TENANT, binding},
 };
 use luthier_lab::Outcome;
 use serde_json::{Value, json};
@@ -123,6 +124,7 @@ impl<'a> Fixtures<'a> {
             self.kind(text(&object["kind"]))?,
             object.clone(),
             false,
+            None,
         );
         report.record(&mut session)?;
         let is_usable = session.can_continue() && session.differences.is_empty();
@@ -148,32 +150,22 @@ impl Drop for Fixtures<'_> {
     }
 }
 
-/// Creates a namespace with the service account that no controller is there to add.
+/// Creates a namespace of the tenant, with the service account that no controller is there to add.
 pub(crate) fn create_namespace(servers: &Servers, name: &str) -> Outcome {
     let accounts = format!("/api/v1/namespaces/{name}/serviceaccounts");
-    ensure(
-        servers,
-        "/api/v1/namespaces",
-        json!({"metadata": {"name": name}}),
+    servers.ensure("/api/v1/namespaces", json!({"metadata": {"name": name}}))?;
+    servers.ensure(
+        &format!("{RBAC}/namespaces/{name}/rolebindings"),
+        binding(TENANT, "edit"),
     )?;
-    ensure(servers, &accounts, json!({"metadata": {"name": "default"}}))
+    servers.ensure(&accounts, json!({"metadata": {"name": "default"}}))
 }
 
 /// Creates the node of the generated pods, which admission reads when one is resized.
 pub(crate) fn create_node(servers: &Servers) -> Outcome {
     let status = json!({"allocatable": {"cpu": "1T", "memory": "1Ti"}});
-    ensure(
-        servers,
+    servers.ensure(
         "/api/v1/nodes",
         json!({"metadata": {"name": "a"}, "status": status}),
     )
-}
-
-fn ensure(servers: &Servers, path: &str, object: Value) -> Outcome {
-    for response in servers.exchange([&Request::new("POST", path, object); 2]) {
-        if !matches!(response.code, 201 | 409) {
-            return Err(format!("POST {path}: {}", response.message()).into());
-        }
-    }
-    Ok(())
 }

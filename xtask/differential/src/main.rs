@@ -17,6 +17,8 @@ mod servers;
 mod session;
 mod shrink;
 mod subject;
+mod users;
+mod webhook;
 
 use clap::Parser;
 use options::Options;

@@ -133,7 +133,7 @@ impl Report {
     /// Prints the totals, and fails if a difference is not listed.
     pub(crate) fn finish(&self) -> Outcome {
         for (label, counts) in [
-            ("CEL", &self.effects),
+            ("effect", &self.effects),
             ("listed", &self.listed),
             ("unrepeatable", &self.unrepeatable),
             ("NOT LISTED", &self.unlisted),

@@ -1,7 +1,7 @@
 //! The two servers, in a network namespace that has only loopback, so that generated webhooks and
 //! APIServices reach nothing outside.
 
-use crate::json::text;
+use crate::{json::text, webhook::Webhook};
 use kube::{Client, Config, client::Body};
 use luthier_env::Env;
 use luthier_lab::{Daemon, Outcome, find_program, isolate, output};
@@ -40,6 +40,9 @@ pub(crate) struct Request {
     /// The type of the body or, in a GET, of the response.
     pub(crate) media: String,
     pub(crate) body: Value,
+    /// The user that the administrator impersonates.
+    #[serde(skip)]
+    pub(crate) user: Option<String>,
 }
 
 impl Request {
@@ -54,6 +57,7 @@ impl Request {
             path: path.into(),
             media: media.into(),
             body,
+            user: None,
         }
     }
 
@@ -68,9 +72,18 @@ pub(crate) struct Response {
     pub(crate) code: u16,
     pub(crate) warning: Option<String>,
     pub(crate) body: Value,
+    /// The calls to webhooks that the request caused.
+    pub(crate) calls: Value,
 }
 
 impl Response {
+    pub(crate) fn require_success(&self) -> Outcome {
+        if self.is_success() {
+            return Ok(());
+        }
+        Err(format!("cannot prepare a server: {} {}", self.code, self.message()).into())
+    }
+
     pub(crate) fn is_success(&self) -> bool {
         (200..300).contains(&self.code)
     }
@@ -85,6 +98,7 @@ pub(crate) struct Servers {
     /// The minor version of kube-apiserver.
     pub(crate) minor: u64,
     clients: [Client; 2],
+    webhooks: [Webhook; 2],
     names: Cell<u64>,
     env: Env,
     runtime: Runtime,
@@ -162,6 +176,10 @@ impl Servers {
         let servers = Self {
             minor,
             clients,
+            webhooks: [
+                runtime.block_on(Webhook::start(&env))?,
+                runtime.block_on(Webhook::start(&env))?,
+            ],
             names: Cell::new(0),
             env,
             runtime,
@@ -181,6 +199,31 @@ impl Servers {
     pub(crate) fn exchange(&self, [theirs, ours]: [&Request; 2]) -> [Response; 2] {
         let both = async { tokio::join!(self.send(0, theirs), self.send(1, ours)) };
         self.runtime.block_on(both).into()
+    }
+
+    /// Creates an object on each server that lacks it.
+    pub(crate) fn ensure(&self, path: &str, object: Value) -> Outcome {
+        for response in self.exchange([&Request::new("POST", path, object); 2]) {
+            if !matches!(response.code, 201 | 409) {
+                return Err(format!("POST {path}: {}", response.message()).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes each server call its recording webhook in both phases of admission.
+    pub(crate) fn register_webhooks(&self) -> Outcome {
+        for phase in ["mutating", "validating"] {
+            let path = format!("/apis/{POLICIES}/{phase}webhookconfigurations");
+            let requests = self
+                .webhooks
+                .each_ref()
+                .map(|own| Request::new("POST", &path, own.configuration(phase)));
+            for response in self.exchange(requests.each_ref()) {
+                response.require_success()?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the OpenAPI 2 document of kube-apiserver.
@@ -237,7 +280,14 @@ impl Servers {
         } else {
             "content-type"
         };
-        let message = http::Request::builder()
+        let mut message = http::Request::builder();
+        if let Some(user) = &request.user {
+            message = message.header("impersonate-user", user);
+            if user.starts_with("system:node:") {
+                message = message.header("impersonate-group", "system:nodes");
+            }
+        }
+        let message = message
             .method(&*request.method)
             .uri(translate(&request.path, POLICIES, BETA_POLICIES))
             .header("user-agent", "differential")
@@ -260,10 +310,12 @@ impl Servers {
                 code: head.status.as_u16(),
                 warning,
                 body: body.parse().unwrap_or(Value::String(body)),
+                calls: self.webhooks[side].take_calls(),
             })
         };
         response.await.unwrap_or_else(|error| Response {
             body: error.to_string().into(),
+            calls: self.webhooks[side].take_calls(),
             ..Response::default()
         })
     }

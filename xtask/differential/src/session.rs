@@ -2,9 +2,9 @@
 
 use crate::{
     aliases::{Aliases, NAME},
-    case::{Case, Step},
+    case::{Actor, COLLECTION, Case, Step},
     compare::{Difference, compare},
-    effects::cel_effect,
+    effects::{cel_effect, user_effects},
     json::{edit, has_duplicate_keys, items, text},
     servers::{Request, Response, Servers},
     subject::Subject,
@@ -31,9 +31,11 @@ pub(crate) struct Session<'a> {
     pub(crate) stored: Option<String>,
     /// The number of requests that kube-apiserver accepted.
     pub(crate) accepted: usize,
-    /// The effects that CEL expressions had on kube-apiserver's responses.
+    /// The effects that CEL expressions and users had on kube-apiserver's responses.
     pub(crate) effects: Vec<&'static str>,
     aliases: [Aliases; 2],
+    /// The user of the requests after the create.
+    user: Option<String>,
 }
 
 impl<'a> Session<'a> {
@@ -43,6 +45,7 @@ impl<'a> Session<'a> {
         subject: &'a Subject,
         object: Value,
         is_dry_run: bool,
+        actor: Option<Actor>,
     ) -> Self {
         let name = servers.unused_name();
         let path = format!(
@@ -50,13 +53,16 @@ impl<'a> Session<'a> {
             subject.path,
             text(&object["metadata"]["name"]).replace(NAME, &name)
         );
+        let creates = actor.as_ref().is_some_and(|actor| actor.creates);
         let mut session = Self {
+            user: actor.as_ref().map(|actor| actor.user.replace(NAME, &name)),
             servers,
             subject,
             case: Case {
                 object: object.clone(),
                 is_dry_run,
                 steps: Vec::new(),
+                actor,
             },
             uncompared: Vec::new(),
             current: Value::Null,
@@ -69,11 +75,9 @@ impl<'a> Session<'a> {
             aliases: [Aliases::new(&name), Aliases::new(&name)],
         };
         let query = if is_dry_run { "?dryRun=All" } else { "" };
-        session.send(&Request::new(
-            "POST",
-            &format!("{}{query}", subject.path),
-            object,
-        ));
+        let mut create = Request::new("POST", &format!("{}{query}", subject.path), object);
+        create.user = session.user.clone().filter(|_| creates);
+        session.send(&create);
         if subject.is_stored && !is_dry_run && session.responses.iter().any(Response::is_success) {
             session.stored = Some(path);
         }
@@ -82,7 +86,13 @@ impl<'a> Session<'a> {
 
     /// Runs a given case.
     pub(crate) fn replay(servers: &'a Servers, subject: &'a Subject, case: &Case) -> Self {
-        let mut session = Self::start(servers, subject, case.object.clone(), case.is_dry_run);
+        let mut session = Self::start(
+            servers,
+            subject,
+            case.object.clone(),
+            case.is_dry_run,
+            case.actor.clone(),
+        );
         for step in &case.steps {
             session.step(step.clone());
         }
@@ -126,7 +136,13 @@ impl<'a> Session<'a> {
             }
         }
         let mut request = step.request(&self.current);
-        request.path.insert_str(0, path);
+        request.user.clone_from(&self.user);
+        if request.path == COLLECTION {
+            let (collection, name) = path.rsplit_once('/').unwrap_or_default();
+            request.path = format!("{collection}?fieldSelector=metadata.name%3D{name}");
+        } else {
+            request.path.insert_str(0, path);
+        }
         if let (Step::Write(.., edit), []) = (&step, &*self.differences) {
             self.has_duplicate_keys = has_duplicate_keys(&edit.applied(&self.current));
         }
@@ -148,7 +164,12 @@ impl<'a> Session<'a> {
             if self.subject.is_reconciled() && response.is_success() {
                 drop_status(&mut response.body);
             }
+            // Of a list, only the code and the calls to webhooks are compared.
+            if request.path.contains("?fieldSelector=") && response.is_success() {
+                response.body = Value::Null;
+            }
             aliases.disguise(&mut response.body);
+            aliases.disguise(&mut response.calls);
         }
         if responses[0].body["kind"] == self.case.object["kind"] {
             self.current = responses[0].body.clone();
@@ -158,6 +179,7 @@ impl<'a> Session<'a> {
             self.accepted += usize::from(is_accepted);
             self.effects
                 .extend(cel_effect(self.subject, request, &responses[0]));
+            self.effects.extend(user_effects(request, &responses[0]));
             self.differences = compare(&responses);
             self.responses = responses;
         }

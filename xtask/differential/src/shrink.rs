@@ -73,6 +73,7 @@ mod tests {
                 object,
                 is_dry_run: false,
                 steps,
+                actor: None,
             },
             100,
             &mut differs,
