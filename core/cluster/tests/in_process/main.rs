@@ -20,6 +20,7 @@ mod builder;
 mod devices;
 mod fencing;
 mod history;
+mod identities;
 mod joining;
 mod large;
 mod orchestrator;
