@@ -194,8 +194,14 @@ impl Starting {
         self.record(&cluster, &state).await?;
         let (raft, stop) = (self.resources.raft.get(), &self.resources.serving);
         if let (Some(port), Some(raft), Some(data)) = (state.peer_port.take(), raft, &self.data) {
-            port.serve(data, raft.clone(), cluster.admin(), stop.clone())
-                .await;
+            let account = super::components::account("luthier-member-list");
+            port.serve(
+                data,
+                raft.clone(),
+                cluster.api().client(account),
+                stop.clone(),
+            )
+            .await;
         }
         let mut certificate = None;
         if let Some((listener, identity)) = https {
