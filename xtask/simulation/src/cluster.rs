@@ -1,6 +1,7 @@
 //! Two masters on one store and three nodes, each of which can crash and start again.
 
 use crate::{
+    denials::never_denied,
     faults::{API, Faults},
     faulty_store::FaultyStore,
     lock,
@@ -154,6 +155,20 @@ impl Shared {
         self.network.client(name, API, client)
     }
 
+    fn account_client(&self, master: usize, account: &str) -> Client {
+        let [own, collector, _] = Cluster::client_names(master, 0);
+        let name = if account == "generic-garbage-collector" {
+            collector
+        } else {
+            own
+        };
+        let identity = Identity::service_account("kube-system", account);
+        never_denied(
+            self.client(&name, identity, Some(master)),
+            self.model.clone(),
+        )
+    }
+
     async fn run_master(self, env: Env, master: usize, at: MonotonicTime) {
         env.sleep_until(at).await;
         let store = FaultyStore::new(env.clone(), self.store.clone(), self.faults.clone(), master);
@@ -171,12 +186,15 @@ impl Shared {
         self.transport.add(master, Endpoint::new(api));
 
         let [name, collector_name, _] = Cluster::client_names(master, 0);
-        let controllers = Identity::new("system:kube-controller-manager").group("system:masters");
+        let controllers = Identity::new("system:kube-controller-manager");
         let client = self.client(&name, controllers.clone(), Some(master));
         let informers = Informers::new(env.clone(), client.clone());
         let holder = env.rng("holder").uuid();
         let elected = |role, client| {
+            let shared = self.clone();
+            let client = never_denied(client, self.model.clone());
             ComponentRunner::new(env.clone(), role, client, informers.clone())
+                .with_service_accounts(move |account| shared.account_client(master, account))
                 .with_election(&holder, LEASE_DURATION)
                 .with_observer(Some(self.observer(master)))
         };

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod convergence;
+mod denials;
 mod faults;
 mod faulty_store;
 mod history;
