@@ -166,6 +166,14 @@ pub(crate) fn set_capabilities(permitted: u64, effective: u64) -> io::Result<()>
     Ok(Errno::result(done).map(drop)?)
 }
 
+/// Replaces the session keyring of the calling thread with an empty one that has no name.
+pub(crate) fn join_new_session_keyring() -> nix::Result<()> {
+    let name = std::ptr::null::<libc::c_char>();
+    // SAFETY: without a name it touches no memory.
+    let done = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, name) };
+    Errno::result(done).map(drop)
+}
+
 /// Returns a detached bind mount of `path`.
 pub(crate) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;

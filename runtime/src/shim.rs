@@ -14,6 +14,7 @@ mod container;
 mod handlers;
 mod host;
 mod init;
+mod keyring;
 pub(crate) mod log;
 mod mounts;
 mod namespaces;

@@ -4,6 +4,7 @@ use super::{
     Io, Launcher, Namespaces, StartedProcess,
     connection::{Connection, Role},
     container::{Container, pipes, read_launch},
+    keyring,
     log::Log,
     namespaces::set_sysctls,
     supervisor::{Supervisor, clocks},
@@ -245,6 +246,7 @@ impl Supervisor {
         };
         let context = container.context();
         let mut spawn = || -> Result<(i32, Vec<OwnedFd>), String> {
+            keyring::renew().map_err(|e| e.to_string())?;
             if tty {
                 let new = launcher.exec(&context, container.status.pid, command, Io::Terminal)?;
                 let terminal = new.terminal.ok_or("the launcher returned no terminal")?;
@@ -279,6 +281,7 @@ fn launch_container(
     new.log = Log::open(path).map_err(|e| format!("log file {}: {e}", new.launch.log.display()))?;
     new.limit(cgroups)?;
     let text = |e: std::io::Error| e.to_string();
+    keyring::renew().map_err(text)?;
     if new.launch.tty {
         let started = launcher.start(&new.context(), Io::Terminal)?;
         let terminal = started.terminal.as_ref();

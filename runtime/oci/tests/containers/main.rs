@@ -3,6 +3,7 @@
 
 mod confinement;
 mod images;
+mod like_runc;
 mod namespaces;
 mod odd_images;
 mod pod;
