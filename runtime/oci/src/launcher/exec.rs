@@ -3,7 +3,7 @@
 //! libcontainer's own exec does not enter the user namespace, so its process would be the node's
 //! root. It also leaves a socket behind each time.
 
-use super::{Context, causes, host_uid, program::execute, stdio};
+use super::{Context, causes, host_uid, program::Invocation, stdio};
 use libcontainer::{
     capabilities::{drop_privileges, reset_effective},
     oci_spec::runtime::{Process, Spec},
@@ -38,7 +38,6 @@ use std::{
             net::UnixStream,
         },
     },
-    process::Command,
 };
 
 /// The namespaces that differ between a pod's containers. The shim is in the others already.
@@ -188,10 +187,10 @@ fn become_program(
     seccomp: Option<SeccompFilter>,
     errors: RawFd,
 ) -> Result<Infallible, String> {
-    let (program, args) = command.split_first().ok_or("no program given")?;
+    let program = command.first().ok_or("no program given")?;
     let (syscall, user) = (create_syscall(), process.user());
-    let mut new = Command::new(program);
-    new.args(args).env_clear();
+    let mut env = process.env().clone().unwrap_or_default();
+
     unistd::setsid().context("setsid")?;
     match streams {
         Streams::Pipes([stdin, stdout, stderr]) => {
@@ -199,16 +198,20 @@ fn become_program(
                 true => stdin,
                 false => empty_input().context("open /dev/null")?,
             };
-            new.stdin(stdin).stdout(stdout).stderr(stderr);
+            unistd::dup2_stdin(stdin)
+                .and_then(|()| unistd::dup2_stdout(stdout))
+                .and_then(|()| unistd::dup2_stderr(stderr))
+                .context("set the standard streams")?;
         }
         Streams::Terminal(socket) => {
             setup_console(&*syscall, socket.into_raw_fd(), false).map_err(|e| causes(&e))?;
             fchown(io::stdin(), Some(user.uid()), None).context("chown the terminal")?;
-            new.env("TERM", "xterm");
+            if !env.iter().any(|variable| variable.starts_with("TERM=")) {
+                env.push("TERM=xterm".into());
+            }
         }
     }
-    let env = process.env().iter().flatten();
-    new.envs(env.filter_map(|variable| variable.split_once('=')));
+
     umask(Mode::from_bits_truncate(user.umask().unwrap_or(0o022)));
     let cwd = process.cwd();
     // getcwd fails for a directory outside the root, as one reached through /proc/self/fd is
@@ -226,7 +229,10 @@ fn become_program(
     if process.no_new_privileges() == Some(true) {
         prctl::set_no_new_privs().context("set no_new_privs")?;
     }
-    Err(execute(new, seccomp, Some(errors))).context(format_args!("exec {program}"))
+
+    Invocation::new(command, &env)?
+        .execute(seccomp.as_ref(), Some(errors))
+        .context(format_args!("exec {program}"))
 }
 
 /// Opens the container's own `/dev/null`, whose mode it may change, unlike the node's. If it has

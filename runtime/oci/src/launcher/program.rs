@@ -4,6 +4,7 @@
     reason = "the last steps before exec have no safe wrappers"
 )]
 
+use super::Context;
 use libcontainer::{
     oci_spec::runtime::Spec,
     workload::{Executor, ExecutorError, ExecutorValidationError},
@@ -15,14 +16,14 @@ use nix::{
     unistd::{AccessFlags, eaccess},
 };
 use std::{
+    convert::Infallible,
+    ffi::CString,
     fs, io,
-    mem::ManuallyDrop,
     os::{
         fd::RawFd,
-        unix::{fs::FileTypeExt, process::CommandExt},
+        unix::{ffi::OsStringExt, fs::FileTypeExt},
     },
     path::{Path, PathBuf},
-    process::Command,
 };
 
 /// Executes the program with its seccomp filter and default signals. Unlike libcontainer's
@@ -58,33 +59,64 @@ impl Executor for Program {
             // SAFETY: this is the forked process, in which their owners do not run.
             unsafe { libc::close(*socket) };
         }
-        let found = find(spec).map(drop);
+        let found = Invocation::of_container(spec).map(drop);
         found.map_err(ExecutorValidationError::ArgValidationError)
     }
 
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let (path, args) = find(spec).map_err(ExecutorError::Other)?;
-        let mut command = Command::new(&path);
-        command.arg0(&args[0]).args(&args[1..]);
-        let error = execute(command, self.seccomp.clone(), None);
+        let invocation = Invocation::of_container(spec).map_err(ExecutorError::Other)?;
+        let Err(error) = invocation.execute(self.seccomp.as_ref(), None);
         // The start has already been reported, so the container's log is the place for this
-        eprintln!("exec {}: {error}", path.display());
+        eprintln!("exec {}: {error}", invocation.path.to_string_lossy());
         // SAFETY: _exit has no conditions.
         unsafe { libc::_exit(255) }
     }
 }
 
-/// Closes all descriptors but the standard streams and `kept`, installs the filter, and executes
-/// `command`. After an error the caller must exit without using or dropping another descriptor.
+/// The arguments of execve(2).
 ///
-/// Close-on-exec is not enough: the kernel resolves the program and its interpreter first, and
-/// `/proc/self/fd` would lead them to the node's files (CVE-2024-21626).
-pub(super) fn execute(
-    command: Command,
-    seccomp: Option<SeccompFilter>,
-    kept: Option<RawFd>,
-) -> io::Error {
-    let confine = move || {
+/// `Command` would reorder the variables, and pass a file that the kernel cannot execute, such as a
+/// program for another processor, to the image's shell.
+pub(super) struct Invocation {
+    path: CString,
+    args: Vec<CString>,
+    env: Vec<CString>,
+}
+
+impl Invocation {
+    /// Finds the program that the first of `args` names. `env` has entries `NAME=value`.
+    pub(super) fn new(args: &[String], env: &[String]) -> Result<Self, String> {
+        let name = args.first();
+        let name = name.ok_or("neither the container nor its image has a command")?;
+        let path = find(name, env)?.into_os_string().into_vec();
+        let terminated = |all: &[String]| -> Result<Vec<_>, _> {
+            all.iter().map(|text| CString::new(&**text)).collect()
+        };
+        Ok(Self {
+            path: CString::new(path).context("the command")?,
+            args: terminated(args).context("an argument")?,
+            env: terminated(env).context("an environment variable")?,
+        })
+    }
+
+    fn of_container(spec: &Spec) -> Result<Self, String> {
+        let process = spec.process().as_ref();
+        let process = process.ok_or("the OCI spec has no process")?;
+        let args = process.args().as_deref().unwrap_or_default();
+        Self::new(args, process.env().as_deref().unwrap_or_default())
+    }
+
+    /// Closes all descriptors but the standard streams and `kept`, installs the filter, and
+    /// executes the program. After an error the caller must exit without using or dropping another
+    /// descriptor.
+    ///
+    /// Close-on-exec is not enough: the kernel resolves the program and its interpreter first, and
+    /// `/proc/self/fd` would lead them to the node's files (CVE-2024-21626).
+    pub(super) fn execute(
+        &self,
+        seccomp: Option<&SeccompFilter>,
+        kept: Option<RawFd>,
+    ) -> io::Result<Infallible> {
         reset_signals()?;
         let kept = kept.unwrap_or(2) as u32;
         for (first, last) in [(3, kept - 1), (kept + 1, u32::MAX)] {
@@ -93,39 +125,41 @@ pub(super) fn execute(
                 Errno::result(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) })?;
             }
         }
-        let installed = seccomp.iter().try_for_each(SeccompFilter::install);
-        installed.map_err(|e| io::Error::other(format!("install the seccomp filter: {e}")))
-    };
-    let mut command = ManuallyDrop::new(command);
-    // SAFETY: exec does not fork, so the closure runs like any other code of this process.
-    unsafe { command.pre_exec(confine) }.exec()
+
+        // Before the filter, which may deny the calls of the allocator
+        let args = pointers(&self.args);
+        let env = pointers(&self.env);
+        let installed = seccomp.into_iter().try_for_each(SeccompFilter::install);
+        installed.map_err(|e| io::Error::other(format!("install the seccomp filter: {e}")))?;
+
+        // SAFETY: both arrays end with a null pointer, and `self` keeps their strings alive.
+        unsafe { libc::execve(self.path.as_ptr(), args.as_ptr(), env.as_ptr()) };
+        Err(io::Error::last_os_error())
+    }
 }
 
-/// Returns the program's path and its arguments, the first of which is its name.
-fn find(spec: &Spec) -> Result<(PathBuf, &[String]), String> {
-    let process = spec
-        .process()
-        .as_ref()
-        .ok_or("the OCI spec has no process")?;
-    let args = process.args().as_deref().unwrap_or_default();
-    let name = args.first();
-    let name = name.ok_or("neither the container nor its image has a command")?;
+fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
+    let all = strings.iter().map(|string| string.as_ptr());
+    all.chain([std::ptr::null()]).collect()
+}
+
+/// Returns the path of the program `name`.
+fn find(name: &str, env: &[String]) -> Result<PathBuf, String> {
     let check = |path: &Path| match path.is_dir() {
         true => Err(nix::Error::EISDIR),
         false => eaccess(path, AccessFlags::X_OK),
     };
     if name.contains('/') {
         check(Path::new(name)).map_err(|e| format!("executable {name}: {}", e.desc()))?;
-        return Ok((name.into(), args));
+        return Ok(name.into());
     }
-    let mut env = process.env().iter().flatten();
     let search = env
+        .iter()
         .find_map(|v| v.strip_prefix("PATH="))
         .unwrap_or_default();
     let mut paths = search
         .split(':')
         .map(|dir| Path::new(".").join(dir).join(name));
     let path = paths.find(|path| check(path).is_ok());
-    let path = path.ok_or_else(|| format!("executable {name} not found in $PATH"))?;
-    Ok((path, args))
+    path.ok_or_else(|| format!("executable {name} not found in $PATH"))
 }

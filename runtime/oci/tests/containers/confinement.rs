@@ -46,7 +46,12 @@ impl Drop for Tmpfs {
 }
 
 /// Checks a script's output as the container's program, and under exec with and without a terminal.
-async fn assert_output(pod: &Pod<'_>, config: ContainerConfig, text: &str, wanted: &str) {
+pub(crate) async fn assert_output(
+    pod: &Pod<'_>,
+    config: ContainerConfig,
+    text: &str,
+    wanted: &str,
+) {
     let with = |text: &str| match config.image.starts_with("host:") {
         true => config.clone().with_args(["-c".to_owned(), text.to_owned()]),
         false => config.clone().with_args([text.to_owned()]),
