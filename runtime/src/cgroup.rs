@@ -145,6 +145,34 @@ impl Cgroup {
         Ok(())
     }
 
+    /// Moves the caller into the cgroup, or into the descendant that has the process `member` if
+    /// the cgroup takes no processes. A cgroup v2 takes none once it has passed controllers on, as
+    /// systemd or Docker in a container make it do.
+    pub fn join_beside(&self, member: i32) -> io::Result<()> {
+        for dir in self.dirs() {
+            let busy = match set(&dir, "cgroup.procs", 0) {
+                Err(e) if e.kind() == io::ErrorKind::ResourceBusy => e,
+                other => {
+                    other?;
+                    continue;
+                }
+            };
+
+            let groups = fs::read_to_string(format!("/proc/{member}/cgroup"))?;
+            let unified = groups.lines().find_map(|line| line.strip_prefix("0::/"));
+            let below = unified.and_then(|path| Path::new(path).strip_prefix(&self.name).ok());
+            set(&dir.join(below.ok_or(busy)?), "cgroup.procs", 0)?;
+        }
+        Ok(())
+    }
+
+    /// Kills all processes in the cgroup and its descendants at once, so that none escapes by
+    /// forking. Does nothing without cgroup v2 and Linux 5.14.
+    pub(crate) fn kill(&self) -> io::Result<()> {
+        let mut able = self.dirs().filter(|dir| dir.join("cgroup.kill").exists());
+        able.try_for_each(|dir| set(&dir, "cgroup.kill", 1))
+    }
+
     /// Returns the PIDs of all processes in the cgroup and its descendants.
     pub fn members(&self) -> Vec<i32> {
         let mut found = Vec::new();

@@ -162,6 +162,9 @@ impl Container {
     ) -> bool {
         let left = self.members();
         if !left.is_empty() {
+            if let Some(Err(e)) = self.group.as_ref().map(Cgroup::kill) {
+                eprintln!("container {}: {e}", self.id);
+            }
             kill_all(&left);
             return false;
         }

@@ -40,8 +40,11 @@ use std::{
     },
 };
 
-/// The namespaces that differ between a pod's containers. The shim is in the others already.
-const OWN_NAMESPACES: [(&str, CloneFlags); 3] = [
+/// The namespaces to take from the container's program, which may have left those of the pod.
+const OWN_NAMESPACES: [(&str, CloneFlags); 6] = [
+    ("ipc", CloneFlags::CLONE_NEWIPC),
+    ("uts", CloneFlags::CLONE_NEWUTS),
+    ("net", CloneFlags::CLONE_NEWNET),
     ("cgroup", CloneFlags::CLONE_NEWCGROUP),
     ("pid", CloneFlags::CLONE_NEWPID),
     ("mnt", CloneFlags::CLONE_NEWNS),
@@ -146,7 +149,9 @@ fn fork(mut errors: &PipeWriter, f: impl FnOnce() -> Result<(), String>) -> Resu
 /// Enters the cgroups and namespaces of the container whose first process is `main`.
 fn enter(context: &LaunchContext<'_>, main: i32) -> Result<(), String> {
     if let Some(group) = context.group {
-        group.join(0).context("join the container's cgroup")?;
+        group
+            .join_beside(main)
+            .context("join the container's cgroup")?;
     }
     if let Some(score) = context.oom_score_adj {
         // A refusal was reported when the container started

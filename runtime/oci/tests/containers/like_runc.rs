@@ -6,8 +6,8 @@ use super::{
     image_with,
     pod::{Pod, idle, user},
 };
-use luthier_runtime::{ContainerConfig, ContainerRuntime, StreamRequest};
-use std::collections::BTreeSet;
+use luthier_runtime::{ContainerConfig, ContainerRuntime, NO_GRACE, StreamRequest};
+use std::{collections::BTreeSet, fs, path::Path};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_container_and_exec_has_an_empty_session_keyring_of_its_own() {
@@ -76,4 +76,54 @@ async fn variables_keep_their_order() {
     let env = ["V3", "V1", "V5", "V2", "V4"].map(|name| (name.to_owned(), String::new()));
     let text = r"echo $(tr '\0' '\n' </proc/$$/environ | grep ^V)";
     assert_output(&pod, idle().with_env(env), text, "V3= V1= V5= V2= V4=").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exec_follows_a_program_into_its_new_namespaces() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let text = "exec busybox unshare -u sh -c 'hostname inner; touch /moved; exec sleep 1000'";
+    let config = idle().with_args([text.to_owned()]).with_privileged(true);
+    let id = pod.start(config).await.unwrap();
+    pod.exec(&id, "until test -e /moved; do sleep 0.01; done", false)
+        .await;
+    assert_eq!(pod.exec(&id, "hostname", false).await, "inner");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn container_with_cgroups_of_its_own_can_be_entered_and_stopped() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let id = pod.start(idle().with_privileged(true)).await.unwrap();
+    let text = "grep ^0:: /proc/self/cgroup";
+    let outer = pod.exec(&id, text, false).await;
+
+    let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
+    let found = roots.into_iter().find_map(|root| {
+        let group = Path::new(root).join(outer.strip_prefix("0::/")?);
+        let offered = fs::read_to_string(group.join("cgroup.controllers")).ok()?;
+        let controller = ["memory", "hugetlb"]
+            .into_iter()
+            .find(|name| offered.contains(name))?;
+        Some((group, controller))
+    });
+    let Some((group, controller)) = found else {
+        return eprintln!("SKIPPED on this kernel: cgroup v2 with a controller");
+    };
+
+    // As systemd does when it starts
+    let inner = "/d".repeat(50);
+    let leaf = group.join(&inner[1..]);
+    fs::create_dir_all(&leaf).unwrap();
+    let main = fs::read(group.join("cgroup.procs")).unwrap();
+    fs::write(leaf.join("cgroup.procs"), main).unwrap();
+    fs::write(
+        group.join("cgroup.subtree_control"),
+        format!("+{controller}"),
+    )
+    .unwrap();
+
+    assert_eq!(pod.exec(&id, text, false).await, outer + &inner);
+    pod.runtime.stop(&id, NO_GRACE).await.unwrap();
+    assert!(!group.exists());
 }
