@@ -23,7 +23,10 @@ use luthier_runtime::{
     confine::SeccompFilter,
     shim::{Io, LaunchContext, Launcher, StartedProcess, chown_pipes, set_oom_score},
 };
-use nix::sched::{CloneFlags, unshare};
+use nix::{
+    sched::{CloneFlags, CpuSet, sched_setaffinity, unshare},
+    unistd::Pid,
+};
 use node_devices::DevVolume;
 use rootfs::{MountNamespaceGuard, SharedMemory};
 use serde::{Deserialize, Serialize};
@@ -78,6 +81,9 @@ impl Launcher for Oci {
             Some(created) => created,
             none => {
                 enter_pod(context, &bundle).context("enter the pod's namespaces")?;
+                if let Err(e) = allow_all_cpus() {
+                    eprintln!("containers keep the agent's CPU affinity: {e}");
+                }
                 none.insert(SharedMemory::create(&bundle).context("create /dev/shm")?)
             }
         };
@@ -92,7 +98,7 @@ impl Launcher for Oci {
         let _namespace = MountNamespaceGuard::begin().context("create a mount namespace")?;
         shared_memory.mount().context("mount /dev/shm")?;
         let mounts = spec.mounts().clone().unwrap_or_default();
-        rootfs::create_working_dir_in_volume(&bundle, &spec)?;
+        let private_dir = rootfs::prepare_working_dir_in_volume(&bundle, &mut spec)?;
         let stage = context.dir.join("stage");
         let dev_volume = DevVolume::find(&mut spec);
         let assembled = volumes::assemble(&mut spec, &stage)?;
@@ -103,7 +109,8 @@ impl Launcher for Oci {
             Some(user) => rootfs::mount_idmapped(&bundle, &mut spec, user)?,
             None => rootfs::mount_root(&bundle)?,
         };
-        if add_shared_namespaces(context, &mut spec) || assembled || dev_tree.is_some() {
+        let is_changed = assembled || dev_tree.is_some() || private_dir.is_some();
+        if add_shared_namespaces(context, &mut spec) || is_changed {
             spec.save(&config).map_err(|e| causes(&e))?;
         }
         // Staged volumes are in the container's directory or in /dev
@@ -112,7 +119,8 @@ impl Launcher for Oci {
         mount_table::reduce_to(needed).context("reduce the mount table")?;
         let uid = host_uid(context, &spec);
         let log = ErrorLog::new().context("memfd_create")?;
-        let program = program::Program::new(bundle.seccomp).context("list the shim's sockets")?;
+        let program = program::Program::new(bundle.seccomp, private_dir)
+            .context("list the shim's sockets")?;
         let created = log.during(|| create(context, io, uid, program));
         let (mut container, console) = created.map_err(|why| {
             let is_mount = why.contains("rootfs");
@@ -137,7 +145,7 @@ impl Launcher for Oci {
         };
         // On failure the process is killed, or it would wait for its start forever
         finish().inspect_err(|_| {
-            let pid = nix::unistd::Pid::from_raw(pid.as_raw());
+            let pid = Pid::from_raw(pid.as_raw());
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
         })
     }
@@ -150,7 +158,7 @@ impl Launcher for Oci {
         io: Io,
     ) -> Result<StartedProcess, String> {
         let bundle: Bundle = serde_json::from_str(context.spec).context("invalid launch spec")?;
-        exec::run(context, main, command, io, bundle.seccomp)
+        exec::run(context, main, command, io, &bundle)
     }
 
     fn clean(&mut self, context: &LaunchContext<'_>) {
@@ -175,6 +183,14 @@ fn enter_pod(context: &LaunchContext<'_>, bundle: &Bundle) -> io::Result<()> {
         fs::write(Path::new("/proc/sys").join(name.replace('.', "/")), value)?;
     }
     Ok(())
+}
+
+/// Lifts a `taskset` or `CPUAffinity=` of the agent from the shim, and so from its containers. The
+/// kernel still confines each process to its cpuset.
+fn allow_all_cpus() -> nix::Result<()> {
+    let mut all = CpuSet::new();
+    (0..CpuSet::count()).try_for_each(|cpu| all.set(cpu))?;
+    sched_setaffinity(Pid::from_raw(0), &all)
 }
 
 /// Makes `spec` join the user and PID namespaces that the shim holds but is not in. Returns

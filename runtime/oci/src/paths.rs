@@ -15,8 +15,8 @@ use std::{
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The mounts that every container has.
 const SYSTEM_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
-/// The files of `/proc` that a volume may replace, as lxcfs does.
-const REPLACEABLE_PROC_FILES: [&str; 8] = [
+/// The files of `/proc` that a volume may replace, as lxcfs does (runc: `checkProcMount`).
+const REPLACEABLE_PROC_FILES: [&str; 10] = [
     "cpuinfo",
     "diskstats",
     "loadavg",
@@ -24,6 +24,8 @@ const REPLACEABLE_PROC_FILES: [&str; 8] = [
     "slabinfo",
     "stat",
     "swaps",
+    "sys/crypto/fips_enabled",
+    "sys/kernel/ns_last_pid",
     "uptime",
 ];
 

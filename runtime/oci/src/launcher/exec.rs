@@ -3,16 +3,19 @@
 //! libcontainer's own exec does not enter the user namespace, so its process would be the node's
 //! root. It also leaves a socket behind each time.
 
-use super::{Context, causes, host_uid, program::Invocation, stdio};
+use super::{
+    Bundle, Context, causes, host_uid,
+    program::{Invocation, enter_working_dir},
+    stdio,
+};
 use libcontainer::{
     capabilities::{drop_privileges, reset_effective},
     oci_spec::runtime::{Process, Spec},
     syscall::syscall::create_syscall,
     tty::setup_console,
 };
-use luthier_runtime::{
-    confine::SeccompFilter,
-    shim::{Io, LaunchContext, StartedProcess, chown_pipes, is_pipe, set_oom_score},
+use luthier_runtime::shim::{
+    Io, LaunchContext, StartedProcess, chown_pipes, is_pipe, set_oom_score,
 };
 use nix::{
     fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2},
@@ -65,7 +68,7 @@ pub(super) fn run(
     main: i32,
     command: &[String],
     io: Io,
-    seccomp: Option<SeccompFilter>,
+    bundle: &Bundle,
 ) -> Result<StartedProcess, String> {
     let spec = Spec::load(context.dir.join("config.json")).map_err(|e| causes(&e))?;
     let process = spec
@@ -94,7 +97,7 @@ pub(super) fn run(
                 process,
                 command,
                 streams,
-                seccomp,
+                bundle,
                 errors_of_children.as_raw_fd(),
             )
             .map(drop)
@@ -189,7 +192,7 @@ fn become_program(
     process: &Process,
     command: &[String],
     streams: Streams,
-    seccomp: Option<SeccompFilter>,
+    bundle: &Bundle,
     errors: RawFd,
 ) -> Result<Infallible, String> {
     let program = command.first().ok_or("no program given")?;
@@ -218,11 +221,9 @@ fn become_program(
     }
 
     umask(Mode::from_bits_truncate(user.umask().unwrap_or(0o022)));
-    let cwd = process.cwd();
-    // getcwd fails for a directory outside the root, as one reached through /proc/self/fd is
-    unistd::chdir(cwd)
-        .and_then(|()| unistd::getcwd())
-        .context(format_args!("working directory {}", cwd.display()))?;
+    // Root may enter what the user may not, and on NFS the reverse
+    let entered_as_root = enter_working_dir(&bundle.working_dir);
+
     let groups = user.additional_gids().iter().flatten();
     let groups: Vec<_> = groups.map(|gid| Gid::from_raw(*gid)).collect();
     unistd::setgroups(&groups).context("set the groups")?;
@@ -235,8 +236,9 @@ fn become_program(
         prctl::set_no_new_privs().context("set no_new_privs")?;
     }
 
+    entered_as_root.or_else(|_| enter_working_dir(&bundle.working_dir))?;
     Invocation::new(command, &env)?
-        .execute(seccomp.as_ref(), Some(errors))
+        .execute(bundle.seccomp.as_ref(), Some(errors))
         .context(format_args!("exec {program}"))
 }
 

@@ -13,7 +13,7 @@ use luthier_runtime::{confine::SeccompFilter, shim::reset_signals};
 use nix::{
     errno::Errno,
     libc,
-    unistd::{AccessFlags, eaccess},
+    unistd::{AccessFlags, chdir, eaccess, getcwd},
 };
 use std::{
     convert::Infallible,
@@ -31,12 +31,17 @@ use std::{
 #[derive(Clone)]
 pub(super) struct Program {
     seccomp: Option<SeccompFilter>,
+    /// The working directory, if only the container's user may enter it.
+    private_dir: Option<PathBuf>,
     shim_sockets: Vec<RawFd>,
 }
 
 impl Program {
     /// Must be called in the shim, while its only sockets are those for the agent.
-    pub(super) fn new(seccomp: Option<SeccompFilter>) -> io::Result<Self> {
+    pub(super) fn new(
+        seccomp: Option<SeccompFilter>,
+        private_dir: Option<PathBuf>,
+    ) -> io::Result<Self> {
         let mut shim_sockets = Vec::new();
         for entry in fs::read_dir("/proc/self/fd")? {
             let entry = entry?;
@@ -46,6 +51,7 @@ impl Program {
         }
         Ok(Self {
             seccomp,
+            private_dir,
             shim_sockets,
         })
     }
@@ -59,7 +65,12 @@ impl Executor for Program {
             // SAFETY: this is the forked process, in which their owners do not run.
             unsafe { libc::close(*socket) };
         }
-        let found = Invocation::of_container(spec).map(drop);
+
+        let entered = self
+            .private_dir
+            .as_deref()
+            .map_or(Ok(()), enter_working_dir);
+        let found = entered.and_then(|()| Invocation::of_container(spec).map(drop));
         found.map_err(ExecutorValidationError::ArgValidationError)
     }
 
@@ -71,6 +82,12 @@ impl Executor for Program {
         // SAFETY: _exit has no conditions.
         unsafe { libc::_exit(255) }
     }
+}
+
+pub(super) fn enter_working_dir(path: &Path) -> Result<(), String> {
+    // getcwd fails for a directory outside the root, as one reached through /proc/self/fd is
+    let entered = chdir(path).and_then(|()| getcwd()).map(drop);
+    entered.context(format_args!("working directory {}", path.display()))
 }
 
 /// The arguments of execve(2).

@@ -185,15 +185,35 @@ pub(super) fn mount_idmapped(
 }
 
 /// Creates the working directory if it lies in a writable volume.
-pub(super) fn create_working_dir_in_volume(bundle: &Bundle, spec: &Spec) -> Result<(), String> {
+///
+/// If root may not enter it, as on NFS with `root_squash`, takes it out of `spec` and returns it.
+/// libcontainer would fail where the container's user may succeed.
+pub(super) fn prepare_working_dir_in_volume(
+    bundle: &Bundle,
+    spec: &mut Spec,
+) -> Result<Option<PathBuf>, String> {
     let mounts = spec.mounts().as_deref().unwrap_or_default();
-    if let Some((mount, rest)) = innermost(mounts, &bundle.working_dir)
-        && let Some(source) = bind_source(mount).filter(|_| !is_read_only(mount))
-        && open_in(source, rest).is_err()
-    {
-        create_dir_in_root(source, rest).context(working_dir(bundle))?;
+    let Some((mount, rest)) = innermost(mounts, &bundle.working_dir) else {
+        return Ok(None);
+    };
+    let Some(source) = bind_source(mount) else {
+        return Ok(None);
+    };
+
+    // The lookup of `.` needs the same permission as chdir
+    match open_in(source, &rest.join(".")) {
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
+            spec.process_mut()
+                .get_or_insert_default()
+                .set_cwd("/".into());
+            return Ok(Some(bundle.working_dir.clone()));
+        }
+        Err(_) if !is_read_only(mount) => {
+            create_dir_in_root(source, rest).context(working_dir(bundle))?;
+        }
+        _ => {}
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Returns the last of `mounts` that covers `path`, and the rest of `path` below it.

@@ -5,9 +5,20 @@ use super::{
     confinement::assert_output,
     image_with,
     pod::{Pod, idle, user},
+    shims,
 };
-use luthier_runtime::{ContainerConfig, ContainerRuntime, NO_GRACE, StreamRequest};
-use std::{collections::BTreeSet, fs, path::Path};
+use luthier_runtime::{ContainerConfig, ContainerRuntime, Mount, NO_GRACE, StreamRequest};
+use nix::{
+    sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity},
+    unistd::Pid,
+};
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::{DirBuilderExt, chown},
+    path::Path,
+    process::Command,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_container_and_exec_has_an_empty_session_keyring_of_its_own() {
@@ -126,4 +137,50 @@ async fn container_with_cgroups_of_its_own_can_be_entered_and_stopped() {
     assert_eq!(pod.exec(&id, text, false).await, outer + &inner);
     pod.runtime.stop(&id, NO_GRACE).await.unwrap();
     assert!(!group.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cpu_affinity_of_the_agent_does_not_reach_containers() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let own = sched_getaffinity(Pid::from_raw(0)).unwrap();
+    let allowed = (0..CpuSet::count()).filter(|cpu| own.is_set(*cpu).unwrap());
+    let text = format!("test $(busybox nproc) -ge {} && echo all", allowed.count());
+
+    let mut one = CpuSet::new();
+    one.set(sched_getcpu().unwrap()).unwrap();
+    sched_setaffinity(shims(&node)[0], &one).unwrap();
+    assert_output(&pod, idle(), &text, "all").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn private_working_directory_is_entered() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let volume = node.dir.path().join("home");
+    fs::DirBuilder::new().mode(0o700).create(&volume).unwrap();
+    chown(&volume, Some(33), None).unwrap();
+
+    let config = idle()
+        .with_user(user(33))
+        .with_mounts([Mount::new(&volume, "/home")])
+        .with_working_dir("/home");
+    assert_output(&pod, config, "pwd", "/home").await;
+}
+
+/// Runs the test above with a root who, as on NFS, may not enter the directories of others.
+#[test]
+fn working_directory_that_is_closed_to_root_is_entered_as_the_user() {
+    if !nix::unistd::geteuid().is_root() {
+        return eprintln!("SKIPPED containers: they need root");
+    }
+    let dropped = "-dac_override,-dac_read_search";
+    let output = Command::new("setpriv")
+        .args(["--bounding-set", dropped, "--inh-caps", dropped])
+        .arg(std::env::current_exe().unwrap())
+        .arg("private_working_directory_is_entered")
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 1 passed"), "{report} {output:?}");
 }
