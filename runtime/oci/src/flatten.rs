@@ -73,9 +73,10 @@ impl Copier {
     fn copy_part(&mut self, from: &Directory, part: &Path, to: &Path) -> io::Result<()> {
         // The merged directories that the walk is in. Unpacking has bounded their depth.
         let mut parents = Vec::<Entry>::new();
+        let changed = || io::Error::other("a layer has changed since it was unpacked");
 
         walk(part, |event| match event {
-            Event::Found(found) => {
+            Event::Found(found) if found.path().iter().count() == parents.len() + 1 => {
                 let parent = parents.last().map_or(from, |parent| &parent.content);
                 let Some(visible) = parent.child(found.name())? else {
                     return Ok(Next::Skip);
@@ -99,10 +100,15 @@ impl Copier {
                 }
                 Ok(Next::Continue)
             }
-            _ => Err(io::Error::other(
-                "the layer has changed since it was unpacked",
-            )),
-        })
+            _ => Err(changed()),
+        })?;
+
+        // A directory that the walk could not enter, such as a mount point, was never left
+        if parents.is_empty() {
+            Ok(())
+        } else {
+            Err(changed())
+        }
     }
 
     /// Copies an entry. A directory gets its content and metadata later.
