@@ -79,6 +79,13 @@ pub(crate) async fn prepare(
         if !all && !is_projected(volume) {
             continue;
         }
+        // Every `host:` pod has this volume. A link to `/` in the data directory would lead tools
+        // that follow links over the whole machine.
+        if host_path::is_root(volume)
+            && added_plugin(agent, VolumeSource::new(volume, None)).is_none()
+        {
+            continue;
+        }
         let bound = claim_name(pod, volume).and_then(|claim| fetched.claims.get(&claim));
         let context = VolumeContext {
             pod,

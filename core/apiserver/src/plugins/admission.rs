@@ -8,6 +8,7 @@ mod claim_status;
 mod device;
 pub(crate) mod dynamic;
 mod hook;
+mod host_programs;
 mod limits;
 mod namespace;
 mod node;
@@ -78,8 +79,9 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
         // Kubernetes has these two and the escalation check in its registries.
         Arc::new(device::ADMIN_ACCESS),
         Arc::new(claim_status::AUTHORIZATION),
-        // Only Luthier has this one.
+        // Only Luthier has these two.
         Arc::new(reserved::ReservedMetadata),
+        Arc::new(host_programs::HOST_PROGRAMS),
     ];
     plugins.extend(dynamic::mutating(settings.dialer.clone()));
     plugins.push(mutating_hooks);

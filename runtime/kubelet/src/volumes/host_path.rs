@@ -1,6 +1,6 @@
 //! `hostPath` volumes: type checks, and creation of missing paths.
 
-use k8s_openapi::api::core::v1::HostPathVolumeSource;
+use k8s_openapi::api::core::v1::{HostPathVolumeSource, Volume};
 use std::{
     fs::{self, Permissions},
     io,
@@ -56,6 +56,12 @@ pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let mut created = missing.into_iter();
     created.try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)))
+}
+
+/// Returns whether a volume is the node's root directory, which needs no setup.
+pub(super) fn is_root(volume: &Volume) -> bool {
+    let source = volume.host_path.as_ref();
+    source.is_some_and(|host| host.path == "/" && host.type_.as_deref() == Some("Directory"))
 }
 
 #[cfg(test)]

@@ -83,6 +83,7 @@ pub(super) struct MountSpec {
     sub_path: Option<PathBuf>,
     /// Whether the agent writes the volume's files.
     projected: bool,
+    is_host_root: bool,
     read_only: bool,
     recursive_read_only: Option<String>,
     propagation: Propagation,
@@ -104,6 +105,7 @@ impl MountSpec {
             path: Path::new("/").join(&mount.mount_path),
             sub_path: sub_path_of(mount, env).map_err(|e| format!("volume {name:?}: {e}"))?,
             projected,
+            is_host_root: host_path::is_root(volume),
             // The agent writes projected files with its own privileges, so containers must not
             // modify them.
             read_only: projected
@@ -235,7 +237,12 @@ impl MountPlan {
     }
 
     fn volume(&self, wanted: &MountSpec) -> PathBuf {
-        self.directory.join("volumes").join(&wanted.volume)
+        let path = self.directory.join("volumes").join(&wanted.volume);
+        // The node's root has no entry there, unless a plugin provides it.
+        if wanted.is_host_root && fs::symlink_metadata(&path).is_err() {
+            return PathBuf::from("/");
+        }
+        path
     }
 
     fn source(&self, wanted: &MountSpec, index: usize) -> io::Result<PathBuf> {

@@ -3,6 +3,7 @@
 mod annotations;
 mod container;
 mod environment;
+pub(crate) mod host_programs;
 mod mounts;
 mod network_view;
 mod placement;
@@ -114,6 +115,8 @@ impl Strategy for Pods {
         _: &mut Claims,
     ) -> Result<()> {
         template::drop_disabled(new, write.old, &[]);
+        // Admission has done this, but a later mutation may have set an image or removed the volume.
+        host_programs::declare_access(new, write.old);
         if write.old.is_none() {
             prepare::new_pod(cx, write.request, new);
         }

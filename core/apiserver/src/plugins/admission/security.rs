@@ -174,7 +174,7 @@ fn policy(namespace: &Tree) -> (Policy, Vec<FieldError>) {
 }
 
 /// Returns the path of the pod or template that a write can change.
-fn path_of_pod(write: &Write<'_>) -> Option<&'static [&'static str]> {
+pub(super) fn path_of_pod(write: &Write<'_>) -> Option<&'static [&'static str]> {
     if write.kind.group.is_empty() && write.kind.plural == "pods" {
         return (!IGNORED_SUBRESOURCES.contains(&write.subresource)).then_some(&[]);
     }

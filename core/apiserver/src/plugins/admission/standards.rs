@@ -1,5 +1,6 @@
 //! The checks of the Pod Security Standards `baseline` and `restricted`.
 
+use crate::builtin::core::pod::host_programs::is_host_program;
 use luthier_object::{
     status::go_quote,
     tree::{NodeId, Tree},
@@ -296,8 +297,7 @@ impl Pod<'_> {
     /// Reports `host:` images, which run a program of the node with the node's files. Like a
     /// Windows `hostProcess` container, they are rejected from `baseline` up, in every version.
     fn host_programs(&self) -> Option<Violation> {
-        let names =
-            self.containers(|at| self.text(at, &["image"]).trim_start().starts_with("host:"));
+        let names = self.containers(|at| is_host_program(&self.text(at, &["image"])));
         (!names.is_empty()).then(|| {
             let who = named("container", &names);
             (

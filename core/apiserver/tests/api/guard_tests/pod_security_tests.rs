@@ -61,7 +61,7 @@ async fn privileged_host_path_and_host_namespaces_are_admitted_only_below_baseli
         (&create, new(json!({"hostPID": true})), 201, "hostPID=true"),
         (&create, new(json!({"hostIPC": true})), 201, "hostIPC=true"),
         (&debug, added(&other), 200, "privileged ("),
-        (&debug, added(&program), 200, "host programs"),
+        (&debug, added(&program), 403, "host programs"),
     ];
     for (line, body, code, _) in &cases {
         expect(&api, ADMIN, line, body.clone(), *code).await;
