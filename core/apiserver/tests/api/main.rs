@@ -7,6 +7,7 @@ mod apply_null_tests;
 mod audit_tests;
 mod auth_tests;
 mod canonical_tests;
+mod cel_budget_tests;
 mod conversion_tests;
 mod core_tests;
 mod definition_tests;

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     extend::Context,
+    offload,
     request::{Operation, Write},
 };
 use luthier_object::{
@@ -186,7 +187,7 @@ pub(super) fn path_of_pod(write: &Write<'_>) -> Option<&'static [&'static str]> 
 
 async fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     let Some(path) = path_of_pod(write) else {
-        return check_namespace(cx, write, new);
+        return check_namespace(cx, write, new).await;
     };
     let (is_pod, Some(pod)) = (path.is_empty(), new.path(path)) else {
         return Ok(());
@@ -248,7 +249,7 @@ fn images(pod: &Tree) -> BTreeMap<String, String> {
 
 /// Validates a namespace's labels. If its level becomes stricter, warns about existing pods that
 /// violate the new level.
-fn check_namespace(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
+async fn check_namespace(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     let (now, errors) = policy(new);
     let before = write.old.map(policy);
     let known = before.as_ref().is_some_and(|(_, old)| *old == errors);
@@ -263,6 +264,8 @@ fn check_namespace(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     if is == was || is.0 == Level::Privileged || is.1 == was.1 && is.0 <= was.0 {
         return Ok(());
     }
+
+    offload::long_stage().await;
     let view = cx.view();
     let pods = view.resource("", "pods").namespace(write.name);
     let pods: Vec<_> = pods.collect();

@@ -3,6 +3,7 @@
 use super::{Authorizer, MASTERS, RBAC, Rule, rule::quoted_list};
 use crate::{
     extend::{Admission, Context, Reinvocation, Review},
+    offload,
     request::{Info, Request},
 };
 use async_trait::async_trait;
@@ -14,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of single permissions that one check compares.
 const MAX_RULE_COMBINATIONS: usize = 200_000;
+/// The work of comparing one of them, in the units of CEL.
+const COMBINATION_COST: u64 = 20;
 
 /// The admission plugin that rejects a role or binding with permissions that its writer lacks.
 pub(crate) struct Escalation(pub(crate) Authorizer);
@@ -48,7 +51,7 @@ impl Admission for Escalation {
         };
         match exemption(request, new, review.old) {
             Some(info) if !cx.allows(&request.identity, &info).await => {
-                self.0.check_held(request, new, review.old)
+                offload::attempt(|| self.0.check_held(request, new, review.old)).await
             }
             _ => Ok(()),
         }
@@ -220,6 +223,9 @@ fn too_many_combinations(rules: &[Rule]) -> Option<String> {
         targets.saturating_mul(count(&rule.verbs).max(1))
     });
     let total = combinations.fold(0, usize::saturating_add);
+    if offload::is_deferred(COMBINATION_COST.saturating_mul(total as u64)) {
+        return Some("the rules are not compared yet".into());
+    }
     (total > MAX_RULE_COMBINATIONS).then(|| {
         format!(
             "the rules have {total} combinations of group, resource, verb and name, limit is {MAX_RULE_COMBINATIONS} without the verb escalate or bind"
