@@ -6,6 +6,7 @@ use luthier_apiserver::{Computed, Identity};
 use luthier_env::Env;
 use luthier_sched_kube::{ClusterSnapshot, PodExplanation, Profiles};
 use serde_json::{Value, json};
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// The provider of [`PodExplanation`]s. It reads the API rather than the running scheduler, so
@@ -15,7 +16,7 @@ pub(crate) struct Explanations {
     env: Env,
     profiles: Profiles,
     /// Allows one request at a time, because each takes a snapshot of the cluster.
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
 }
 
 impl Explanations {
@@ -23,7 +24,7 @@ impl Explanations {
         Self {
             env,
             profiles,
-            permits: Semaphore::new(1),
+            permits: Arc::new(Semaphore::new(1)),
         }
     }
 }
@@ -44,15 +45,18 @@ impl Computed for Explanations {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Value>, String> {
-        let _permit = self.permits.acquire().await;
+        let permit = self.permits.clone().acquire_owned().await;
         let snapshot = ClusterSnapshot::take_for(&client, namespace, name).await;
         let Some(snapshot) = snapshot.map_err(|e| e.to_string())? else {
             return Ok(None);
         };
         let (profiles, namespace, name) =
             (self.profiles.clone(), namespace.to_owned(), name.to_owned());
-        let explain =
-            move || PodExplanation::of(&snapshot, &profiles, &namespace, &name).map(|e| json!(e));
+        let explain = move || {
+            // The thread outlives a request that times out.
+            let _permit = permit;
+            PodExplanation::of(&snapshot, &profiles, &namespace, &name).map(|e| json!(e))
+        };
         self.env.blocking(explain).await.map_err(|e| e.to_string())
     }
 }

@@ -1,6 +1,7 @@
 //! Combines several profiles into one scheduler, and contains their panics.
 
 use crate::{Profiles, sync::lock};
+use luthier_cel::allowance;
 use luthier_sched::{
     Decision, Event, Explanation, ExtenderResponse, NodeId, PluginActivity, PodInfo, PodUid,
     Rejection, Scheduler, Snapshot, Ticket,
@@ -10,6 +11,9 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, MutexGuard},
 };
+
+/// The cost of all device selectors in one decision. Other pods wait meanwhile.
+const MAX_SELECTOR_COST: u64 = 10_000_000;
 
 /// A scheduler that delegates each pod to the scheduler of its profile. A scheduler that panics is
 /// replaced, and [`take_fault`](Self::take_fault) returns the panic.
@@ -151,6 +155,24 @@ impl Dispatcher {
         })
     }
 
+    /// Calls a scheduler within the budget for selectors. Beyond it they fail, so the result would
+    /// not be reliable.
+    fn call_bounded<T>(
+        &mut self,
+        pod: &PodUid,
+        call: impl FnOnce(&mut dyn Scheduler) -> T,
+    ) -> Result<T, String> {
+        let mut remaining = MAX_SELECTOR_COST;
+        let result = allowance::within(&mut remaining, || self.call(pod, call))?;
+        if remaining == 0 {
+            return Err(format!(
+                "the device selectors cost more than {MAX_SELECTOR_COST} in one attempt; \
+                 use fewer or simpler expressions"
+            ));
+        }
+        Ok(result)
+    }
+
     fn decide(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -159,7 +181,7 @@ impl Dispatcher {
     ) -> Decision {
         self.progress.step(Some(&pod.uid));
         self.last = Some(pod.clone());
-        match self.call(&pod.uid, call) {
+        match self.call_bounded(&pod.uid, call) {
             Ok(Decision::Ask { ticket, candidates }) if self.offline => {
                 let all = candidates.into_iter().map(|node| (node, 0)).collect();
                 self.resume(ticket, ExtenderResponse::Nodes(all), cluster)
@@ -170,7 +192,13 @@ impl Dispatcher {
             Ok(decision) => decision,
             Err(fault) => {
                 let mut rejection = Rejection::of(cluster.nodes().len());
-                rejection.refuse_pod(FAULT, fault);
+                // Any event retries a pod after a panic; costly selectors wait for one about devices.
+                let plugin = if self.fault.is_some() {
+                    FAULT
+                } else {
+                    "DynamicResources"
+                };
+                rejection.refuse_pod(plugin, fault);
                 Decision::Wait(rejection)
             }
         }
@@ -218,12 +246,12 @@ impl Scheduler for Dispatcher {
     }
 
     fn describe(&mut self, pod: &PodInfo, rejection: &Rejection, cluster: &Snapshot) -> String {
-        let text = self.call(&pod.uid, |s| s.describe(pod, rejection, cluster));
+        let text = self.call_bounded(&pod.uid, |s| s.describe(pod, rejection, cluster));
         text.unwrap_or_else(|_| rejection.to_string())
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
-        self.call(&pod.uid, |s| s.explain(pod, cluster))
+        self.call_bounded(&pod.uid, |s| s.explain(pod, cluster))
             .unwrap_or_else(|fault| {
                 let mut explanation = Explanation::default();
                 explanation.pod = Some((FAULT, fault));

@@ -1,11 +1,13 @@
 //! Device selectors in the Common Expression Language, as resource.k8s.io/v1 defines them.
 
-use luthier_cel::{Program, Value, device};
+use luthier_cel::{Program, Value, allowance, device};
 use luthier_sched::devices::{Attribute, Device, DeviceSelector};
 use std::sync::{Arc, OnceLock};
 
 /// Maximum length of an expression, as in the API.
 const MAX_EXPRESSION_BYTES: usize = 10 * 1024;
+/// More than any valid expression of that length costs.
+const MAX_COMPILATION_COST: u64 = 50_000_000;
 
 #[derive(Debug)]
 pub(crate) struct CelSelector {
@@ -29,6 +31,9 @@ impl DeviceSelector for CelSelector {
     }
 
     fn matches(&self, driver: &str, device: &Device) -> Result<bool, String> {
+        if allowance::remaining() == 0 {
+            return Err("the budget for selectors is exhausted".into());
+        }
         let compiled = self.compiled.get_or_init(|| compile(&self.source)).as_ref();
         let expression = compiled.map_err(|e| format!("CEL compile error: {e}"))?;
         evaluate(expression, driver, device).map_err(|e| format!("CEL runtime error: {e}"))
@@ -41,7 +46,11 @@ fn compile(source: &str) -> Result<Program, String> {
             "the expression must have 1 to {MAX_EXPRESSION_BYTES} bytes"
         ));
     }
-    let compiled = device::environment().compile(source);
+
+    // The result is kept, so it must not depend on what this attempt has left. It is charged after.
+    let mut remaining = MAX_COMPILATION_COST;
+    let compiled = allowance::within(&mut remaining, || device::environment().compile(source));
+    allowance::spend(MAX_COMPILATION_COST - remaining);
     compiled.map_err(|error| error.to_string().lines().take(1).collect())
 }
 

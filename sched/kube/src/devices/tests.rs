@@ -303,3 +303,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn costly_selectors_end_the_attempt_and_the_next_one_continues() {
+    let mut harness = Harness::new([pool("a", &[0; 80])]);
+    // A search is priced by the product of the lengths: 160,000 for each device.
+    let condition = format!("'{0}'.contains('{0}')", "a".repeat(4_000));
+    let pods = [harness.pod(one(matching(1, &condition)))];
+    let mut scheduler = crate::dispatcher::Dispatcher::new(&crate::Profiles::default());
+
+    let Decision::Wait(why) = scheduler.schedule(&pods, &harness.cluster) else {
+        panic!("the first attempt should exceed the budget");
+    };
+    assert!(why.to_string().contains("selectors cost more"), "{why}");
+
+    let second = scheduler.schedule(&pods, &harness.cluster);
+    assert!(matches!(second, Decision::Bind(_)), "{second:?}");
+}
