@@ -6,6 +6,7 @@ mod local;
 pub mod nodes;
 mod pool;
 mod target;
+pub(crate) mod timeouts;
 mod tls;
 
 pub(crate) use endpoints::{Unresolved, is_global, ready_endpoints};
@@ -314,7 +315,7 @@ impl Dialer {
             return Err(std::io::Error::other("address not allowed"));
         }
         let stream = TcpStream::connect(&addresses[..]).await?;
-        stream.set_nodelay(true)?;
+        timeouts::configure(&stream)?;
         Ok(stream)
     }
 }

@@ -7,7 +7,7 @@ use crate::{
         core::{Advertiser, Settings},
     },
     custom,
-    dial::{self, Dialer},
+    dial::{self, Dialer, nodes::TimedDialer},
     error::{BuildError, BuildErrorKind},
     extend::{Context, Extensions, Resource},
     http::{self, Router},
@@ -59,6 +59,10 @@ impl Builder {
             secondary_range: self.secondary_range,
             loopback: loopback.clone(),
         };
+        self.dialer = self
+            .dialer
+            .take()
+            .map(|nodes| TimedDialer::wrap(&env, nodes));
         let dialer = Arc::new(Dialer::new(dial::Settings {
             local: self.local_services.clone(),
             nodes: self.dialer.clone(),

@@ -13,6 +13,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use luthier_env::Env;
 use luthier_object::status::{Result, Status};
+use std::time::Duration;
 
 /// Headers that concern one connection, and the client's credentials.
 const STRIPPED_HEADERS: [&str; 9] = [
@@ -55,13 +56,25 @@ pub(crate) fn relay(env: &Env, input: &Input, mut response: Response<Incoming>) 
     api_response(code, &headers, Body::full(""))
 }
 
-/// Sends a request over a new connection and returns the head of the response.
+/// The reason why a request got no response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+}
+
+/// Sends a request over a new connection, and waits at most `timeout` for the head of the response.
 pub(crate) async fn send(
     env: &Env,
     stream: NodeStream,
     request: Request<Full<Bytes>>,
-) -> hyper::Result<Response<Incoming>> {
-    let response = handshake(env, stream).await?.send_request(request).await?;
+    timeout: Duration,
+) -> std::result::Result<Response<Incoming>, SendError> {
+    let mut sender = handshake(env, stream).await?;
+    let response = env.timeout(timeout, sender.send_request(request)).await;
+    let response = response.map_err(|_| SendError::Timeout(timeout))??;
     Ok(response.map(erase))
 }
 

@@ -1,6 +1,8 @@
 //! Connections from the API server to kubelets, for logs, exec, attach and port-forward.
 
+use super::timeouts::{self, NODE_DIAL_TIMEOUT};
 use async_trait::async_trait;
+use luthier_env::Env;
 use luthier_object::tree::Tree;
 use luthier_pki::{CertificateAuthority, Subject, explain_tls_error};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
@@ -49,7 +51,7 @@ pub type NodeStream = Box<dyn Duplex>;
 #[async_trait]
 pub trait NodeDialer: fmt::Debug + Send + Sync + 'static {
     /// Opens a connection to the node's kubelet. The implementation is responsible for encrypting
-    /// and authenticating it where that is needed.
+    /// and authenticating it where that is needed. The server drops the call after 15 s.
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream>;
 }
 
@@ -146,6 +148,31 @@ impl NodeDialer for NodeCaDialer {
     }
 }
 
+/// A dialer that limits the time of another. A server hands out no other kind.
+#[derive(Debug)]
+pub(crate) struct TimedDialer {
+    env: Env,
+    inner: Arc<dyn NodeDialer>,
+}
+
+impl TimedDialer {
+    pub(crate) fn wrap(env: &Env, inner: Arc<dyn NodeDialer>) -> Arc<dyn NodeDialer> {
+        let env = env.clone();
+        Arc::new(Self { env, inner })
+    }
+}
+
+#[async_trait]
+impl NodeDialer for TimedDialer {
+    async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
+        let dialed = self.env.timeout(NODE_DIAL_TIMEOUT, self.inner.dial(node));
+        dialed.await.map_err(|_| {
+            let why = format!("no connection and TLS handshake within {NODE_DIAL_TIMEOUT:?}");
+            io::Error::new(io::ErrorKind::TimedOut, why)
+        })?
+    }
+}
+
 /// A dialer over TCP and TLS.
 ///
 /// It trusts [`NodeAddress::authorities_pem`] and the CAs of its own configuration. Nodes report
@@ -219,7 +246,7 @@ async fn connect(
         match TcpStream::connect((host.as_str(), node.port)).await {
             Ok(stream) => {
                 let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-                let _ = stream.set_nodelay(true);
+                timeouts::configure(&stream)?;
                 return TlsConnector::from(config).connect(name, stream).await;
             }
             Err(e) => first = first.or(Some(e)),

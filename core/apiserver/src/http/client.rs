@@ -1,7 +1,11 @@
 //! The in-process transport: a `kube::Client` that calls the server without a socket.
 
 use super::{Router, handle::Peer};
-use crate::{dial::exchange, request::Identity, response::Body};
+use crate::{
+    dial::{exchange, timeouts::PROXY_RESPONSE_TIMEOUT},
+    request::Identity,
+    response::Body,
+};
 use bytes::Bytes;
 use futures::FutureExt;
 use http::{Request, Response, header};
@@ -78,6 +82,6 @@ async fn upgraded(
         .detach();
     let (head, body) = request.into_parts();
     let request = Request::from_parts(head, Full::new(body.collect_bytes().await?));
-    let response = exchange::send(&env, Box::new(near), request).await?;
+    let response = exchange::send(&env, Box::new(near), request, PROXY_RESPONSE_TIMEOUT).await?;
     Ok(response.map(|body| Body::stream(exchange::chunks(body))))
 }

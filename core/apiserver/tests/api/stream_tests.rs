@@ -16,8 +16,11 @@ use luthier_env::{Cancel, Env};
 use luthier_pki::{CertificateAuthority, CertificateTemplate, ServerIdentity, TokenKey};
 use luthier_store::MemoryStore;
 use serde_json::{Value, json};
-use std::{convert::Infallible, net::SocketAddr, sync::Arc};
-use tokio::net::{TcpListener, TcpStream};
+use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{Error, Message, client::IntoClientRequest},
@@ -309,4 +312,65 @@ async fn pod_proxy_rejects_a_loopback_address_that_is_not_the_nodes() {
     write(&api, "DELETE /api/v1/nodes/n", json!({})).await;
     let refused = get(&api, &format!("{PODS}/p:{port}/proxy/")).await;
     assert_eq!(refused["message"], "address not allowed");
+}
+
+/// A kubelet that sends this text and then nothing. Without one, it never completes the handshake.
+#[derive(Debug)]
+struct FrozenAgent(Env, Option<String>);
+
+#[async_trait::async_trait]
+impl NodeDialer for FrozenAgent {
+    async fn dial(&self, _: &NodeAddress) -> std::io::Result<NodeStream> {
+        let Some(text) = self.1.clone() else {
+            return std::future::pending().await;
+        };
+        let (near, mut far) = tokio::io::duplex(4096);
+        let serve = async move {
+            far.read_u8().await?;
+            far.write_all(text.as_bytes()).await?;
+            far.read_to_end(&mut Vec::new()).await
+        };
+        self.0.spawn("kubelet", serve).detach();
+        Ok(Box::new(near))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_to_a_frozen_node_ends_unless_it_is_an_open_stream() {
+    const LOG: &str = "namespaces/default/pods/p/log";
+    const FOLLOW: &str = "namespaces/default/pods/p/log?follow=true";
+    const EXEC: &str = "namespaces/default/pods/p/exec?command=a&stdout=1";
+    const PROXY: &str = "nodes/n/proxy/metrics";
+    let begun = |code: u16| Some(format!("HTTP/1.1 {code} \r\n\r\nfirst"));
+
+    for (path, sent, seconds, part) in [
+        (LOG, None, 15, "TLS handshake"),
+        (EXEC, None, 15, "TLS handshake"),
+        (PROXY, None, 15, "TLS handshake"),
+        (FOLLOW, Some(String::new()), 30, "node n: no response"),
+        (PROXY, Some(String::new()), 300, "no response"),
+        (LOG, begun(500), 30, "first"),
+        (LOG, begun(200), 60, "first\nerror: node n sent nothing"),
+        (FOLLOW, begun(200), 1000, "still open"),
+        (PROXY, begun(200), 1000, "still open"),
+    ] {
+        let env = Env::simulated(1);
+        let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
+        let builder = builder.with_dialer(FrozenAgent(env.clone(), sent));
+        let api = builder.build().await.unwrap();
+        let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
+        let node = json!({"metadata": {"name": "n"}, "status": {"addresses": addresses}});
+        write(&api, "POST /api/v1/nodes", node).await;
+        bound_pod(&api, "p").await;
+
+        let start = env.now();
+        let line = format!("GET /api/v1/{path}");
+        let ended = env.timeout(Duration::from_secs(1000), send(&api, &line, &[], ""));
+        let text = ended.await.map_or("still open".into(), Response::into_body);
+        assert!(
+            String::from_utf8_lossy(&text).contains(part),
+            "{path}: {text:?}"
+        );
+        assert_eq!((env.now() - start).as_secs(), seconds, "{path}");
+    }
 }

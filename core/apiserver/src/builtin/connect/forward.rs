@@ -5,6 +5,7 @@ use crate::{
     dial::{
         exchange::{self, end_to_end_headers, with_query},
         nodes::{NodeAddress, NodeStream},
+        timeouts::{BODY_IDLE_TIMEOUT, NODE_RESPONSE_TIMEOUT, until_idle},
     },
     registry::text,
     request::{Query, integer},
@@ -284,14 +285,22 @@ impl Connection<'_> {
         let stream = self.dial_node(&self.node_address(name)?).await?;
         headers.insert(header::HOST, HeaderValue::from_static("node"));
         let request = exchange::request(&self.input.method, uri, headers, self.input.body.clone())?;
-        let response = exchange::send(&self.cx.env, stream, request).await;
-        let response =
-            response.map_err(|e| Status::internal(format!("error on the way to the node: {e}")))?;
+
+        let env = &self.cx.env;
+        let response = exchange::send(env, stream, request, NODE_RESPONSE_TIMEOUT).await;
+        let response = response
+            .map_err(|e| Status::internal(format!("error on the way to node {name}: {e}")))?;
         let code = response.status();
         if !code.is_client_error() && !code.is_server_error() {
-            return Ok(response);
+            if self.request.query.is_on("follow") {
+                return Ok(response);
+            }
+            let notice = format!("\nerror: node {name} sent nothing for {BODY_IDLE_TIMEOUT:?}\n");
+            return Ok(response.map(|body| until_idle(env, body, notice.into())));
         }
-        let mut pieces = std::pin::pin!(exchange::chunks(response.into_body()));
+
+        let pieces = exchange::chunks(response.into_body());
+        let mut pieces = std::pin::pin!(pieces.take_until(env.sleep(NODE_RESPONSE_TIMEOUT)));
         let (message, _) = exchange::read_up_to(&mut pieces, MAX_ERROR_BYTES).await;
         Err(refused(code, &String::from_utf8_lossy(&message)))
     }

@@ -9,7 +9,10 @@ mod target;
 
 use super::{Connection, Proxied};
 use crate::{
-    dial::exchange::{self, end_to_end_headers, unreachable, with_query},
+    dial::{
+        exchange::{self, end_to_end_headers, unreachable, with_query},
+        timeouts::PROXY_RESPONSE_TIMEOUT,
+    },
     request::{Info, decode},
     response::{ApiResponse, Body, Incoming},
 };
@@ -21,11 +24,13 @@ use luthier_object::{
     status::{Result, Status},
     tree::Tree,
 };
-use std::io::Read;
+use std::{io::Read, time::Duration};
 use target::Target;
 
 /// A larger page is passed on with its links unchanged.
 const MAX_HTML_BYTES: usize = 8 << 20;
+/// So is a page that takes longer, which may be a stream.
+const HTML_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the options that admission sees, such as PodProxyOptions.
 pub(super) fn options(info: &Info) -> Tree {
@@ -70,7 +75,7 @@ impl Connection<'_> {
         headers.insert("x-forwarded-uri", header_value(&self.request.info.path)?);
         let uri = with_query(if path.is_empty() { "/" } else { path }, query);
         let request = exchange::request(method, &uri, headers, body)?;
-        let response = exchange::send(&self.cx.env, stream, request)
+        let response = exchange::send(&self.cx.env, stream, request, PROXY_RESPONSE_TIMEOUT)
             .await
             .map_err(unreachable)?;
         let links = Links {
@@ -110,8 +115,14 @@ impl Connection<'_> {
         }
         let (gzipped, mut headers) = (encoding == "gzip", end_to_end_headers(response.headers()));
         let mut chunks = Box::pin(exchange::chunks(response.into_body()));
-        let (received, ended) = exchange::read_up_to(&mut chunks, MAX_HTML_BYTES).await;
-        if !ended {
+        let deadline = self.cx.env.now() + HTML_TIMEOUT;
+        let mut in_time = chunks
+            .by_ref()
+            .take_until(self.cx.env.sleep_until(deadline));
+        let (received, ended) = exchange::read_up_to(&mut in_time, MAX_HTML_BYTES).await;
+        let is_late = in_time.take_result().is_some();
+        drop(in_time);
+        if is_late || !ended {
             let all = stream::iter([Bytes::from(received)]).chain(chunks);
             return Ok(exchange::api_response(code, &headers, Body::stream(all)));
         }

@@ -2,11 +2,15 @@
 
 use super::{Aggregator, Backend, DOCUMENT_TIMEOUT};
 use crate::{
-    dial::exchange::{self, end_to_end_headers, escape, with_query},
+    dial::{
+        exchange::{self, end_to_end_headers, escape, with_query},
+        timeouts::until_idle,
+    },
     extend::{Context, Input},
     request::{Identity, Request, decode},
     response::ApiResponse,
 };
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use luthier_object::status::{Result, Status};
 use std::net::IpAddr;
@@ -75,7 +79,7 @@ impl Aggregator {
                 .unwrap_or_else(|_| Err(format!("no response within {DOCUMENT_TIMEOUT:?}"))),
             false => sent.await,
         };
-        let response = response.map_err(unavailable)?;
+        let mut response = response.map_err(unavailable)?;
         // A client would follow a redirect with its credentials. OpenAPI redirects to its current hash.
         if let Some(location) = response.headers().get(header::LOCATION)
             && response.status().is_redirection()
@@ -89,6 +93,11 @@ impl Aggregator {
                 "",
                 format!("APIService {name} responded with a redirect, which is not permitted"),
             ));
+        }
+
+        // Any subresource may stream: only its server knows.
+        if request.info.verb != "watch" && request.info.subresource.is_empty() {
+            response = response.map(|body| until_idle(&cx.env, body, Bytes::new()));
         }
         Ok(exchange::relay(&cx.env, &input, response))
     }

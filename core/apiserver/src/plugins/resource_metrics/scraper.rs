@@ -183,7 +183,7 @@ impl Scraper {
         let stream = stream.map_err(|e| format!("cannot connect to its kubelet: {e}"))?;
         let request = Request::get(PATH).header(header::HOST, "node");
         let request = request.body(Full::default()).map_err(|e| e.to_string())?;
-        let response = exchange::send(&cx.env, stream, request).await;
+        let response = exchange::send(&cx.env, stream, request, READ_TIMEOUT).await;
         let response = response.map_err(|e| error_chain(&e))?;
         if !response.status().is_success() {
             return Err(format!("/stats/summary returned {}", response.status()));
