@@ -21,7 +21,7 @@ mod serve;
 mod warnings;
 
 pub use crate::response::{ApiResponse, Body, Format, Media, Shape};
-pub use mount::Mount;
+pub use mount::{ClientAddress, Mount};
 
 #[allow(deprecated)]
 #[doc(hidden)]

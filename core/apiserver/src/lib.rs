@@ -159,7 +159,7 @@ pub use compat::{
 pub use dial::{LocalServices, nodes};
 pub use error::{BuildError, BuildErrorKind};
 #[doc(inline)]
-pub use http::Mount;
+pub use http::{ClientAddress, Mount};
 pub use luthier_outbound::Proxies;
 pub use plugins::{
     admission::{AdmissionHook, AdmissionRequest, Denial},

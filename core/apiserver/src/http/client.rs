@@ -1,6 +1,6 @@
 //! The in-process transport: a `kube::Client` that calls the server without a socket.
 
-use super::{Router, handle::Peer};
+use super::{ClientAddress, Router, handle::Peer};
 use crate::{
     dial::{exchange, timeouts::PROXY_RESPONSE_TIMEOUT},
     request::Identity,
@@ -71,7 +71,11 @@ async fn upgraded(
 ) -> Result<Response<Body>, BoxError> {
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
     let env = peer.router.cx.env.clone();
-    let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+    let address = request.extensions().get::<ClientAddress>().copied();
+    let service = service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        if let Some(address) = address {
+            request.extensions_mut().insert(address);
+        }
         peer.clone()
             .handle(request)
             .map(|(response, _)| Ok::<_, Infallible>(response))

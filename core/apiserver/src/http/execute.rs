@@ -5,7 +5,7 @@ use super::{
     flow::{Account, Charge},
     handle::{Peer, Progress},
     paths,
-    receive::{self, SMALL_BYTES},
+    receive::{self, Limits, SMALL_BYTES},
     render::{Link, weight},
     route,
 };
@@ -260,6 +260,10 @@ impl Exchange<'_> {
     async fn receive(&mut self, info: &Info) -> Result<(Input, Option<Charge>)> {
         let mut charge = self.peer.identity.is_none().then(|| self.account.receive());
         let is_lease = info.resource == "leases" && info.group == "coordination.k8s.io";
+        let limits = Limits {
+            max_bytes: MAX_BODY_BYTES,
+            is_lease,
+        };
         let env = &self.cx.env;
         let body = self
             .deadline
@@ -269,7 +273,7 @@ impl Exchange<'_> {
                     env,
                     self.body.take().unwrap_or_default(),
                     charge.as_mut(),
-                    is_lease
+                    limits
                 )),
             )
             .await;
@@ -343,7 +347,8 @@ impl Exchange<'_> {
             request.headers.insert("audit-id", id.clone());
         }
         let aggregator = &self.peer.router.settings.aggregator;
-        let work = pin!(aggregator.proxy(self.cx, backend, &request, self.peer.address, input));
+        let address = self.peer.client_address(self.head);
+        let work = pin!(aggregator.proxy(self.cx, backend, &request, address, input));
         let mut response = self
             .deadline
             .run(&self.cx.env, work)

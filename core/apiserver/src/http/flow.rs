@@ -1,7 +1,9 @@
 //! Bounds on the memory that requests take at one time. They hold for exempt users too; the
 //! concurrency of requests is the matter of `plugins::fairness`.
 //!
-//! Users fall into three classes with separate budgets: the control plane, nodes, and all others.
+//! Users fall into four classes with separate budgets: the control plane, nodes, clients without
+//! credentials, and all others.
+//!
 //! Within a class a user gets at most half of each budget, so one user cannot starve the rest.
 
 use super::receive::{REQUEST_BYTES, SMALL_BYTES};
@@ -18,6 +20,7 @@ use luthier_object::{
     status::{Result, Status},
 };
 use std::{
+    net::IpAddr,
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -52,6 +55,8 @@ enum Gauge {
 struct Budget {
     /// The bytes of small and of large writes, so that the first do not wait behind the second.
     working: [Arc<Semaphore>; 2],
+    /// The same for mounted services, which keep theirs while they wait for writes.
+    mounted: [Arc<Semaphore>; 2],
     /// By [`Gauge`].
     gauges: [AtomicUsize; 3],
 }
@@ -60,6 +65,7 @@ impl Budget {
     fn new(working_bytes: usize) -> Self {
         Self {
             working: std::array::from_fn(|_| Arc::new(Semaphore::new(working_bytes))),
+            mounted: std::array::from_fn(|_| Arc::new(Semaphore::new(working_bytes))),
             gauges: Default::default(),
         }
     }
@@ -90,6 +96,7 @@ impl Default for Class {
 pub(crate) struct Flow {
     control_plane: Members,
     nodes: Members,
+    anonymous: Members,
     others: Members,
 }
 
@@ -99,10 +106,9 @@ struct Members {
     accounts: Mutex<HashMap<String, Arc<Account>>>,
 }
 
-impl Flow {
-    /// Returns the account that a user's requests are charged to.
-    pub(crate) fn account(&self, user: &Identity) -> Arc<Account> {
-        let (Members { class, accounts }, name) = self.classify(user);
+impl Members {
+    fn account(&self, name: &str) -> Arc<Account> {
+        let Self { class, accounts } = self;
         let mut accounts = accounts.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(account) = accounts.get(name) {
             return account.clone();
@@ -117,6 +123,28 @@ impl Flow {
         });
         accounts.insert(name.to_owned(), account.clone());
         account
+    }
+}
+
+impl Flow {
+    /// Returns the account that a user's requests are charged to.
+    pub(crate) fn account(&self, user: &Identity) -> Arc<Account> {
+        let (members, name) = self.classify(user);
+        members.account(name)
+    }
+
+    /// Returns the account of a user at an address. Without credentials, each address has its own,
+    /// so that one client cannot keep the others from logging in.
+    pub(super) fn account_at(&self, user: &Identity, address: Option<IpAddr>) -> Arc<Account> {
+        if user.name != "system:anonymous" {
+            return self.account(user);
+        }
+        self.anonymous.account(&match address {
+            // One machine can have a whole /64.
+            Some(IpAddr::V6(address)) => format!("{:x}", address.to_bits() >> 64),
+            Some(IpAddr::V4(address)) => address.to_string(),
+            None => String::new(),
+        })
     }
 
     fn classify<'a>(&self, user: &'a Identity) -> (&Members, &'a str) {
@@ -144,7 +172,12 @@ impl Flow {
 
     /// Returns whether some response waits because clients do not read theirs.
     pub(super) fn is_congested(&self) -> bool {
-        let classes = [&self.control_plane, &self.nodes, &self.others];
+        let classes = [
+            &self.control_plane,
+            &self.nodes,
+            &self.anonymous,
+            &self.others,
+        ];
         classes
             .iter()
             .any(|members| members.class.held_back.load(SeqCst) > 0)
@@ -194,28 +227,49 @@ impl Account {
         bytes: usize,
         patience: Duration,
     ) -> Result<Vec<OwnedSemaphorePermit>> {
-        let mut permits = Vec::new();
         if bytes <= REQUEST_BYTES {
-            return Ok(permits);
+            return Ok(Vec::new());
         }
-        let wait = async {
-            for budget in self.budgets() {
-                let working = budget.working[usize::from(bytes > SMALL_BYTES)].clone();
-                permits.extend(
-                    working
-                        .acquire_many_owned(bytes.min(MAX_WORKING_BYTES / 2) as u32)
-                        .await,
-                );
-            }
-        };
-        let waited = env.timeout(patience, Box::pin(wait)).await;
-        waited.map_err(|_| {
+        let wait = Box::pin(self.acquire(|budget| &budget.working, bytes));
+        let permits = env.timeout(patience, wait).await;
+        permits.map_err(|_| {
             too_many(
                 "bytes in the writes in progress of one user",
                 MAX_WORKING_BYTES,
             )
-        })?;
-        Ok(permits)
+        })
+    }
+
+    /// Waits likewise until a mounted service may work on a body of `bytes`. Its requests hold no
+    /// seats, so this also bounds their number.
+    pub(super) async fn reserve_for_mount(
+        &self,
+        env: &Env,
+        bytes: usize,
+        patience: Duration,
+    ) -> Result<Vec<OwnedSemaphorePermit>> {
+        let wait = self.acquire(|budget| &budget.mounted, bytes.max(REQUEST_BYTES));
+        let permits = env.timeout(patience, wait).await;
+        permits.map_err(|_| {
+            too_many(
+                "bytes in the requests in progress of one user",
+                MAX_WORKING_BYTES,
+            )
+        })
+    }
+
+    async fn acquire(
+        &self,
+        lanes: fn(&Budget) -> &[Arc<Semaphore>; 2],
+        bytes: usize,
+    ) -> Vec<OwnedSemaphorePermit> {
+        let amount = bytes.min(MAX_WORKING_BYTES / 2) as u32;
+        let mut permits = Vec::new();
+        for budget in self.budgets() {
+            let lane = lanes(budget)[usize::from(bytes > SMALL_BYTES)].clone();
+            permits.extend(lane.acquire_many_owned(amount).await);
+        }
+        permits
     }
 
     /// Counts a long-running request. Fails with 429 if there are too many.

@@ -1,5 +1,7 @@
 //! Deadlines, flow control and the life of connections, in virtual time.
 
+mod mount_tests;
+
 use super::{
     Body, Router,
     execute::catch_panic,
@@ -185,6 +187,25 @@ async fn watch_past_the_limit_on_streams_gets_429() {
         .unwrap();
     assert_eq!(timed(&server, "a", &line, false).await, (429, 0));
     drop(last);
+    assert_eq!(timed(&server, "a", &line, false).await, (200, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_with_large_urls_get_429_before_the_limit_on_streams() {
+    let (_api, server) = start().await;
+    let line = format!("GET {MAPS}?watch=1{}", "&a".repeat(30_000));
+    let mut open = Vec::new();
+    for _ in 0..13 {
+        open.push(
+            send(&server, "a", &line, Bytes::new(), false)
+                .await
+                .unwrap(),
+        );
+    }
+    assert_eq!(open[11].status(), 200);
+    assert_eq!(open[12].status(), 429);
+
+    drop(open);
     assert_eq!(timed(&server, "a", &line, false).await, (200, 0));
 }
 

@@ -2,10 +2,10 @@
 //! classify, authorize, and route to an aggregated server, a resource or another path.
 
 use super::{
-    Router,
+    ClientAddress, Router,
     deadline::Deadline,
     execute::{Exchange, catch_panic},
-    flow::Account,
+    flow::{Account, Charge},
     metrics::InFlight,
     position::Seen,
     receive, render, warnings,
@@ -56,6 +56,7 @@ pub(super) struct Progress {
     pub(super) is_long_running: bool,
     pub(super) audit_id: Option<HeaderValue>,
     ticket: Option<Ticket>,
+    large_head: Option<Charge>,
     account: Option<Arc<Account>>,
 }
 
@@ -131,14 +132,14 @@ impl Peer {
             seen.admit(&cx.storage).await?;
         }
         websocket::remove_token(&mut head.headers);
+        let account = flow.account_at(&identity, self.client_address(head));
+        progress.large_head = receive::charge_head(&account, head)?;
+
         let request = Request::new(identity, info, query, std::mem::take(&mut head.headers));
         if let Some(record) = &progress.record {
             record.follow(&request);
         }
-        let (ticket, account) = (
-            settings.fairness.classify(cx, &request, deadline.start),
-            flow.account(&request.identity),
-        );
+        let ticket = settings.fairness.classify(cx, &request, deadline.start);
         (progress.ticket, progress.account) = (Some(ticket.clone()), Some(account.clone()));
         let result = Exchange {
             peer: self,
@@ -157,6 +158,33 @@ impl Peer {
             Some(seen) => seen.stamp(&cx.storage, result),
             None => result,
         }
+    }
+
+    /// Returns the address of the connection, or of the client that an in-process caller acts for.
+    pub(super) fn client_address(&self, head: &Parts) -> Option<IpAddr> {
+        self.address
+            .or_else(|| Some(head.extensions.get::<ClientAddress>()?.0))
+    }
+
+    /// Returns the user whose credentials a request has.
+    pub(super) async fn identify(&self, head: &Parts, info: &Info) -> Result<Identity> {
+        if let Some(identity) = &self.identity {
+            return Ok(identity.clone());
+        }
+        if !matches!(self.holder, Holder::User) {
+            return Box::pin(self.identify_proxied(head, info)).await;
+        }
+
+        let Router { cx, settings, .. } = &*self.router;
+        let certificate = self.certificate.as_deref();
+        identify(
+            cx,
+            &settings.authenticator,
+            &head.headers,
+            certificate,
+            &info.path,
+        )
+        .await
     }
 
     /// Authenticates by a proxy's headers, or else by a token. A client that has shown a certificate
@@ -182,22 +210,7 @@ impl Peer {
         progress: &mut Progress,
     ) -> Result<Identity> {
         let (Router { cx, settings, .. }, headers) = (&*self.router, &head.headers);
-        let user = match &self.identity {
-            Some(identity) => Ok(identity.clone()),
-            None if !matches!(self.holder, Holder::User) => {
-                Box::pin(self.identify_proxied(head, info)).await
-            }
-            None => {
-                identify(
-                    cx,
-                    &settings.authenticator,
-                    headers,
-                    self.certificate.as_deref(),
-                    &info.path,
-                )
-                .await
-            }
-        };
+        let user = self.identify(head, info).await;
         if let Some(auditor) = &settings.auditor {
             let id = auditor.id(headers);
             progress.record = auditor.begin(
@@ -205,7 +218,7 @@ impl Peer {
                     id: &id,
                     uri: &head.uri,
                     headers,
-                    peer: self.address,
+                    peer: self.client_address(head),
                 },
                 user.as_ref().ok(),
                 info,
@@ -232,6 +245,9 @@ impl Progress {
                 accept.as_ref().and_then(|accept| accept.to_str().ok()),
             )
         });
+        if let Some(charge) = self.large_head {
+            response.body.attach(charge);
+        }
         if let Some((call, mut measured)) = self.call {
             measured.code = response.code;
             response.body.attach(measured);
@@ -252,7 +268,7 @@ impl Progress {
 }
 
 /// Bounds the headers, and adds the Host that HTTP/2 has in the URI.
-fn check_headers(head: &mut Parts) -> Result<()> {
+pub(super) fn check_headers(head: &mut Parts) -> Result<()> {
     let bytes: usize = head
         .headers
         .iter()

@@ -1,22 +1,47 @@
 //! Other services on the API's port.
 
+mod gate;
+
 use super::Body;
+use crate::{offload, request::Identity};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{Request, Response, request::Parts};
 use hyper::body::Incoming;
-use std::{fmt, sync::Arc};
+use luthier_object::limits::MAX_BODY_BYTES;
+use std::{fmt, net::IpAddr, sync::Arc};
 
 type Handler =
     dyn Fn(Request<Incoming>, Option<Bytes>) -> BoxFuture<'static, Response<Body>> + Send + Sync;
+type FindUser = dyn Fn(&Parts) -> Option<Identity> + Send + Sync;
+
+/// A request extension with the address of a remote client.
+///
+/// Each request of a [`Mount`] has one. Copy it to the requests that you send for that client
+/// through [`ApiServer::client`](crate::ApiServer::client) or
+/// [`authenticating_client`](crate::ApiServer::authenticating_client), and their audit events
+/// have the address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientAddress(pub IpAddr);
 
 /// A service that shares the API's port, for [`serve_with`](crate::ApiServer::serve_with).
 ///
-/// Its requests are neither authenticated nor authorized, and their bodies are not limited.
+/// # Guarantees
+/// Its requests share the memory, the queues and the threads of their user with those of the API.
+/// The handler is called once the whole body has arrived, and must return the head of its response
+/// within 60 s of the request's start. The body of the response may stream without end. Past a
+/// limit, or after a panic, the client gets a `Status`.
+///
+/// # Caveats
+/// The handler must authenticate and authorize its requests. The server's authenticators see the
+/// credentials only to choose whose limits apply: unknown ones count as none, and are passed on.
 #[derive(Clone)]
 pub struct Mount {
     prefix: Arc<str>,
-    pub(super) handler: Arc<Handler>,
+    /// Private, so that only `gate` can call it.
+    handler: Arc<Handler>,
+    find_user: Option<Arc<FindUser>>,
+    max_body_bytes: usize,
 }
 
 impl Mount {
@@ -32,7 +57,35 @@ impl Mount {
         Self {
             prefix: prefix.trim_end_matches('/').into(),
             handler: Arc::new(handler),
+            find_user: None,
+            max_body_bytes: MAX_BODY_BYTES,
         }
+    }
+
+    /// Sets the largest request body, in place of 3 MiB. All bodies of one user together remain
+    /// limited to 48 MiB.
+    #[must_use]
+    pub fn with_max_body_bytes(mut self, bytes: usize) -> Self {
+        self.max_body_bytes = bytes;
+        self
+    }
+
+    /// Finds the user whose limits apply, for a service with sessions of its own. If `find` returns
+    /// `None`, the request's credentials decide.
+    #[must_use]
+    pub fn with_user(
+        mut self,
+        find: impl Fn(&Parts) -> Option<Identity> + Send + Sync + 'static,
+    ) -> Self {
+        self.find_user = Some(Arc::new(find));
+        self
+    }
+
+    /// Announces synchronous work on `bytes` of input, from a handler or the body of its response.
+    /// If these are many, the caller continues on one of its user's threads for long work, until it
+    /// next has to wait. On any other task this returns at once.
+    pub fn before_work(bytes: usize) -> BoxFuture<'static, ()> {
+        Box::pin(offload::stage_of(bytes))
     }
 
     pub(super) fn serves(&self, path: &str) -> bool {

@@ -3,17 +3,18 @@
 //! A body is read as it arrives and never waits for room: on HTTP/2 an unread stream would use up
 //! its connection's window and stop the other requests on it.
 
-use super::flow::{Charge, MAX_RECEIVED_BYTES, too_many};
+use super::flow::{Account, Charge, MAX_RECEIVED_BYTES, too_many};
 use crate::response::Incoming;
 use bytes::Bytes;
+use http::request::Parts;
 use http_body::Body;
 use http_body_util::BodyExt;
 use luthier_env::Env;
 use luthier_object::{
-    limits::{MAX_BODY_BYTES, too_large},
+    limits::too_large,
     status::{Result, Status},
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// Bodies and objects up to this size are small.
 pub(super) const SMALL_BYTES: usize = 64 << 10;
@@ -29,6 +30,40 @@ const MAX_DISCARDED_BYTES: usize = 64 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest pause of a client whose body is being discarded.
 const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The memory of a parsed header or parameter, besides its text.
+const FIELD_BYTES: usize = 128;
+
+/// The limits of one body.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) max_bytes: usize,
+    pub(super) is_lease: bool,
+}
+
+/// Charges the memory of an unusually large head like a body, because a watch or a queued request
+/// keeps it. Fails with 429.
+pub(super) fn charge_head(account: &Arc<Account>, head: &Parts) -> Result<Option<Charge>> {
+    let query = head.uri.query().unwrap_or("");
+    let fields = head.headers.len() + query.split('&').count();
+    let headers = head.headers.iter();
+    let headers: usize = headers
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum();
+    // The URL is kept as it was sent, and decoded.
+    let bytes = fields * FIELD_BYTES + headers + 2 * (head.uri.path().len() + query.len());
+    let Some(excess) = bytes.checked_sub(REQUEST_BYTES) else {
+        return Ok(None);
+    };
+
+    let mut charge = account.receive();
+    if !charge.try_add(excess, MAX_RECEIVED_BYTES, 0) {
+        return Err(too_many(
+            "bytes of request bodies, headers and URLs of one user",
+            MAX_RECEIVED_BYTES,
+        ));
+    }
+    Ok(Some(charge))
+}
 
 /// Reads a body, and adds its bytes to `charge` if there is one.
 ///
@@ -38,13 +73,16 @@ pub(super) async fn read(
     env: &Env,
     mut body: Incoming,
     mut charge: Option<&mut Charge>,
-    is_lease: bool,
+    Limits {
+        max_bytes,
+        is_lease,
+    }: Limits,
 ) -> Result<Bytes> {
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     let mut admit = |added: usize, size: usize| {
         let reserve = match size.max(declared) {
-            size if size > MAX_BODY_BYTES => {
-                return Err(too_large(format!("limit is {MAX_BODY_BYTES}")));
+            size if size > max_bytes => {
+                return Err(too_large(format!("limit is {max_bytes}")));
             }
             size if size > SMALL_BYTES => 0,
             _ if is_lease => 2 * RESERVE_BYTES,

@@ -203,9 +203,7 @@ pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[M
             .iter()
             .find(|mount| mount.serves(request.uri().path()))
         {
-            Some(mount) => (mount.handler)(request, peer.certificate.clone())
-                .map(|response| (response, None))
-                .boxed(),
+            Some(mount) => mount.clone().handle(peer.clone(), request),
             None => peer.clone().handle(request),
         };
         let on_401 = on_401.clone();
