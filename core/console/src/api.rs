@@ -1,27 +1,99 @@
 //! Untyped requests to the API with one user's credentials.
 
-use crate::error::{Error, Result};
+use crate::{
+    budget::{Charge, estimate},
+    error::{Error, Result},
+    request::url,
+};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Method, Request, header};
+use http_body_util::BodyExt;
+use k8s_openapi::api::authentication::v1::UserInfo;
 use kube::{Client, client::Body};
 use luthier_env::Env;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const JSON: &str = "application/json";
 const USER_AGENT: &str = "luthier-console";
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+
+/// The hook of [`Console::with_work_hook`](crate::Console::with_work_hook).
+pub(crate) type WorkHook = fn(usize) -> BoxFuture<'static, ()>;
 
 #[derive(Clone)]
 pub(crate) struct Api {
     pub(crate) env: Env,
     pub(crate) client: Client,
+    /// The memory of the page for which responses are decoded.
+    pub(crate) page: Option<Arc<Charge>>,
+    pub(crate) work_hook: Option<WorkHook>,
 }
 
 impl Api {
+    pub(crate) fn new(env: Env, client: Client) -> Self {
+        Self {
+            env,
+            client,
+            page: None,
+            work_hook: None,
+        }
+    }
+
+    /// Announces synchronous work on `bytes` of input.
+    pub(crate) async fn before_work(&self, bytes: usize) {
+        if let Some(hook) = self.work_hook {
+            hook(bytes).await;
+        }
+    }
+
+    /// Decodes a response, which stays charged to the page.
+    pub(crate) fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T> {
+        self.memory().add(estimate::decoded(body))?;
+        parse(body)
+    }
+
+    fn memory(&self) -> Arc<Charge> {
+        self.page
+            .clone()
+            .unwrap_or_else(|| Arc::new(Charge::detached()))
+    }
+
     pub(crate) async fn get(&self, url: &str) -> Result<Value> {
-        parse(&self.read(url, JSON).await?)
+        self.decode(&self.read(url, JSON).await?)
+    }
+
+    /// Reads and decodes the chunk of a list at `token`, and returns it with its own charge. Lowers
+    /// `limit` while that many items are too large.
+    pub(crate) async fn chunk<T: DeserializeOwned>(
+        &self,
+        collection: &str,
+        accept: &str,
+        token: &str,
+        limit: &mut usize,
+    ) -> Result<(T, Charge)> {
+        let charge = self.memory().share.charge();
+        loop {
+            let url = url(
+                collection,
+                &[("limit", &limit.to_string()), ("continue", token)],
+            );
+            let fault = match self.read(&url, accept).await {
+                Ok(body) => match charge.add(estimate::decoded(&body)) {
+                    Ok(()) => return Ok((parse(&body)?, charge)),
+                    Err(error) => error,
+                },
+                Err(error) if error.code == 413 => error,
+                Err(error) => return Err(error),
+            };
+            if *limit == 1 {
+                return Err(fault);
+            }
+            *limit = limit.div_ceil(8);
+        }
     }
 
     pub(crate) async fn read(&self, url: &str, accept: &str) -> Result<Bytes> {
@@ -62,18 +134,33 @@ impl Api {
             let unquoted = serde_json::from_str(line.trim_start_matches("299 - "));
             warnings.push(unquoted.unwrap_or_else(|_| line.to_string()));
         }
-        Ok((parse(&self.collect(response.into_body()).await?)?, warnings))
+
+        let body = self.collect(response.into_body()).await;
+        let written = body.and_then(|body| self.decode(&body));
+        Ok((written.map_err(Error::after_write)?, warnings))
     }
 
-    /// Returns the name of the user. Fails with 401 if the API sees none.
-    pub(crate) async fn user(&self) -> Result<String> {
+    /// Returns the name and the groups of the user. Fails with 401 if the API sees none.
+    pub(crate) async fn user(&self) -> Result<UserInfo> {
         let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
         let kind = json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview" });
         let rejected = || Error::new(401, "The API does not accept these credentials.");
         match self.post(path, &kind).await {
             Ok(review) => match review.text("/status/userInfo/username") {
                 "" | "system:anonymous" => Err(rejected()),
-                name => Ok(name.to_owned()),
+                name => {
+                    let groups = review.items("/status/userInfo/groups").iter();
+                    Ok(UserInfo {
+                        username: Some(name.to_owned()),
+                        groups: Some(
+                            groups
+                                .filter_map(Value::as_str)
+                                .map(str::to_owned)
+                                .collect(),
+                        ),
+                        ..Default::default()
+                    })
+                }
             },
             Err(error) if matches!(error.code, 401 | 403) => Err(rejected()),
             Err(error) => Err(error),
@@ -96,16 +183,36 @@ impl Api {
         }
         let code = response.status().as_u16();
         let body = self.collect(response.into_body()).await?;
-        let status: Value = parse(&body).unwrap_or_default();
+        let status: Value = self.decode(&body).unwrap_or_default();
         Err(match status.text("/message") {
             "" => Error::new(code, String::from_utf8_lossy(&body).trim()),
             message => Error::new(code, message),
         })
     }
 
-    async fn collect(&self, body: Body) -> Result<Bytes> {
-        let bytes = self.env.timeout(REQUEST_TIMEOUT, body.collect_bytes());
-        Ok(bytes.await.map_err(timed_out)??)
+    /// Reads a body, and announces the work of decoding it.
+    async fn collect(&self, mut body: Body) -> Result<Bytes> {
+        let charge = self.memory().share.charge();
+        let mut all = Vec::new();
+        let read = async {
+            while let Some(frame) = body.frame().await {
+                let data = frame?.into_data().unwrap_or_default();
+                if all.len() + data.len() > MAX_RESPONSE_BYTES {
+                    let why = format!("the API's response exceeds {MAX_RESPONSE_BYTES} bytes");
+                    return Err(Error::new(413, why));
+                }
+                charge.add(data.len())?;
+                all.extend_from_slice(&data);
+            }
+            Ok(())
+        };
+        self.env
+            .timeout(REQUEST_TIMEOUT, read)
+            .await
+            .map_err(timed_out)??;
+
+        self.before_work(all.len()).await;
+        Ok(charge.attach(all))
     }
 }
 
@@ -116,7 +223,8 @@ pub(crate) fn timed_out(_: luthier_env::Elapsed) -> Error {
     )
 }
 
-pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
+/// Private, so that no page decodes without a charge.
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     let parsed = serde_json::from_slice(body);
     parsed.map_err(|error| Error::new(502, format!("cannot decode the API's response: {error}")))
 }

@@ -1,13 +1,15 @@
 //! The inputs of a page, and the record of the lists that it read.
 
 use crate::{
-    api::{Api, Fields},
+    api::{Api, Fields, WorkHook},
+    budget::{Budget, Charge},
     discovery::Kinds,
     error::Result,
     request::{Params, url},
     session::{Session, lock},
     usage::History,
     view,
+    visitor::on_behalf_of,
 };
 use futures::{StreamExt, stream::FuturesUnordered};
 use http::request::Parts;
@@ -23,6 +25,7 @@ const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;
 /// The state that all sessions share.
 pub(crate) struct Shared {
     pub(crate) profiles: Option<Profiles>,
+    pub(crate) budget: Budget,
     pub(crate) history: Arc<History>,
     /// Allows one drain preview at a time, because each copies the cluster's state.
     pub(crate) previews: Semaphore,
@@ -32,6 +35,7 @@ impl Shared {
     pub(crate) fn new(profiles: Option<Profiles>) -> Self {
         Self {
             profiles,
+            budget: Budget::default(),
             history: Arc::default(),
             previews: Semaphore::new(1),
         }
@@ -43,6 +47,8 @@ pub(crate) struct Context {
     pub(crate) shared: Arc<Shared>,
     pub(crate) session: Arc<Session>,
     pub(crate) api: Api,
+    /// The memory of the page.
+    pub(crate) memory: Arc<Charge>,
     pub(crate) request: Parts,
     /// The decoded path below the console's.
     pub(crate) segments: Vec<String>,
@@ -59,10 +65,18 @@ impl Context {
         request: Parts,
         segments: Vec<String>,
         params: Params,
+        work_hook: Option<WorkHook>,
     ) -> Self {
+        let memory = Arc::new(shared.budget.share(session.tenant()).charge());
+        let api = Api {
+            page: Some(memory.clone()),
+            work_hook,
+            ..on_behalf_of(&request, &session.api)
+        };
         Self {
             shared,
-            api: session.api.clone(),
+            api,
+            memory,
             session,
             request,
             segments,

@@ -2,7 +2,7 @@
 
 use crate::{
     PATH,
-    api::{Api, Fields, parse},
+    api::{Api, Fields},
     error::{Error, Result},
     request::encode,
 };
@@ -35,7 +35,7 @@ impl Kinds {
     pub(crate) async fn read(api: &Api) -> Result<Self> {
         let mut kinds = Self(Vec::new());
         for root in ["/api", "/apis"] {
-            let list: Value = parse(&api.read(root, AGGREGATED).await?)?;
+            let list: Value = api.decode(&api.read(root, AGGREGATED).await?)?;
             for group in list.items("/items") {
                 for version in group.items("/versions") {
                     for resource in version.items("/resources") {

@@ -50,6 +50,12 @@ impl Error {
         }
     }
 
+    /// Marks a failure that follows an accepted write, which the user must not take for a refusal.
+    pub(crate) fn after_write(self) -> Self {
+        let message = format!("The API accepted the request, but {}", self.message);
+        Self { message, ..self }
+    }
+
     /// Returns the operation that failed.
     pub fn op(&self) -> &'static str {
         self.op

@@ -31,22 +31,31 @@
 //! - Without a session, the console sends no request and caches no object.
 //!
 //! # Bounds
+//! A *tenant* is a user, or all service accounts of one namespace.
+//!
 //! | quantity | limit | at the limit |
 //! |---|---|---|
 //! | a login link | one use, 10 minutes | 401 |
 //! | a session | 12 hours, or 1 hour unused | 401, and its streams end |
 //! | links, and sessions, of one user | 16 | the least recently used ends |
-//! | links, and sessions, in all | 1,024 | 429 |
-//! | live pages, logs and shells of a session | 32 | 429 |
-//! | a form | 8 MiB and 30 s; 64 KiB before login | 413 or 408 |
-//! | an API request | 30 s | 504 |
+//! | links, and sessions, of one tenant | 64 | the least recently used ends |
+//! | links, and sessions, in all | 1,024 | the tenant with the most loses its least recently used |
+//! | live pages, logs and shells | 32 of a session, 128 of a tenant | 429 |
+//! | pages that are rendered for one tenant | 8 at a time | the others wait for 15 s; then 429 |
+//! | estimated memory of a tenant's pages | 128 MiB | 429; 413 if one page needs more |
+//! | the same of all tenants | 256 MiB, and 64 MiB for those below 16 MiB | 429 |
+//! | a form | 30 s and 64 fields; 8 MiB with YAML, 64 KiB for the login, else 256 KiB | 408 or 413 |
+//! | the YAML of a form as JSON | 8 MiB | 400 |
+//! | an API request | 30 s; a response of 16 MiB | 504; a list is read in smaller chunks |
 //! | drain previews in progress | 1 | the others wait |
 //!
 //! # Caveats
 //! Links and sessions are in the memory of one `Console`. The session cookie is `Secure`, so serve
-//! the console over HTTPS, and pass on the browser's `Host` header.
+//! the console over HTTPS, and pass on the browser's `Host` header. The server in front must
+//! limit the number of requests that have no session yet.
 
 mod api;
+mod budget;
 mod context;
 mod discovery;
 mod error;
@@ -61,6 +70,7 @@ mod table;
 mod terminal;
 mod usage;
 mod view;
+mod visitor;
 mod yaml;
 
 pub use error::{Error, ErrorKind};

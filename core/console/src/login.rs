@@ -8,6 +8,7 @@ use crate::{
     response::{self, Response},
     session::{LINK_LIFETIME, SESSION_LIFETIME, Secrets, Session, Sessions},
     view,
+    visitor::on_behalf_of,
 };
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header, request::Parts};
@@ -35,7 +36,7 @@ impl fmt::Debug for Caller {
 /// If that server has no console, or rejects the credentials.
 pub fn request_login_link(env: Env, client: Client) -> BoxFuture<'static, Result<String>> {
     Box::pin(async move {
-        let api = Api { env, client };
+        let api = Api::new(env, client);
         match api.post(&format!("{PATH}/links"), &json!({})).await {
             Ok(link) => Ok(link.text("/url").to_owned()),
             Err(error) if error.code == 404 => Err(Error::new(404, "the server has no console")),
@@ -71,15 +72,18 @@ impl Logins {
         self.links.insert(
             &code,
             Session::new(maker, LINK_LIFETIME, &self.secrets).await?,
-        )?;
+        );
         Ok(format!("{PATH}/login?code={code}"))
     }
 
     /// Serves [`request_login_link`]. A cookie does not count, so a session cannot renew itself.
     pub(crate) async fn serve_link(&self, request: &Parts) -> Result<Response> {
         let maker = match request.extensions.get() {
-            Some(Caller(client)) => self.with_headers(client.clone(), credentials(request)),
-            None => self.presenting(credentials(request)).await?,
+            Some(Caller(client)) => on_behalf_of(
+                request,
+                &self.with_headers(client.clone(), credentials(request)),
+            ),
+            None => self.presenting(request, credentials(request)).await?,
         };
         let link = self.link(maker).await?;
         let url = format!("https://{}{link}", host(request));
@@ -89,7 +93,8 @@ impl Logins {
     pub(crate) async fn with_link(&self, request: &Parts, code: &str) -> Result<Response> {
         let why = "This link was used already, has expired, or is for another server.";
         let link = self.links.take(code).ok_or_else(|| Error::new(401, why))?;
-        self.start(request, link.api.clone(), "").await
+        self.start(request, on_behalf_of(request, &link.api), "")
+            .await
     }
 
     pub(crate) async fn with_token(&self, request: &Parts, form: &Params) -> Result<Response> {
@@ -97,33 +102,45 @@ impl Logins {
         let value = HeaderValue::from_str(&format!("Bearer {token}"));
         let value = value.map_err(|_| Error::new(401, "A token is one line of text."))?;
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value)]);
-        self.start(request, self.presenting(headers).await?, form.get("next"))
-            .await
+        self.start(
+            request,
+            self.presenting(request, headers).await?,
+            form.get("next"),
+        )
+        .await
     }
 
-    /// Returns the session of a request. Fails with 401 if it has none.
+    /// Returns the session that a request already has.
+    pub(crate) fn existing(&self, request: &Parts) -> Option<Arc<Session>> {
+        if request.headers.contains_key(header::AUTHORIZATION) {
+            self.by_header.get(&key_of(&credentials(request)))
+        } else {
+            self.by_cookie.get(cookie(request, &cookie_name(request))?)
+        }
+    }
+
+    /// Returns the session of a request, or starts one for its header. Fails with 401.
     pub(crate) async fn session(&self, request: &Parts) -> Result<Arc<Session>> {
-        if !request.headers.contains_key(header::AUTHORIZATION) {
-            let secret = cookie(request, &cookie_name(request));
-            let why = secret.map_or("", |_| "The session has ended.");
-            let session = secret.and_then(|secret| self.by_cookie.get(secret));
-            return session.ok_or_else(|| Error::new(401, why));
-        }
-        let headers = credentials(request);
-        let mut key = String::new();
-        for (name, value) in &headers {
-            key += &format!("{name}: {}\n", value.as_bytes().escape_ascii());
-        }
-        if let Some(session) = self.by_header.get(&key) {
+        if let Some(session) = self.existing(request) {
             return Ok(session);
         }
+        if !request.headers.contains_key(header::AUTHORIZATION) {
+            let secret = cookie(request, &cookie_name(request));
+            return Err(Error::new(
+                401,
+                secret.map_or("", |_| "The session has ended."),
+            ));
+        }
+
+        let headers = credentials(request);
+        let key = key_of(&headers);
         let session = Session::new(
-            self.presenting(headers).await?,
+            self.presenting(request, headers).await?,
             SESSION_LIFETIME,
             &self.secrets,
         )
         .await?;
-        self.by_header.insert(&key, session.clone())?;
+        self.by_header.insert(&key, session.clone());
         Ok(session)
     }
 
@@ -143,7 +160,7 @@ impl Logins {
         let secret = self.secrets.next(&api.env);
         let session = Session::new(api, SESSION_LIFETIME, &self.secrets).await?;
         self.end_session(request);
-        self.by_cookie.insert(&secret, session.clone())?;
+        self.by_cookie.insert(&secret, session.clone());
         tracing::info!(user = session.user, "logged in to the console");
         let next = if next.starts_with(&format!("{PATH}/")) {
             next
@@ -159,9 +176,10 @@ impl Logins {
     }
 
     /// Returns the API with `headers` as the only credentials.
-    async fn presenting(&self, headers: HeaderMap) -> Result<Api> {
-        let client = self.anonymous.client.clone();
-        match self.anonymous.user().await {
+    async fn presenting(&self, request: &Parts, headers: HeaderMap) -> Result<Api> {
+        let anonymous = on_behalf_of(request, &self.anonymous);
+        let client = anonymous.client.clone();
+        match anonymous.user().await {
             Err(error) if error.code == 401 => Ok(self.with_headers(client, headers)),
             Err(error) => Err(error),
             // The client's own identity would take precedence over any token.
@@ -178,10 +196,7 @@ impl Logins {
             let client = client.clone();
             async move { client.send(request).await }
         });
-        Api {
-            env: self.anonymous.env.clone(),
-            client: Client::new(service, "default"),
-        }
+        Api::new(self.anonymous.env.clone(), Client::new(service, "default"))
     }
 }
 
@@ -194,6 +209,14 @@ fn credentials(request: &Parts) -> HeaderMap {
         }
     }
     headers
+}
+
+fn key_of(credentials: &HeaderMap) -> String {
+    let mut key = String::new();
+    for (name, value) in credentials {
+        key += &format!("{name}: {}\n", value.as_bytes().escape_ascii());
+    }
+    key
 }
 
 /// Browsers share cookies between ports, and one machine can run several clusters.

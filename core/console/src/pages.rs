@@ -18,8 +18,9 @@ use crate::{
     error::{Error, Result},
     request::header_text,
     response::{self, Response},
+    session::digest,
     stream::{self, Output},
-    view,
+    view, yaml,
 };
 use futures::{FutureExt, future::BoxFuture};
 use maud::{Markup, html};
@@ -33,6 +34,8 @@ const PAUSE_FACTOR: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// Ages and metrics change without a watch event.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Every link of a page repeats the namespace. A real one has at most 63 bytes.
+const MAX_NAMESPACE_BYTES: usize = 256;
 
 /// The content of `<main>`.
 struct Page {
@@ -81,14 +84,25 @@ pub(crate) fn not_found() -> Error {
 }
 
 pub(crate) async fn respond(cx: Context) -> Result<Response> {
+    let in_path = cx.segments.get(2).map_or(0, String::len);
+    if in_path.max(cx.params.get("namespace").len()) > MAX_NAMESPACE_BYTES {
+        return Err(Error::invalid(format!(
+            "the namespace exceeds {MAX_NAMESPACE_BYTES} bytes"
+        )));
+    }
+
     if header_text(&cx.request, "accept") == Some("application/x-ndjson") {
-        let session = cx.session.clone();
-        return stream::respond(session, |out| {
+        return stream::respond(cx, |cx, out| {
             async move { produce(&cx, &out).await }.boxed()
         });
     }
+    if cx.is_post() && route(&cx) == ["input"] {
+        return shell::input(&cx).await;
+    }
+
+    let _turn = cx.memory.share.turn(&cx.api.env).await?;
+    let scope = cx.memory.scope();
     let page = match (cx.is_post(), &route(&cx)[..]) {
-        (true, ["input"]) => return shell::input(&cx).await,
         (true, ["r", _, _, _, action]) if *action != "edit" => {
             match actions::perform(&cx, action).await {
                 Ok(next) => return Ok(response::redirect(&next)),
@@ -98,8 +112,19 @@ pub(crate) async fn respond(cx: Context) -> Result<Response> {
         _ => render(&cx).await,
     };
     let page = page.or_else(Page::failed)?;
+
+    cx.api.before_work(page.content.0.len()).await;
     let document = view::document(&cx.request, &page.title, frame::around(&cx, &page).await);
-    Ok(response::html(page.code, document))
+    drop(scope);
+    Ok(response::html_bytes(
+        page.code,
+        cx.memory.share.hold(document.0)?,
+    ))
+}
+
+/// Returns whether a request is for a page whose form has YAML.
+pub(crate) fn is_editor(cx: &Context) -> bool {
+    matches!(route(cx)[..], ["apply"] | ["r", _, _, _, "edit"])
 }
 
 fn route(cx: &Context) -> Vec<&str> {
@@ -123,14 +148,13 @@ async fn tab(cx: &Context, name: &str) -> Result<Page> {
     let mut code = 200;
     let content = match (&*object.kind.id, name) {
         (_, "") => summary::tab(&object).await,
-        (_, "yaml") => Ok(crate::yaml::highlighted(&crate::yaml::print(
-            &object.value,
-            &[],
-        ))),
+        (_, "yaml") => {
+            yaml::print(&cx.memory, &object.value, &[]).map(|text| yaml::highlighted(&text))
+        }
         (_, "owned") => owned::tab(&object).await,
         (_, "delete") => Ok(actions::confirm_delete(&object)),
         (_, "edit") => {
-            let editor = apply::edit(&object).await;
+            let editor = apply::edit(&object).await?;
             code = editor.code;
             Ok(editor.content)
         }
@@ -158,7 +182,7 @@ async fn produce(cx: &Context, output: &Output) -> Result<String> {
         }
         (true, ["r", "pods", _, _, "shell"]) => shell::run(&Object::read(cx).await?, output).await,
         (true, ["r", "nodes", _, _, "drain"]) => drain::run(&Object::read(cx).await?, output).await,
-        (false, ["apply"] | ["r", _, _, _, "edit"]) => {
+        (false, _) if is_editor(cx) => {
             // The heartbeats keep the session of an open editor from idling out.
             output.html(&html! {}).await;
             std::future::pending().await
@@ -170,15 +194,25 @@ async fn produce(cx: &Context, output: &Output) -> Result<String> {
 
 /// Sends the page whenever it differs from the last one sent.
 async fn keep_current(cx: &Context, output: &Output) -> Result<String> {
-    let (env, mut sent) = (&cx.api.env, String::new());
+    let env = &cx.api.env;
+    let mut sent = String::new();
     loop {
+        let turn = cx.memory.share.turn(env).await?;
+        let scope = cx.memory.scope();
         let started = env.now();
         let page = render(cx).await.or_else(Page::failed)?;
         let pause = ((env.now() - started) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
-        if page.content.0 != sent {
-            output.html(&page.content).await;
-            sent = page.content.0;
+
+        cx.api.before_work(page.content.0.len()).await;
+        drop(scope);
+        let previous = std::mem::replace(&mut sent, digest(&page.content.0));
+        let line = (previous != sent).then(|| output.page_line(&page.content));
+        // A browser that does not read must hold only the line.
+        drop((page, turn));
+        if let Some(line) = line {
+            output.send_line(line?).await;
         }
+
         env.sleep(pause).await;
         let _ = env.timeout(POLL_INTERVAL, cx.changed()).await;
     }

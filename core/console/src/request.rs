@@ -1,13 +1,17 @@
 //! The parts of a browser's request: parameters, cookies and origin.
 
-use crate::error::{Error, Result};
+use crate::{
+    budget::Charge,
+    error::{Error, Result},
+};
 use bytes::Bytes;
 use http::{header, request::Parts};
-use http_body_util::{BodyExt, LengthLimitError, Limited, combinators::UnsyncBoxBody};
+use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
 use luthier_env::Env;
 use std::{collections::BTreeMap, time::Duration};
 
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_FIELDS: usize = 64;
 
 pub(crate) type Incoming = UnsyncBoxBody<Bytes, tower::BoxError>;
 
@@ -16,21 +20,24 @@ pub(crate) type Incoming = UnsyncBoxBody<Bytes, tower::BoxError>;
 pub(crate) struct Params(BTreeMap<String, String>);
 
 impl Params {
-    pub(crate) fn parse(text: &[u8]) -> Self {
-        Self(form_urlencoded::parse(text).into_owned().collect())
+    pub(crate) fn parse(text: &[u8]) -> Result<Self> {
+        let mut fields = form_urlencoded::parse(text).into_owned();
+        let params = Self(fields.by_ref().take(MAX_FIELDS).collect());
+        if fields.next().is_some() {
+            return Err(Error::new(
+                413,
+                format!("the form or query exceeds {MAX_FIELDS} fields"),
+            ));
+        }
+        Ok(params)
     }
 
-    pub(crate) async fn read(env: &Env, body: Incoming, max_bytes: usize) -> Result<Self> {
-        let body: Incoming = limited(body, max_bytes);
-        match env.timeout(FORM_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => Ok(Self::parse(&body.to_bytes())),
-            Ok(Err(error)) if error.is::<LengthLimitError>() => Err(Error::new(
-                413,
-                format!("the form exceeds {max_bytes} bytes"),
-            )),
-            Ok(Err(error)) => Err(Error::invalid(format!("cannot read the form: {error}"))),
-            Err(_) => Err(Error::new(408, "the form did not arrive in time")),
-        }
+    /// Returns the size of the names and values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum()
     }
 
     pub(crate) fn get(&self, name: &str) -> &str {
@@ -56,8 +63,32 @@ impl Params {
     }
 }
 
-fn limited(body: Incoming, max_bytes: usize) -> Incoming {
-    Limited::new(body, max_bytes).boxed_unsync()
+/// Reads the body of a form, and adds it to `charge` as it arrives.
+pub(crate) async fn read_form(
+    env: &Env,
+    mut body: Incoming,
+    max_bytes: usize,
+    charge: Charge,
+) -> Result<Bytes> {
+    let read = async move {
+        let mut all = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame =
+                frame.map_err(|error| Error::invalid(format!("cannot read the form: {error}")))?;
+            let data = frame.into_data().unwrap_or_default();
+            if all.len() + data.len() > max_bytes {
+                return Err(Error::new(
+                    413,
+                    format!("the form exceeds {max_bytes} bytes"),
+                ));
+            }
+            charge.add(data.len())?;
+            all.extend_from_slice(&data);
+        }
+        Ok(charge.attach(all))
+    };
+    let form = env.timeout(FORM_TIMEOUT, Box::pin(read)).await;
+    form.map_err(|_| Error::new(408, "the form did not arrive in time"))?
 }
 
 /// Appends the parameters that are not empty to `base`, which may have a query already.
@@ -78,7 +109,9 @@ pub(crate) fn encode(text: &str) -> String {
 /// Decodes a path segment.
 pub(crate) fn decode(segment: &str) -> String {
     let pair = format!("={}", segment.replace('+', "%2B").replace('&', "%26"));
-    Params::parse(pair.as_bytes()).get("").to_owned()
+    form_urlencoded::parse(pair.as_bytes())
+        .map(|(_, value)| value)
+        .collect()
 }
 
 /// Rejects a name that would change the meaning of an API path.

@@ -1,10 +1,7 @@
 //! Responses, their security headers, and the static files.
 
 use bytes::Bytes;
-use futures::{
-    Stream, StreamExt,
-    stream::{self, BoxStream},
-};
+use futures::{Stream, StreamExt, stream::BoxStream};
 use http::{HeaderValue, StatusCode, header};
 use http_body::Frame;
 use std::{
@@ -30,14 +27,31 @@ const HEADERS: [(&str, &str); 7] = [
 pub(crate) type Response = http::Response<Body>;
 
 /// The body of a response, as an HTTP body or a stream of chunks. The body of a live page, a log or
-/// a shell continues until it is dropped or its session ends.
-pub struct Body(BoxStream<'static, Bytes>);
+/// a shell continues until it is dropped or its session ends. Any other is one chunk, as
+/// [`Stream::size_hint`] shows.
+pub struct Body(Content);
+
+enum Content {
+    /// `None` once it has been taken.
+    Whole(Option<Bytes>),
+    Stream(BoxStream<'static, Bytes>),
+}
 
 impl Stream for Body {
     type Item = Bytes;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        self.0.poll_next_unpin(cx)
+        match &mut self.0 {
+            Content::Whole(bytes) => Poll::Ready(bytes.take()),
+            Content::Stream(chunks) => chunks.poll_next_unpin(cx),
+        }
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        match &self.0 {
+            Content::Whole(bytes) => bytes.iter().size_hint(),
+            Content::Stream(_) => (0, None),
+        }
     }
 }
 
@@ -61,7 +75,11 @@ impl fmt::Debug for Body {
 }
 
 pub(crate) fn streamed(media: &'static str, chunks: BoxStream<'static, Bytes>) -> Response {
-    let mut response = Response::new(Body(chunks));
+    with_headers(media, Content::Stream(chunks))
+}
+
+fn with_headers(media: &'static str, content: Content) -> Response {
+    let mut response = Response::new(Body(content));
     for (name, value) in HEADERS.into_iter().chain([("content-type", media)]) {
         let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
@@ -70,13 +88,17 @@ pub(crate) fn streamed(media: &'static str, chunks: BoxStream<'static, Bytes>) -
 }
 
 fn whole(code: u16, media: &'static str, body: Bytes) -> Response {
-    let mut response = streamed(media, stream::iter([body]).boxed());
+    let mut response = with_headers(media, Content::Whole(Some(body)));
     *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::BAD_GATEWAY);
     response
 }
 
 pub(crate) fn html(code: u16, page: maud::Markup) -> Response {
-    whole(code, "text/html; charset=utf-8", page.0.into())
+    html_bytes(code, page.0.into())
+}
+
+pub(crate) fn html_bytes(code: u16, page: Bytes) -> Response {
+    whole(code, "text/html; charset=utf-8", page)
 }
 
 pub(crate) fn json(code: u16, value: &serde_json::Value) -> Response {

@@ -2,20 +2,23 @@
 
 use crate::{
     PATH,
-    api::Api,
+    api::{Api, WorkHook},
+    budget::Charge,
     context::{Context, Shared},
     error::{Error, Result},
     login::{self, Logins},
     pages,
-    request::{Incoming, Params, check_name, check_origin, decode, header_text},
+    request::{Incoming, Params, check_name, check_origin, decode, header_text, read_form},
     response::{self, Body, Response},
     session::digest,
     view,
+    visitor::{CopyExtension, Visitor},
 };
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use http::{Method, Request, request::Parts};
 use http_body_util::BodyExt;
+use k8s_openapi::api::authentication::v1::UserInfo;
 use kube::Client;
 use luthier_env::Env;
 use luthier_sched_kube::Profiles;
@@ -23,7 +26,10 @@ use maud::html;
 use serde_json::json;
 use std::{convert::Infallible, fmt, sync::Arc, task::Poll};
 
-const MAX_FORM_BYTES: usize = 8 << 20;
+/// The size of a form without YAML. It fits the largest input of a shell, with every byte escaped.
+const MAX_FORM_BYTES: usize = 256 << 10;
+/// No page has a longer path.
+const MAX_SEGMENTS: usize = 5;
 const MAX_LOGIN_BYTES: usize = 64 << 10;
 
 /// The web console. Clones share their sessions.
@@ -31,17 +37,24 @@ const MAX_LOGIN_BYTES: usize = 64 << 10;
 pub struct Console {
     logins: Arc<Logins>,
     shared: Arc<Shared>,
+    forwarded: Vec<CopyExtension>,
+    work_hook: Option<WorkHook>,
 }
 
 impl Console {
+    /// The size of the largest request body that any page accepts.
+    pub const MAX_BODY_BYTES: usize = 8 << 20;
+
     /// Creates a console for the API that `client` connects to.
     ///
     /// `client` must have **no credentials**: the console adds each user's own. If it has some,
     /// every login with a token is rejected.
     pub fn new(env: Env, client: Client) -> Self {
         Self {
-            logins: Arc::new(Logins::new(Api { env, client })),
+            logins: Arc::new(Logins::new(Api::new(env, client))),
             shared: Arc::new(Shared::new(None)),
+            forwarded: Vec::new(),
+            work_hook: None,
         }
     }
 
@@ -52,15 +65,47 @@ impl Console {
         self
     }
 
+    /// Copies the extension `T` of each request to the API requests that it causes. An API server in
+    /// this process can thus audit them with the browser's address. The headers `X-Forwarded-For`
+    /// and `X-Real-IP` are always copied.
+    #[must_use]
+    pub fn with_forwarded_extension<T: Clone + Send + Sync + 'static>(mut self) -> Self {
+        self.forwarded.push(|from, to| {
+            if let Some(extension) = from.get::<T>() {
+                to.insert(extension.clone());
+            }
+        });
+        self
+    }
+
+    /// Awaits `hook` before each step that parses, compares or renders, with the size of its input
+    /// in bytes. The server in front can then move the request off the async runtime.
+    #[must_use]
+    pub fn with_work_hook(mut self, hook: fn(usize) -> BoxFuture<'static, ()>) -> Self {
+        self.work_hook = Some(hook);
+        self
+    }
+
+    /// Returns the name and groups with which a request's session logged in, so that the server in
+    /// front can apply that user's limits. The credentials are not verified again.
+    pub fn user_of(&self, request: &Parts) -> Option<UserInfo> {
+        let session = self.logins.existing(request)?;
+        Some(UserInfo {
+            username: Some(session.user.clone()),
+            groups: Some(session.groups.clone()),
+            ..Default::default()
+        })
+    }
+
     /// Returns the path and query of a link that logs in once, within 10 minutes. Its session sends
     /// all requests through `client`.
     ///
     /// # Errors
-    /// If the API does not authenticate `client`, or too many links are unused.
+    /// If the API does not authenticate `client`.
     pub fn login_link(&self, client: Client) -> BoxFuture<'_, Result<String>> {
         let env = self.logins.anonymous.env.clone();
         self.logins
-            .link(Api { env, client })
+            .link(Api::new(env, client))
             .map_err(Error::of_login_link)
             .boxed()
     }
@@ -78,7 +123,9 @@ impl Console {
 
     /// Not generic, so that the pages are compiled only in this crate.
     #[inline(never)]
-    fn respond(self, request: Parts, body: Incoming) -> BoxFuture<'static, Response> {
+    fn respond(self, mut request: Parts, body: Incoming) -> BoxFuture<'static, Response> {
+        let visitor = Visitor::of(&request, &self.forwarded);
+        request.extensions.insert(visitor);
         Box::pin(async move {
             let response = self.route(&request, body).await;
             response.unwrap_or_else(|error| failure(&request, &error))
@@ -98,11 +145,12 @@ impl Console {
             return response::asset(name).ok_or_else(pages::not_found);
         }
         let (logins, env) = (&self.logins, &self.logins.anonymous.env);
-        let mut params = Params::parse(request.uri.query().unwrap_or("").as_bytes());
+        let params = Params::parse(request.uri.query().unwrap_or("").as_bytes())?;
         match path {
             "links" if is_post => return logins.serve_link(request).await,
             "login" if is_post => {
-                let form = Params::read(env, body, MAX_LOGIN_BYTES).await?;
+                let form = read_form(env, body, MAX_LOGIN_BYTES, Charge::detached()).await?;
+                let form = Params::parse(&form)?;
                 let again = |e: Error| login::page(request, e.code, &e.message, form.get("next"));
                 return Ok(logins
                     .with_token(request, &form)
@@ -115,30 +163,51 @@ impl Console {
             "login" => return Ok(login::page(request, 200, "", "")),
             _ => {}
         }
+
         let session = logins.session(request).await?;
-        if is_post {
-            params = Params::read(env, body, MAX_FORM_BYTES).await?;
-            if digest(params.get("csrf")) != digest(&session.csrf_token) {
-                return Err(Error::new(
-                    403,
-                    "the form is not from this session: reload its page",
-                ));
-            }
-            if path == "logout" {
-                return Ok(logins.log_out(request));
-            }
+        if path.split('/').nth(MAX_SEGMENTS).is_some() {
+            return Err(pages::not_found());
         }
         let segments = Vec::from_iter(path.split('/').map(decode));
         segments.iter().try_for_each(|name| check_name(name))?;
-        let cx = Context::new(
+        let mut cx = Context::new(
             self.shared.clone(),
             session,
             request.clone(),
             segments,
             params,
+            self.work_hook,
         );
+
+        if is_post {
+            cx.params = verified_form(&cx, body).await?;
+            if path == "logout" {
+                return Ok(logins.log_out(request));
+            }
+        }
+        cx.memory.add(cx.params.bytes())?;
         pages::respond(cx).await
     }
+}
+
+/// Reads a form, which must have the token of its session.
+async fn verified_form(cx: &Context, body: Incoming) -> Result<Params> {
+    let max_bytes = if pages::is_editor(cx) {
+        Console::MAX_BODY_BYTES
+    } else {
+        MAX_FORM_BYTES
+    };
+    let form = read_form(&cx.api.env, body, max_bytes, cx.memory.share.charge()).await?;
+    cx.api.before_work(form.len()).await;
+
+    let form = Params::parse(&form)?;
+    if digest(form.get("csrf")) != digest(&cx.session.csrf_token) {
+        return Err(Error::new(
+            403,
+            "the form is not from this session: reload its page",
+        ));
+    }
+    Ok(form)
 }
 
 fn failure(request: &Parts, error: &Error) -> Response {

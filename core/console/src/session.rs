@@ -1,10 +1,6 @@
 //! Sessions, and the bounded tables that find them by a secret.
 
-use crate::{
-    api::Api,
-    error::{Error, Result},
-    terminal::Input,
-};
+use crate::{api::Api, error::Result, terminal::Input};
 use luthier_env::{Cancel, Env, MonotonicTime};
 use std::{
     collections::BTreeMap,
@@ -21,12 +17,14 @@ pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_SESSIONS: usize = 1024;
 const MAX_SESSIONS_PER_USER: usize = 16;
+const MAX_SESSIONS_PER_TENANT: usize = 64;
 const MAX_STREAMS: usize = 32;
 
 /// A user's credentials, held for a browser or for a login link that is not used yet.
 pub(crate) struct Session {
     pub(crate) api: Api,
     pub(crate) user: String,
+    pub(crate) groups: Vec<String>,
     /// The secret that each `POST` must repeat.
     pub(crate) csrf_token: String,
     pub(crate) streams: Arc<Semaphore>,
@@ -42,7 +40,8 @@ impl Session {
     pub(crate) async fn new(api: Api, lifetime: Duration, secrets: &Secrets) -> Result<Arc<Self>> {
         let user = api.user().await?;
         Ok(Arc::new(Self {
-            user,
+            user: user.username.unwrap_or_default(),
+            groups: user.groups.unwrap_or_default(),
             csrf_token: secrets.next(&api.env),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
             shells: Mutex::default(),
@@ -52,6 +51,15 @@ impl Session {
             last_used: Mutex::new(api.env.now()),
             api,
         }))
+    }
+
+    /// Returns the name under which limits apply. A tenant can create any number of service
+    /// accounts, so those of a namespace have the same.
+    pub(crate) fn tenant(&self) -> &str {
+        match self.user.rsplit_once(':') {
+            Some((namespace, _)) if self.user.starts_with("system:serviceaccount:") => namespace,
+            _ => &self.user,
+        }
     }
 
     pub(crate) fn is_valid(&self) -> bool {
@@ -69,22 +77,14 @@ impl Session {
 pub(crate) struct Sessions(Mutex<BTreeMap<String, Arc<Session>>>);
 
 impl Sessions {
-    pub(crate) fn insert(&self, secret: &str, session: Arc<Session>) -> Result {
+    /// Adds a session. At a limit another one ends, so that a login is never refused.
+    pub(crate) fn insert(&self, secret: &str, session: Arc<Session>) {
         let mut all = lock(&self.0);
-        let own = all
-            .values()
-            .filter(|s| s.user == session.user && s.is_valid());
-        if own.clone().count() >= MAX_SESSIONS_PER_USER
-            && let Some(stalest) = own.min_by_key(|s| *lock(&s.last_used))
-        {
-            stalest.ended.cancel();
-        }
         all.retain(|_, session| session.is_valid());
-        if all.len() >= MAX_SESSIONS {
-            return Err(Error::new(429, "This server has too many logins."));
+        if let Some(displaced) = displaced(&all, &session) {
+            displaced.ended.cancel();
         }
         all.insert(digest(secret), session);
-        Ok(())
     }
 
     pub(crate) fn get(&self, secret: &str) -> Option<Arc<Session>> {
@@ -97,6 +97,29 @@ impl Sessions {
             .remove(&digest(secret))
             .filter(|s| s.is_valid())
     }
+}
+
+/// Returns the session that must end to make room for `new`.
+fn displaced<'a>(
+    all: &'a BTreeMap<String, Arc<Session>>,
+    new: &Session,
+) -> Option<&'a Arc<Session>> {
+    let mut counts = BTreeMap::from([(new.tenant(), 1)]);
+    for session in all.values() {
+        *counts.entry(session.tenant()).or_insert(0) += 1;
+    }
+    let most = *counts.values().max()?;
+    let of_user = all.values().filter(|old| old.user == new.user).count();
+
+    let candidates = all.values().filter(|old| {
+        if of_user >= MAX_SESSIONS_PER_USER {
+            old.user == new.user
+        } else {
+            let is_full = most > MAX_SESSIONS_PER_TENANT || all.len() >= MAX_SESSIONS;
+            is_full && counts[old.tenant()] == most
+        }
+    });
+    candidates.min_by_key(|old| *lock(&old.last_used))
 }
 
 /// A source of secrets, which differ from each other in a simulation too.

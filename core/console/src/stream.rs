@@ -1,6 +1,9 @@
 //! Long responses: one JSON message a line, which `assets/stream.js` reads.
 
 use crate::{
+    api::Api,
+    budget::Share,
+    context::Context,
     error::{Error, Result},
     response::{self, Response},
     session::Session,
@@ -17,12 +20,24 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The sending end of a stream. It holds one message, so a slow browser slows its producer.
 #[derive(Clone)]
-pub(crate) struct Output(mpsc::Sender<Bytes>);
+pub(crate) struct Output {
+    lines: mpsc::Sender<Bytes>,
+    share: Arc<Share>,
+}
 
 impl Output {
     pub(crate) async fn send(&self, message: Value) {
+        self.send_line(format!("{message}\n").into()).await;
+    }
+
+    /// Returns the message for a page, which is charged until the browser has read it.
+    pub(crate) fn page_line(&self, page: &Markup) -> Result<Bytes> {
+        self.share.hold(format!("{}\n", json!({ "html": page.0 })))
+    }
+
+    pub(crate) async fn send_line(&self, line: Bytes) {
         // The response owns both ends, so the receiver outlives every call.
-        let _ = self.0.send(format!("{message}\n").into()).await;
+        let _ = self.lines.send(line).await;
     }
 
     pub(crate) async fn html(&self, markup: &Markup) {
@@ -33,20 +48,26 @@ impl Output {
 /// Responds with the messages of `produce`, and lastly with its result. The producer runs inside
 /// the body, so it stops when the browser leaves.
 pub(crate) fn respond(
-    session: Arc<Session>,
-    produce: impl FnOnce(Output) -> BoxFuture<'static, Result<String>>,
+    cx: Context,
+    produce: impl FnOnce(Context, Output) -> BoxFuture<'static, Result<String>>,
 ) -> Result<Response> {
-    let permit = session.streams.clone().try_acquire_owned();
-    let permit = permit.map_err(|_| Error::new(429, "too many pages are open: close some"))?;
-    let (sender, mut receiver) = mpsc::channel(1);
-    let output = Output(sender);
-    let producer = produce(output.clone());
+    let session = cx.session.clone();
+    let share = cx.memory.share.clone();
+    let of_session = session.streams.clone().try_acquire_owned();
+    let permit = of_session.ok().zip(share.open_stream());
+    let permit = permit.ok_or_else(|| Error::new(429, "too many pages are open: close some"))?;
+
+    // Not charged: a tenant without memory must still lose a stream with its credentials.
+    let api = Api::new(cx.api.env.clone(), cx.api.client.clone());
+    let (lines, mut receiver) = mpsc::channel(1);
+    let output = Output { lines, share };
+    let producer = produce(cx, output.clone());
     let work = async move {
         let _permit = permit;
         let ended = || Err(Error::new(401, "The session has ended."));
         let result = luthier_env::select! {
             () = session.ended.cancelled() => ended(),
-            () = heartbeat(&session, &output) => ended(),
+            () = heartbeat(&api, &session, &output) => ended(),
             result = producer => result,
         };
         let last = match result {
@@ -64,13 +85,13 @@ pub(crate) fn respond(
 }
 
 /// Returns when the session or its credentials are no longer valid.
-async fn heartbeat(session: &Session, output: &Output) {
+async fn heartbeat(api: &Api, session: &Session, output: &Output) {
     while session.is_valid() {
         session.touch();
         output.send(json!({})).await;
         let env = &session.api.env;
         env.sleep(HEARTBEAT_INTERVAL).await;
-        let checked = env.timeout(HEARTBEAT_INTERVAL, session.api.user()).await;
+        let checked = env.timeout(HEARTBEAT_INTERVAL, api.user()).await;
         if let Ok(Err(Error { code: 401, .. })) = checked {
             session.ended.cancel();
         }

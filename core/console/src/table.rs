@@ -1,6 +1,10 @@
 //! The API's Table output, read in chunks and searched, sorted and paged on the way.
 
-use crate::{api::parse, context::Context, error::Result, request::url};
+use crate::{
+    budget::{Charge, estimate},
+    context::Context,
+    error::Result,
+};
 use luthier_apimachinery::quantity;
 use serde::Deserialize;
 use serde_json::Value;
@@ -79,6 +83,14 @@ impl Row {
         index.map(|index| self.cell(index)).unwrap_or_default()
     }
 
+    /// Returns the memory for keeping the row.
+    pub(crate) fn bytes(&self) -> usize {
+        let cells = (0..self.cells.len()).map(|index| self.cell(index).len());
+        let owners = self.metadata().owner_references.iter();
+        let texts = cells.chain(owners.map(|owner| owner.uid.len()));
+        size_of::<Self>() + texts.map(|bytes| bytes + size_of::<Value>()).sum::<usize>()
+    }
+
     fn contains(&self, word: &str) -> bool {
         self.metadata().namespace.contains(word)
             || (0..self.cells.len()).any(|i| self.cell(i).to_lowercase().contains(word))
@@ -92,6 +104,8 @@ pub(crate) struct Cursor {
     /// The `continue` token, which is empty at the start and `None` at the end.
     token: Option<String>,
     chunk_rows: usize,
+    /// The memory of the last chunk.
+    charge: Option<Charge>,
     remaining: Option<usize>,
     version: String,
     pub(crate) columns: Vec<Column>,
@@ -111,9 +125,17 @@ impl Cursor {
         let Some(token) = self.token.take() else {
             return Ok(None);
         };
-        let limit = std::mem::replace(&mut self.chunk_rows, CHUNK_ROWS).to_string();
-        let url = url(&self.collection, &[("limit", &limit), ("continue", &token)]);
-        let chunk: Chunk = parse(&cx.api.read(&url, TABLE).await?)?;
+        self.charge = None;
+        let mut limit = self.chunk_rows;
+        let read = cx
+            .api
+            .chunk::<Chunk>(&self.collection, TABLE, &token, &mut limit);
+        let (chunk, charge) = read.await?;
+        self.charge = Some(charge);
+        // A limit that was lowered stays so, but the first may have been just one page.
+        let was_page = token.is_empty() && limit == self.chunk_rows;
+        self.chunk_rows = if was_page { CHUNK_ROWS } else { limit };
+
         let text = |name| chunk.metadata[name].as_str().unwrap_or("").to_owned();
         self.token = Some(text("continue")).filter(|token| !token.is_empty());
         self.remaining = chunk.metadata["remainingItemCount"]
@@ -157,12 +179,18 @@ impl Query {
         let end = self.skip.saturating_add(self.take);
         let needs_all = !self.words.is_empty() || !self.sort.is_empty();
         cursor.chunk_rows = end.clamp(1, CHUNK_ROWS);
+
+        let kept = cx.memory.share.charge();
+        let mut kept_bytes = 0;
         while let Some(mut rows) = cursor.next(cx).await? {
             rows.retain(|row| self.words.iter().all(|word| row.contains(word)));
+            kept_bytes += rows.iter().map(Row::bytes).sum::<usize>();
+            kept.grow_to(kept_bytes)?;
             table.total += rows.len();
             table.rows.append(&mut rows);
             if table.rows.len() / 2 >= end {
                 self.keep_first(end, &cursor.columns, &mut table.rows);
+                kept_bytes = table.rows.iter().map(Row::bytes).sum();
             }
             if let Some(remaining) = cursor
                 .remaining
@@ -174,6 +202,11 @@ impl Query {
         }
         self.keep_first(end, &cursor.columns, &mut table.rows);
         table.rows.drain(..self.skip.min(table.rows.len()));
+        for row in &table.rows {
+            let cells = (0..row.cells.len()).map(|index| estimate::shown(&row.cell(index)));
+            cx.memory.add(row.bytes() + cells.sum::<usize>())?;
+        }
+
         cursor.watch(cx);
         table.columns = cursor.columns;
         Ok(table)

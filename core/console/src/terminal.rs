@@ -24,6 +24,12 @@ pub(crate) struct Size {
 }
 
 impl Size {
+    /// Returns the memory of a terminal: its two screens, and the rows that scrolled out.
+    pub(crate) fn bytes(self) -> usize {
+        let rows = 2 * usize::from(self.rows.get()) + SCROLLBACK_ROWS;
+        rows * usize::from(self.columns.get()) * size_of::<Cell>()
+    }
+
     pub(crate) fn parse(rows: &str, columns: &str) -> Option<Self> {
         let bounded = |text: &str, max| NonZeroU16::new(text.parse::<u16>().ok()?.clamp(2, max));
         Some(Self {

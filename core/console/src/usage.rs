@@ -51,9 +51,10 @@ impl History {
     /// Returns the samples of the nodes that report now, and keeps sampling while `session` lasts.
     pub(crate) async fn read(
         self: &Arc<Self>,
+        api: &Api,
         session: &Arc<Session>,
     ) -> Result<BTreeMap<String, Samples>> {
-        let samples = self.sample(&session.api).await?;
+        let samples = self.sample(api).await?;
         if lock(&self.viewer)
             .replace(Arc::downgrade(session))
             .is_none()

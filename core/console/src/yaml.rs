@@ -2,31 +2,40 @@
 
 use crate::{
     api::Fields,
+    budget::{Charge, estimate},
     error::{Error, Result},
 };
-use luthier_object::{limits::MAX_VALUES, wire::read_manifests};
+use luthier_object::{limits::MAX_VALUES, wire::split_manifests};
 use maud::{Markup, html};
+use serde::Serialize;
 use serde_json::Value;
 use similar::{ChangeTag, TextDiff};
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 const MAX_OBJECTS: usize = 500;
+/// The size of all documents as JSON, with their aliases expanded.
+pub(crate) const MAX_JSON_BYTES: usize = 8 << 20;
 const CONTEXT_LINES: usize = 3;
 /// After this time a diff is still correct, but no longer minimal.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Parses YAML or JSON documents. Skips empty ones, and replaces a list by its items.
-pub(crate) fn parse(text: &str) -> Result<Vec<Value>> {
-    let documents = read_manifests(text, MAX_VALUES)
+pub(crate) fn parse(memory: &Charge, text: &str) -> Result<Vec<Value>> {
+    let documents = split_manifests(text, MAX_VALUES, MAX_JSON_BYTES)
         .map_err(|error| Error::invalid(format!("invalid YAML: {error}")))?;
 
     let mut objects = Vec::new();
-    for document in documents {
-        match document.text("/kind").ends_with("List") && document["items"].is_array() {
-            true => objects.extend_from_slice(document.items("/items")),
-            false => objects.push(document),
+    for (number, json) in (1..).zip(documents) {
+        memory.add(estimate::decoded(&json))?;
+        let mut document: Value = serde_json::from_slice(&json)
+            .map_err(|error| Error::invalid(format!("invalid YAML: document {number}: {error}")))?;
+        let is_list = document.text("/kind").ends_with("List");
+        match document.get_mut("items") {
+            Some(Value::Array(items)) if is_list => objects.append(items),
+            _ => objects.push(document),
         }
     }
+
     if !(1..=MAX_OBJECTS).contains(&objects.len()) {
         let count = objects.len();
         return Err(Error::invalid(format!(
@@ -45,13 +54,35 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Value>> {
     Ok(objects)
 }
 
-/// Prints an object without `managedFields` and the other given fields of its metadata.
-pub(crate) fn print(object: &Value, without: &[&str]) -> String {
-    let mut object = object.clone();
-    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
-        metadata.retain(|name, _| name != "managedFields" && !without.contains(&&**name));
+/// A top-level field of an object, borrowed because a copy would double the page's memory.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Printed<'a> {
+    Whole(&'a Value),
+    Metadata(BTreeMap<&'a String, &'a Value>),
+}
+
+/// Prints an object without `managedFields` and the given fields, such as `status` or
+/// `metadata.uid`. The charge also covers the markup or the diff of the text.
+pub(crate) fn print(memory: &Charge, object: &Value, without: &[&str]) -> Result<String> {
+    let mut fields = BTreeMap::new();
+    for (name, value) in object.as_object().into_iter().flatten() {
+        if let ("metadata", Value::Object(metadata)) = (name.as_str(), value) {
+            let mut kept = BTreeMap::from_iter(metadata);
+            kept.retain(|name, _| {
+                *name != "managedFields" && !without.contains(&&*format!("metadata.{name}"))
+            });
+            memory.add(kept.values().map(|value| estimate::printed(value, 1)).sum())?;
+            fields.insert(name, Printed::Metadata(kept));
+        } else if !without.contains(&name.as_str()) {
+            memory.add(estimate::shown(name) + estimate::printed(value, 0))?;
+            fields.insert(name, Printed::Whole(value));
+        }
     }
-    serde_saphyr::to_string(&object).unwrap_or_else(|_| format!("{object:#}"))
+
+    serde_saphyr::to_string(&fields)
+        .or_else(|_| serde_json::to_string_pretty(&fields))
+        .map_err(|error| Error::new(500, format!("cannot print the object: {error}")))
 }
 
 pub(crate) fn highlighted(text: &str) -> Markup {
@@ -92,6 +123,10 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn parse(text: &str) -> Result<Vec<Value>> {
+        super::parse(&Charge::detached(), text)
+    }
+
     #[test]
     fn printed_object_survives_a_text_area() {
         let long = "word  ".repeat(40);
@@ -120,7 +155,9 @@ mod tests {
             let object = json!({
                 "apiVersion": "v1", "kind": "K", "metadata": { "name": "n" }, "spec": spec,
             });
-            let submitted = print(&object, &[]).replace('\n', "\r\n");
+            let submitted = print(&Charge::detached(), &object, &[])
+                .unwrap()
+                .replace('\n', "\r\n");
             assert_eq!(parse(&submitted).unwrap(), [object], "{submitted}");
         }
     }

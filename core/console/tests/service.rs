@@ -3,7 +3,7 @@
 
 use futures::StreamExt;
 use http::{Request, Response, request::Builder};
-use luthier_apiserver::{ApiServer, Identity};
+use luthier_apiserver::{ApiServer, ClientAddress, Identity};
 use luthier_console::{Body, Caller, Console};
 use luthier_env::Env;
 use luthier_store::MemoryStore;
@@ -456,4 +456,116 @@ async fn list_is_paged_searched_sorted_and_watched_across_chunks() {
         f.env.now() - before < Duration::from_secs(1),
         "polled, not watched"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn logins_of_other_tenants_end_their_own_sessions_first() {
+    let f = Fixture::new().await;
+    let link_of = async |namespace: usize, name: usize| {
+        f.env.sleep(Duration::from_millis(1)).await;
+        let user = Identity::new(format!("system:serviceaccount:n{namespace}:a{name}"));
+        f.console.login_link(f.api.client(user)).await.unwrap()
+    };
+    let oldest = f.link().await;
+    let mut links = Vec::new();
+    for name in 0..65 {
+        links.push(link_of(0, name).await);
+    }
+    expect(f.fetch(Request::get(&links[0]), &[]).await, 401, "");
+
+    for name in 0..960 {
+        link_of(1 + name % 30, name).await;
+    }
+    for (link, code) in [(&links[1], 401), (&links[2], 303), (&oldest, 303)] {
+        expect(f.fetch(Request::get(link), &[]).await, code, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn form_that_would_multiply_in_memory_is_rejected() {
+    let f = Fixture::new().await;
+    let maps = format!("[{}0]", r#"{"":{"":{"":{"":0}}}},"#.repeat(55_000));
+    let aliases = format!("---\n[&a {}{}]\n", "x".repeat(10_000), ", *a".repeat(300));
+    for (yaml, code, part) in [
+        (maps, 413, "limit is 128 MiB"),
+        (aliases.repeat(4), 400, "limit is 8388608"),
+        ("0 ".repeat(70_000), 400, "limit is 8388608"),
+    ] {
+        expect(f.post("/apply", &[("yaml", &yaml)]).await, code, part);
+    }
+    expect(f.post("/apply", &[("a", ""); 64]).await, 413, "64 fields");
+    expect(
+        f.post("/input", &[("text", &"x".repeat(256 << 10))]).await,
+        413,
+        "form exceeds",
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn object_is_shown_unless_its_markup_exceeds_the_budget() {
+    let f = Fixture::new().await;
+    for (name, line, code) in [
+        ("file", "some \"ordinary\" text\n", 200),
+        ("lines", "\n", 413),
+    ] {
+        let text = line.repeat(1_000_000 / line.len());
+        f.call(
+            "POST",
+            MAPS,
+            json!({ "metadata": { "name": name }, "data": { "a": text } }),
+        )
+        .await;
+        assert_eq!(
+            f.get(&format!("/r/configmaps/default/{name}/yaml")).await.0,
+            code
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_with_large_metadata_is_read_in_smaller_chunks() {
+    let f = Fixture::new().await;
+    let metadata = json!({ "generateName": "m", "annotations": { "a": "x".repeat(250_000) } });
+    for _ in 0..70 {
+        f.call("POST", MAPS, json!({ "metadata": metadata })).await;
+    }
+    expect(
+        f.get("/r/configmaps?namespace=default&page=2").await,
+        200,
+        "51–70 of 70",
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn api_requests_have_the_address_of_their_page_and_not_of_the_login() {
+    let mut f = Fixture::new().await;
+    let token = f.viewer().await;
+    let (sender, seen) = std::sync::mpsc::channel();
+    let client = f.api.authenticating_client(None);
+    let recording = tower::service_fn(move |request: Request<kube::client::Body>| {
+        sender
+            .send(request.extensions().get::<ClientAddress>().copied())
+            .unwrap();
+        let client = client.clone();
+        async move { client.send(request).await }
+    });
+    f.console = Console::new(f.env.clone(), kube::Client::new(recording, "default"))
+        .with_forwarded_extension::<ClientAddress>();
+
+    for (host, request) in [
+        (1, Request::post("/console/login")),
+        (2, Request::get("/console")),
+        (3, Request::get("/console/r/secrets")),
+    ] {
+        let address = ClientAddress([192, 0, 2, host].into());
+        let response = f
+            .send(request.extension(address), &[("token", &token)])
+            .await;
+        if let Some(cookie) = response.headers().get("set-cookie") {
+            f.cookie = between(cookie.to_str().unwrap(), "", ";");
+        }
+        let mut addresses = Vec::from_iter(seen.try_iter());
+        addresses.dedup();
+        assert_eq!(addresses, [Some(address)]);
+    }
 }

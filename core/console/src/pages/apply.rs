@@ -6,6 +6,7 @@
 use super::{Page, object::Object};
 use crate::{
     api::{Fields, JSON},
+    budget::estimate::{self, MARKUP_COPIES},
     context::Context,
     discovery::{Kind, Kinds},
     error::{Error, Result},
@@ -38,17 +39,41 @@ impl Report {
     }
 }
 
+/// The outcome for one object.
+struct Change {
+    summary: Markup,
+    /// An error if it is too large to show, which does not make the write a failure.
+    diff: Result<Markup>,
+}
+
+impl Change {
+    fn show(self, cx: &Context) -> Markup {
+        let diff = self.diff.and_then(|diff| {
+            cx.memory.add(diff.0.len() * MARKUP_COPIES)?;
+            Ok(diff)
+        });
+        html! {
+            (self.summary)
+            @match diff {
+                Ok(diff) => { (diff) }
+                Err(error) => { p.notice.warn { "The diff is not shown: " (error.message) } }
+            }
+        }
+    }
+}
+
 pub(super) async fn page(cx: &Context) -> Result<Page> {
     let namespace = match cx.params.get("namespace").trim() {
         "" => "default",
         given => given,
     };
+    prepare_form(cx).await?;
     let mut report = Report {
         is_written: is_confirmed(cx, ""),
         ..Report::default()
     };
     if cx.is_post() {
-        match yaml::parse(cx.params.get("yaml")) {
+        match yaml::parse(&cx.memory, cx.params.get("yaml")) {
             Ok(objects) => apply_all(cx, &objects, namespace, &mut report).await,
             Err(error) => report.add("Nothing was changed", Err(error)),
         }
@@ -67,6 +92,17 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
     Ok(page)
 }
 
+/// Charges the text of a form, which the page shows again, and announces its parsing. Aliases can
+/// make any text large.
+async fn prepare_form(cx: &Context) -> Result {
+    if !cx.is_post() {
+        return Ok(());
+    }
+    cx.api.before_work(yaml::MAX_JSON_BYTES).await;
+    let fields = ["yaml", "base"].map(|name| estimate::shown(cx.params.get(name)));
+    cx.memory.add(fields.iter().sum())
+}
+
 async fn apply_all(cx: &Context, objects: &[Value], namespace: &str, report: &mut Report) {
     for (index, object) in objects.iter().enumerate() {
         let namespace = match object.text("/metadata/namespace") {
@@ -78,16 +114,24 @@ async fn apply_all(cx: &Context, objects: &[Value], namespace: &str, report: &mu
         let is_in_new_namespace = (earlier.iter())
             .any(|other| other["kind"] == "Namespace" && other["metadata"]["name"] == namespace);
         let is_dry = !report.is_written;
+
+        let scope = cx.memory.scope();
         let result = match find_kind(cx, object, is_new_kind && !is_dry).await {
             Ok(kind) => match apply(cx, &kind, namespace, object, is_dry).await {
                 Err(Error { code: 404, .. }) if is_dry && is_in_new_namespace => {
-                    Ok(unchecked(object, "namespace"))
+                    Ok(unchecked(cx, object, "namespace"))
                 }
                 result => result,
             },
-            Err(Error { code: 404, .. }) if is_dry && is_new_kind => Ok(unchecked(object, "kind")),
+            Err(Error { code: 404, .. }) if is_dry && is_new_kind => {
+                Ok(unchecked(cx, object, "kind"))
+            }
             Err(error) => Err(error),
         };
+        drop(scope);
+
+        // Of the work on one object, only its markup is kept.
+        let result = result.map(|change| change.show(cx));
         report.add(
             &format!("{} {}", object.text("/kind"), object.text("/metadata/name")),
             result,
@@ -101,10 +145,12 @@ fn defines(definition: &Value, object: &Value) -> bool {
         && object.text("/apiVersion").split('/').next() == definition["spec"]["group"].as_str()
 }
 
-fn unchecked(object: &Value, missing: &str) -> Markup {
-    html! {
-        p { (view::badge("warn", "Not checked")) " Its " (missing) " is created first." }
-        (yaml::diff("", &yaml::print(object, &[])))
+fn unchecked(cx: &Context, object: &Value, missing: &str) -> Change {
+    Change {
+        summary: html! {
+            p { (view::badge("warn", "Not checked")) " Its " (missing) " is created first." }
+        },
+        diff: yaml::print(&cx.memory, object, &[]).map(|text| yaml::diff("", &text)),
     }
 }
 
@@ -116,6 +162,7 @@ async fn find_kind(cx: &Context, object: &Value, is_expected: bool) -> Result<Ki
             break;
         }
         cx.api.env.sleep(interval).await;
+        let _scope = cx.memory.scope();
         kind = Kinds::read(&cx.api).await?.of(object).cloned();
     }
     kind
@@ -127,13 +174,13 @@ async fn apply(
     namespace: &str,
     object: &Value,
     is_dry: bool,
-) -> Result<Markup> {
+) -> Result<Change> {
     let name = object.text("/metadata/name");
     check_name(name).and(check_name(namespace))?;
     if name.is_empty() {
         let url = write_url(&kind.collection(namespace), is_dry);
         let written = cx.api.write(Method::POST, &url, JSON, object).await?;
-        return Ok(change(kind, None, &written, is_dry));
+        return Ok(change(cx, kind, None, &written, is_dry));
     }
     let path = kind.api_path(namespace, name);
     let before = match cx.api.get(&path).await {
@@ -145,12 +192,13 @@ async fn apply(
         &[("force", &cx.params.has("force").to_string())],
     );
     let written = cx.api.write(Method::PATCH, &url, APPLY, object).await?;
-    Ok(change(kind, before.as_ref(), &written, is_dry))
+    Ok(change(cx, kind, before.as_ref(), &written, is_dry))
 }
 
-pub(super) async fn edit(object: &Object<'_>) -> Page {
+pub(super) async fn edit(object: &Object<'_>) -> Result<Page> {
     let (cx, mut report) = (object.cx, Report::default());
-    let mut text = editable(object.kind, &object.value);
+    prepare_form(cx).await?;
+    let mut text = editable(cx, object.kind, &object.value)?;
     // Unlike the resourceVersion, this digest survives updates of the status.
     let mut base = digest(&text);
     if cx.is_post() {
@@ -167,19 +215,26 @@ pub(super) async fn edit(object: &Object<'_>) -> Page {
         match &written {
             Ok(_) if is_dry => {}
             Ok((stored, _)) => {
-                text = editable(object.kind, stored);
+                text = editable(cx, object.kind, stored).map_err(Error::after_write)?;
                 base = digest(&text);
             }
             Err(_) => base = cx.params.get("base").into(),
         }
-        let change = written.map(|new| change(object.kind, Some(&object.value), &new, is_dry));
+        let change =
+            written.map(|new| change(cx, object.kind, Some(&object.value), &new, is_dry).show(cx));
         report.add("Changes", change);
     }
-    editor(cx, &text, &base, view::hidden("base", &base), &report)
+    Ok(editor(
+        cx,
+        &text,
+        &base,
+        view::hidden("base", &base),
+        &report,
+    ))
 }
 
 async fn replace(object: &Object<'_>, text: &str, is_dry: bool) -> Result<(Value, Vec<String>)> {
-    let Ok([mut edited]) = <[Value; 1]>::try_from(yaml::parse(text)?) else {
+    let Ok([mut edited]) = <[Value; 1]>::try_from(yaml::parse(&object.cx.memory, text)?) else {
         return Err(Error::invalid(
             "expected one object: use Apply YAML for several",
         ));
@@ -190,18 +245,16 @@ async fn replace(object: &Object<'_>, text: &str, is_dry: bool) -> Result<(Value
 }
 
 /// Prints an object without the fields that change by themselves.
-fn editable(kind: &Kind, object: &Value) -> String {
-    let mut object = object.clone();
-    if let Some(fields) = object
-        .as_object_mut()
-        .filter(|_| kind.has_subresource("status"))
-    {
-        fields.remove("status");
+fn editable(cx: &Context, kind: &Kind, object: &Value) -> Result<String> {
+    let mut without = vec![
+        "metadata.resourceVersion",
+        "metadata.generation",
+        "metadata.creationTimestamp",
+    ];
+    if kind.has_subresource("status") {
+        without.push("status");
     }
-    yaml::print(
-        &object,
-        &["resourceVersion", "generation", "creationTimestamp"],
-    )
+    yaml::print(&cx.memory, object, &without)
 }
 
 fn write_url(path: &str, is_dry: bool) -> String {
@@ -214,22 +267,26 @@ fn write_url(path: &str, is_dry: bool) -> String {
 }
 
 fn change(
+    cx: &Context,
     kind: &Kind,
     before: Option<&Value>,
     (after, warnings): &(Value, Vec<String>),
     is_dry: bool,
-) -> Markup {
-    let old = before.map(|old| editable(kind, old)).unwrap_or_default();
-    let new = editable(kind, after);
+) -> Change {
+    let _scope = cx.memory.scope();
+    let old = before.map_or(Ok(String::new()), |old| editable(cx, kind, old));
+    let texts = old.and_then(|old| Ok((old, editable(cx, kind, after)?)));
+    let is_same = texts.as_ref().is_ok_and(|(old, new)| old == new);
     let (tone, label) = match (before, is_dry) {
-        _ if old == new => ("idle", "Unchanged"),
+        _ if is_same => ("idle", "Unchanged"),
         (None, true) => ("warn", "Would be created"),
         (Some(_), true) => ("warn", "Would change"),
         (None, false) => ("good", "Created"),
         (Some(_), false) => ("good", "Changed"),
     };
     let name = after.text("/metadata/name");
-    html! {
+
+    let summary = html! {
         p {
             (view::badge(tone, label)) " "
             @if !is_dry {
@@ -237,13 +294,14 @@ fn change(
             }
         }
         @for warning in warnings { p.notice.warn { (warning) } }
-        @if old != new { (yaml::diff(&old, &new)) }
-    }
+    };
+    let diff = texts.map(|(old, new)| html! { @if !is_same { (yaml::diff(&old, &new)) } });
+    Change { summary, diff }
 }
 
 /// Identifies all that a dry run depends on. The button "Apply" sends it back.
 fn fingerprint(cx: &Context, base: &str) -> String {
-    let inputs = ["yaml", "namespace", "force"].map(|name| cx.params.get(name));
+    let inputs = ["yaml", "namespace", "force"].map(|name| digest(cx.params.get(name)));
     digest(&format!("{base} {inputs:?}"))
 }
 

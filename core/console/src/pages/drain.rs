@@ -123,6 +123,7 @@ pub(super) async fn run(node: &Object<'_>, output: &Output) -> Result<String> {
     let deadline = api.env.now() + DRAIN_TIMEOUT;
     loop {
         for (pod, progress) in &mut pods {
+            let _scope = node.cx.memory.scope();
             advance(api, pod, progress).await;
         }
         output.html(&report(&pods)).await;

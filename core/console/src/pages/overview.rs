@@ -2,7 +2,8 @@
 
 use super::{Page, list};
 use crate::{
-    api::Fields,
+    api::{Fields, JSON},
+    budget::estimate,
     context::Context,
     discovery::{list_page, object_page},
     error::{Error, Result},
@@ -15,6 +16,7 @@ use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 
 const PAGE_NODES: usize = 24;
+const CHUNK_NODES: usize = 100;
 /// The number of pods that are drawn for each state on a node.
 const MAX_DRAWN_PODS: usize = 120;
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,21 +38,27 @@ struct Pods {
     drawn: Vec<Markup>,
 }
 
+#[derive(Default)]
+struct Nodes {
+    shown: Vec<Value>,
+    ready: usize,
+    total: usize,
+}
+
 pub(super) async fn page(cx: &Context) -> Result<Page> {
     cx.kinds().await?;
-    let nodes = cx.list("/api/v1/nodes").await;
-    let all = nodes.as_ref().map_or(&[][..], |list| list.items("/items"));
-    let shown = &all[list::offset(cx, PAGE_NODES).min(all.len())..];
-    let shown = &shown[..PAGE_NODES.min(shown.len())];
+    let nodes = read_nodes(cx).await;
+    let shown = nodes.as_ref().map_or(&[][..], |nodes| &nodes.shown[..]);
+    let total = nodes.as_ref().map_or(0, |nodes| nodes.total);
     let (usage, pods, servers, warnings) = futures::join!(
-        in_time(cx, cx.shared.history.read(&cx.session)),
+        in_time(cx, cx.shared.history.read(&cx.api, &cx.session)),
         placement(cx, shown),
         servers(cx),
         list::events(cx, "", "type=Warning"),
     );
     let pods_on = |node: &str| pods.as_ref().ok().and_then(|all| all.get(node));
     let cards = html! {
-        @if all.is_empty() { (view::empty("No node has joined this cluster.")) }
+        @if total == 0 { (view::empty("No node has joined this cluster.")) }
         @else if let Err(error) = &usage {
             p.notice { "CPU and memory are not available: " (error.message) }
         }
@@ -77,14 +85,14 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
                 }
             }
         }
-        @if shown.len() < all.len() { (list::pager(cx, PAGE_NODES, all.len())) }
+        @if shown.len() < total { (list::pager(cx, PAGE_NODES, total)) }
     };
     let content = html! {
         h1 { "Overview" }
         div.tiles {
-            @if nodes.is_ok() {
+            @if let Ok(nodes) = &nodes {
                 p.card {
-                    b { (all.iter().filter(|node| is_ready(node)).count()) " / " (all.len()) }
+                    b { (nodes.ready) " / " (total) }
                     "nodes ready"
                 }
             }
@@ -111,6 +119,36 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
         (view::section("Recent warnings", warnings))
     };
     Ok(Page::new("Overview", content).live())
+}
+
+/// Counts all nodes, and keeps those of the page.
+async fn read_nodes(cx: &Context) -> Result<Nodes> {
+    const PATH: &str = "/api/v1/nodes";
+    let first = list::offset(cx, PAGE_NODES);
+    let mut nodes = Nodes::default();
+    let mut token = String::new();
+    let mut limit = CHUNK_NODES;
+    loop {
+        let (chunk, _charge) = cx
+            .api
+            .chunk::<Value>(PATH, JSON, &token, &mut limit)
+            .await?;
+        for node in chunk.items("/items") {
+            if nodes.total >= first && nodes.shown.len() < PAGE_NODES {
+                cx.memory
+                    .add(estimate::decoded(node.to_string().as_bytes()))?;
+                nodes.shown.push(node.clone());
+            }
+            nodes.ready += usize::from(is_ready(node));
+            nodes.total += 1;
+        }
+
+        token = chunk.text("/metadata/continue").to_owned();
+        if token.is_empty() {
+            cx.depend_on(PATH, chunk.text("/metadata/resourceVersion"));
+            return Ok(nodes);
+        }
+    }
 }
 
 /// Keeps an unreachable node from delaying a page by its metrics.

@@ -50,6 +50,9 @@ async fn collect<'a>(owner: &Object<'_>, kind: &'a Kind, all: &mut Dependents<'a
     while let Some(rows) = cursor.next(owner.cx).await? {
         for row in rows {
             let object = row.metadata();
+            if !object.owner_references.is_empty() {
+                owner.cx.memory.add(row.bytes())?;
+            }
             let dependent = Arc::new(Dependent {
                 kind,
                 uid: object.uid.clone(),

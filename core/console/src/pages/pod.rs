@@ -2,7 +2,7 @@
 
 use super::{object::Object, overview::in_time};
 use crate::{
-    api::{Fields, JSON, parse},
+    api::{Fields, JSON},
     discovery::object_page,
     error::Result,
     request::url,
@@ -126,7 +126,7 @@ async fn by_node(pod: &Object<'_>) -> Result<Markup> {
         .await?
         .by_id("podexplanations.scheduling.luthier.dev")?;
     let path = kind.api_path(pod.namespace, pod.name);
-    let found: PodExplanation = parse(&pod.cx.api.read(&path, JSON).await?)?;
+    let found: PodExplanation = pod.cx.api.decode(&pod.cx.api.read(&path, JSON).await?)?;
     let rows = html! {
         @for node in found.nodes.iter().take(MAX_EXPLAINED_NODES) {
             tr {

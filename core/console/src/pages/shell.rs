@@ -3,7 +3,7 @@
 
 use super::{object::Object, pod};
 use crate::{
-    api::{Fields, REQUEST_TIMEOUT, parse, timed_out},
+    api::{Fields, REQUEST_TIMEOUT, timed_out},
     context::Context,
     error::{Error, Result},
     request::url,
@@ -74,6 +74,8 @@ pub(super) async fn input(cx: &Context) -> Result<Response> {
 pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
     let (cx, env) = (pod.cx, &pod.cx.api.env);
     let size = requested_size(cx).ok_or_else(|| Error::invalid("rows and columns are required"))?;
+    let screen = cx.memory.share.charge();
+    screen.grow_to(size.bytes())?;
     let (mut sink, mut source) = connect(pod).await?.into_stream().split();
     let (sender, mut inputs) = mpsc::channel(MAX_QUEUED_INPUTS);
     let id = cx.session.shell_ids.next(env);
@@ -90,6 +92,7 @@ pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
             ..Input::default()
         });
         while let Some(input) = next {
+            screen.grow_to(input.size.map_or(0, Size::bytes))?;
             lock(&terminal).apply(&input);
             changed.notify_one();
             for message in messages(&input) {
@@ -98,6 +101,7 @@ pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
             }
             next = inputs.recv().await;
         }
+        Err::<String, _>(lost())
     };
     let read = async {
         while let Some(Ok(message)) = source.next().await {
@@ -106,6 +110,7 @@ pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
             }
             match &message.into_data()[..] {
                 [STDOUT, bytes @ ..] => {
+                    cx.api.before_work(bytes.len()).await;
                     if let Some(text) = lock(&terminal).write(bytes) {
                         // Waiting could deadlock with a program that queries and never reads.
                         let _ = sender.try_send(Input {
@@ -116,7 +121,7 @@ pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
                     changed.notify_one();
                 }
                 [STATUS, status @ ..] if !status.is_empty() => {
-                    let status: Value = parse(status)?;
+                    let status: Value = cx.api.decode(status)?;
                     return Ok(format!("The shell has ended. {}", status.text("/message")));
                 }
                 _ => {}
@@ -127,12 +132,13 @@ pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
     let draw = async {
         loop {
             changed.notified().await;
+            cx.api.before_work(0).await;
             output.send(frame()).await;
             env.sleep(FRAME_INTERVAL).await;
         }
     };
     let result = luthier_env::select! {
-        () = write => Err(lost()),
+        result = write => result,
         () = draw => Err(lost()),
         result = read => result,
     };

@@ -35,7 +35,7 @@ pub(super) async fn tab(object: &Object<'_>) -> Result<Markup> {
             ));
         }
         "nodes" => {
-            let usage = overview::in_time(cx, cx.shared.history.read(&cx.session)).await;
+            let usage = overview::in_time(cx, cx.shared.history.read(&cx.api, &cx.session)).await;
             let gauges = usage
                 .map(|all| html! { div.card { (usage::gauges(value, all.get(object.name))) } });
             parts.push(view::section("Usage", gauges));
