@@ -134,7 +134,16 @@ fn reduce(invocation: &Invocation) -> Reduced {
                     with(built("luthier-bench"), &words[3..], &small)
                 }
                 (_, None) => {
-                    let small = ["--kills", "1", "--keys", "2000", "--rate", "100"];
+                    let small = [
+                        "--kills",
+                        "1",
+                        "--keys",
+                        "2000",
+                        "--rate",
+                        "100",
+                        "--seconds",
+                        "10",
+                    ];
                     with(built("luthier-bench"), &words[3..], &small)
                 }
             }

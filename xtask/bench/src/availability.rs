@@ -7,6 +7,7 @@ mod failover;
 mod growth;
 mod load;
 mod network;
+mod overload;
 mod servers;
 
 use crate::{Outcome, measurements::Measurements};
@@ -38,6 +39,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the data of `luthier up` on one server, three, and one (needs root)",
         |m, f, size| growth::run(m, f, size).boxed_local(),
     ),
+    Scenario(
+        "overload",
+        "three servers, while two clients send the costliest input of each route (needs root)",
+        |m, f, size| overload::run(m, f, size).boxed_local(),
+    ),
 ];
 
 #[derive(Args, Debug)]
@@ -51,6 +57,12 @@ pub(crate) struct Size {
     /// Number of ConfigMaps in `growth`
     #[arg(long, default_value_t = 200_000)]
     keys: usize,
+    /// Duration of the load in `overload`
+    #[arg(long, default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// Send only the loads of `overload` whose name contains this text
+    #[arg(long, value_name = "TEXT")]
+    load: Option<String>,
 }
 
 /// The timeout of any single step, far above its expected duration.

@@ -16,9 +16,9 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
 };
-use tokio_rustls::TlsConnector;
+use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// A connector that authenticates to servers as an administrator.
+/// A connector that authenticates to servers by a certificate.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) env: Env,
@@ -28,10 +28,21 @@ pub(super) struct Client {
 impl Client {
     /// Creates a client with a certificate issued by the CA in the data directory `data`.
     pub(super) fn new(env: &Env, data: &Path) -> Outcome<Self> {
-        let pki = PkiDir::open(env.clone(), data.join("pki"))?;
         let admin = CertificateTemplate::client("bench").with_group("system:masters");
-        let admin = pki.authority().issue(env, &admin)?;
-        let tls = pki::client_config(env, pki.authority().certificate_pem(), Some(&admin))?;
+        Self::with_user(env, data, Some(admin))
+    }
+
+    /// Creates a client of another user, or one without a certificate.
+    pub(super) fn with_user(
+        env: &Env,
+        data: &Path,
+        user: Option<CertificateTemplate>,
+    ) -> Outcome<Self> {
+        let pki = PkiDir::open(env.clone(), data.join("pki"))?;
+        let user = user
+            .map(|user| pki.authority().issue(env, &user))
+            .transpose()?;
+        let tls = pki::client_config(env, pki.authority().certificate_pem(), user.as_ref())?;
         Ok(Self {
             env: env.clone(),
             tls: Arc::new(tls).into(),
@@ -39,13 +50,17 @@ impl Client {
     }
 
     pub(super) async fn connect(&self, host: usize) -> Outcome<Connection> {
+        Connection::over(&self.env, self.handshake(host).await?).await
+    }
+
+    pub(super) async fn handshake(&self, host: usize) -> Outcome<TlsStream<TcpStream>> {
         let stream = TcpStream::connect((Network::address(host), 6443)).await?;
         stream.set_nodelay(true)?;
         let stream = self
             .tls
             .connect(Network::address(host).into(), stream)
             .await?;
-        Connection::over(&self.env, stream).await
+        Ok(stream)
     }
 }
 

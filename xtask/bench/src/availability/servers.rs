@@ -5,7 +5,10 @@ use super::{
     ensure, eventually,
     network::HOSTS,
 };
-use crate::{Outcome, process::program};
+use crate::{
+    Outcome,
+    process::{megabytes, program},
+};
 use luthier::env::Env;
 use luthier_lab::{Network, output};
 use nix::{
@@ -127,6 +130,26 @@ impl Servers {
         .await
     }
 
+    /// Returns the number of Raft leaders that the running servers have seen, summed over them.
+    pub(super) async fn leader_changes(&self) -> Outcome<usize> {
+        const NAME: &str = "etcd_server_leader_changes_seen_total ";
+        let mut changes = 0;
+        for &host in self.running.keys() {
+            let metrics = self.metrics(host).await?;
+            let count = metrics.lines().find_map(|line| line.strip_prefix(NAME));
+            changes += count
+                .ok_or("no metric of leader changes")?
+                .parse::<usize>()?;
+        }
+        Ok(changes)
+    }
+
+    /// Returns the largest resident set that a server has had.
+    pub(super) fn peak_megabytes(&self, host: usize) -> Outcome<f64> {
+        let status = format!("/proc/{}/status", self.running[&host].id());
+        megabytes(&fs::read_to_string(status)?, "VmHWM")
+    }
+
     pub(super) fn signal(&self, host: usize, signal: Signal) -> Outcome {
         Ok(kill(
             Pid::from_raw(self.running[&host].id() as i32),
@@ -167,9 +190,13 @@ impl Servers {
     }
 
     async fn has_metric(&self, host: usize, line: &str) -> Outcome<bool> {
+        Ok(self.metrics(host).await?.lines().any(|l| l == line))
+    }
+
+    async fn metrics(&self, host: usize) -> Outcome<String> {
         let socket = UnixStream::connect(self.data(host).join("admin/etcd.sock")).await?;
         let mut admin = Connection::over(&self.env, socket).await?;
-        Ok(admin.get("/metrics").await?.lines().any(|l| l == line))
+        admin.get("/metrics").await
     }
 
     async fn run(&self, host: usize, line: &str) -> Outcome<String> {
@@ -188,7 +215,7 @@ impl Servers {
         Ok(command)
     }
 
-    fn data(&self, host: usize) -> PathBuf {
+    pub(super) fn data(&self, host: usize) -> PathBuf {
         self.dir.path().join(host.to_string())
     }
 
