@@ -1,12 +1,12 @@
 //! Writing a file that holds credentials.
 
+use luthier_env::AtomicFile;
 use std::{
     fs,
     io::{self, Write},
     os::unix::fs::{MetadataExt, PermissionsExt, fchown},
     path::Path,
 };
-use tempfile::NamedTempFile;
 
 /// Writes a file with mode 0600. It replaces the file instead of overwriting it, because another
 /// user may have the old one open.
@@ -18,7 +18,7 @@ pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
     let directory = path.parent().unwrap_or(&path);
     let replace = || {
-        let mut new = NamedTempFile::new_in(directory)?;
+        let mut new = AtomicFile::create_unique(&path)?;
         new.write_all(content)?;
         // Keep the owner when root writes a user's `~/.kube/config`, but not in a shared directory,
         // where any user could have created the file.
@@ -26,7 +26,7 @@ pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
         if let Some(old) = old.as_ref().filter(|old| old.uid() == owner) {
             fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
         }
-        new.persist(&path).map(drop).map_err(|e| e.error)
+        new.commit()
     };
     match replace() {
         // The file is a mount point, its directory is read-only, or the disk is full.

@@ -9,21 +9,19 @@ use crate::{
     },
 };
 use futures::{StreamExt, stream};
-use luthier_env::Env;
+use luthier_env::{AtomicFile, Env};
 use luthier_store_etcd::snapshot;
 use std::{
-    fs::File,
-    io::{self, BufReader, Write},
+    io::{self, BufReader, Seek, Write},
     path::Path,
 };
-use tempfile::NamedTempFile;
 
 pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error> {
     let choice = Choice::recorded(dir)?;
     if let Some(Choice::Etcd(etcd)) = &choice {
         let text = format!(
-            "{} keeps its state in {etcd}: use `etcdctl snapshot save`, and back up the pki \
-             directory",
+            "{} keeps its state in {etcd}: use `etcdctl snapshot save`, and `luthier backup save` \
+             for the pki directory",
             dir.display()
         );
         return Err(Error::message(ErrorKind::Snapshot, text));
@@ -44,11 +42,8 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
         snapshot::write(env, stream::iter(stopped.state.save().map(Ok))).boxed()
     };
     let unwritable = |e: io::Error| file_error(file, &e);
-    let absolute = std::path::absolute(file).map_err(unwritable)?;
-    let directory = absolute.parent().unwrap_or(&absolute).to_owned();
     // Named after the snapshot, so that retention recognizes what a killed process has left.
-    let prefix = format!(".{}.", absolute.file_name().unwrap_or_default().display());
-    let mut partial = NamedTempFile::with_prefix_in(prefix, &directory).map_err(unwritable)?;
+    let mut partial = AtomicFile::create_unique(file).map_err(unwritable)?;
     while let Some(part) = parts.next().await {
         let part = part.map_err(failed(ErrorKind::Snapshot, "save"))?;
         let written = env.blocking(move || partial.write_all(&part).map(|()| partial));
@@ -56,23 +51,22 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
         partial = written.map_err(unwritable)?;
     }
     let file = file.to_owned();
-    let committed = env.blocking(move || commit(partial, &directory, &file));
+    let committed = env.blocking(move || commit(partial, &file));
     committed
         .await
         .map_err(failed(ErrorKind::Snapshot, "save"))?
 }
 
-/// Syncs and verifies `partial`, and renames it to `file` in `directory`.
-fn commit(partial: NamedTempFile, directory: &Path, file: &Path) -> Result<(), Error> {
+/// Verifies `partial`, and makes it `file`.
+fn commit(partial: AtomicFile, file: &Path) -> Result<(), Error> {
     let unwritable = |e: io::Error| file_error(file, &e);
-    partial.as_file().sync_all().map_err(unwritable)?;
+    partial.as_file().rewind().map_err(unwritable)?;
+
     // Verify only the checksum: loading the snapshot would take as much memory as a second store.
-    let mut chunks = snapshot::read(BufReader::new(partial.reopen().map_err(unwritable)?));
-    let verified = chunks.try_for_each(|chunk| chunk.map(drop));
+    let reader = BufReader::new(partial.as_file());
+    let verified = snapshot::read(reader).try_for_each(|chunk| chunk.map(drop));
     verified.map_err(|e| corrupt(file, &e))?;
-    partial.persist(file).map_err(|e| unwritable(e.error))?;
-    let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(unwritable)
+    partial.commit().map_err(unwritable)
 }
 
 pub(crate) fn file_error(file: &Path, error: &io::Error) -> Error {
