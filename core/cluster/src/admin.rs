@@ -9,7 +9,7 @@
 //! | rotate the key for Secrets | [`encryption_status`], [`rotate_encryption_key`] | a running server's data directory |
 //! | verify a store, or survive the loss of quorum | [`check`], [`recover`] | a stopped server's data directory |
 //! | read the cluster's settings offline | [`recorded_settings`] | a stopped server's, or an agent's, data directory |
-//! | back up and restore | `Snapshot` | the feature `etcd` |
+//! | back up and restore | `Backup`, `Snapshot` | the feature `etcd` |
 //! | run a store for etcd's clients | `EtcdMember` | the feature `etcd` |
 //! | pull, import and remove a node's images | `Images` | the feature `oci` |
 //!
@@ -36,6 +36,8 @@
 
 #[cfg(feature = "controllers")]
 mod accounts;
+#[cfg(feature = "etcd")]
+mod backup;
 mod certificates;
 mod cluster;
 #[cfg(feature = "controllers")]
@@ -57,6 +59,8 @@ pub use crate::server::socket::EncryptionStatus;
 pub use crate::server::store::check;
 #[cfg(feature = "controllers")]
 pub use accounts::impersonate_service_accounts;
+#[cfg(feature = "etcd")]
+pub use backup::{Backup, BackupReport};
 pub use certificates::{CertificateInfo, CertificateRotation, certificates, rotate_certificates};
 #[cfg(feature = "controllers")]
 pub use controllers::{report_denials, signing_authority, standalone_controllers};

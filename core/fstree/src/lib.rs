@@ -2,8 +2,8 @@
 //!
 //! `std::fs::remove_dir_all` takes a stack frame and a descriptor for each level, so a pod could
 //! abort the process that cleans up after it. Here [`walk()`] is the only traversal. [`usage()`],
-//! [`remove()`] and [`share_with_group`] are built on it, as is the copy of an image's layers in
-//! luthier-runtime-oci. Every function blocks.
+//! [`copy()`], [`remove()`] and [`share_with_group`] are built on it, as is the copy of an image's
+//! layers in luthier-runtime-oci. Every function blocks.
 //!
 //! ```
 //! # let temp = tempfile::tempdir()?;
@@ -32,7 +32,9 @@
 //! | open directories | 33, with a buffer of 8 KiB each | others are reopened through `..` |
 //! | names and positions of the directories above an entry | 16 MiB: 58,000 to 490,000 levels | [`Event::TooDeep`]; removal still succeeds |
 //! | files with several names that [`usage()`] remembers | 262,144 | each name counts for its share |
+//! | paths of such files that [`copy()`] remembers | 64 MiB | each name gets a copy |
 
+mod copy;
 mod directory;
 mod group;
 mod remove;
@@ -41,6 +43,7 @@ mod tests;
 mod usage;
 mod walk;
 
+pub use copy::copy;
 pub use directory::is_mount_point;
 pub use group::{is_shared_with_group, share_with_group};
 pub use remove::remove;

@@ -17,7 +17,7 @@ pub(crate) mod test_server;
 pub(crate) use crate::kubeconfig::Kubeconfig;
 pub(crate) use controllers::ControllerOptions;
 pub(crate) use node::{Component, NetworkKind};
-pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Snapshot, Update};
+pub(crate) use store::{Backup, ClusterState, Etcd, EtcdPeers, Quota, Snapshot, Update};
 
 use crate::discovery::LOCAL_DATA_DIR;
 use clap::{Args, Subcommand, ValueEnum};

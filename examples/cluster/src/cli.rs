@@ -4,8 +4,8 @@ mod conflicts;
 
 use crate::{
     args::{
-        Agent, Check, Controllers, Down, Etcd, Explain, Member, Scheduler, Server, Simulate,
-        Snapshot, Token, Up,
+        Agent, Backup, Check, Controllers, Down, Etcd, Explain, Member, Scheduler, Server,
+        Simulate, Snapshot, Token, Up,
         install::{Install, Uninstall},
         test_server,
     },
@@ -81,6 +81,9 @@ pub(crate) enum Command {
     /// Show and rotate the key that encrypts Secrets
     #[command(subcommand)]
     SecretsEncrypt(crate::secrets_encrypt::SecretsEncrypt),
+    /// Save and restore a whole server: its store, keys and volumes
+    #[command(subcommand)]
+    Backup(Backup),
     /// Save, list, verify and restore snapshots of the store
     #[command(subcommand)]
     Snapshot(Snapshot),

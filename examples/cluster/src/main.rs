@@ -4,6 +4,7 @@
 mod about;
 mod agent;
 mod args;
+mod backup;
 mod certificate;
 mod cli;
 mod cni;
@@ -122,6 +123,7 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Certificate(command) => certificate::run(command).await,
         Command::SecretsEncrypt(command) => secrets_encrypt::run(command).await,
         Command::Console(args) => console::run(args).await,
+        Command::Backup(command) => backup::run(command).await,
         Command::Snapshot(command) => snapshot::run(command).await,
         Command::Image(command) => image::run(command).await,
         Command::Cni => unreachable!("`main` runs it, outside the async runtime"),

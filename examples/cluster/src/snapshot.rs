@@ -16,6 +16,7 @@ pub(crate) async fn run(command: args::Snapshot) -> Outcome {
             if keys.exists() {
                 let keys = keys.display();
                 outln!("Keep a copy of {keys} too: Secrets cannot be read without it.")?;
+                outln!("`luthier backup save` saves both, and the local volumes.")?;
             }
         }
         args::Snapshot::List { dir: Some(dir), .. } => {

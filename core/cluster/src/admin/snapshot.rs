@@ -30,8 +30,8 @@ const MAX_BUMPED_REVISION: u64 = 1 << 62;
 
 /// A verified snapshot of a store, in memory.
 ///
-/// A snapshot has none of the cluster's keys. Back up `pki` in the data directory too: without it,
-/// Secrets cannot be decrypted and a server does not start.
+/// A snapshot has none of the cluster's keys. Without them, Secrets cannot be decrypted and a
+/// server does not start. A [`Backup`](super::Backup) has both.
 ///
 /// ```
 /// use luthier::{admin::{EtcdMember, Snapshot}, env::Env, store::StoreExt};
@@ -207,21 +207,34 @@ fn describe(path: PathBuf) -> Option<SnapshotFile> {
     })
 }
 
-async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Error> {
-    let (store, keys) = (data.join("store"), data.join("pki"));
+/// Rejects a data directory that has a store.
+pub(super) fn check_vacant(data: &DataDir) -> Result<(), Error> {
+    let store = data.join("store");
     if store.try_exists().map_err(|e| explain(&store, &e))? {
         return Err(Error::worded(ErrorKind::DataDir, |w| {
             let (store, flag) = (store.display(), w.pick("", " with --data-dir"));
             format!("{store} exists: move it away, or choose another directory{flag}")
         }));
     }
+    Ok(())
+}
+
+/// Makes the next server in `data` announce a restore to its clients, and take over its Node.
+pub(super) fn mark_restored(data: &DataDir) -> Result<(), Error> {
+    write_atomically(&data.join(RESTORED_FILE), "")?;
+    write_atomically(&data.join(TAKEOVER_FILE), "")
+}
+
+async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Error> {
+    check_vacant(&data)?;
+    let [store, keys] = ["store", "pki"].map(|name| data.join(name));
     let objects = RangeRequest::new(KeyRange::prefix("/registry/core/")).with_limit(1);
     let has_api_objects = state.range(&objects).is_ok_and(|found| found.count > 0);
     let status = state.status();
 
     // Restore under another name first: a server would treat a partial store as a new one.
     let staging = data.join("store.restoring");
-    let _ = fs::remove_dir_all(&staging);
+    luthier_fstree::remove(&staging).map_err(|e| explain(&staging, &e))?;
     let restored = RaftStore::restore(env, &staging, Options::default(), state).await;
     restored.map_err(failed(ErrorKind::Store, "restore"))?;
 
@@ -230,9 +243,9 @@ async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Err
     remove_file(&data.join(CLUSTER_ID_FILE))?; // the members get a new ID
     remove_file(&data.join(POSITION_FILE))?;
     if has_api_objects {
-        write_atomically(&data.join(RESTORED_FILE), "")?;
-        write_atomically(&data.join(TAKEOVER_FILE), "")?;
+        mark_restored(&data)?;
     }
+    #[allow(clippy::disallowed_methods, reason = "a directory, which is synced")]
     let moved = fs::rename(&staging, &store).and_then(|()| File::open(data.path())?.sync_all());
     moved.map_err(|e| explain(&store, &e))?;
     Ok(Restored {

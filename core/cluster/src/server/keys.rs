@@ -16,6 +16,7 @@ use std::{
 
 const TOKEN_KEY: &str = "token-key.pem";
 const SEALING_KEY: &str = "sealing-key.pem";
+pub(crate) const SHARED_FILES: [&str; 3] = [AUTHORITY, TOKEN_KEY, SEALING_KEY];
 
 pub(super) const SECRETS_PREFIX: &str = "/registry/core/secrets/";
 /// Key prefix for Secrets whose encryption key was replaced. The original store key follows it.
@@ -52,7 +53,7 @@ pub(super) fn fingerprints(env: &Env, pki: &PkiDir) -> [(&'static str, String); 
 
 /// Returns the shared key files that are missing from `dir`.
 pub(crate) fn missing(dir: &Path) -> Vec<&'static str> {
-    let mut files = vec![AUTHORITY, TOKEN_KEY, SEALING_KEY];
+    let mut files = SHARED_FILES.to_vec();
     files.retain(|file| !dir.join(file).exists());
     files
 }

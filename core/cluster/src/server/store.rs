@@ -107,10 +107,11 @@ pub(super) fn remedy(dir: &Path, w: Wording) -> String {
         "start with the flags that `luthier member add` prints on another server",
     );
     let restore = w.pick(
-        "restore a `Snapshot`".to_owned(),
+        "restore a `Backup` or a `Snapshot`".to_owned(),
         format!(
-            "pick a file from `luthier snapshot list` and run `luthier snapshot restore FILE \
-             --data-dir {} --bump-revision 1000000000`",
+            "run `luthier backup restore BACKUP --data-dir {0}`, or pick a file from `luthier \
+             snapshot list` and run `luthier snapshot restore FILE --data-dir {0} \
+             --bump-revision 1000000000`",
             dir.display()
         ),
     );

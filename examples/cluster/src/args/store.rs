@@ -135,6 +135,27 @@ pub(crate) enum ClusterState {
 }
 
 #[derive(Debug, Subcommand)]
+pub(crate) enum Backup {
+    /// Save all that a restore needs from the running or stopped server on this machine
+    Save {
+        /// Directory to create
+        backup: PathBuf,
+        #[command(flatten)]
+        data: DataDir,
+        /// Leave out the local volumes
+        #[arg(long)]
+        skip_volumes: bool,
+    },
+    /// Restore a backup into a data directory without a store. The server keeps its Node
+    Restore {
+        /// Directory written by `luthier backup save`
+        backup: PathBuf,
+        #[command(flatten)]
+        data: DataDir,
+    },
+}
+
+#[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
     /// Save a snapshot of a running or stopped server, or `luthier etcd`, on this machine
     Save {

@@ -45,7 +45,10 @@ pub(super) fn data_dir(start: &Start<'_>) -> Findings {
         ),
         Ok(()) => {
             let file = start.data_dir.join("id");
-            if !fs::read_to_string(&file).is_ok_and(|id| id.trim().len() != 8) {
+            let copy = fs::read_to_string(start.data_dir.join("id-copy"));
+            if !fs::read_to_string(&file).is_ok_and(|id| id.trim().len() != 8)
+                || copy.is_ok_and(|id| id.trim().len() == 8)
+            {
                 return Ok(Vec::new());
             }
             Problem::new(
