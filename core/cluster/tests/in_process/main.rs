@@ -17,6 +17,7 @@ use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
 mod builder;
+mod cluster_identity;
 mod devices;
 mod fencing;
 mod history;

@@ -13,6 +13,7 @@ mod components;
 mod console;
 mod containers;
 mod crash;
+mod damage;
 mod embedded;
 mod etcd;
 mod failover;

@@ -1,0 +1,214 @@
+//! Servers and clients whose store is lost, foreign or older than they remember.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, Client, Config, config::Kubeconfig};
+use luthier::{
+    Builder, ClusterGuard, ControlPlane, Failover,
+    admin::{Backup, EtcdMember},
+    apiserver::{ApiServer, Identity, timelines},
+    env::{Env, error_chain},
+    server::{Datastore, Setting},
+    store::{MemoryStore, State, StoreExt},
+};
+use serde_json::json;
+use std::{fs, path::Path, sync::Arc, time::Duration};
+
+fn store_with(env: &Env, state: State) -> Arc<MemoryStore> {
+    let store = MemoryStore::new(env);
+    store.machine().replace(state);
+    Arc::new(store)
+}
+
+/// Starts an API server as one with a data directory does, and returns a client under `guard`.
+async fn serve(env: &Env, store: &Arc<MemoryStore>, guard: &ClusterGuard) -> Client {
+    env.sleep(Duration::from_secs(1)).await;
+    timelines::begin(env, &**store).await.unwrap();
+    let api = ApiServer::builder(env.clone(), store.clone()).build().await;
+    guard.client(api.unwrap().client(Identity::admin()))
+}
+
+async fn create(client: &Client, name: &str) -> Result<(), String> {
+    let map = serde_json::from_value(json!({ "metadata": { "name": name } })).unwrap();
+    let maps = Api::<ConfigMap>::namespaced(client.clone(), "default");
+    let created = maps.create(&Default::default(), &map).await;
+    created.map(drop).map_err(|e| error_chain(&e))
+}
+
+/// Returns a guard that has seen a restart and a write after the returned state, and its client.
+async fn ahead_of_a_copy(env: &Env) -> (ClusterGuard, Client, State) {
+    let guard = ClusterGuard::new();
+    let store = store_with(env, State::new());
+    create(&serve(env, &store, &guard).await, "a")
+        .await
+        .unwrap();
+    let copy = store.machine().state();
+    let client = serve(env, &store, &guard).await;
+    create(&client, "b").await.unwrap();
+    (guard, client, copy)
+}
+
+#[track_caller]
+fn assert_has(message: &str, part: &str) {
+    assert!(message.contains(part), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_store_is_refused_also_after_it_has_passed_the_lost_revisions() {
+    let env = Env::simulated(1);
+    let (guard, _, copy) = ahead_of_a_copy(&env).await;
+    let store = store_with(&env, copy);
+    let client = serve(&env, &store, &guard).await;
+    assert_has(&create(&client, "c").await.unwrap_err(), "went back");
+
+    for _ in 0..100 {
+        store.put("other", "").await.unwrap();
+    }
+
+    assert_has(&create(&client, "c").await.unwrap_err(), "went back");
+    let written = store.get("/registry/core/configmaps/default/c").await;
+    assert!(written.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_follows_a_restore_and_then_refuses_the_former_servers() {
+    let env = Env::simulated(1);
+    let (guard, former, copy) = ahead_of_a_copy(&env).await;
+    let store = store_with(&env, copy);
+    timelines::begin_after_restore(&env, &*store).await.unwrap();
+
+    create(&serve(&env, &store, &guard).await, "b")
+        .await
+        .unwrap();
+
+    assert_has(&create(&former, "c").await.unwrap_err(), "went back");
+}
+
+#[tokio::test(start_paused = true)]
+async fn bumped_revision_counts_as_a_restore() {
+    let env = Env::simulated(1);
+    let (guard, _, mut copy) = ahead_of_a_copy(&env).await;
+    copy.skip(1_000_000_000);
+
+    let client = serve(&env, &store_with(&env, copy), &guard).await;
+
+    create(&client, "b").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_has_missed_many_starts_is_accepted() {
+    let env = Env::simulated(1);
+    let store = store_with(&env, State::new());
+    let client = serve(&env, &store, &ClusterGuard::new()).await;
+    create(&client, "a").await.unwrap();
+
+    for _ in 0..260 {
+        timelines::begin(&env, &*store).await.unwrap();
+    }
+
+    create(&client, "b").await.unwrap();
+}
+
+fn server(dir: &Path) -> Builder {
+    let builder = ControlPlane::builder(Env::real()).with_node_ip([127, 0, 0, 1]);
+    let builder = builder.without_controllers().without_scheduler();
+    builder.data_dir(dir).listen("127.0.0.1:0")
+}
+
+async fn refusal(builder: Builder) -> String {
+    builder.start().await.unwrap_err().command_line_message()
+}
+
+#[tokio::test]
+async fn lost_store_is_refused_with_the_records_of_each_release() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    server(dir).start().await.unwrap().stop().await;
+    luthier_fstree::remove(dir.join("store")).unwrap();
+    let in_memory = server(dir).with_datastore(Datastore::Memory);
+    assert_has(&refusal(in_memory).await, "remembers a cluster");
+
+    for newer_record in ["id-copy", "position", "datastore"] {
+        fs::remove_file(dir.join(newer_record)).unwrap();
+        let message = refusal(server(dir)).await;
+        for way in [
+            "member add",
+            "snapshot restore",
+            "--change-setting datastore",
+        ] {
+            assert_has(&message, way);
+        }
+    }
+    let etcd = EtcdMember::builder(Env::real(), dir).listen("http://127.0.0.1:0");
+    assert_has(
+        &etcd.start().await.unwrap_err().to_string(),
+        "remembers a cluster",
+    );
+
+    let anew = server(dir).with_changed_setting(Setting::Datastore);
+    anew.start().await.unwrap().stop().await;
+}
+
+#[tokio::test]
+async fn external_store_that_is_empty_or_older_is_refused() {
+    let env = Env::real();
+    let temp = tempfile::tempdir().unwrap();
+    let on = |state: &State| server(temp.path()).with_store(store_with(&env, state.clone()));
+    let store = store_with(&env, State::new());
+    let first = server(temp.path()).with_store(store.clone());
+    first.start().await.unwrap().stop().await;
+    let copy = store.machine().state();
+    on(&copy).start().await.unwrap().stop().await;
+
+    assert_has(&refusal(on(&State::new())).await, "holds no cluster");
+    assert_has(&refusal(on(&copy)).await, "--change-setting history");
+
+    let accepted = on(&copy).with_changed_setting(Setting::History);
+    accepted.start().await.unwrap().stop().await;
+}
+
+#[tokio::test]
+async fn client_does_not_fail_over_to_another_cluster_with_the_same_keys() {
+    let temps = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let own = server(temps[0].path()).start().await.unwrap();
+    luthier_fstree::copy(&temps[0].path().join("pki"), &temps[1].path().join("pki")).unwrap();
+    let other = server(temps[1].path()).start().await.unwrap();
+    let config = Config::try_from(Kubeconfig::from_yaml(own.kubeconfig().unwrap()).unwrap());
+    let urls = [own.url().unwrap(), other.url().unwrap()];
+    let connection = Failover::new(&Env::real(), config.unwrap(), &urls, None).unwrap();
+    create(&connection.client(), "a").await.unwrap();
+
+    own.stop().await;
+
+    assert!(connection.client().apiserver_version().await.is_err());
+    assert_eq!(connection.server(), urls[0]);
+    other.stop().await;
+}
+
+#[tokio::test]
+async fn restore_in_place_keeps_volumes_and_rejects_an_incomplete_backup() {
+    let env = Env::real();
+    let temp = tempfile::tempdir().unwrap();
+    let [dir, saved] = ["data", "saved"].map(|name| temp.path().join(name));
+    server(&dir).start().await.unwrap().stop().await;
+    fs::create_dir(dir.join("storage")).unwrap();
+    fs::write(dir.join("storage/file"), "old").unwrap();
+    let backup = Backup::at(&saved);
+    backup.save(&env, &dir).await.unwrap();
+    assert_has(
+        &backup.save(&env, &dir).await.unwrap_err().to_string(),
+        "exists",
+    );
+    fs::write(dir.join("storage/file"), "new").unwrap();
+    luthier_fstree::remove(dir.join("store")).unwrap();
+
+    backup.restore(&env, &dir).await.unwrap();
+
+    assert_eq!(fs::read_to_string(dir.join("storage/file")).unwrap(), "new");
+    fs::remove_file(saved.join("snapshot.db")).unwrap();
+    let error = backup
+        .restore(&env, temp.path().join("new"))
+        .await
+        .unwrap_err();
+    assert_has(&error.to_string(), "snapshot.db is missing");
+}
