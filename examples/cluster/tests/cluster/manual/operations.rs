@@ -4,6 +4,7 @@ use super::machines::{ISSUE, Machine, Machines};
 use luthier_lab::manual::block;
 
 const SERVER_READY: &str = "the administrator's kubeconfig";
+const NODE_READY: &str = " is ready";
 const ETCD_READY: &str = "clients of etcd are served";
 
 /// The nginx configuration of an extender that accepts the node `a`.
@@ -110,19 +111,25 @@ fn examples_for_settings_servers_and_backups_work_as_written() {
     b.sh("until [ $(luthier member list | grep -c ' true ') = 2 ]; do sleep 0.2; done");
 
     b.sh("kubectl create secret generic saved --from-literal=k=v");
+    a.sh("kubectl wait node/a --for=create --timeout=2m");
     a.run(&block("backup"));
+    a.run(&block("full-backup"));
     a.sh("kubectl create secret generic later");
     drop((first, second));
     a.sh("luthier down; rm -r luthier-data");
 
-    let _restored = a.start(&block("restore"), SERVER_READY);
+    let restored = a.start(&block("restore"), NODE_READY);
     let kubectl = |args: &str| a.sh(&format!("kubectl --kubeconfig new/kubeconfig {args}"));
-    kubectl("wait node/restored --for=create --timeout=2m");
     assert_eq!(kubectl("get secrets -o name"), "secret/saved\n");
     let value = kubectl("get secret saved -o jsonpath={.data.k} | base64 -d");
     assert_eq!(value, "v");
     let members = a.sh("luthier member list --kubeconfig new/kubeconfig 2>&1");
     assert!(members.contains("no member list"), "{members}");
+
+    drop(restored);
+    a.sh("luthier down --data-dir new");
+    let _whole = a.start(&block("full-restore"), NODE_READY);
+    assert_eq!(a.sh("kubectl get secrets -o name"), "secret/saved\n");
 }
 
 #[test]
