@@ -149,7 +149,10 @@ impl EvictionManager {
         let (agent, pod) = (self.agent.clone(), &victim.pod);
         let uid = uid_of(pod);
         let message = victim.message(threshold, level);
-        tracing::warn!(pod = crate::actions::format_pod(pod), "evicting: {message}");
+        tracing::warn!(
+            pod = crate::lifecycle::actions::format_pod(pod),
+            "evicting: {message}"
+        );
         agent.record_event(pod, true, EVICTED, &message);
         *lock(&agent.node_state.evictions)
             .entry(threshold.signal.name())

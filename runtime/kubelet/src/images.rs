@@ -3,11 +3,11 @@
 mod account;
 
 use crate::{
-    actions::{StartFailure, StatusReason},
     agent::Agent,
     checkpoint::{self, Item},
     credentials::{Keyring, PodAccount, Requester},
     environment::namespace,
+    lifecycle::actions::{StartFailure, StatusReason},
     pod_containers::PodContainer,
     runtime_calls, runtime_class,
 };

@@ -4,12 +4,12 @@
 pub(crate) mod image_volumes;
 
 use crate::{
-    actions::{ContainerToStart, StartFailure, StatusReason},
     admission::fields,
     agent::Agent,
     checkpoint::{self, Item},
     environment::{Budget, ConfigError, References, environment, namespace},
     hooks, hosts, images,
+    lifecycle::actions::{ContainerToStart, StartFailure, StatusReason},
     pod_containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
     pod_spec,
     qos::NodeLimits,

@@ -135,7 +135,6 @@
 //! # Not implemented
 //! Devices, CSI, the CPU, memory and topology managers, and `/metrics/cadvisor`.
 
-mod actions;
 mod addresses;
 mod admission;
 mod agent;
@@ -158,6 +157,7 @@ mod image_gc;
 mod images;
 mod kubelet;
 mod launch;
+mod lifecycle;
 mod locks;
 mod logs;
 mod machine;
@@ -174,7 +174,6 @@ mod pod_resources;
 mod pod_spec;
 mod pods;
 mod probe;
-mod probe_state;
 mod qos;
 mod quantity;
 mod rejection;
@@ -186,7 +185,6 @@ mod server;
 mod shutdown;
 mod stats;
 mod stats_cache;
-mod status;
 mod sysctls;
 mod termination;
 mod termination_message;
@@ -198,10 +196,6 @@ mod test_fixtures;
 #[cfg(test)]
 mod test_node;
 
-pub use actions::{
-    ContainerToStart, ContainerToStop, PodActions, PodSyncState, ProbeResults, StartFailure,
-    StatusReason, StopReason, compute_pod_actions,
-};
 pub use addresses::{AddressFault, NodeAddresses};
 pub use agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource};
 #[allow(deprecated)]
@@ -210,11 +204,15 @@ pub use credentials::ImageCredentials;
 pub use environment::{ConfigError, References, environment};
 pub use error::{Error, ErrorKind, Result};
 pub use kubelet::{API_SERVER_USER, Builder, Kubelet};
+pub use lifecycle::actions::{
+    ContainerToStart, ContainerToStop, PodActions, PodSyncState, ProbeResults, StartFailure,
+    StatusReason, StopReason, compute_pod_actions,
+};
+pub use lifecycle::status::{StatusContext, pod_status, set_transition_times};
 pub use machine::Machine;
 pub use options::policies::SwapBehavior;
 pub use options::{KubeletFlag, KubeletOptions};
 pub use pod_containers::{
     BACK_OFF_ANNOTATION, ContainerRole, PodContainer, pod_container, pod_containers,
 };
-pub use status::{StatusContext, pod_status, set_transition_times};
 pub use volumes::unmount_volumes;

@@ -8,8 +8,8 @@ pub(crate) use status::{KUBELET_VERSION, find_condition};
 use crate::{
     agent::Agent,
     error::{Error, ErrorKind, describe},
+    lifecycle::status::time,
     locks::lock,
-    status::time,
 };
 use futures::FutureExt;
 use k8s_openapi::{

@@ -4,10 +4,10 @@
 //! during a partition. No sandbox is created, because its pod may have been replaced elsewhere.
 
 use crate::{
-    actions::{PodSyncState, compute_pod_actions},
     agent::Agent,
     checkpoint::{self, Item},
     launch::{self, SandboxContext},
+    lifecycle::actions::{PodSyncState, compute_pod_actions},
     pod_containers::pod_container,
     pods, runtime_calls, runtime_class,
 };

@@ -5,8 +5,8 @@ use crate::{
     agent::Agent,
     check::{self, CheckError, check_error},
     environment::{Budget, ConfigError},
+    lifecycle::probes::seconds,
     pod_containers::PodContainer,
-    probe_state::seconds,
 };
 use k8s_openapi::api::core::v1::{Container, ExecAction, Pod, Probe};
 use luthier_runtime::{ContainerId, ErrorKind};
@@ -84,9 +84,9 @@ fn exec_command(exec: &ExecAction, c: &Container) -> Result<Vec<String>, ConfigE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::actions::ProbeResults;
-    use crate::probe_state::ProbeType;
-    use crate::probe_state::ProbeWorker;
+    use crate::lifecycle::actions::ProbeResults;
+    use crate::lifecycle::probes::ProbeType;
+    use crate::lifecycle::probes::ProbeWorker;
     use luthier_env::MonotonicTime;
     use serde_json::{from_value, json};
 

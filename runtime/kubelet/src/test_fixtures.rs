@@ -1,7 +1,7 @@
 //! A compact notation for the pods, runtime statuses and sync states of table-driven tests.
 
 use crate::{
-    actions::{PodSyncState, ProbeResults},
+    lifecycle::actions::{PodSyncState, ProbeResults},
     pod_containers::BACK_OFF_ANNOTATION,
 };
 use k8s_openapi::api::core::v1::Pod;

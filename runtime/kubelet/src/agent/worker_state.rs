@@ -1,10 +1,12 @@
 //! The in-memory state of one pod's worker.
 
 use crate::{
-    actions::{PodSyncState, StatusReason},
     agent::{Agent, pod_manager::Termination},
     fetched::Fetched,
-    probe_state::{ProbeType, ProbeWorker},
+    lifecycle::{
+        actions::{PodSyncState, StatusReason},
+        probes::{ProbeType, ProbeWorker},
+    },
     rejection::Rejection,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
@@ -105,7 +107,10 @@ impl PodWorkerState {
             return self.failing.remove(name).iter().for_each(Check::passed);
         };
         let check = self.failing.entry(name).or_insert_with(|| {
-            let subject = self.pod.as_deref().map(crate::actions::format_pod);
+            let subject = self
+                .pod
+                .as_deref()
+                .map(crate::lifecycle::actions::format_pod);
             agent
                 .env
                 .check(name, subject.unwrap_or_default(), Impact::Advisory)

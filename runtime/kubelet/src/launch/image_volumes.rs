@@ -4,9 +4,9 @@
 //! shows in that container's status. The pod keeps these files even if the tag moves.
 
 use crate::{
-    actions::{StartFailure, StatusReason},
     agent::{Agent, volume_plugin::LockedDirectory},
     images,
+    lifecycle::actions::{StartFailure, StatusReason},
     pod_containers::PodContainer,
     pod_spec::{uid_of, volumes},
     runtime_calls, runtime_class,

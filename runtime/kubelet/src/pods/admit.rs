@@ -2,10 +2,10 @@
 
 use super::{pod_sync::PodSync, preemption};
 use crate::{
-    actions::{PodActions, StatusReason},
     admission,
     agent::{Agent, worker_state::Admission},
     capacity::{self, Fit},
+    lifecycle::actions::{PodActions, StatusReason},
     locks::lock,
     placement,
     pod_spec::is_critical,

@@ -6,19 +6,21 @@ use super::{
     resize, storage, work,
 };
 use crate::{
-    actions::{PodActions, PodSyncState, StatusReason, compute_pod_actions, format_pod},
     admission,
     agent::{Agent, pod_manager::Termination, worker_state::PodWorkerState},
     capacity::{AdmissionState, is_terminal},
+    lifecycle::{
+        actions::{PodActions, PodSyncState, StatusReason, compute_pod_actions, format_pod},
+        status::{
+            StatusContext, pod_status, unstarted_status, with_disruption, with_recursive_read_only,
+        },
+    },
     locks::lock,
     network,
     pod_containers::{BACK_OFF_ANNOTATION, pod_container, pod_containers},
     pod_spec::{self, is_projected, volumes},
     rejection::Rejection,
     runtime_class,
-    status::{
-        StatusContext, pod_status, unstarted_status, with_disruption, with_recursive_read_only,
-    },
     termination::grace,
     termination_message::add_termination_messages,
 };

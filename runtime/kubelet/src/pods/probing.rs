@@ -2,12 +2,14 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    actions::PodSyncState,
     agent::{Agent, worker_state::PodWorkerState},
+    lifecycle::{
+        actions::PodSyncState,
+        probes::{ProbeType, ProbeWorker},
+    },
     locks::lock,
     pod_containers::{pod_container, pod_containers},
     probe::run_once,
-    probe_state::{ProbeType, ProbeWorker},
     runtime_calls,
 };
 use k8s_openapi::api::core::v1::Pod;

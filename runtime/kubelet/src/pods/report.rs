@@ -5,8 +5,8 @@ use crate::{
     agent::Agent,
     environment::namespace,
     error::describe,
+    lifecycle::status::{has_status, set_transition_times, status_patch},
     locks::lock,
-    status::{has_status, set_transition_times, status_patch},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::{

@@ -10,13 +10,16 @@ pub(super) use actuate::apply;
 
 use super::pod_sync::PodSync;
 use crate::{
-    actions::api_status,
     admission::fields,
     agent::{
         Agent,
         worker_state::{InForce, Requirements, Resize, SandboxInForce},
     },
     capacity,
+    lifecycle::{
+        actions::api_status,
+        status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
+    },
     locks::lock,
     pod_containers::{ContainerRole, pod_containers},
     pod_resources::containers,
@@ -25,7 +28,6 @@ use crate::{
     quantity,
     rejection::Rejection,
     runtime_class,
-    status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
 };
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
 use serde_json::{Value, json};

@@ -3,12 +3,14 @@
 
 use super::{pod_sync::PodSync, work};
 use crate::{
-    actions::{ContainerToStop, PodActions, StopReason},
     checkpoint,
+    lifecycle::{
+        actions::{ContainerToStop, PodActions, StopReason},
+        probes::ProbeType,
+    },
     locks::lock,
     pod_containers::pod_container,
     pod_spec::grace_period,
-    probe_state::ProbeType,
     termination::{grace, next_to_stop, stop_container},
 };
 use k8s_openapi::api::core::v1::Pod;

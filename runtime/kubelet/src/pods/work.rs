@@ -2,10 +2,10 @@
 
 use super::files::{self, RunHistory};
 use crate::{
-    actions::PodActions,
     agent::{Agent, worker_state::PodWorkerState},
     checkpoint, hooks,
     launch::{SandboxContext, has_run},
+    lifecycle::actions::PodActions,
     locks::lock,
     network, network_mode,
     pod_containers::pod_container,

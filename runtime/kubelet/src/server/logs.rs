@@ -2,7 +2,7 @@
 
 use super::{Body, HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query};
 use crate::{
-    actions::api_status,
+    lifecycle::actions::api_status,
     logs::{LogOptions, in_memory, read, read_memory},
     pod_containers::pod_container,
 };

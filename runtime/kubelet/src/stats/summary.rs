@@ -135,7 +135,7 @@ fn container(name: &str, sample: &Sample, memory_limit: Option<u64>) -> Value {
 fn cpu_and_memory(sample: &Sample, memory_limit: Option<u64>) -> Value {
     let at = time(sample.at);
     json!({
-        "startTime": crate::status::time(sample.started),
+        "startTime": crate::lifecycle::status::time(sample.started),
         "cpu": {
             "time": at,
             "usageNanoCores": sample.nano_cores,

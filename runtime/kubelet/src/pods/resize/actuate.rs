@@ -5,12 +5,12 @@
 
 use super::{RETRY_PERIOD, may_be_resized, pod_requirements, restarts_for, summary};
 use crate::{
-    actions::{ContainerToStop, PodActions, StopReason, api_status},
     agent::{
         Agent,
         worker_state::{InForce, PodWorkerState, Requirements},
     },
     checkpoint,
+    lifecycle::actions::{ContainerToStop, PodActions, StopReason, api_status},
     locks::lock,
     pod_resources::containers,
     pod_spec::uid_of,

@@ -4,10 +4,10 @@ use crate::{
     agent::Agent,
     capacity::is_terminal,
     error::describe,
+    lifecycle::status::has_status,
     locks::lock,
     pod_spec::{MIRROR_ANNOTATION, annotation, is_mirror, uid_of},
     pods::report,
-    status::has_status,
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};

@@ -1,7 +1,7 @@
 //! Computes the pod phase.
 
 use super::StatusContext;
-use crate::actions::PodActions;
+use crate::lifecycle::actions::PodActions;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
 /// Returns the pod's phase. A terminal phase never changes, and sidecars are ignored.

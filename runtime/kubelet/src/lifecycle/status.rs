@@ -10,7 +10,7 @@ pub use conditions::set_transition_times;
 pub(crate) use patch::{has_status, status_patch};
 
 use crate::{
-    actions::{PodActions, PodSyncState, StatusReason},
+    lifecycle::actions::{PodActions, PodSyncState, StatusReason},
     pod_containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::{

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    actions::compute_pod_actions,
+    lifecycle::actions::compute_pod_actions,
     test_fixtures::{NOW, pod, seconds, sync_state, view, with_status},
 };
 use k8s_openapi::api::core::v1::ContainerStatus;

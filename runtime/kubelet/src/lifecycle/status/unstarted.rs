@@ -6,7 +6,7 @@
 
 use super::containers::unknown_exit;
 use crate::{
-    actions::PodActions,
+    lifecycle::actions::PodActions,
     pod_containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodStatus};

@@ -2,7 +2,7 @@
 
 use super::{StatusContext, time};
 use crate::{
-    actions::{PodActions, PodSyncState, api_status, terminated_in_api},
+    lifecycle::actions::{PodActions, PodSyncState, api_status, terminated_in_api},
     pod_containers::{ContainerRole, PodContainer},
 };
 use k8s_openapi::api::core::v1::{

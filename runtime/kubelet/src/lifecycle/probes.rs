@@ -1,6 +1,6 @@
 //! The types of probes, and the schedule and result of each.
 
-use crate::actions::ProbeResults;
+use crate::lifecycle::actions::ProbeResults;
 use k8s_openapi::api::core::v1::{Container, Probe};
 use luthier_env::MonotonicTime;
 use std::{fmt, time::Duration};
