@@ -4,6 +4,7 @@ pub(crate) mod config;
 pub(crate) mod id_ranges;
 pub(crate) mod pod_manager;
 pub(crate) mod pod_network;
+pub(crate) mod records;
 pub(crate) mod volume_plugin;
 pub(crate) mod watches;
 pub(crate) mod worker_state;
@@ -30,6 +31,7 @@ use luthier_kube::{ObjectKey, Objects, Recorder};
 use luthier_runtime::{ContainerRuntime, ImageService};
 use pod_manager::PodManager;
 use pod_network::PodNetwork;
+use records::RecordStore;
 use std::{
     fmt,
     net::SocketAddr,
@@ -63,6 +65,7 @@ pub(crate) struct Agent {
     pub(crate) options: KubeletOptions,
     pub(crate) credentials: Arc<ImageCredentials>,
     pub(crate) pods: Arc<PodManager>,
+    pub(crate) records: Arc<RecordStore>,
     pub(crate) node_state: Arc<NodeState>,
     pub(crate) stats: Arc<StatsCache>,
     /// The agent's start time.

@@ -5,7 +5,7 @@
 //! it waits. So pods are admitted in creation order, whatever the order of their reconciles.
 
 use crate::{
-    pod_spec::{host_ports, uid_of},
+    pod_spec::{host_ports, is_terminal, uid_of},
     quantity::ResourceList,
     rejection::Rejection,
 };
@@ -277,11 +277,6 @@ impl ResourceTracker {
 /// Returns whether an agent has reported on the pod, which it does only after admitting it.
 pub(crate) fn was_admitted(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|s| s.start_time.is_some())
-}
-
-pub(crate) fn is_terminal(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// Returns the machine's resources, and the extended ones that were added to its Node.

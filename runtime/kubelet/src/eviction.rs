@@ -10,15 +10,14 @@ mod rank;
 mod tests;
 
 use crate::{
-    agent::{Agent, pod_manager::Termination},
-    capacity::is_terminal,
+    agent::Agent,
     host::Level,
     image_gc,
+    lifecycle::{record::Termination, stops::pod_grace},
     locks::lock,
     node_state::EVICTED,
-    pod_spec::is_critical,
+    pod_spec::{is_critical, is_terminal},
     stats::FileSystems,
-    termination,
     thresholds::{Pressure, Signal, Threshold, Thresholds},
     volumes,
 };
@@ -166,7 +165,7 @@ impl EvictionManager {
                 .max_pod_grace
                 .unwrap_or(Duration::MAX),
         };
-        let grace = termination::grace(pod).min(limit).max(MIN_GRACE_PERIOD);
+        let grace = pod_grace(pod).min(limit).max(MIN_GRACE_PERIOD);
         let terminate = |grace| {
             let termination = Termination {
                 reason: EVICTED.to_owned(),

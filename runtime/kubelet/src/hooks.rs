@@ -3,20 +3,70 @@
 use crate::{
     agent::Agent,
     check::{self, Origin, Purpose},
-    pod_containers::PodContainer,
+    lifecycle::record::PostStart,
+    pod_containers::{PodContainer, pod_container},
+    pod_spec::uid_of,
 };
 use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
-use luthier_runtime::ContainerId;
+use luthier_runtime::{ContainerId, ContainerStatus};
 use std::time::Duration;
 
-/// Returns the container's postStart hook.
-pub(crate) fn post_start<'a>(pod_container: &'a PodContainer<'_>) -> Option<&'a LifecycleHandler> {
-    pod_container
-        .container
-        .lifecycle
-        .as_ref()?
-        .post_start
-        .as_ref()
+/// Effectively no limit: the hook ends when its container does.
+const POST_START_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Runs a container's postStart hook, and puts the outcome into the pod's record.
+pub(crate) async fn post_start(agent: &Agent, pod: &Pod, container: &ContainerStatus) {
+    // The hook may have returned since the step that found it due.
+    let record = agent.records.get(uid_of(pod));
+    if record
+        .run(container)
+        .is_none_or(|run| run.post_start != PostStart::Pending)
+    {
+        return;
+    }
+
+    let mut outcome = PostStart::Done;
+    if let Some(spec) = pod_container(pod, &container.name)
+        && let Some(hook) = spec.post_start()
+        && let Err(why) = run(agent, pod, &spec, &container.id, hook, POST_START_TIMEOUT).await
+    {
+        let note = format!("PostStartHook failed: {why}");
+        agent.record_container_event(pod, &spec, true, "FailedPostStartHook", note);
+        outcome = PostStart::Failed;
+    }
+    agent.records.update(uid_of(pod), |record| {
+        record.finish_post_start(&container.id, outcome)
+    });
+}
+
+/// Runs a container's preStop hook, if it has one. A failure only causes an event.
+pub(crate) async fn pre_stop(
+    agent: &Agent,
+    pod: &Pod,
+    container: &ContainerStatus,
+    timeout: Duration,
+) {
+    if let Some(spec) = pod_container(pod, &container.name)
+        && let Some(hook) = spec.pre_stop()
+    {
+        let running = run(agent, pod, &spec, &container.id, hook, timeout);
+        match agent.env.timeout(timeout, running).await {
+            Ok(Ok(())) => {}
+            Ok(Err(why)) => report_pre_stop_failure(agent, pod, &spec, &why),
+            Err(_) => report_pre_stop_timeout(agent, pod, container),
+        }
+    }
+}
+
+pub(crate) fn report_pre_stop_timeout(agent: &Agent, pod: &Pod, container: &ContainerStatus) {
+    if let Some(spec) = pod_container(pod, &container.name) {
+        report_pre_stop_failure(agent, pod, &spec, "the hook exceeded the grace period");
+    }
+}
+
+fn report_pre_stop_failure(agent: &Agent, pod: &Pod, spec: &PodContainer<'_>, why: &str) {
+    let note = format!("PreStopHook failed: {why}");
+    agent.record_container_event(pod, spec, true, "FailedPreStopHook", note);
 }
 
 /// Returns the commands of the container's exec hooks.
@@ -32,7 +82,7 @@ pub(crate) fn commands(pod_container: &PodContainer<'_>) -> Vec<Vec<String>> {
 ///
 /// # Errors
 /// A human-readable cause of the failure.
-pub(crate) async fn run(
+async fn run(
     agent: &Agent,
     pod: &Pod,
     pod_container: &PodContainer<'_>,

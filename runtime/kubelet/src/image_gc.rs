@@ -1,8 +1,11 @@
 //! Garbage collection of images (Kubernetes: pkg/kubelet/images).
 
 use crate::{
-    agent::Agent, capacity::is_terminal, locks::lock, node_state::Record,
-    pod_containers::pod_containers, pod_spec::volumes,
+    agent::Agent,
+    locks::lock,
+    node_state::Record,
+    pod_containers::pod_containers,
+    pod_spec::{is_terminal, volumes},
 };
 use luthier_core::error_chain;
 use luthier_env::Impact;

@@ -10,7 +10,7 @@ use crate::{
     network,
     server::{KubeletServer, Peer},
     shutdown,
-    termination::{next_to_stop, stop_container},
+    termination::stop_in_turn,
     volumes,
 };
 use futures::future::join_all;
@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use luthier_core::ShutdownReport;
 use luthier_env::{Cancel, Env, MonotonicTime, Task};
-use luthier_runtime::{ContainerRuntime, ContainerRuntimeExt, PodStatus};
+use luthier_runtime::ContainerRuntime;
 use std::{sync::Arc, time::Duration};
 use tokio::io::DuplexStream;
 
@@ -117,7 +117,7 @@ impl Kubelet {
     /// Stops the agent and then all containers.
     ///
     /// Containers get their preStop hooks and stop signals, and are killed after `grace`. The API
-    /// is not updated, so an agent that starts later runs the same pods again.
+    /// is not updated, so an agent that starts later restarts them as their policies allow.
     pub async fn drain(mut self, grace: Duration) -> ShutdownReport {
         let report = self.halt().await;
         let agent = &self.agent;
@@ -141,31 +141,13 @@ impl Drop for Kubelet {
 }
 
 async fn stop_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: MonotonicTime) {
-    // Each round stops at least one container. Any that the runtime fails to stop is killed with
-    // the sandbox.
-    for _ in 0..100 {
-        let Ok(view) = agent.runtime.view(uid).await else {
-            break;
-        };
-        let now = next_to_stop(pod, &view);
-        if now.is_empty() {
-            break;
-        }
-        let ids: Vec<_> = now.iter().map(|c| c.id.clone()).collect();
-        let each = now
-            .iter()
-            .map(|c| stop_container(agent, pod, c, true, deadline));
-        join_all(each).await;
-        let all_exited = |v: &PodStatus| {
-            let gone = |id| v.by_id(id).is_none_or(|c| c.state.exit().is_some());
-            ids.iter().all(gone).then_some(())
-        };
-        let limit = (deadline - agent.env.now()) + Duration::from_secs(5);
-        let _ = agent
-            .env
-            .timeout(limit, agent.runtime.until(uid, all_exited))
-            .await;
+    // A container that the runtime fails to stop is killed with the sandbox.
+    if let Ok(view) = agent.runtime.view(uid).await {
+        let live = view.containers.iter().filter(|c| c.state.exit().is_none());
+        let stops = Vec::from_iter(live.map(|c| stop_in_turn(agent, pod, uid, c, deadline)));
+        join_all(stops).await;
     }
+
     if let Ok(view) = agent.runtime.view(uid).await {
         for ready in view.sandboxes.iter().filter(|s| s.ready) {
             if let Err(e) = network::detach(agent, ready).await {

@@ -1,5 +1,4 @@
-//! Starts one container: pulls its image, builds its configuration, starts it and runs its
-//! postStart hook.
+//! Starts one container: pulls its image, builds its configuration, records it and starts it.
 
 pub(crate) mod image_volumes;
 
@@ -13,16 +12,15 @@ use crate::{
     pod_containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
     pod_spec,
     qos::NodeLimits,
-    runtime_calls, runtime_class, security,
-    termination::{grace, stop_container},
-    volumes,
+    runtime_calls, runtime_class, security, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ErrorKind, Image, PodStatus, SandboxNetwork, SandboxStatus,
+    ContainerConfig, ContainerId, ContainerStatus, ErrorKind, Image, PodStatus, SandboxNetwork,
+    SandboxStatus,
 };
 use serde_json::json;
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, io, path::PathBuf};
 
 /// The sandbox and references that all containers of a pod are started with.
 #[derive(Debug)]
@@ -43,8 +41,7 @@ pub(crate) fn has_run(view: &PodStatus, name: &str) -> bool {
 }
 
 impl SandboxContext<'_> {
-    /// Starts a container and runs its postStart hook. Returns whether both succeeded. If not, the
-    /// runtime status shows the container's exit.
+    /// Starts a container. One whose command cannot run appears as exited in the runtime status.
     ///
     /// # Errors
     /// The waiting reason and back-off of the container.
@@ -53,8 +50,20 @@ impl SandboxContext<'_> {
         pod_container: &PodContainer<'_>,
         start: &ContainerToStart,
         before: Option<&StartFailure>,
-    ) -> Result<bool, StartFailure> {
+    ) -> Result<(), StartFailure> {
         let Self { agent, pod, .. } = *self;
+        let reason = if start.attempt == 0 {
+            "its turn has come"
+        } else {
+            "its last run has ended"
+        };
+        tracing::debug!(
+            container = start.name,
+            attempt = start.attempt,
+            reason,
+            "starting a container"
+        );
+
         let fails = |reason: &str, message: String| {
             agent.record_container_event(
                 pod,
@@ -83,6 +92,14 @@ impl SandboxContext<'_> {
             _ => fails("CreateContainerError", e.to_string()),
         })?;
         agent.record_container_event(pod, pod_container, false, "Created", "Container created");
+
+        let recorded = self.record_launch(pod_container, &id, &config).await;
+        recorded.map_err(|e| {
+            fails(
+                "RunContainerError",
+                format!("cannot save the pod's record: {e}"),
+            )
+        })?;
         if let Err(e) = self.start_created(&id).await {
             if matches!(e.kind, ErrorKind::CannotRun(_)) {
                 // The runtime reports it as exited, so it is handled like any failed container.
@@ -93,29 +110,39 @@ impl SandboxContext<'_> {
                     "Failed",
                     format!("Error: {e}"),
                 );
-                return Ok(false);
+                return Ok(());
             }
             return Err(fails("RunContainerError", e.to_string()));
         }
         agent.record_container_event(pod, pod_container, false, "Started", "Container started");
-        if let Some(hook) = hooks::post_start(pod_container) {
-            // Effectively no timeout: the hook ends when the container does.
-            let limit = Duration::from_secs(24 * 3600);
-            if let Err(why) = hooks::run(agent, pod, pod_container, &id, hook, limit).await {
-                let note = format!("PostStartHook failed: {why}");
-                agent.record_container_event(pod, pod_container, true, "FailedPostStartHook", note);
-                let view = runtime_calls::view(agent, self.uid()).await;
-                let deadline = agent.env.now() + grace(pod);
-                let mut pre_stop = true;
-                while let Some(container) = view.by_id(&id)
-                    && !stop_container(agent, Some(pod), container, pre_stop, deadline).await
-                {
-                    pre_stop = false;
-                }
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        Ok(())
+    }
+
+    /// Records a run before it begins, so that no power cut can hide it.
+    async fn record_launch(
+        &self,
+        pod_container: &PodContainer<'_>,
+        id: &ContainerId,
+        config: &ContainerConfig,
+    ) -> io::Result<()> {
+        let Agent { env, records, .. } = self.agent;
+        let mut container = ContainerStatus::new(
+            id.clone(),
+            self.sandbox.id.clone(),
+            &config.name,
+            config.attempt,
+            env.wall(),
+        );
+        container.image.clone_from(&config.image);
+        container.image_id.clone_from(&config.image_id);
+        let is_needed = records.update(self.uid(), |record| {
+            record.launch(&container, pod_container.post_start().is_some());
+            record.must_survive_power_cut(self.pod)
+        });
+
+        // A pod that restarts anyway also does so on a full disk. Its next sync reports the error.
+        let saved = records.save(env, self.pod).await;
+        if is_needed { saved } else { Ok(()) }
     }
 
     /// Starts a container, and returns only once the outcome is known. A container that started

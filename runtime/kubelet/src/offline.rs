@@ -6,13 +6,16 @@
 use crate::{
     agent::Agent,
     checkpoint::{self, Item},
+    hooks,
     launch::{self, SandboxContext},
-    lifecycle::actions::{PodSyncState, compute_pod_actions},
+    lifecycle::{self, Input, Step, actions::PodSyncState, record::Life, stops::StopStage},
     pod_containers::pod_container,
     pods, runtime_calls, runtime_class,
+    termination::stop_and_wait,
 };
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
+use luthier_runtime::PodStatus;
 use std::{convert::Infallible, net::IpAddr, time::Duration};
 
 /// The time to wait for the API before checkpoints are used, and the interval between syncs.
@@ -35,11 +38,24 @@ async fn sync_pod(agent: &Agent, uid: &str) {
     let mut refs = pods::node_references(agent, &pod);
     refs.pod_ips = addresses;
     let mut sync_state = PodSyncState::default();
-    while pods::deadline(&pod, agent.env.wall()).0.is_none() {
+    loop {
         let view = runtime_calls::view(agent, uid).await;
         runtime_class::adopt(agent, &pod, &view);
-        let actions = compute_pod_actions(&pod, &view, &sync_state, agent.env.wall());
-        for start in actions
+        let input = Input::new(&pod, &view, &sync_state, agent.env.wall());
+        let step = lifecycle::step(agent.records.get(uid), &input);
+        if step.record.life != Life::Active || !view.sandbox().is_some_and(|s| s.ready) {
+            return; // the pod's worker takes that step, with the pod from the API
+        }
+        agent
+            .records
+            .update(uid, |record| record.clone_from(&step.record));
+        if let Err(e) = agent.records.save(&agent.env, &pod).await {
+            tracing::warn!(pod = uid, "cannot save the pod's record: {e}");
+        }
+
+        run_hooks_and_stops(agent, &pod, &view, &step).await;
+        for start in step
+            .actions
             .start
             .iter()
             .filter(|s| launch::has_run(&view, &s.name))
@@ -65,8 +81,33 @@ async fn sync_pod(agent: &Agent, uid: &str) {
                     "cannot restart the container: {why}"
                 );
                 sync_state.failures.insert(start.name.clone(), failure);
+            } else if pod_container.post_start().is_some() {
+                break;
             }
         }
         agent.env.sleep(SYNC_PERIOD).await;
+    }
+}
+
+async fn run_hooks_and_stops(agent: &Agent, pod: &Pod, view: &PodStatus, step: &Step) {
+    if let Some(container) = step.post_start.as_ref().and_then(|id| view.by_id(id)) {
+        hooks::post_start(agent, pod, container).await;
+    }
+
+    let uid = &view.pod_uid;
+    for action in &step.stops {
+        let left = action.stop.grace.left(agent.env.wall());
+        match (action.stage, view.by_id(&action.id)) {
+            (StopStage::PreStop, Some(container)) => {
+                hooks::pre_stop(agent, pod, container, left).await;
+                agent
+                    .records
+                    .update(uid, |record| record.finish_pre_stop(&action.id));
+            }
+            (StopStage::Signal, _) => {
+                stop_and_wait(agent, uid, &action.id, agent.env.now() + left).await
+            }
+            _ => {}
+        }
     }
 }

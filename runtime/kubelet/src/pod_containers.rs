@@ -1,6 +1,8 @@
 //! A uniform view of a pod's containers in start order, with their restart policies and back-off.
 
-use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerRestartRule, EphemeralContainer, LifecycleHandler, Pod,
+};
 use luthier_kube::rules::is_sidecar;
 use luthier_runtime::{ContainerStatus, Exit};
 use std::{borrow::Cow, time::Duration};
@@ -99,6 +101,16 @@ pub fn pod_container<'a>(pod: &'a Pod, name: &str) -> Option<PodContainer<'a>> {
     pod_containers(pod).into_iter().find(|m| m.name() == name)
 }
 
+const RESTART_ALL_ACTION: &str = "RestartAllContainers";
+
+/// Returns whether any container has a `RestartAllContainers` rule.
+pub(crate) fn can_restart_all(pod: &Pod) -> bool {
+    pod_containers(pod)
+        .iter()
+        .flat_map(|c| c.container.restart_policy_rules.iter().flatten())
+        .any(|rule| rule.action == RESTART_ALL_ACTION)
+}
+
 impl PodContainer<'_> {
     /// Returns the container's name.
     pub fn name(&self) -> &str {
@@ -107,22 +119,30 @@ impl PodContainer<'_> {
 
     /// Returns whether the container is restarted after it exits with `code`.
     pub fn should_restart(&self, pod: &Pod, code: i32) -> bool {
-        let rules = self.container.restart_policy_rules.iter().flatten();
-        let matched = rules.into_iter().find(|rule| {
-            rule.exit_codes.as_ref().is_some_and(|on| {
-                let listed = on.values.iter().flatten().any(|v| *v == code);
-                listed == (on.operator == "In")
-            })
-        });
-        // Rules apply only if the container has its own restart policy (KEP-5307).
-        if matched.is_some() && self.container.restart_policy.is_some() {
-            return true;
-        }
-        match self.policy(pod) {
-            RestartPolicy::Always => self.role != ContainerRole::Init || code != 0,
-            RestartPolicy::OnFailure => code != 0,
-            RestartPolicy::Never => false,
-        }
+        let is_done = self.role == ContainerRole::Init && code == 0;
+        self.matching_rule(code).is_some() || (!is_done && self.policy_restarts(pod, code))
+    }
+
+    /// Returns whether an exit with `code` restarts all containers of the pod.
+    pub(crate) fn restarts_all(&self, code: i32) -> bool {
+        self.matching_rule(code)
+            .is_some_and(|rule| rule.action == RESTART_ALL_ACTION)
+    }
+
+    /// Returns whether the API server accepts another state after `terminated` with `code`
+    /// (`ValidateContainerStateTransition` in pkg/apis/core/validation/validation.go).
+    pub(crate) fn may_leave_terminated(&self, pod: &Pod, code: i32) -> bool {
+        self.policy_restarts(pod, code)
+            || self.matching_rule(code).is_some()
+            || (self.role != ContainerRole::Ephemeral && can_restart_all(pod))
+    }
+
+    pub(crate) fn post_start(&self) -> Option<&LifecycleHandler> {
+        self.container.lifecycle.as_ref()?.post_start.as_ref()
+    }
+
+    pub(crate) fn pre_stop(&self) -> Option<&LifecycleHandler> {
+        self.container.lifecycle.as_ref()?.pre_stop.as_ref()
     }
 
     /// Returns whether the container is restarted after the kubelet kills it, for example for a
@@ -137,6 +157,27 @@ impl PodContainer<'_> {
             ContainerRole::Init => true,
             ContainerRole::Main => self.policy(pod) != RestartPolicy::Always,
             ContainerRole::Sidecar | ContainerRole::Ephemeral => false,
+        }
+    }
+
+    /// Returns the first rule for an exit code. Rules apply only if the container has its own
+    /// restart policy (`ContainerShouldRestart` in pkg/api/v1/pod/util.go).
+    fn matching_rule(&self, code: i32) -> Option<&ContainerRestartRule> {
+        self.container.restart_policy.as_ref()?;
+        let mut rules = self.container.restart_policy_rules.iter().flatten();
+        rules.find(|rule| {
+            rule.exit_codes.as_ref().is_some_and(|on| {
+                let listed = on.values.iter().flatten().any(|v| *v == code);
+                listed == (on.operator == "In")
+            })
+        })
+    }
+
+    fn policy_restarts(&self, pod: &Pod, code: i32) -> bool {
+        match self.policy(pod) {
+            RestartPolicy::Always => true,
+            RestartPolicy::OnFailure => code != 0,
+            RestartPolicy::Never => false,
         }
     }
 

@@ -9,6 +9,12 @@ pub(crate) fn uid_of(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
+/// Returns whether the reported phase is Succeeded or Failed.
+pub(crate) fn is_terminal(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
 pub(crate) const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
 
 /// The annotation of a mirror pod. Its value is the static pod's UID.

@@ -1,13 +1,14 @@
 //! The pod workers: the control loop that syncs this node's pods, keyed by pod UID.
 //!
-//! Each sync reads the runtime status, calls [`compute_pod_actions`](crate::compute_pod_actions),
-//! and starts slow operations as child tasks of the key. The end of a child task triggers the next
-//! sync. So a slow pod blocks no other, and a restarted agent resumes from the observed state.
+//! Each sync reads the runtime status, calls [`step`](crate::lifecycle::step), saves the pod's
+//! record, and starts slow operations as child tasks of the key. The end of a child task triggers
+//! the next sync. So a slow pod blocks no other, and a restarted agent resumes where it was.
 //!
 //! | child task | purpose |
 //! |---|---|
 //! | `work` | reads the RuntimeClass, and sets up sandbox, network, volumes and containers |
-//! | `stop <id>` | runs the preStop hook of one container and stops it |
+//! | `post-start` | runs a postStart hook |
+//! | `stop <id>` | runs the preStop hook of one container, or sends its stop signal |
 //! | `sandbox` | tears down network, mounts and sandbox once no container runs |
 //! | `probe <type> <id>` | runs a probe until its result changes |
 //! | `status`, `delete` | writes to the API and waits until the cache has the write |
@@ -32,10 +33,11 @@ mod storage;
 mod work;
 
 #[cfg(test)]
+mod lifecycle_tests;
+#[cfg(test)]
 mod tests;
 
 pub(crate) use files::node_references;
-pub(crate) use pod_sync::deadline;
 pub(crate) use qos_groups::maintain_qos_groups;
 pub(crate) use static_pods::StaticPods;
 
@@ -53,6 +55,7 @@ use luthier_kube::{Objects, key_of};
 use luthier_runtime::{Error, Hint};
 use pod_sync::PodSync;
 use std::sync::Arc;
+use tracing::Instrument;
 
 /// The control loop that syncs the pods of one source. See the [module documentation](self).
 #[derive(Debug)]
@@ -131,7 +134,7 @@ impl ControlLoop for PodWorkers {
         let uids: Vec<_> = names
             .filter_map(|e| e.file_name().into_string().ok())
             .collect();
-        s.stream(stream::iter([uids]));
+        s.stream(stream::iter([uids, self.agent.records.uids()]));
     }
 
     async fn reconcile(&self, cx: &Ctx, uid: &String) -> Result<Next, Error> {
@@ -149,20 +152,27 @@ impl ControlLoop for PodWorkers {
             is_working,
             state: entry.state,
         };
-        pod_sync.end_finished_stops();
-        let mut next = Next::Done;
-        match entry.key.and_then(|key| pods.current(&key, uid)) {
+
+        let name = entry.key.as_ref().map(tracing::field::display);
+        let span = tracing::info_span!("pod_sync", pod = name, %uid);
+        let next = match entry.key.and_then(|key| pods.current(&key, uid)) {
             // This agent has no static pods.
-            Some(pod) if is_mirror(&pod) => report::delete(&pod_sync, &pod),
-            Some(pod) => next = pod_sync.sync_pod(pod).await,
+            Some(pod) if is_mirror(&pod) => {
+                span.in_scope(|| report::delete(&pod_sync, &pod));
+                Next::Done
+            }
+            Some(pod) => pod_sync.sync_pod(pod).instrument(span).await,
             None => {
                 lock(&agent.tracker).release(uid);
-                if pod_sync.clean_up() {
+                let next = span.in_scope(|| pod_sync.clean_up());
+                if next.is_none() {
+                    agent.records.forget(uid);
                     lock(&pods.handlers).remove(uid);
                     lock(&pods.entries).remove(uid);
                 }
+                next.unwrap_or(Next::Done)
             }
-        }
+        };
         pods.synced.notify_waiters();
         Ok(next)
     }

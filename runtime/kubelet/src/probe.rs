@@ -100,7 +100,7 @@ mod tests {
             "initialDelaySeconds": 5, "periodSeconds": 2, "failureThreshold": 3, "successThreshold": 2
         }))
         .unwrap();
-        let mut worker = ProbeWorker::new(&probe, at(10));
+        let mut worker = ProbeWorker::new(&probe, at(12), Duration::from_secs(2));
         assert_eq!(worker.next, at(15));
         let runs = "-++--+---+-++";
         let reported: String = runs

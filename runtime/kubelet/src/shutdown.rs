@@ -3,9 +3,7 @@
 pub(crate) mod logind;
 
 use crate::{
-    agent::{Agent, pod_manager::Termination},
-    locks::lock,
-    node::find_condition,
+    agent::Agent, lifecycle::record::Termination, locks::lock, node::find_condition,
     options::policies::Periods,
 };
 use futures::future::join_all;

@@ -7,6 +7,7 @@ use crate::{
         config::{ClusterDns, PodConfig, Policy, ResolvConf},
         pod_manager::PodManager,
         pod_network::PodNetwork,
+        records::RecordStore,
     },
     credentials::ImageCredentials,
     machine::Machine,
@@ -42,6 +43,8 @@ pub(crate) struct TestNode {
     pub(crate) agent: Arc<Agent>,
     plugin: Option<Arc<dyn NetworkPlugin>>,
     stop: Cancel,
+    /// The directory of the pods' records.
+    pub(crate) disk: tempfile::TempDir,
 }
 
 #[derive(Debug, Default)]
@@ -80,6 +83,7 @@ impl TestNode {
         let services: Objects<Service> = Arc::new(MemoryCache::synced());
         let machine = Machine::simulated(4000, 16 << 30, 1000);
         let options = KubeletOptions::default();
+        let disk = tempfile::tempdir().unwrap();
         let agent = Arc::new(Agent {
             env: env.clone(),
             client: client.clone(),
@@ -99,6 +103,7 @@ impl TestNode {
             machine,
             credentials: Arc::new(ImageCredentials::new(env.clone(), &options).unwrap()),
             options,
+            records: Arc::new(RecordStore::open(disk.path()).unwrap()),
             node_state: Arc::default(),
             stats: Arc::default(),
             started: env.wall(),
@@ -121,6 +126,7 @@ impl TestNode {
             agent,
             plugin,
             stop: Cancel::new(),
+            disk,
         };
         test_node.start();
         test_node
@@ -133,12 +139,24 @@ impl TestNode {
         self.agent = Arc::new(Agent {
             env: self.env.node("again", None),
             events: None,
+            records: Arc::new(RecordStore::open(self.disk.path()).unwrap()),
             pods: pod_manager(self.pods.clone(), &self.agent.machine),
             tracker: Arc::default(),
             network: Arc::new(PodNetwork::new(self.plugin.clone())),
             ..(*self.agent).clone()
         });
         self.start();
+    }
+
+    /// Restarts the agent with a runtime that has lost all its sandboxes and containers.
+    pub(crate) async fn reboot(&mut self) {
+        self.agent.env.kill();
+        for view in self.runtime.views().await.unwrap() {
+            for sandbox in &view.sandboxes {
+                self.runtime.remove_sandbox(&sandbox.id).await.unwrap();
+            }
+        }
+        self.restart_agent();
     }
 
     fn start(&mut self) {

@@ -154,7 +154,6 @@ pub(super) const TABLE: &[Section] = &[
     ] },
     Section { types: "ContainerRestartRule", rows: &[
         Row("action", Set, Implemented, ""),
-        Row("action", IsNot("Restart"), Refused, "this node restarts only the container that exited"),
         Row("exitCodes", Set, Fields("ContainerRestartRuleOnExitCodes"), ""),
     ] },
     Section { types: "ContainerRestartRuleOnExitCodes", rows: &[

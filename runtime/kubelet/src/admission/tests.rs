@@ -65,7 +65,6 @@ async fn unsupported_or_unfitting_pod_fails_with_reason_field_and_event() {
         (none(), limits(json!({"cpu": "1"})), unsupported, "limits.cpu"),
         (none(), json!({"volumeDevices": [{"name": "v", "devicePath": "/d"}]}), unsupported, "volumeDevices"),
         (none(), json!({"env": [{"name": "A", "valueFrom": env_file}]}), unsupported, "env[A].valueFrom.fileKeyRef"),
-        (none(), json!({"restartPolicyRules": [{"action": "RestartAllContainers"}]}), unsupported, "restartPolicyRules[0].action"),
     ];
     for (spec, container, reason, names) in cases {
         let node = test_node();

@@ -4,11 +4,11 @@
 use crate::{
     agent::{
         config::PodConfig,
-        worker_state::{Admission, PodWorkerState},
+        worker_state::{Admission, PodWorkerState, Progress},
     },
-    capacity::is_terminal,
+    lifecycle::record::Termination,
     locks::lock,
-    pod_spec::{self, is_mirror, uid_of},
+    pod_spec::{self, is_mirror, is_terminal, uid_of},
     rejection::Rejection,
 };
 use futures::{Stream, stream};
@@ -19,22 +19,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, Mutex},
-    time::Duration,
 };
 use tokio::sync::Notify;
 
 type Gate = Box<dyn Fn(&Pod) -> Result<(), Rejection> + Send + Sync>;
-
-/// A request to stop a pod and report it as Failed.
-#[derive(Clone, Debug)]
-pub(crate) struct Termination {
-    pub(crate) reason: String,
-    pub(crate) message: String,
-    /// The message of the condition `DisruptionTarget`, if the pod is to get it.
-    pub(crate) disruption: Option<String>,
-    /// An upper bound on the pod's grace period.
-    pub(crate) grace: Option<Duration>,
-}
 
 /// The origin of a pod. Each has its own control loop, because static pods cannot wait for the API.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -129,7 +117,7 @@ impl PodManager {
             let state = lock(&entry.state);
             let is_rejected = matches!(state.admission, Admission::Rejected(..));
             let pod = state.pod.clone()?;
-            (!state.ended && !is_rejected && !is_terminal(&pod)).then_some(pod)
+            (state.progress < Progress::Ended && !is_rejected && !is_terminal(&pod)).then_some(pod)
         });
         active.collect()
     }
@@ -154,12 +142,16 @@ impl PodManager {
     ) -> impl Future<Output = ()> + use<'a> {
         self.request_termination(uid, termination);
         let uid = uid.to_owned();
-        async move { self.until(&uid, |state| state.ended).await }
+        async move {
+            self.until(&uid, |state| state.progress >= Progress::Ended)
+                .await
+        }
     }
 
     /// Waits until a pod's final status is written and, if it was evicted, its storage is freed.
     pub(crate) async fn settled(&self, uid: &str) {
-        self.until(uid, |state| state.settled).await;
+        self.until(uid, |state| state.progress == Progress::Settled)
+            .await;
     }
 
     /// Adds a check that each new pod must pass.

@@ -1,17 +1,19 @@
 //! The in-memory state of one pod's worker.
 
 use crate::{
-    agent::{Agent, pod_manager::Termination},
+    agent::Agent,
     fetched::Fetched,
     lifecycle::{
-        actions::{PodSyncState, StatusReason},
+        actions::PodSyncState,
         probes::{ProbeType, ProbeWorker},
+        record::Termination,
+        stops::StopAction,
     },
     rejection::Rejection,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
 use luthier_env::{Check, Impact, MonotonicTime};
-use luthier_runtime::{ContainerId, ContainerStatus, Resources};
+use luthier_runtime::{ContainerId, Resources};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -20,10 +22,10 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The state of a pod that is kept between syncs.
+/// The caches of a pod's worker, and the progress of its child tasks.
 ///
-/// A restarted agent starts without it, and loses only image back-offs and the probes' counts of
-/// consecutive results.
+/// Decisions are in the pod's record. A restarted agent starts without this state, and loses only
+/// image back-offs and the probes' counts of consecutive results.
 #[derive(Debug, Default)]
 pub(crate) struct PodWorkerState {
     /// The last version of the pod seen in the API.
@@ -31,21 +33,10 @@ pub(crate) struct PodWorkerState {
     pub(crate) admission: Admission,
     /// The generation whose spec this agent admitted.
     pub(crate) admitted_generation: Option<i64>,
-    /// The reason for which this agent has rejected the pod.
-    pub(crate) verdict: Option<StatusReason>,
+    /// The request to fail the pod.
     pub(crate) termination: Option<Termination>,
-    /// Whether the containers and the sandbox have stopped for good.
-    pub(crate) ended: bool,
-    /// Whether this agent has released the network and the volumes since then.
-    pub(crate) torn_down: bool,
-    /// Whether the volumes and containers of the evicted pod were removed.
-    pub(crate) reclaimed: bool,
-    /// The containers as they were before that.
-    pub(crate) final_containers: Option<Vec<ContainerStatus>>,
-    /// Whether all of the above is done, and the final status is written.
-    pub(crate) settled: bool,
-    /// The containers that were stopped because their spec changed.
-    pub(crate) changed: BTreeSet<ContainerId>,
+    pub(crate) progress: Progress,
+    pub(crate) cleanup: Cleanup,
     /// The image of the last attempt to start each container, by container name.
     pub(crate) tried_images: BTreeMap<String, String>,
     pub(crate) resize: Resize,
@@ -57,12 +48,8 @@ pub(crate) struct PodWorkerState {
     /// The addresses of the last sandbox that had a network. They stay in the status after it
     /// stops.
     pub(crate) addresses: Option<Vec<IpAddr>>,
-    /// The time by which all containers of a terminating pod must have exited.
-    pub(crate) deadline: Option<MonotonicTime>,
-    /// The containers that are being stopped, with their deadlines.
-    pub(crate) stopping: BTreeMap<ContainerId, MonotonicTime>,
-    /// By container name, the attempt whose postStart hook has not succeeded.
-    pub(crate) post_start_pending: BTreeMap<String, u32>,
+    /// The stops that are under way.
+    pub(crate) stops: Vec<StopAction>,
     pub(crate) probe_workers: BTreeMap<(ContainerId, ProbeType), ProbeWorker>,
     /// The termination messages of exited containers.
     pub(crate) messages: BTreeMap<ContainerId, String>,
@@ -86,8 +73,31 @@ pub(crate) struct PodWorkerState {
     pub(crate) refused: bool,
     /// The retry time and the current back-off after a sandbox, network or volume failure.
     pub(crate) setup_back_off: Option<(MonotonicTime, Duration)>,
-    /// Whether the pod's files were removed from disk.
-    pub(crate) clean: bool,
+}
+
+/// The milestones of a pod's end that other parts of the kubelet wait for.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Progress {
+    #[default]
+    Live,
+    Ending,
+    /// The containers and the sandbox have stopped.
+    Ended,
+    /// The final status is written, and the storage of an evicted pod is freed.
+    Settled,
+}
+
+/// The last step that this agent has taken to free an ended pod's resources. Each is idempotent.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cleanup {
+    #[default]
+    Pending,
+    /// The network and the mounts are released.
+    TornDown,
+    /// The volumes and containers of an evicted pod are removed.
+    Reclaimed,
+    /// All of the pod's files are removed.
+    Removed,
 }
 
 /// The inputs of the last update of a pod's volumes.
@@ -125,7 +135,7 @@ impl PodWorkerState {
     /// Withdraws the failures of activities that end with the pod.
     pub(crate) fn withdraw_failures(&mut self) {
         self.failing
-            .retain(|name, _| ["pod-status", "pod-teardown"].contains(name));
+            .retain(|name, _| ["pod-record", "pod-status", "pod-teardown"].contains(name));
     }
 
     /// Records a failed pod setup. The back-off starts at 1 s and doubles up to 30 s.
@@ -147,7 +157,7 @@ pub(crate) enum Admission {
     /// The spec is acceptable. Holds the Node once it was read to confirm a rejection.
     Placing(Option<Arc<Node>>),
     /// The pod fails at this time.
-    Rejected(StatusReason, MonotonicTime),
+    Rejected(Termination, MonotonicTime),
     Admitted,
 }
 

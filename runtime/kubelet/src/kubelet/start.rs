@@ -4,7 +4,7 @@ use super::{Builder, Kubelet, builder::Server};
 use crate::{
     agent::{
         Agent, config::Policy, id_ranges::IdRanges, pod_manager::PodManager,
-        pod_network::PodNetwork,
+        pod_network::PodNetwork, records::RecordStore,
     },
     credentials::ImageCredentials,
     error::{Error, ErrorKind, Result},
@@ -58,6 +58,12 @@ impl Builder {
                 Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
             })?,
             (None, None) => self.name.clone(),
+        };
+        let records = match &self.root {
+            Some(root) => RecordStore::open(root).map_err(|e| {
+                Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
+            })?,
+            None => RecordStore::default(),
         };
         let port = match &self.server {
             Some(server) => {
@@ -131,6 +137,7 @@ impl Builder {
             machine,
             options: self.options,
             credentials: Arc::new(credentials),
+            records: Arc::new(records),
             node_state: Arc::default(),
             stats: Arc::default(),
             policy,

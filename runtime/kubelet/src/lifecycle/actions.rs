@@ -1,12 +1,16 @@
 //! Computes the actions for a pod as a pure function of its spec and its runtime status
 //! (Kubernetes: `computePodActions` in pkg/kubelet/kuberuntime).
 
-use crate::pod_containers::{ContainerRole, PodContainer, back_off, pod_containers};
+use super::{
+    Input,
+    history::History,
+    planner::plan,
+    record::{PodRecord, Timer},
+};
+use crate::pod_containers::back_off;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use luthier_env::WallTime;
-use luthier_runtime::{
-    ContainerId, ContainerStatus as RuntimeContainerStatus, PodStatus, SandboxId, State,
-};
+use luthier_runtime::{ContainerId, ContainerStatus as RuntimeContainerStatus, PodStatus};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -54,7 +58,7 @@ pub struct StartFailure {
 
 impl StartFailure {
     /// Returns the waiting reason to report at `now`.
-    fn current_reason(&self, now: WallTime) -> &StatusReason {
+    pub(super) fn current_reason(&self, now: WallTime) -> &StatusReason {
         if remaining(self.at, self.wait / 2, now).is_some() {
             &self.first
         } else {
@@ -146,7 +150,7 @@ impl PodActions {
         self.waiting.contains_key(name) || self.start.iter().any(|s| s.name == name)
     }
 
-    fn requeue_after(&mut self, duration: Duration) {
+    pub(super) fn requeue_after(&mut self, duration: Duration) {
         self.again = Some(self.again.map_or(duration, |a| a.min(duration)));
     }
 }
@@ -157,6 +161,10 @@ impl PodActions {
 /// containers start together. An exited container is restarted after its back-off if its restart
 /// policy requires it. A missing or dead sandbox is recreated if a container still has to run, and
 /// the init containers then run again.
+///
+/// A container that the pod's status shows and the runtime has lost counts as exited. A
+/// `RestartAllContainers` rule counts as `Restart`: restarting the others needs the state that a
+/// [`Kubelet`](crate::Kubelet) keeps.
 ///
 /// # Examples
 /// ```
@@ -183,325 +191,11 @@ pub fn compute_pod_actions(
     sync_state: &PodSyncState,
     now: WallTime,
 ) -> PodActions {
-    let pod_containers = pod_containers(pod);
-    let mut planner = Planner {
-        pod,
-        view,
-        sync_state,
-        now,
-        sandbox: view.sandbox().filter(|s| s.ready).map(|s| &s.id),
-        actions: PodActions::default(),
-    };
-    planner.remove_old(&pod_containers);
-    if planner.sandbox.is_none() {
-        planner.plan_sandbox(&pod_containers);
-        return planner.actions;
-    }
-    for pod_container in pod_containers
-        .iter()
-        .filter(|m| m.role == ContainerRole::Ephemeral)
-    {
-        // One that the runtime has lost, as in a reboot, does not run again.
-        let is_new = api_status(pod, pod_container.name()).is_none_or(|s| s.container_id.is_none());
-        if view
-            .container(pod_container.name())
-            .map_or(is_new, |c| c.state == State::Created)
-        {
-            planner.start(pod_container, None);
-        }
-    }
-    if planner.plan_init_containers(&pod_containers) {
-        planner.plan_main_containers(&pod_containers);
-    }
-    if planner.actions.finished {
-        planner.actions.start.clear();
-    }
-    planner.actions
-}
-
-/// The inputs and the accumulated result of [`compute_pod_actions`].
-struct Planner<'a> {
-    pod: &'a Pod,
-    view: &'a PodStatus,
-    sync_state: &'a PodSyncState,
-    now: WallTime,
-    sandbox: Option<&'a SandboxId>,
-    actions: PodActions,
-}
-
-/// The progress of an init container or sidecar.
-enum Progress {
-    Done,
-    Pending,
-    Failed,
-}
-
-impl Planner<'_> {
-    /// Requests a new sandbox if a container still has to run, or else marks the pod as finished.
-    fn plan_sandbox(&mut self, pod_containers: &[PodContainer<'_>]) {
-        let attempt = self.view.sandbox().map_or(0, |s| s.attempt + 1);
-        let ran = pod_containers
-            .iter()
-            .any(|m| m.role != ContainerRole::Ephemeral && self.view.container(m.name()).is_some());
-        let has_pending_main = || {
-            pod_containers.iter().any(|m| match self.exit(m) {
-                _ if m.role != ContainerRole::Main => false,
-                Some((last, code)) => self.will_restart(m, last, code),
-                None => !terminated_in_api(self.pod, m),
-            })
-        };
-        let init_failed = || {
-            pod_containers.iter().any(|m| {
-                m.role == ContainerRole::Init
-                    && self
-                        .exit(m)
-                        .is_some_and(|(last, code)| code != 0 && !self.will_restart(m, last, code))
-            })
-        };
-        let again = self
-            .pod
-            .spec
-            .as_ref()
-            .and_then(|s| s.restart_policy.as_deref())
-            != Some("Never");
-        if has_pending_main() && (!ran || (again && !init_failed())) {
-            self.actions.sandbox = Some(attempt);
-        } else {
-            self.actions.finished = true;
-        }
-    }
-
-    /// Adds the actions for init containers and sidecars. Returns whether main containers may run.
-    fn plan_init_containers(&mut self, pod_containers: &[PodContainer<'_>]) -> bool {
-        let in_sandbox = |m: &PodContainer<'_>| {
-            self.view
-                .container(m.name())
-                .filter(|c| Some(&c.sandbox) == self.sandbox)
-        };
-        // A main container in the current sandbox proves that initialization finished, even if the
-        // init containers were removed since. One in an earlier sandbox does not: the node may have
-        // rebooted.
-        let initialized = pod_containers
-            .iter()
-            .any(|m| m.role == ContainerRole::Main && in_sandbox(m).is_some());
-        let inits: Vec<_> = pod_containers
-            .iter()
-            .filter(|m| matches!(m.role, ContainerRole::Init | ContainerRole::Sidecar))
-            .collect();
-        let reached = inits
-            .iter()
-            .rposition(|m| in_sandbox(m).is_some())
-            .unwrap_or(0);
-        let mut all = true;
-        for (i, pod_container) in inits.into_iter().enumerate() {
-            let passed = initialized || i < reached;
-            let progress = match pod_container.role {
-                ContainerRole::Sidecar => self.plan_sidecar(pod_container),
-                _ if passed => Progress::Done,
-                _ => self.plan_init(pod_container),
-            };
-            match progress {
-                Progress::Failed => {
-                    self.actions.finished = true;
-                    return false;
-                }
-                Progress::Pending if !passed => {
-                    all = false;
-                    break;
-                }
-                _ => {}
-            }
-        }
-        all
-    }
-
-    fn plan_init(&mut self, pod_container: &PodContainer<'_>) -> Progress {
-        let last = self.view.container(pod_container.name());
-        let Some(last) = last.filter(|c| Some(&c.sandbox) == self.sandbox) else {
-            self.start(pod_container, last);
-            return Progress::Pending;
-        };
-        match &last.state {
-            State::Running { .. } => Progress::Pending,
-            State::Exited(exit) if exit.code == 0 => Progress::Done,
-            State::Exited(exit) if !self.will_restart(pod_container, last, exit.code) => {
-                Progress::Failed
-            }
-            _ => {
-                self.start(pod_container, Some(last));
-                Progress::Pending
-            }
-        }
-    }
-
-    fn plan_sidecar(&mut self, pod_container: &PodContainer<'_>) -> Progress {
-        let last = self.view.container(pod_container.name());
-        match last.filter(|c| c.state.is_running()) {
-            Some(running) if !self.stop_if_needed(pod_container, running) => {
-                if self.has_started(pod_container, running) {
-                    Progress::Done
-                } else {
-                    Progress::Pending
-                }
-            }
-            Some(_) => Progress::Pending,
-            None => {
-                self.start(pod_container, last);
-                Progress::Pending
-            }
-        }
-    }
-
-    fn plan_main_containers(&mut self, pod_containers: &[PodContainer<'_>]) {
-        let mut alive = 0;
-        for pod_container in pod_containers
-            .iter()
-            .filter(|m| m.role == ContainerRole::Main)
-        {
-            let last = self.view.container(pod_container.name());
-            match last.map(|c| (c, &c.state)) {
-                Some((running, State::Running { .. })) => {
-                    if !self.stop_if_needed(pod_container, running)
-                        || pod_container.restarts_after_kill(self.pod)
-                    {
-                        alive += 1;
-                    }
-                }
-                Some((last, State::Exited(exit)))
-                    if !self.will_restart(pod_container, last, exit.code) => {}
-                None if terminated_in_api(self.pod, pod_container) => {}
-                _ => {
-                    self.start(pod_container, last);
-                    alive += 1;
-                }
-            }
-        }
-        self.actions.finished = alive == 0 && self.actions.stop.is_empty();
-    }
-
-    /// Stops a running container whose image changed or whose startup or liveness probe failed.
-    /// Returns whether it is stopped.
-    fn stop_if_needed(
-        &mut self,
-        pod_container: &PodContainer<'_>,
-        running: &RuntimeContainerStatus,
-    ) -> bool {
-        let results = self.sync_state.probes.get(&running.id).copied();
-        let results = results.unwrap_or_default();
-        let image = pod_container.container.image.as_deref().unwrap_or_default();
-        let why = if !running.image.is_empty() && running.image != image {
-            StopReason::Changed
-        } else if results.startup == Some(false) {
-            StopReason::Startup
-        } else if results.liveness == Some(false) {
-            StopReason::Liveness
-        } else {
-            return false;
-        };
-        self.actions.stop.push(ContainerToStop {
-            id: running.id.clone(),
-            name: pod_container.name().to_owned(),
-            why,
-            replace: why == StopReason::Changed || pod_container.restarts_after_kill(self.pod),
-        });
-        true
-    }
-
-    fn has_started(
-        &self,
-        pod_container: &PodContainer<'_>,
-        running: &RuntimeContainerStatus,
-    ) -> bool {
-        let results = self.sync_state.probes.get(&running.id);
-        pod_container.container.startup_probe.is_none()
-            || results.is_some_and(|p| p.startup == Some(true))
-    }
-
-    fn exit(&self, pod_container: &PodContainer<'_>) -> Option<(&RuntimeContainerStatus, i32)> {
-        let last = self.view.container(pod_container.name())?;
-        Some((last, last.state.exit()?.code))
-    }
-
-    fn will_restart(
-        &self,
-        pod_container: &PodContainer<'_>,
-        last: &RuntimeContainerStatus,
-        code: i32,
-    ) -> bool {
-        self.sync_state.replaced.contains(&last.id) || pod_container.should_restart(self.pod, code)
-    }
-
-    /// Starts a container, or records its waiting reason if it is in back-off.
-    fn start(&mut self, pod_container: &PodContainer<'_>, last: Option<&RuntimeContainerStatus>) {
-        let name = pod_container.name().to_owned();
-        if let Some(failure) = self.sync_state.failures.get(&name)
-            && let Some(wait) = remaining(failure.at, failure.wait, self.now)
-        {
-            let half = remaining(failure.at, failure.wait / 2, self.now);
-            self.actions.requeue_after(half.unwrap_or(wait));
-            self.actions
-                .waiting
-                .insert(name, failure.current_reason(self.now).clone());
-            return;
-        }
-        let (attempt, next) = match last.map(|c| (c, &c.state)) {
-            None => (self.attempt_from_api(&name), Duration::ZERO),
-            Some((last, State::Exited(exit))) => {
-                let (wait, next) = back_off(last, exit);
-                if let Some(remaining) = remaining(exit.finished, wait, self.now) {
-                    self.actions.requeue_after(remaining);
-                    let message = format!(
-                        "back-off {} restarting failed container={name} pod={}",
-                        format_duration(wait),
-                        format_pod(self.pod)
-                    );
-                    self.actions
-                        .waiting
-                        .insert(name, StatusReason::new("CrashLoopBackOff", message));
-                    return;
-                }
-                (last.attempt + 1, next)
-            }
-            Some((last, _)) => {
-                let annotated = last
-                    .annotations
-                    .get(crate::pod_containers::BACK_OFF_ANNOTATION);
-                let annotated = annotated.and_then(|s| s.parse().ok()).unwrap_or(0);
-                // Created but never started: the attempt is reused, unless its sandbox is gone.
-                let same = Some(&last.sandbox) == self.sandbox;
-                let attempt = last.attempt + u32::from(!same);
-                (attempt, Duration::from_secs(annotated))
-            }
-        };
-        self.actions.start.push(ContainerToStart {
-            name,
-            attempt,
-            back_off: next,
-        });
-    }
-
-    /// Returns the next attempt number of a container that is missing from the runtime, based on
-    /// its API status. A status without a container ID already counts the next attempt.
-    fn attempt_from_api(&self, name: &str) -> u32 {
-        api_status(self.pod, name).map_or(0, |s| {
-            s.restart_count.max(0) as u32 + u32::from(s.container_id.is_some())
-        })
-    }
-
-    /// Removes all but the last two attempts of each container. `kubectl logs --previous` needs the
-    /// second.
-    fn remove_old(&mut self, pod_containers: &[PodContainer<'_>]) {
-        for pod_container in pod_containers {
-            if let Some(newest) = self.view.container(pod_container.name()) {
-                let old = self.view.containers.iter().filter(|c| {
-                    c.name == pod_container.name()
-                        && c.attempt + 1 < newest.attempt
-                        && c.state.exit().is_some()
-                });
-                self.actions.remove.extend(old.cloned());
-            }
-        }
-    }
+    let history = History::new(
+        PodRecord::default(),
+        &Input::new(pod, view, sync_state, now),
+    );
+    plan(pod, &history, now)
 }
 
 /// Returns the container's status as stored in the API.
@@ -518,27 +212,10 @@ pub(crate) fn api_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerSt
     .find(|s| s.name == name)
 }
 
-/// Returns whether the API status shows that the container terminated and must not restart. Used
-/// for containers that are missing from the runtime.
-pub(crate) fn terminated_in_api(pod: &Pod, pod_container: &PodContainer<'_>) -> bool {
-    let ended =
-        api_status(pod, pod_container.name()).and_then(|s| s.state.as_ref()?.terminated.as_ref());
-    ended.is_some_and(|t| !pod_container.should_restart(pod, t.exit_code))
-}
-
 /// Returns the remainder of `wait` since `from`. It never exceeds `wait`, even if the clock went
 /// back.
-fn remaining(from: WallTime, wait: Duration, now: WallTime) -> Option<Duration> {
-    let passed = Duration::from_nanos(now.0.saturating_sub(from.0));
-    wait.checked_sub(passed).filter(|rest| !rest.is_zero())
-}
-
-/// Formats a duration as `1m20s`.
-fn format_duration(duration: Duration) -> String {
-    match (duration.as_secs() / 60, duration.as_secs() % 60) {
-        (0, s) => format!("{s}s"),
-        (m, s) => format!("{m}m{s}s"),
-    }
+pub(super) fn remaining(from: WallTime, wait: Duration, now: WallTime) -> Option<Duration> {
+    Some(Timer::new(from, wait).left(now)).filter(|rest| !rest.is_zero())
 }
 
 /// Formats a pod as events do: `name_namespace(uid)`.

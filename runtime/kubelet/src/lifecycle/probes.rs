@@ -1,9 +1,36 @@
 //! The types of probes, and the schedule and result of each.
 
-use crate::lifecycle::actions::ProbeResults;
-use k8s_openapi::api::core::v1::{Container, Probe};
+use crate::{
+    lifecycle::{actions::ProbeResults, history::History},
+    pod_containers::pod_containers,
+};
+use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use luthier_env::MonotonicTime;
+use luthier_runtime::ContainerId;
 use std::{fmt, time::Duration};
+
+/// Returns the probes that should be running (`doProbe` in pkg/kubelet/prober/worker.go).
+pub(super) fn due(pod: &Pod, history: &History) -> Vec<(ContainerId, ProbeType)> {
+    let mut due = Vec::new();
+    for spec in pod_containers(pod) {
+        let newest = history.view.container(spec.name());
+        let Some(running) = newest.filter(|c| c.state.is_running()) else {
+            continue;
+        };
+
+        let results = history.results.probes.get(&running.id).copied();
+        let is_stopping = history
+            .record
+            .run(running)
+            .is_some_and(|run| run.stop.is_some());
+        for probe_type in ProbeType::ALL {
+            if probe_type.should_run(&spec.container, results.unwrap_or_default(), is_stopping) {
+                due.push((running.id.clone(), probe_type));
+            }
+        }
+    }
+    due
+}
 
 /// The type of a probe.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,10 +97,10 @@ pub(crate) struct ProbeWorker {
 }
 
 impl ProbeWorker {
-    /// Schedules the first run after the initial delay, counted from the container's start.
-    pub(crate) fn new(probe: &Probe, started: MonotonicTime) -> Self {
+    /// Schedules the first run for when the container's `age` reaches the initial delay.
+    pub(crate) fn new(probe: &Probe, now: MonotonicTime, age: Duration) -> Self {
         Self {
-            next: started + seconds(probe.initial_delay_seconds, 0),
+            next: now + seconds(probe.initial_delay_seconds, 0).saturating_sub(age),
             streak: (false, 0),
         }
     }

@@ -10,7 +10,12 @@ pub use conditions::set_transition_times;
 pub(crate) use patch::{has_status, status_patch};
 
 use crate::{
-    lifecycle::actions::{PodActions, PodSyncState, StatusReason},
+    lifecycle::{
+        Input,
+        actions::{PodActions, PodSyncState, StatusReason},
+        history::History,
+        record::PodRecord,
+    },
     pod_containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::{
@@ -27,6 +32,9 @@ use std::net::IpAddr;
 pub(crate) const RESIZE_PENDING: &str = "PodResizePending";
 pub(crate) const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 
+/// The condition of a pod with a `RestartAllContainers` rule.
+pub(crate) const RESTARTING_ALL: &str = "AllContainersRestarting";
+
 /// The inputs to [`pod_status`] besides the pod and its containers.
 #[derive(Clone, Debug, Default)]
 pub struct StatusContext {
@@ -36,7 +44,8 @@ pub struct StatusContext {
     pub host_ips: Vec<IpAddr>,
     /// The pod's addresses. A pod on the host network has the node's.
     pub pod_ips: Vec<IpAddr>,
-    /// The reason for which the kubelet failed the pod, if it did. The phase is then `Failed`.
+    /// The reason for which the kubelet failed the pod, if it did. The phase is then `Failed`,
+    /// once no container runs.
     #[doc(alias = "failure_reason")]
     pub verdict: Option<StatusReason>,
     /// Whether the pod has terminated: no container will start, and the phase is terminal.
@@ -70,11 +79,27 @@ pub fn pod_status(
     context: &StatusContext,
     now: WallTime,
 ) -> PodStatus {
+    let history = History::new(
+        PodRecord::default(),
+        &Input::new(pod, view, sync_state, now),
+    );
+    from_history(pod, &history, actions, context, now)
+}
+
+/// Computes a pod's API status (`generateAPIPodStatus` in pkg/kubelet/kubelet_pods.go).
+pub(super) fn from_history(
+    pod: &Pod,
+    history: &History,
+    actions: &PodActions,
+    context: &StatusContext,
+    now: WallTime,
+) -> PodStatus {
+    let view = &history.view;
+    let start_time = history.record.start_time.map_or(now, WallTime);
     let old = pod.status.clone().unwrap_or_default();
     let builder = containers::StatusBuilder {
         pod,
-        view,
-        sync_state,
+        history,
         actions,
         context,
     };
@@ -95,7 +120,7 @@ pub fn pod_status(
                 .clone()
                 .unwrap_or_else(|| qos_class(pod).name().into()),
         ),
-        start_time: old.start_time.clone().or_else(|| Some(time(now))),
+        start_time: old.start_time.clone().or_else(|| Some(time(start_time))),
         host_ip: context.host_ips.first().map(ToString::to_string),
         host_ips: some(one_per_family(&context.host_ips).map(|ip| HostIP { ip })),
         pod_ip: context.pod_ips.first().map(ToString::to_string),
@@ -106,18 +131,25 @@ pub fn pod_status(
     if context.ended {
         unstarted::fail_due_containers(pod, actions, &mut status);
     }
+
     let phase = phase::phase(pod, &status, actions, context);
     let keeps = old.phase.as_deref() == Some(phase);
     status.phase = Some(phase.into());
     (status.reason, status.message) = match &context.verdict {
-        Some(v) => (Some(v.reason.clone()), Some(v.message.clone())),
-        None if keeps => (old.reason, old.message),
-        None => (None, None),
+        Some(v) if phase == "Failed" => (Some(v.reason.clone()), Some(v.message.clone())),
+        _ if keeps => (old.reason, old.message),
+        _ => (None, None),
     };
+
     let sandbox = view.sandbox().is_some_and(|s| {
         s.ready && (s.network == SandboxNetwork::Host || !context.pod_ips.is_empty())
     });
-    status.conditions = Some(conditions::conditions(pod, &status, sandbox));
+    status.conditions = Some(conditions::conditions(
+        pod,
+        &status,
+        sandbox,
+        &history.record.life,
+    ));
     status
 }
 

@@ -21,10 +21,11 @@ pub(super) const RUNTIME_LIMITED: &str = "RuntimeLimited";
 pub(super) const ADDRESS_UNAVAILABLE: &str = "AddressUnavailable";
 
 /// The features that the control plane uses only on a node that declares them. Must be sorted.
-const DECLARED_FEATURES: [&str; 3] = [
+const DECLARED_FEATURES: [&str; 4] = [
     "ExtendWebSocketsToKubelet",
     "InPlacePodLevelResourcesVerticalScaling",
     "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
 ];
 
 /// Returns the status without condition timestamps, so that two statuses can be compared.

@@ -5,7 +5,7 @@ use crate::{
     admission,
     agent::{Agent, worker_state::Admission},
     capacity::{self, Fit},
-    lifecycle::actions::{PodActions, StatusReason},
+    lifecycle::{actions::PodActions, record::Termination},
     locks::lock,
     placement,
     pod_spec::is_critical,
@@ -41,11 +41,13 @@ pub(super) fn decide(
                 if now < at {
                     return Err(at - now);
                 }
-                lock(&pod_sync.state).verdict = Some(verdict);
+                lock(&pod_sync.state).termination.get_or_insert(verdict);
                 return Ok(());
             }
             Admission::New
-                if capacity::was_admitted(pod) || !pod_sync.view.sandboxes.is_empty() =>
+                if capacity::was_admitted(pod)
+                    || !pod_sync.view.sandboxes.is_empty()
+                    || !agent.records.get(uid).runs.is_empty() =>
             {
                 Admission::Admitted
             }
@@ -77,10 +79,11 @@ pub(super) fn decide(
 /// Records the event of a rejection and returns the pod's next state.
 fn reject(agent: &Agent, pod: &Pod, rejection: Rejection) -> Admission {
     let Rejection { reason, message } = rejection;
+    tracing::debug!(reason, "rejecting the pod: {message}");
     agent.record_event(pod, true, &reason, &message);
     let now = agent.env.now();
     let delay = lock(&agent.tracker).rejection_delay(pod, now);
-    let verdict = StatusReason::new(reason, format!("Pod was rejected: {message}"));
+    let verdict = Termination::new(reason, format!("Pod was rejected: {message}"));
     Admission::Rejected(verdict, now + delay)
 }
 
@@ -101,7 +104,10 @@ fn check_placement(
             let fit = lock(&agent.tracker)
                 .admit(pod, &allocatable, |key, uid| agent.pods.current(key, uid));
             match fit {
-                Fit::Yes => return Ok(Admission::Admitted),
+                Fit::Yes => {
+                    tracing::debug!("admitting the pod, which fits the node");
+                    return Ok(Admission::Admitted);
+                }
                 Fit::Later => return Err(FIT_RETRY_PERIOD),
                 Fit::No(rejection) => (rejection, false),
                 Fit::Short(shortfall) => {
@@ -121,8 +127,7 @@ fn check_placement(
         return Ok(reject(agent, pod, rejection));
     }
     // The scheduler may have seen a newer Node than this agent's watch has.
-    let (agent, state) = (agent.clone(), pod_sync.state.clone());
-    pod_sync.cx.child("node", async move {
+    pod_sync.spawn("node", &rejection.reason, |agent, state| async move {
         let nodes = Api::<Node>::all(agent.client.clone());
         match agent.call(nodes.get_opt(&agent.name)).await {
             Ok(found) => {

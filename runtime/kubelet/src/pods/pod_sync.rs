@@ -1,4 +1,5 @@
-//! One sync of one pod (Kubernetes: `SyncPod`).
+//! One sync of one pod: gathers the input of [`lifecycle::step`], and carries out its result
+//! (Kubernetes: `SyncPod`).
 
 use super::{
     admit, files, probing,
@@ -7,32 +8,35 @@ use super::{
 };
 use crate::{
     admission,
-    agent::{Agent, pod_manager::Termination, worker_state::PodWorkerState},
-    capacity::{AdmissionState, is_terminal},
+    agent::{Agent, worker_state::PodWorkerState},
+    capacity::AdmissionState,
+    hooks,
     lifecycle::{
-        actions::{PodActions, PodSyncState, StatusReason, compute_pod_actions, format_pod},
-        status::{
-            StatusContext, pod_status, unstarted_status, with_disruption, with_recursive_read_only,
-        },
+        self, Input, Request, Step,
+        actions::{PodActions, PodSyncState, format_pod},
+        record::Life,
+        status::{StatusContext, with_recursive_read_only},
     },
     locks::lock,
     network,
-    pod_containers::{BACK_OFF_ANNOTATION, pod_container, pod_containers},
-    pod_spec::{self, is_projected, volumes},
-    rejection::Rejection,
+    pod_containers::pod_container,
+    pod_spec::{self, is_projected, is_terminal, volumes},
     runtime_class,
-    termination::grace,
     termination_message::add_termination_messages,
 };
-use k8s_openapi::api::core::v1::{self as api, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Ctx, Next};
-use luthier_env::{MonotonicTime, WallTime};
-use luthier_runtime::{ContainerId, Feature, PodStatus, State};
+use luthier_env::MonotonicTime;
+use luthier_runtime::{ContainerId, Feature, PodStatus};
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
+use tracing::Instrument;
+
+/// The delay before a record that could not be saved is written again.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The context of one sync of one pod.
 pub(super) struct PodSync<'a> {
@@ -51,176 +55,206 @@ impl PodSync<'_> {
         runtime_class::adopt(self.agent, &pod, &self.view);
         let mut messages = std::mem::take(&mut lock(&self.state).messages);
         add_termination_messages(self.agent, &pod, &mut self.view, &mut messages).await;
-        let (now, wall) = (self.agent.env.now(), self.agent.env.wall());
-        let terminal = is_terminal(&pod);
-        let deleted = pod.metadata.deletion_timestamp.is_some();
-        let termination = lock(&self.state).termination.clone();
-        let is_stopped = terminal || deleted || termination.is_some();
-        if !is_stopped && let Err(wait) = admit::decide(&self, &pod, now) {
+        lock(&self.state).messages = messages;
+
+        let now = self.agent.env.now();
+        if !self.is_ending(&pod)
+            && let Err(wait) = admit::decide(&self, &pod, now)
+        {
             return Next::After(wait);
         }
-        let (expired, left) = deadline(&pod, wall);
-        let verdict = lock(&self.state)
-            .verdict
-            .clone()
-            .or(expired)
-            .filter(|_| !terminal);
-        let must_stop = is_stopped || verdict.is_some();
-        let (pod, deferred) = resize::allocate(&self, &pod, must_stop);
-        lock(&self.state).messages = messages;
-        let sync_state = self.observe(&pod);
+        let (pod, deferred) = resize::allocate(&self, &pod, self.is_ending(&pod));
+        let results = self.observe(&pod);
+        let changes = resize::changes(&self, &pod);
+        let termination = lock(&self.state).termination.clone();
+        let step = self.step(&Input {
+            request: termination.as_ref().map(Request::Fail),
+            resized: &changes.restarts,
+            refusal: self.refusal(&pod),
+            context: StatusContext {
+                runtime: runtime_class::capabilities(self.agent, &pod).name.clone(),
+                host_ips: self.agent.addresses.get(),
+                pod_ips: self.addresses(&pod),
+                ..StatusContext::default()
+            },
+            ..self.input(&pod, &results)
+        });
 
-        let mut actions = if must_stop {
-            PodActions::default()
-        } else {
-            compute_pod_actions(&pod, &self.view, &sync_state, wall)
-        };
-        let terminating = must_stop || actions.finished;
-        let (mut ended, mut retry) = (false, None);
-        if terminating {
-            let bound = termination.as_ref().and_then(|t| t.grace);
-            ended = self.terminate(
-                Some(&pod),
-                grace(&pod).min(bound.unwrap_or(Duration::MAX)),
-                now,
-            );
-        } else {
-            retry = resize::apply(&self, &pod, &mut actions);
-            storage::watch(&self, &pod);
-            for stop in &actions.stop {
-                self.kill_container(&pod, stop, now);
-            }
-            self.report_back_off(&pod, &actions);
-            self.vacate_dead_sandbox(&pod, &mut actions, now);
-            self.refuse_if_unsupported(&pod, &mut actions);
-            self.start_work(&pod, &actions, now);
-            self.follow_files(&pod);
-        }
-        {
-            let mut tracker = lock(&self.agent.tracker);
-            match (terminal || ended, terminating) {
-                (true, _) => tracker.release(&self.view.pod_uid),
-                (false, true) => tracker.set_state(&self.view.pod_uid, AdmissionState::Terminating),
-                (false, false) => tracker.set_state(&self.view.pod_uid, AdmissionState::Active),
-            }
-        }
-        self.report_notices(&pod);
-        self.hide_until_post_start();
-        probing::sync_probes(&self, &pod, &sync_state, terminating, wall);
+        // A failed write holds nothing up, because stopping pods is what frees a full disk.
+        let saved = self.agent.records.save(&self.agent.env, &pod).await;
+        let failure = saved.err().map(|e| e.to_string());
+        lock(&self.state).record(self.agent, "pod-record", failure.as_deref());
 
-        // The scheduler counts a terminal pod's resources as free, so the phase waits for the end.
-        let termination = termination.filter(|_| ended && !terminal);
-        let requested = termination
-            .as_ref()
-            .map(|t| StatusReason::new(&t.reason, &t.message));
-        let context = StatusContext {
-            runtime: runtime_class::capabilities(self.agent, &pod).name.clone(),
-            host_ips: self.agent.addresses.get(),
-            pod_ips: self.addresses(&pod),
-            verdict: requested.or(verdict),
-            ended,
-        };
-        let mut status = self.status(&pod, &sync_state, &actions, context, terminating, wall);
-        if let Some(Termination {
-            disruption: Some(message),
-            ..
-        }) = termination
-        {
-            with_disruption(&pod, &mut status, message);
-        }
-        let evicted = status.reason.as_deref() == Some(storage::EVICTED);
-        let is_replacing = !terminating && self.is_replacing(&actions);
-        let written = report::status(&self, &pod, status, is_replacing, wall);
-        if ended {
-            self.finish(&pod, evicted, matches!(written, StatusSync::Synced));
-        }
-        let delays = [actions.again, left, deferred, retry, written.delay()];
-        self.next(delays.into_iter().flatten().min(), terminating, now)
+        let delays = [
+            deferred,
+            failure.map(|_| SAVE_RETRY_DELAY),
+            step.actions.again,
+            self.act(&pod, &step, changes),
+            self.report(&pod, step),
+        ];
+        delays
+            .into_iter()
+            .flatten()
+            .min()
+            .map_or(Next::Done, Next::After)
     }
 
-    /// Brings the worker's state and the view in line with this version of the pod.
-    fn observe(&mut self, pod: &Arc<Pod>) -> PodSyncState {
-        let state = &mut *lock(&self.state);
-        if let Some(containers) = &state.final_containers {
-            self.view.containers.clone_from(containers);
+    pub(super) fn input<'a>(&'a self, pod: &'a Pod, results: &'a PodSyncState) -> Input<'a> {
+        let mut sandboxes = self.view.sandboxes.iter();
+        Input {
+            is_working: self.is_working,
+            is_attached: sandboxes.any(|s| self.agent.network.needs_detach(&s.id)),
+            ..Input::new(pod, &self.view, results, self.agent.env.wall())
         }
+    }
+
+    /// Advances the pod's record in memory.
+    pub(super) fn step(&self, input: &Input<'_>) -> Step {
+        self.agent.records.update(&self.view.pod_uid, |record| {
+let step = lifecycle::step(record.clone(), input);
+if step.record.life != record.life {
+tracing::debug!(from = ?record.life, to = ?step.record.life, "the pod's stage changes");
+}
+record.clone_from(&step.record);
+step
+})
+    }
+
+    /// Starts a child task in the span of this sync and logs its reason, unless it is running.
+    pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        task: &str,
+        reason: &str,
+        work: impl FnOnce(Arc<Agent>, Arc<Mutex<PodWorkerState>>) -> F,
+    ) {
+        if !self.cx.running(task) {
+            tracing::debug!(task, reason, "starting a task");
+            let work = work(self.agent.clone(), self.state.clone());
+            self.cx.child(task, work.in_current_span());
+        }
+    }
+
+    /// Returns whether the pod is known to end, and so needs no admission and no new resources.
+    fn is_ending(&self, pod: &Pod) -> bool {
+        let record = self.agent.records.get(&self.view.pod_uid);
+        record.life.end_cause().is_some()
+            || is_terminal(pod)
+            || pod.metadata.deletion_timestamp.is_some()
+            || lock(&self.state).termination.is_some()
+    }
+
+    /// Brings the worker's state in line with this version of the pod. Returns the results of its
+    /// probes and starts.
+    fn observe(&self, pod: &Arc<Pod>) -> PodSyncState {
+        let state = &mut *lock(&self.state);
         let before = state.pod.replace(pod.clone());
         if before.is_none_or(|before| !Arc::ptr_eq(&before, pod)) {
             state.files_changed.notify_one();
         }
-        // As in Kubernetes, a back-off belongs to one image and one set of resources.
-        let image = |name: &str| pod_container(pod, name)?.container.image.clone();
+
+        // As in Kubernetes, a back-off belongs to one image.
         let tried = &state.tried_images;
-        state
-            .sync_state
-            .failures
-            .retain(|name, _| tried.get(name) == image(name).as_ref());
-        for c in self
-            .view
-            .containers
-            .iter_mut()
-            .filter(|c| c.state.exit().is_some())
-        {
-            let has_old_image = !c.image.is_empty() && image(&c.name).as_ref() != Some(&c.image);
-            if has_old_image || state.changed.contains(&c.id) {
-                c.annotations.remove(BACK_OFF_ANNOTATION);
-            }
-        }
+        state.sync_state.failures.retain(|name, _| {
+            pod_container(pod, name).is_some_and(|c| c.container.image.as_ref() == tried.get(name))
+        });
         self.prune_state(state);
         state.sync_state.clone()
     }
 
-    fn status(
-        &self,
-        pod: &Pod,
-        sync_state: &PodSyncState,
-        actions: &PodActions,
-        context: StatusContext,
-        terminating: bool,
-        wall: WallTime,
-    ) -> api::PodStatus {
-        let unstarted = self.view.sandboxes.is_empty()
-            && pod
-                .status
-                .as_ref()
-                .is_none_or(|s| s.container_statuses.is_none());
-        if unstarted && (is_terminal(pod) || context.verdict.is_some()) {
-            return unstarted_status(pod, context.verdict, wall);
+    /// Starts and stops the child tasks for a step. Returns the time until a failed one is retried.
+    fn act(&self, pod: &Arc<Pod>, step: &Step, changes: resize::Changes) -> Option<Duration> {
+        let uid = &self.view.pod_uid;
+        let life = &step.record.life;
+        self.sync_stops(pod, &step.stops);
+        self.sync_post_start(pod, step.post_start.as_ref());
+        probing::sync_probes(self, pod, &step.probes);
+
+        match life {
+            Life::Active => {
+                lock(&self.agent.tracker).set_state(uid, AdmissionState::Active);
+                return self.keep_running(pod, step, changes);
+            }
+            Life::Restarting(_) => self.cx.stop_child("work"),
+            Life::Terminating(_) if !is_terminal(pod) => {
+                self.terminate(Some(pod), life);
+                lock(&self.agent.tracker).set_state(uid, AdmissionState::Terminating);
+            }
+            Life::Terminating(_) | Life::Terminated(_) => {
+                self.terminate(Some(pod), life);
+                lock(&self.agent.tracker).release(uid);
+            }
         }
-        let mut status = pod_status(pod, &self.view, sync_state, actions, &context, wall);
-        resize::report(self, pod, &mut status, terminating);
-        let runtime = runtime_class::capabilities(self.agent, pod);
-        let is_possible = |image: &str| runtime.supports(image, Feature::RecursiveReadOnly);
-        with_recursive_read_only(pod, &mut status, is_possible);
-        status
+        None
     }
 
-    /// Returns whether the successor of a container whose spec changed is about to run.
-    fn is_replacing(&self, actions: &PodActions) -> bool {
-        let changed = &lock(&self.state).changed;
-        changed
+    fn keep_running(
+        &self,
+        pod: &Arc<Pod>,
+        step: &Step,
+        changes: resize::Changes,
+    ) -> Option<Duration> {
+        let now = self.agent.env.now();
+        let resize_retry = resize::apply(self, pod, changes, &step.actions);
+        storage::watch(self, pod);
+        self.report_back_off(pod, &step.actions);
+        self.start_work(pod, &step.actions, now);
+        self.follow_files(pod);
+
+        let back_off = lock(&self.state).setup_back_off;
+        let setup_retry = back_off
+            .map(|(until, _)| until - now)
+            .filter(|left| !left.is_zero());
+        resize_retry.into_iter().chain(setup_retry).min()
+    }
+
+    /// Runs the postStart hook that is `due`, and cancels that of a container which stops.
+    fn sync_post_start(&self, pod: &Arc<Pod>, due: Option<&ContainerId>) {
+        let Some(container) = due.and_then(|id| self.view.by_id(id)).cloned() else {
+            return self.cx.stop_child("post-start");
+        };
+        let pod = pod.clone();
+        self.spawn(
+            "post-start",
+            "a container has started",
+            |agent, _| async move {
+                hooks::post_start(&agent, &pod, &container).await;
+            },
+        );
+    }
+
+    /// Writes the status of a step. Returns the time until a delayed write is due.
+    fn report(&self, pod: &Arc<Pod>, step: Step) -> Option<Duration> {
+        let Step {
+            record,
+            actions,
+            mut status,
+            ..
+        } = step;
+        self.report_notices(pod);
+        if status.container_statuses.is_some() {
+            resize::report(self, pod, &mut status, record.life.end_cause().is_some());
+            let runtime = runtime_class::capabilities(self.agent, pod);
+            with_recursive_read_only(pod, &mut status, |image| {
+                runtime.supports(image, Feature::RecursiveReadOnly)
+            });
+        }
+
+        let is_evicted = status.reason.as_deref() == Some(storage::EVICTED);
+        let is_replacing = record
+            .runs
             .iter()
-            .filter_map(|id| self.view.by_id(id))
+            .filter(|run| run.is_outdated())
             .any(|old| {
                 actions
                     .start
                     .iter()
                     .any(|new| new.name == old.name && new.attempt == old.attempt + 1)
-            })
-    }
-
-    /// Takes the last steps of a pod that has ended.
-    fn finish(&self, pod: &Arc<Pod>, evicted: bool, has_final_status: bool) {
-        let (torn_down, is_api_failing) = {
-            let state = lock(&self.state);
-            (state.torn_down, state.is_failing("pod-status"))
-        };
-        let is_freed = torn_down
-            && (!evicted || ((has_final_status || is_api_failing) && storage::reclaim(self)));
-        lock(&self.state).settled = has_final_status && is_freed;
-        if has_final_status && torn_down && pod.metadata.deletion_timestamp.is_some() {
-            report::delete(self, pod);
+            });
+        let written = report::status(self, pod, status, is_replacing, self.agent.env.wall());
+        if matches!(record.life, Life::Terminated(_)) {
+            self.finish(pod, is_evicted, matches!(written, StatusSync::Synced));
         }
+        written.delay()
     }
 
     /// Turns each of the runtime's notices into one event.
@@ -247,53 +281,37 @@ impl PodSync<'_> {
         }
     }
 
-    /// Keeps a container from being probed or reported as running until its postStart hook has
-    /// succeeded.
-    fn hide_until_post_start(&mut self) {
-        let pending = &lock(&self.state).post_start_pending;
-        for container in &mut self.view.containers {
-            if container.state.is_running()
-                && pending.get(&container.name) == Some(&container.attempt)
-            {
-                container.state = State::Created;
-            }
-        }
-    }
-
-    /// Leaves a pod Pending, with the reason in its status, if it needs a new sandbox and would no
-    /// longer be admitted. It starts again once the node's settings allow it.
-    fn refuse_if_unsupported(&self, pod: &Pod, actions: &mut PodActions) {
+    /// Returns the reason for which a pod without a sandbox would no longer be admitted.
+    fn refusal(&self, pod: &Pod) -> Option<String> {
         let admitted = lock(&self.state).admitted_generation;
-        if actions.sandbox.is_none()
+        if self.view.sandbox().is_some_and(|s| s.ready)
             || (admitted.is_some() && admitted == pod.metadata.generation)
             || runtime_class::handler_name(self.agent, pod).is_none()
+            || self.is_ending(pod)
         {
-            return;
+            return None;
         }
-        let Err(Rejection { message: why, .. }) = admission::check_spec(self.agent, pod) else {
-            return;
-        };
-        actions.sandbox = None;
-        let waiting = StatusReason::new("CreateContainerConfigError", &why);
-        for pod_container in pod_containers(pod) {
-            actions
-                .waiting
-                .insert(pod_container.name().to_owned(), waiting.clone());
-        }
+
+        let why = admission::check_spec(self.agent, pod).err()?.message;
         if !std::mem::replace(&mut lock(&self.state).refused, true) {
             self.agent
-                .record_event(pod, true, "FailedCreatePodSandBox", why);
+                .record_event(pod, true, "FailedCreatePodSandBox", &why);
         }
+        Some(why)
     }
 
     fn follow_files(&self, pod: &Arc<Pod>) {
         let started = !self.view.containers.is_empty() || lock(&self.state).refreshed.is_some();
         let has_files = self.agent.has_files() && volumes(pod).any(is_projected);
         if started && has_files && !self.cx.running("refresh") {
-            let (agent, state, pod) = (self.agent.clone(), self.state.clone(), pod.clone());
-            self.cx.child("refresh", async move {
-                files::follow(&agent, &state, &pod).await;
-            });
+            let pod = pod.clone();
+            self.spawn(
+                "refresh",
+                "volumes have files from the API",
+                |agent, state| async move {
+                    files::follow(&agent, &state, &pod).await;
+                },
+            );
         }
     }
 
@@ -308,11 +326,17 @@ impl PodSync<'_> {
         if waits || self.is_working || self.cx.running("resize") {
             return;
         }
-        let (agent, state, pod) = (self.agent.clone(), self.state.clone(), pod.clone());
-        let (view, actions) = (self.view.clone(), actions.clone());
-        self.cx.child("work", async move {
-            work::work(&agent, &state, &pod, &view, &actions).await;
-        });
+
+        let pod = pod.clone();
+        let view = self.view.clone();
+        let actions = actions.clone();
+        self.spawn(
+            "work",
+            "the runtime differs from the spec",
+            |agent, state| async move {
+                work::work(&agent, &state, &pod, &view, &actions).await;
+            },
+        );
     }
 
     fn report_back_off(&self, pod: &Pod, actions: &PodActions) {
@@ -338,8 +362,6 @@ impl PodSync<'_> {
     fn prune_state(&self, state: &mut PodWorkerState) {
         let exists = |id: &ContainerId| self.view.by_id(id).is_some();
         state.sync_state.probes.retain(|id, _| exists(id));
-        state.sync_state.replaced.retain(|id| exists(id));
-        state.changed.retain(|id| exists(id));
         state.back_off_reported.retain(|id| exists(id));
         state.notices.retain(|id, _| exists(id));
         let ready = self.view.sandbox().filter(|s| s.ready);
@@ -357,36 +379,5 @@ impl PodSync<'_> {
             }
             network::reported_addresses(pod)
         })
-    }
-
-    /// Returns the time of the next sync in the absence of events.
-    fn next(&self, mut after: Option<Duration>, terminating: bool, now: MonotonicTime) -> Next {
-        let mut sooner = |d: Duration| after = Some(after.map_or(d, |a| a.min(d)));
-        if terminating {
-            return after.map_or(Next::Done, Next::After);
-        }
-        let state = lock(&self.state);
-        if let Some((until, _)) = state.setup_back_off.filter(|(until, _)| *until > now) {
-            sooner(until - now);
-        }
-        after.map_or(Next::Done, Next::After)
-    }
-}
-
-/// Checks `activeDeadlineSeconds`. Returns the failure reason if the deadline has passed, or else
-/// the time that is left.
-pub(crate) fn deadline(pod: &Pod, now: WallTime) -> (Option<StatusReason>, Option<Duration>) {
-    let limit = pod.spec.as_ref().and_then(|s| s.active_deadline_seconds);
-    let started = pod.status.as_ref().and_then(|s| s.start_time.as_ref());
-    let (Some(limit), Some(started)) = (limit, started) else {
-        return (None, None);
-    };
-    let until = (i128::from(started.0.as_second()) + i128::from(limit)) * 1_000_000_000;
-    match u64::try_from((until - i128::from(now.0)).min(i64::MAX.into())) {
-        Ok(left) if left > 0 => (None, Some(Duration::from_nanos(left))),
-        _ => {
-            let why = "Pod was active on the node longer than the specified deadline";
-            (Some(StatusReason::new("DeadlineExceeded", why)), None)
-        }
     }
 }

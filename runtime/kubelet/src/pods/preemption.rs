@@ -1,8 +1,9 @@
 //! Stops running pods to make room for a critical one (Kubernetes: pkg/kubelet/preemption).
 
 use crate::{
-    agent::{Agent, pod_manager::Termination},
+    agent::Agent,
     capacity::{self, AdmissionState, Shortfall, Units},
+    lifecycle::record::Termination,
     locks::lock,
     pod_spec::{is_critical, uid_of},
     rejection::Rejection,

@@ -3,84 +3,60 @@
 use super::pod_sync::PodSync;
 use crate::{
     agent::{Agent, worker_state::PodWorkerState},
-    lifecycle::{
-        actions::PodSyncState,
-        probes::{ProbeType, ProbeWorker},
-    },
+    lifecycle::probes::{ProbeType, ProbeWorker},
     locks::lock,
-    pod_containers::{pod_container, pod_containers},
+    pod_containers::pod_container,
     probe::run_once,
     runtime_calls,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{MonotonicTime, WallTime};
 use luthier_runtime::{ContainerId, State};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-/// Starts the probe workers that should run, and stops the others.
+/// Starts the probe workers that are `due`, and stops the others.
 pub(super) fn sync_probes(
     pod_sync: &PodSync<'_>,
     pod: &Arc<Pod>,
-    sync_state: &PodSyncState,
-    terminating: bool,
-    wall: WallTime,
+    due: &[(ContainerId, ProbeType)],
 ) {
-    let child = |probe_type: ProbeType, id: &ContainerId| format!("probe {probe_type} {id}");
-    for pod_container in pod_containers(pod) {
-        let c = &pod_container.container;
-        if !ProbeType::ALL
-            .iter()
-            .any(|probe_type| probe_type.of(c).is_some())
+    let mut workers = Vec::from_iter(lock(&pod_sync.state).probe_workers.keys().cloned());
+    workers.retain(|key| !due.contains(key));
+    for key in workers {
+        pod_sync.cx.stop_child(&child_name(&key));
+        lock(&pod_sync.state).probe_workers.remove(&key);
+    }
+
+    for key in due {
+        let child = child_name(key);
+        let (id, probe_type) = key.clone();
+        if !pod_sync.cx.running(&child)
+            && let Some(container) = pod_sync.view.by_id(&id)
+            && let State::Running { started } = container.state
+            && let Some(spec) = pod_container(pod, &container.name)
+            && let Some(probe) = probe_type.of(&spec.container)
         {
-            continue;
-        }
-        let Some(newest) = pod_sync.view.container(pod_container.name()) else {
-            continue;
-        };
-        let State::Running { started } = newest.state else {
-            continue;
-        };
-        let results = sync_state
-            .probes
-            .get(&newest.id)
-            .copied()
-            .unwrap_or_default();
-        for probe_type in ProbeType::ALL {
-            let name = child(probe_type, &newest.id);
-            if !probe_type.should_run(c, results, terminating) {
-                pod_sync.cx.stop_child(&name);
-            } else if !pod_sync.cx.running(&name) {
-                let (agent, state) = (pod_sync.agent.clone(), pod_sync.state.clone());
-                let (pod, id, of) = (pod.clone(), newest.id.clone(), newest.name.clone());
-                let ago = Duration::from_nanos(wall.0.saturating_sub(started.0));
-                let started = MonotonicTime(agent.env.now() - MonotonicTime(ago));
-                pod_sync.cx.child(name, async move {
-                    run(&agent, &state, &pod, &of, &id, probe_type, started).await;
-                });
-            }
+            let env = &pod_sync.agent.env;
+            let age = Duration::from_nanos(env.wall().0.saturating_sub(started.0));
+            let worker = ProbeWorker::new(probe, env.now(), age);
+            lock(&pod_sync.state)
+                .probe_workers
+                .entry(key.clone())
+                .or_insert(worker);
+
+            let pod = pod.clone();
+            let name = container.name.clone();
+            pod_sync.spawn(&child, "the probe is due", |agent, state| async move {
+                run(&agent, &state, &pod, &name, &id, probe_type).await;
+            });
         }
     }
-    let gone: Vec<_> = {
-        let mut state = lock(&pod_sync.state);
-        let runs = |id| {
-            pod_sync
-                .view
-                .by_id(id)
-                .is_some_and(|c| c.state.is_running())
-        };
-        let keys = state.probe_workers.keys().filter(|(id, _)| !runs(id));
-        let gone: Vec<_> = keys.cloned().collect();
-        for key in &gone {
-            state.probe_workers.remove(key);
-        }
-        gone
-    };
-    for (id, probe_type) in gone {
-        pod_sync.cx.stop_child(&child(probe_type, &id));
-    }
+}
+
+fn child_name((id, probe_type): &(ContainerId, ProbeType)) -> String {
+    format!("probe {probe_type} {id}")
 }
 
 /// Runs a probe periodically until its result changes. Returning triggers a sync of the pod.
@@ -91,7 +67,6 @@ async fn run(
     name: &str,
     id: &ContainerId,
     probe_type: ProbeType,
-    started: MonotonicTime,
 ) {
     let Some(pod_container) = pod_container(pod, name) else {
         return;
@@ -101,12 +76,12 @@ async fn run(
     };
     let key = (id.clone(), probe_type);
     loop {
-        let next = {
-            let mut state = lock(state);
-            let entry = state.probe_workers.entry(key.clone());
-            entry
-                .or_insert_with(|| ProbeWorker::new(probe, started))
-                .next
+        let Some(next) = lock(state)
+            .probe_workers
+            .get(&key)
+            .map(|worker| worker.next)
+        else {
+            return;
         };
         agent.env.sleep_until(next).await;
         let mut outcome = run_once(agent, pod, &pod_container, id, probe).await;
@@ -131,6 +106,7 @@ async fn run(
         let results = state.sync_state.probes.entry(id.clone()).or_default();
         let before = probe_type.result_mut(results);
         if result.is_some() && *before != result {
+            tracing::debug!(container = name, %probe_type, ?result, "a probe has a new result");
             *before = result;
             return;
         }

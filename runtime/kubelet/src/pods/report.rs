@@ -2,10 +2,10 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::Agent,
+    agent::{Agent, worker_state::Progress},
     environment::namespace,
     error::describe,
-    lifecycle::status::{has_status, set_transition_times, status_patch},
+    lifecycle::status::{RESTARTING_ALL, has_status, set_transition_times, status_patch},
     locks::lock,
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -94,31 +94,35 @@ pub(super) fn status(
         let until = *state.stale.get_or_insert(now) + period.min(MAX_BATCH_PERIOD);
         // The final status follows as soon as the sandbox has stopped.
         let is_ending = pod.metadata.deletion_timestamp.is_some() && pod_sync.cx.running("sandbox");
-        let is_urgent = state.ended
+        let is_urgent = state.progress >= Progress::Ended
             || (!is_replacing && !is_ending && changes_phase_or_readiness(pod, &status));
         if now < until && !is_urgent {
             return StatusSync::Delayed(until - now);
         }
         state.stale = None;
     }
-    let (agent, state, pod) = (pod_sync.agent.clone(), pod_sync.state.clone(), pod.clone());
-    pod_sync.cx.child("status", async move {
-        match write_status(&agent, &pod, &status).await {
-            Ok(version) => {
-                lock(&state).sent = Some((status, version));
-                lock(&state).record(&agent, "pod-status", None);
-                until_cached(&agent, version).await;
+    let pod = pod.clone();
+    pod_sync.spawn(
+        "status",
+        "the status has changed",
+        |agent, state| async move {
+            match write_status(&agent, &pod, &status).await {
+                Ok(version) => {
+                    lock(&state).sent = Some((status, version));
+                    lock(&state).record(&agent, "pod-status", None);
+                    until_cached(&agent, version).await;
+                }
+                Err(e) if e.is_not_found() || e.is_conflict() => {
+                    // The pod was deleted or replaced. The cache will reflect that shortly.
+                    agent.env.sleep(Duration::from_millis(100)).await;
+                }
+                Err(e) => {
+                    lock(&state).record(&agent, "pod-status", Some(&describe(&e)));
+                    agent.env.sleep(RETRY_DELAY).await;
+                }
             }
-            Err(e) if e.is_not_found() || e.is_conflict() => {
-                // The pod was deleted or replaced. The cache will reflect that shortly.
-                agent.env.sleep(Duration::from_millis(100)).await;
-            }
-            Err(e) => {
-                lock(&state).record(&agent, "pod-status", Some(&describe(&e)));
-                agent.env.sleep(RETRY_DELAY).await;
-            }
-        }
-    });
+        },
+    );
     StatusSync::InFlight
 }
 
@@ -160,13 +164,17 @@ pub(super) async fn delete_now(agent: &Agent, pod: &Pod) -> kube::Result<()> {
 }
 
 fn changes_phase_or_readiness(pod: &Pod, new: &PodStatus) -> bool {
-    let ready = |s: &PodStatus| {
-        let mut all = s.conditions.iter().flatten();
-        all.any(|c| c.type_ == "Ready" && c.status == "True")
-    };
     let old = pod.status.as_ref();
     let phase = old.and_then(|s| s.phase.as_deref()).unwrap_or("Pending");
-    new.phase.as_deref() != Some(phase) || old.is_some_and(ready) != ready(new)
+    new.phase.as_deref() != Some(phase)
+        || ["Ready", RESTARTING_ALL]
+            .into_iter()
+            .any(|type_| old.is_some_and(|old| is_true(old, type_)) != is_true(new, type_))
+}
+
+fn is_true(status: &PodStatus, type_: &str) -> bool {
+    let mut conditions = status.conditions.iter().flatten();
+    conditions.any(|c| c.type_ == type_ && c.status == "True")
 }
 
 /// Removes a terminating pod from the API, once its containers have stopped.
@@ -181,17 +189,21 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
     if lock(&pod_sync.state).delete_accepted {
         return;
     }
-    let (agent, state, pod) = (pod_sync.agent.clone(), pod_sync.state.clone(), pod.clone());
-    pod_sync.cx.child("delete", async move {
-        match delete_now(&agent, &pod).await {
-            Ok(()) => lock(&state).delete_accepted = true,
-            // Another pod has the name, or the request lost a race with other writes.
-            Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
-            Err(e) => {
-                let cause = format!("cannot delete the pod: {}", describe(&e));
-                lock(&state).record(&agent, "pod-status", Some(&cause));
-                agent.env.sleep(RETRY_DELAY).await;
+    let pod = pod.clone();
+    pod_sync.spawn(
+        "delete",
+        "nothing of the pod runs",
+        |agent, state| async move {
+            match delete_now(&agent, &pod).await {
+                Ok(()) => lock(&state).delete_accepted = true,
+                // Another pod has the name, or the request lost a race with other writes.
+                Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
+                Err(e) => {
+                    let cause = format!("cannot delete the pod: {}", describe(&e));
+                    lock(&state).record(&agent, "pod-status", Some(&cause));
+                    agent.env.sleep(RETRY_DELAY).await;
+                }
             }
-        }
-    });
+        },
+    );
 }

@@ -6,7 +6,7 @@
 
 mod actuate;
 
-pub(super) use actuate::apply;
+pub(super) use actuate::{Changes, apply, changes};
 
 use super::pod_sync::PodSync;
 use crate::{

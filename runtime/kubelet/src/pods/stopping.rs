@@ -1,221 +1,207 @@
 //! The part of a sync that stops containers and pods (Kubernetes: `SyncTerminatingPod` and
 //! `SyncTerminatedPod`).
 
-use super::{pod_sync::PodSync, work};
+use super::{pod_sync::PodSync, probing, report, storage, work};
 use crate::{
-    checkpoint,
+    agent::worker_state::{Cleanup, Progress},
+    checkpoint, hooks,
     lifecycle::{
-        actions::{ContainerToStop, PodActions, StopReason},
-        probes::ProbeType,
+        Input, Request,
+        actions::PodSyncState,
+        record::{Life, StopCause, Successor},
+        stops::{StopAction, StopStage},
     },
     locks::lock,
     pod_containers::pod_container,
-    pod_spec::grace_period,
-    termination::{grace, next_to_stop, stop_container},
+    termination,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::MonotonicTime;
+use luthier_core::Next;
 use luthier_runtime::ContainerStatus;
-use std::time::Duration;
-
-/// The time after its deadline at which a container that still runs is stopped again. A daemon that
-/// restarts forgets the kill that it had scheduled.
-const REPEAT_STOP_DELAY: Duration = Duration::from_secs(10);
+use std::sync::Arc;
 
 impl PodSync<'_> {
-    /// Terminates and removes a pod that is not in its source. Returns true once nothing is left.
-    pub(super) fn clean_up(&self) -> bool {
-        let now = self.agent.env.now();
-        let (pod, clean) = {
-            let state = lock(&self.state);
-            (state.pod.clone(), state.clean)
-        };
+    /// Terminates and removes a pod that is not in its source. Returns `None` once nothing is left.
+    pub(super) fn clean_up(&self) -> Option<Next> {
         let exists = !(self.view.sandboxes.is_empty() && self.view.containers.is_empty());
-        if !exists && clean {
-            return true;
+        if !exists && lock(&self.state).cleanup == Cleanup::Removed {
+            return None;
         }
-        let time = match &pod {
-            Some(pod) if pod.metadata.deletion_timestamp.is_some() => grace(pod),
-            _ => Duration::ZERO,
-        };
-        let is_unknown = !exists && pod.is_none() && !self.is_working;
-        let ended = is_unknown || self.terminate(pod.as_deref(), time, now);
-        if ended && !self.cx.running("sandbox") {
-            let (agent, state) = (self.agent.clone(), self.state.clone());
-            let (view, pod) = (self.view.clone(), pod);
-            self.cx.child("remove", async move {
-                work::remove(&agent, &state, pod.as_deref(), &view).await;
+
+        let known = lock(&self.state).pod.clone();
+        if exists || known.is_some() || self.is_working {
+            let pod = known.clone().unwrap_or_default();
+            let results = PodSyncState::default();
+            let step = self.step(&Input {
+                request: Some(Request::Remove),
+                ..self.input(&pod, &results)
             });
+            self.sync_stops(&pod, &step.stops);
+            probing::sync_probes(self, &pod, &[]);
+            self.terminate(known.as_ref(), &step.record.life);
+            if !matches!(step.record.life, Life::Terminated(_)) {
+                return Some(step.actions.again.map_or(Next::Done, Next::After));
+            }
         }
-        false
+
+        if !self.cx.running("sandbox") {
+            let view = self.view.clone();
+            self.spawn(
+                "remove",
+                "the pod is not in its source",
+                |agent, state| async move {
+                    work::remove(&agent, &state, known.as_deref(), &view).await;
+                },
+            );
+        }
+        Some(Next::Done)
     }
 
-    /// Stops the containers in order, and then the sandbox. Returns true once all have stopped.
-    pub(super) fn terminate(&self, pod: Option<&Pod>, grace: Duration, now: MonotonicTime) -> bool {
-        for child in ["work", "refresh", "resize", "storage"] {
+    /// Cancels the setup of an ending pod, and tears it down once its containers have exited.
+    pub(super) fn terminate(&self, pod: Option<&Arc<Pod>>, life: &Life) {
+        for child in ["work", "post-start", "refresh", "resize", "storage"] {
             self.cx.stop_child(child);
         }
-        let begins = lock(&self.state).deadline.is_none();
-        if begins && self.agent.root.is_some() {
-            let (agent, uid) = (self.agent.clone(), self.view.pod_uid.clone());
-            self.cx.child("checkpoint", async move {
+
+        let has_ended = matches!(life, Life::Terminated(_));
+        let mut worker = lock(&self.state);
+        let before = worker.progress;
+        let is_torn_down = has_ended && worker.cleanup >= Cleanup::TornDown;
+        worker.progress = if has_ended {
+            before.max(Progress::Ended)
+        } else {
+            Progress::Ending
+        };
+        worker.withdraw_failures();
+        drop(worker);
+
+        if has_ended != (before >= Progress::Ended) {
+            self.agent.pods.requests_changed.notify_one();
+        }
+        if before == Progress::Live && self.agent.root.is_some() {
+            let uid = self.view.pod_uid.clone();
+            self.spawn("checkpoint", "the pod ends", |agent, _| async move {
                 checkpoint::remove_pod(&agent, &uid).await;
             });
         }
-        let deadline = {
-            let mut state = lock(&self.state);
-            let until = state.deadline.map_or(now + grace, |d| d.min(now + grace));
-            state.deadline = Some(until);
-            state.withdraw_failures();
-            until
-        };
-        for container in next_to_stop(pod, &self.view) {
-            let note = format!("Stopping container {}", container.name);
-            self.stop_container(pod, container, deadline, &note);
-        }
-        if self
-            .view
-            .containers
-            .iter()
-            .any(|c| c.state.exit().is_none())
-        {
-            return false;
-        }
-        // A sandbox that died by itself may still have its addresses and volumes.
-        let network = &self.agent.network;
-        let ended = !self
-            .view
-            .sandboxes
-            .iter()
-            .any(|s| s.ready || network.needs_detach(&s.id));
-        let is_done = ended && lock(&self.state).torn_down;
-        if !is_done && !self.cx.running("sandbox") {
-            let (agent, state) = (self.agent.clone(), self.state.clone());
-            let (pod, view) = (pod.cloned(), self.view.clone());
-            self.cx.child("sandbox", async move {
-                work::tear_down(&agent, &state, pod.as_ref(), &view).await;
-            });
-        }
-        if std::mem::replace(&mut lock(&self.state).ended, ended) != ended {
-            self.agent.pods.requests_changed.notify_one();
-        }
-        ended
-    }
 
-    /// Stops the containers that outlived their sandbox, and delays the next sandbox until then.
-    pub(super) fn vacate_dead_sandbox(
-        &self,
-        pod: &Pod,
-        actions: &mut PodActions,
-        now: MonotonicTime,
-    ) {
-        if actions.sandbox.is_none() {
-            return;
-        }
-        for container in next_to_stop(Some(pod), &self.view) {
-            actions.sandbox = None;
-            lock(&self.state)
-                .sync_state
-                .replaced
-                .insert(container.id.clone());
-            let note = format!("Stopping container {}", container.name);
-            self.stop_container(Some(pod), container, now + grace(pod), &note);
-        }
-    }
-
-    /// Ends the tasks that stop containers which have exited.
-    pub(super) fn end_finished_stops(&self) {
-        lock(&self.state).stopping.retain(|id, _| {
-            let is_alive = self
+        // A container that the cancelled setup has just started must get its grace period.
+        let is_quiet = !self.is_working
+            && self
                 .view
-                .by_id(id)
-                .is_some_and(|c| c.state.exit().is_none());
-            if !is_alive {
-                self.cx.stop_child(&format!("stop {id}"));
-            }
-            is_alive
-        });
+                .containers
+                .iter()
+                .all(|c| c.state.exit().is_some());
+        if is_quiet && !is_torn_down {
+            let pod = pod.cloned();
+            let view = self.view.clone();
+            self.spawn(
+                "sandbox",
+                "all containers have exited",
+                |agent, state| async move {
+                    work::tear_down(&agent, &state, pod.as_deref(), &view).await;
+                },
+            );
+        }
     }
 
-    /// Stops a container while its pod keeps running.
-    pub(super) fn kill_container(&self, pod: &Pod, stop: &ContainerToStop, now: MonotonicTime) {
-        let Some(container) = self.view.by_id(&stop.id) else {
+    /// Takes the last steps of a pod that has ended.
+    pub(super) fn finish(&self, pod: &Arc<Pod>, is_evicted: bool, has_final_status: bool) {
+        if lock(&self.state).cleanup < Cleanup::TornDown {
+            return;
+        }
+
+        // The status cannot come first if the full disk is also the API's.
+        let may_reclaim = has_final_status || lock(&self.state).is_failing("pod-status");
+        let is_freed = !is_evicted || (may_reclaim && storage::reclaim(self));
+        if has_final_status && is_freed {
+            lock(&self.state).progress = Progress::Settled;
+        }
+        if has_final_status && pod.metadata.deletion_timestamp.is_some() {
+            report::delete(self, pod);
+        }
+    }
+
+    /// Gives each stop the child task for its stage, and ends the tasks of finished stops.
+    pub(super) fn sync_stops(&self, pod: &Arc<Pod>, stops: &[StopAction]) {
+        let earlier = std::mem::replace(&mut lock(&self.state).stops, stops.to_vec());
+        for old in earlier
+            .iter()
+            .filter(|old| stops.iter().all(|new| new.id != old.id))
+        {
+            self.cx.stop_child(&child_name(old));
+        }
+
+        for action in stops {
+            let Some(container) = self.view.by_id(&action.id) else {
+                continue;
+            };
+            match earlier.iter().find(|old| old.id == action.id) {
+                None => self.report_kill(pod, container, action),
+                Some(old) if old == action => continue,
+                Some(old) if old.stage == StopStage::PreStop => {
+                    // A shorter grace period does not run the hook again.
+                    if action.stage == StopStage::PreStop {
+                        continue;
+                    }
+                    if !action.stop.has_run_pre_stop {
+                        hooks::report_pre_stop_timeout(self.agent, pod, container);
+                    }
+                }
+                Some(_) => {}
+            }
+            self.begin_stage(pod.clone(), container.clone(), action);
+        }
+    }
+
+    fn begin_stage(&self, pod: Arc<Pod>, container: ContainerStatus, action: &StopAction) {
+        let child = child_name(action);
+        self.cx.stop_child(&child);
+
+        let left = action.stop.grace.left(self.agent.env.wall());
+        let deadline = self.agent.env.now() + left;
+        let uid = self.view.pod_uid.clone();
+        tracing::debug!(container = container.name, reason = ?action.stop.cause, stage = ?action.stage, ?left, "stopping a container");
+        match action.stage {
+            StopStage::PreStop => {
+                self.spawn(&child, "the preStop hook is due", |agent, _| async move {
+                    hooks::pre_stop(&agent, &pod, &container, left).await;
+                    agent
+                        .records
+                        .update(&uid, |record| record.finish_pre_stop(&container.id));
+                })
+            }
+            StopStage::AwaitTurn => {}
+            StopStage::Signal => {
+                self.spawn(&child, "the stop signal is due", |agent, _| async move {
+                    termination::signal(&agent, &container.id, deadline).await;
+                })
+            }
+        }
+    }
+
+    fn report_kill(&self, pod: &Pod, container: &ContainerStatus, action: &StopAction) {
+        let name = &container.name;
+        let Some(spec) = pod_container(pod, name) else {
             return;
         };
-        let pod_container = pod_container(pod, &stop.name);
-        let probe = match stop.why {
-            StopReason::Liveness => Some(ProbeType::Liveness),
-            StopReason::Startup => Some(ProbeType::Startup),
-            StopReason::Changed => None,
+        let then = match action.successor {
+            Successor::ByPolicy => "",
+            Successor::Replacement | Successor::RestartAll => ", will be restarted",
         };
-        let own = probe.and_then(|q| {
-            let probe = q.of(&pod_container.as_ref()?.container)?;
-            probe.termination_grace_period_seconds
-        });
-        let time = own.map_or_else(|| grace(pod), grace_period);
-        let why = match stop.why {
-            StopReason::Changed => "definition changed",
-            StopReason::Liveness => "failed liveness probe",
-            StopReason::Startup => "failed startup probe",
+        let note = match action.stop.cause {
+            StopCause::Changed => format!("Container {name} definition changed{then}"),
+            StopCause::LivenessProbe => format!("Container {name} failed liveness probe{then}"),
+            StopCause::StartupProbe => format!("Container {name} failed startup probe{then}"),
+            StopCause::PostStartHook => "FailedPostStartHook".to_owned(),
+            StopCause::RestartAll => format!("Stopping container {name} to restart all containers"),
+            StopCause::SandboxDied | StopCause::PodEnds => format!("Stopping container {name}"),
         };
-        let then = if stop.replace {
-            ", will be restarted"
-        } else {
-            ""
-        };
-        if stop.replace {
-            lock(&self.state)
-                .sync_state
-                .replaced
-                .insert(stop.id.clone());
-        }
-        if stop.why == StopReason::Changed {
-            lock(&self.state).changed.insert(stop.id.clone());
-        }
-        let note = format!("Container {} {why}{then}", stop.name);
-        // Keep the first deadline, so that later syncs do not extend it.
-        let until = lock(&self.state).stopping.get(&stop.id).copied();
-        self.stop_container(Some(pod), container, until.unwrap_or(now + time), &note);
+        self.agent
+            .record_container_event(pod, &spec, false, "Killing", note);
     }
+}
 
-    /// Stops a container by `deadline`. A repeated call has an effect only with an earlier
-    /// deadline, and then skips the preStop hook.
-    fn stop_container(
-        &self,
-        pod: Option<&Pod>,
-        container: &ContainerStatus,
-        deadline: MonotonicTime,
-        note: &str,
-    ) {
-        let id = container.id.clone();
-        let before = {
-            let mut state = lock(&self.state);
-            match state.stopping.get(&id) {
-                Some(until) if *until <= deadline => return,
-                _ => state.stopping.insert(id.clone(), deadline),
-            }
-        };
-        let child = format!("stop {id}");
-        self.cx.stop_child(&child);
-        if before.is_none()
-            && let Some(pod) = pod
-            && let Some(pod_container) = pod_container(pod, &container.name)
-        {
-            self.agent
-                .record_container_event(pod, &pod_container, false, "Killing", note);
-        }
-        let (agent, pod, container) = (self.agent.clone(), pod.cloned(), container.clone());
-        self.cx.child(child, async move {
-            let mut hook = before.is_none();
-            loop {
-                if stop_container(&agent, pod.as_ref(), &container, hook, deadline).await {
-                    agent
-                        .env
-                        .sleep((deadline - agent.env.now()) + REPEAT_STOP_DELAY)
-                        .await;
-                }
-                hook = false;
-            }
-        });
-    }
+fn child_name(action: &StopAction) -> String {
+    format!("stop {}", action.id)
 }

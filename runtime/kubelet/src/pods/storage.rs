@@ -3,8 +3,9 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::{Agent, pod_manager::Termination},
+    agent::{Agent, worker_state::Cleanup},
     disk_usage,
+    lifecycle::record::Termination,
     locks::lock,
     pod_containers::pod_containers,
     pod_spec::{is_critical, uid_of, volumes},
@@ -31,10 +32,13 @@ pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
     }
     let of_volumes = volumes(pod).filter_map(|v| bytes(v.empty_dir.as_ref()?.size_limit.as_ref()?));
     if let Some(highest) = pod_limit(pod).or(of_volumes.max()) {
-        let (agent, pod) = (pod_sync.agent.clone(), pod.clone());
-        pod_sync.cx.child(
+        let pod = pod.clone();
+        pod_sync.spawn(
             "storage",
-            async move { enforce(&agent, &pod, highest).await },
+            "the pod has a storage limit",
+            |agent, _| async move {
+                enforce(&agent, &pod, highest).await;
+            },
         );
     }
 }
@@ -42,36 +46,35 @@ pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
 /// Frees the disk space of an evicted pod that has ended. Its logs stay. Returns true once that is
 /// done.
 pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
-    let (agent, state, view) = (
-        pod_sync.agent.clone(),
-        pod_sync.state.clone(),
-        pod_sync.view.clone(),
-    );
-    if lock(&state).reclaimed {
+    if lock(&pod_sync.state).cleanup >= Cleanup::Reclaimed {
         return true;
     }
-    // The status may not be in the API yet, whose disk can be the full one.
-    lock(&state).final_containers = Some(view.containers.clone());
-    pod_sync.cx.child("reclaim", async move {
-        let steps = async {
-            crate::volumes::remove(&agent, &view.pod_uid, None).await?;
-            for container in &view.containers {
-                let removed = runtime_calls::write(&agent, agent.runtime.remove(&container.id));
-                removed.await.map_err(|e| e.to_string())?;
+
+    let view = pod_sync.view.clone();
+    pod_sync.spawn(
+        "reclaim",
+        "the pod was evicted",
+        |agent, state| async move {
+            let steps = async {
+                crate::volumes::remove(&agent, &view.pod_uid, None).await?;
+                for container in &view.containers {
+                    let removed = runtime_calls::write(&agent, agent.runtime.remove(&container.id));
+                    removed.await.map_err(|e| e.to_string())?;
+                }
+                Ok::<(), String>(())
+            };
+            match steps.await {
+                Ok(()) => lock(&state).cleanup = Cleanup::Reclaimed,
+                Err(e) => {
+                    tracing::warn!(
+                        pod = view.pod_uid,
+                        "cannot free an evicted pod's storage: {e}"
+                    );
+                    agent.env.sleep(MEASURE_PERIOD).await;
+                }
             }
-            Ok::<(), String>(())
-        };
-        match steps.await {
-            Ok(()) => lock(&state).reclaimed = true,
-            Err(e) => {
-                tracing::warn!(
-                    pod = view.pod_uid,
-                    "cannot free an evicted pod's storage: {e}"
-                );
-                agent.env.sleep(MEASURE_PERIOD).await;
-            }
-        }
-    });
+        },
+    );
     false
 }
 

@@ -5,16 +5,16 @@ use luthier_runtime::{ContainerRuntime, Program};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-fn pod(name: &str, spec: Value) -> Value {
+pub(super) fn pod(name: &str, spec: Value) -> Value {
     json!({"metadata": {"name": name}, "spec": spec})
 }
 
-fn one(image: &str) -> Value {
+pub(super) fn one(image: &str) -> Value {
     json!({"containers": [{"name": "c", "image": image}]})
 }
 
 /// Starts a node on which the image name selects the behaviour of the simulated program.
-fn test_node() -> TestNode {
+pub(super) fn test_node() -> TestNode {
     TestNode::new(1, |runtime| {
         runtime.with_programs(|c| match c.image.as_str() {
             "job" => Program::new().with_exit(Duration::from_secs(3), 0),

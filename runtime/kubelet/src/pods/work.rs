@@ -2,8 +2,11 @@
 
 use super::files::{self, RunHistory};
 use crate::{
-    agent::{Agent, worker_state::PodWorkerState},
-    checkpoint, hooks,
+    agent::{
+        Agent,
+        worker_state::{Cleanup, PodWorkerState},
+    },
+    checkpoint,
     launch::{SandboxContext, has_run},
     lifecycle::actions::PodActions,
     locks::lock,
@@ -12,7 +15,7 @@ use crate::{
     runtime_calls, runtime_class, sandbox, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_runtime::{NetworkOwner, PodStatus, SandboxStatus};
+use luthier_runtime::{ContainerStatus, NetworkOwner, PodStatus, SandboxStatus};
 use std::{net::IpAddr, path::Path, sync::Mutex, time::Duration};
 
 /// The time that a pod waits for the node's network before an event is recorded.
@@ -55,24 +58,7 @@ async fn steps(
     actions: &PodActions,
 ) -> Result<(), SetupError> {
     for old in &actions.remove {
-        if let Err(e) = runtime_calls::write(agent, agent.runtime.remove(&old.id)).await {
-            tracing::warn!(container = %old.id, "cannot remove the container: {e}");
-            agent.env.sleep(TEARDOWN_RETRY).await;
-        } else if let Some(disk) = agent.runtime.memory_disk() {
-            let (uid, name) = (&view.pod_uid, &old.name);
-            disk.remove(crate::logs::in_memory(uid, name, old.attempt));
-            let directory = volumes::simulated::pod_dir(uid);
-            disk.remove(volumes::termination_file(&directory, name, old.attempt));
-        } else if let Some(logs) = agent.pod_log_dir(pod) {
-            let (name, attempt) = (old.name.clone(), old.attempt);
-            let remove = move |directory: &Path| {
-                crate::logs::remove(&logs.join(&name), attempt);
-                luthier_fstree::remove(volumes::termination_file(directory, &name, attempt))
-            };
-            if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
-                tracing::warn!(container = %old.id, "cannot remove the termination log: {e}");
-            }
-        }
+        remove_old_run(agent, pod, view, old).await;
     }
     if let Some(attempt) = actions.sandbox {
         // The next sync continues with the new sandbox.
@@ -121,10 +107,6 @@ async fn steps(
             continue;
         };
         let before = lock(state).sync_state.failures.get(&start.name).cloned();
-        if hooks::post_start(&pod_container).is_some() {
-            let pending = &mut lock(state).post_start_pending;
-            pending.insert(start.name.clone(), start.attempt);
-        }
         if view
             .container(&start.name)
             .is_none_or(|c| c.attempt != start.attempt)
@@ -135,20 +117,59 @@ async fn steps(
         }
         let done = context.start(&pod_container, start, before.as_ref()).await;
         let mut state = lock(state);
-        if done == Ok(true) {
-            state.post_start_pending.remove(&start.name);
-        }
+        let awaits_hook = done.is_ok() && pod_container.post_start().is_some();
         let image = pod_container.container.image.clone().unwrap_or_default();
         state.tried_images.insert(start.name.clone(), image);
         let failures = &mut state.sync_state.failures;
         match done {
-            Ok(_) => drop(failures.remove(&start.name)),
+            Ok(()) => drop(failures.remove(&start.name)),
             Err(failure) => drop(failures.insert(start.name.clone(), failure)),
         }
         let failure = failures.values().next().map(|f| f.first.message.clone());
         state.record(agent, "container-start", failure.as_deref());
+        if awaits_hook {
+            break; // the containers after it start once the hook has returned
+        }
     }
     Ok(())
+}
+
+/// Removes a container's old run from the runtime, the disk and the pod's record.
+async fn remove_old_run(agent: &Agent, pod: &Pod, view: &PodStatus, old: &ContainerStatus) {
+    tracing::debug!(
+        container = old.name,
+        attempt = old.attempt,
+        reason = "it has two newer runs",
+        "removing a container"
+    );
+    let is_in_runtime = view
+        .by_id(&old.id)
+        .is_some_and(|c| c.name == old.name && c.attempt == old.attempt);
+    if is_in_runtime
+        && let Err(e) = runtime_calls::write(agent, agent.runtime.remove(&old.id)).await
+    {
+        tracing::warn!(container = %old.id, "cannot remove the container: {e}");
+        return agent.env.sleep(TEARDOWN_RETRY).await;
+    }
+
+    if let Some(disk) = agent.runtime.memory_disk() {
+        let (uid, name) = (&view.pod_uid, &old.name);
+        disk.remove(crate::logs::in_memory(uid, name, old.attempt));
+        let directory = volumes::simulated::pod_dir(uid);
+        disk.remove(volumes::termination_file(&directory, name, old.attempt));
+    } else if let Some(logs) = agent.pod_log_dir(pod) {
+        let (name, attempt) = (old.name.clone(), old.attempt);
+        let remove = move |directory: &Path| {
+            crate::logs::remove(&logs.join(&name), attempt);
+            luthier_fstree::remove(volumes::termination_file(directory, &name, attempt))
+        };
+        if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
+            tracing::warn!(container = %old.id, "cannot remove the termination log: {e}");
+        }
+    }
+    agent
+        .records
+        .update(&view.pod_uid, |record| record.forget(old));
 }
 
 /// Creates a sandbox in place of the pod's earlier ones. After reading the RuntimeClass or waiting
@@ -193,6 +214,7 @@ async fn create_sandbox(
             .await
             .map_err(|e| e.to_string())?;
     }
+    tracing::debug!(attempt, reason = "none is ready", "creating a sandbox");
     let config = sandbox::config(agent, pod, attempt).await?;
     lock(state).resize.record_sandbox(agent, pod);
     let created = runtime_calls::write(agent, agent.runtime.create_sandbox(&config)).await;
@@ -272,7 +294,7 @@ pub(super) async fn tear_down(
             let stopped = runtime_calls::write(agent, agent.runtime.stop_sandbox(&sandbox.id));
             stopped.await.map_err(|e| e.to_string())?;
         }
-        lock(state).torn_down = true;
+        lock(state).cleanup = Cleanup::TornDown;
         Ok::<(), String>(())
     };
     let failure = steps.await.err();
@@ -323,6 +345,9 @@ pub(super) async fn remove(
     if let Some(disk) = agent.runtime.memory_disk() {
         disk.remove(volumes::simulated::log_dir(&view.pod_uid));
     }
+    if let Err(e) = agent.records.remove_file(&agent.env, &view.pod_uid).await {
+        tracing::warn!(pod = view.pod_uid, "cannot remove the pod's record: {e}");
+    }
     agent.id_ranges.release(&view.pod_uid);
-    lock(state).clean = true;
+    lock(state).cleanup = Cleanup::Removed;
 }

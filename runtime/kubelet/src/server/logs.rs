@@ -2,7 +2,11 @@
 
 use super::{Body, HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query};
 use crate::{
-    lifecycle::actions::api_status,
+    lifecycle::{
+        Input,
+        actions::{PodSyncState, api_status},
+        history::History,
+    },
     logs::{LogOptions, in_memory, read, read_memory},
     pod_containers::pod_container,
 };
@@ -29,15 +33,21 @@ pub(super) async fn handle(
         return Err(http_error(StatusCode::NOT_FOUND, why));
     }
     let options = options(query, agent.env.wall())?;
+
+    // The logs of containers that the runtime lost in a reboot are still on the disk. The record is
+    // read first, so that it has no run that is newer than the view.
+    let record = agent.records.get(&uid);
     let view = agent.runtime.view(&uid).await;
     let view = view.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
+    let results = PodSyncState::default();
+    let view = History::new(record, &Input::new(pod, &view, &results, agent.env.wall())).view;
+
     let newest = view
         .container(container)
         .filter(|c| c.state != State::Created);
     let Some(newest) = newest else {
-        let why = format!(
-            "container {container:?} in pod {name:?} is waiting to start: ContainerCreating"
-        );
+        let reason = waiting_reason(pod, container);
+        let why = format!("container {container:?} in pod {name:?} is waiting to start: {reason}");
         return Err(bad_request(why));
     };
     let mut attempt = newest.attempt;
@@ -84,6 +94,17 @@ pub(super) async fn handle(
     let text = header::HeaderValue::from_static("text/plain");
     response.headers_mut().insert(header::CONTENT_TYPE, text);
     Ok(response)
+}
+
+/// Returns the reason for which a container has no log yet (`validateContainerLogStatus` in
+/// pkg/kubelet/kubelet_pods.go).
+fn waiting_reason<'a>(pod: &'a Pod, container: &str) -> &'a str {
+    let waiting = api_status(pod, container).and_then(|s| s.state.as_ref()?.waiting.as_ref());
+    match waiting.and_then(|waiting| waiting.reason.as_deref()) {
+        Some("ErrImagePull") => "image can't be pulled",
+        Some("ImagePullBackOff") => "trying and failing to pull image",
+        reason => reason.unwrap_or("ContainerCreating"),
+    }
 }
 
 fn options(query: &Query, now: luthier_env::WallTime) -> Result<LogOptions, HttpError> {

@@ -1,12 +1,20 @@
-//! The pod conditions that the kubelet owns.
+//! The pod conditions that the kubelet owns (pkg/kubelet/status/generate.go).
 
-use super::time;
-use crate::pod_containers::{ContainerRole, pod_containers};
+use super::{RESTARTING_ALL, time};
+use crate::{
+    lifecycle::record::Life,
+    pod_containers::{ContainerRole, can_restart_all, pod_containers},
+};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 use luthier_env::WallTime;
 
 /// Returns the conditions that the kubelet owns.
-pub(super) fn conditions(pod: &Pod, status: &PodStatus, sandbox: bool) -> Vec<PodCondition> {
+pub(super) fn conditions(
+    pod: &Pod,
+    status: &PodStatus,
+    sandbox: bool,
+    life: &Life,
+) -> Vec<PodCondition> {
     let all = ConditionInputs {
         pod,
         status,
@@ -21,13 +29,17 @@ pub(super) fn conditions(pod: &Pod, status: &PodStatus, sandbox: bool) -> Vec<Po
         observed_generation: pod.metadata.generation,
         ..PodCondition::default()
     };
-    vec![
+    let mut conditions = vec![
         condition("PodReadyToStartContainers", (sandbox, None, None)),
         condition("Initialized", all.initialized()),
         condition("Ready", all.ready(&containers)),
         condition("ContainersReady", containers),
         condition("PodScheduled", met()),
-    ]
+    ];
+    if can_restart_all(pod) {
+        conditions.push(condition(RESTARTING_ALL, all.restarting_all(life)));
+    }
+    conditions
 }
 
 /// Sets `lastTransitionTime` on each condition of `new`.
@@ -131,6 +143,19 @@ impl ConditionInputs<'_> {
         }
     }
 
+    fn restarting_all(&self, life: &Life) -> ConditionValue {
+        match (self.phase, life) {
+            ("Succeeded", _) => unmet("PodCompleted", String::new()),
+            ("Failed", _) => unmet("PodFailed", String::new()),
+            (_, Life::Restarting(_)) => (
+                true,
+                Some("RestartAllContainersStarted".to_owned()),
+                Some("container exited with restart policy rule".to_owned()),
+            ),
+            _ => (false, None, None),
+        }
+    }
+
     fn initialized(&self) -> ConditionValue {
         if self.phase == "Succeeded" {
             return (true, Some("PodCompleted".to_owned()), None);
@@ -138,13 +163,17 @@ impl ConditionInputs<'_> {
         let ran = |s: &ContainerStatus| {
             let current = s.state.as_ref();
             s.started == Some(true)
-                || current.is_some_and(|s| s.running.is_some())
+                || current.is_some_and(|s| s.running.is_some() || s.terminated.is_some())
                 || s.last_state
                     .as_ref()
                     .is_some_and(|s| s.terminated.is_some())
         };
-        // Once a main container ran, a restarting sidecar changes nothing.
-        if self.status.container_statuses.iter().flatten().any(ran) {
+
+        // Once the pod was initialized, a restarting sidecar or init container changes nothing.
+        let mut reported = self.pod.status.iter().flat_map(|s| &s.conditions).flatten();
+        if reported.any(|c| c.type_ == "Initialized" && c.status == "True")
+            || self.status.container_statuses.iter().flatten().any(ran)
+        {
             return met();
         }
         let incomplete = self.names_failing(

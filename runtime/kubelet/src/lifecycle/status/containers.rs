@@ -1,21 +1,25 @@
-//! Computes the API status of each container.
+//! Computes the API status of each container (`convertToAPIContainerStatuses` in
+//! pkg/kubelet/kubelet_pods.go).
 
 use super::{StatusContext, time};
 use crate::{
-    lifecycle::actions::{PodActions, PodSyncState, api_status, terminated_in_api},
+    lifecycle::{
+        actions::{PodActions, api_status},
+        history::{History, KILLED_EXIT_CODE, RESTART_ALL_MESSAGE, RESTART_ALL_REASON},
+        record::Successor,
+    },
     pod_containers::{ContainerRole, PodContainer},
 };
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
     ContainerStatus, Pod, VolumeMountStatus,
 };
-use luthier_runtime::{ContainerStatus as RuntimeContainerStatus, PodStatus, State};
+use luthier_runtime::{ContainerStatus as RuntimeContainerStatus, State};
 
 /// The inputs from which container statuses are computed.
 pub(super) struct StatusBuilder<'a> {
     pub(super) pod: &'a Pod,
-    pub(super) view: &'a PodStatus,
-    pub(super) sync_state: &'a PodSyncState,
+    pub(super) history: &'a History,
     pub(super) actions: &'a PodActions,
     pub(super) context: &'a StatusContext,
 }
@@ -34,11 +38,57 @@ impl StatusBuilder<'_> {
             started: Some(false),
             ..ContainerStatus::default()
         };
-        match self.view.container(name) {
-            Some(newest) => self.fill_from_runtime(pod_container, newest, old, &mut status),
-            None => self.fill_from_api(pod_container, old, &mut status),
+        let newest = self.history.view.container(name);
+        if let Some(newest) = newest {
+            self.fill_from_runtime(pod_container, newest, old, &mut status);
+        } else {
+            status.restart_count = old.map_or(0, |old| old.restart_count);
+            status.last_state = old.and_then(|old| old.last_state.clone());
+            self.set_not_started(pod_container, &mut status);
         }
-        status
+
+        let Some((old, code)) = old.and_then(|old| Some((old, exit_code(old)?))) else {
+            return status;
+        };
+        let keeps_old = match exit_code(&status) {
+            // The report was made when the runtime still had the container.
+            Some(_) => {
+                newest.is_some_and(|c| self.history.is_lost(c))
+                    && old.restart_count >= status.restart_count
+                    && self.is_ending()
+            }
+            // The API server would reject the whole status. This is an init container that runs again
+            // in a new sandbox under `OnFailure`.
+            None => !pod_container.may_leave_terminated(self.pod, code),
+        };
+        if keeps_old { old.clone() } else { status }
+    }
+
+    fn is_ending(&self) -> bool {
+        self.actions.finished
+            || self.context.ended
+            || self.history.record.life.end_cause().is_some()
+    }
+
+    /// Returns the state of an exited container that is reported as waiting for its next run.
+    fn awaited_restart(
+        &self,
+        pod_container: &PodContainer<'_>,
+        exited: &RuntimeContainerStatus,
+        code: i32,
+    ) -> Option<ContainerState> {
+        if let Some(reason) = self.actions.waiting.get(pod_container.name()) {
+            return waiting(&reason.reason, &reason.message);
+        }
+        match self.history.successor(exited) {
+            _ if self.is_ending() => None,
+            Successor::RestartAll => waiting(RESTART_ALL_REASON, RESTART_ALL_MESSAGE),
+            // After `terminated`, the replacement could never be reported.
+            Successor::Replacement if !pod_container.may_leave_terminated(self.pod, code) => {
+                waiting("ContainerCreating", "")
+            }
+            Successor::Replacement | Successor::ByPolicy => None,
+        }
     }
 
     fn fill_from_runtime(
@@ -57,6 +107,7 @@ impl StatusBuilder<'_> {
         }
         status.restart_count = newest.attempt as i32;
         let before = self
+            .history
             .view
             .containers
             .iter()
@@ -82,50 +133,12 @@ impl StatusBuilder<'_> {
             State::Exited(exit) => {
                 status.state = self.ended(newest);
                 status.ready = pod_container.role == ContainerRole::Init && exit.code == 0;
-                if let Some(reason) = self.actions.waiting.get(pod_container.name()) {
-                    status.last_state = status.state.take();
-                    status.state = waiting(&reason.reason, &reason.message);
+                if let Some(waiting) = self.awaited_restart(pod_container, newest, exit.code) {
+                    status.last_state = status.state.replace(waiting);
                 }
             }
             _ => self.set_not_started(pod_container, status),
         }
-    }
-
-    fn fill_from_api(
-        &self,
-        pod_container: &PodContainer<'_>,
-        old: Option<&ContainerStatus>,
-        status: &mut ContainerStatus,
-    ) {
-        let Some(old) = old else {
-            return self.set_not_started(pod_container, status);
-        };
-        status.restart_count = old.restart_count;
-        status.last_state.clone_from(&old.last_state);
-        if old.container_id.is_none() {
-            return self.set_not_started(pod_container, status);
-        }
-        // The container has disappeared from the runtime. Keep what the API status has, and count
-        // an unobserved exit as a failure.
-        let was = old.state.clone().unwrap_or_default();
-        let over = self.context.ended || self.pod.metadata.deletion_timestamp.is_some();
-        if was.terminated.is_some() && (over || terminated_in_api(self.pod, pod_container)) {
-            *status = old.clone();
-            return;
-        }
-        if pod_container.role == ContainerRole::Ephemeral {
-            status.container_id.clone_from(&old.container_id);
-            status.state = unknown_exit("The container could not be found");
-            return;
-        }
-        status.restart_count += i32::from(!over);
-        let unknown_exit =
-            unknown_exit("The container could not be found").filter(|_| was.running.is_some());
-        status.last_state = match was.terminated {
-            Some(_) => old.state.clone(),
-            None => unknown_exit.or_else(|| old.last_state.clone()),
-        };
-        self.set_not_started(pod_container, status);
     }
 
     /// Sets the state of a container whose current attempt has not started.
@@ -153,13 +166,11 @@ impl StatusBuilder<'_> {
         old: Option<&ContainerStatus>,
         status: &mut ContainerStatus,
     ) {
-        let results = self.sync_state.probes.get(&running.id).copied();
+        let results = self.history.results.probes.get(&running.id).copied();
         let results = results.unwrap_or_default();
         let old = old.filter(|o| o.container_id == status.container_id);
-        let started = pod_container.container.startup_probe.is_none()
-            || results
-                .startup
-                .unwrap_or_else(|| old.is_some_and(|o| o.started == Some(true)));
+        let started =
+            pod_container.container.startup_probe.is_none() || results.startup == Some(true);
         let ready = pod_container.container.readiness_probe.is_none()
             || results
                 .readiness
@@ -183,7 +194,8 @@ impl StatusBuilder<'_> {
                 signal: exit.signal,
                 reason: Some(exit.reason.clone()).filter(|r| !r.is_empty()),
                 message: Some(exit.message.clone()).filter(|m| !m.is_empty()),
-                started_at: exit.started.map(time),
+                // Clients subtract the two times, also if the container was stopped before it ran.
+                started_at: Some(time(exit.started.unwrap_or(exit.finished))),
                 finished_at: Some(time(exit.finished)),
             }),
             ..ContainerState::default()
@@ -193,6 +205,10 @@ impl StatusBuilder<'_> {
     fn id(&self, c: &RuntimeContainerStatus) -> String {
         format!("{}://{}", self.context.runtime, c.id)
     }
+}
+
+fn exit_code(status: &ContainerStatus) -> Option<i32> {
+    Some(status.state.as_ref()?.terminated.as_ref()?.exit_code)
 }
 
 fn waiting(reason: &str, message: &str) -> Option<ContainerState> {
@@ -209,7 +225,7 @@ fn waiting(reason: &str, message: &str) -> Option<ContainerState> {
 pub(super) fn unknown_exit(message: &str) -> Option<ContainerState> {
     Some(ContainerState {
         terminated: Some(ContainerStateTerminated {
-            exit_code: 137,
+            exit_code: KILLED_EXIT_CODE,
             reason: Some("ContainerStatusUnknown".to_owned()),
             message: Some(message.to_owned()),
             ..ContainerStateTerminated::default()

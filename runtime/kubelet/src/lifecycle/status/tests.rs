@@ -186,7 +186,7 @@ fn pod_status_follows_from_runtime_status_and_probe_results() {
             "sidecar/s a",
             "box0 s a=0",
             "",
-            "Succeeded SI-- s:ready a:Completed",
+            "Running SI-- s:ready a:Completed",
         ),
         // probes
         (
@@ -271,7 +271,7 @@ fn missing_container_counts_as_failed_and_pod_stays_running() {
     let before = status(&pod, "box0 a", "", &context);
     let pod = with_status(pod, serde_json::to_value(&before).unwrap());
     let after = status(&pod, "", "", &context);
-    assert_eq!(summary(&after), "Running -I-- a#1:ContainerCreating");
+    assert_eq!(summary(&after), "Running -I-- a:ContainerStatusUnknown");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::{
         worker_state::{InForce, PodWorkerState, Requirements},
     },
     checkpoint,
-    lifecycle::actions::{ContainerToStop, PodActions, StopReason, api_status},
+    lifecycle::actions::{PodActions, api_status},
     locks::lock,
     pod_resources::containers,
     pod_spec::uid_of,
@@ -20,7 +20,7 @@ use crate::{
     runtime_calls,
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
-use luthier_runtime::{ContainerId, ErrorKind, Resources, SandboxId};
+use luthier_runtime::{ContainerId, ErrorKind, Resources, SandboxId, SandboxStatus};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
@@ -45,25 +45,30 @@ struct Update {
     lowers_memory: bool,
 }
 
-/// Starts the updates that are due, and adds to `actions` the restarts that a `resizePolicy` asks
-/// for. Returns the time until a failed update is retried.
+/// The running containers that do not have their allocated resources.
+#[derive(Default)]
+pub(in crate::pods) struct Changes {
+    updates: Vec<Update>,
+    /// Those whose `resizePolicy` asks for a restart.
+    pub(in crate::pods) restarts: Vec<ContainerId>,
+}
+
+/// Starts the updates that are due. Returns the time until a failed one is retried.
 pub(in crate::pods) fn apply(
     pod_sync: &PodSync<'_>,
     pod: &Arc<Pod>,
-    actions: &mut PodActions,
+    changes: Changes,
+    actions: &PodActions,
 ) -> Option<Duration> {
     let agent = pod_sync.agent;
-    let sandbox = pod_sync
-        .view
-        .sandbox()
-        .filter(|s| s.ready && !pod_sync.is_working)?;
-    let (updates, restarts) = container_changes(pod_sync, pod);
+    let sandbox = idle_sandbox(pod_sync)?;
+    let Changes { updates, restarts } = changes;
     let resize = &mut lock(&pod_sync.state).resize;
     let wanted = resizable(NodeLimits::of(agent, pod).pod(pod));
     let before = resize.sandbox.resources.clone();
     let raised = highest(&before, &wanted);
     let is_restarting = !restarts.is_empty();
-    actions.stop.extend(restarts);
+
     let plan = Plan {
         sandbox: sandbox.id.clone(),
         lowered: (wanted != raised && !is_restarting).then_some(wanted),
@@ -88,28 +93,46 @@ pub(in crate::pods) fn apply(
     if let Some((_, retry)) = resize.error.as_ref().filter(|(_, retry)| *retry > now) {
         return Some(*retry - now);
     }
-    let (agent, state, pod) = (agent.clone(), pod_sync.state.clone(), pod.clone());
-    pod_sync.cx.child("resize", async move {
-        let error = plan.run(&agent, &state, &pod).await.err();
-        let addresses = lock(&state).addresses.clone();
-        if let Some(addresses) = addresses {
-            checkpoint::save_pod(&agent, &pod, &addresses).await;
-        }
-        if error.is_some() {
-            agent.record_event(
-                &pod,
-                true,
-                "ResizeError",
-                summary(&pod, "error", error.as_deref()),
-            );
-        }
-        lock(&state).resize.error = error.map(|e| (e, agent.env.now() + RETRY_PERIOD));
-    });
+    let pod = pod.clone();
+    pod_sync.spawn(
+        "resize",
+        "other resources are allocated",
+        |agent, state| async move {
+            let error = plan.run(&agent, &state, &pod).await.err();
+            let addresses = lock(&state).addresses.clone();
+            if let Some(addresses) = addresses {
+                checkpoint::save_pod(&agent, &pod, &addresses).await;
+            }
+            if error.is_some() {
+                agent.record_event(
+                    &pod,
+                    true,
+                    "ResizeError",
+                    summary(&pod, "error", error.as_deref()),
+                );
+            }
+            lock(&state).resize.error = error.map(|e| (e, agent.env.now() + RETRY_PERIOD));
+        },
+    );
     None
 }
 
-fn container_changes(pod_sync: &PodSync<'_>, pod: &Pod) -> (Vec<Update>, Vec<ContainerToStop>) {
-    let (mut updates, mut restarts) = (Vec::new(), Vec::new());
+/// Returns the ready sandbox, unless a running task may have outdated the view.
+fn idle_sandbox<'a>(pod_sync: &'a PodSync<'_>) -> Option<&'a SandboxStatus> {
+    pod_sync
+        .view
+        .sandbox()
+        .filter(|s| s.ready && !pod_sync.is_working)
+}
+
+/// Compares the resources in force with the allocated ones.
+pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
+    if idle_sandbox(pod_sync).is_none() {
+        return Changes::default();
+    }
+
+    let mut updates = Vec::new();
+    let mut restarts = Vec::new();
     let resize = &mut lock(&pod_sync.state).resize;
     for c in containers(pod) {
         let Some(running) = pod_sync
@@ -124,7 +147,9 @@ fn container_changes(pod_sync: &PodSync<'_>, pod: &Pod) -> (Vec<Update>, Vec<Con
             .get(&c.name)
             .is_none_or(|f| f.attempt != running.attempt)
         {
-            let status = api_status(pod, &c.name).filter(|s| s.resources.is_some());
+            // The status of an earlier attempt would restart the container a second time.
+            let status = api_status(pod, &c.name)
+                .filter(|s| s.resources.is_some() && s.restart_count == running.attempt as i32);
             let adopted = InForce {
                 attempt: running.attempt,
                 requirements: status.map_or(&c.resources, |s| &s.resources).clone(),
@@ -141,12 +166,7 @@ fn container_changes(pod_sync: &PodSync<'_>, pod: &Pod) -> (Vec<Update>, Vec<Con
             .filter(|name| old(*name) != new(*name))
             .collect();
         if changed.iter().any(|name| restarts_for(c, name)) {
-            restarts.push(ContainerToStop {
-                id: running.id.clone(),
-                name: c.name.clone(),
-                why: StopReason::Changed,
-                replace: true,
-            });
+            restarts.push(running.id.clone());
         } else if !changed.is_empty() || !in_force.is_certain {
             updates.push(Update {
                 id: running.id.clone(),
@@ -159,7 +179,7 @@ fn container_changes(pod_sync: &PodSync<'_>, pod: &Pod) -> (Vec<Update>, Vec<Con
         }
     }
     updates.sort_by_key(|update| !update.lowers_memory);
-    (updates, restarts)
+    Changes { updates, restarts }
 }
 
 impl Plan {

@@ -6,10 +6,9 @@
 use super::manifest;
 use crate::{
     agent::Agent,
-    capacity::is_terminal,
     lifecycle::status::time,
     locks::lock,
-    pod_spec::{is_static_uid, uid_of},
+    pod_spec::{is_static_uid, is_terminal, uid_of},
     volumes::{self, record},
 };
 use k8s_openapi::api::core::v1::Pod;

@@ -2,11 +2,10 @@
 
 use crate::{
     agent::Agent,
-    capacity::is_terminal,
     error::describe,
     lifecycle::status::has_status,
     locks::lock,
-    pod_spec::{MIRROR_ANNOTATION, annotation, is_mirror, uid_of},
+    pod_spec::{MIRROR_ANNOTATION, annotation, is_mirror, is_terminal, uid_of},
     pods::report,
 };
 use async_trait::async_trait;

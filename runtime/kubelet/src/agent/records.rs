@@ -1,0 +1,179 @@
+//! Keeps the [`PodRecord`] of each pod in `<root>/records/<uid>`.
+//!
+//! The files are outside the pods' directories, which an eviction removes, and whose locks a slow
+//! volume can hold for minutes.
+
+use crate::{
+    lifecycle::record::{Life, PodRecord},
+    locks::lock,
+    pod_spec::{is_static_uid, uid_of},
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_env::{Env, replace_file, replace_file_unsynced};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+/// The magic and version that precede the JSON of each file.
+const HEADER: &str = "luthier-pod-record 1\n";
+
+/// The records of a node's pods. The default keeps them only in memory.
+#[derive(Debug, Default)]
+pub(crate) struct RecordStore {
+    directory: Option<PathBuf>,
+    entries: Mutex<BTreeMap<String, Arc<Entry>>>,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    current: Mutex<PodRecord>,
+    /// The content of the file.
+    saved: Mutex<PodRecord>,
+    /// Held by the thread that changes the file, which can outlive the task that began the change.
+    /// It is true once the file was removed for good.
+    is_removed: Mutex<bool>,
+}
+
+impl RecordStore {
+    /// Reads all records. For one that is damaged or newer, the pod's reported status has to do.
+    pub(crate) fn open(root: &Path) -> io::Result<Self> {
+        let directory = root.join("records");
+        if !directory.exists() {
+            fs::create_dir_all(&directory)?;
+            fs::File::open(root)?.sync_all()?;
+        }
+
+        let mut entries = BTreeMap::new();
+        for file in fs::read_dir(&directory)? {
+            let file = file?;
+            if file
+                .path()
+                .extension()
+                .is_some_and(|extension| extension == "new")
+            {
+                fs::remove_file(file.path())?; // left by an interrupted write
+                continue;
+            }
+
+            let uid = file.file_name().to_string_lossy().into_owned();
+            let saved = read(&file.path()).unwrap_or_else(|e| {
+                tracing::warn!(
+                    pod = uid,
+                    "cannot read the pod's record, using its status: {e}"
+                );
+                PodRecord::default()
+            });
+
+            // No controller replaces a static pod, so it runs again after a shutdown or eviction.
+            let mut current = saved.clone();
+            if is_static_uid(&uid) && current.life.end_cause().is_some() {
+                current.life = Life::Active;
+            }
+            let entry = Entry {
+                current: Mutex::new(current),
+                saved: Mutex::new(saved),
+                ..Entry::default()
+            };
+            entries.insert(uid, Arc::new(entry));
+        }
+        Ok(Self {
+            directory: Some(directory),
+            entries: Mutex::new(entries),
+        })
+    }
+
+    pub(crate) fn uids(&self) -> Vec<String> {
+        lock(&self.entries).keys().cloned().collect()
+    }
+
+    /// Returns a copy of a pod's record, which is empty for a new pod.
+    pub(crate) fn get(&self, uid: &str) -> PodRecord {
+        self.entry(uid)
+            .map(|entry| lock(&entry.current).clone())
+            .unwrap_or_default()
+    }
+
+    /// Changes a pod's record in memory.
+    pub(crate) fn update<T>(&self, uid: &str, change: impl FnOnce(&mut PodRecord) -> T) -> T {
+        let entry = lock(&self.entries)
+            .entry(uid.to_owned())
+            .or_default()
+            .clone();
+        change(&mut lock(&entry.current))
+    }
+
+    /// Writes a pod's record if it has changed. The future is safe to drop.
+    pub(crate) async fn save(&self, env: &Env, pod: &Pod) -> io::Result<()> {
+        let Some((path, entry)) = self.file(uid_of(pod)) else {
+            return Ok(());
+        };
+        let record = lock(&entry.current).to_saved();
+        if record == *lock(&entry.saved) {
+            return Ok(());
+        }
+
+        let must_sync = record.must_survive_power_cut(pod);
+        let written = env.blocking(move || entry.write(&path, must_sync));
+        written.await.map_err(io::Error::other)?
+    }
+
+    /// Removes a pod's file. It is not written again until the pod is [forgotten](Self::forget).
+    pub(crate) async fn remove_file(&self, env: &Env, uid: &str) -> io::Result<()> {
+        let Some((path, entry)) = self.file(uid) else {
+            return Ok(());
+        };
+        let removed = env.blocking(move || {
+            *lock(&entry.is_removed) = true;
+            match fs::remove_file(path) {
+                Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+                other => other,
+            }
+        });
+        removed.await.map_err(io::Error::other)?
+    }
+
+    pub(crate) fn forget(&self, uid: &str) {
+        lock(&self.entries).remove(uid);
+    }
+
+    fn entry(&self, uid: &str) -> Option<Arc<Entry>> {
+        lock(&self.entries).get(uid).cloned()
+    }
+
+    fn file(&self, uid: &str) -> Option<(PathBuf, Arc<Entry>)> {
+        Some((self.directory.as_ref()?.join(uid), self.entry(uid)?))
+    }
+}
+
+impl Entry {
+    fn write(&self, path: &Path, must_sync: bool) -> io::Result<()> {
+        // The record is read under this lock, so an older one never replaces a newer one.
+        let is_removed = lock(&self.is_removed);
+        let record = lock(&self.current).to_saved();
+        if *is_removed || record == *lock(&self.saved) {
+            return Ok(());
+        }
+
+        let text = format!("{HEADER}{}", serde_json::to_string(&record)?);
+        if must_sync {
+            replace_file(path, text.as_bytes())?;
+        } else {
+            replace_file_unsynced(path, text.as_bytes())?;
+        }
+        *lock(&self.saved) = record;
+        Ok(())
+    }
+}
+
+fn read(path: &Path) -> io::Result<PodRecord> {
+    let text = fs::read_to_string(path)?;
+    match text.strip_prefix(HEADER) {
+        Some(json) => Ok(serde_json::from_str(json)?),
+        // A power cut can leave this of a file that was not synced.
+        None if text.is_empty() => Ok(PodRecord::default()),
+        None => Err(io::Error::other("it is damaged or of a newer version")),
+    }
+}

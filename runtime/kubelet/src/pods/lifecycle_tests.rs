@@ -1,0 +1,207 @@
+//! The pod workers across restarts and reboots, and at the end of a pod, in virtual time.
+
+use super::tests::{one, pod, test_node};
+use crate::{lifecycle::record::Termination, test_node::TestNode};
+use luthier_runtime::Program;
+use serde_json::{Value, json};
+use std::{fs, path::PathBuf, time::Duration};
+
+fn with_policy(image: &str, policy: &str) -> Value {
+    let mut spec = one(image);
+    spec["restartPolicy"] = json!(policy);
+    spec
+}
+
+fn record_file(node: &TestNode) -> PathBuf {
+    node.disk.path().join("records/uid-a")
+}
+
+fn status(node: &TestNode) -> Value {
+    json!(node.get("a").unwrap().status)
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_that_was_never_reported_is_not_repeated_after_a_reboot() {
+    let mut node = test_node();
+    node.add(pod("a", with_policy("web", "Never")));
+    node.after(1.0).await;
+
+    node.agent.env.kill();
+    node.add(pod("a", with_policy("web", "Never"))); // drops the status
+    node.reboot().await;
+    node.after(5.0).await;
+    assert_eq!(node.summary("a"), "Failed c#0:ContainerStatusUnknown(137)");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reported_status_replaces_an_unreadable_record_after_a_reboot() {
+    for content in ["", "luthier-pod-record 1\n{", "luthier-pod-record 2\n{}"] {
+        let mut node = test_node();
+        node.add(pod("a", with_policy("web", "Never")));
+        node.after(1.0).await;
+
+        fs::write(record_file(&node), content).unwrap();
+        node.reboot().await;
+        node.after(5.0).await;
+        assert_eq!(node.summary("a"), "Failed c#0:ContainerStatusUnknown(137)");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_of_version_1_is_read() {
+    let record = r#"luthier-pod-record 1
+        {"life": {"Terminating": {"Failed":
+            {"reason": "Evicted", "message": "m", "disruption": null, "grace": null}}},
+         "start_time": null,
+         "runs": [{"name": "c", "attempt": 3, "id": "x", "sandbox": "s", "image": "web",
+            "image_id": "", "created": 1, "post_start": "Done", "has_passed_startup": false,
+            "state": {"Exited": {"code": 7, "signal": null, "reason": "Error", "message": "",
+                "started": 1, "finished": 3}},
+            "stop": {"cause": "PodEnds", "has_run_pre_stop": true,
+                "grace": {"since": 2, "period": {"secs": 30, "nanos": 0}}},
+            "successor": "ByPolicy"}]}"#;
+    let mut node = test_node();
+    fs::write(record_file(&node), record).unwrap();
+    node.add(pod("a", one("web")));
+    node.restart_agent();
+    node.after(5.0).await;
+    assert_eq!(node.summary("a"), "Failed c#3:Error(7)");
+    assert_eq!(status(&node)["reason"], "Evicted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unwritable_record_holds_back_only_pods_that_must_not_run_twice() {
+    let node = test_node();
+    let directory = node.disk.path().join("records");
+    fs::remove_dir(&directory).unwrap();
+    node.add(pod("a", with_policy("web", "Never")));
+    node.add(pod("b", one("web")));
+    node.after(3.0).await;
+    assert_eq!(node.summary("a"), "Pending c#0:RunContainerError");
+    assert_eq!(node.summary("b"), "Running ready c#0:runs");
+
+    fs::create_dir(&directory).unwrap();
+    node.after(20.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_pod_keeps_its_status_across_a_reboot_and_leaves_no_record() {
+    let mut node = test_node();
+    node.add(pod("a", with_policy("job", "OnFailure")));
+    node.after(10.0).await;
+    let before = status(&node);
+    node.reboot().await;
+    node.after(10.0).await;
+    assert_eq!(status(&node), before);
+
+    node.agent.env.kill();
+    node.delete("a", 0);
+    node.restart_agent();
+    node.after(1.0).await;
+    assert!(!record_file(&node).exists());
+    assert!(node.agent.records.uids().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn started_container_without_a_record_is_not_probed_for_start_up_again() {
+    let mut node = test_node();
+    let mut spec = one("web");
+    spec["containers"][0]["startupProbe"] =
+        json!({"exec": {"command": ["x"]}, "failureThreshold": 1});
+    node.add(pod("a", spec));
+    node.after(5.0).await;
+
+    let id = node.container("a", "c").await.id;
+    node.runtime
+        .reprogram(&id, Program::new().with_ready_after(None));
+    fs::remove_file(record_file(&node)).unwrap();
+    node.restart_agent();
+    node.after(60.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn eviction_keeps_its_reason_and_grace_period_across_a_restart() {
+    let mut node = test_node();
+    let mut spec = one("stubborn");
+    spec["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 100}}});
+    node.add(pod("a", spec));
+    node.after(1.0).await;
+    node.agent
+        .pods
+        .request_termination("uid-a", Termination::new("Evicted", "no memory"));
+    node.after(20.0).await;
+
+    node.restart_agent();
+    node.after(11.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    node.after(2.0).await;
+    assert_eq!(node.summary("a"), "Failed c#0:Error(137)");
+    assert_eq!(status(&node)["reason"], "Evicted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_finished_before_its_deadline_succeeds_under_a_late_agent() {
+    let mut node = test_node();
+    let mut spec = with_policy("job", "Never");
+    spec["activeDeadlineSeconds"] = json!(10);
+    node.add(pod("a", spec));
+    node.after(1.0).await;
+
+    node.agent.env.kill();
+    node.after(20.0).await;
+    node.restart_agent();
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Succeeded c#0:Completed(0)");
+}
+
+#[tokio::test(start_paused = true)]
+async fn grace_period_of_zero_leaves_two_seconds_after_the_stop_signal() {
+    let node = TestNode::new(1, |runtime| {
+        runtime.with_programs(|_| Program::new().with_stop(Some((Duration::from_millis(1900), 5))))
+    });
+    let mut spec = one("web");
+    spec["terminationGracePeriodSeconds"] = json!(0);
+    spec["activeDeadlineSeconds"] = json!(5);
+    node.add(pod("a", spec));
+    node.after(10.0).await;
+    assert_eq!(node.summary("a"), "Failed c#0:Error(5)");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_all_rule_runs_the_pod_from_its_first_init_container_in_the_same_sandbox() {
+    let mut node = test_node();
+    let rule =
+        json!({"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}});
+    let spec = json!({
+        "restartPolicy": "Never",
+        "initContainers": [{"name": "i", "image": "job"}],
+        "containers": [
+            {"name": "c", "image": "web", "restartPolicy": "Never", "restartPolicyRules": [rule]},
+            {"name": "d", "image": "stubborn"}
+        ]
+    });
+    node.add(pod("a", spec));
+    node.after(5.0).await;
+    let first = node.container("a", "c").await;
+    node.runtime.exit(&first.id, 42);
+    node.after(1.0).await;
+    assert_eq!(
+        status(&node)["conditions"][5]["reason"],
+        "RestartAllContainersStarted"
+    );
+
+    node.restart_agent();
+    node.after(2.0).await;
+    assert_eq!(
+        node.summary("a"),
+        "Pending i#1:runs c#0:RestartingAllContainers d#0:RestartingAllContainers"
+    );
+    node.after(3.0).await;
+    assert_eq!(
+        node.summary("a"),
+        "Running ready i#1:Completed(0) c#1:runs d#1:runs"
+    );
+    assert_eq!(node.container("a", "c").await.sandbox, first.sandbox);
+}
