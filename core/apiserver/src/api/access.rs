@@ -47,6 +47,7 @@ pub struct Access {
     oidc: Option<Oidc>,
     proxy: Option<AuthenticatingProxy>,
     authentication_config: Option<PathBuf>,
+    anonymous: Option<bool>,
     authentication_webhook: Option<ReviewWebhook>,
     authorization_webhook: Option<ReviewWebhook>,
     audit: Option<(PathBuf, AuditLog)>,
@@ -63,6 +64,13 @@ impl Access {
     /// AuthenticationConfiguration file. It excludes [`with_oidc`](Self::with_oidc).
     pub fn with_authentication_config(mut self, path: impl Into<PathBuf>) -> Self {
         self.authentication_config = Some(path.into());
+        self
+    }
+
+    /// Sets whether a request without credentials runs as `system:anonymous`, which is the default,
+    /// or gets 401. It excludes the field `anonymous` of an AuthenticationConfiguration.
+    pub fn with_anonymous_auth(mut self, enabled: bool) -> Self {
+        self.anonymous = Some(enabled);
         self
     }
 
@@ -129,9 +137,16 @@ impl Access {
             installed.map_err(invalid("use the OIDC issuer", Path::new(&oidc.issuer)))?;
         }
         if let Some(path) = &self.authentication_config {
-            let installed = file::read(path)
-                .and_then(|config| configuration::install(env, extensions, dialer, &config, &[]));
+            let installed = file::read(path).and_then(|config| {
+                if self.anonymous.is_some() && !config["anonymous"].is_null() {
+                    return Err("anonymous: --anonymous-auth is given too; keep one of them".into());
+                }
+                configuration::install(env, extensions, dialer, &config, &[])
+            });
             installed.map_err(invalid("read the authentication configuration", path))?;
+        }
+        if self.anonymous == Some(false) {
+            configuration::reject_anonymous(extensions);
         }
         if let Some(webhook) = &self.authentication_webhook {
             let (accepted_ttl, rejected_ttl) = webhook.ttls.unwrap_or((TOKEN_TTL, TOKEN_TTL));

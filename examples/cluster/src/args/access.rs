@@ -49,6 +49,9 @@ pub(crate) struct AccessArgs {
     /// An AuthenticationConfiguration, with issuers and their CEL rules
     #[arg(long, value_name = "FILE")]
     authentication_config: Option<PathBuf>,
+    /// Accept requests without credentials, such as those of health probes [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    anonymous_auth: Option<bool>,
     /// Accept the users that a proxy with a certificate of this CA names in headers
     #[arg(long, value_name = "FILE")]
     requestheader_client_ca_file: Option<PathBuf>,
@@ -136,6 +139,9 @@ pub(crate) struct AccessArgs {
 impl AccessArgs {
     pub(crate) fn to_access(&self) -> Access {
         let mut access = Access::default();
+        if let Some(enabled) = self.anonymous_auth {
+            access = access.with_anonymous_auth(enabled);
+        }
         if let Some(oidc) = self.oidc() {
             access = access.with_oidc(oidc);
         }

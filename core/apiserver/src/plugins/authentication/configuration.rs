@@ -54,6 +54,11 @@ pub(crate) fn install(
     Ok(())
 }
 
+/// Rejects every request without credentials.
+pub(crate) fn reject_anonymous(extensions: &mut Extensions) {
+    extensions.add_authenticator(Arc::new(AnonymousPaths(Vec::new())));
+}
+
 /// Returns `None` if anonymous requests are not limited.
 fn anonymous_paths(anonymous: &Setting<'_>) -> Result<Option<AnonymousPaths>> {
     let [enabled, conditions] = anonymous.fields(["enabled", "conditions"])?;

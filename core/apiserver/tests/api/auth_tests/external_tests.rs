@@ -325,6 +325,22 @@ async fn invalid_or_unsupported_access_setting_fails_the_start() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn anonymous_auth_is_set_by_the_option_or_the_file_but_not_both() {
+    for (enabled, code) in [(true, 200), (false, 401)] {
+        let access = Access::default().with_anonymous_auth(enabled);
+        let api = Peer::default().start(access.clone()).await.unwrap();
+        let request = http::Request::get("/livez").body(Body::empty()).unwrap();
+        let response = api.authenticating_client(None).send(request).await.unwrap();
+        assert_eq!(response.status(), code);
+
+        let config = file(CONFIG);
+        let both = access.with_authentication_config(config.path());
+        let error = Peer::default().start(both).await.unwrap_err();
+        assert!(error.contains("--anonymous-auth"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn error_of_a_token_webhook_that_repeats_the_token_is_not_quoted() {
     let (peer, config) = (Peer::default(), file(KUBECONFIG));
     let access = Access::default().with_authentication_webhook(ReviewWebhook::new(config.path()));
