@@ -19,6 +19,8 @@ mod manual;
 mod manual_tests;
 mod outside;
 mod process;
+#[cfg(test)]
+mod rule_copies_tests;
 mod scripts;
 mod simulate;
 mod test;
