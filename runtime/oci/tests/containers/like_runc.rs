@@ -7,17 +7,28 @@ use super::{
     pod::{Pod, idle, user},
     shims,
 };
+use libcontainer::syscall::{
+    linux::{AT_EMPTY_PATH, MountAttr},
+    syscall::create_syscall,
+};
 use luthier_runtime::{ContainerConfig, ContainerRuntime, Mount, NO_GRACE, StreamRequest};
 use nix::{
+    fcntl::AT_FDCWD,
+    libc,
+    mount::{MntFlags, umount2},
     sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity},
     unistd::Pid,
 };
 use std::{
     collections::BTreeSet,
     fs,
-    os::unix::fs::{DirBuilderExt, chown},
+    io::Read,
+    os::{
+        fd::{AsFd, AsRawFd},
+        unix::fs::{DirBuilderExt, chown},
+    },
     path::Path,
-    process::Command,
+    process::{Command, Stdio},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,6 +147,7 @@ async fn container_with_cgroups_of_its_own_can_be_entered_and_stopped() {
 
     assert_eq!(pod.exec(&id, text, false).await, outer + &inner);
     pod.runtime.stop(&id, NO_GRACE).await.unwrap();
+    super::ended(&pod.runtime, &id).await;
     assert!(!group.exists());
 }
 
@@ -154,12 +166,14 @@ async fn cpu_affinity_of_the_agent_does_not_reach_containers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn private_working_directory_is_entered() {
+async fn working_directory_that_is_closed_to_root_is_entered_as_the_user() {
     let Some(node) = TestNode::new() else { return };
     let pod = Pod::new(&node, |c| c).await;
     let volume = node.dir.path().join("home");
     fs::DirBuilder::new().mode(0o700).create(&volume).unwrap();
-    chown(&volume, Some(33), None).unwrap();
+    chown(&volume, Some(33), Some(0)).unwrap();
+    let _mount = RootSquashed::mount(&volume);
+    assert!(fs::read_dir(&volume).is_err());
 
     let config = idle()
         .with_user(user(33))
@@ -168,19 +182,51 @@ async fn private_working_directory_is_entered() {
     assert_output(&pod, config, "pwd", "/home").await;
 }
 
-/// Runs the test above with a root who, as on NFS, may not enter the directories of others.
-#[test]
-fn working_directory_that_is_closed_to_root_is_entered_as_the_user() {
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("SKIPPED containers: they need root");
+/// A mount that maps the ID 33 alone. As on NFS, root has no privilege over files with other IDs.
+struct RootSquashed<'a>(&'a Path);
+
+impl<'a> RootSquashed<'a> {
+    fn mount(at: &'a Path) -> Self {
+        let mut holder = Command::new("unshare")
+            .args(["-U", "sh", "-c", "echo; cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        holder
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut [0])
+            .unwrap();
+        for map in ["uid_map", "gid_map"] {
+            fs::write(format!("/proc/{}/{map}", holder.id()), "33 33 1").unwrap();
+        }
+        let namespace = fs::File::open(format!("/proc/{}/ns/user", holder.id())).unwrap();
+        holder.wait().unwrap();
+
+        let calls = create_syscall();
+        let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
+        let tree = calls.open_tree(libc::AT_FDCWD, at.to_str(), flags).unwrap();
+        let idmap = MountAttr {
+            attr_set: libc::MOUNT_ATTR_IDMAP,
+            attr_clr: 0,
+            propagation: 0,
+            userns_fd: namespace.as_raw_fd() as u64,
+        };
+        let size = size_of::<MountAttr>();
+        let mapped = calls.mount_setattr(tree.as_fd(), Path::new(""), AT_EMPTY_PATH, &idmap, size);
+        mapped.unwrap();
+
+        let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
+        let attached = calls.move_mount(tree.as_fd(), None, AT_FDCWD, at.to_str(), flags);
+        attached.unwrap();
+        Self(at)
     }
-    let dropped = "-dac_override,-dac_read_search";
-    let output = Command::new("setpriv")
-        .args(["--bounding-set", dropped, "--inh-caps", dropped])
-        .arg(std::env::current_exe().unwrap())
-        .arg("private_working_directory_is_entered")
-        .output()
-        .unwrap();
-    let report = String::from_utf8_lossy(&output.stdout);
-    assert!(report.contains("ok. 1 passed"), "{report} {output:?}");
+}
+
+impl Drop for RootSquashed<'_> {
+    fn drop(&mut self) {
+        umount2(self.0, MntFlags::MNT_DETACH).unwrap();
+    }
 }
