@@ -254,6 +254,7 @@ fn in_temp_dir(into: &Path, work: impl FnOnce(&Path) -> Result<(), String>) -> R
     result
 }
 
+#[expect(clippy::disallowed_methods, reason = "moves a program")]
 fn move_file(from: &Path, to: &Path) -> Result<(), String> {
     fs::rename(from, to).map_err(|e| format!("{}: {e}", from.display()))
 }

@@ -121,6 +121,7 @@ impl ContentStore {
     }
 
     /// Unpacks the last of `layers` over the others, which are present. `lease` pins them all.
+    #[expect(clippy::disallowed_methods, reason = "moves a directory")]
     pub(crate) fn add_layer(
         &self,
         lease: &Lease,

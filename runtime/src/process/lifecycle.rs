@@ -86,6 +86,10 @@ impl ProcessRuntime {
                 netns::pin(&at)?;
             }
             // Last, so that the next agent never adopts a sandbox that lacks its namespaces
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the name is the state of the record"
+            )]
             std::fs::rename(at.join("pending.json"), at.join("sandbox.json"))?;
             Ok(statuses)
         });

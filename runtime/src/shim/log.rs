@@ -154,6 +154,7 @@ mod tests {
         let path = dir.path().join("0.log");
         let mut log = Log::open(path.clone()).unwrap();
         log.write(Stream::Stdout, 0, b"old\n");
+        #[expect(clippy::disallowed_methods, reason = "rotates a log")]
         std::fs::rename(&path, dir.path().join("0.log.1")).unwrap();
         log.reopen().unwrap();
         log.write(Stream::Stdout, 0, b"new\n");

@@ -57,6 +57,7 @@ pub(super) async fn log_reopened(f: &dyn Fixture) -> CaseResult {
         disk.write(rotated, disk.read(&current).unwrap_or_default());
         disk.remove(current);
     } else {
+        #[expect(clippy::disallowed_methods, reason = "rotates a log")]
         let moved = std::fs::rename(current, rotated);
         ensure!(moved.is_ok(), "there is no log to rename");
     }

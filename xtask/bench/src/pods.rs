@@ -80,6 +80,7 @@ fn compare(measurements: &mut Measurements, sizes: &Sizes, directory: &Path) -> 
     let image = Image::busybox()?.with_command(&idle).archive(IMAGE)?;
     cluster.registry.push(&image)?;
     cluster.start(SERVER, &["--disable-agent"])?;
+    #[expect(clippy::disallowed_methods, reason = "moves a program")]
     fs::rename(for_agents, &binary)?;
 
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -81,6 +81,7 @@ async fn snapshot_of_a_running_server_restores_its_objects_at_a_bumped_revision(
     snapshot.bump_revision(1000)?;
     let restored = snapshot.restore(&env, &new).await?;
     assert_eq!(restored.status.revision.0, saved + 1000);
+    #[expect(clippy::disallowed_methods, reason = "the test moves files")]
     fs::rename(old.join("pki"), restored.missing_keys.ok_or("no keys")?)?;
     let cluster = server(&new).start().await?;
     assert_eq!(

@@ -136,6 +136,7 @@ fn error_names_the_file_the_document_and_the_cause() {
         }
         write(dir, "bad.yaml", b"a: \xe9")?;
         assert_fails(c.apply(dir).await, &["bad.yaml", "UTF-8"]);
+        #[expect(clippy::disallowed_methods, reason = "the test moves files")]
         fs::rename(dir.join("bad.yaml"), dir.join("kustomization.yaml"))?;
         assert_fails(c.apply(dir).await, &["kubectl kustomize"]);
         Ok(())

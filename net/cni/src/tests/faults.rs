@@ -148,6 +148,7 @@ fn add_that_a_crash_interrupted_is_deleted_before_the_next_add() {
         node.configure("1.0.0", &[node.main_plugin("bridge"), spy]);
         let host = Host::new();
         node.open().await.attach(&host.request("a")).await.unwrap();
+        #[expect(clippy::disallowed_methods, reason = "the test moves files")]
         fs::rename(copy, record).unwrap();
         node.calls();
         node.open().await.attach(&host.request("a")).await.unwrap();

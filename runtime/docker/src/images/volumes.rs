@@ -147,6 +147,7 @@ impl Volumes {
 
     /// Mounts an image's directory, for which it takes `unpacked` if there is none. Returns whether
     /// it had one to mount.
+    #[expect(clippy::disallowed_methods, reason = "moves a directory")]
     fn bind(&self, id: &str, unpacked: Option<PathBuf>, target: &Path) -> io::Result<bool> {
         let _files = lock(&self.files);
         let source = self.directory.join(id.replace(':', "-"));

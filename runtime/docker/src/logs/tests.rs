@@ -31,6 +31,7 @@ impl Files {
 
     fn rotate(&self) {
         for (from, to) in [("d.3", "d.4"), ("d.2", "d.3"), ("d.1", "d.2"), ("d", "d.1")] {
+            #[expect(clippy::disallowed_methods, reason = "rotates a log")]
             let _ = fs::rename(self.path(from), self.path(to));
         }
     }
@@ -75,6 +76,7 @@ fn rotations_by_docker_lose_no_line_with_or_without_a_restart() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "rotates a log")]
 fn crash_at_any_byte_of_a_write_doubles_no_line_even_if_the_log_is_then_renamed() {
     for (written, renames) in (0..=84).flat_map(|n| [(n, false), (n, true)]) {
         let files = Files::new();

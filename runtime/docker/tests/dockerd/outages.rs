@@ -19,6 +19,7 @@ async fn output_while_the_agent_is_down_is_logged_once_across_both_rotations() {
     // The tasks of the old runtime end before the container continues
     node.until("its tasks end", async || node.env.stragglers().is_empty())
         .await;
+    #[expect(clippy::disallowed_methods, reason = "rotates a log")]
     fs::rename(node.path("logs/c"), node.path("logs/c.1")).unwrap();
     node.docker(&format!("exec -d {id} touch /go"));
     node.docker(&format!("wait {id}"));

@@ -433,6 +433,7 @@ mod tests {
         let log = read(&env, dir.path().to_owned(), 0, options, ended);
         let mut log = Box::pin(log.await.unwrap());
         assert_eq!(log.next().await.unwrap().unwrap(), "line 1\n");
+        #[expect(clippy::disallowed_methods, reason = "rotates a log")]
         fs::rename(&current, dir.path().join("0.log.1")).unwrap();
         fs::write(&current, line(2)).unwrap();
         assert_eq!(log.next().await.unwrap().unwrap(), "line 2\n");

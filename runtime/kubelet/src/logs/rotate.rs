@@ -56,6 +56,7 @@ async fn rotate(
         return Ok(());
     };
     if let Err(e) = runtime_calls::write(agent, agent.runtime.reopen_log(id)).await {
+        #[expect(clippy::disallowed_methods, reason = "rotates a log")]
         fs::rename(rotated, current)?; // the runtime still writes to it
         return Err(io::Error::other(e));
     }
@@ -85,6 +86,7 @@ fn rename_if_full(
         fs::remove_file(file)?;
     }
     let rotated = directory.join(format!("{attempt}.log.{next}"));
+    #[expect(clippy::disallowed_methods, reason = "rotates a log")]
     fs::rename(&current, &rotated)?;
     Ok(Some((current, rotated)))
 }

@@ -38,6 +38,7 @@ pub(super) fn write(directory: &Path, files: &[File], group: Option<u32>) -> io:
         let swap = directory.join("..data_tmp");
         let _ = fs::remove_file(&swap); // left by an agent that was killed here
         symlink(&next, &swap)?;
+        #[expect(clippy::disallowed_methods, reason = "swaps a link")]
         fs::rename(&swap, directory.join(DATA))?;
         name = Some(next);
     }

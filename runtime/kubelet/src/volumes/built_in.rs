@@ -290,6 +290,7 @@ impl Setup {
     }
 
     /// Creates a directory that every user can write to. Returns false if it was there already.
+    #[expect(clippy::disallowed_methods, reason = "moves a directory")]
     fn directory(&self, at: &Path) -> io::Result<bool> {
         if at.exists() {
             return Ok(false);

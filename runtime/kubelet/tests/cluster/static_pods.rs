@@ -109,6 +109,7 @@ async fn invalid_manifest_keeps_its_pod_across_a_restart_and_a_new_one_waits_for
 }
 
 #[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the test moves files")]
 async fn manifest_that_is_moved_away_and_back_restarts_its_pod_and_removal_leaves_nothing() {
     let host = Host::new().await;
     let _kubelet = host.agent().start().await.unwrap();

@@ -37,6 +37,7 @@ impl Lease {
     /// Renames a directory into `ingest` atomically. Dropping the result removes its files.
     pub(super) fn trash(ingest: &Path, directory: &Path) -> io::Result<Self> {
         let path = unused(ingest, TRASH);
+        #[expect(clippy::disallowed_methods, reason = "moves a directory")]
         fs::rename(directory, &path)?;
         Self::take(path)
     }

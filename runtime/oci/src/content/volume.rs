@@ -76,6 +76,7 @@ impl ContentStore {
         super::sync_tree(&new)?;
         let _lock = self.lock(File::lock)?;
         if !own.exists() {
+            #[expect(clippy::disallowed_methods, reason = "moves a directory")]
             fs::rename(new, &own)?;
         }
         match overlay {

@@ -109,6 +109,7 @@ impl AuditLog {
         Ok((BufWriter::new(file), size))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "rotates a log")]
     fn rotate(&self, now: Timestamp) -> io::Result<()> {
         // Names stay distinct and ordered, whatever the clock does.
         let next = self
