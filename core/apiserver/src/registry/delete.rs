@@ -217,22 +217,36 @@ impl Call {
         old: &Tree,
         options: &DeleteOptions,
     ) -> Result<()> {
-        // Kubernetes settles the grace period before admission (`BeforeDelete` in
-        // k8s.io/apiserver/pkg/registry/rest), and policies against forced deletion read it.
-        let mut options = options.clone();
-        options.grace = options.grace.map(valid_grace);
-        if let Deletion::Graceful(grace) = self.strategy()?.deletion(old, &options) {
-            let granted = number(old, "deletionGracePeriodSeconds");
-            if !is_terminating(old) {
-                options.grace = Some(valid_grace(grace));
-            } else if granted > 0 {
-                options.grace.get_or_insert(granted);
-            }
-        }
-
+        let options = self.options_for_admission(old, options.clone())?;
         let mut review = self.review(Operation::Delete, name, Some(old));
         review.delete_options = Some(&options);
         mutate_and_admit(&self.cx, &review, None).await
+    }
+
+    /// Completes the options as Kubernetes does before admission (`BeforeDelete` in
+    /// k8s.io/apiserver/pkg/registry/rest). Policies against forced deletion read the grace period.
+    fn options_for_admission(
+        &self,
+        old: &Tree,
+        mut options: DeleteOptions,
+    ) -> Result<DeleteOptions> {
+        // For a collection it completes only a copy. So such a policy does not hold up the deletion
+        // of a namespace with a pending pod, whose period is 0.
+        if self.request.info.verb == "deletecollection" {
+            return Ok(options);
+        }
+
+        options.grace = options.grace.map(valid_grace);
+        let granted = number(old, "deletionGracePeriodSeconds");
+        match self.strategy()?.deletion(old, &options) {
+            Deletion::Graceful(grace) if !is_terminating(old) => {
+                options.grace = Some(valid_grace(grace))
+            }
+            Deletion::Graceful(_) if granted > 0 => options.grace = options.grace.or(Some(granted)),
+            Deletion::Marked(_) => options.uid = Some(uid_of(old)),
+            _ => {}
+        }
+        Ok(options)
     }
 
     pub(crate) fn check_preconditions(

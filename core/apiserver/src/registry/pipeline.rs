@@ -244,6 +244,7 @@ impl Call {
     }
 
     fn validate(&self, review: &Review<'_>, new: &Tree) -> Result<()> {
+        super::scale::check_replicas(self, new)?;
         let (mut errors, mut name) = (self.new_faults(review, new), review.name);
         if errors.is_empty() && review.old.is_none() && name.len() > MAX_NAME_BYTES {
             errors.push(FieldError::too_long("metadata.name", MAX_NAME_BYTES));

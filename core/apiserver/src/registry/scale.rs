@@ -33,6 +33,21 @@ pub(super) fn mark_absent_replicas(call: &super::Call, object: &Tree, view: &mut
     }
 }
 
+/// Rejects a Scale with negative replicas. Mutating admission comes first, and may correct them. A
+/// custom kind's own validation checks its replicas.
+pub(super) fn check_replicas(call: &super::Call, object: &Tree) -> Result<()> {
+    if call.subresource() == "scale"
+        && !call.kind.custom
+        && let Some(at) = object.path(&["spec", "replicas"])
+        && let Some(replicas) = object.i64(at).filter(|replicas| *replicas < 0)
+    {
+        let why = "must be greater than or equal to 0";
+        let errors = vec![FieldError::invalid("spec.replicas", replicas, why)];
+        return Err(Status::invalid("autoscaling", "Scale", call.name(), errors));
+    }
+    Ok(())
+}
+
 /// The mapping between an object and its Scale.
 pub(crate) struct Scale {
     parent: Arc<Kind>,
@@ -104,13 +119,6 @@ impl Projection for Scale {
             return Err(Status::bad_request(format!(
                 "the spec replicas field \".{path}\" cannot be empty"
             )));
-        }
-        // A custom kind's own validation checks its replicas.
-        if replicas < 0 && !self.parent.custom {
-            let why = "must be greater than or equal to 0";
-            let errors = vec![FieldError::invalid("spec.replicas", replicas, why)];
-            let name = view.text(view.root(), &["metadata", "name"]);
-            return Err(Status::invalid("autoscaling", "Scale", &name, errors));
         }
         if let Some((last, parents)) = self.paths.spec.split_last() {
             let at = parents

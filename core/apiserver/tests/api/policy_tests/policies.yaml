@@ -209,3 +209,15 @@ scale:
     - do: PATCH ~/replicationcontrollers/r/scale
       with: {spec: {replicas: 9}}
       has: {spec: {replicas: 5}}
+    - do: PATCH ~/replicationcontrollers/r/scale
+      with: {spec: {replicas: -1}}
+      has: {spec: {replicas: 5}}
+deletion of a collection:
+  policy:
+    matchConstraints:
+      resourceRules: [{apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [DELETE]}]
+    validations: [{expression: "!has(request.options.gracePeriodSeconds)"}]
+  steps:
+    - {do: POST ~/pods, with: {<<: *pod, metadata: {name: p}}}
+    - {do: DELETE ~/pods/p, fails: failed expression}
+    - {do: DELETE ~/pods}
