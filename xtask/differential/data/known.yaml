@@ -31,8 +31,8 @@
   context: 'want "900000001"\s+got  "900000000"'
 - reason: An empty value that no read shows is not stored, so it causes no write.
   source: staging/src/k8s.io/apiserver/pkg/storage/etcd3/store.go
-  difference: '(Node \w+/status|custom \w+): other value metadata.resourceVersion'
-  context: '(without /status/allocatable/.*|without /spec\n(.*\n)*.*/scale .*\n.*)\n  want'
+  difference: '((Node|CertificateSigningRequest) \w+/status|custom \w+): other value metadata.resourceVersion'
+  context: '(/status/certificate = ""|without /status/allocatable/.*|without /spec\n(.*\n)*.*/scale .*\n.*)\n  want'
 - reason: A fault that the stored object already has does not block an update of another field.
   source: pkg/apis/core/validation/validation.go
   difference: 'Node \w+: missing FieldValueInvalid metadata.nodeSwapStatus.capacity'
@@ -148,6 +148,23 @@
   source: staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver/schema/kubeopenapi.go
   difference: 'CustomResourceDefinition \w+: \w+ FieldValueTypeInvalid \S*default'
   context: 'x-kubernetes-int-or-string(":| = )true'
+- reason: A Binding created through `bindings` also passes the webhooks for `pods/binding`.
+  source: pkg/registry/core/pod/storage/storage.go
+  difference: 'Binding Create: extra value webhook.\w+:CREATE:pods/binding'
+- reason: A malformed review, Binding or token request is rejected after the validating webhooks, not before.
+  source: pkg/registry/authorization/subjectaccessreview/rest.go, and the storage of the other kinds
+  difference: '(\w+Review Create|Binding Create|\w+ POST/(binding|token)): extra value webhook.validating:CREATE:\w+/\w*'
+  context: '\n  with [45]'
+- reason: In the deletion of a collection, a webhook gets each object's name. Kubernetes leaves it empty.
+  source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/delete.go
+  difference: '\w+ DELETE/\.\.: extra value webhook.\w+:DELETE:\w+/\.name'
+- reason: An apply with a null that a custom kind forbids is rejected before the mutating webhooks, not after.
+  source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/patch.go
+  difference: 'custom Apply\S+: missing value webhook.mutating:\w+:widgets/\w*'
+  context: 'with 422 .*Invalid value: "null"'
+- reason: A binding with a malformed roleRef is rejected with another code.
+  source: pkg/registry/rbac/validation/rule.go
+  difference: '\w*RoleBinding \w+: code 4\d\d for [45]00: (unsupported role reference kind.*|parameter|(invalid )?resource name.*)'
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.
@@ -283,7 +300,7 @@
 - reason: A map or list that an apply emptied became null, and now stays empty.
   before: 36
   source: vendor/sigs.k8s.io/structured-merge-diff/v6/typed/remove.go
-  difference: '(\w+ Apply\w+: (missing value metadata.managedFields\S*f:(metadata(.f:ownerReferences)?|secrets)|extra \w+ \S*(valueFrom|rollingUpdate|[aA]ffinity|dnsConfig))|Job Apply\w+/status: extra value status.uncountedTerminatedPods|custom Apply\S+: missing (FieldValueTypeInvalid (spec|status)\S*|FieldValueInvalid <nil>))'
+  difference: '(\w+ Apply\w+: (missing value metadata.managedFields\S*f:(metadata(.f:ownerReferences)?|secrets)|extra \w+ \S*(valueFrom|rollingUpdate|[aA]ffinity|dnsConfig|allocatable|series))|Job Apply\w+/status: extra value status.uncountedTerminatedPods|custom Apply\S+: missing (FieldValueTypeInvalid (spec|status)\S*|FieldValueInvalid <nil>))'
   context: '(?s)\n  Apply.*\n  Apply'
 - reason: A number outside the range of its type or format had one cause less.
   before: 36
@@ -305,3 +322,28 @@
   source: pkg/apis/core/validation/validation.go
   difference: 'Pod \w+/resize: (missing FieldValueForbidden spec|extra FieldValueForbidden spec.initContainers\[\])'
   context: 'want 422 .*resources for sidecar containers are mutable'
+- reason: Nodes and `edit` had events only in the core group.
+  before: 36
+  source: plugin/pkg/auth/authorizer/rbac/bootstrappolicy/policy.go
+  difference: 'Event \S+: code \d+ for 403: .*|SelfSubjectRulesReview Create: extra value \S+:events.k8s.io:events'
+  context: 'As tenant .*\n.*SelfSubjectRulesReview|User "(tenant" cannot \w+|system:node:\w+" cannot (create|patch|update)) resource "events" in API group "events.k8s.io"'
+- reason: The right to `resourceclaims/binding` is new.
+  before: 36
+  source: plugin/pkg/auth/authorizer/rbac/bootstrappolicy/policy.go, plugin/pkg/auth/authorizer/rbac/bootstrappolicy/controller_policy.go
+  difference: 'SelfSubjectRulesReview Create: extra value \S+:(patch|update):resource.k8s.io:resourceclaims/binding'
+  context: 'As \S+:(kube-scheduler|resource-claim-controller) '
+- reason: The status of a claim's devices needed no right to their driver.
+  before: 36
+  source: pkg/registry/resource/resourceclaim/strategy.go
+  difference: 'ResourceClaim \w+/status: extra FieldValueForbidden status.devices'
+  context: 'got  422 .*resourceclaims/driver'
+- reason: The protection of volume claims did not write their status.
+  before: 36
+  source: plugin/pkg/auth/authorizer/rbac/bootstrappolicy/controller_policy.go
+  difference: 'SelfSubjectRulesReview Create: extra value \S+:update::persistentvolumeclaims/status|PersistentVolumeClaim Update/status: code \d+ for 403: .*'
+  context: 'As \S+:pvc-protection-controller '
+- reason: Components could lock ConfigMaps, and read Services and DeviceTaintRules.
+  before: 36
+  source: plugin/pkg/auth/authorizer/rbac/bootstrappolicy/namespace_policy.go, and the other policies there
+  difference: 'SelfSubjectRulesReview Create: missing value \S+:(configmaps(:kube-\S+)?|get::services|devicetaintrules)|Service GET: code 403 for 200: .*'
+  context: 'As \S+:(kube-scheduler|kube-controller-manager|persistent-volume-binder|(leader-election|expand|device-taint-eviction)-controller) '
