@@ -61,6 +61,7 @@ pub struct Builder {
     pub(super) encryptor: Option<Encryptor>,
     pub(super) ranges: ServiceRanges,
     pub(super) secondary_range: Option<ipnet::IpNet>,
+    pub(super) dns: Vec<std::net::IpAddr>,
     pub(super) tolerations: DefaultTolerations,
     pub(super) loopback: bool,
     pub(super) dialer: Option<Arc<dyn NodeDialer>>,
@@ -91,6 +92,7 @@ impl Builder {
             encryptor: None,
             ranges: ServiceRanges::default(),
             secondary_range: None,
+            dns: Vec::new(),
             tolerations: DefaultTolerations::default(),
             loopback: false,
             dialer: None,
@@ -198,6 +200,17 @@ impl Builder {
     /// Returns the range of [`with_secondary_service_range`](Self::with_secondary_service_range).
     pub fn secondary_service_range(&self) -> Option<ipnet::IpNet> {
         self.secondary_range
+    }
+
+    /// Reserves the addresses of the cluster DNS, at most one for each IP family. The server keeps
+    /// the Service `kube-system/kube-dns` at them, and rejects them in every other Service. By
+    /// default there are none, and no such Service.
+    pub fn with_cluster_dns(
+        mut self,
+        addresses: impl IntoIterator<Item = std::net::IpAddr>,
+    ) -> Self {
+        self.dns = addresses.into_iter().map(|ip| ip.to_canonical()).collect();
+        self
     }
 
     /// Allows loopback addresses in endpoints, which Kubernetes rejects. This is for a cluster on

@@ -4,7 +4,7 @@ use super::{ApiServer, Builder, CancelOnDrop, Handle, Server, extending};
 use crate::{
     builtin::{
         self,
-        core::{Advertiser, Settings},
+        core::{Advertiser, Settings, service::cluster_dns},
     },
     custom,
     dial::{self, Dialer, nodes::TimedDialer},
@@ -57,6 +57,7 @@ impl Builder {
         let settings = Settings {
             ranges: self.ranges.clone(),
             secondary_range: self.secondary_range,
+            dns: self.dns.clone(),
             loopback: loopback.clone(),
         };
         self.dialer = self
@@ -151,6 +152,11 @@ impl Builder {
         builtin::initial::create(&cx, &settings, self.port, roles)
             .await
             .map_err(failed)?;
+        if !settings.dns.is_empty() {
+            cluster_dns::start(&cx, &settings).await;
+            let work = cluster_dns::keep(cx.clone(), settings.clone());
+            spawn_until(&env, "apiserver/kube-dns", &cx.closing, work.boxed());
+        }
         api.0.router.start().await;
         if let Some(advertiser) = api.0.advertiser.clone() {
             // A failure is logged, and the task retries.
@@ -186,6 +192,17 @@ impl Builder {
                 second,
                 format!("expected another IP family than {range}"),
             ));
+        }
+        for (index, address) in self.dns.iter().enumerate() {
+            let mut earlier = self.dns[..index].iter();
+            let is_second = earlier.any(|other| other.is_ipv4() == address.is_ipv4());
+            if is_second || address.is_unspecified() || address.is_multicast() {
+                return Err(invalid(
+                    "reserve the DNS address",
+                    address,
+                    "expected at most one unicast address of each IP family",
+                ));
+            }
         }
         if self.seats == 0 {
             return Err(invalid(

@@ -24,6 +24,7 @@ use crate::{extend::Extensions, loopback::LoopbackPolicy};
 pub(crate) use advertiser::{Advertiser, is_own_endpoints};
 use ipnet::IpNet;
 pub(crate) use service::ServiceRanges;
+use std::net::IpAddr;
 
 /// The settings of the cluster that the rules of Services and endpoints depend on.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +34,15 @@ pub(crate) struct Settings {
     pub(crate) secondary_range: Option<IpNet>,
     /// Whether endpoints and external IPs may be loopback addresses.
     pub(crate) loopback: LoopbackPolicy,
+    /// The addresses of the cluster DNS, which only the Service `kube-dns` may have.
+    pub(crate) dns: Vec<IpAddr>,
+}
+
+impl Settings {
+    /// Returns the range of cluster IPs of each IP family, the primary one first.
+    fn service_ranges(&self) -> impl Iterator<Item = IpNet> {
+        std::iter::once(self.ranges.addresses).chain(self.secondary_range)
+    }
 }
 
 pub(crate) fn install(extensions: &mut Extensions, settings: &Settings) {

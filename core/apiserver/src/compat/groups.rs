@@ -40,6 +40,7 @@ pub(crate) fn builtin_resource(kind: &Kind) -> Option<Arc<Resource>> {
         let settings = Settings {
             ranges: ServiceRanges::default(),
             secondary_range: None,
+            dns: Vec::new(),
             loopback: Default::default(),
         };
         builtin::install(&mut extensions, &settings);

@@ -8,6 +8,7 @@ mod audit_tests;
 mod auth_tests;
 mod canonical_tests;
 mod cel_budget_tests;
+mod cluster_dns_tests;
 mod conversion_tests;
 mod core_tests;
 mod definition_tests;

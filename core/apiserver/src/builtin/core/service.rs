@@ -2,13 +2,13 @@
 
 mod allocation;
 pub(crate) mod cidr;
+pub(crate) mod cluster_dns;
 pub(super) mod repair;
 pub(super) mod validation;
 
 use super::Settings;
 use crate::{
-    builtin::Rules,
-    extend::{Context, Resource, Strategy},
+    extend::{Context, FieldMask, Resource, Strategy, Subresource},
     request::Write,
     storage::{Claims, key_of, store_key},
     tables::{Column, Row, or_none},
@@ -60,15 +60,31 @@ impl Default for ServiceRanges {
 }
 
 pub(super) fn resource(kind: Arc<Kind>, settings: &Settings) -> Resource {
-    let status = Rules::new(validation::validate_status).with_warnings(|new, _, warnings| {
-        for entry in new.dig("status.loadBalancer.ingress").items() {
-            address_warnings(&entry.get("ip").reported_at(&entry), warnings);
-        }
-    });
+    let status = Arc::new(ServiceStatus(settings.clone()));
     Resource::stored(kind, Services(settings.clone()))
         .with_columns(COLUMNS)
         .with_name_rule(name::label)
-        .with_status(status)
+        .with_subresource("status", Subresource::Part(FieldMask::STATUS, status))
+}
+
+struct ServiceStatus(Settings);
+
+impl Strategy for ServiceStatus {
+    fn validate(&self, write: &Write<'_>, new: &Tree) -> Vec<FieldError> {
+        let old = write.old.map(Field::root);
+        let mut errors = Errors::default();
+        validation::validate_status(&Field::root(new), old.as_ref(), &mut errors);
+        cluster_dns::validate(&self.0, write, new, &mut errors);
+        errors.0
+    }
+
+    fn warnings(&self, _: &Write<'_>, new: &Tree) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for entry in Field::root(new).dig("status.loadBalancer.ingress").items() {
+            address_warnings(&entry.get("ip").reported_at(&entry), &mut warnings);
+        }
+        warnings
+    }
 }
 
 struct Services(Settings);
@@ -81,6 +97,7 @@ impl Strategy for Services {
         new: &mut Tree,
         claims: &mut Claims,
     ) -> Result<()> {
+        cluster_dns::prepare(write, new);
         *claims = allocation::claim(
             &Allocator {
                 cx,
@@ -100,6 +117,7 @@ impl Strategy for Services {
             self.0.loopback.is_allowed(),
             &mut errors,
         );
+        cluster_dns::validate(&self.0, write, new, &mut errors);
         errors.0
     }
 

@@ -2,7 +2,7 @@
 
 use super::{ADDRESSES, Allocator, list, texts};
 use crate::{
-    builtin::core::service::{repair::missing_owner, validation::cluster_addresses},
+    builtin::core::service::{cluster_dns, repair::missing_owner, validation::cluster_addresses},
     registry::text,
     storage::{Claims, Reservation, key_of, store_key},
     validation::{Errors, Field},
@@ -141,8 +141,7 @@ pub(super) fn families(
 
 /// Returns the range of an IP family, if the cluster has one.
 fn range_of(allocator: &Allocator<'_>, family: &str) -> Option<IpNet> {
-    let settings = allocator.settings;
-    let mut ranges = std::iter::once(settings.ranges.addresses).chain(settings.secondary_range);
+    let mut ranges = allocator.settings.service_ranges();
     ranges.find(|range| family_of(range.addr()) == family)
 }
 
@@ -178,7 +177,9 @@ pub(super) fn cluster_ips(
             let error = FieldError::invalid("spec.clusterIPs", shown, why);
             allocator.invalid(vec![error])
         })?;
-        take_address(allocator, allocator.write.name, chosen, claims);
+        if !is_shared_dns_address(allocator, chosen) {
+            take_address(allocator, allocator.write.name, chosen, claims);
+        }
         ips[i] = chosen.to_string();
     }
     if kept == 0 {
@@ -201,9 +202,16 @@ fn choose_address(
     let range = range.ok_or_else(|| format!("{family} is not configured on this cluster"))?;
     let view = allocator.cx.view();
     let taken = view.collection(ADDRESSES);
-    let is_taken = |ip: IpAddr| taken.get("", &ip.to_string()).is_some();
+    let is_dns = |ip: IpAddr| allocator.settings.dns.contains(&ip);
+    let is_taken = |ip: IpAddr| is_dns(ip) || taken.get("", &ip.to_string()).is_some();
     let is_reserved = |ip: IpAddr| ip == range.network() || ip.is_ipv4() && ip == range.broadcast();
     match wanted {
+        // The address of the cluster DNS need not be in the range.
+        Some(ip) if is_dns(ip) && cluster_dns::is_entitled(allocator.write) => Ok(ip),
+        Some(ip) if is_dns(ip) => Err(format!(
+            "failed to allocate IP {ip}: provided IP is already allocated: it is {}",
+            cluster_dns::RESERVED
+        )),
         Some(ip) if !range.contains(&ip) || is_reserved(ip) => Err(format!(
             "failed to allocate IP {ip}: the provided IP ({ip}) is not in the valid range. The range of valid IPs is {range}"
         )),
@@ -214,6 +222,17 @@ fn choose_address(
         None if allocator.write.request.dry_run() => Ok(range.network()),
         None => free_address(allocator, range, is_taken).ok_or_else(|| "range is full".to_owned()),
     }
+}
+
+/// Returns whether a Service has had this address since before it was reserved for the cluster DNS.
+/// That Service keeps the IPAddress.
+fn is_shared_dns_address(allocator: &Allocator<'_>, address: IpAddr) -> bool {
+    if !allocator.settings.dns.contains(&address) {
+        return false;
+    }
+    let view = allocator.cx.view();
+    let holder = view.collection(ADDRESSES).get("", &address.to_string());
+    holder.is_some() && unfinished(allocator, address).is_none()
 }
 
 /// Claims the IPAddress object of a cluster IP for the Service `name`.
