@@ -137,6 +137,14 @@ impl Services {
         self
     }
 
+    /// Leaves port 53 of these addresses to the node's own DNS server. Only a Service in
+    /// `kube-system` that has one as its cluster IP is served there, and only while it has
+    /// endpoints.
+    pub fn with_cluster_dns(self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
+        lock(&self.tracker).cluster_dns = addresses.into_iter().collect();
+        self
+    }
+
     /// Follows zone hints, by the label `topology.kubernetes.io/zone` of the Node that
     /// [`on_node`](Self::on_node) names. Without this, only node hints are followed.
     pub fn with_topology(mut self, nodes: Objects<Node>) -> Self {

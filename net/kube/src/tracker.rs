@@ -9,7 +9,7 @@ use k8s_openapi::api::{
 };
 use luthier_core::Delta;
 use luthier_kube::{ObjectKey, key_of};
-use luthier_net::{Frontend, Service as Target, ServiceDelta, ServiceState};
+use luthier_net::{Frontend, FrontendKind, Service as Target, ServiceDelta, ServiceState};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -17,12 +17,16 @@ use std::{
 };
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+const DNS_PORT: u16 = 53;
+const DNS_NAMESPACE: &str = "kube-system";
 
 /// The Services and EndpointSlices of the cluster, and the dataplane state derived from them. It
 /// does no I/O.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeTracker {
     pub(crate) local_node: LocalNode,
+    /// The addresses at which the node itself serves the cluster DNS.
+    pub(crate) cluster_dns: Vec<IpAddr>,
     services: BTreeMap<ObjectKey, Arc<Service>>,
     /// Keyed by Service, then by slice name.
     slices: BTreeMap<ObjectKey, BTreeMap<String, Arc<EndpointSlice>>>,
@@ -122,9 +126,10 @@ impl ChangeTracker {
                 Some(check) => self.health_checks.insert(key.clone(), check),
                 None => self.health_checks.remove(&key),
             };
-            let current = service
+            let mut current = service
                 .map(|s| frontends(s, slices, &self.local_node))
                 .unwrap_or_default();
+            current.retain(|frontend, target| self.may_claim(&key, frontend, target));
             let before = self.claimed.remove(&key).unwrap_or_default();
             for frontend in before.into_iter().filter(|f| !current.contains_key(f)) {
                 if let Some(claims) = self.claims.get_mut(&frontend) {
@@ -157,6 +162,25 @@ impl ChangeTracker {
             .apply(&delta)
             .expect("the delta starts at the current generation");
         Some(delta)
+    }
+
+    /// Returns whether a Service may have a frontend, which is so for all but the cluster DNS's.
+    ///
+    /// The API rejects such a Service, but not one that was stored earlier, and it does not know
+    /// an address that only this node uses.
+    fn may_claim(&self, service: &ObjectKey, frontend: &Frontend, target: &Target) -> bool {
+        let is_dns = |ip: &IpAddr| frontend.port == DNS_PORT && self.cluster_dns.contains(ip);
+        let Some(address) = frontend.address.filter(is_dns) else {
+            return true;
+        };
+        if service.namespace == DNS_NAMESPACE && target.kind == FrontendKind::ClusterIp {
+            return !target.endpoints.is_empty();
+        }
+        tracing::warn!(
+            "Service {service} is not served on port {DNS_PORT} of {address}, which belongs to the \
+             cluster DNS: give it another address"
+        );
+        false
     }
 
     /// Returns the full desired state of the dataplane.

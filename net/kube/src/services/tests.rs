@@ -348,3 +348,45 @@ async fn health_check_port_follows_ready_local_endpoints_and_closes_with_the_ser
     harness.services.remove(&ObjectKey::new("a", "web"));
     becomes("refused").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn dns_port_is_served_only_for_a_cluster_ip_in_kube_system_with_endpoints() {
+    const DNS: &str = "10.43.0.10";
+    let address: IpAddr = DNS.parse().unwrap();
+    for (namespace, field, has_endpoints, is_served) in [
+        ("kube-system", "/spec/clusterIPs/0", true, true),
+        ("kube-system", "/spec/clusterIPs/0", false, false),
+        ("kube-system", "/spec/externalIPs/0", true, false),
+        ("a", "/spec/clusterIPs/0", true, false),
+        ("a", "/spec/externalIPs/0", true, false),
+        ("a", "/status/loadBalancer/ingress/0/ip", true, false),
+    ] {
+        let reserve = |services: Services| services.with_cluster_dns([address]);
+        let harness = Harness::start_with(Env::simulated(1), |dataplane| dataplane, reserve);
+        let labels = json!({ "kubernetes.io/service-name": "dns" });
+        let metadata = json!({ "name": "dns", "namespace": namespace, "labels": labels });
+        let ports = json!([{ "name": "dns", "port": 53 }, { "name": "http", "port": 80 }]);
+        let mut service = json!({
+            "metadata": metadata,
+            "spec": { "clusterIPs": ["10.43.0.5"], "externalIPs": ["192.0.2.5"], "ports": ports },
+            "status": { "loadBalancer": { "ingress": [{ "ip": "192.0.2.6" }] } },
+        });
+        *service.pointer_mut(field).unwrap() = json!(DNS);
+        let slice = json!({
+            "metadata": metadata, "addressType": "IPv4", "ports": ports,
+            "endpoints": [{ "addresses": ["10.42.0.2"], "conditions": { "ready": has_endpoints } }],
+        });
+
+        let key = ObjectKey::new(namespace, "dns");
+        let service: Service = serde_json::from_value(service).unwrap();
+        let slice: EndpointSlice = serde_json::from_value(slice).unwrap();
+        harness.services.put(key.clone(), service);
+        harness.slices.put(key, slice);
+        harness.env.sleep(Duration::from_millis(10)).await;
+
+        let served = harness.dataplane.state().services;
+        let has_port = |port| served.contains_key(&Frontend::address(address, Protocol::Tcp, port));
+        assert_eq!(has_port(53), is_served, "{namespace} {field}");
+        assert!(has_port(80), "{namespace} {field}");
+    }
+}
