@@ -137,7 +137,7 @@ impl Node {
             self.rules(shared, ranges, true),
         );
         shared.ipv4.load(&self.env, nft, &ipv4, verify).await?;
-        let needed = ipv6.range.is_some() || ipv6.dns.is_some() || !ipv6.stale.is_empty();
+        let needed = ipv6.range.is_some() || !ipv6.dns.is_empty() || !ipv6.stale.is_empty();
         if needed || shared.ipv6.is_loaded() {
             shared.ipv6.load(&self.env, nft, &ipv6, verify).await?;
         }
@@ -160,7 +160,7 @@ impl Node {
             let pod = self.port(&key)?.addresses().find(ours)?;
             port.address.is_none_or(|a| ours(&a)).then_some((port, pod))
         };
-        let address = self.options.dns_addresses.iter().copied().find(ours);
+        let dns = self.options.dns_addresses.iter().copied().filter(ours);
         let server = shared.dns_servers.iter().find(|server| ours(&server.ip()));
         let stale = self.stale_addresses(ranges).into_iter();
         Rules {
@@ -171,7 +171,9 @@ impl Node {
             cluster: cluster.filter(|range| ours(&range.addr())).collect(),
             stale: stale.filter(ours).collect(),
             host_ports: saved.host_ports.into_iter().filter_map(with_pod).collect(),
-            dns: address.zip(server.copied()),
+            dns: dns
+                .filter_map(|address| Some((address, *server?)))
+                .collect(),
         }
     }
 

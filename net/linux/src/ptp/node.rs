@@ -191,6 +191,10 @@ impl Node {
             mtu: options.mtu.unwrap_or(mtu),
             ..View::default()
         };
+        let shared = Shared {
+            dns_servers: options.dns_servers.clone(),
+            ..Shared::default()
+        };
         Ok(Self {
             env: env.clone(),
             options,
@@ -198,7 +202,7 @@ impl Node {
             damage,
             closed: RwLock::default(),
             keys: Mutex::default(),
-            shared: AsyncMutex::default(),
+            shared: AsyncMutex::new(shared),
             view: Mutex::new(view),
             converged: Notify::new(),
         })

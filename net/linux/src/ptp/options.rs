@@ -4,7 +4,7 @@ use super::Mode;
 use crate::{Nft, NodeId};
 use ipnet::IpNet;
 use std::{
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
 };
 
@@ -23,6 +23,7 @@ pub struct PodNetworkOptions {
     pub(super) mtu: Option<u32>,
     pub(super) services: Vec<IpNet>,
     pub(super) dns_addresses: Vec<IpAddr>,
+    pub(super) dns_servers: Vec<SocketAddr>,
 }
 
 impl PodNetworkOptions {
@@ -38,6 +39,7 @@ impl PodNetworkOptions {
             mtu: None,
             services: vec![],
             dns_addresses: vec![],
+            dns_servers: vec![],
         }
     }
 
@@ -95,9 +97,16 @@ impl PodNetworkOptions {
         self.with_dns_addresses(vec![address.into()])
     }
 
-    /// Sets the addresses at which pods expect the cluster's DNS, at most one for each IP family.
+    /// Sets the addresses at which pods expect the cluster's DNS.
     pub fn with_dns_addresses(mut self, addresses: Vec<IpAddr>) -> Self {
         self.dns_addresses = addresses;
+        self
+    }
+
+    /// Sets the servers of [`redirect_dns_to`](crate::PodNetwork::redirect_dns_to) from the start.
+    /// Otherwise opening the network removes the redirect that an earlier process left.
+    pub fn with_dns_servers(mut self, servers: Vec<SocketAddr>) -> Self {
+        self.dns_servers = servers;
         self
     }
 

@@ -23,8 +23,8 @@ pub(super) struct Rules {
     /// Pods that have an address of an earlier range, to which no other node has a route.
     pub(super) stale: Vec<IpAddr>,
     pub(super) host_ports: Vec<(HostPort, IpAddr)>,
-    /// The cluster's DNS address, and this node's server.
-    pub(super) dns: Option<(IpAddr, SocketAddr)>,
+    /// The cluster's DNS addresses, each with this node's server.
+    pub(super) dns: Vec<(IpAddr, SocketAddr)>,
 }
 
 pub(super) fn protocol_name(protocol: Protocol) -> Option<&'static str> {
@@ -86,7 +86,7 @@ impl Rules {
         let exposed = |(address, server): &(IpAddr, SocketAddr)| {
             self.mode == Mode::External && *address != server.ip()
         };
-        let Some((_, server)) = self.dns.filter(exposed) else {
+        let Some((_, server)) = self.dns.first().copied().filter(exposed) else {
             return vec![];
         };
         let (ip, address, port) = (self.ip(), server.ip(), server.port());
@@ -110,7 +110,7 @@ impl Rules {
         self.host_ports.iter().filter_map(rule).collect()
     }
 
-    /// Runs after the chains of Services, so a Service at the DNS address takes precedence.
+    /// Runs after the chains of Services, so an administrator's DNS Service takes precedence.
     fn destination_nat(&self, hook: &str) -> Vec<String> {
         let mut rules = vec![format!("type nat hook {hook} priority -99")];
         if self.ipv6 {
@@ -120,7 +120,7 @@ impl Rules {
             // A neighbour on the link can address 127.0.0.1 too, and must not get its host ports.
             rules.push("ip daddr 127.0.0.0/8 return".to_owned());
         }
-        if let Some((address, server)) = self.dns {
+        for (address, server) in &self.dns {
             let ip = self.ip();
             let rule =
                 |protocol| format!("{ip} daddr {address} {protocol} dport 53 dnat to {server}");

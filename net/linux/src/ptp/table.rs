@@ -99,7 +99,7 @@ fn translations(rules: &Rules) -> BTreeSet<Translation> {
         port: port.host,
         endpoint: (*pod, port.workload).into(),
     });
-    let dns = rules.dns.map(|(address, server)| Translation {
+    let dns = rules.dns.iter().map(|&(address, server)| Translation {
         address: Some(address),
         port: 53,
         endpoint: server,
