@@ -32,6 +32,9 @@
 //! - The server never forwards to itself. Equal queries share one upstream lookup, so a loop
 //!   through another resolver ends with SERVFAIL at the deadline and does not multiply.
 //!
+//! # Restarts
+//! A [`ZoneFile`] carries the records over to another process, and [`Sockets`] the queries.
+//!
 //! # Bounds
 //! | what | bound | at the bound |
 //! |---|---|---|
@@ -60,5 +63,5 @@ mod zone;
 
 pub use error::{Error, ErrorKind};
 pub use forward::resolv_conf::ResolvConf;
-pub use server::{Options, Server};
-pub use zone::{Endpoint, Port, Service, Zone};
+pub use server::{Options, Server, Sockets};
+pub use zone::{Endpoint, Port, Service, Zone, ZoneFile};

@@ -2,18 +2,20 @@
 
 mod quota;
 mod responses;
+mod sockets;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod udp;
+
+pub use sockets::Sockets;
 
 use crate::{
     Error, ErrorKind, Zone,
     forward::{Forwarder, resolv_conf::ResolvConf},
     resolver::Resolver,
 };
-use luthier_env::{Env, Task};
-use socket2::{Domain, Socket, Type};
+use luthier_env::{Cancel, Env, Task};
 use std::{
     io,
     net::{IpAddr, SocketAddr},
@@ -24,10 +26,8 @@ use std::{
 use tokio::net::{TcpListener, UdpSocket};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of attempts to find an ephemeral port that is free for both UDP and TCP.
-const MAX_BIND_ATTEMPTS: usize = 32;
-/// The UDP receive buffer, which absorbs bursts. The kernel caps it at `net.core.rmem_max`.
-const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+/// The time for which a server that drains finishes its queries: that of a lookup, and a margin.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// The settings of a [`Server`]. By default there is no upstream, and other names give SERVFAIL.
 #[derive(Clone, Debug)]
@@ -106,6 +106,8 @@ impl Options {
 #[derive(Debug)]
 pub struct Server {
     address: SocketAddr,
+    env: Env,
+    draining: Cancel,
     tasks: Vec<Task<()>>,
 }
 
@@ -114,10 +116,27 @@ impl Server {
     ///
     /// # Errors
     /// [`ErrorKind::Bind`] if the port is taken or needs privileges.
-    pub async fn start(env: &Env, zone: Zone, mut options: Options) -> Result<Self, Error> {
-        let requested = options.address;
-        let bound = bind(requested).map_err(|e| Error::new(ErrorKind::Bind, requested, e));
-        let (address, udp, tcp) = bound?;
+    pub async fn start(env: &Env, zone: Zone, options: Options) -> Result<Self, Error> {
+        let sockets = Sockets::bind(options.address)?;
+        Self::start_on(env, zone, options, &sockets).await
+    }
+
+    /// Serves `zone` on `sockets`, in place of the address in `options`. If several servers share
+    /// them, one receives each query.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Bind`] if this process has too many open files.
+    pub async fn start_on(
+        env: &Env,
+        zone: Zone,
+        mut options: Options,
+        sockets: &Sockets,
+    ) -> Result<Self, Error> {
+        let address = sockets.address();
+        let failed = |error: io::Error| Error::new(ErrorKind::Bind, address, error);
+        let [udp, tcp] = sockets.to_descriptors().map_err(failed)?;
+        let udp = UdpSocket::from_std(udp.into()).map_err(failed)?;
+        let tcp = TcpListener::from_std(tcp.into()).map_err(failed)?;
         options.address = address;
 
         let forwarder = Arc::new(Forwarder::new(env.clone()));
@@ -129,14 +148,20 @@ impl Server {
         };
         upstreams.reload().await;
         let resolver = Arc::new(Resolver { zone, forwarder });
-        let mut tasks = vec![
-            env.spawn("dns udp", udp::serve(env.clone(), udp, resolver.clone())),
-            env.spawn("dns tcp", tcp::serve(env.clone(), tcp, resolver)),
-        ];
+
+        let draining = Cancel::new();
+        let udp = udp::serve(env.clone(), udp, resolver.clone(), draining.clone());
+        let tcp = tcp::serve(env.clone(), tcp, resolver, draining.clone());
+        let mut tasks = vec![env.spawn("dns udp", udp), env.spawn("dns tcp", tcp)];
         if upstreams.options.resolv_conf.is_some() {
-            tasks.push(env.spawn("dns resolv.conf", upstreams.follow()));
+            tasks.push(env.spawn("dns resolv.conf", upstreams.follow(draining.clone())));
         }
-        Ok(Self { address, tasks })
+        Ok(Self {
+            address,
+            env: env.clone(),
+            draining,
+            tasks,
+        })
     }
 
     /// Returns the address that the server listens on, with the port that was bound.
@@ -147,6 +172,16 @@ impl Server {
     /// Returns the port, which is the same for UDP and TCP.
     pub fn port(&self) -> u16 {
         self.address.port()
+    }
+
+    /// Stops receiving, and responds to the queries in progress. A TCP connection that is still
+    /// open after 4.5 seconds is closed.
+    pub async fn drain(mut self) {
+        self.draining.cancel();
+        let finished = futures::future::join_all(self.tasks.iter_mut());
+        if self.env.timeout(DRAIN_TIMEOUT, finished).await.is_err() {
+            tracing::debug!("cluster DNS closes its remaining connections");
+        }
     }
 
     /// Stops the server and waits for its tasks. Queries in progress get no response.
@@ -173,9 +208,12 @@ struct Upstreams {
 }
 
 impl Upstreams {
-    async fn follow(mut self) {
+    async fn follow(mut self, draining: Cancel) {
         loop {
-            self.env.sleep(RELOAD_INTERVAL).await;
+            luthier_env::select! {
+                () = draining.cancelled() => return,
+                () = self.env.sleep(RELOAD_INTERVAL) => {}
+            }
             self.reload().await;
         }
     }
@@ -202,45 +240,4 @@ impl Upstreams {
         self.forwarder.set_upstreams(loaded.name_servers.clone());
         self.loaded = loaded;
     }
-}
-
-fn bind(address: SocketAddr) -> io::Result<(SocketAddr, UdpSocket, TcpListener)> {
-    let mut attempts = 1;
-    loop {
-        match bind_once(address) {
-            Err(error)
-                if error.kind() == io::ErrorKind::AddrInUse
-                    && address.port() == 0
-                    && attempts < MAX_BIND_ATTEMPTS =>
-            {
-                attempts += 1;
-            }
-            result => return result,
-        }
-    }
-}
-
-fn bind_once(address: SocketAddr) -> io::Result<(SocketAddr, UdpSocket, TcpListener)> {
-    let udp = socket(address, Type::DGRAM)?;
-    udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
-    udp.bind(&address.into())?;
-    let udp = UdpSocket::from_std(udp.into())?;
-    let address = udp.local_addr()?;
-
-    let tcp = socket(address, Type::STREAM)?;
-    tcp.set_reuse_address(true)?;
-    tcp.bind(&address.into())?;
-    tcp.listen(1024)?;
-    Ok((address, udp, TcpListener::from_std(tcp.into())?))
-}
-
-fn socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), kind, None)?;
-    socket.set_nonblocking(true)?;
-    #[cfg(target_os = "linux")]
-    match address {
-        SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
-        SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
-    }
-    Ok(socket)
 }

@@ -1,20 +1,26 @@
 //! The Services of a cluster, indexed for lookups by name and by address.
 
+mod file;
 mod records;
 mod service;
 #[cfg(test)]
 mod tests;
 
+pub use file::ZoneFile;
 pub use service::{Endpoint, Port, Service};
 
 use crate::{Error, ErrorKind};
 use hickory_proto::rr::Name;
 use service::Entry;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
+use tokio::sync::Notify;
+
+/// The namespace and the name of a Service, in lower case.
+type Key = (String, String);
 
 /// The records of a cluster domain. Clones share them.
 ///
@@ -36,6 +42,8 @@ pub struct Zone(Arc<Inner>);
 struct Inner {
     origin: Name,
     state: RwLock<State>,
+    /// Wakes the writer of the zone's file.
+    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +54,28 @@ struct State {
     pointers: BTreeMap<IpAddr, Vec<Pointer>>,
     synced: bool,
     serial: u32,
+    /// The Services from a file that the zone's source has not set since.
+    restored: BTreeSet<Key>,
+    /// The Services that changed since the last save. `None` if the zone is not being saved.
+    unsaved: Option<BTreeSet<Key>>,
+}
+
+impl State {
+    fn entry(&self, (namespace, name): &Key) -> Option<&Arc<Entry>> {
+        self.services.get(namespace)?.get(name)
+    }
+
+    fn keys(&self) -> BTreeSet<Key> {
+        let mut keys = BTreeSet::new();
+        for (namespace, services) in &self.services {
+            keys.extend(
+                services
+                    .keys()
+                    .map(|name| (namespace.clone(), name.clone())),
+            );
+        }
+        keys
+    }
 }
 
 /// The target of a PTR record. Names that a user chose sort first: most clients use only one.
@@ -65,7 +95,11 @@ impl Zone {
         // The longest fixed name of the zone must exist.
         parse_name(&format!("dns-version.{}", origin.to_ascii()))?;
         let state = RwLock::default();
-        Ok(Self(Arc::new(Inner { origin, state })))
+        Ok(Self(Arc::new(Inner {
+            origin,
+            state,
+            changed: Notify::new(),
+        })))
     }
 
     /// Adds a Service or replaces it.
@@ -85,8 +119,15 @@ impl Zone {
     }
 
     /// Declares the zone complete: from now on an unknown name gives NXDOMAIN, not SERVFAIL.
+    ///
+    /// The Services from a [`ZoneFile`] that were not [set](Self::set) again are removed.
     pub fn set_synced(&self) {
+        let stale = std::mem::take(&mut self.write().restored);
+        for (namespace, name) in stale {
+            self.remove(&namespace, &name);
+        }
         self.write().synced = true;
+        self.0.changed.notify_one();
     }
 
     /// Returns a number that changes with every change of a record.
@@ -95,9 +136,19 @@ impl Zone {
     }
 
     fn replace(&self, namespace: &str, name: &str, new: Option<Entry>) {
-        let (namespace, name) = (namespace.to_ascii_lowercase(), name.to_ascii_lowercase());
+        let key = (namespace.to_ascii_lowercase(), name.to_ascii_lowercase());
         let added = new.as_ref().map(Entry::pointers).unwrap_or_default();
         let mut state = self.write();
+        state.restored.remove(&key);
+        if state.entry(&key).map(Arc::as_ref) == new.as_ref() {
+            return;
+        }
+        if let Some(unsaved) = &mut state.unsaved {
+            unsaved.insert(key.clone());
+            self.0.changed.notify_one();
+        }
+
+        let (namespace, name) = key;
         state.serial = state.serial.wrapping_add(1);
         let services = state.services.entry(namespace.clone()).or_default();
         let old = match new {

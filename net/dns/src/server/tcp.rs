@@ -6,7 +6,7 @@ use crate::{
     resolver::{Outcome, Resolver},
 };
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use luthier_env::Env;
+use luthier_env::{Cancel, Env};
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -20,7 +20,12 @@ const MAX_PIPELINED: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const ERROR_PAUSE: Duration = Duration::from_secs(1);
 
-pub(super) async fn serve(env: Env, listener: TcpListener, resolver: Arc<Resolver>) {
+pub(super) async fn serve(
+    env: Env,
+    listener: TcpListener,
+    resolver: Arc<Resolver>,
+    draining: Cancel,
+) {
     let mut quota = Quota::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT);
     let mut connections = FuturesUnordered::new();
     let mut pause = None;
@@ -39,6 +44,7 @@ pub(super) async fn serve(env: Env, listener: TcpListener, resolver: Arc<Resolve
                 }
                 continue;
             }
+            () = draining.cancelled() => break,
             accepted = accept => accepted,
         };
         pause = None;
@@ -57,6 +63,8 @@ pub(super) async fn serve(env: Env, listener: TcpListener, resolver: Arc<Resolve
             }
         }
     }
+
+    while connections.next().await.is_some() {}
 }
 
 /// Serves one connection. A client that has closed its sending side still gets its responses.

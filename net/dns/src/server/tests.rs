@@ -312,3 +312,46 @@ async fn taken_port_is_an_error_that_names_the_address() {
     assert_eq!(error.kind(), ErrorKind::Bind);
     assert!(error.to_string().contains(&first.address().to_string()));
 }
+
+#[tokio::test]
+async fn query_sent_between_two_servers_is_answered_by_the_second() {
+    let env = Env::real();
+    let sockets = Sockets::bind(loopback().address).unwrap();
+    let empty = Zone::new("cluster.local").unwrap();
+    let first = Server::start_on(&env, empty, loopback(), &sockets).await;
+    first.unwrap().drain().await;
+    let mut stream = TcpStream::connect(sockets.address()).await.unwrap();
+    let packet = framed(&query(WEB, RecordType::A));
+    stream.write_all(&packet).await.unwrap();
+
+    let _second = Server::start_on(&env, zone(), loopback(), &sockets)
+        .await
+        .unwrap();
+
+    assert_eq!(read_framed(&mut stream).await.unwrap().answers.len(), 1);
+}
+
+#[tokio::test]
+async fn draining_server_responds_to_a_query_that_waits_for_an_upstream() {
+    let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let server = start(loopback().with_upstreams([upstream.local_addr().unwrap()])).await;
+    let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let packet = query("www.example.test.", RecordType::A).to_vec().unwrap();
+    client.send_to(&packet, server.address()).await.unwrap();
+    let mut buffer = [0; 512];
+    let (length, forwarder) = upstream.recv_from(&mut buffer).await.unwrap();
+
+    buffer[2] |= 0x80; // makes the query an empty response
+    let respond = async {
+        upstream
+            .send_to(&buffer[..length], forwarder)
+            .await
+            .unwrap()
+    };
+    futures::future::join(server.drain(), respond).await;
+
+    let env = Env::real();
+    let received = env.timeout(DRAIN_TIMEOUT, client.recv(&mut buffer)).await;
+    let response = Message::from_vec(&buffer[..received.unwrap().unwrap()]).unwrap();
+    assert_eq!(response.response_code, ResponseCode::NoError);
+}

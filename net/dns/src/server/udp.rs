@@ -6,12 +6,13 @@ use crate::{
     resolver::{Outcome, Resolver},
 };
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use luthier_env::Env;
+use luthier_env::{Cancel, Env};
 use nix::sys::socket::{MsgFlags, MultiHeaders, SockaddrStorage, sendmmsg};
 use std::{
     io::{self, IoSlice},
     net::SocketAddr,
     os::fd::AsRawFd,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -25,13 +26,14 @@ const ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// Answers queries on one task. Only those that wait for an upstream become futures.
 ///
 /// The queries that have already arrived are answered together, so that a client is woken once.
-pub(super) async fn serve(env: Env, socket: UdpSocket, resolver: Arc<Resolver>) {
+pub(super) async fn serve(env: Env, socket: UdpSocket, resolver: Arc<Resolver>, draining: Cancel) {
     // One byte more, so that an oversized query is seen as such.
     let mut buffer = vec![0; MAX_QUERY_BYTES + 1];
     let mut quota = Quota::new(MAX_PENDING, MAX_PENDING_PER_CLIENT);
     let mut responses = Responses::default();
     let mut forwarded = FuturesUnordered::new();
     let mut batch = vec![];
+    let mut draining = pin!(draining.cancelled());
     loop {
         let mut received = luthier_env::select! {
             Some((response, client)) = forwarded.next(), if !forwarded.is_empty() => {
@@ -39,6 +41,7 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, resolver: Arc<Resolver>) 
                 send(&socket, &[(response, client)]).await;
                 continue;
             }
+            () = &mut draining => break,
             received = socket.recv_from(&mut buffer) => received,
         };
         for count in 1.. {
@@ -71,6 +74,10 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, resolver: Arc<Resolver>) 
         }
         send(&socket, &batch).await;
         batch.clear();
+    }
+
+    while let Some(response) = forwarded.next().await {
+        send(&socket, &[response]).await;
     }
 }
 

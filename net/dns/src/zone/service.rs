@@ -31,7 +31,7 @@ pub struct Endpoint {
     pub(super) address: IpAddr,
     pub(super) hostname: String,
     pub(super) ports: Arc<[Port]>,
-    generated: bool,
+    pub(super) generated: bool,
 }
 
 impl Endpoint {
@@ -96,7 +96,7 @@ impl Service {
 }
 
 /// A Service whose names are known to be valid.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) struct Entry {
     pub(super) name: Name,
     /// Empty for a headless Service.

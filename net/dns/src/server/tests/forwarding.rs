@@ -13,7 +13,11 @@ struct Mock {
 
 impl Mock {
     fn start(respond: fn(&Message, Transport) -> Vec<Message>) -> Self {
-        let (address, udp, tcp) = bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let sockets = Sockets::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = sockets.address();
+        let [udp, tcp] = sockets.to_descriptors().unwrap();
+        let udp = UdpSocket::from_std(udp.into()).unwrap();
+        let tcp = TcpListener::from_std(tcp.into()).unwrap();
         let seen = Arc::<Mutex<Vec<_>>>::default();
         let log = seen.clone();
         let over_udp = async move {

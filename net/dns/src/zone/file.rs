@@ -1,0 +1,188 @@
+//! The file that carries a zone over a restart: a snapshot, followed by a log of changes.
+
+mod format;
+#[cfg(test)]
+mod tests;
+
+use super::{Key, Zone};
+use format::{Header, Line, push_line};
+use luthier_env::{Cancel, Env, Impact, replace_file};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Write},
+    path::PathBuf,
+    time::Duration,
+};
+
+/// The log may grow to the size of the snapshot, and at least to this.
+const MIN_LOG_BYTES: u64 = 256 << 10;
+/// The rate that determines the pause after a write, in which further changes are gathered.
+const WRITE_BYTES_PER_MILLI: u64 = 1000;
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+/// The longest pause, and the interval at which a lost file or a failed write is repaired.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+
+/// A copy of a [`Zone`] on disk, from which a server answers until the zone's source is back.
+///
+/// # Guarantees
+/// - A change appends one line for its Service. The file is rewritten once it has doubled.
+/// - A missing, damaged or newer file never fails a start. The zone gets the records before the
+///   damage, and gives NXDOMAIN only if those were once a whole zone.
+///
+/// # Caveats
+/// Appended lines are not synced, so a power cut can leave older records.
+#[derive(Clone, Debug)]
+pub struct ZoneFile {
+    path: PathBuf,
+    zone: Zone,
+}
+
+/// The sizes of a file after a write.
+#[derive(Copy, Clone, Debug, Default)]
+struct Saved {
+    snapshot_bytes: u64,
+    log_bytes: u64,
+    last_write_bytes: u64,
+}
+
+impl ZoneFile {
+    /// Fills a new `zone` from the file at `path`, and logs what cannot be read.
+    pub async fn restore(env: &Env, path: impl Into<PathBuf>, zone: Zone) -> Self {
+        let file = Self {
+            path: path.into(),
+            zone,
+        };
+        let reader = file.clone();
+        let read = env.blocking(move || reader.read()).await;
+        if let Err(error) = read.unwrap_or_else(|e| Err(io::Error::other(e)))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(
+                "cannot read all DNS records in {}: {error}. The next sync replaces the file",
+                file.path.display()
+            );
+        }
+
+        let restored = file.zone.read().keys();
+        file.zone.write().restored = restored;
+        file
+    }
+
+    /// Saves each change of the synced zone, the last ones after `stop`. A write that keeps failing
+    /// is logged, and fails the health check `dns-file`.
+    pub async fn keep_saved(self, env: &Env, stop: Cancel) {
+        let subject = self.path.display().to_string();
+        let check = env.check("dns-file", subject, Impact::Advisory);
+        let mut saved = None;
+        loop {
+            let is_last = stop.is_cancelled();
+            let writer = self.clone();
+            let previous = saved.take();
+            let written = env.blocking(move || writer.save(previous)).await;
+            let pause = match written.unwrap_or_else(|e| Err(io::Error::other(e))) {
+                Ok(sizes) => {
+                    check.passed();
+                    saved = sizes;
+                    let bytes = sizes.unwrap_or_default().last_write_bytes;
+                    Duration::from_millis(bytes / WRITE_BYTES_PER_MILLI).clamp(MIN_PAUSE, MAX_PAUSE)
+                }
+                Err(error) => {
+                    check.failed(format!("cannot save the DNS records: {error}"));
+                    MAX_PAUSE
+                }
+            };
+            if is_last {
+                self.zone.write().unsaved = None;
+                return;
+            }
+
+            let next_change = async {
+                env.sleep(pause).await;
+                self.zone.0.changed.notified().await;
+            };
+            luthier_env::select! {
+                () = stop.cancelled() => {}
+                () = next_change => {}
+                () = env.sleep(MAX_PAUSE) => {}
+            }
+        }
+    }
+
+    fn read(&self) -> io::Result<()> {
+        let mut lines = BufReader::new(File::open(&self.path)?).split(b'\n');
+        Header::check(&lines.next().transpose()?.unwrap_or_default())?;
+        for line in lines {
+            match serde_json::from_slice::<Line>(&line?)? {
+                Line::Set((namespace, name), saved) => {
+                    let set = self.zone.set(&namespace, &name, saved.restore());
+                    set.map_err(io::Error::other)?;
+                }
+                Line::Remove((namespace, name)) => self.zone.remove(&namespace, &name),
+                Line::Complete => self.zone.set_synced(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings the file up to date. Returns `None` if the zone is not whole yet.
+    fn save(&self, previous: Option<Saved>) -> io::Result<Option<Saved>> {
+        if !self.zone.read().synced {
+            return Ok(None);
+        }
+        let changed = self.zone.write().unsaved.replace(BTreeSet::new());
+        let saved = match previous.filter(|previous| self.can_append(previous)) {
+            Some(previous) => self.append(previous, changed.unwrap_or_default())?,
+            None => self.rewrite()?,
+        };
+        Ok(Some(saved))
+    }
+
+    /// Returns whether the log has room, and the file is as the last write left it.
+    fn can_append(&self, saved: &Saved) -> bool {
+        let expected_bytes = saved.snapshot_bytes + saved.log_bytes;
+        saved.log_bytes < saved.snapshot_bytes.max(MIN_LOG_BYTES)
+            && fs::metadata(&self.path).is_ok_and(|file| file.len() == expected_bytes)
+    }
+
+    fn append(&self, mut saved: Saved, changed: BTreeSet<Key>) -> io::Result<Saved> {
+        let mut text = Vec::new();
+        self.encode(changed, &mut text)?;
+        File::options()
+            .append(true)
+            .open(&self.path)?
+            .write_all(&text)?;
+
+        saved.last_write_bytes = text.len() as u64;
+        saved.log_bytes += saved.last_write_bytes;
+        Ok(saved)
+    }
+
+    fn rewrite(&self) -> io::Result<Saved> {
+        let keys = self.zone.read().keys();
+        let mut text = Vec::new();
+        push_line(&mut text, &Header::current())?;
+        self.encode(keys, &mut text)?;
+        push_line(&mut text, &Line::Complete)?;
+        replace_file(&self.path, &text)?;
+
+        Ok(Saved {
+            snapshot_bytes: text.len() as u64,
+            log_bytes: 0,
+            last_write_bytes: text.len() as u64,
+        })
+    }
+
+    fn encode(&self, keys: BTreeSet<Key>, text: &mut Vec<u8>) -> io::Result<()> {
+        for key in keys {
+            // Locked for one Service at a time, because queries wait behind a waiting writer.
+            let entry = self.zone.read().entry(&key).cloned();
+            let line = match entry {
+                Some(entry) => Line::Set(key, (&*entry).into()),
+                None => Line::Remove(key),
+            };
+            push_line(text, &line)?;
+        }
+        Ok(())
+    }
+}
