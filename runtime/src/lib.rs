@@ -106,7 +106,8 @@ pub use image::{
 pub use memory_disk::MemoryDisk;
 #[cfg(feature = "process")]
 pub use process::{
-    ContainerBackend, PrepareContext, PreparedContainer, ProcessOptions, ProcessRuntime, socket_in,
+    Companion, ContainerBackend, PrepareContext, PreparedContainer, ProcessOptions, ProcessRuntime,
+    socket_in,
 };
 pub use router::Router;
 pub use runtime::{

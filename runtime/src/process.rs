@@ -3,6 +3,7 @@
 mod backend;
 mod cleanup;
 mod client;
+mod companion;
 mod features;
 mod host_programs;
 mod isolation;
@@ -16,6 +17,7 @@ mod shims;
 mod table;
 
 pub use backend::{ContainerBackend, PrepareContext, PreparedContainer};
+pub use companion::Companion;
 pub use netns::socket_in;
 
 use crate::{

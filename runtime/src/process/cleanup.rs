@@ -72,7 +72,7 @@ pub(super) async fn clean_up_pod(runtime: &Inner, dir: &Path, group: &Path) -> S
 }
 
 /// Kills the processes of `dir` and `groups` until none remain, then removes the cgroups.
-async fn kill_and_remove(env: &Env, dir: &Path, groups: &[Cgroup]) -> io::Result<()> {
+pub(super) async fn kill_and_remove(env: &Env, dir: &Path, groups: &[Cgroup]) -> io::Result<()> {
     let dir = dir.to_owned();
     let deadline = env.now() + KILL_TIMEOUT;
     loop {

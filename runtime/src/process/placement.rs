@@ -225,6 +225,24 @@ impl Layout {
     }
 }
 
+/// Moves a process out of the agent's cgroup, into the top cgroup or the scope called `name`.
+pub(super) fn place_apart(name: &str, pid: i32) -> io::Result<()> {
+    let Some(machine) = Cgroup::find("") else {
+        return Ok(());
+    };
+    let scope = can_delegate(&machine).then(|| format!("{name}.scope"));
+    let group = match &scope {
+        Some(scope) => machine.child(scope).child("main"),
+        None => machine.child(name),
+    };
+    let layout = Layout {
+        scope,
+        shims: group.clone(),
+        pods: group,
+    };
+    layout.place(pid, &BTreeMap::new())
+}
+
 /// Returns the top cgroups that a runtime with this run directory may have created.
 pub(super) fn all_groups(run_dir: &Path) -> Vec<Cgroup> {
     let groups = |machine: Cgroup| {
