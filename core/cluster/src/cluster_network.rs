@@ -17,6 +17,9 @@ const NO_POLICY: &str = "disable-network-policy";
 const NO_LOAD_BALANCERS: &str = "disable-servicelb";
 const POOL: &str = "load-balancer-pool";
 
+/// Offset of the cluster DNS address in the Service range, as in k3s.
+const DNS_INDEX: u32 = 10;
+
 /// Each setting's key in the record, its method and its flag.
 const SETTINGS: [(&str, &str, &str); 6] = [
     (DNS, "with_dns", "--cluster-dns"),
@@ -234,6 +237,28 @@ impl ClusterNetwork {
     }
 }
 
+/// Returns the `given` addresses of the cluster DNS, or else one in the first Service range of each
+/// family.
+pub(crate) fn dns_addresses(given: &[IpAddr], services: &[IpNet]) -> Vec<IpAddr> {
+    if !given.is_empty() {
+        return given.to_vec();
+    }
+    let Some(first) = services.first() else {
+        return Vec::new();
+    };
+    let other = services
+        .iter()
+        .find(|r| r.addr().is_ipv6() != first.addr().is_ipv6());
+    let tenth = |range: &IpNet| {
+        let address = match range.network() {
+            IpAddr::V4(ip) => IpAddr::V4(u32::from(ip).saturating_add(DNS_INDEX).into()),
+            IpAddr::V6(ip) => IpAddr::V6(u128::from(ip).saturating_add(DNS_INDEX.into()).into()),
+        };
+        address.min(range.broadcast())
+    };
+    [first].into_iter().chain(other).map(tenth).collect()
+}
+
 /// Returns the first address whose IP family an earlier one has too.
 fn repeated_family(addresses: &[IpAddr]) -> Option<IpAddr> {
     let mut seen = [false; 2];
@@ -251,6 +276,19 @@ fn invalid(key: &str, text: &str, expected: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dns_is_at_the_tenth_address_of_the_first_service_range_of_each_family() {
+        for (ranges, expected) in [
+            ("10.43.0.0/16 10.44.0.0/16", "[10.43.0.10]"),
+            ("fd00::/108 10.43.0.0/16", "[fd00::a, 10.43.0.10]"),
+            ("10.43.0.0/29", "[10.43.0.7]"),
+        ] {
+            let ranges = Vec::from_iter(ranges.split(' ').map(|r| r.parse().unwrap()));
+            assert_eq!(format!("{:?}", dns_addresses(&[], &ranges)), expected);
+        }
+        assert!(dns_addresses(&[], &[]).is_empty());
+    }
 
     #[test]
     fn node_uses_its_own_settings_and_the_clusters_for_the_rest() {

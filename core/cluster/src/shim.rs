@@ -5,7 +5,8 @@
 /// The built-in container runtimes start the current program again for each pod, as a small process
 /// that outlives the worker. So a program that uses them calls this first in `main`, before it
 /// reads its arguments or starts a thread. Without that call they refuse to start. A CRI daemon
-/// starts the program in the same way, as the CNI plugin of the worker's network.
+/// starts the program in the same way, as the CNI plugin of the worker's network, and so does
+/// the worker for the process that serves DNS in its absence.
 ///
 /// It covers every runtime that the features enable, and does nothing if they enable none.
 ///
@@ -22,6 +23,8 @@
 pub fn run_if_asked() {
     #[cfg(feature = "net-cni")]
     crate::cni::forward_if_asked();
+    #[cfg(all(feature = "worker", feature = "net-linux"))]
+    crate::dns_standby::run_if_asked();
     #[cfg(feature = "oci")]
     luthier_runtime_oci::run_if_asked();
     #[cfg(all(feature = "process", not(feature = "oci")))]

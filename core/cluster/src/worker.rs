@@ -85,6 +85,8 @@ const ROLE: &str = "worker";
 /// # Guarantees
 /// - Pods outlive the worker, unless it is [shut down](Self::shutdown). The next worker on the same
 ///   data directory adopts them. Dropping a worker stops it.
+/// - So does the cluster DNS of a built-in network, in a program that calls
+///   [`run_if_asked`](crate::run_if_asked).
 /// - A worker that has joined renews its certificates, and needs its token only once.
 /// - A worker that was given no address follows the machine's, without restarting a container.
 ///
@@ -330,6 +332,9 @@ struct Access {
     ranges: KnownRanges,
     /// The cluster DNS domain.
     domain: String,
+    /// The addresses of the Service `kube-dns`.
+    #[cfg_attr(not(feature = "net-linux"), allow(dead_code))]
+    cluster_dns: Vec<IpAddr>,
     network: ClusterNetwork,
 }
 

@@ -454,6 +454,7 @@ impl Starting {
             .with_authenticator(authenticator)
             .with_loopback_endpoints(self.ip.get().is_loopback())
             .with_service_ranges(settings.services[0], settings.node_ports.clone())
+            .with_cluster_dns(settings.cluster_dns())
             .with_dialer(dialer(&self.env, &state.pki).map_err(certificate_error)?);
         if let Some(range) = settings.secondary_services() {
             api = api.with_secondary_service_range(range);

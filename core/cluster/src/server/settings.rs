@@ -348,6 +348,15 @@ impl Request {
 }
 
 impl Settings {
+    /// Returns the addresses of the Service `kube-dns`. One that was not recorded is for this
+    /// server's node alone.
+    pub(crate) fn cluster_dns(&self) -> Vec<IpAddr> {
+        if self.recorded.contains_key(cluster_network::DNS) {
+            return self.network.dns.clone();
+        }
+        cluster_network::dns_addresses(&[], &self.services)
+    }
+
     /// Returns the Service range of the second IP family.
     pub(crate) fn secondary_services(&self) -> Option<IpNet> {
         let is_ipv6 = self.services.first()?.addr().is_ipv6();

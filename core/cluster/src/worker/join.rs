@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     ClusterNetwork, DataDir, Error, ErrorKind, Join, Joined,
+    cluster_network::dns_addresses,
     data_dir::write_atomically,
     join::{
         check_authority,
@@ -86,15 +87,17 @@ pub(super) async fn access(
     let survey = Survey::take(&servers);
     let record = Some(data.join(RECORD_FILE));
     let addresses = given.complete(&ranges, Servers::At(servers), record, survey)?;
+    let network = ClusterNetwork::from_values(&recorded)?;
     let access = Access {
         client: joined.client.clone(),
         authority_pem: joined.authority_pem.clone(),
         serving: ServerIdentity::pending(),
         api,
         advertised_api: api,
+        cluster_dns: dns_addresses(&network.dns, &ranges.services),
         ranges,
         domain: domain(recorded.get(published::CLUSTER_DOMAIN), settings),
-        network: ClusterNetwork::from_values(&recorded)?,
+        network,
         certificates: Certificates::Requested(Box::new(Renewal { join, joined })),
     };
     Ok((access, addresses))

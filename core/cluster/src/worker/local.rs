@@ -44,6 +44,7 @@ impl ControlPlane {
             },
             domain: served.settings.domain.clone(),
             network: served.settings.network.clone(),
+            cluster_dns: served.settings.cluster_dns(),
         });
         let local = local.ok_or_else(|| {
             "`local_worker` needs a control plane with certificates: call `data_dir` or `listen` on \
@@ -68,6 +69,7 @@ pub(super) struct Local {
     ranges: KnownRanges,
     domain: String,
     network: ClusterNetwork,
+    cluster_dns: Vec<IpAddr>,
 }
 
 impl Local {
@@ -131,6 +133,7 @@ impl Local {
             ranges: self.ranges,
             domain: settings.domain.clone().unwrap_or(self.domain),
             network: self.network,
+            cluster_dns: self.cluster_dns,
         };
         Ok((access, addresses))
     }

@@ -67,7 +67,10 @@ struct PodNetwork {
     plugin: Arc<dyn NetworkPlugin>,
     /// The dataplane that comes with the plugin and serves its ClusterIPs.
     dataplane: Option<Arc<dyn ServiceDataplane>>,
+    /// The name servers of pods.
     dns: Vec<IpAddr>,
+    /// The addresses at which the node itself serves DNS.
+    served_dns: Vec<IpAddr>,
     /// The reason why the node does not enforce NetworkPolicies.
     unenforced: Option<&'static str>,
     is_built_in: bool,
@@ -223,6 +226,7 @@ impl Network {
                     plugin: plugin.clone(),
                     dataplane: None,
                     dns: cx.network.dns.clone(),
+                    served_dns: Vec::new(),
                     unenforced: Some("a custom plugin attaches its pods, and may enforce them"),
                     is_built_in: false,
                     is_new: false,
@@ -271,9 +275,11 @@ impl Network {
         };
         if let Some(dataplane) = settings.dataplane.clone().or(of_plugin).or_else(userspace) {
             let mut services = Services::new(&cx.informers, dataplane, addresses.clone());
-            if pods.is_some() {
-                services =
-                    (services.on_node(&cx.name, addresses)).with_topology(cx.informers.all());
+            if let Some(pods) = &pods {
+                services = services
+                    .on_node(&cx.name, addresses)
+                    .with_topology(cx.informers.all())
+                    .with_cluster_dns(pods.served_dns.clone());
             }
             let choice = settings.node_port_addresses.clone().unwrap_or_default();
             let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);

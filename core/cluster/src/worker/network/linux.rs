@@ -13,12 +13,16 @@ use luthier_core::{Options, Runner};
 use luthier_env::Env;
 use luthier_net::{NetworkPlugin, NodeRanges, ServiceDataplane, UserspaceProxy};
 use luthier_net_dns::Zone;
-use luthier_net_kube::{Announcements, DnsRecords, NodeConditions, Policies, Ranges};
+use luthier_net_kube::{Announcements, NodeConditions, Policies, Ranges};
 use luthier_net_linux::{
     HostFirewall, LinkAnnouncer, Mode, Nft, NftPolicies, NftServices, NodeId, PodNetwork as Engine,
     PodNetworkOptions, Vxlan,
 };
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Subdirectory of [`DIRECTORY`] in which the policy loop records the running pods.
@@ -29,7 +33,7 @@ const POLICY_DIRECTORY: &str = "policy";
 pub(super) struct Opened {
     pub(super) engine: Engine,
     pub(super) nft: Option<Nft>,
-    pub(super) dns_addresses: Vec<IpAddr>,
+    pub(super) dns: dns::Addresses,
     id: NodeId,
     mode: Mode,
     /// The features that pods lack if `nft` is missing, and the cause.
@@ -52,7 +56,8 @@ pub(super) async fn start(
     let id = node_id(&cx.data)?;
     // Whether an earlier process left the network behind, possibly with running pods.
     let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
-    let opened = match open(cx, kind, id).await {
+    let node_dns = dns::NodeDns::open(cx, zone).await?;
+    let opened = match open(cx, kind, id, node_dns.listening()).await {
         Ok(opened) => opened,
         Err(e) if inherited || matches!(e.kind, luthier_net::ErrorKind::Corrupt(_)) => {
             return Err(Error::worded(ErrorKind::Network, |w| {
@@ -80,16 +85,12 @@ pub(super) async fn start(
         }
     };
     network.is_new = !inherited;
-    let records = DnsRecords::new(&cx.informers, zone.clone());
-    runner.add(records, Options::default());
-    let (engine, resolv_conf) = (opened.engine.clone(), cx.settings.resolv_conf.clone());
+    let engine = opened.engine.clone();
     runner.service(
         "pod-network",
         |_, stop| async move { engine.run(stop).await },
     );
-    runner.service("dns", |env, stop| {
-        dns::serve(env, opened, zone, resolv_conf, stop)
-    });
+    node_dns.add_loops(cx, opened, runner);
     Ok(Ok(network))
 }
 
@@ -170,7 +171,7 @@ async fn add_loops(
             dataplanes.policies = Some(kernel.clone());
             let policies = Policies::new(env, informers, name, kernel)
                 .with_state_dir(cx.data.join(DIRECTORY).join(POLICY_DIRECTORY))?
-                .with_cluster_dns(opened.dns_addresses.clone());
+                .with_cluster_dns(opened.dns.served.clone());
             plugin = policies.gate(plugin);
             runner.add(policies, Options::default());
         }
@@ -191,7 +192,8 @@ async fn add_loops(
     Ok(PodNetwork {
         plugin,
         dataplane,
-        dns: opened.dns_addresses.clone(),
+        dns: opened.dns.of_pods.clone(),
+        served_dns: opened.dns.served.clone(),
         unenforced,
         is_built_in: true,
         is_new: false,
@@ -204,14 +206,15 @@ async fn set_ranges(dataplane: Arc<NftServices>, ranges: NodeRanges) -> luthier_
     dataplane.set_ranges(pods, ranges.services).await
 }
 
-async fn open(cx: &Context, kind: NetworkKind, id: NodeId) -> luthier_net::Result<Opened> {
+async fn open(
+    cx: &Context,
+    kind: NetworkKind,
+    id: NodeId,
+    dns_servers: Vec<SocketAddr>,
+) -> luthier_net::Result<Opened> {
     let mut options = PodNetworkOptions::new(id, cx.data.join(DIRECTORY));
     let services = service_ranges(cx, &options).await?;
-    let dns_addresses = dns::addresses(&cx.network.dns, &services).unwrap_or_else(|default| {
-        let note = format!("no ServiceCIDR is known yet; cluster DNS is {default}");
-        cx.settings.note(note);
-        vec![default]
-    });
+    let dns = dns::Addresses::of(cx, &services);
     let nft = usable_nft(&cx.env).await;
     if let Ok(nft) = &nft {
         options = options.with_nft(nft.clone());
@@ -231,7 +234,8 @@ async fn open(cx: &Context, kind: NetworkKind, id: NodeId) -> luthier_net::Resul
         .with_cluster(cx.access.authority_pem.trim().as_bytes())
         .with_node_addresses(cx.addresses.clone())
         .with_service_ranges(services)
-        .with_dns_addresses(dns_addresses.clone());
+        .with_dns_addresses(dns.served.clone())
+        .with_dns_servers(dns_servers);
     let engine = Engine::open(&cx.env, options).await?;
     let without_nft = nft.as_ref().err().map(|why| {
         format!(
@@ -243,7 +247,7 @@ async fn open(cx: &Context, kind: NetworkKind, id: NodeId) -> luthier_net::Resul
     Ok(Opened {
         engine,
         nft: nft.ok(),
-        dns_addresses,
+        dns,
         id,
         mode,
         without_nft,
@@ -285,7 +289,7 @@ fn node_id(data: &DataDir) -> Result<NodeId, Error> {
     })
 }
 
-/// Removes the node's interfaces, routes, tables and firewall rules, and restores the sysctls.
+/// Removes the node's DNS, interfaces, routes, tables and firewall rules, and restores the sysctls.
 pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
     let directory = data.join(DIRECTORY);
     let mut result = cni::purge(env, data).await;
@@ -294,6 +298,7 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
         .map_err(|e| explain(&directory, &e))?
     {
         let id = node_id(data)?;
+        result = result.and(dns::purge(env, data).await);
         result = result.and(HostFirewall::purge(env, id, &directory).await);
         let mut options = PodNetworkOptions::new(id, directory);
         let nft = usable_nft(env).await.ok();
