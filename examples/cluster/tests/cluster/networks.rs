@@ -4,6 +4,7 @@
 //! outside the cluster.
 
 mod cni_failures;
+mod dns;
 mod host_failures;
 mod kube_proxy;
 mod modes;

@@ -1,0 +1,161 @@
+//! The cluster DNS through restarts, and its Service.
+
+use super::web::{self, Pod};
+use crate::{
+    testbed::Testbed,
+    wait::{WAIT_TIMEOUT, check, eventually},
+};
+use luthier_lab::{Daemon, Topology};
+use std::{
+    fs, io,
+    net::{Ipv4Addr, UdpSocket},
+    sync::mpsc::{self, RecvTimeoutError},
+    thread,
+    time::Duration,
+};
+
+const DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(2);
+/// A query for the A record of the Service `kube-dns`.
+const QUERY: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\
+    \x08kube-dns\x0bkube-system\x03svc\x07cluster\x05local\0\0\x01\0\x01";
+
+const ONLY_DNS: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: { name: only-dns }
+spec:
+  podSelector: {}
+  policyTypes: [Egress]
+  egress:
+  - to:
+    - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: kube-system } }
+      podSelector: { matchLabels: { k8s-app: kube-dns } }
+    ports: [{ port: 53, protocol: UDP }]
+";
+
+/// Sends one query from a new port of the pod. Unlike a resolver, it never sends it again.
+fn look_up(pod: &Pod) -> io::Result<()> {
+    let socket = luthier_lab::within(&pod.namespace, || UdpSocket::bind("0.0.0.0:0")).unwrap()?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    socket.connect((DNS, 53))?;
+    socket.send(QUERY)?;
+
+    let mut buffer = [0; 512];
+    let length = socket.recv(&mut buffer)?;
+    let response = &buffer[..length];
+    if !response.ends_with(&DNS.octets()) {
+        return Err(io::Error::other(format!("wrong response {response:?}")));
+    }
+    Ok(())
+}
+
+/// Runs `work` while the pod does lookups, of which none may fail.
+fn with_lookups(pod: &Pod, work: impl FnOnce()) {
+    thread::scope(|scope| {
+        let (_working, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(LOOKUP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                look_up(pod).unwrap();
+            }
+        });
+        work();
+    });
+}
+
+/// Returns the PIDs of a host's `luthier-dns` processes.
+fn standbys(testbed: &Testbed, host: usize) -> Vec<String> {
+    let id = fs::read_to_string(testbed.cluster.data_dir(host).join("id")).unwrap();
+    let command = format!("luthier-dns\0/run/luthier/{}\0", id.trim());
+    let is_standby = |process: &fs::DirEntry| {
+        fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line == command)
+    };
+    let found = fs::read_dir("/proc").unwrap().flatten().filter(is_standby);
+    found
+        .map(|process| process.file_name().into_string().unwrap())
+        .collect()
+}
+
+/// Waits until a host has one standby, other than `former`, and returns its PID.
+fn next_standby(testbed: &Testbed, host: usize, former: &str) -> String {
+    eventually("a new standby runs alone", || {
+        match &standbys(testbed, host)[..] {
+            [only] if only != former => Ok(only.clone()),
+            others => Err(format!("{others:?}")),
+        }
+    })
+}
+
+/// Stops a host's process as a service manager does.
+fn terminate(testbed: &mut Testbed, host: usize) {
+    let pid = testbed.cluster.pid(host).unwrap();
+    testbed.sh(&format!("kill {pid}"));
+    eventually("the process exits", || {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        check(status, |status| status.contains("(zombie)"))
+    });
+    testbed.cluster.kill(host);
+}
+
+#[test]
+fn pods_lose_no_lookup_while_their_agent_and_the_server_restart() {
+    let Some(mut testbed) = web::testbed(2, Topology::Routed, &[]) else {
+        return;
+    };
+    testbed.cluster.start_all(&[]).unwrap();
+    let pods = Pod::start(&testbed, [0, 1]);
+    pods[1].reach(pods[0].http());
+    testbed.apply(ONLY_DNS);
+    pods[1].lose(pods[0].http());
+
+    for (host, pod) in pods.iter().enumerate().rev() {
+        let former = next_standby(&testbed, host, "");
+        with_lookups(pod, || {
+            terminate(&mut testbed, host);
+            look_up(pod).unwrap();
+            testbed.cluster.start(host, &[]).unwrap();
+            next_standby(&testbed, host, &former);
+        });
+    }
+
+    let agent = testbed.cluster.pid(1).unwrap();
+    let words = fs::read_to_string(format!("/proc/{agent}/cmdline")).unwrap();
+    let mut same_agent = testbed.cluster.network.command(1);
+    same_agent.args(words.split_terminator('\0'));
+
+    // After a crash, the standby of the restarted process takes over.
+    for (host, pod) in pods.iter().enumerate() {
+        testbed.cluster.kill(host);
+        look_up(pod).unwrap();
+    }
+
+    // Without a standby and a server, an agent has only its file.
+    let former = next_standby(&testbed, 1, "");
+    testbed.sh(&format!("kill -KILL {former}"));
+    let agent = Daemon::start(same_agent, &testbed.path().join("offline.log"), "").unwrap();
+    next_standby(&testbed, 1, &former);
+    look_up(&pods[1]).unwrap();
+    drop(agent);
+
+    for host in [0, 1] {
+        testbed.cluster.down(host).unwrap();
+        assert!(standbys(&testbed, host).is_empty());
+    }
+}
+
+#[test]
+fn standby_is_replaced_when_killed_and_exits_with_a_node_without_pods() {
+    let Some(mut testbed) = Testbed::new(1, &[]) else {
+        return;
+    };
+    testbed.cluster.start_all(&[]).unwrap();
+    let first = next_standby(&testbed, 0, "");
+
+    testbed.sh(&format!("kill -KILL {first}"));
+    next_standby(&testbed, 0, &first);
+    terminate(&mut testbed, 0);
+
+    eventually("the standby exits", || {
+        check(standbys(&testbed, 0).join(" "), str::is_empty)
+    });
+}
