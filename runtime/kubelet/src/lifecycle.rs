@@ -30,6 +30,15 @@ pub(crate) mod status;
 pub(crate) mod stops;
 mod transitions;
 
+#[cfg(test)]
+mod test_model;
+#[cfg(test)]
+mod test_properties;
+#[cfg(test)]
+mod test_scenario;
+#[cfg(test)]
+mod tests;
+
 use crate::{pod_containers::pod_containers, pod_spec::is_terminal};
 use actions::{PodActions, PodSyncState, StatusReason};
 use history::History;

@@ -7,7 +7,6 @@ use super::{
     planner::plan,
     record::{PodRecord, Timer},
 };
-use crate::pod_containers::back_off;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use luthier_env::WallTime;
 use luthier_runtime::{ContainerId, ContainerStatus as RuntimeContainerStatus, PodStatus};
