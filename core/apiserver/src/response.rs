@@ -7,7 +7,7 @@ pub(crate) mod websocket;
 pub use accept::{Format, Media, Shape};
 pub(crate) use accept::{Offer, ROUTED, check_routable, choices, header_items};
 pub use body::Body;
-pub(crate) use body::{Attachment, Incoming, erase};
+pub(crate) use body::{Attachment, Incoming, erase, guarded};
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, header};

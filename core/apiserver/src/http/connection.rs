@@ -5,6 +5,7 @@ use super::{
     flow::{Account, Charge},
     handle::Handled,
 };
+use crate::response::guarded;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use http::Response;
@@ -32,6 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A response is handed to hyper in slices of this size, so that it cannot buffer all of a large
 /// one, and so that progress shows.
 const SLICE_BYTES: usize = 128 << 10;
+/// A response up to this size takes less than its stream does, and is not counted.
+const UNCOUNTED_BYTES: usize = 2 << 10;
 
 /// The reason for closing a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +65,6 @@ impl Activity {
         self.open.fetch_add(1, Relaxed);
         OpenRequest {
             activity: self.clone(),
-            unsent: None,
         }
     }
 
@@ -107,14 +109,14 @@ impl Activity {
 #[derive(Debug)]
 pub(super) struct OpenRequest {
     activity: Arc<Activity>,
-    /// The size of the piece that is being sent, and its charge.
-    unsent: Option<(usize, Option<Charge>)>,
 }
 
 impl OpenRequest {
     /// Wraps the response so that its bytes are counted until they are sent.
     pub(super) fn respond(self, (response, account): Handled) -> Response<Metered> {
+        let is_success = response.status().is_success();
         response.map(|body| Metered {
+            is_success,
             is_whole: body.whole().is_some(),
             body,
             rest: Bytes::new(),
@@ -123,18 +125,24 @@ impl OpenRequest {
             room: None,
         })
     }
-
-    fn release(&mut self) {
-        if let Some((bytes, _charge)) = self.unsent.take() {
-            self.activity.unsent_bytes.fetch_sub(bytes, Relaxed);
-        }
-    }
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        self.release();
         self.activity.open.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A chunk that the connection has not finished sending.
+struct Unsent {
+    activity: Arc<Activity>,
+    bytes: usize,
+    _charge: Option<Charge>,
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.activity.unsent_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 
@@ -143,6 +151,7 @@ pub(super) struct Metered {
     body: Body,
     /// A whole body is in memory already, so holding it back would save nothing.
     is_whole: bool,
+    is_success: bool,
     /// The unsent remainder of the current chunk.
     rest: Bytes,
     request: OpenRequest,
@@ -175,24 +184,43 @@ impl http_body::Body for Metered {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = self.get_mut();
         if this.rest.is_empty() {
-            this.request.release();
             ready!(this.poll_room(cx));
             let Some(Ok(frame)) = ready!(Pin::new(&mut this.body).poll_frame(cx)) else {
                 return Poll::Ready(None);
             };
             this.rest = frame.into_data().unwrap_or_default();
             let bytes = this.rest.len();
+            let is_immediate = this.is_whole && (bytes <= SLICE_BYTES || !this.is_success);
+            if is_immediate
+                && bytes > UNCOUNTED_BYTES
+                && let Some(account) = &this.account
+            {
+                this.rest = guarded(
+                    std::mem::take(&mut this.rest),
+                    account.send_immediate(bytes),
+                );
+            }
             if this.is_whole && bytes < SLICE_BYTES / 4 {
                 // Small responses do not prove that the client reads the large ones on this
                 // connection.
                 return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.rest)))));
             }
-            let charge = this.account.as_ref().map(|account| account.send(bytes));
+
             this.request.activity.unsent_bytes.fetch_add(bytes, Relaxed);
-            this.request.unsent = Some((bytes, charge));
+            let unsent = Unsent {
+                activity: this.request.activity.clone(),
+                bytes,
+                _charge: this.account.as_ref().map(|account| account.send(bytes)),
+            };
+            this.rest = guarded(std::mem::take(&mut this.rest), unsent);
         }
         this.request.activity.slices.fetch_add(1, Relaxed);
-        let slice = this.rest.split_to(this.rest.len().min(SLICE_BYTES));
+        let slice = if this.rest.len() > SLICE_BYTES {
+            this.rest.split_to(SLICE_BYTES)
+        } else {
+            // Even an empty remainder could keep the charge.
+            std::mem::take(&mut this.rest)
+        };
         Poll::Ready(Some(Ok(Frame::data(slice))))
     }
 

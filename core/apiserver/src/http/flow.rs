@@ -38,6 +38,8 @@ pub(super) const MAX_STREAMS: usize = 10_000;
 pub(super) const MAX_RECEIVED_BYTES: usize = 16 * MAX_BODY_BYTES;
 /// The bytes of responses that one user has not read.
 pub(super) const MAX_UNSENT_BYTES: usize = 48 << 20;
+/// The same for small responses and errors.
+const MAX_IMMEDIATE_BYTES: usize = 32 << 20;
 /// A user with fewer unread bytes is never held back by the unread bytes of others.
 const FREE_UNSENT_BYTES: usize = 1 << 20;
 /// Accounts that are no longer used are removed when the map has this many.
@@ -48,6 +50,8 @@ enum Gauge {
     Streams,
     Received,
     Unsent,
+    /// Unsent small responses and errors, which never wait for room.
+    Immediate,
 }
 
 /// The memory of a class or of one user.
@@ -58,7 +62,7 @@ struct Budget {
     /// The same for mounted services, which keep theirs while they wait for writes.
     mounted: [Arc<Semaphore>; 2],
     /// By [`Gauge`].
-    gauges: [AtomicUsize; 3],
+    gauges: [AtomicUsize; 4],
 }
 
 impl Budget {
@@ -294,11 +298,33 @@ impl Account {
         charge
     }
 
+    /// Counts a small response or an error until it is sent.
+    pub(super) fn send_immediate(self: &Arc<Self>, bytes: usize) -> Charge {
+        let mut charge = self.charge(Gauge::Immediate);
+        charge.add(bytes);
+        charge
+    }
+
+    /// Fails with 429 while the user leaves too many small responses and errors unread.
+    pub(super) fn check_unread(&self) -> Result<()> {
+        if self.has_room(Gauge::Immediate, MAX_IMMEDIATE_BYTES) {
+            return Ok(());
+        }
+        Err(too_many(
+            "bytes of small responses that one user has not read",
+            MAX_IMMEDIATE_BYTES,
+        ))
+    }
+
     pub(super) fn has_room_to_send(&self) -> bool {
+        self.has_room(Gauge::Unsent, MAX_UNSENT_BYTES)
+    }
+
+    fn has_room(&self, gauge: Gauge, limit: usize) -> bool {
         let [own, class] = self
             .budgets()
-            .map(|b| b.gauges[Gauge::Unsent as usize].load(SeqCst));
-        own <= FREE_UNSENT_BYTES || own <= MAX_UNSENT_BYTES && class <= 2 * MAX_UNSENT_BYTES
+            .map(|b| b.gauges[gauge as usize].load(SeqCst));
+        own <= FREE_UNSENT_BYTES || own <= limit && class <= 2 * limit
     }
 
     /// Waits until the user's clients have read enough of their responses for another large one.

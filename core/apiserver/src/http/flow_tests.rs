@@ -4,6 +4,7 @@ mod mount_tests;
 
 use super::{
     Body, Router,
+    connection::Activity,
     execute::catch_panic,
     flow::{MAX_STREAMS, MAX_WORKING_BYTES},
     handle::Peer,
@@ -275,4 +276,27 @@ async fn unread_responses_hold_back_their_user_until_their_connections_are_close
             .into_iter()
             .all(|(_stream, task)| task.now_or_never().is_some())
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_in_a_connections_buffer_count_until_they_are_sent() {
+    let (_api, server) = start().await;
+    let activity = Arc::new(Activity::default());
+    let line = format!("GET /{}", "a".repeat(60_000));
+    let account = server
+        .flow
+        .account_at(&Identity::anonymous(), peer(&server).address);
+    let error = send(&server, "", &line, Bytes::new(), false).await.unwrap();
+    let error = error.map(|body| body.whole().unwrap().clone());
+
+    let mut buffered = Vec::new();
+    for _ in 0..600 {
+        let handled = (error.clone().map(Body::full), Some(account.clone()));
+        buffered.push(activity.begin().respond(handled).frame().await);
+    }
+    assert_eq!(timed(&server, "", &line, false).await, (429, 0));
+    assert_eq!(timed(&server, "", "GET /livez", false).await, (200, 0));
+
+    drop(buffered);
+    assert_eq!(timed(&server, "", &line, false).await, (403, 0));
 }

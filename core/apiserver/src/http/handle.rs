@@ -134,6 +134,12 @@ impl Peer {
         websocket::remove_token(&mut head.headers);
         let account = flow.account_at(&identity, self.client_address(head));
         progress.large_head = receive::charge_head(&account, head)?;
+        // A probe may share its address with any other client, and its response is short.
+        let is_probe = head.uri.query().is_none()
+            && matches!(head.uri.path(), "/livez" | "/readyz" | "/healthz");
+        if !is_probe {
+            account.check_unread()?;
+        }
 
         let request = Request::new(identity, info, query, std::mem::take(&mut head.headers));
         if let Some(record) = &progress.record {

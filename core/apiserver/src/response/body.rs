@@ -21,6 +21,26 @@ pub(crate) fn erase<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Se
     body.map_err(Into::into).boxed_unsync()
 }
 
+/// Keeps `guard` for as long as any part of `bytes` is in memory. That can be after the end of
+/// their body: an HTTP/2 connection takes a chunk as soon as it may send one byte of it.
+pub(crate) fn guarded(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    struct Guarded<G> {
+        bytes: Bytes,
+        _guard: G,
+    }
+
+    impl<G> AsRef<[u8]> for Guarded<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+
+    Bytes::from_owner(Guarded {
+        bytes,
+        _guard: guard,
+    })
+}
+
 /// A value that lives until a response has ended.
 pub(crate) trait Attachment: Send + 'static {
     /// Receives the size of each chunk.

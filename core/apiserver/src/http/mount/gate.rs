@@ -76,6 +76,7 @@ impl Mount {
             // As for an aggregated server, the seats are returned at once: the service may call the
             // API, and would then wait for itself.
             drop(ticket.take_seats(false, deadline.patience()).await?);
+            account.check_unread()?;
             let work = (self.handler)(request, peer.certificate.clone());
             account.threads(env).run(&mut None::<()>, work).await
         };
