@@ -15,10 +15,12 @@ use luthier_object::{
     status::{Result, Status},
     tree::Tree,
 };
+use proxy::PageBuffers;
 use std::sync::Arc;
 
 /// Adds the subresources to the pods, Services and nodes that are already installed.
 pub(crate) fn install(extensions: &mut Extensions, dialer: &Arc<Dialer>) {
+    let pages = Arc::new(PageBuffers::default());
     for (plural, name, route) in [
         ("pods", "log", Route::Log),
         ("pods", "exec", Route::Exec),
@@ -31,6 +33,7 @@ pub(crate) fn install(extensions: &mut Extensions, dialer: &Arc<Dialer>) {
         let to = Arc::new(Connector {
             route,
             dialer: dialer.clone(),
+            pages: pages.clone(),
         });
         let subresource = match route {
             Route::Log => Subresource::Stream(to),
@@ -66,6 +69,7 @@ enum Proxied {
 struct Connector {
     route: Route,
     dialer: Arc<Dialer>,
+    pages: Arc<PageBuffers>,
 }
 
 #[async_trait]
@@ -82,6 +86,7 @@ impl Handler for Connector {
             request,
             input,
             dialer: &self.dialer,
+            pages: &self.pages,
         };
         let response = match self.route {
             Route::Log => connection.log().await,
@@ -111,6 +116,7 @@ struct Connection<'a> {
     request: &'a Request,
     input: Input,
     dialer: &'a Dialer,
+    pages: &'a PageBuffers,
 }
 
 impl Connection<'_> {

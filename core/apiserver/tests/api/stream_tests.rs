@@ -335,6 +335,38 @@ impl NodeDialer for FrozenAgent {
     }
 }
 
+async fn with_frozen_node(sent: Option<String>) -> ApiServer {
+    let env = Env::simulated(1);
+    let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
+    let api = builder
+        .with_dialer(FrozenAgent(env, sent))
+        .build()
+        .await
+        .unwrap();
+
+    let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
+    let node = json!({"metadata": {"name": "n"}, "status": {"addresses": addresses}});
+    write(&api, "POST /api/v1/nodes", node).await;
+    bound_pod(&api, "p").await;
+    api
+}
+
+#[tokio::test(start_paused = true)]
+async fn proxied_page_is_passed_on_unchanged_while_four_others_are_unread() {
+    const LINE: &str = "GET /api/v1/nodes/n/proxy/page";
+    let page = "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\ncontent-length: 10\r\n\r\n<a href=/>";
+    let api = with_frozen_node(Some(page.into())).await;
+
+    let unread = futures::future::join_all((0..4).map(|_| open(&api, LINE, &[], ""))).await;
+    assert_eq!(send(&api, LINE, &[], "").await.body(), "<a href=/>");
+
+    drop(unread);
+    assert_eq!(
+        send(&api, LINE, &[], "").await.body(),
+        "<a href=/api/v1/nodes/n/proxy/>"
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn call_to_a_frozen_node_ends_unless_it_is_an_open_stream() {
     const LOG: &str = "namespaces/default/pods/p/log";
@@ -354,14 +386,8 @@ async fn call_to_a_frozen_node_ends_unless_it_is_an_open_stream() {
         (FOLLOW, begun(200), 1000, "still open"),
         (PROXY, begun(200), 1000, "still open"),
     ] {
-        let env = Env::simulated(1);
-        let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
-        let builder = builder.with_dialer(FrozenAgent(env.clone(), sent));
-        let api = builder.build().await.unwrap();
-        let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
-        let node = json!({"metadata": {"name": "n"}, "status": {"addresses": addresses}});
-        write(&api, "POST /api/v1/nodes", node).await;
-        bound_pod(&api, "p").await;
+        let api = with_frozen_node(sent).await;
+        let env = &api.server().env;
 
         let start = env.now();
         let line = format!("GET /api/v1/{path}");

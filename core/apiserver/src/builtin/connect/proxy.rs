@@ -4,8 +4,11 @@
 //! gets the application's status, headers and body. Redirects and links in HTML that point to the
 //! application are rewritten to point to the proxy.
 
+mod buffers;
 mod links;
 mod target;
+
+pub(super) use buffers::PageBuffers;
 
 use super::{Connection, Proxied};
 use crate::{
@@ -13,10 +16,10 @@ use crate::{
         exchange::{self, end_to_end_headers, unreachable, with_query},
         timeouts::PROXY_RESPONSE_TIMEOUT,
     },
+    offload,
     request::{Info, decode},
-    response::{ApiResponse, Body, Incoming},
+    response::{ApiResponse, Body, Incoming, guarded},
 };
-use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use links::Links;
@@ -114,6 +117,11 @@ impl Connection<'_> {
             return Ok(self.relay(response));
         }
         let (gzipped, mut headers) = (encoding == "gzip", end_to_end_headers(response.headers()));
+
+        let buffer = self.pages.of(self.namespace()).acquire_owned();
+        let Ok(Ok(buffer)) = self.cx.env.timeout(HTML_TIMEOUT, buffer).await else {
+            return Ok(self.relay(response));
+        };
         let mut chunks = Box::pin(exchange::chunks(response.into_body()));
         let deadline = self.cx.env.now() + HTML_TIMEOUT;
         let mut in_time = chunks
@@ -123,7 +131,7 @@ impl Connection<'_> {
         let is_late = in_time.take_result().is_some();
         drop(in_time);
         if is_late || !ended {
-            let all = stream::iter([Bytes::from(received)]).chain(chunks);
+            let all = stream::iter([guarded(received.into(), buffer)]).chain(chunks);
             return Ok(exchange::api_response(code, &headers, Body::stream(all)));
         }
         let announced = headers.get(header::CONTENT_LENGTH);
@@ -132,19 +140,20 @@ impl Connection<'_> {
         {
             return Err(unreachable("the response ended before its Content-Length"));
         }
-        let page = match gzipped {
-            true => gunzip(&received).map(|page| links.html(&page)),
-            false => Some(links.html(&received)),
+
+        let page = if gzipped {
+            offload::long_stage().await;
+            gunzip(&received).and_then(|page| links.html(&page))
+        } else {
+            offload::stage_of(received.len()).await;
+            links.html(&received)
         };
         if page.is_some() {
             headers.remove(header::CONTENT_ENCODING);
             headers.remove(header::CONTENT_LENGTH);
         }
-        Ok(exchange::api_response(
-            code,
-            &headers,
-            Body::full(page.unwrap_or(received)),
-        ))
+        let page = guarded(page.unwrap_or(received).into(), buffer);
+        Ok(exchange::api_response(code, &headers, Body::full(page)))
     }
 }
 

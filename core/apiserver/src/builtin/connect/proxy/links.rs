@@ -2,6 +2,9 @@
 
 use std::ops::Range;
 
+/// Each link grows by the proxy's path, so a page of links could grow thirtyfold.
+const MAX_REWRITTEN_BYTES: usize = 16 << 20;
+
 /// HTML elements, and those of their attributes that hold a URL.
 const URL_ATTRIBUTES: [(&str, &[&str]); 25] = [
     ("a", &["href"]),
@@ -63,8 +66,9 @@ impl Links<'_> {
         }
     }
 
-    /// Returns a page with its URL attributes rewritten and every other byte unchanged.
-    pub(super) fn html(&self, page: &[u8]) -> Vec<u8> {
+    /// Returns a page with its URL attributes rewritten and every other byte unchanged; `None` if
+    /// that is too large.
+    pub(super) fn html(&self, page: &[u8]) -> Option<Vec<u8>> {
         let (mut out, mut copied) = (Vec::with_capacity(page.len() + 256), 0);
         let mut scanner = Scanner { page, at: 0 };
         while let Some(tag) = scanner.start_tag() {
@@ -78,6 +82,9 @@ impl Links<'_> {
                     out.extend_from_slice(&page[copied..value.start]);
                     out.extend_from_slice(url.as_bytes());
                     copied = value.end;
+                    if out.len() + page.len() - copied > MAX_REWRITTEN_BYTES {
+                        return None;
+                    }
                 }
             }
             if let Some(name) = RAW_TEXT.iter().find(|name| is(tag, name)) {
@@ -85,7 +92,7 @@ impl Links<'_> {
             }
         }
         out.extend_from_slice(&page[copied..]);
-        out
+        Some(out)
     }
 }
 
@@ -186,14 +193,24 @@ mod tests {
                  <script src='{p}/d'>'<a href=/e>'</SCRIPT><p href=/f> 1 < 2 <a href=\"{p}/cut"
             )
         };
-        let rewritten = LINKS.html(page("").as_bytes());
+        let rewritten = LINKS.html(page("").as_bytes()).unwrap();
         assert_eq!(String::from_utf8(rewritten).unwrap(), page("/p/proxy"));
+    }
+
+    #[test]
+    fn page_that_grows_too_large_is_not_rewritten() {
+        let prefix = "/p".repeat(5000);
+        let links = Links {
+            prefix: &prefix,
+            ..LINKS
+        };
+        assert!(links.html("<a href=/>".repeat(2000).as_bytes()).is_none());
     }
 
     proptest::proptest! {
         #[test]
         fn page_without_absolute_urls_is_unchanged(page in "(<a|<!--|-->|<script| href|[<>=\"' x])*") {
-            assert_eq!(LINKS.html(page.as_bytes()), page.as_bytes());
+            assert_eq!(LINKS.html(page.as_bytes()).unwrap(), page.as_bytes());
         }
     }
 }
