@@ -25,7 +25,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// A probe that fails counts with this latency.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for all that precedes and follows the load.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(300);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
 const PROBES: [(&str, &str); 2] = [
     ("/livez", "/livez"),
     (

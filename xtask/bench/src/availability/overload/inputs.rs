@@ -55,6 +55,7 @@ pub(super) async fn all(sender: &Sender) -> Outcome<Vec<Load>> {
         login.clone(),
         largest_login,
     ]);
+    let echoed = ["", "console/"].map(|root| get(&format!("/{root}{}", "a".repeat(60_000)), "*/*"));
 
     Ok(vec![
         Load::new("api: writes", Mode::Accepted, 8, writes()),
@@ -96,6 +97,7 @@ pub(super) async fn all(sender: &Sender) -> Outcome<Vec<Load>> {
             [pages(LIVE), pages("*/*")].concat(),
         ),
         Load::new("anonymous: public paths", Mode::Any, 8, public).anonymous(),
+        Load::new("anonymous: unread errors", Mode::Unread, 400, echoed.into()).anonymous(),
         Load::new("anonymous: writes", Mode::Any, 2, writes()).anonymous(),
         Load::new("anonymous: stalled logins", Mode::Stalled, 800, vec![login]).anonymous(),
     ])

@@ -119,7 +119,9 @@ impl Sender {
     /// Returns the body of a successful response to the tenant.
     pub(super) async fn fetch(&self, input: &Input) -> Outcome<String> {
         let load = Load::new("", Mode::Accepted, 1, Vec::new());
-        let response = self.send(&mut self.connect().await?, &load, input).await?;
+        let response = self
+            .send(&mut self.connect(load.mode).await?, &load, input)
+            .await?;
         let code = response.status();
         let body = response.collect().await?.to_bytes();
         let text = String::from_utf8_lossy(&body);
@@ -133,8 +135,15 @@ impl Sender {
         Ok(text.into_owned())
     }
 
-    /// Checks that the inputs which claim to be accepted are, since a rejection is cheap.
+    /// Sends each input once, because under load it may only ever get 429. Checks that those which
+    /// claim to be accepted are, since a rejection is cheap.
     pub(super) async fn verify(&self, load: &Load) -> Outcome {
+        if load.mode == Mode::Any {
+            for input in &load.inputs {
+                let mut link = self.connect(load.mode).await?;
+                self.send(&mut link, load, input).await?.collect().await?;
+            }
+        }
         if !matches!(load.mode, Mode::Accepted | Mode::Paced(_)) {
             return Ok(());
         }
@@ -152,7 +161,7 @@ impl Sender {
     pub(super) async fn repeat(&self, load: &Load) {
         loop {
             let sent = async {
-                let link = self.connect().await?;
+                let link = self.connect(load.mode).await?;
                 try_join_all((0..load.concurrency).map(|_| self.work(link.clone(), load))).await
             };
             if sent.await.is_err() {
@@ -170,8 +179,8 @@ impl Sender {
             load.count(response.status().as_u16());
 
             let pause = match load.mode {
-                _ if response.status() == 429 => RETRY_DELAY,
                 Mode::Unread => UNREAD_TIME,
+                _ if response.status() == 429 => RETRY_DELAY,
                 Mode::Paced(pause) => pause,
                 _ => Duration::ZERO,
             };
@@ -182,9 +191,14 @@ impl Sender {
         }
     }
 
-    async fn connect(&self) -> Outcome<Link> {
+    async fn connect(&self, mode: Mode) -> Outcome<Link> {
         let stream = TokioIo::new(self.client.handshake(self.host).await?);
-        let (link, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        if mode == Mode::Unread {
+            // Otherwise this side would take the responses into its own buffers.
+            builder.initial_stream_window_size(1);
+        }
+        let (link, connection) = builder.handshake(stream).await?;
         self.client.env.spawn("connection", connection).detach();
         Ok(link)
     }
