@@ -422,20 +422,19 @@ async fn component_is_healthy_while_its_lease_is_held() {
 #[tokio::test]
 async fn hook_sees_a_small_write_on_the_runtime_and_a_large_one_on_another_thread() {
     let runtime = std::thread::current().id();
-    let env = luthier_env::Env::real();
-    let store = Arc::new(luthier_store::MemoryStore::new(&env));
-    let api =
-        luthier_apiserver::ApiServer::builder(env, store).admit::<ConfigMap>(move |request| {
-            assert_eq!(
-                std::thread::current().id() == runtime,
-                request.name == "small"
-            );
-            Ok(())
-        });
+    let env = Env::real();
+    let store = Arc::new(MemoryStore::new(&env));
+    let api = ApiServer::builder(env, store).admit::<ConfigMap>(move |request| {
+        assert_eq!(
+            std::thread::current().id() == runtime,
+            request.name == "small"
+        );
+        Ok(())
+    });
     let api = api.build().await.unwrap();
 
     for (name, bytes) in [("small", 10), ("large", 100_000)] {
         let map = json!({"metadata": {"name": name}, "data": {"a": "a".repeat(bytes)}});
-        crate::test_fixture::write(&api, "POST /api/v1/namespaces/default/configmaps", map).await;
+        write(&api, &format!("POST {MAPS}"), map).await;
     }
 }

@@ -150,7 +150,7 @@ async fn host_pod_of_an_earlier_release_is_updated_without_the_volume() {
         .build()
         .await
         .unwrap();
-    let key = "/registry/pods/default/p".to_owned();
+    let key = "/registry/core/pods/default/p".to_owned();
     store.put(key, stored.to_string()).await.unwrap();
 
     stored["spec"]["containers"][0]["image"] = "host:/bin/true".into();
