@@ -6,12 +6,12 @@ use super::{
     handle::{Peer, Progress},
     paths,
     receive::{self, Limits, SMALL_BYTES},
-    render::{Link, weight},
+    render::{Link, in_jobs, weight},
     route,
 };
 use crate::{
     extend::{Context, Input, Redaction, Subresource},
-    offload::{self, MAX_INLINE_BYTES},
+    offload,
     plugins::{
         aggregation::Backend,
         audit::Record,
@@ -94,11 +94,8 @@ impl Exchange<'_> {
         if let Some(backend) = backend {
             return self.forward(&backend, request).boxed().await;
         }
-        if !info.is_resource && info.path.starts_with("/openapi/") {
-            let router = self.peer.router.clone();
-            let method = self.head.method.clone();
-            let work = async move { paths::respond(&router, &request, &method).await };
-            return self.run_job(work.boxed()).boxed().await?;
+        if !info.is_resource && !paths::is_health_check(&info.path) {
+            return self.document(request).boxed().await;
         }
         if !info.is_resource {
             let response = deadline
@@ -151,6 +148,23 @@ impl Exchange<'_> {
         Ok(response)
     }
 
+    /// Serves discovery, OpenAPI or metrics, whose size grows with the cluster.
+    async fn document(&mut self, request: Request) -> Result<ApiResponse> {
+        let router = self.peer.router.clone();
+        let method = self.head.method.clone();
+        let work = async move {
+            offload::stage().await;
+            paths::respond(&router, &request, &method).await
+        };
+        let mut response = self.run_job(work.boxed()).await??;
+
+        if response.body.whole().is_none() {
+            let threads = self.account.threads(&self.cx.env).clone();
+            response.body = in_jobs(threads, response.body, usize::MAX);
+        }
+        Ok(response)
+    }
+
     /// Runs a job within the deadline. The request keeps its seats unless the job has to queue.
     async fn run_job<T: Send + 'static>(&mut self, work: BoxFuture<'static, T>) -> Result<T> {
         let env = &self.cx.env;
@@ -191,7 +205,7 @@ impl Exchange<'_> {
             closing: self.peer.closing.clone(),
             account: self.account.clone(),
         };
-        if weight <= MAX_INLINE_BYTES && !matches!(reply, Reply::List(_)) {
+        if weight <= weight::NEGLIGIBLE_BYTES && !matches!(reply, Reply::List(_)) {
             let work = pin!(
                 self.peer
                     .router

@@ -41,6 +41,10 @@ const LISTED: [&str; 13] = [
     "/version",
 ];
 
+pub(super) fn is_health_check(path: &str) -> bool {
+    matches!(path.split('/').nth(1), Some("healthz" | "livez" | "readyz"))
+}
+
 pub(super) async fn respond(
     router: &Router,
     request: &Request,

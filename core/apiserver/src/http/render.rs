@@ -11,10 +11,12 @@ mod object;
 mod shared;
 pub(super) mod weight;
 
+pub(super) use list::in_jobs;
+
 use super::flow::Account;
 use crate::{
     extend::Outcome,
-    offload::{self, MAX_INLINE_BYTES},
+    offload,
     registry::{Call, Reply},
     response::{ApiResponse, Body, Format, Media, Shape, choices},
     storage::Object,
@@ -88,13 +90,15 @@ impl Renderer {
             format,
             meta_version,
         };
-        if weight > MAX_INLINE_BYTES && matches!(reply, Reply::Outcome(_)) {
-            offload::long_stage().await;
+        if weight > weight::NEGLIGIBLE_BYTES && matches!(reply, Reply::Outcome(_)) {
+            offload::stage_of(weight).await;
         }
         let (code, bytes) = match reply {
             Reply::Stored(code, mut object) => {
-                if weight > MAX_INLINE_BYTES {
+                if weight > offload::MAX_INLINE_BYTES {
                     Box::pin(link.account.wait_to_encode(weight)).await;
+                } else if weight > weight::NEGLIGIBLE_BYTES {
+                    offload::stage().await;
                 }
                 if encoder.needs_conversion(&object) {
                     Box::pin(call.convert_all(slice::from_mut(&mut object))).await?;
@@ -112,7 +116,7 @@ impl Renderer {
                 let mut response = Box::pin(encoder.stored_list(list, &self.messages)).await?;
                 if response.body.whole().is_none() && !weight::is_copied(call, format) {
                     let threads = link.account.threads(&call.cx.env).clone();
-                    response.body = list::in_jobs(threads, response.body, weight);
+                    response.body = in_jobs(threads, response.body, weight);
                 }
                 return Ok(response);
             }

@@ -46,7 +46,7 @@ struct Chunks {
 }
 
 /// Returns a body that encodes each chunk of `body` in a job.
-pub(super) fn in_jobs(threads: Arc<Share>, body: Body, weight: usize) -> Body {
+pub(crate) fn in_jobs(threads: Arc<Share>, body: Body, weight: usize) -> Body {
     let chunks = stream::unfold((body, weight), |(mut body, mut weight)| async move {
         offload::stage_of(weight).await;
         // Pacing ends when a body first waits. From then on only the turns let other requests run.

@@ -9,6 +9,8 @@ use crate::{
 };
 use std::sync::Arc;
 
+/// The weight up to which a reply is encoded without a job, whatever its user has caused before.
+pub(crate) const NEGLIGIBLE_BYTES: usize = 4 << 10;
 /// The factor by which protobuf and gzip, which need no tree, are faster.
 const STREAMING_SPEEDUP: usize = 8;
 
