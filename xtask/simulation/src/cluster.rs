@@ -1,6 +1,7 @@
 //! Two masters on one store and three nodes, each of which can crash and start again.
 
 use crate::{
+    defects::{self, Defect},
     denials::never_denied,
     faults::{API, Faults},
     faulty_store::FaultyStore,
@@ -11,21 +12,22 @@ use crate::{
 use kube::Client;
 use luthier::core::error_chain;
 use luthier::{
-    ComponentRunner, ControlPlaneComponent,
-    apiserver::{ApiServer, Identity},
-    controllers::Options,
-    core::{Observer, ReconcileOutcome},
+    ClusterGuard, ComponentRunner, ControlPlaneComponent,
+    apiserver::{ApiServer, Identity, timelines},
+    controllers::{LocalDirectories, Options},
+    core::{Observer, ReconcileOutcome, Runner},
     env::{Cancel, Env, MonotonicTime},
     kube::{Informers, ObjectKey},
     kubelet::{Kubelet, Machine},
     runtime::{Program, Simulated},
     sched_kube::Profiles,
     sim::{Network, Sim},
-    store::Store,
+    store::{MemoryStore, State},
 };
 use std::{
     future::pending,
     net::Ipv4Addr,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -55,14 +57,25 @@ pub(crate) struct Cluster {
 struct Shared {
     env: Env,
     network: Network,
-    store: Arc<dyn Store>,
+    store: Arc<MemoryStore>,
+    /// The parent of each node's directory for local volumes.
+    disks: PathBuf,
+    /// The position in the cluster's history that each agent keeps on its disk.
+    guards: [ClusterGuard; NODES],
+    defect: Option<Defect>,
     faults: Faults,
     model: SharedModel,
     transport: Transport,
 }
 
 impl Cluster {
-    pub(crate) fn start(world: &Sim, store: Arc<dyn Store>, model: SharedModel) -> Self {
+    pub(crate) fn start(
+        world: &Sim,
+        store: Arc<MemoryStore>,
+        model: SharedModel,
+        disks: &Path,
+        defect: Option<Defect>,
+    ) -> Self {
         let env = world.env.clone();
         let faults = Faults::new(env.clone());
         let mut cluster = Self {
@@ -71,6 +84,9 @@ impl Cluster {
                 network: world.network.clone(),
                 env,
                 store,
+                disks: disks.to_owned(),
+                guards: Default::default(),
+                defect,
                 faults,
                 model,
             },
@@ -80,7 +96,7 @@ impl Cluster {
             starts: 0,
         };
         let now = world.env.now();
-        (0..MASTERS).for_each(|master| cluster.restart_master(master, false, now));
+        cluster.start_masters();
         (0..NODES).for_each(|node| cluster.restart_node(node, true, now));
         cluster
     }
@@ -106,15 +122,43 @@ impl Cluster {
         &self.shared.faults
     }
 
-    /// Kills a master and starts it again at `at`.
-    pub(crate) fn restart_master(&mut self, master: usize, power_cut: bool, at: MonotonicTime) {
-        let env = self.new_process();
-        if let Some(old) = self.masters[master].replace(env.clone()) {
+    pub(crate) fn store(&self) -> Arc<MemoryStore> {
+        self.shared.store.clone()
+    }
+
+    pub(crate) fn runtimes(&self) -> impl Iterator<Item = &Simulated> {
+        self.runtimes.iter().flatten().map(|(_, runtime)| runtime)
+    }
+
+    /// Gives the masters that start from now on a store with this content.
+    pub(crate) fn replace_store(&mut self, state: State) {
+        self.shared.store = Arc::new(MemoryStore::new(&self.new_process()));
+        self.shared.store.machine().replace(state);
+    }
+
+    pub(crate) fn start_masters(&mut self) {
+        let now = self.shared.env.now();
+        (0..MASTERS).for_each(|master| self.restart_master(master, false, now));
+    }
+
+    pub(crate) fn stop_masters(&mut self) {
+        (0..MASTERS).for_each(|master| self.stop_master(master, false));
+    }
+
+    fn stop_master(&mut self, master: usize, power_cut: bool) {
+        if let Some(old) = self.masters[master].take() {
             old.kill();
         }
         if let Some(endpoint) = self.shared.transport.remove(master) {
             endpoint.close(power_cut);
         }
+    }
+
+    /// Kills a master and starts it again at `at`.
+    pub(crate) fn restart_master(&mut self, master: usize, power_cut: bool, at: MonotonicTime) {
+        let env = self.new_process();
+        self.stop_master(master, power_cut);
+        self.masters[master] = Some(env.clone());
         let work = self.shared.clone().run_master(env.clone(), master, at);
         env.spawn("master", work).detach();
     }
@@ -173,6 +217,10 @@ impl Shared {
         env.sleep_until(at).await;
         let store = FaultyStore::new(env.clone(), self.store.clone(), self.faults.clone(), master);
         let store = Arc::new(store);
+        while let Err(error) = timelines::begin(&env, &*store).await {
+            lock(&self.model).trace(format_args!("master {master}: {}", error_chain(&error)));
+            env.sleep(RESTART_DELAY).await;
+        }
         let api = loop {
             let builder = ApiServer::builder(env.clone(), store.clone())
                 .with_default_toleration_seconds(TOLERATION_SECONDS, TOLERATION_SECONDS);
@@ -196,10 +244,12 @@ impl Shared {
             ComponentRunner::new(env.clone(), role, client, informers.clone())
                 .with_service_accounts(move |account| shared.account_client(master, account))
                 .with_election(&holder, LEASE_DURATION)
-                .with_observer(Some(self.observer(master)))
+                .with_observer(Some(self.observer(&name)))
         };
         let loops = |names: &[&str]| {
-            let options = Options::default().with_node_monitor_grace_period(NODE_GRACE_PERIOD);
+            let options = Options::default()
+                .with_node_monitor_grace_period(NODE_GRACE_PERIOD)
+                .with_local_storage(true);
             ControlPlaneComponent::Controllers(
                 options.with_controllers(names.iter().copied()),
                 None,
@@ -227,7 +277,12 @@ impl Shared {
         env.sleep_until(at).await;
         let [.., name] = Cluster::client_names(0, node);
         let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
-        let client = self.client(&name, identity, None);
+        let mut client = self.client(&name, identity, None);
+        if self.defect != Some(Defect::UnguardedAgents) {
+            client = self.guards[node].client(client);
+        }
+        self.start_local_storage(&env, &name, client.clone());
+
         let _kubelet = loop {
             let builder = Kubelet::builder(env.clone(), client.clone(), Arc::new(runtime.clone()))
                 .node_name(&name)
@@ -245,7 +300,22 @@ impl Shared {
         pending::<()>().await;
     }
 
-    fn observer(&self, master: usize) -> Observer {
+    fn start_local_storage(&self, env: &Env, node: &str, mut client: Client) {
+        if self.defect == Some(Defect::UnconfirmedRemoval) {
+            client = defects::confirming_every_removal(client);
+        }
+        let informers = Informers::new(env.clone(), client);
+        let directories = LocalDirectories::new(&informers, node, self.disks.join(node));
+
+        let mut runner = Runner::new(env.clone());
+        runner.add(directories, luthier::core::Options::default());
+        runner.observe(self.observer(node));
+        env.spawn("local storage", runner.run(Cancel::new()))
+            .detach();
+    }
+
+    fn observer(&self, process: &str) -> Observer {
+        let process = process.to_owned();
         let model = self.model.clone();
         Arc::new(move |reconciled| {
             let (name, key) = (reconciled.name, reconciled.key);
@@ -254,7 +324,7 @@ impl Shared {
                 ReconcileOutcome::Panic(text) => {
                     lock(&model).fail(format!("{name} panicked: {text}"));
                 }
-                other => lock(&model).trace(format_args!("{master}/{name} {key:?}: {other:?}")),
+                other => lock(&model).trace(format_args!("{process}/{name} {key:?}: {other:?}")),
             }
         })
     }

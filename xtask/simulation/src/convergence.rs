@@ -4,6 +4,7 @@ use crate::{
     cluster::NODES,
     model::Model,
     objects::{Object, Objects},
+    volumes::{has_claim, is_given_up},
 };
 
 /// Describes one object that is not in its desired state, if there is any.
@@ -18,7 +19,8 @@ pub(crate) fn pending_work(model: &Model) -> Option<String> {
 /// Nothing stays without its owners, and every deletion completes.
 fn garbage(objects: &Objects, object: &Object) -> Option<String> {
     if object.is_terminating() {
-        let blocked = waits_for_claim_in_use(objects, object, &mut vec![]);
+        let blocked =
+            has_claim(objects, object) || waits_for_claim_in_use(objects, object, &mut vec![]);
         return (!blocked).then(|| format!("stays, with {:?}", object.metadata.finalizers));
     }
     let mut references = object.metadata.owner_references.iter();
@@ -104,6 +106,10 @@ fn unfinished(objects: &Objects, object: &Object) -> Option<String> {
         "Pod" => {
             !object.has_finalizer("batch.kubernetes.io/job-tracking")
                 && (!object.is_active_pod() || object.has_condition("Ready") || is_stranded(object))
+        }
+        "PersistentVolume" => {
+            !is_given_up(objects, object)
+                && (has_claim(objects, object) || status["phase"] == "Released")
         }
         "Node" => {
             object.has_condition("Ready") && spec["taints"].as_array().is_none_or(Vec::is_empty)

@@ -11,41 +11,71 @@ use luthier::env::{Env, MonotonicTime, Rng};
 use std::time::Duration;
 
 /// Resources whose watches can go stale.
-const RESOURCES: [&str; 10] = [
+const RESOURCES: [&str; 11] = [
     "configmaps",
     "controllerrevisions",
     "deployments",
     "jobs",
     "nodes",
     "persistentvolumeclaims",
+    "persistentvolumes",
     "pods",
     "pods",
     "replicasets",
     "statefulsets",
 ];
 
-/// Injects faults at random until `end`, when all have ended. Returns their number.
-pub(crate) async fn inject_until(
-    env: &Env,
-    cluster: &mut Cluster,
-    model: &SharedModel,
+/// The source of a history's random faults.
+pub(crate) struct Injector {
+    env: Env,
+    rng: Rng,
+    model: SharedModel,
+    max_gap_millis: u64,
+    next: MonotonicTime,
+    /// The time at which all faults have ended.
     end: MonotonicTime,
-) -> u64 {
-    let mut rng = env.rng("faults");
-    // Calm histories let workloads progress, stormy ones overlap their faults.
-    let max_gap_millis = *pick(&mut rng, &[6_000, 15_000, 40_000]);
-    let mut count = 0;
-    loop {
+    count: u64,
+}
+
+impl Injector {
+    pub(crate) fn new(env: &Env, model: SharedModel, end: MonotonicTime) -> Self {
+        let mut rng = env.rng("faults");
+        // Calm histories let workloads progress, stormy ones overlap their faults.
+        let max_gap_millis = *pick(&mut rng, &[6_000, 15_000, 40_000]);
         let next = env.now() + Duration::from_millis(rng.below(max_gap_millis));
-        env.sleep_until(next.min(end)).await;
-        if next >= end {
-            return count;
+        Self {
+            env: env.clone(),
+            rng,
+            model,
+            max_gap_millis,
+            next,
+            end,
+            count: 0,
         }
-        let max_millis = *pick(&mut rng, &[2_000, 15_000, 60_000]);
-        let until = end.min(env.now() + Duration::from_millis(rng.below(max_millis)));
-        let text = inject(&mut rng, cluster, until);
-        lock(model).trace(format_args!("FAULT {text} for {:?}", until - env.now()));
-        count += 1;
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Injects faults until `pause`. They may last beyond it.
+    pub(crate) async fn inject_until(&mut self, cluster: &mut Cluster, pause: MonotonicTime) {
+        loop {
+            self.env.sleep_until(self.next.min(pause)).await;
+            let now = self.env.now();
+            if now >= pause {
+                return;
+            }
+
+            let max_millis = *pick(&mut self.rng, &[2_000, 15_000, 60_000]);
+            let length = Duration::from_millis(self.rng.below(max_millis));
+            let until = self.end.min(now + length);
+            let text = inject(&mut self.rng, cluster, until);
+            lock(&self.model).trace(format_args!("FAULT {text} for {:?}", until - now));
+
+            self.count += 1;
+            self.next = now + Duration::from_millis(self.rng.below(self.max_gap_millis));
+        }
     }
 }
 

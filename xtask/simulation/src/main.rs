@@ -4,7 +4,9 @@
 
 mod cluster;
 mod convergence;
+mod defects;
 mod denials;
+mod disaster;
 mod faults;
 mod faulty_store;
 mod history;
@@ -16,9 +18,11 @@ mod random;
 mod safety;
 mod transport;
 mod user;
+mod volumes;
 
 use clap::Parser;
-use history::{Failure, Summary};
+use defects::Defect;
+use history::{Failure, Settings, Summary};
 use std::{
     num::NonZeroUsize,
     ops::Range,
@@ -38,6 +42,9 @@ struct Args {
     /// Number of histories to run at once [default: one for each core]
     #[arg(long)]
     threads: Option<NonZeroUsize>,
+    /// Turn off a safeguard, to see that the invariants notice
+    #[arg(long)]
+    defect: Option<Defect>,
 }
 
 fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
@@ -56,10 +63,15 @@ fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
 }
 
 fn main() -> ExitCode {
-    let Args { seeds, threads } = Args::parse();
+    let Args {
+        seeds,
+        threads,
+        defect,
+    } = Args::parse();
     let traced = seeds.end - seeds.start == 1;
+    let settings = Settings { traced, defect };
     let threads = threads.or_else(|| std::thread::available_parallelism().ok());
-    let (total, failures) = sweep(seeds, threads.map_or(1, NonZeroUsize::get), traced);
+    let (total, failures) = sweep(seeds, threads.map_or(1, NonZeroUsize::get), settings);
     println!("{} failed; {total}", failures.len());
     match failures.is_empty() {
         true => ExitCode::SUCCESS,
@@ -68,7 +80,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs every seed, and prints each failure when it happens.
-fn sweep(seeds: Range<u64>, threads: usize, traced: bool) -> (Summary, Vec<Failure>) {
+fn sweep(seeds: Range<u64>, threads: usize, settings: Settings) -> (Summary, Vec<Failure>) {
     let seeds = Mutex::new(seeds);
     let results = Mutex::new((Summary::default(), vec![]));
     let next_seed = || lock(&seeds).next();
@@ -76,7 +88,7 @@ fn sweep(seeds: Range<u64>, threads: usize, traced: bool) -> (Summary, Vec<Failu
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
-                    match history::run(seed, traced) {
+                    match history::run(seed, settings) {
                         Ok(summary) => lock(&results).0.add(&summary),
                         Err(failure) => {
                             println!("{failure}");
@@ -99,9 +111,10 @@ mod tests {
     use super::*;
 
     fn assert_invariants_hold(seeds: Range<u64>) {
-        let (total, failures) = sweep(seeds, 1, false);
+        let (total, failures) = sweep(seeds, 1, Settings::default());
         assert!(failures.is_empty(), "{} seeds failed", failures.len());
         assert!(total.actions > 0 && total.faults > 0 && total.collected > 0);
+        assert!(total.restores > 0 && total.removed_volumes > 0);
     }
 
     #[test]
@@ -140,7 +153,11 @@ mod tests {
 
     #[test]
     fn same_seed_gives_same_history() {
-        let digest = |seed| history::run(seed, false).map(|s| s.digest).unwrap();
+        let digest = |seed| {
+            history::run(seed, Settings::default())
+                .map(|s| s.digest)
+                .unwrap()
+        };
         assert_eq!(digest(1), digest(1));
         assert_ne!(digest(1), digest(2));
     }

@@ -3,6 +3,7 @@
 use crate::{objects::Object, random::pick};
 use luthier::env::Rng;
 use serde_json::{Value, json};
+use std::path::Path;
 
 /// The kinds that the user creates, repeated by weight, with the prefix and number of their names.
 pub(crate) const CREATED: [(&str, &str, u64); 10] = [
@@ -71,6 +72,7 @@ pub(crate) fn new_object(rng: &mut Rng, kind: &str, name: &str) -> Value {
                 "metadata": { "name": "data" },
                 "spec": {
                     "accessModes": ["ReadWriteOnce"],
+                    "storageClassName": pick(rng, &["local-path", "local-path", "local-path", ""]),
                     "resources": { "requests": { "storage": "1Gi" } },
                 },
             }],
@@ -117,6 +119,18 @@ pub(crate) fn volume_for(claim: &Object) -> Value {
             "hostPath": { "path": "/data" },
         },
     })
+}
+
+/// Returns a merge patch that gives a Node a task for the local volume at `path`.
+pub(crate) fn forged_task(rng: &mut Rng, volume: &str, path: &Path) -> Value {
+    let work = *pick(rng, &["create", "discard", "delete", "delete", "delete"]);
+    let mut task = json!({ "work": { work: path } });
+    // A forged end of a removal would only leave the directory behind.
+    if work != "delete" && rng.below(2) == 0 {
+        task["outcome"] = json!({ "done": path });
+    }
+    let key = format!("local-path.luthier.dev/{volume}");
+    json!({ "metadata": { "annotations": { key: task.to_string() } } })
 }
 
 fn pod_spec(rng: &mut Rng, name: &str) -> Value {

@@ -4,11 +4,12 @@ use crate::{
     lock,
     objects::{Object, Objects},
     safety::Safety,
+    volumes::Volumes,
 };
 use futures::StreamExt;
 use http::Method;
 use luthier::{
-    env::{Env, MonotonicTime},
+    env::{Env, MonotonicTime, Task},
     store::{Event, EventKind, KeyRange, Store, WatchRequest},
 };
 use std::{
@@ -26,50 +27,93 @@ pub(crate) type SharedModel = Arc<Mutex<Model>>;
 pub(crate) struct Model {
     env: Env,
     traced: bool,
-    revision: u64,
+    follower: Option<Task<()>>,
+    writes: u64,
     objects: Objects,
     /// The uid at each `resource/namespace/name`.
     uids: BTreeMap<String, String>,
     safety: Safety,
+    volumes: Volumes,
     last_write: (MonotonicTime, String),
     /// The current virtual second, and how often each write request was sent in it.
     repeats: (u64, BTreeMap<String, u32>),
 }
 
+/// The part of the model that goes back in time with the store.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Checkpoint {
+    objects: Objects,
+    uids: BTreeMap<String, String>,
+    safety: Safety,
+}
+
 impl Model {
     /// Returns a model that follows `store` from now on.
     pub(crate) async fn follow(env: &Env, store: &dyn Store, traced: bool) -> SharedModel {
-        let request = WatchRequest::new(KeyRange::prefix("/registry/"));
-        let mut changes = store.watch(request).await.expect("the store is in memory");
         let model = Arc::new(Mutex::new(Self {
             env: env.clone(),
             traced,
-            revision: 0,
+            follower: None,
+            writes: 0,
             objects: Objects::default(),
             uids: BTreeMap::new(),
             safety: Safety::default(),
+            volumes: Volumes::default(),
             last_write: (env.now(), String::new()),
             repeats: Default::default(),
         }));
+        Self::watch(&model, store).await;
+        model
+    }
+
+    /// Returns the state that belongs to the store's present content.
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint {
+            objects: self.objects.clone(),
+            uids: self.uids.clone(),
+            safety: self.safety.clone(),
+        }
+    }
+
+    /// Follows `store`, which has the content of `checkpoint`. The former store must be idle.
+    pub(crate) async fn rewind(shared: &SharedModel, checkpoint: Checkpoint, store: &dyn Store) {
+        Self::watch(shared, store).await;
+        let mut model = lock(shared);
+        model.objects = checkpoint.objects;
+        model.uids = checkpoint.uids;
+        model.safety.rewind(checkpoint.safety);
+        model.volumes.note_replaced_store();
+    }
+
+    async fn watch(model: &SharedModel, store: &dyn Store) {
+        let request = WatchRequest::new(KeyRange::prefix("/registry/"));
+        let mut changes = store.watch(request).await.expect("the store is in memory");
         let shared = model.clone();
         let follow = async move {
             while let Some(Ok(changes)) = changes.next().await {
                 let mut model = lock(&shared);
-                model.revision = changes.revision.0;
                 changes.events.iter().for_each(|event| model.apply(event));
             }
             lock(&shared).fail("the model's watch of the store ended".to_owned());
         };
-        env.spawn("model", follow).detach();
-        model
+
+        let mut model = lock(model);
+        let task = model.env.spawn("model", follow);
+        if let Some(former) = model.follower.replace(task) {
+            former.abort();
+        }
+    }
+
+    pub(crate) fn volumes(&self) -> &Volumes {
+        &self.volumes
     }
 
     pub(crate) fn objects(&self) -> &Objects {
         &self.objects
     }
 
-    pub(crate) fn revision(&self) -> u64 {
-        self.revision
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes
     }
 
     pub(crate) fn collected(&self) -> u64 {
@@ -77,7 +121,9 @@ impl Model {
     }
 
     pub(crate) fn violation(&self) -> Option<String> {
-        self.safety.violation()
+        self.safety
+            .violation()
+            .or_else(|| self.volumes.check_data().err())
     }
 
     pub(crate) fn fail(&mut self, violation: String) {
@@ -150,6 +196,7 @@ impl Model {
     }
 
     fn apply(&mut self, event: &Event) {
+        self.writes += 1;
         // Keys are /registry/GROUP/RESOURCE/[NAMESPACE/]NAME.
         let key = String::from_utf8_lossy(&event.kv.key);
         let Some(key) = key.splitn(4, '/').nth(3) else {
@@ -176,6 +223,12 @@ impl Model {
         self.trace_change(old.as_ref(), new.as_ref());
         let was_safe = self.safety.violation().is_none();
         (self.safety).check(&self.objects, old.as_ref(), new.as_ref());
+        if let Err(violation) = self
+            .volumes
+            .check(&self.objects, old.as_ref(), new.as_ref())
+        {
+            self.fail(violation);
+        }
         if was_safe && let Some(violation) = self.safety.violation() {
             self.trace(format_args!("VIOLATION {violation}"));
         }

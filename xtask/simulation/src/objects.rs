@@ -82,7 +82,7 @@ impl fmt::Display for Object {
 }
 
 /// All objects but Leases and Events, by uid.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Objects(pub(crate) BTreeMap<String, Object>);
 
 impl Objects {

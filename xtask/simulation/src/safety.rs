@@ -1,10 +1,13 @@
 //! Invariants that must hold after every write.
 
-use crate::objects::{Object, Objects};
+use crate::{
+    objects::{Object, Objects},
+    volumes::is_given_up,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history that the invariants need. Objects are identified by uid.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Safety {
     violation: Option<String>,
     deleted_by_user: BTreeSet<String>,
@@ -22,7 +25,7 @@ pub(crate) struct Safety {
 }
 
 /// The ways in which the policies of the StatefulSets under one name let claims go.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Retention {
     /// The sets that have had `whenDeleted: Delete`.
     deleting_sets: BTreeSet<String>,
@@ -41,6 +44,13 @@ impl Safety {
 
     pub(crate) fn fail(&mut self, violation: String) {
         self.violation.get_or_insert(violation);
+    }
+
+    /// Returns to an earlier state. The user's deletions stay, because one may be in flight.
+    pub(crate) fn rewind(&mut self, earlier: Self) {
+        let later = std::mem::replace(self, earlier);
+        self.violation = later.violation;
+        self.deleted_by_user = later.deleted_by_user;
     }
 
     pub(crate) fn note_user_deletion(&mut self, uid: &str) {
@@ -130,7 +140,10 @@ impl Safety {
         let in_deleted_namespace = objects.of_kind("Namespace").any(|namespace| {
             namespace.metadata.name == object.metadata.namespace && namespace.is_terminating()
         });
-        if in_deleted_namespace || self.deleted_by_user.contains(uid) {
+        if in_deleted_namespace
+            || self.deleted_by_user.contains(uid)
+            || is_given_up(objects, object)
+        {
             return;
         }
         let Some(reason) = self.reason_to_keep(objects, object) else {

@@ -1,6 +1,8 @@
 //! The user, who creates, changes and deletes objects at random.
 
-use crate::{lock, manifests, model::SharedModel, objects::Object, random::pick};
+use crate::{
+    lock, manifests, model::SharedModel, objects::Object, random::pick, volumes::directory,
+};
 use http::{Method, Request, header::CONTENT_TYPE};
 use kube::Client;
 use luthier::env::{Env, MonotonicTime, Rng};
@@ -34,7 +36,8 @@ impl User {
     pub(crate) async fn prepare(&mut self) {
         self.env.sleep(Duration::from_secs(2)).await;
         self.create_namespace().await;
-        for _ in 0..3 {
+        self.create_named("StatefulSet", "default", "db-0").await;
+        for _ in 0..2 {
             self.create().await;
         }
     }
@@ -51,6 +54,10 @@ impl User {
                 16 => self.change_owners().await,
                 17..=18 => self.disturb_pod().await,
                 _ => self.delete_or_create_namespace().await,
+            }
+            if self.rng.below(3) == 0 {
+                self.disturb_volume().await;
+                count += 1;
             }
             count += 1;
             self.provision_volumes().await;
@@ -69,10 +76,12 @@ impl User {
         }
     }
 
-    /// Creates a volume for each claim that has none.
+    /// Creates a volume for each claim without a class that has none.
     pub(crate) async fn provision_volumes(&mut self) {
         let volumes = self.select(|o| o.kind == "PersistentVolume");
-        for claim in self.select(|o| o.kind == "PersistentVolumeClaim") {
+        for claim in
+            self.select(|o| o.kind == "PersistentVolumeClaim" && o.spec["storageClassName"] == "")
+        {
             if !volumes
                 .iter()
                 .any(|v| v.metadata.name == claim.metadata.uid)
@@ -158,6 +167,34 @@ impl User {
             return self.patch(&pod, patch).await;
         }
         self.delete_object(&pod).await;
+    }
+
+    /// Deletes a local volume, changes its reclaim policy, or forges a task for it.
+    async fn disturb_volume(&mut self) {
+        let Some(volume) = self.choose(|o| directory(o).is_some()) else {
+            return;
+        };
+        match self.rng.below(8) {
+            0 => self.delete_object(&volume).await,
+            1..=2 => {
+                let policy = pick(&mut self.rng, &["Retain", "Delete"]);
+                let patch = json!({ "spec": { "persistentVolumeReclaimPolicy": policy } });
+                self.patch(&volume, patch).await;
+            }
+            _ => self.forge_task(&volume).await,
+        }
+    }
+
+    /// Admission lets an administrator do this, so only the node's own check protects the data.
+    async fn forge_task(&mut self, volume: &Object) {
+        if let Some(path) = directory(volume)
+            && let Some(disk) = path.parent()
+            && let Some(node) =
+                self.choose(|o| o.kind == "Node" && disk.ends_with(&o.metadata.name))
+        {
+            let patch = manifests::forged_task(&mut self.rng, &volume.metadata.name, path);
+            self.patch(&node, patch).await;
+        }
     }
 
     async fn delete_or_create_namespace(&mut self) {
