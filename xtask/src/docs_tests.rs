@@ -62,7 +62,11 @@ fn is_own_key(word: &str) -> bool {
 
 #[test]
 fn every_annotation_and_label_of_luthier_is_in_the_table() {
-    const STORE_KEYS: [&str; 2] = ["luthier/masterleases", "luthier/nodeports"];
+    const STORE_KEYS: [&str; 3] = [
+        "luthier/masterleases",
+        "luthier/nodeports",
+        "luthier/timelines",
+    ];
     let folders = [
         "core",
         "examples/cluster/src",
