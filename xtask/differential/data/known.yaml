@@ -79,7 +79,7 @@
 - reason: A list item without its key, or an ignored value of a wrong type, does not erase managedFields.
   source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/internal/fieldmanager.go
   difference: '(ServiceAccount|PriorityLevelConfiguration|custom) \S+: (extra value metadata.managedFields|other value metadata.resourceVersion)'
-  context: '(secrets.*|/status/conditions\S* = .*|/status /spec = [^{]*)\n  (want|got)|/status /spec.*\n  got \['
+  context: '(secrets.*|/status/conditions\S* = .*|/status /spec = [^{]*| /status = [^{]*)\n  (want|got)|/status /spec.*\n  got \['
 - reason: A request that makes kube-apiserver panic gets a response.
   source: pkg/registry/core/service/storage/alloc.go, pkg/apis/batch/validation/validation.go, pkg/apis/resource/validation/validation.go, staging/src/k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/cel_validation.go
   difference: '\w+ \S+: code (20.|422) for 0: client error'
@@ -165,6 +165,10 @@
 - reason: A binding with a malformed roleRef is rejected with another code.
   source: pkg/registry/rbac/validation/rule.go
   difference: '\w*RoleBinding \w+: code 4\d\d for [45]00: (unsupported role reference kind.*|parameter|(invalid )?resource name.*)'
+- reason: The deletion of a terminating pod passes the webhooks, even if it changes nothing.
+  source: staging/src/k8s.io/apiserver/pkg/registry/generic/registry/store.go
+  difference: 'Pod DELETE\S*: extra value webhook.\w+:DELETE:pods/'
+  context: 'POST/eviction'
 
 # Kubernetes has changed. These entries apply to a kube-apiserver `before` this minor version.
 - reason: Updates of these kinds were validated twice, and reported each cause twice.
