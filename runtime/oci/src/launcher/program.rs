@@ -12,12 +12,14 @@ use libcontainer::{
 use luthier_runtime::{confine::SeccompFilter, shim::reset_signals};
 use nix::{
     errno::Errno,
+    fcntl::{OFlag, open},
     libc,
-    unistd::{AccessFlags, chdir, eaccess, getcwd},
+    sys::stat::Mode,
+    unistd::{AccessFlags, chdir, eaccess, getcwd, read},
 };
 use std::{
     convert::Infallible,
-    ffi::CString,
+    ffi::{CStr, CString},
     fs, io,
     os::{
         fd::RawFd,
@@ -25,6 +27,9 @@ use std::{
     },
     path::{Path, PathBuf},
 };
+
+/// The interpreter of a script without a `#!` line, as in execvp(3).
+const SHELL: &CStr = c"/bin/sh";
 
 /// Executes the program with its seccomp filter and default signals. Unlike libcontainer's
 /// executor, it accepts a program that only its owner or group may execute.
@@ -92,8 +97,8 @@ pub(super) fn enter_working_dir(path: &Path) -> Result<(), String> {
 
 /// The arguments of execve(2).
 ///
-/// `Command` would reorder the variables, and pass a file that the kernel cannot execute, such as a
-/// program for another processor, to the image's shell.
+/// `Command` would reorder the variables, and pass even a program for another processor to the
+/// image's shell.
 pub(super) struct Invocation {
     path: CString,
     args: Vec<CString>,
@@ -145,14 +150,33 @@ impl Invocation {
 
         // Before the filter, which may deny the calls of the allocator
         let args = pointers(&self.args);
+        let shell_args = [&[SHELL.as_ptr(), self.path.as_ptr()], &args[1..]].concat();
         let env = pointers(&self.env);
         let installed = seccomp.into_iter().try_for_each(SeccompFilter::install);
         installed.map_err(|e| io::Error::other(format!("install the seccomp filter: {e}")))?;
 
         // SAFETY: both arrays end with a null pointer, and `self` keeps their strings alive.
         unsafe { libc::execve(self.path.as_ptr(), args.as_ptr(), env.as_ptr()) };
-        Err(io::Error::last_os_error())
+        let error = Errno::last();
+
+        // runc fails here, but earlier releases ran such scripts
+        if error == Errno::ENOEXEC && is_text(&self.path) == Ok(true) {
+            // SAFETY: as above.
+            unsafe { libc::execve(SHELL.as_ptr(), shell_args.as_ptr(), env.as_ptr()) };
+        }
+        Err(error.into())
     }
+}
+
+/// Returns whether the start of a file's first line has no null byte. It does not allocate.
+fn is_text(path: &CStr) -> nix::Result<bool> {
+    // The container may have swapped a FIFO in
+    let file = open(path, OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty())?;
+    let mut start = [0_u8; 128];
+    let length = read(&file, &mut start)?;
+
+    let mut line = start[..length].iter().take_while(|byte| **byte != b'\n');
+    Ok(line.all(|byte| *byte != 0))
 }
 
 fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {

@@ -69,9 +69,23 @@ async fn each_container_and_exec_has_an_empty_session_keyring_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn file_that_the_kernel_cannot_execute_is_not_passed_to_the_shell() {
+async fn script_without_an_interpreter_line_runs_in_the_shell() {
     let Some(node) = TestNode::new() else { return };
-    node.set_image(image_with(&[("foreign", b"echo interpreted")]));
+    node.set_image(image_with(&[("script", b"echo $0 $# $1")]));
+    let pod = Pod::new(&node, |c| c).await;
+
+    let config = idle().with_command(["/script".to_owned()]);
+    let log = pod.output(config.with_args(["a b".to_owned()])).await;
+    assert_eq!(log.trim(), "/script 1 a b");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn binary_that_the_kernel_cannot_execute_is_not_passed_to_the_shell() {
+    let Some(node) = TestNode::new() else { return };
+    node.set_image(image_with(&[(
+        "foreign",
+        b"\x7fELF\x02\x01\x01\0\necho interpreted",
+    )]));
     let pod = Pod::new(&node, |c| c).await;
     let log = pod
         .output(idle().with_command(["/foreign".to_owned()]))
