@@ -30,7 +30,7 @@
 //! | what | bound | at the bound |
 //! |---|---|---|
 //! | open directories | 33, with a buffer of 8 KiB each | others are reopened through `..` |
-//! | names and positions of the directories above an entry | 16 MiB: 58,000 to 490,000 levels | [`Event::TooDeep`]; removal still succeeds |
+//! | depth | 32,768 levels, whose names and positions take at most 9 MiB | [`Event::TooDeep`]; removal still succeeds |
 //! | files with several names that [`usage()`] remembers | 262,144 | each name counts for its share |
 //! | paths of such files that [`copy()`] remembers | 64 MiB | each name gets a copy |
 

@@ -2,7 +2,7 @@
 
 use crate::{
     directory::{DIRECTORY, open_entry, set_mode},
-    walk::{Entry, Event, MAX_STACK_BYTES, Next, Resume, Walk},
+    walk::{Entry, Event, MAX_DEPTH, Next, Resume, Walk},
 };
 use nix::{
     errno::Errno,
@@ -24,16 +24,16 @@ use std::{
 /// Returns the first file system error, after which the call can be repeated. A mount at or below
 /// `path` is [`ResourceBusy`](ErrorKind::ResourceBusy), and keeps its content.
 pub fn remove(path: impl AsRef<Path>) -> io::Result<()> {
-    remove_within(path.as_ref(), MAX_STACK_BYTES)
+    remove_within(path.as_ref(), MAX_DEPTH)
 }
 
-pub(crate) fn remove_within(path: &Path, max_stack_bytes: usize) -> io::Result<()> {
+pub(crate) fn remove_within(path: &Path, max_depth: usize) -> io::Result<()> {
     // A trailing `/` or `/.` would make a symbolic link resolve.
     let path = path.components().as_path();
     let removed = fs::symlink_metadata(path).and_then(|found| {
         match unlink(AT_FDCWD, path.as_os_str(), found.is_dir()) {
             Err(e) if e.kind() == ErrorKind::DirectoryNotEmpty => {
-                remove_content(path, max_stack_bytes)?;
+                remove_content(path, max_depth)?;
                 unlink(AT_FDCWD, path.as_os_str(), true)
             }
             other => other,
@@ -46,14 +46,14 @@ pub(crate) fn remove_within(path: &Path, max_stack_bytes: usize) -> io::Result<(
 }
 
 /// Empties a directory. What lies too deep for one walk is moved to the top, for the next.
-fn remove_content(path: &Path, max_stack_bytes: usize) -> io::Result<()> {
+fn remove_content(path: &Path, max_depth: usize) -> io::Result<()> {
     let top = open(path, DIRECTORY | OFlag::O_PATH, Mode::empty())?;
     make_writable(&top)?;
 
     let mut moves = 0;
     loop {
         let earlier_moves = moves;
-        Walk::new(Resume::AtStart, max_stack_bytes).run(path, |event| {
+        Walk::new(Resume::AtStart, max_depth).run(path, |event| {
             match event {
                 Event::Found(entry) => return remove_or_enter(entry),
                 Event::Left(entry) => unlink(entry.parent(), entry.name(), true)?,

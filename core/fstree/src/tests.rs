@@ -94,14 +94,14 @@ fn reopened_directory_yields_each_entry_once_with_few_descriptors() {
 }
 
 #[test]
-fn tree_beyond_the_memory_bound_hides_no_usage_and_is_removed() {
+fn tree_beyond_the_maximum_depth_hides_no_usage_and_is_removed() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let root = dir.path().join("v");
     nest(&root.join("deep-1"), 500);
     fs::write(root.join("deep-2"), "").unwrap();
 
-    assert!(usage_within(&root, u64::MAX, 2000).unwrap().bytes >= MIB);
-    remove_within(&root, 2000).unwrap();
+    assert!(usage_within(&root, u64::MAX, 60).unwrap().bytes >= MIB);
+    remove_within(&root, 60).unwrap();
     assert!(!root.exists());
 }
 

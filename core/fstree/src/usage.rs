@@ -1,6 +1,6 @@
 //! The storage that a tree takes, as du(1) counts it.
 
-use crate::walk::{Entry, Event, MAX_STACK_BYTES, Next, Resume, Walk};
+use crate::walk::{Entry, Event, MAX_DEPTH, Next, Resume, Walk};
 use nix::sys::statvfs::fstatvfs;
 use std::{collections::BTreeSet, fs, io, ops::Add, path::Path};
 
@@ -45,17 +45,13 @@ impl Add for Usage {
 /// # Errors
 /// Returns any file system error.
 pub fn usage(root: &Path, limit_bytes: u64) -> io::Result<Usage> {
-    usage_within(root, limit_bytes, MAX_STACK_BYTES)
+    usage_within(root, limit_bytes, MAX_DEPTH)
 }
 
-pub(crate) fn usage_within(
-    root: &Path,
-    limit_bytes: u64,
-    max_stack_bytes: usize,
-) -> io::Result<Usage> {
+pub(crate) fn usage_within(root: &Path, limit_bytes: u64, max_depth: usize) -> io::Result<Usage> {
     let mut sum = Usage::default();
     let mut linked = BTreeSet::new();
-    let walked = Walk::new(Resume::AfterEntry, max_stack_bytes).run(root, |event| {
+    let walked = Walk::new(Resume::AfterEntry, max_depth).run(root, |event| {
         match event {
             Event::Found(entry) => sum = sum + of_entry(entry, &mut linked)?,
             Event::TooDeep(entry) => {

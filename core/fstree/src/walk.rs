@@ -19,8 +19,9 @@ use std::{
 
 /// The number of the outermost levels that stay open, and also that of the innermost.
 const OPEN_LEVELS: usize = 16;
-/// The maximum memory for the directories above an entry.
-pub(crate) const MAX_STACK_BYTES: usize = 16 << 20;
+/// The maximum number of levels. It bounds time as well as memory: in a bind mount or a Btrfs
+/// subvolume, the kernel checks all ancestors at each lookup of `..`.
+pub(crate) const MAX_DEPTH: usize = 1 << 15;
 
 /// Calls `visit` for everything below the directory `root`, in the order of the file system.
 ///
@@ -30,7 +31,7 @@ pub(crate) const MAX_STACK_BYTES: usize = 16 << 20;
 /// Returns the first error of `visit` or of the file system, with the start of the entry's path.
 /// It is an error if `root` is missing or a symbolic link.
 pub fn walk(root: &Path, visit: impl FnMut(Event<'_>) -> io::Result<Next>) -> io::Result<()> {
-    Walk::new(Resume::AfterEntry, MAX_STACK_BYTES).run(root, visit)
+    Walk::new(Resume::AfterEntry, MAX_DEPTH).run(root, visit)
 }
 
 /// A step of a [`walk`].
@@ -107,7 +108,7 @@ pub(crate) enum Resume {
 
 pub(crate) struct Walk {
     resume: Resume,
-    max_stack_bytes: usize,
+    max_depth: usize,
     /// The directories from the root to the current one.
     levels: Vec<Level>,
     /// The path of the current directory, or of its entry during a visit.
@@ -124,10 +125,10 @@ struct Level {
 type Visitor<'a> = dyn FnMut(Event<'_>) -> io::Result<Next> + 'a;
 
 impl Walk {
-    pub(crate) fn new(resume: Resume, max_stack_bytes: usize) -> Self {
+    pub(crate) fn new(resume: Resume, max_depth: usize) -> Self {
         Self {
             resume,
-            max_stack_bytes,
+            max_depth,
             levels: Vec::new(),
             path: PathBuf::new(),
         }
@@ -145,7 +146,7 @@ impl Walk {
 
     /// Visits the next entry of the current directory, or leaves the directory.
     fn step(&mut self, visit: &mut Visitor<'_>) -> io::Result<Next> {
-        let stack_bytes = size_of_val(self.levels.as_slice()) + self.path.as_os_str().len();
+        let depth = self.levels.len();
         let Some(Level {
             open: Some(directory),
             position,
@@ -176,7 +177,7 @@ impl Walk {
 
         let mut next = visit(Event::Found(entry))?;
         if next == Next::Continue && entry.is_dir {
-            if stack_bytes >= self.max_stack_bytes {
+            if depth > self.max_depth {
                 next = visit(Event::TooDeep(entry))?;
             } else if let Some(child) = open_entry(entry.parent, entry.name(), DIRECTORY)? {
                 self.enter(child)?;

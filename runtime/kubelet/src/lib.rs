@@ -130,7 +130,7 @@
 //! | a pod's `resolv.conf` | 3 servers, 32 search domains in 2,048 bytes | truncated, with an event |
 //! | pods with a user namespace | 12,288 | the sandbox is not created |
 //! | an HTTP probe or hook | 10 requests; 64 KiB of headers and 10 KiB of body each | more redirects fail it; more bytes are not read |
-//! | directory depth for `fsGroup` | that of `luthier-fstree`, at least 58,000 | the volume is not mounted |
+//! | directory depth for `fsGroup` | 32,768 | the volume is not mounted |
 //!
 //! # Not implemented
 //! Devices, CSI, the CPU, memory and topology managers, and `/metrics/cadvisor`.
