@@ -25,6 +25,8 @@ use std::{
 const MAX_PATH_BYTES: usize = 3072;
 /// The maximum memory for the paths of files with several names.
 const MAX_LINKED_BYTES: usize = 64 << 20;
+/// The most bytes of a file that are copied in one step.
+const MAX_STEP_BYTES: u64 = 32 << 20;
 
 /// Copies the directory `from` to the new directory `to`, and returns the number of entries that
 /// were left out because their path has more than 3,072 bytes or was renamed meanwhile.
@@ -85,7 +87,7 @@ fn copy_entry(entry: Entry<'_>, to: &Path, links: &mut Links) -> io::Result<Next
         fs::hard_link(first, to)?;
     } else {
         let file = File::open(format!("/proc/self/fd/{}", pinned.as_raw_fd()))?;
-        copy_data(file, metadata.len(), File::create_new(to)?)?;
+        copy_data(file, metadata.len(), File::create_new(to)?, |_| Ok(()))?;
         if metadata.nlink() > 1 && links.bytes < MAX_LINKED_BYTES {
             links.bytes += to.as_os_str().len() + size_of::<((u64, u64), PathBuf)>();
             links.first.insert(inode, to.to_owned());
@@ -109,8 +111,18 @@ fn pin(entry: Entry<'_>) -> io::Result<Option<(File, Metadata)>> {
     Ok(Some((file, metadata)))
 }
 
-/// Copies the ranges of the first `size` bytes that are not holes.
-fn copy_data(mut from: File, size: u64, mut to: File) -> io::Result<()> {
+/// Copies the first `size` bytes of a file into an empty one, and keeps their holes.
+///
+/// `before_step` gets the number of bytes that are written next, at most 32 MiB.
+///
+/// # Errors
+/// Returns the first error of `before_step` or of the file system.
+pub fn copy_data(
+    mut from: File,
+    size: u64,
+    mut to: File,
+    mut before_step: impl FnMut(u64) -> io::Result<()>,
+) -> io::Result<()> {
     let mut position = 0;
     while position < size {
         let range = lseek(&from, position.cast_signed(), Whence::SeekData)
@@ -121,7 +133,12 @@ fn copy_data(mut from: File, size: u64, mut to: File) -> io::Result<()> {
         };
 
         let start = range.start.cast_unsigned();
-        position = range.end.cast_unsigned().max(start + 1);
+        position = range
+            .end
+            .cast_unsigned()
+            .clamp(start + 1, start + MAX_STEP_BYTES);
+        before_step(position - start)?;
+
         from.seek(SeekFrom::Start(start))?;
         to.seek(SeekFrom::Start(start))?;
         io::copy(&mut (&from).take(position - start), &mut to)?;
@@ -134,6 +151,14 @@ fn set_metadata(to: &Path, metadata: &Metadata) -> io::Result<()> {
     if geteuid().is_root() {
         lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
     }
+    set_mode_and_times(to, metadata)
+}
+
+/// Gives the copy `to`, which nothing else may replace, the mode and times of its original.
+///
+/// # Errors
+/// Returns any file system error.
+pub fn set_mode_and_times(to: &Path, metadata: &Metadata) -> io::Result<()> {
     if !metadata.is_symlink() {
         fs::set_permissions(to, Permissions::from_mode(metadata.mode() & 0o7777))?;
     }

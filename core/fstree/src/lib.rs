@@ -43,7 +43,7 @@ mod tests;
 mod usage;
 mod walk;
 
-pub use copy::copy;
+pub use copy::{copy, copy_data, set_mode_and_times};
 pub use directory::is_mount_point;
 pub use group::{is_shared_with_group, share_with_group};
 pub use remove::remove;

@@ -2,33 +2,24 @@
 //! the first content of a `VOLUME`.
 //!
 //! A copy has the owners, modes, times, extended attributes, hard links, devices and holes of the
-//! original.
+//! original. Paths are safe here: no container can write to a layer or to an unfinished copy, and
+//! unpacking has bounded their depth.
 
 use crate::{
     attributes,
     merged::{Directory, Entry},
     space::SpaceMonitor,
 };
-use luthier_fstree::{Event, Next, walk};
-use nix::{
-    errno::Errno,
-    fcntl::AT_FDCWD,
-    sys::{
-        stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat},
-        time::TimeSpec,
-    },
-    unistd::{Whence, lseek},
-};
+use luthier_fstree::{Event, Next, copy_data, set_mode_and_times, walk};
+use nix::sys::stat::{Mode, SFlag, mknod};
 use std::{
     collections::{BTreeMap, btree_map},
-    fs::{self, File, Metadata, Permissions},
-    io::{self, Read, Seek, SeekFrom},
-    os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink},
+    fs::{self, File, Metadata},
+    io,
+    os::unix::fs::{MetadataExt, lchown, symlink},
     path::{Path, PathBuf},
 };
 
-/// The most bytes that are copied between two checks of the free space.
-const MAX_STEP_BYTES: u64 = 32 << 20;
 /// The maximum memory for the paths of files with several names.
 const MAX_LINKED_BYTES: usize = 128 << 20;
 
@@ -51,14 +42,7 @@ pub(crate) fn copy_metadata(from: &Path, metadata: &Metadata, to: &Path) -> io::
     // The owner comes first, because its change clears the set-uid bit and the capabilities
     lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
     attributes::copy(from, to)?;
-    if !metadata.is_symlink() {
-        fs::set_permissions(to, Permissions::from_mode(metadata.mode() & 0o7777))?;
-    }
-
-    let accessed = TimeSpec::new(metadata.atime(), metadata.atime_nsec());
-    let modified = TimeSpec::new(metadata.mtime(), metadata.mtime_nsec());
-    let flag = UtimensatFlags::NoFollowSymlink;
-    Ok(utimensat(AT_FDCWD, to, &accessed, &modified, flag)?)
+    set_mode_and_times(to, metadata)
 }
 
 struct Copier {
@@ -129,7 +113,10 @@ impl Copier {
         }
 
         if metadata.is_file() {
-            self.copy_file(&entry.path, metadata.len(), to)?;
+            let from = File::open(&entry.path)?;
+            copy_data(from, metadata.len(), File::create_new(to)?, |bytes| {
+                self.space.count(bytes as usize)
+            })?;
         } else if metadata.is_symlink() {
             symlink(fs::read_link(&entry.path)?, to)?;
         } else {
@@ -138,29 +125,5 @@ impl Copier {
         }
 
         copy_metadata(&entry.path, metadata, to)
-    }
-
-    /// Copies the ranges that hold data. File systems that can share them do so.
-    fn copy_file(&mut self, from: &Path, size: u64, to: &Path) -> io::Result<()> {
-        let mut from = File::open(from)?;
-        let mut to = File::create_new(to)?;
-        let mut position = 0;
-
-        while position < size {
-            let start = match lseek(&from, position.cast_signed(), Whence::SeekData) {
-                // The file ends with a hole
-                Err(Errno::ENXIO) => return to.set_len(size),
-                other => other?.cast_unsigned(),
-            };
-            let hole = lseek(&from, start.cast_signed(), Whence::SeekHole)?.cast_unsigned();
-            let length = (hole - start).min(MAX_STEP_BYTES);
-
-            self.space.count(length as usize)?;
-            from.seek(SeekFrom::Start(start))?;
-            to.seek(SeekFrom::Start(start))?;
-            io::copy(&mut (&from).take(length), &mut to)?;
-            position = start + length;
-        }
-        Ok(())
     }
 }
