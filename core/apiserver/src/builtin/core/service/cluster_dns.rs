@@ -57,15 +57,17 @@ pub(super) fn validate(settings: &Settings, write: &Write<'_>, new: &Tree, error
 
     // A stored Service keeps what it has, so that it can still lose its finalizers.
     let mut kept = Vec::new();
-    if let Some(old) = write.old
-        && (has_dns_port(old) || !has_dns_port(new))
-    {
+    if let Some(old) = write.old {
         visit_claims(settings, old, |name, ip, _| kept.push((name, ip)));
     }
 
+    let gains_dns_port = has_dns_port(new) && !write.old.is_some_and(has_dns_port);
     visit_claims(settings, new, |name, ip, field| {
         if !kept.contains(&(name, ip)) {
             errors.invalid(field, format!("is {RESERVED}"));
+        } else if gains_dns_port {
+            // The error above would be excused, as a fault that the stored Service has too.
+            errors.forbidden(field, format!("port {DNS_PORT} of {ip} is {RESERVED}"));
         }
     });
 }
