@@ -6,6 +6,7 @@ use crate::{
     wait::{WAIT_TIMEOUT, check, eventually},
 };
 use luthier_lab::{Daemon, Topology};
+use serde_json::json;
 use std::{
     fs, io,
     net::{Ipv4Addr, UdpSocket},
@@ -32,6 +33,19 @@ spec:
     - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: kube-system } }
       podSelector: { matchLabels: { k8s-app: kube-dns } }
     ports: [{ port: 53, protocol: UDP }]
+";
+
+/// A Service as in a CoreDNS manifest. A web server stands in for DNS over TCP.
+const OWN_SERVICE: &str = "
+apiVersion: v1
+kind: Service
+metadata: { name: kube-dns, namespace: kube-system }
+spec:
+  selector: { name: own }
+  clusterIP: 10.43.0.10
+  ports:
+  - { name: dns, port: 53, protocol: UDP }
+  - { name: dns-tcp, port: 53, protocol: TCP }
 ";
 
 /// Sends one query from a new port of the pod. Unlike a resolver, it never sends it again.
@@ -158,4 +172,24 @@ fn standby_is_replaced_when_killed_and_exits_with_a_node_without_pods() {
     eventually("the standby exits", || {
         check(standbys(&testbed, 0).join(" "), str::is_empty)
     });
+}
+
+#[test]
+fn administrators_own_server_gets_the_dns_address_while_it_has_endpoints() {
+    let Some(mut testbed) = web::testbed(1, Topology::Routed, &[]) else {
+        return;
+    };
+    testbed.cluster.start_all(&[]).unwrap();
+    let [client] = Pod::start(&testbed, [0]);
+    let mut own = web::manifest(&testbed, "own", 0);
+    own["metadata"]["namespace"] = json!("kube-system");
+    own["spec"]["containers"][0]["command"] = json!(["httpd", "-f", "-p", "53", "-h", "/www"]);
+
+    testbed.apply(OWN_SERVICE);
+    look_up(&client).unwrap();
+    web::apply(&testbed, &[own]);
+    assert_eq!(client.reach((DNS, 53)).pod, "own");
+
+    testbed.sh("kubectl -n kube-system delete service kube-dns");
+    eventually("the node answers again", || look_up(&client));
 }
