@@ -272,7 +272,9 @@ impl Lab {
     fn wait_for_three_voters(&self) {
         eventually("three servers vote", || {
             let members = self.sandbox.sh("luthier member list 2>&1 || true");
-            check(members, |text| text.matches(" true ").count() == 3)
+            check(members, |text| {
+                text.lines().filter(|line| line.contains(" true ")).count() == 3
+            })
         });
     }
 
