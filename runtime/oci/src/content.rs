@@ -59,17 +59,36 @@ impl ContentStore {
         // Images may contain files that other users of the node must not read
         fs::set_permissions(&root, fs::Permissions::from_mode(0o700))?;
         let root = std::path::absolute(root)?;
-        if !root.join("ingest").is_dir() {
-            for directory in ["images", "layers", "containers", "ingest"] {
+        let directories = ["images", "layers", "containers", "ingest"];
+        if !directories.iter().all(|name| root.join(name).is_dir()) {
+            for directory in directories {
                 fs::create_dir_all(root.join(directory))?;
             }
             root.ancestors().take(2).try_for_each(sync)?;
         }
         let content = Self { root };
-        fs::create_dir_all(content.containers())?;
         fs::create_dir_all(content.volumes())?;
+        if let Err(error) = content.remove_emptied_layers() {
+            tracing::warn!(root = %content.root.display(), %error, "cannot check the layers");
+        }
         content.collect();
         Ok(content)
+    }
+
+    /// Removes the layers that have lost all their content, so that their images count as missing.
+    fn remove_emptied_layers(&self) -> io::Result<()> {
+        let catalog = self.catalog(self.lock(File::lock)?)?;
+        for name in catalog.records.iter().flat_map(|r| &r.filled_layers) {
+            let path = self.layer(name);
+            if fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none()) {
+                tracing::warn!(
+                    "the layer {} was emptied: its images are pulled or imported again",
+                    path.display()
+                );
+                fs::remove_dir(path)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn root(&self) -> &Path {
@@ -164,8 +183,13 @@ impl ContentStore {
         if old.is_none_or(|old| old.layers != image.layers) {
             new.layers.clone_from(&image.layers);
             new.size = 0;
+            new.filled_layers.clear();
             for layer in &image.layers {
-                new.size += luthier_fstree::usage(&self.layer(layer), u64::MAX)?.bytes;
+                let usage = luthier_fstree::usage(&self.layer(layer), u64::MAX)?;
+                new.size += usage.bytes;
+                if usage.inodes > 0 {
+                    new.filled_layers.push(layer.clone());
+                }
             }
         }
         new.pinned = new.pinned.max(image.pinned);

@@ -33,6 +33,9 @@ pub(crate) struct Record {
     /// The directories in `layers`, lowest first.
     #[serde(default)]
     pub(crate) layers: Vec<String>,
+    /// Those of `layers` that have content. Earlier releases did not record them.
+    #[serde(default)]
+    pub(super) filled_layers: Vec<String>,
     /// The repo digests: full names with a digest.
     #[serde(default)]
     pub(crate) digests: Vec<String>,
