@@ -60,10 +60,14 @@ fn check(all: &[CertificateInfo], now: WallTime) -> Outcome {
         let (expires, renews) = (date(one.validity.map(|v| v.until)), date(one.renew_at));
         outln!("{:width$}  {expires:10}  {renews:10}  {status}", one.file)?;
     }
-    match invalid.is_empty() {
-        true => Ok(()),
-        false => Err(invalid.join(", ").into()),
+    if invalid.is_empty() {
+        return Ok(());
     }
+    let faults = invalid.join(", ");
+    Err(
+        format!("{faults}. A restart replaces what it can, and names the remedy for the rest")
+            .into(),
+    )
 }
 
 /// Returns a word for the state of a certificate. The error is that of an unusable one.

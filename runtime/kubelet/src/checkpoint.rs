@@ -76,7 +76,10 @@ pub(crate) async fn load<T: DeserializeOwned>(
     if let Err(e) = &parsed
         && e.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(pod = uid, "cannot read the checkpoint {item:?}: {e}");
+        tracing::warn!(
+            pod = uid,
+            "cannot read the checkpoint {item:?}: {e}; the pod restarts once a server responds"
+        );
     }
     parsed.ok()
 }

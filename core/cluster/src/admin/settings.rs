@@ -2,9 +2,9 @@
 
 use crate::{
     Error, ErrorKind,
-    data_dir::explain,
+    data_dir::{CLUSTER_ID_FILE, explain},
     published::CACHE_FILE,
-    server::{settings, store::check},
+    server::{datastore::Choice, settings, store::check},
 };
 use luthier_env::Env;
 use std::{collections::BTreeMap, fs, io, path::Path};
@@ -21,14 +21,20 @@ pub async fn recorded_settings(
 ) -> Result<BTreeMap<String, String>, Error> {
     let dir = dir.as_ref();
     let read = async {
-        if dir.join("store").is_dir() {
+        let had_store = dir.join(CLUSTER_ID_FILE).exists()
+            && matches!(Choice::recorded(dir)?, None | Some(Choice::Raft));
+        if had_store || dir.join("store").is_dir() {
             return settings::recorded_in(&check(env, dir).await?);
         }
 
         let file = dir.join(CACHE_FILE);
         match fs::read(&file) {
             Ok(json) => serde_json::from_slice(&json).map_err(|e| {
-                Error::message(ErrorKind::DataDir, format!("{}: {e}", file.display()))
+                let text = format!(
+                    "{}: {e}. The agent's next start replaces it",
+                    file.display()
+                );
+                Error::message(ErrorKind::DataDir, text)
             }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
             Err(e) => Err(explain(&file, &e)),

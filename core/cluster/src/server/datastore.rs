@@ -45,8 +45,10 @@ impl Choice {
         match fs::read(&file) {
             Ok(json) => serde_json::from_slice(&json).map_err(|e| {
                 let file = file.display();
-                let text = format!("{file} is corrupt or was written by a newer release: {e}. To recover, remove {file}, \
-                     and name an external datastore again at the next start");
+                let text = format!(
+                    "{file} is corrupt or was written by a newer release: {e}. To recover, remove \
+                     {file}, and name an external datastore again at the next start"
+                );
                 Error::message(ErrorKind::DataDir, text)
             }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),

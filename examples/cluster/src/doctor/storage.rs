@@ -116,7 +116,9 @@ pub(super) fn disk(start: &Start<'_>) -> Findings {
 
 pub(super) fn store(start: &Start<'_>) -> Findings {
     start.needs_no_process()?;
-    let has_store = start.data_dir.join("store/identity").exists();
+    // The record of the cluster outlives a lost store.
+    let traces = ["store/identity", "cluster"];
+    let has_store = traces.iter().any(|file| start.data_dir.join(file).exists());
     skip_if(!has_store, "the data directory has none")?;
 
     let Err(error) = &start.recorded else {

@@ -39,7 +39,9 @@ impl IdRanges {
             match read_record(&path) {
                 Ok(first) => drop(all.insert(entry.file_name().to_string_lossy().into(), first)),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => tracing::warn!(path = %path.display(), "skipping the ID range: {e}"),
+                Err(e) => {
+                    tracing::warn!(path = %path.display(), "skipping the ID range: {e}; recreate its pod")
+                }
             }
         }
         Self(Mutex::new(all))

@@ -24,5 +24,11 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
         Some(json) => Ok(serde_json::from_str(json)?),
         None => Err(io::Error::other("it is damaged or of a newer version")),
     });
-    parsed.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))
+    parsed.map_err(|e| {
+        let remedy = match e.raw_os_error() {
+            None => "; remove the file and recreate its pod",
+            Some(_) => "",
+        };
+        io::Error::new(e.kind(), format!("{}: {e}{remedy}", path.display()))
+    })
 }
