@@ -13,6 +13,8 @@ const SERVER: usize = 0;
 const AGENT: usize = 1;
 const OTHER_SERVERS: [usize; 2] = [2, 3];
 const IMAGE: &str = "example.test/busybox:1";
+/// The refusal of a node that stays up for its running pods, and is not Ready.
+const REFUSES_PODS: &str = "no pod can be attached";
 /// A remedy may lead to another refusal, as when a token is given and the Node still exists.
 const MAX_REMEDIES: usize = 2;
 /// The entries of a data directory after whose damage the node must show that it still runs pods.
@@ -203,11 +205,16 @@ impl Lab {
         let dir = format!("h{}", self.host);
         let mut flags = String::new();
         for count in 0..=MAX_REMEDIES {
-            let Err(log) = self.launch(self.host, &flags) else {
-                return count;
-            };
+            let started = self.launch(self.host, &flags);
+            let log = self.log(self.host);
             assert!(!log.contains("panicked"), "{log}");
-            let message = log.lines().last().unwrap_or_default();
+            let message = match log.lines().find(|line| line.contains(REFUSES_PODS)) {
+                Some(line) => line,
+                None if started.is_ok() => return count,
+                None => log.lines().last().unwrap_or_default(),
+            };
+
+            self.kill(self.host);
             let script = remedies::script(message, &dir, self.victim == Victim::OneOfThree);
             flags = self.on_host(
                 self.host,
@@ -217,7 +224,7 @@ impl Lab {
         panic!("the remedies do not help");
     }
 
-    /// Starts a host's process. Returns its log if it exits before it is ready.
+    /// Starts a host's process. Returns its log if it exits or refuses pods.
     fn launch(&mut self, host: usize, flags: &str) -> Result<(), String> {
         let ready = match (host, self.victim) {
             (AGENT, _) => "pods can run here",
@@ -228,7 +235,7 @@ impl Lab {
         eventually("a start or a refusal", || {
             let has_exited = fs::read_to_string(&status).unwrap().contains("(zombie)");
             match self.log(host) {
-                log if has_exited => Ok(Err(log)),
+                log if has_exited || log.contains(REFUSES_PODS) => Ok(Err(log)),
                 log if log.contains(ready) => Ok(Ok(())),
                 _ => Err("neither"),
             }

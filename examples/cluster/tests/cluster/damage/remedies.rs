@@ -21,6 +21,11 @@ pub(super) fn script(message: &str, dir: &str, has_other_servers: bool) -> Optio
         Some(format!("cp -aT backup/pki {dir}/pki"))
     } else if let Some(file) = word_after("To recover, remove ") {
         Some(format!("rm {}", file.trim_end_matches(',')))
+    } else if has("remove that directory and restart") {
+        Some(format!(
+            "rm -r {}",
+            word_after(" in ")?.trim_end_matches(':')
+        ))
     } else if has("luthier down") {
         Some(format!("luthier down -d {dir} >&2"))
     } else if has("kubectl delete node") {
