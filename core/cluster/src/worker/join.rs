@@ -21,7 +21,7 @@ use crate::{
 use futures::future::select_ok;
 use kube::Client;
 use luthier_env::{Cancel, Check, Env, Impact, WallTime, error_chain};
-use luthier_pki::ServerIdentity;
+use luthier_pki::{ServerIdentity, Validity};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
@@ -57,8 +57,10 @@ pub(super) async fn access(
     });
     if let Some(token) = &join.token {
         // A failed join leaves a CA certificate behind. Only a node certificate ties the directory
-        // to a cluster.
-        if join.folder.join(format!("node-{}", join.node)).exists() {
+        // to a cluster. The token replaces a CA certificate that is damaged.
+        let authority = std::fs::read_to_string(join.folder.join(published::AUTHORITY));
+        let has_authority = authority.is_ok_and(|pem| Validity::of_pem(&pem).is_ok());
+        if has_authority && join.folder.join(format!("node-{}", join.node)).exists() {
             check_authority(&join.folder, token)?;
         } else {
             wait_until_listening(env, &join).await;
