@@ -191,5 +191,9 @@ fn administrators_own_server_gets_the_dns_address_while_it_has_endpoints() {
     assert_eq!(client.reach((DNS, 53)).pod, "own");
 
     testbed.sh("kubectl -n kube-system delete service kube-dns");
-    eventually("the node answers again", || look_up(&client));
+    eventually("the node has dropped the frontends", || {
+        let rules = testbed.on_host(0, "nft list ruleset inet");
+        check(rules, |rules| !rules.contains("10.43.0.10 . "))
+    });
+    look_up(&client).unwrap();
 }
