@@ -7,7 +7,7 @@ use super::{
         api_status, format_pod, remaining,
     },
     history::History,
-    record::{PostStart, Successor},
+    record::Successor,
 };
 use crate::pod_containers::{ContainerRole, PodContainer, back_off, pod_containers};
 use k8s_openapi::api::core::v1::Pod;
@@ -200,11 +200,8 @@ impl Planner<'_> {
             let last = self.view.container(pod_container.name());
             match last.map(|c| (c, &c.state)) {
                 Some((running, State::Running { .. })) => {
-                    if !self.stop_if_needed(pod_container, running)
-                        || pod_container.restarts_after_kill(self.pod)
-                    {
-                        alive += 1;
-                    }
+                    self.stop_if_needed(pod_container, running);
+                    alive += 1;
                 }
                 Some((last, State::Exited(exit)))
                     if !self.will_restart(pod_container, last, exit.code) => {}
@@ -214,7 +211,9 @@ impl Planner<'_> {
                 }
             }
         }
-        self.actions.finished = alive == 0 && self.actions.stop.is_empty();
+
+        // Sidecars do not keep the pod alive, not even one that is being replaced.
+        self.actions.finished = alive == 0;
     }
 
     /// Stops a running container whose image changed or whose startup or liveness probe failed.
@@ -250,11 +249,10 @@ impl Planner<'_> {
         pod_container: &PodContainer<'_>,
         running: &RuntimeContainerStatus,
     ) -> bool {
-        self.history.record.run(running).is_some_and(|run| {
-            run.post_start == PostStart::Done
-                && run.stop.is_none()
-                && (run.has_passed_startup || pod_container.container.startup_probe.is_none())
-        })
+        self.history
+            .record
+            .run(running)
+            .is_some_and(|run| run.stop.is_none() && run.has_started(&pod_container.container))
     }
 
     fn exit(&self, pod_container: &PodContainer<'_>) -> Option<(&RuntimeContainerStatus, i32)> {

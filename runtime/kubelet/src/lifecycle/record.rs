@@ -4,7 +4,7 @@
 //! epoch, because no other clock outlasts a reboot.
 
 use crate::pod_containers::{ContainerRole, pod_containers};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod};
 use luthier_env::WallTime;
 use luthier_runtime::{ContainerId, ContainerStatus, Exit};
 use serde::{Deserialize, Serialize};
@@ -144,6 +144,18 @@ impl Run {
 
     pub(crate) fn is_running(&self) -> bool {
         self.state == RunState::Running
+    }
+
+    /// Returns whether the run got past its postStart hook and its startup probe.
+    pub(super) fn has_started(&self, spec: &Container) -> bool {
+        let has_run = match &self.state {
+            RunState::Created | RunState::Launched => false,
+            RunState::Running => true,
+            RunState::Exited(exit) => exit.started.is_some(),
+        };
+        has_run
+            && self.post_start == PostStart::Done
+            && (self.has_passed_startup || spec.startup_probe.is_none())
     }
 
     /// Returns whether the container was stopped because its image or resources changed.

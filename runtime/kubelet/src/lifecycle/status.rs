@@ -129,7 +129,7 @@ pub(super) fn from_history(
         ..PodStatus::default()
     };
     if context.ended {
-        unstarted::fail_due_containers(pod, actions, &mut status);
+        unstarted::fail_due_containers(pod, &history.record, actions, &mut status);
     }
 
     let phase = phase::phase(pod, &status, actions, context);

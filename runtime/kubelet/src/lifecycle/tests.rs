@@ -165,6 +165,13 @@ fn properties_hold_with_an_interruption_at_each_point() {
 }
 
 #[test]
+fn properties_hold_for_pods_that_once_violated_them() {
+    for seed in [117, 952, 964] {
+        assert_properties(seed..seed + 1, at_random_points);
+    }
+}
+
+#[test]
 fn machine_that_takes_a_lost_container_for_a_new_one_is_caught() {
     fn faulty(mut record: PodRecord, input: &Input<'_>) -> Step {
         let mut pod = input.pod.clone();

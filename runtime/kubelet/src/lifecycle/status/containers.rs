@@ -38,7 +38,11 @@ impl StatusBuilder<'_> {
             started: Some(false),
             ..ContainerStatus::default()
         };
-        let newest = self.history.view.container(name);
+
+        // A reboot can take a reported attempt that never ran. The restart count does not fall back.
+        let newest = self.history.view.container(name).filter(|c| {
+            !self.history.is_lost(c) || old.is_none_or(|old| old.restart_count <= c.attempt as i32)
+        });
         if let Some(newest) = newest {
             self.fill_from_runtime(pod_container, newest, old, &mut status);
         } else {
@@ -54,7 +58,7 @@ impl StatusBuilder<'_> {
             // The report was made when the runtime still had the container.
             Some(_) => {
                 newest.is_some_and(|c| self.history.is_lost(c))
-                    && old.restart_count >= status.restart_count
+                    && old.restart_count == status.restart_count
                     && self.is_ending()
             }
             // The API server would reject the whole status. This is an init container that runs again

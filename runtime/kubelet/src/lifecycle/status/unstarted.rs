@@ -6,16 +6,21 @@
 
 use super::containers::unknown_exit;
 use crate::{
-    lifecycle::actions::PodActions,
+    lifecycle::{actions::PodActions, record::PodRecord},
     pod_containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodStatus};
 
 /// Marks the waiting containers of an ended pod as failed, where their turn had come.
-pub(super) fn fail_due_containers(pod: &Pod, actions: &PodActions, status: &mut PodStatus) {
+pub(super) fn fail_due_containers(
+    pod: &Pod,
+    record: &PodRecord,
+    actions: &PodActions,
+    status: &mut PodStatus,
+) {
     // The reported status counts too, because a state never goes back to waiting.
     let known = || pod.status.iter().chain([&*status]);
-    let is_initialized = known().any(|status| has_initialized(pod, status));
+    let is_initialized = known().any(|status| has_initialized(pod, record, status));
     let reached_inits = known().filter_map(|status| {
         let inits = status.init_container_statuses.as_deref()?;
         inits.iter().rposition(has_left_waiting)
@@ -34,7 +39,7 @@ pub(super) fn fail_due_containers(pod: &Pod, actions: &PodActions, status: &mut 
     }
 }
 
-fn has_initialized(pod: &Pod, status: &PodStatus) -> bool {
+fn has_initialized(pod: &Pod, record: &PodRecord, status: &PodStatus) -> bool {
     let mut mains = status.container_statuses.iter().flatten();
     if mains.any(has_left_waiting) {
         return true;
@@ -53,7 +58,11 @@ fn has_initialized(pod: &Pod, status: &PodStatus) -> bool {
     };
 
     if last.role == ContainerRole::Sidecar {
-        status.started == Some(true)
+        // Kubernetes reads `started` in the last report, which depends on when that was written.
+        record
+            .runs
+            .iter()
+            .any(|run| run.name == last.name() && run.has_started(&last.container))
     } else {
         exit_code(&status.state) == Some(0) || exit_code(&status.last_state) == Some(0)
     }
