@@ -17,13 +17,22 @@ mod table_tests;
 mod tests;
 
 use crate::{
-    agent::Agent, network::bandwidth, network_mode, rejection::Rejection, runtime_class, sandbox,
+    agent::Agent,
+    hosts,
+    network::bandwidth,
+    network_mode,
+    pod_spec::{is, runs_host_programs, uses_host_network},
+    rejection::Rejection,
+    runtime_class,
 };
 use k8s_openapi::api::core::v1::Pod;
 
 const OS_LABEL: &str = "kubernetes.io/os";
 /// Kubernetes' reason for a pod that needs a feature which its node lacks.
 const UNSUPPORTED: &str = "PodFeatureUnsupported";
+
+/// The kernel's limit.
+const MAX_HOSTNAME_BYTES: usize = 64;
 
 /// Checks what depends only on the pod and on this node's settings. Ephemeral containers are left
 /// to [`fields::check_container`]. Returns warnings about fields that have no effect here.
@@ -43,11 +52,22 @@ pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Reject
         return Err(Rejection::new("PodOSNotSupported", message));
     }
     runtime_class::check(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
-    let own_network = network_mode::has_own_network(agent, pod);
+    let own_network = network_mode::has_own_network(runtime_class::capabilities(agent, pod), pod);
     agent.policy.sysctls.check(pod, own_network)?;
-    if let Some(why) = sandbox::refusal(agent, pod) {
+    if let Some(why) = sandbox_refusal(pod, &agent.dns.domain) {
         return Err(Rejection::new(UNSUPPORTED, why));
     }
     bandwidth::limits(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
     fields::check_pod(agent, pod)
+}
+
+/// Returns the reason if no node can create the pod's sandbox.
+fn sandbox_refusal(pod: &Pod, cluster_domain: &str) -> Option<String> {
+    if is(pod, |s| s.host_users, false) && runs_host_programs(pod) {
+        return Some("hostUsers: false cannot be applied to a host: program".to_owned());
+    }
+    let hostname = hosts::kernel_hostname(pod, cluster_domain);
+    (!uses_host_network(pod) && hostname.len() > MAX_HOSTNAME_BYTES).then(|| {
+        format!("setHostnameAsFQDN: {hostname} is longer than {MAX_HOSTNAME_BYTES} characters")
+    })
 }

@@ -1,5 +1,6 @@
 //! The configuration, clients and caches that the parts of a kubelet share.
 
+pub(crate) mod api;
 pub(crate) mod config;
 pub(crate) mod id_ranges;
 pub(crate) mod pod_manager;
@@ -22,6 +23,7 @@ use crate::{
     quantity::ResourceList,
     stats_cache::StatsCache,
 };
+use api::ApiServer;
 use config::{ClusterDns, Policy, ResolvConf};
 use id_ranges::IdRanges;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -40,9 +42,6 @@ use std::{
     time::Duration,
 };
 use watches::Watches;
-
-/// The timeout of one API request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that all parts of one kubelet share.
 #[derive(Clone)]
@@ -95,16 +94,11 @@ impl fmt::Debug for Agent {
 }
 
 impl Agent {
-    /// Awaits an API request with a timeout, so that a dead connection cannot block it forever.
-    pub(crate) async fn call<T>(
-        &self,
-        request: impl Future<Output = kube::Result<T>>,
-    ) -> kube::Result<T> {
-        let response = self.env.timeout(REQUEST_TIMEOUT, request).await;
-        response.unwrap_or_else(|_| {
-            let why = format!("no response from the API within {REQUEST_TIMEOUT:?}");
-            Err(kube::Error::Service(why.into()))
-        })
+    pub(crate) fn api(&self) -> ApiServer<'_> {
+        ApiServer {
+            env: &self.env,
+            client: &self.client,
+        }
     }
 
     /// Awaits a runtime operation with a timeout, since the runtime's daemon can hang.

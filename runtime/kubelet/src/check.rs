@@ -16,7 +16,10 @@ use k8s_openapi::{
     api::core::v1::{Container, Pod, TCPSocketAction},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use luthier_runtime::{ErrorKind, Output, SandboxNetwork, SandboxStatus, Session, StreamRequest};
+use luthier_env::Env;
+use luthier_runtime::{
+    ContainerRuntime, ErrorKind, Output, SandboxNetwork, SandboxStatus, Session, StreamRequest,
+};
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
@@ -48,7 +51,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// The pod from which checks connect.
 #[derive(Debug)]
 pub(crate) struct Origin<'a> {
-    agent: &'a Agent,
+    env: &'a Env,
+    runtime: &'a dyn ContainerRuntime,
+    /// Whether there are no sockets to containers.
+    is_simulated: bool,
     sandbox: SandboxStatus,
     pod_ip: IpAddr,
 }
@@ -68,7 +74,9 @@ impl<'a> Origin<'a> {
         let reported = || pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok();
         let pod_ip = attached.or_else(reported);
         Ok(Self {
-            agent,
+            env: &agent.env,
+            runtime: &*agent.runtime,
+            is_simulated: agent.is_simulated(),
             sandbox,
             pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
         })
@@ -82,7 +90,7 @@ impl<'a> Origin<'a> {
 
     /// Connects to an address, or to a name, which the node resolves.
     async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
-        if self.agent.is_simulated() {
+        if self.is_simulated {
             return self.forward(port).await;
         }
         let addresses = lookup_host((host, port)).await;
@@ -99,7 +107,7 @@ impl<'a> Origin<'a> {
 
     async fn connect(&self, address: SocketAddr) -> Result<TcpStream, CheckError> {
         if self.sandbox.network != SandboxNetwork::Host {
-            match self.agent.runtime.dial(&self.sandbox.id, address).await {
+            match self.runtime.dial(&self.sandbox.id, address).await {
                 Ok(stream) => return TcpStream::from_std(stream).map_err(check_error),
                 Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => {}
                 Err(e) => return Err(check_error(e.kind)),
@@ -111,14 +119,9 @@ impl<'a> Origin<'a> {
     async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
         let sandbox = self.sandbox.id.clone();
         let request = StreamRequest::PortForward { sandbox, port };
-        let session = self
-            .agent
-            .runtime
-            .open(request)
-            .await
-            .map_err(check_error)?;
+        let session = self.runtime.open(request).await.map_err(check_error)?;
         let (near, far) = tokio::io::duplex(16 << 10);
-        let env = &self.agent.env;
+        let env = self.env;
         env.spawn("simulated connection", copy_session(session, far))
             .detach();
         Ok(Box::new(near))
@@ -133,7 +136,7 @@ pub(crate) async fn tcp(
     timeout: Duration,
 ) -> Result<(), CheckError> {
     let (host, port) = (origin.host(at.host.as_deref()), port(container, &at.port)?);
-    let connected = origin.agent.env.timeout(timeout, origin.dial(&host, port));
+    let connected = origin.env.timeout(timeout, origin.dial(&host, port));
     connected.await.map_err(check_error)?.map(drop)
 }
 

@@ -20,7 +20,7 @@ pub(crate) async fn disk_usage(agent: &Agent, pod: &Arc<Pod>) -> io::Result<PodD
 /// Measures a pod. The walk of each directory on disk stops once it has passed `limit` bytes.
 pub(crate) async fn measure(agent: &Agent, pod: &Arc<Pod>, limit: u64) -> io::Result<PodDiskUsage> {
     let uid = uid_of(pod);
-    let view = runtime_calls::read(agent, agent.runtime.view(uid)).await;
+    let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await;
     let view = view.map_err(io::Error::other)?;
     let needs_stats = running(&view).any(|c| c.writable_layer.is_none());
     let mut usage = PodDiskUsage::default();
@@ -32,7 +32,7 @@ pub(crate) async fn measure(agent: &Agent, pod: &Arc<Pod>, limit: u64) -> io::Re
         usage = walked.await.map_err(io::Error::other)??;
     }
     if needs_stats {
-        let stats = runtime_calls::read(agent, agent.runtime.stats(Some(uid))).await;
+        let stats = runtime_calls::read(&agent.env, agent.runtime.stats(Some(uid))).await;
         for stats in stats
             .map_err(io::Error::other)?
             .into_iter()

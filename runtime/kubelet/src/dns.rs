@@ -6,7 +6,7 @@ use crate::{
         config::{ClusterDns, ResolvConf},
     },
     environment::namespace,
-    network_mode, pod_spec,
+    network_mode, pod_spec, runtime_class,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::Dns;
@@ -32,7 +32,7 @@ const MAX_DOMAIN_BYTES: usize = 253;
 /// # Errors
 /// The node's file cannot be read.
 pub(crate) async fn for_pod(agent: &Agent, pod: &Pod) -> Result<Option<Dns>, String> {
-    let own_network = network_mode::has_own_network(agent, pod);
+    let own_network = network_mode::has_own_network(runtime_class::capabilities(agent, pod), pod);
     let policy = match Policy::of(pod) {
         Policy::Cluster if agent.dns.servers.is_empty() => {
             if own_network {

@@ -1,7 +1,7 @@
 //! Fetches the ConfigMaps, Secrets, claims and tokens that a pod references.
 
 use crate::{
-    agent::{Agent, watches::Source},
+    agent::{api::ApiServer, watches::Source},
     environment::namespace,
     error::describe,
     fetched::{Fetched, Token},
@@ -11,7 +11,7 @@ use crate::{
 use k8s_openapi::api::{
     authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
     core::v1::{
-        ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
+        ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
         ServiceAccountTokenProjection, Volume,
     },
 };
@@ -129,10 +129,10 @@ pub(crate) fn sources(pod: &Pod) -> Vec<Source> {
 ///
 /// # Errors
 /// An API request fails. An object that does not exist is not an error here.
-pub(crate) async fn for_environment(agent: &Agent, pod: &Pod) -> Result<Fetched, String> {
+pub(crate) async fn for_environment(server: ApiServer<'_>, pod: &Pod) -> Result<Fetched, String> {
     let mut names = Names::default();
     names.of_environment(pod);
-    objects(agent, pod, names).await
+    objects(server, pod, names).await
 }
 
 /// Fetches the objects that the pod's volumes reference, and their claims if `with_claims`. The
@@ -141,7 +141,8 @@ pub(crate) async fn for_environment(agent: &Agent, pod: &Pod) -> Result<Fetched,
 /// # Errors
 /// An API request fails. A missing object, claim or token is not an error here.
 pub(crate) async fn for_volumes(
-    agent: &Agent,
+    server: ApiServer<'_>,
+    node: &Node,
     pod: &Pod,
     before: &Fetched,
     with_claims: bool,
@@ -149,8 +150,8 @@ pub(crate) async fn for_volumes(
     let mut names = Names::default();
     names.of_volumes(pod);
     let (objects, rest) = futures::join!(
-        objects(agent, pod, names),
-        claims_and_tokens(agent, pod, before, with_claims)
+        objects(server, pod, names),
+        claims_and_tokens(server, node, pod, before, with_claims)
     );
     let Fetched {
         config_maps,
@@ -164,21 +165,21 @@ pub(crate) async fn for_volumes(
     })
 }
 
-async fn objects(agent: &Agent, pod: &Pod, names: Names) -> Result<Fetched, String> {
+async fn objects(server: ApiServer<'_>, pod: &Pod, names: Names) -> Result<Fetched, String> {
     let ns = namespace(pod);
     let mut out = Fetched::default();
     let failed = |kind: &str, name: &str, e: kube::Error| {
         format!("reading {kind} {ns}/{name}: {}", describe(&e))
     };
-    let maps = Api::<ConfigMap>::namespaced(agent.client.clone(), ns);
+    let maps = Api::<ConfigMap>::namespaced(server.client.clone(), ns);
     for name in names.config_maps {
-        let found = agent.call(maps.get_opt(&name)).await;
+        let found = server.call(maps.get_opt(&name)).await;
         let found = found.map_err(|e| failed("ConfigMap", &name, e))?;
         out.config_maps.insert(name, found.map(Arc::new));
     }
-    let secrets = Api::<Secret>::namespaced(agent.client.clone(), ns);
+    let secrets = Api::<Secret>::namespaced(server.client.clone(), ns);
     for name in names.secrets {
-        let found = agent.call(secrets.get_opt(&name)).await;
+        let found = server.call(secrets.get_opt(&name)).await;
         let found = found.map_err(|e| failed("Secret", &name, e))?;
         out.secrets.insert(name, found.map(Arc::new));
     }
@@ -186,7 +187,8 @@ async fn objects(agent: &Agent, pod: &Pod, names: Names) -> Result<Fetched, Stri
 }
 
 async fn claims_and_tokens(
-    agent: &Agent,
+    server: ApiServer<'_>,
+    node: &Node,
     pod: &Pod,
     before: &Fetched,
     with_claims: bool,
@@ -194,7 +196,7 @@ async fn claims_and_tokens(
     let mut out = Fetched::default();
     for volume in volumes(pod) {
         if let Some(name) = claim_name(pod, volume).filter(|_| with_claims) {
-            match bound_volume(agent, pod, &name, volume.ephemeral.is_some()).await {
+            match bound_volume(server, node, pod, &name, volume.ephemeral.is_some()).await {
                 Ok(bound_volume) => drop(out.claims.insert(name, bound_volume)),
                 Err(why) => drop(out.failures.insert(volume.name.clone(), why)),
             }
@@ -202,9 +204,9 @@ async fn claims_and_tokens(
         for wanted in projections(volume).filter_map(|s| s.service_account_token.as_ref()) {
             let key = (volume.name.clone(), wanted.path.clone());
             let old = before.tokens.get(&key);
-            let token = match old.filter(|t| t.renew > agent.env.wall()) {
+            let token = match old.filter(|t| t.renew > server.env.wall()) {
                 Some(token) => Ok(token.clone()),
-                None => request_token(agent, pod, wanted).await,
+                None => request_token(server, pod, wanted).await,
             };
             match (token, old) {
                 (Ok(token), _) => drop(out.tokens.insert(key, token)),
@@ -225,14 +227,15 @@ async fn claims_and_tokens(
 /// Returns the volume that a claim is bound to. Anyone may write any `volumeName` into a claim, so
 /// only the volume's `claimRef` proves the binding.
 async fn bound_volume(
-    agent: &Agent,
+    server: ApiServer<'_>,
+    node: &Node,
     pod: &Pod,
     name: &str,
     must_own: bool,
 ) -> Result<PersistentVolume, String> {
     let ns = namespace(pod);
-    let claims = Api::<PersistentVolumeClaim>::namespaced(agent.client.clone(), ns);
-    let claim = agent.call(claims.get(name)).await;
+    let claims = Api::<PersistentVolumeClaim>::namespaced(server.client.clone(), ns);
+    let claim = server.call(claims.get(name)).await;
     let claim = claim.map_err(|e| format!("reading the claim {ns}/{name}: {}", describe(&e)))?;
     if must_own && controller_of(&claim).map(|owner| &owner.uid) != pod.metadata.uid.as_ref() {
         return Err(format!(
@@ -246,8 +249,8 @@ async fn bound_volume(
     let unbound = || format!("the claim {ns}/{name} is not bound yet");
     let volume = claim.spec.and_then(|s| s.volume_name);
     let volume = volume.filter(|v| !v.is_empty()).ok_or_else(unbound)?;
-    let volumes = Api::<PersistentVolume>::all(agent.client.clone());
-    let found = agent.call(volumes.get(&volume)).await;
+    let volumes = Api::<PersistentVolume>::all(server.client.clone());
+    let found = server.call(volumes.get(&volume)).await;
     let found = found.map_err(|e| format!("reading the volume {volume}: {}", describe(&e)))?;
     let spec = found.spec.as_ref();
     if spec.and_then(|s| s.claim_ref.as_ref()?.uid.as_ref()) != claim.metadata.uid.as_ref() {
@@ -261,7 +264,7 @@ async fn bound_volume(
         ));
     }
     let affinity = spec.and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
-    if affinity.is_some_and(|required| !selects_node(required, &agent.node())) {
+    if affinity.is_some_and(|required| !selects_node(required, node)) {
         return Err(format!(
             "the nodeAffinity of the volume {volume} does not match this node"
         ));
@@ -270,7 +273,7 @@ async fn bound_volume(
 }
 
 pub(crate) async fn request_token(
-    agent: &Agent,
+    server: ApiServer<'_>,
     pod: &Pod,
     wanted: &ServiceAccountTokenProjection,
 ) -> Result<Token, String> {
@@ -292,8 +295,8 @@ pub(crate) async fn request_token(
         }),
         ..TokenRequest::default()
     };
-    let accounts = Api::<ServiceAccount>::namespaced(agent.client.clone(), namespace(pod));
-    let issued = agent
+    let accounts = Api::<ServiceAccount>::namespaced(server.client.clone(), namespace(pod));
+    let issued = server
         .call(accounts.create_token_request(account, &PostParams::default(), &token_request))
         .await
         .map_err(|e| {
@@ -304,7 +307,7 @@ pub(crate) async fn request_token(
     let text = issued
         .token
         .ok_or("the TokenRequest response has no token")?;
-    let now = agent.env.wall();
+    let now = server.env.wall();
     let expiry = issued.expiration_timestamp;
     let expiry = expiry.map_or(0, |t| t.0.as_nanosecond());
     let lifetime =

@@ -91,7 +91,7 @@ pub(crate) async fn ensure(
     let Some(images) = handler.images else {
         return Ok(None);
     };
-    let mut present = match runtime_calls::write(agent, images.status(name)).await {
+    let mut present = match runtime_calls::write(&agent.env, images.status(name)).await {
         Ok(present) => present.filter(|_| policy != Some("Always")),
         Err(e) if is_invalid_name(&e) => {
             let message = format!("Failed to parse image {name:?}: {}", e.kind);
@@ -231,7 +231,7 @@ async fn pull(
     request: PullRequest,
     secrets: &[Auth],
 ) -> luthier_runtime::Result<String> {
-    let account = Account::of(agent, pod);
+    let account = Account::of(agent.api(), pod);
     let requester = Requester {
         secrets,
         account: account.as_ref().map(|account| account as &dyn PodAccount),
@@ -272,7 +272,7 @@ async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
 async fn pull_secret(agent: &Agent, pod: &Pod, name: &str, index: usize) -> kube::Result<Secret> {
     let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
     let (item, uid) = (Item::PullSecret(index), pod.metadata.uid.as_deref());
-    match agent.call(secrets.get(name)).await {
+    match agent.api().call(secrets.get(name)).await {
         Ok(secret) => {
             checkpoint::save(agent, pod, item, || json!(secret)).await;
             Ok(secret)

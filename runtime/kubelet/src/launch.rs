@@ -83,7 +83,7 @@ impl SandboxContext<'_> {
         let config = self.config(pod_container, start, image.as_ref()).await;
         let config = config.map_err(|e| fails("CreateContainerConfigError", e.0))?;
         let created =
-            runtime_calls::write(agent, agent.runtime.create(&self.sandbox.id, &config)).await;
+            runtime_calls::write(&agent.env, agent.runtime.create(&self.sandbox.id, &config)).await;
         let id = created.map_err(|e| match &e.kind {
             ErrorKind::InvalidConfig(why) | ErrorKind::Unsupported(why) => {
                 fails("CreateContainerConfigError", why.clone())
@@ -150,13 +150,13 @@ impl SandboxContext<'_> {
     async fn start_created(&self, id: &ContainerId) -> luthier_runtime::Result<()> {
         let agent = self.agent;
         loop {
-            match runtime_calls::write(agent, agent.runtime.start(id)).await {
+            match runtime_calls::write(&agent.env, agent.runtime.start(id)).await {
                 Err(e) if runtime_calls::is_indefinite(&e) => {
                     tracing::warn!(container = %id, "cannot start the container, retrying: {e}");
                     agent.env.sleep(runtime_calls::RETRY_DELAY).await;
                 }
                 Err(e) => {
-                    let view = runtime_calls::view(agent, self.uid()).await;
+                    let view = runtime_calls::view(&agent.env, &*agent.runtime, self.uid()).await;
                     let runs = view.by_id(id).is_some_and(|c| c.state.is_running());
                     return if runs { Ok(()) } else { Err(e) };
                 }
@@ -263,7 +263,9 @@ impl SandboxContext<'_> {
                 .with_runs_to_completion(pod_container.runs_to_completion(pod))
                 .with_hook_commands(hooks::commands(pod_container))
                 .with_env(env);
-        security::apply(config, agent, pod, c, image)
+        let runtime = runtime_class::capabilities(agent, pod);
+        let root = agent.root.as_deref();
+        security::apply(config, runtime, root, agent.policy.selinux, pod, c, image)
     }
 
     /// Returns the container whose PID namespace an ephemeral container joins.
@@ -284,7 +286,7 @@ impl SandboxContext<'_> {
             return Ok(None);
         };
         let fails = |why: &str| ConfigError(format!("targetContainerName {target:?}: {why}"));
-        let view = runtime_calls::view(self.agent, self.uid()).await;
+        let view = runtime_calls::view(&self.agent.env, &*self.agent.runtime, self.uid()).await;
         let running = view.container(target).filter(|c| c.state.is_running());
         let running = running.ok_or_else(|| fails("that container is not running"))?;
         Ok(Some(running.id.clone()))

@@ -192,7 +192,7 @@ async fn collect_until_done(agent: &Agent, plugin: &dyn NetworkPlugin) {
 }
 
 async fn collect(agent: &Agent, plugin: &dyn NetworkPlugin) -> Result<(), String> {
-    let views = runtime_calls::read(agent, agent.runtime.views()).await;
+    let views = runtime_calls::read(&agent.env, agent.runtime.views()).await;
     let views = views.map_err(|e| e.to_string())?;
     let sandboxes = views.iter().flat_map(|view| &view.sandboxes);
     let live: BTreeSet<_> = sandboxes.filter(|s| s.ready).map(|s| key(&s.id)).collect();

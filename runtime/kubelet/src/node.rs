@@ -106,7 +106,7 @@ impl NodeManager {
             }
         };
         let agent = &self.agent;
-        let found = agent.call(api.get_opt(name)).await;
+        let found = agent.api().call(api.get_opt(name)).await;
         let found = found.map_err(|e| match fails(e) {
             RegisterError::Permanent(e) if matches!(e.api_status(), Some(401 | 403)) => {
                 RegisterError::Denied(e)
@@ -116,12 +116,13 @@ impl NodeManager {
         let mut node = match found {
             Some(node) => node,
             None => match agent
+                .api()
                 .call(api.create(&PostParams::default(), &self.initial_node()))
                 .await
             {
                 Ok(node) => node,
                 Err(e) if e.is_already_exists() => {
-                    agent.call(api.get(name)).await.map_err(fails)?
+                    agent.api().call(api.get(name)).await.map_err(fails)?
                 }
                 Err(e) => return Err(fails(e)),
             },
@@ -145,6 +146,7 @@ impl NodeManager {
             }});
             let (params, claim) = (PatchParams::default(), Patch::Merge(claim));
             node = agent
+                .api()
                 .call(api.patch(name, &params, &claim))
                 .await
                 .map_err(fails)?;
@@ -244,6 +246,7 @@ impl NodeManager {
         // resets it, so read the Node to detect that.
         let api = Api::<Node>::all(agent.client.clone());
         let node = match agent
+            .api()
             .call(api.get_with(&agent.name, &GetParams::any()))
             .await
         {
@@ -295,7 +298,12 @@ impl NodeManager {
         let now = MicroTime(luthier_kube::time(self.agent.env.wall()).0);
         let renewed = json!({"spec": {"renewTime": now, "holderIdentity": name}});
         let (params, renewed) = (PatchParams::default(), Patch::Merge(renewed));
-        let done = match self.agent.call(api.patch(name, &params, &renewed)).await {
+        let done = match self
+            .agent
+            .api()
+            .call(api.patch(name, &params, &renewed))
+            .await
+        {
             Err(e) if e.is_not_found() => {
                 let lease = Lease {
                     metadata: ObjectMeta {
@@ -312,6 +320,7 @@ impl NodeManager {
                     }),
                 };
                 self.agent
+                    .api()
                     .call(api.create(&PostParams::default(), &lease))
                     .await
             }
@@ -366,6 +375,7 @@ impl NodeManager {
         let name = &self.agent.name;
         let params = PatchParams::default();
         self.agent
+            .api()
             .call(api.patch_status(name, &params, &patch))
             .await
     }

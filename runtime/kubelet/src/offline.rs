@@ -24,7 +24,7 @@ const SYNC_PERIOD: Duration = Duration::from_secs(2);
 /// Restarts the exited containers of the runtime's pods until the future is dropped.
 pub(crate) async fn restart_containers(agent: &Agent) -> Infallible {
     agent.env.sleep(SYNC_PERIOD).await;
-    let mut views = runtime_calls::views(agent).await;
+    let mut views = runtime_calls::views(&agent.env, &*agent.runtime).await;
     views.retain(|view| !agent.pods.is_static_uid(&view.pod_uid));
     join_all(views.iter().map(|view| sync_pod(agent, &view.pod_uid))).await;
     std::future::pending().await
@@ -39,7 +39,7 @@ async fn sync_pod(agent: &Agent, uid: &str) {
     refs.pod_ips = addresses;
     let mut sync_state = PodSyncState::default();
     loop {
-        let view = runtime_calls::view(agent, uid).await;
+        let view = runtime_calls::view(&agent.env, &*agent.runtime, uid).await;
         runtime_class::adopt(agent, &pod, &view);
         let input = Input::new(&pod, &view, &sync_state, agent.env.wall());
         let step = lifecycle::step(agent.records.get(uid), &input);
@@ -105,7 +105,14 @@ async fn run_hooks_and_stops(agent: &Agent, pod: &Pod, view: &PodStatus, step: &
                     .update(uid, |record| record.finish_pre_stop(&action.id));
             }
             (StopStage::Signal, _) => {
-                stop_and_wait(agent, uid, &action.id, agent.env.now() + left).await
+                stop_and_wait(
+                    &agent.env,
+                    &*agent.runtime,
+                    uid,
+                    &action.id,
+                    agent.env.now() + left,
+                )
+                .await
             }
             _ => {}
         }

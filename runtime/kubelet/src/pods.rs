@@ -120,7 +120,7 @@ impl ControlLoop for PodWorkers {
             async move {
                 let views = match hint {
                     Hint::Changed(_) => Vec::new(),
-                    _ => runtime_calls::views(&agent).await,
+                    _ => runtime_calls::views(&agent.env, &*agent.runtime).await,
                 };
                 views.into_iter().map(|view| view.pod_uid).collect()
             }
@@ -143,7 +143,7 @@ impl ControlLoop for PodWorkers {
             return Ok(Next::Done);
         }
         let is_working = cx.running("work") || cx.running("resize");
-        let view = runtime_calls::read(agent, agent.runtime.view(uid)).await?;
+        let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await?;
         let entry = lock(&pods.entries).entry(uid.clone()).or_default().clone();
         let pod_sync = PodSync {
             agent,

@@ -1,7 +1,7 @@
 //! Time limits for calls to the runtime, whose daemon may hang or be away.
 
-use crate::agent::Agent;
-use luthier_runtime::{Error, ErrorKind, PodStatus, Result};
+use luthier_env::Env;
+use luthier_runtime::{ContainerRuntime, Error, ErrorKind, PodStatus, Result};
 use std::time::Duration;
 
 /// The delay before a call that got no response is repeated.
@@ -11,45 +11,45 @@ const READ_TIMEOUT: Duration = Duration::from_secs(8);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Awaits a call that only reads the runtime's state.
-pub(crate) async fn read<T>(agent: &Agent, call: impl Future<Output = Result<T>>) -> Result<T> {
-    let result = agent.env.timeout(READ_TIMEOUT, call).await;
+pub(crate) async fn read<T>(env: &Env, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = env.timeout(READ_TIMEOUT, call).await;
     result.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Awaits a call that changes something, or can be as slow. After a timeout its outcome is unknown.
-pub(crate) async fn write<T>(agent: &Agent, call: impl Future<Output = Result<T>>) -> Result<T> {
-    let result = agent.env.timeout(WRITE_TIMEOUT, call).await;
+pub(crate) async fn write<T>(env: &Env, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = env.timeout(WRITE_TIMEOUT, call).await;
     result.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Returns the status of a pod, once the runtime responds.
-pub(crate) async fn view(agent: &Agent, uid: &str) -> PodStatus {
+pub(crate) async fn view(env: &Env, runtime: &dyn ContainerRuntime, uid: &str) -> PodStatus {
     loop {
-        match read(agent, agent.runtime.view(uid)).await {
+        match read(env, runtime.view(uid)).await {
             Ok(view) => return view,
             Err(e) => tracing::debug!(pod = uid, "cannot read the pod from the runtime: {e}"),
         }
-        agent.env.sleep(RETRY_DELAY).await;
+        env.sleep(RETRY_DELAY).await;
     }
 }
 
 /// Returns the status of all pods, once the runtime responds.
-pub(crate) async fn views(agent: &Agent) -> Vec<PodStatus> {
+pub(crate) async fn views(env: &Env, runtime: &dyn ContainerRuntime) -> Vec<PodStatus> {
     let mut is_logged = false;
     loop {
-        match write(agent, agent.runtime.views()).await {
+        match write(env, runtime.views()).await {
             Ok(views) => return views,
             Err(_) if is_logged => {}
             Err(e) => tracing::warn!("cannot list the runtime's pods: {e}"),
         }
         is_logged = true;
-        agent.env.sleep(RETRY_DELAY).await;
+        env.sleep(RETRY_DELAY).await;
     }
 }
 
 /// Returns whether the runtime is ready, and responds promptly.
-pub(crate) async fn is_responsive(agent: &Agent) -> bool {
-    let status = agent.env.timeout(RETRY_DELAY, agent.runtime.status()).await;
+pub(crate) async fn is_responsive(env: &Env, runtime: &dyn ContainerRuntime) -> bool {
+    let status = env.timeout(RETRY_DELAY, runtime.status()).await;
     matches!(status, Ok(Ok(status)) if status.ready)
 }
 

@@ -59,7 +59,7 @@ pub(crate) fn adopt(agent: &Agent, pod: &Pod, view: &PodStatus) {
 pub(crate) async fn resolve(agent: &Agent, pod: &Pod) -> Result<(), String> {
     let name = class_name(pod).unwrap_or_default();
     let classes = Api::<RuntimeClass>::all(agent.client.clone());
-    let class = agent.call(classes.get(name)).await;
+    let class = agent.api().call(classes.get(name)).await;
     let class = class.map_err(|e| format!("reading RuntimeClass {name}: {e}"))?;
     lock(&agent.pods.handlers).insert(uid_of(pod).to_owned(), class.handler);
     Ok(())

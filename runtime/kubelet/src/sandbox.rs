@@ -1,4 +1,4 @@
-//! The configuration of a pod's sandbox, and the checks for sandboxes that this node cannot create.
+//! The configuration of a pod's sandbox.
 
 use crate::{
     agent::{Agent, id_ranges},
@@ -18,20 +18,6 @@ use luthier_kube::rules::{QosClass, qos_class};
 use luthier_net::Protocol;
 use luthier_runtime::{PortMapping, SandboxConfig};
 use std::collections::BTreeMap;
-
-/// The kernel's limit.
-const MAX_HOSTNAME_BYTES: usize = 64;
-
-/// Returns the reason if this node cannot create the pod's sandbox. Retrying does not help.
-pub(crate) fn refusal(agent: &Agent, pod: &Pod) -> Option<String> {
-    if is(pod, |s| s.host_users, false) && runs_host_programs(pod) {
-        return Some("hostUsers: false cannot be applied to a host: program".to_owned());
-    }
-    let hostname = hostname(agent, pod);
-    (hostname.len() > MAX_HOSTNAME_BYTES).then(|| {
-        format!("setHostnameAsFQDN: {hostname} is longer than {MAX_HOSTNAME_BYTES} characters")
-    })
-}
 
 /// Returns the sandbox configuration for the runtime. Allocates the pod's ID range if it needs one.
 ///
@@ -56,8 +42,9 @@ pub(crate) async fn config(
         let security = m.container.security_context.as_ref();
         security.and_then(|s| s.privileged) == Some(true)
     });
+    let runtime = runtime_class::capabilities(agent, pod);
     let host_network =
-        uses_host_network(pod) || (has_pod_networks(agent, pod) && runs_host_programs(pod));
+        uses_host_network(pod) || (has_pod_networks(runtime) && runs_host_programs(pod));
     let share_pids = is(pod, |s| s.share_process_namespace, true)
         && !pod_containers(pod).iter().all(is_host_program);
     let logs = match agent.runtime.memory_disk() {
@@ -70,7 +57,7 @@ pub(crate) async fn config(
     if !handler.is_empty() {
         annotations.insert(runtime_class::ANNOTATION.to_owned(), handler.clone());
     }
-    let ports = has_own_network(agent, pod).then(|| port_mappings(pod));
+    let ports = has_own_network(runtime, pod).then(|| port_mappings(pod));
     Ok(SandboxConfig::new(uid, attempt)
         .with_namespace(namespace(pod))
         .with_name(meta.name.clone().unwrap_or_default())

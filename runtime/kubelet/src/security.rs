@@ -1,10 +1,12 @@
 //! A container's security settings, from its own `securityContext` or else its pod's.
 
-use crate::{agent::Agent, environment::ConfigError, runtime_class};
+use crate::environment::ConfigError;
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
 };
-use luthier_runtime::{AppArmor, ContainerConfig, Feature, Image, SeLinux, Seccomp, User};
+use luthier_runtime::{
+    AppArmor, Capabilities, ContainerConfig, Feature, Image, SeLinux, Seccomp, User,
+};
 use std::path::{self, Component, Path};
 
 /// The prefix of the annotations that set a container's AppArmor profile.
@@ -13,7 +15,9 @@ pub(crate) const APP_ARMOR_ANNOTATION: &str = "container.apparmor.security.beta.
 /// Sets every security field of `config`.
 pub(crate) fn apply(
     config: ContainerConfig,
-    agent: &Agent,
+    runtime: &Capabilities,
+    root: Option<&Path>,
+    has_selinux: bool,
     pod: &Pod,
     c: &Container,
     image: Option<&Image>,
@@ -27,8 +31,7 @@ pub(crate) fn apply(
     };
     let groups_policy = of_pod.and_then(|s| s.supplemental_groups_policy.as_deref());
     let is_privileged = own.and_then(|s| s.privileged) == Some(true);
-    let has_app_armor =
-        runtime_class::capabilities(agent, pod).supports(&config.image, Feature::AppArmor);
+    let has_app_armor = runtime.supports(&config.image, Feature::AppArmor);
     let default_profile = (has_app_armor && !is_privileged).then_some(AppArmor::RuntimeDefault);
     Ok(config
         .with_user(user(of_pod, own, image)?)
@@ -39,9 +42,9 @@ pub(crate) fn apply(
         .with_read_only_root(own.and_then(|s| s.read_only_root_filesystem) == Some(true))
         .with_no_new_privileges(own.and_then(|s| s.allow_privilege_escalation) == Some(false))
         .with_unmasked_proc(own.and_then(|s| s.proc_mount.as_deref()) == Some("Unmasked"))
-        .with_seccomp(seccomp(agent.root.as_deref(), seccomp_profile(pod, c))?)
+        .with_seccomp(seccomp(root, seccomp_profile(pod, c))?)
         .with_app_armor(app_armor(pod, c).or(default_profile).unwrap_or_default())
-        .with_se_linux(se_linux(pod, c).filter(|_| agent.policy.selinux)))
+        .with_se_linux(se_linux(pod, c).filter(|_| has_selinux)))
 }
 
 /// Returns the container's seccomp profile, unless it is unconfined.

@@ -152,7 +152,10 @@ impl KubeletServer {
 
     async fn handle(&self, request: Request<Incoming>, peer: &Peer) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let access = self.reviewer.check(&self.agent, peer, &head).await;
+        let access = self
+            .reviewer
+            .check(self.agent.api(), &self.agent.name, peer, &head)
+            .await;
         let (uri, health, authorized) = (&head.uri, self.agent.env.health(), access.is_ok());
         let checked = health.respond(uri.path(), uri.query().unwrap_or_default(), authorized);
         let response = if let Some((code, text)) = checked {

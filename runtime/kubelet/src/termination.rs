@@ -7,8 +7,10 @@ use crate::{
     runtime_calls,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::MonotonicTime;
-use luthier_runtime::{ContainerId, ContainerRuntimeExt, ContainerStatus, PodStatus};
+use luthier_env::{Env, MonotonicTime};
+use luthier_runtime::{
+    ContainerId, ContainerRuntime, ContainerRuntimeExt, ContainerStatus, PodStatus,
+};
 use std::time::Duration;
 
 /// The time after its deadline at which a container that still runs is stopped again. A daemon that
@@ -19,17 +21,22 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends the stop signal, and has the container killed at the deadline. It repeats that until the
 /// future is dropped, which the caller does when it sees the exit.
-pub(crate) async fn signal(agent: &Agent, id: &ContainerId, deadline: MonotonicTime) {
+pub(crate) async fn signal(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    id: &ContainerId,
+    deadline: MonotonicTime,
+) {
     loop {
-        let grace = (deadline - agent.env.now()).max(MIN_KILL_DELAY);
-        let delay = match runtime_calls::write(agent, agent.runtime.stop(id, grace)).await {
-            Ok(()) => (deadline - agent.env.now()) + REPEAT_STOP_DELAY,
+        let grace = (deadline - env.now()).max(MIN_KILL_DELAY);
+        let delay = match runtime_calls::write(env, runtime.stop(id, grace)).await {
+            Ok(()) => (deadline - env.now()) + REPEAT_STOP_DELAY,
             Err(e) => {
                 tracing::warn!(container = %id, "cannot stop the container: {e}");
                 runtime_calls::RETRY_DELAY
             }
         };
-        agent.env.sleep(delay).await;
+        env.sleep(delay).await;
     }
 }
 
@@ -49,12 +56,13 @@ pub(crate) async fn stop_in_turn(
             () = agent.env.sleep_until(deadline) => {},
         }
     }
-    stop_and_wait(agent, uid, &container.id, deadline).await;
+    stop_and_wait(&agent.env, &*agent.runtime, uid, &container.id, deadline).await;
 }
 
 /// Sends the stop signal, and waits a limited time for the exit.
 pub(crate) async fn stop_and_wait(
-    agent: &Agent,
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
     uid: &str,
     id: &ContainerId,
     deadline: MonotonicTime,
@@ -65,8 +73,8 @@ pub(crate) async fn stop_and_wait(
             .then_some(())
     };
     luthier_env::select! {
-        () = signal(agent, id, deadline) => {},
-        _ = agent.runtime.until(uid, has_exited) => {},
-        () = agent.env.sleep_until(deadline + EXIT_TIMEOUT) => {},
+        () = signal(env, runtime, id, deadline) => {},
+        _ = runtime.until(uid, has_exited) => {},
+        () = env.sleep_until(deadline + EXIT_TIMEOUT) => {},
     }
 }

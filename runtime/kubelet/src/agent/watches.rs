@@ -4,7 +4,7 @@
 //! A watch carries metadata only and is a hint: the pod reads the object itself, and also reads it
 //! periodically while the watch is down.
 
-use crate::{agent::Agent, locks::lock};
+use crate::{agent::api::ApiServer, locks::lock};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
@@ -77,12 +77,13 @@ impl Drop for Watch {
 
 /// Notifies `changed` of each event of the object while the returned value lives.
 pub(crate) fn subscribe(
-    agent: &Agent,
+    watches: &Watches,
+    server: ApiServer<'_>,
     namespace: &str,
     source: &Source,
     changed: &Arc<Notify>,
 ) -> Arc<Watch> {
-    let mut all = lock(&agent.watches.0);
+    let mut all = lock(&watches.0);
     all.retain(|_, watch| watch.strong_count() > 0);
     let key = (namespace.to_owned(), source.clone());
     let watch = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -90,10 +91,10 @@ pub(crate) fn subscribe(
             Source::ConfigMap(name) => (ApiResource::erase::<ConfigMap>(&()), name),
             Source::Secret(name) => (ApiResource::erase::<Secret>(&()), name),
         };
-        let api = Api::namespaced_with(agent.client.clone(), namespace, &resource);
+        let api = Api::namespaced_with(server.client.clone(), namespace, &resource);
         let state = Arc::<Mutex<State>>::default();
-        let work = run(agent.env.clone(), api, name.clone(), state.clone());
-        let task = agent.env.spawn(format!("watch {namespace}/{name}"), work);
+        let work = run(server.env.clone(), api, name.clone(), state.clone());
+        let task = server.env.spawn(format!("watch {namespace}/{name}"), work);
         let watch = Arc::new(Watch { state, task });
         all.insert(key, Arc::downgrade(&watch));
         watch

@@ -1,7 +1,6 @@
 //! The in-memory state of one pod's worker.
 
 use crate::{
-    agent::Agent,
     fetched::Fetched,
     lifecycle::{
         actions::PodSyncState,
@@ -12,7 +11,7 @@ use crate::{
     rejection::Rejection,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
-use luthier_env::{Check, Impact, MonotonicTime};
+use luthier_env::{Check, Env, Impact, MonotonicTime};
 use luthier_runtime::{ContainerId, Resources};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -112,7 +111,7 @@ pub(crate) struct Refreshed {
 impl PodWorkerState {
     /// Records the outcome of an activity. One that keeps failing is logged, and fails the node's
     /// advisory health check `name`.
-    pub(crate) fn record(&mut self, agent: &Agent, name: &'static str, failure: Option<&str>) {
+    pub(crate) fn record(&mut self, env: &Env, name: &'static str, failure: Option<&str>) {
         let Some(cause) = failure else {
             return self.failing.remove(name).iter().for_each(Check::passed);
         };
@@ -121,9 +120,7 @@ impl PodWorkerState {
                 .pod
                 .as_deref()
                 .map(crate::lifecycle::actions::format_pod);
-            agent
-                .env
-                .check(name, subject.unwrap_or_default(), Impact::Advisory)
+            env.check(name, subject.unwrap_or_default(), Impact::Advisory)
         });
         check.failed(cause);
     }

@@ -17,14 +17,13 @@ pub(crate) async fn grpc(
     at: &GRPCAction,
     timeout: Duration,
 ) -> Result<(), CheckError> {
-    let agent = origin.agent;
     let port = u16::try_from(at.port).map_err(check_error)?;
     let call = async {
         let stream = origin.dial(&origin.host(None), port).await?;
-        if agent.is_simulated() {
+        if origin.is_simulated {
             return Ok(()); // simulated servers have no HTTP/2, so connecting counts as success
         }
-        let spawn = EnvExecutor(agent.env.clone());
+        let spawn = EnvExecutor(origin.env.clone());
         let (mut send, connection) =
             hyper::client::conn::http2::handshake(spawn, TokioIo::new(stream))
                 .await
@@ -38,7 +37,7 @@ pub(crate) async fn grpc(
             never = drive => never,
         }
     };
-    agent
+    origin
         .env
         .timeout(timeout, call)
         .await

@@ -34,9 +34,9 @@ pub(crate) async fn http(
     purpose: Purpose,
     timeout: Duration,
 ) -> Result<u16, CheckError> {
-    let env = &origin.agent.env;
+    let env = origin.env;
     let url = Url::new(
-        get.scheme.as_deref() == Some("HTTPS") && !origin.agent.is_simulated(),
+        get.scheme.as_deref() == Some("HTTPS") && !origin.is_simulated,
         origin.host(get.host.as_deref()),
         port(container, &get.port)?,
         get.path.as_deref().unwrap_or_default(),

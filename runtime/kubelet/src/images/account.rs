@@ -1,22 +1,24 @@
 //! A pod's service account, as credential providers use it.
 
-use crate::{agent::Agent, credentials::PodAccount, environment::namespace, fetch, fetched::Token};
+use crate::{
+    agent::api::ApiServer, credentials::PodAccount, environment::namespace, fetch, fetched::Token,
+};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection};
 use kube::Api;
 use std::error::Error;
 
 pub(super) struct Account<'a> {
-    agent: &'a Agent,
+    server: ApiServer<'a>,
     pod: &'a Pod,
     name: &'a str,
 }
 
 impl<'a> Account<'a> {
     /// Returns `None` for a pod without a service account, such as a static pod.
-    pub(super) fn of(agent: &'a Agent, pod: &'a Pod) -> Option<Self> {
+    pub(super) fn of(server: ApiServer<'a>, pod: &'a Pod) -> Option<Self> {
         let name = pod.spec.as_ref()?.service_account_name.as_deref()?;
-        (!name.is_empty()).then_some(Self { agent, pod, name })
+        (!name.is_empty()).then_some(Self { server, pod, name })
     }
 }
 
@@ -27,9 +29,9 @@ impl PodAccount for Account<'_> {
     }
 
     async fn get(&self) -> kube::Result<ServiceAccount> {
-        let client = self.agent.client.clone();
+        let client = self.server.client.clone();
         let accounts = Api::<ServiceAccount>::namespaced(client, namespace(self.pod));
-        self.agent.call(accounts.get(self.name)).await
+        self.server.call(accounts.get(self.name)).await
     }
 
     async fn token(&self, audience: &str) -> Result<Token, Box<dyn Error + Send + Sync>> {
@@ -37,6 +39,6 @@ impl PodAccount for Account<'_> {
             audience: Some(audience.to_owned()),
             ..Default::default()
         };
-        Ok(fetch::request_token(self.agent, self.pod, &wanted).await?)
+        Ok(fetch::request_token(self.server, self.pod, &wanted).await?)
     }
 }

@@ -78,7 +78,7 @@ async fn mount(agent: &Agent, pod: &Pod, name: &str, image: String) -> io::Resul
         let images = runtime_class::handler(&own, &pod)
             .images
             .ok_or(io::ErrorKind::Unsupported)?;
-        runtime_calls::write(&own, images.mount(&image, &path))
+        runtime_calls::write(&own.env, images.mount(&image, &path))
             .await
             .map_err(io::Error::other)
     });

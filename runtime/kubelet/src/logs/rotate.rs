@@ -11,7 +11,7 @@ use std::{
 /// Rotates the full logs of running containers.
 pub(crate) async fn rotate_logs(agent: &Agent) {
     let limit = agent.options.logs.max_file_bytes;
-    let Ok(views) = runtime_calls::read(agent, agent.runtime.views()).await else {
+    let Ok(views) = runtime_calls::read(&agent.env, agent.runtime.views()).await else {
         return;
     };
     let mut all = Vec::new();
@@ -55,7 +55,7 @@ async fn rotate(
     let Some((current, rotated)) = rotated.await.map_err(io::Error::other)?? else {
         return Ok(());
     };
-    if let Err(e) = runtime_calls::write(agent, agent.runtime.reopen_log(id)).await {
+    if let Err(e) = runtime_calls::write(&agent.env, agent.runtime.reopen_log(id)).await {
         #[expect(clippy::disallowed_methods, reason = "rotates a log")]
         fs::rename(rotated, current)?; // the runtime still writes to it
         return Err(io::Error::other(e));

@@ -27,7 +27,7 @@ pub(crate) fn limits(agent: &Agent, pod: &Pod) -> Result<Option<Bandwidth>, Stri
         NetworkOwner::Agent => plugin.is_some_and(|plugin| plugin.capabilities().bandwidth),
         _ => agent.is_simulated(), // simulated pods send no traffic
     };
-    let fault = if !network_mode::has_own_network(agent, pod) {
+    let fault = if !network_mode::has_own_network(runtime_class::capabilities(agent, pod), pod) {
         "the pod shares the node's network, whose bandwidth cannot be limited"
     } else if !is_supported {
         "this node's network plugin cannot limit bandwidth"

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
     DaemonEndpoint, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus,
 };
-use luthier_runtime::Feature;
+use luthier_runtime::{Feature, NetworkOwner};
 use std::collections::BTreeSet;
 
 /// The reported kubelet version: the Kubernetes release that this agent behaves like.
@@ -113,9 +113,9 @@ fn handlers(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeRuntimeHandler> {
 }
 
 async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition> {
-    let network = match crate::network_mode::agent_manages_network(agent) {
-        true => agent.network.status(&agent.env).await.err(),
-        false => None,
+    let network = match agent.runtime.capabilities().network {
+        NetworkOwner::Agent => agent.network.status(&agent.env).await.err(),
+        _ => None,
     };
     let network = network.or_else(|| agent.node_state.network_not_ready());
     let address_fault = agent.addresses.fault();

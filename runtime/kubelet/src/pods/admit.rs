@@ -129,7 +129,7 @@ fn check_placement(
     // The scheduler may have seen a newer Node than this agent's watch has.
     pod_sync.spawn("node", &rejection.reason, |agent, state| async move {
         let nodes = Api::<Node>::all(agent.client.clone());
-        match agent.call(nodes.get_opt(&agent.name)).await {
+        match agent.api().call(nodes.get_opt(&agent.name)).await {
             Ok(found) => {
                 if let Admission::Placing(confirmed) = &mut lock(&state).admission {
                     *confirmed = Some(found.map_or(node, Arc::new));

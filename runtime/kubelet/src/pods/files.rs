@@ -76,7 +76,13 @@ pub(super) async fn prepare(
 pub(super) async fn follow(agent: &Agent, state: &Mutex<PodWorkerState>, first: &Pod) {
     let changed = lock(state).files_changed.clone();
     let subscribe = |source| {
-        let watch = watches::subscribe(agent, namespace(first), &source, &changed);
+        let watch = watches::subscribe(
+            &agent.watches,
+            agent.api(),
+            namespace(first),
+            &source,
+            &changed,
+        );
         (source, watch)
     };
     let watches: Vec<_> = fetch::sources(first).into_iter().map(subscribe).collect();
@@ -125,7 +131,7 @@ pub(super) async fn follow(agent: &Agent, state: &Mutex<PodWorkerState>, first: 
                 (REFRESH_RETRY, Some(e))
             }
         };
-        lock(state).record(agent, "volume-refresh", failure.as_deref());
+        lock(state).record(&agent.env, "volume-refresh", failure.as_deref());
         due = agent.env.now() + wait;
         agent.env.sleep(MIN_REFRESH_GAP).await;
     }
@@ -146,7 +152,14 @@ async fn refresh(
         return Ok(None);
     }
     let before = lock(state).refreshed.as_ref().map(|r| r.fetched.clone());
-    let fetched = fetch::for_volumes(agent, pod, &before.unwrap_or_default(), all).await?;
+    let fetched = fetch::for_volumes(
+        agent.api(),
+        &agent.node(),
+        pod,
+        &before.unwrap_or_default(),
+        all,
+    )
+    .await?;
     let stale = volumes::prepare(agent, pod, &fetched, &node_references(agent, pod), all).await?;
     lock(state).refreshed = Some(Refreshed {
         fetched: Arc::new(fetched),
@@ -167,7 +180,7 @@ async fn environment(
     let before = lock(state).environment.clone();
     let before = before.filter(|before| before.covers_environment(pod));
     let has_checkpoint = history == RunHistory::SameContainer && agent.root.is_some();
-    let fetch = fetch::for_environment(agent, pod);
+    let fetch = fetch::for_environment(agent.api(), pod);
     let fetched = match before.is_some() || has_checkpoint {
         false => fetch.await?,
         true => match agent.env.timeout(RESTART_FETCH_TIMEOUT, fetch).await {

@@ -83,7 +83,7 @@ impl PodSync<'_> {
         // A failed write holds nothing up, because stopping pods is what frees a full disk.
         let saved = self.agent.records.save(&self.agent.env, &pod).await;
         let failure = saved.err().map(|e| e.to_string());
-        lock(&self.state).record(self.agent, "pod-record", failure.as_deref());
+        lock(&self.state).record(&self.agent.env, "pod-record", failure.as_deref());
 
         let delays = [
             deferred,

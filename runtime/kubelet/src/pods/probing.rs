@@ -86,7 +86,9 @@ async fn run(
         agent.env.sleep_until(next).await;
         let mut outcome = run_once(agent, pod, &pod_container, id, probe).await;
         // Probes pass through the runtime, whose outage must not get a healthy container killed.
-        if matches!(outcome, Some(Err(_))) && !runtime_calls::is_responsive(agent).await {
+        if matches!(outcome, Some(Err(_)))
+            && !runtime_calls::is_responsive(&agent.env, &*agent.runtime).await
+        {
             outcome = None;
         }
         if let Some(Err(why)) = &outcome {

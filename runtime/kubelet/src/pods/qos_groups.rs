@@ -27,7 +27,7 @@ pub(crate) async fn maintain_qos_groups(agent: Arc<Agent>, cancel: Cancel) {
             let mut failure = None;
             for (group, resources) in groups(&agent) {
                 let update = agent.runtime.update_parent(group, &resources);
-                let error = runtime_calls::write(&agent, update).await.err();
+                let error = runtime_calls::write(&agent.env, update).await.err();
                 failure =
                     failure.or(error.filter(|e| !matches!(e.kind, ErrorKind::Unsupported(_))));
             }

@@ -67,7 +67,7 @@ pub(super) fn status(
         let mut state = lock(&pod_sync.state);
         state.stale = None;
         if pod.metadata.deletion_timestamp.is_none() {
-            state.record(pod_sync.agent, "pod-status", None);
+            state.record(&pod_sync.agent.env, "pod-status", None);
         }
         return StatusSync::Synced;
     }
@@ -109,7 +109,7 @@ pub(super) fn status(
             match write_status(&agent, &pod, &status).await {
                 Ok(version) => {
                     lock(&state).sent = Some((status, version));
-                    lock(&state).record(&agent, "pod-status", None);
+                    lock(&state).record(&agent.env, "pod-status", None);
                     until_cached(&agent, version).await;
                 }
                 Err(e) if e.is_not_found() || e.is_conflict() => {
@@ -117,7 +117,7 @@ pub(super) fn status(
                     agent.env.sleep(Duration::from_millis(100)).await;
                 }
                 Err(e) => {
-                    lock(&state).record(&agent, "pod-status", Some(&describe(&e)));
+                    lock(&state).record(&agent.env, "pod-status", Some(&describe(&e)));
                     agent.env.sleep(RETRY_DELAY).await;
                 }
             }
@@ -138,7 +138,10 @@ pub(super) async fn write_status(
     let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": patch});
     let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
     Ok(version_of(
-        &agent.call(api.patch_status(name, &params, &patch)).await?,
+        &agent
+            .api()
+            .call(api.patch_status(name, &params, &patch))
+            .await?,
     ))
 }
 
@@ -157,7 +160,7 @@ pub(super) async fn delete_now(agent: &Agent, pod: &Pod) -> kube::Result<()> {
         resource_version: None,
     };
     let now = DeleteParams::default().grace_period(0).preconditions(same);
-    match agent.call(api.delete(name, &now)).await {
+    match agent.api().call(api.delete(name, &now)).await {
         Err(e) if !e.is_not_found() => Err(e),
         _ => Ok(()),
     }
@@ -200,7 +203,7 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
                 Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
                 Err(e) => {
                     let cause = format!("cannot delete the pod: {}", describe(&e));
-                    lock(&state).record(&agent, "pod-status", Some(&cause));
+                    lock(&state).record(&agent.env, "pod-status", Some(&cause));
                     agent.env.sleep(RETRY_DELAY).await;
                 }
             }

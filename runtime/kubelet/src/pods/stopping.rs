@@ -174,7 +174,7 @@ impl PodSync<'_> {
             StopStage::AwaitTurn => {}
             StopStage::Signal => {
                 self.spawn(&child, "the stop signal is due", |agent, _| async move {
-                    termination::signal(&agent, &container.id, deadline).await;
+                    termination::signal(&agent.env, &*agent.runtime, &container.id, deadline).await;
                 })
             }
         }

@@ -58,7 +58,8 @@ pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
             let steps = async {
                 crate::volumes::remove(&agent, &view.pod_uid, None).await?;
                 for container in &view.containers {
-                    let removed = runtime_calls::write(&agent, agent.runtime.remove(&container.id));
+                    let removed =
+                        runtime_calls::write(&agent.env, agent.runtime.remove(&container.id));
                     removed.await.map_err(|e| e.to_string())?;
                 }
                 Ok::<(), String>(())

@@ -40,7 +40,7 @@ pub(super) async fn work(
     let _busy = agent.pods.busy.clone();
     let done = steps(agent, state, pod, view, actions).await;
     let failure = done.as_ref().err().map(|(_, note)| note.as_str());
-    lock(state).record(agent, "pod-setup", failure);
+    lock(state).record(&agent.env, "pod-setup", failure);
     match done {
         Ok(()) => lock(state).setup_back_off = None,
         Err((reason, note)) => {
@@ -126,7 +126,7 @@ async fn steps(
             Err(failure) => drop(failures.insert(start.name.clone(), failure)),
         }
         let failure = failures.values().next().map(|f| f.first.message.clone());
-        state.record(agent, "container-start", failure.as_deref());
+        state.record(&agent.env, "container-start", failure.as_deref());
         if awaits_hook {
             break; // the containers after it start once the hook has returned
         }
@@ -146,7 +146,7 @@ async fn remove_old_run(agent: &Agent, pod: &Pod, view: &PodStatus, old: &Contai
         .by_id(&old.id)
         .is_some_and(|c| c.name == old.name && c.attempt == old.attempt);
     if is_in_runtime
-        && let Err(e) = runtime_calls::write(agent, agent.runtime.remove(&old.id)).await
+        && let Err(e) = runtime_calls::write(&agent.env, agent.runtime.remove(&old.id)).await
     {
         tracing::warn!(container = %old.id, "cannot remove the container: {e}");
         return agent.env.sleep(TEARDOWN_RETRY).await;
@@ -185,7 +185,7 @@ async fn create_sandbox(
         return runtime_class::resolve(agent, pod).await;
     }
     if runtime_class::capabilities(agent, pod).network == NetworkOwner::Runtime
-        && network_mode::has_own_network(agent, pod)
+        && network_mode::has_own_network(runtime_class::capabilities(agent, pod), pod)
         && let Some(fault) = agent.node_state.network_not_ready()
     {
         report_network_fault(agent, pod, &fault);
@@ -210,14 +210,14 @@ async fn create_sandbox(
             true => agent.runtime.stop_sandbox(&old.id),
             false => agent.runtime.remove_sandbox(&old.id),
         };
-        runtime_calls::write(agent, released)
+        runtime_calls::write(&agent.env, released)
             .await
             .map_err(|e| e.to_string())?;
     }
     tracing::debug!(attempt, reason = "none is ready", "creating a sandbox");
     let config = sandbox::config(agent, pod, attempt).await?;
     lock(state).resize.record_sandbox(agent, pod);
-    let created = runtime_calls::write(agent, agent.runtime.create_sandbox(&config)).await;
+    let created = runtime_calls::write(&agent.env, agent.runtime.create_sandbox(&config)).await;
     created.map(drop).map_err(|e| e.to_string())
 }
 
@@ -291,14 +291,14 @@ pub(super) async fn tear_down(
         }
         volumes::unmount(agent, &view.pod_uid).await?;
         for sandbox in &view.sandboxes {
-            let stopped = runtime_calls::write(agent, agent.runtime.stop_sandbox(&sandbox.id));
+            let stopped = runtime_calls::write(&agent.env, agent.runtime.stop_sandbox(&sandbox.id));
             stopped.await.map_err(|e| e.to_string())?;
         }
         lock(state).cleanup = Cleanup::TornDown;
         Ok::<(), String>(())
     };
     let failure = steps.await.err();
-    lock(state).record(agent, "pod-teardown", failure.as_deref());
+    lock(state).record(&agent.env, "pod-teardown", failure.as_deref());
     if let Some(e) = failure {
         if let Some(pod) = pod {
             agent.record_event(
@@ -331,15 +331,16 @@ pub(super) async fn remove(
         }
     }
     for sandbox in &view.sandboxes {
-        if let Err(e) = runtime_calls::write(agent, agent.runtime.remove_sandbox(&sandbox.id)).await
+        if let Err(e) =
+            runtime_calls::write(&agent.env, agent.runtime.remove_sandbox(&sandbox.id)).await
         {
-            lock(state).record(agent, "pod-teardown", Some(&e.to_string()));
+            lock(state).record(&agent.env, "pod-teardown", Some(&e.to_string()));
             agent.env.sleep(TEARDOWN_RETRY).await;
             return;
         }
     }
     if let Err(e) = volumes::remove(agent, &view.pod_uid, None).await {
-        lock(state).record(agent, "pod-teardown", Some(&e));
+        lock(state).record(&agent.env, "pod-teardown", Some(&e));
         return agent.env.sleep(TEARDOWN_RETRY).await;
     }
     if let Some(disk) = agent.runtime.memory_disk() {

@@ -2,7 +2,7 @@
 //! pkg/kubelet/server/auth.go).
 
 use super::{HttpError, http_error};
-use crate::{agent::Agent, error::describe, locks::lock};
+use crate::{agent::api::ApiServer, error::describe, locks::lock};
 use http::{Method, StatusCode, header, request::Parts};
 use k8s_openapi::api::{
     authentication::v1::{TokenReview, TokenReviewSpec, UserInfo},
@@ -78,7 +78,8 @@ impl Reviewer {
     /// Authorizes a request, or returns the response that rejects it.
     pub(super) async fn check(
         &self,
-        agent: &Agent,
+        server: ApiServer<'_>,
+        node_name: &str,
         peer: &Peer,
         request: &Parts,
     ) -> Result<(), HttpError> {
@@ -89,7 +90,7 @@ impl Reviewer {
                 groups: Some([&subject.groups[..], &["system:authenticated".to_owned()]].concat()),
                 ..UserInfo::default()
             }),
-            (Peer::Anonymous, Some(token)) => self.authenticate(agent, token).await?,
+            (Peer::Anonymous, Some(token)) => self.authenticate(server, token).await?,
             (Peer::Anonymous, None) | (Peer::Excluded, _) => None,
         };
         let user = user.ok_or_else(unauthorized)?;
@@ -103,7 +104,10 @@ impl Reviewer {
         };
         let subresources = subresources(request.uri.path());
         for subresource in subresources {
-            if self.authorize(agent, &user, verb, subresource).await? {
+            if self
+                .authorize(server, node_name, &user, verb, subresource)
+                .await?
+            {
                 return Ok(());
             }
         }
@@ -117,10 +121,10 @@ impl Reviewer {
 
     async fn authenticate(
         &self,
-        agent: &Agent,
+        server: ApiServer<'_>,
         token: &str,
     ) -> Result<Option<UserInfo>, HttpError> {
-        if let Some(user) = self.users.get(token, agent.env.now()) {
+        if let Some(user) = self.users.get(token, server.env.now()) {
             return Ok(user);
         }
         let review = TokenReview {
@@ -130,9 +134,9 @@ impl Reviewer {
             },
             ..TokenReview::default()
         };
-        let _permit = self.permit(agent).await?;
-        let api = Api::all(agent.client.clone());
-        let review = agent
+        let _permit = self.permit(server).await?;
+        let api = Api::all(server.client.clone());
+        let review = server
             .call(api.create(&PostParams::default(), &review))
             .await;
         let review = review.map_err(|e| {
@@ -143,19 +147,20 @@ impl Reviewer {
         let user = status.user.filter(|_| status.authenticated == Some(true));
         let ttl = user.as_ref().map_or(INVALID_TOKEN_TTL, |_| VALID_TOKEN_TTL);
         self.users
-            .insert(token, user.clone(), agent.env.now() + ttl);
+            .insert(token, user.clone(), server.env.now() + ttl);
         Ok(user)
     }
 
     async fn authorize(
         &self,
-        agent: &Agent,
+        server: ApiServer<'_>,
+        node_name: &str,
         user: &UserInfo,
         verb: &str,
         subresource: &str,
     ) -> Result<bool, HttpError> {
         let key = json!([user, verb, subresource]).to_string();
-        if let Some(allowed) = self.decisions.get(&key, agent.env.now()) {
+        if let Some(allowed) = self.decisions.get(&key, server.env.now()) {
             return Ok(allowed);
         }
         let spec = SubjectAccessReviewSpec {
@@ -168,7 +173,7 @@ impl Reviewer {
                 version: Some("v1".to_owned()),
                 resource: Some("nodes".to_owned()),
                 subresource: Some(subresource.to_owned()),
-                name: Some(agent.name.clone()),
+                name: Some(node_name.to_owned()),
                 ..ResourceAttributes::default()
             }),
             ..SubjectAccessReviewSpec::default()
@@ -177,9 +182,9 @@ impl Reviewer {
             spec,
             ..SubjectAccessReview::default()
         };
-        let _permit = self.permit(agent).await?;
-        let api = Api::all(agent.client.clone());
-        let review = agent
+        let _permit = self.permit(server).await?;
+        let api = Api::all(server.client.clone());
+        let review = server
             .call(api.create(&PostParams::default(), &review))
             .await;
         let review = review.map_err(|e| {
@@ -193,12 +198,12 @@ impl Reviewer {
         })?;
         let allowed = review.status.is_some_and(|status| status.allowed);
         let ttl = if allowed { ALLOWED_TTL } else { DENIED_TTL };
-        self.decisions.insert(&key, allowed, agent.env.now() + ttl);
+        self.decisions.insert(&key, allowed, server.env.now() + ttl);
         Ok(allowed)
     }
 
-    async fn permit(&self, agent: &Agent) -> Result<SemaphorePermit<'_>, HttpError> {
-        match agent
+    async fn permit(&self, server: ApiServer<'_>) -> Result<SemaphorePermit<'_>, HttpError> {
+        match server
             .env
             .timeout(MAX_QUEUE_TIME, self.in_flight.acquire())
             .await

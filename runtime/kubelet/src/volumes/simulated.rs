@@ -129,7 +129,8 @@ pub(crate) async fn check_sources(agent: &Agent, pod: &Pod) -> Result<(), String
     }
     let mut pod = pod.clone();
     pod.spec.get_or_insert_default().volumes = Some(own);
-    let fetched = fetch::for_volumes(agent, &pod, &Fetched::default(), false).await?;
+    let fetched =
+        fetch::for_volumes(agent.api(), &agent.node(), &pod, &Fetched::default(), false).await?;
     let mut bytes = 0;
     volumes(&pod).try_for_each(|volume| {
         let files = payload::files(&pod, volume, &fetched, &References::default(), &mut bytes);

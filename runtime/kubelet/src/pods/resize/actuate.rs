@@ -201,7 +201,8 @@ impl Plan {
         {
             let mut resources = NodeLimits::of(agent, pod).container(pod, container);
             resources.oom_score_adj = None;
-            let updated = runtime_calls::write(agent, agent.runtime.update(id, &resources)).await;
+            let updated =
+                runtime_calls::write(&agent.env, agent.runtime.update(id, &resources)).await;
             updated.map_err(|e| format!("cannot resize container {}: {e}", container.name))?;
             lock(state)
                 .resize
@@ -224,7 +225,7 @@ impl Plan {
         let is_only_weight = limits(resources) == limits(&self.before);
         lock(state).resize.sandbox.is_certain = false;
         match runtime_calls::write(
-            agent,
+            &agent.env,
             agent.runtime.update_sandbox(&self.sandbox, resources),
         )
         .await
@@ -244,7 +245,7 @@ impl Plan {
         if of_pod.is_none() && !self.updates.iter().any(|update| update.lowers_memory) {
             return Ok(());
         }
-        let stats = runtime_calls::read(agent, agent.runtime.stats(Some(uid_of(pod)))).await;
+        let stats = runtime_calls::read(&agent.env, agent.runtime.stats(Some(uid_of(pod)))).await;
         let stats = stats.map_err(|e| format!("cannot read the pod's memory usage: {e}"))?;
         let check = |subject: &str, id: Option<&ContainerId>, limit: Option<u64>| {
             let all = stats.iter().flat_map(|pod| &pod.containers);

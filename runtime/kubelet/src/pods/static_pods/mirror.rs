@@ -49,6 +49,7 @@ impl MirrorPods {
         (meta.creation_timestamp, mirror.status) = (None, None);
         let api = Api::<Pod>::namespaced(agent.client.clone(), &key.namespace);
         let created = agent
+            .api()
             .call(api.create(&PostParams::default(), &mirror))
             .await;
         let created = created.inspect_err(|e| {
