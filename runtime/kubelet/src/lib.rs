@@ -42,6 +42,7 @@
 //! | `pods/<uid>/checkpoint` | the pod, its environment and pull secrets; as root a tmpfs if it holds Secrets |
 //! | `pods/<uid>/plugins/<volume>` | the plugin and source of a volume, until its teardown |
 //! | `pods/<uid>/static-pod` | a static pod's last valid manifest |
+//! | `records/<uid>` | the stage of the pod's life, and the last two runs of each container |
 //! | `seccomp/` | the profiles that `localhostProfile` names, put there by the administrator |
 //! | `logs/<namespace>_<name>_<uid>/<container>/<attempt>.log` | logs, five files of 10 MiB each |
 //! | `agent-id` | the identity that distinguishes this agent from another with the same node name |
@@ -68,10 +69,10 @@
 //! # Health
 //! The checks `registration`, `heartbeat` and `node-status` of the agent's
 //! [`Env`](luthier_env::Env) decide its server's `/readyz` and `/healthz`. `pod-setup`,
-//! `container-start`, `pod-status`, `pod-teardown`, `volume-refresh` and `volume-watch` are
-//! advisory, since one pod can fail them. So are `container-runtime`, `eviction`, `image-gc`,
-//! `node-shutdown`, `static-pods` and `qos-cgroups`, which a restart of the agent would not mend.
-//! Each logs its cause at `warn`.
+//! `container-start`, `pod-record`, `pod-status`, `pod-teardown`, `volume-refresh` and
+//! `volume-watch` are advisory, since one pod can fail them. So are `container-runtime`,
+//! `eviction`, `image-gc`, `node-shutdown`, `static-pods` and `qos-cgroups`, which a restart of the
+//! agent would not mend. Each logs its cause at `warn`.
 //!
 //! # Network
 //! With a runtime that leaves the network to the agent, each pod is attached through the
@@ -91,6 +92,9 @@
 //! # Guarantees
 //! - An agent that was killed at any point resumes from the runtime's state: nothing is started
 //!   twice, restart counts and back-offs continue, and ready pods stay ready.
+//! - With a root directory, a reboot runs no container more often than its policy allows, and its
+//!   logs stay readable. `docs/pod-lifecycle.md` has the rules.
+//! - A pod's phase becomes terminal only when none of its containers runs.
 //! - A container is neither probed nor reported as running before its postStart hook has succeeded.
 //! - The agent deletes a pod from the API only after all its containers have exited.
 //! - A slow pod blocks no other. An idle node writes only its Lease, every 10 s, and its status,
