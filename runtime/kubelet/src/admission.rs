@@ -4,11 +4,12 @@
 //! | module | checks a pod against |
 //! |---|---|
 //! | [`fields`] | the [`table`] of pod fields and the runtime's capabilities |
-//! | [`sysctls`](crate::sysctls) | the allow list |
-//! | [`placement`](crate::placement) | the Node's labels and taints |
-//! | [`capacity`](crate::capacity) | the resources and host ports that other pods leave |
+//! | [`sysctls`](crate::spec::sysctls) | the allow list |
+//! | [`placement`](crate::admission::placement) | the Node's labels and taints |
+//! | [`capacity`](crate::agent::capacity) | the resources and host ports that other pods leave |
 
 pub(crate) mod fields;
+pub(crate) mod placement;
 mod table;
 
 #[cfg(test)]
@@ -17,13 +18,9 @@ mod table_tests;
 mod tests;
 
 use crate::{
-    agent::Agent,
-    hosts,
-    network::bandwidth,
-    network_mode,
-    pod_spec::{is, runs_host_programs, uses_host_network},
-    rejection::Rejection,
-    runtime_class,
+    agent::{Agent, runtime_class},
+    network::{bandwidth, hosts, mode},
+    spec::{is, rejection::Rejection, runs_host_programs, uses_host_network},
 };
 use k8s_openapi::api::core::v1::Pod;
 
@@ -52,7 +49,7 @@ pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Reject
         return Err(Rejection::new("PodOSNotSupported", message));
     }
     runtime_class::check(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
-    let own_network = network_mode::has_own_network(runtime_class::capabilities(agent, pod), pod);
+    let own_network = mode::has_own_network(runtime_class::capabilities(agent, pod), pod);
     agent.policy.sysctls.check(pod, own_network)?;
     if let Some(why) = sandbox_refusal(pod, &agent.dns.domain) {
         return Err(Rejection::new(UNSUPPORTED, why));

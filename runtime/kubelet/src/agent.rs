@@ -1,27 +1,34 @@
 //! The configuration, clients and caches that the parts of a kubelet share.
 
 pub(crate) mod api;
+pub(crate) mod capacity;
 pub(crate) mod config;
+pub(crate) mod fetch;
 pub(crate) mod id_ranges;
+pub(crate) mod node_state;
 pub(crate) mod pod_manager;
 pub(crate) mod pod_network;
+pub(crate) mod qos;
 pub(crate) mod records;
+pub(crate) mod runtime_calls;
+pub(crate) mod runtime_class;
+pub(crate) mod stats_cache;
 pub(crate) mod volume_plugin;
 pub(crate) mod watches;
 pub(crate) mod worker_state;
 
 use crate::{
-    addresses::NodeAddresses,
-    capacity::ResourceTracker,
-    credentials::ImageCredentials,
-    environment::namespace,
+    agent::{capacity::ResourceTracker, node_state::NodeState, stats_cache::StatsCache},
     locks::{KeyedLocks, lock},
-    machine::Machine,
-    node_state::NodeState,
-    options::KubeletOptions,
-    pod_containers::{ContainerRole, PodContainer},
-    quantity::ResourceList,
-    stats_cache::StatsCache,
+    settings::{
+        addresses::NodeAddresses, credentials::ImageCredentials, machine::Machine,
+        options::KubeletOptions,
+    },
+    spec::{
+        containers::{ContainerRole, PodContainer},
+        environment::namespace,
+        quantity::ResourceList,
+    },
 };
 use api::ApiServer;
 use config::{ClusterDns, Policy, ResolvConf};

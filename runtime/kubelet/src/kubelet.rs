@@ -7,10 +7,10 @@ pub use builder::Builder;
 
 use crate::{
     agent::Agent,
+    containers::termination::stop_in_turn,
     network,
+    node::shutdown,
     server::{KubeletServer, Peer},
-    shutdown,
-    termination::stop_in_turn,
     volumes,
 };
 use futures::future::join_all;

@@ -136,63 +136,40 @@
 //! | an HTTP probe or hook | 10 requests; 64 KiB of headers and 10 KiB of body each | more redirects fail it; more bytes are not read |
 //! | directory depth for `fsGroup` | 32,768 | the volume is not mounted |
 //!
+//! # Source layout
+//! Each folder uses only those above it.
+//!
+//! | folder | subject |
+//! |---|---|
+//! | `spec` | facts that follow from a pod's object |
+//! | `lifecycle` | the state machine of a pod, without I/O |
+//! | `settings` | the machine, its addresses, options and registry credentials |
+//! | `agent` | shared state, and calls to the API and the runtime |
+//! | `network`, `volumes` | a pod's network and files |
+//! | `admission` | the checks of a new pod |
+//! | `containers` | start, hooks, probes, logs and stop of one container |
+//! | `node` | the Node, statistics, eviction, image collection and shutdown |
+//! | `pods` | the pod workers, which carry out the state machine's actions |
+//! | `server` | the kubelet API |
+//! | `kubelet` | the builder and the handle |
+//!
 //! # Not implemented
 //! Devices, CSI, the CPU, memory and topology managers, and `/metrics/cadvisor`.
 
-mod addresses;
 mod admission;
 mod agent;
-mod capacity;
-mod check;
-mod checkpoint;
 mod compat;
-mod credentials;
-mod disk_usage;
-mod dns;
-mod environment;
+mod containers;
 mod error;
-mod eviction;
-mod fetch;
-mod fetched;
-mod hooks;
-mod host;
-mod hosts;
-mod image_gc;
-mod images;
 mod kubelet;
-mod launch;
 mod lifecycle;
 mod locks;
-mod logs;
-mod machine;
 mod network;
-mod network_mode;
 mod node;
-mod node_state;
-mod offline;
-mod options;
-mod placement;
-mod pod_containers;
-mod pod_file;
-mod pod_resources;
-mod pod_spec;
 mod pods;
-mod probe;
-mod qos;
-mod quantity;
-mod rejection;
-mod runtime_calls;
-mod runtime_class;
-mod sandbox;
-mod security;
 mod server;
-mod shutdown;
-mod stats;
-mod stats_cache;
-mod sysctls;
-mod termination;
-mod termination_message;
-mod thresholds;
+mod settings;
+mod spec;
 mod volumes;
 
 #[cfg(test)]
@@ -200,12 +177,9 @@ mod test_fixtures;
 #[cfg(test)]
 mod test_node;
 
-pub use addresses::{AddressFault, NodeAddresses};
 pub use agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource};
 #[allow(deprecated)]
 pub use compat::*;
-pub use credentials::ImageCredentials;
-pub use environment::{ConfigError, References, environment};
 pub use error::{Error, ErrorKind, Result};
 pub use kubelet::{API_SERVER_USER, Builder, Kubelet};
 pub use lifecycle::actions::{
@@ -213,10 +187,13 @@ pub use lifecycle::actions::{
     StatusReason, StopReason, compute_pod_actions,
 };
 pub use lifecycle::status::{StatusContext, pod_status, set_transition_times};
-pub use machine::Machine;
-pub use options::policies::SwapBehavior;
-pub use options::{KubeletFlag, KubeletOptions};
-pub use pod_containers::{
+pub use settings::addresses::{AddressFault, NodeAddresses};
+pub use settings::credentials::ImageCredentials;
+pub use settings::machine::Machine;
+pub use settings::options::policies::SwapBehavior;
+pub use settings::options::{KubeletFlag, KubeletOptions};
+pub use spec::containers::{
     BACK_OFF_ANNOTATION, ContainerRole, PodContainer, pod_container, pod_containers,
 };
+pub use spec::environment::{ConfigError, References, environment};
 pub use volumes::unmount_volumes;

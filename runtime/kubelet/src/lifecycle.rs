@@ -39,7 +39,7 @@ mod test_scenario;
 #[cfg(test)]
 mod tests;
 
-use crate::{pod_containers::pod_containers, pod_spec::is_terminal};
+use crate::spec::{containers::pod_containers, is_terminal};
 use actions::{PodActions, PodSyncState, StatusReason};
 use history::History;
 use k8s_openapi::api::core::v1::{self as api, Pod};

@@ -5,6 +5,9 @@
 //! for each ready sandbox and gets the same addresses. `gc` frees what belongs to no ready sandbox.
 
 pub(crate) mod bandwidth;
+pub(crate) mod dns;
+pub(crate) mod hosts;
+pub(crate) mod mode;
 #[cfg(test)]
 mod tests;
 
@@ -12,11 +15,10 @@ use crate::{
     agent::{
         Agent,
         pod_network::{CALL_TIMEOUT, Entry, call},
+        runtime_calls,
     },
-    environment::namespace,
     locks::lock,
-    pod_spec::host_ports,
-    runtime_calls,
+    spec::{environment::namespace, host_ports},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Cancel;

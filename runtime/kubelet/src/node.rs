@@ -1,6 +1,12 @@
-//! The Node object: registration, status updates and the Lease heartbeat.
+//! The Node object: registration, status updates and the Lease heartbeat. The submodules look
+//! after the node's resources.
 
+pub(crate) mod disk_usage;
+pub(crate) mod eviction;
+pub(crate) mod image_gc;
 pub(crate) mod runtime_health;
+pub(crate) mod shutdown;
+pub(crate) mod stats;
 mod status;
 
 pub(crate) use status::{KUBELET_VERSION, find_condition};

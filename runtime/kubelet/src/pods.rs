@@ -21,6 +21,7 @@
 
 mod admit;
 mod files;
+pub(crate) mod offline;
 mod pod_sync;
 mod preemption;
 mod probing;
@@ -42,10 +43,9 @@ pub(crate) use qos_groups::maintain_qos_groups;
 pub(crate) use static_pods::StaticPods;
 
 use crate::{
-    agent::{Agent, pod_manager::Source},
+    agent::{Agent, pod_manager::Source, runtime_calls},
     locks::lock,
-    pod_spec::{is_mirror, uid_of},
-    runtime_calls,
+    spec::{is_mirror, uid_of},
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream};

@@ -19,7 +19,7 @@ pub(crate) use auth::{AccessPolicy, Peer};
 
 use crate::{
     agent::Agent,
-    stats::{metrics, summary},
+    node::stats::{metrics, summary},
 };
 use auth::Reviewer;
 use bytes::Bytes;

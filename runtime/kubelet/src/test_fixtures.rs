@@ -2,7 +2,7 @@
 
 use crate::{
     lifecycle::actions::{PodSyncState, ProbeResults},
-    pod_containers::BACK_OFF_ANNOTATION,
+    spec::containers::BACK_OFF_ANNOTATION,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::WallTime;

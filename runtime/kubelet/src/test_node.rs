@@ -9,12 +9,10 @@ use crate::{
         pod_network::PodNetwork,
         records::RecordStore,
     },
-    credentials::ImageCredentials,
-    machine::Machine,
     network,
-    options::KubeletOptions,
     pods::PodWorkers,
-    sysctls::AllowList,
+    settings::{credentials::ImageCredentials, machine::Machine, options::KubeletOptions},
+    spec::sysctls::AllowList,
 };
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};

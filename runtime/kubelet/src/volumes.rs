@@ -22,6 +22,7 @@ mod mounts;
 mod ownership;
 mod payload;
 mod plugin;
+pub(crate) mod pod_file;
 mod propagation;
 pub(crate) mod record;
 pub(crate) mod simulated;
@@ -38,12 +39,9 @@ pub(crate) use plugin::added_plugin;
 pub use unmount::unmount_volumes;
 
 use crate::{
-    agent::{Agent, volume_plugin::LockedDirectory},
-    environment::References,
-    fetched::Fetched,
+    agent::{Agent, runtime_class, volume_plugin::LockedDirectory},
     locks::lock,
-    pod_spec::{claim_name, is_projected, uid_of, volumes},
-    runtime_class,
+    spec::{claim_name, environment::References, fetched::Fetched, is_projected, uid_of, volumes},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::error_chain;

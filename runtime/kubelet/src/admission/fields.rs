@@ -5,13 +5,14 @@ use super::{
     table::{Row, Support, TABLE, When},
 };
 use crate::{
-    agent::{Agent, volume_plugin::VolumeSource},
-    pod_containers::{ContainerRole, PodContainer, pod_containers},
-    pod_spec::{is_host_program, is_projected, volumes},
-    qos,
-    rejection::Rejection,
-    runtime_class,
-    security::{self, APP_ARMOR_ANNOTATION},
+    agent::{Agent, qos, runtime_class, volume_plugin::VolumeSource},
+    spec::{
+        containers::{ContainerRole, PodContainer, pod_containers},
+        is_host_program, is_projected,
+        rejection::Rejection,
+        security::{self, APP_ARMOR_ANNOTATION},
+        volumes,
+    },
     volumes::added_plugin,
 };
 use k8s_openapi::api::core::v1::Pod;

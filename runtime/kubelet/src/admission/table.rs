@@ -4,7 +4,7 @@
 //! `docs/pod-fields.md` is generated from it.
 
 use self::{Support::*, When::*};
-use crate::security::APP_ARMOR_ANNOTATION;
+use crate::spec::security::APP_ARMOR_ANNOTATION;
 use luthier_runtime::Feature::{self, *};
 
 /// The rows of the API types in `types`, separated by spaces.

@@ -1,6 +1,6 @@
 //! Admission and resize on a simulated node with 4 processors, in virtual time.
 
-use crate::{capacity, placement, sysctls::AllowList, test_node::TestNode};
+use crate::{admission::placement, agent::capacity, spec::sysctls::AllowList, test_node::TestNode};
 use k8s_openapi::api::core::v1::Node;
 use luthier_runtime::{ContainerRuntime, Feature, Program};
 use serde_json::{Value, from_value, json};
@@ -96,7 +96,7 @@ async fn app_armor_annotation_is_held_against_the_runtime() {
     let node = test_node();
     for (name, profile) in [("a", "localhost/x"), ("b", "unconfined")] {
         let mut pod = pod(name, "host:/bin/sh", json!({}), json!({}));
-        let key = format!("{}c", crate::security::APP_ARMOR_ANNOTATION);
+        let key = format!("{}c", crate::spec::security::APP_ARMOR_ANNOTATION);
         pod["metadata"]["annotations"] = json!({key: profile});
         node.add(pod);
     }

@@ -2,8 +2,8 @@
 
 use crate::{
     agent::volume_plugin::VolumePlugin,
-    options::{KubeletOptions, policies::SwapBehavior},
-    sysctls,
+    settings::options::{KubeletOptions, policies::SwapBehavior},
+    spec::sysctls,
 };
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 

@@ -8,8 +8,7 @@ use crate::{
     },
     lifecycle::record::Termination,
     locks::lock,
-    pod_spec::{self, is_mirror, is_terminal, uid_of},
-    rejection::Rejection,
+    spec::{self, is_mirror, is_terminal, rejection::Rejection, uid_of},
 };
 use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
@@ -164,7 +163,7 @@ impl PodManager {
 
     /// Returns whether the pod with this UID belongs to the loop of static pods.
     pub(crate) fn is_static_uid(&self, uid: &str) -> bool {
-        self.config.static_pod_path.is_some() && pod_spec::is_static_uid(uid)
+        self.config.static_pod_path.is_some() && spec::is_static_uid(uid)
     }
 
     pub(crate) fn check_gates(&self, pod: &Pod) -> Result<(), Rejection> {

@@ -6,7 +6,7 @@
 use crate::{
     lifecycle::record::{Life, PodRecord},
     locks::lock,
-    pod_spec::{is_static_uid, uid_of},
+    spec::{is_static_uid, uid_of},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Env, replace_file, replace_file_unsynced};

@@ -1,6 +1,9 @@
 //! The [`VolumePlugin`] trait and the arguments of its calls.
 
-use crate::{agent::Agent, environment::References, fetched::Fetched};
+use crate::{
+    agent::Agent,
+    spec::{environment::References, fetched::Fetched},
+};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use serde_json::{Value, json};

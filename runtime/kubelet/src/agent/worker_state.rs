@@ -1,14 +1,13 @@
 //! The in-memory state of one pod's worker.
 
 use crate::{
-    fetched::Fetched,
     lifecycle::{
         actions::PodSyncState,
         probes::{ProbeType, ProbeWorker},
         record::Termination,
         stops::StopAction,
     },
-    rejection::Rejection,
+    spec::{fetched::Fetched, rejection::Rejection},
 };
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
 use luthier_env::{Check, Env, Impact, MonotonicTime};

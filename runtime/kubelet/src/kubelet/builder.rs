@@ -2,14 +2,16 @@
 
 use super::API_SERVER_USER;
 use crate::{
-    addresses::NodeAddresses,
     agent::{
         config::{ClusterDns, PodConfig, ResolvConf},
         volume_plugin::VolumePlugin,
     },
-    machine::Machine,
-    options::{KubeletOptions, policies::SwapBehavior},
     server::AccessPolicy,
+    settings::{
+        addresses::NodeAddresses,
+        machine::Machine,
+        options::{KubeletOptions, policies::SwapBehavior},
+    },
 };
 use k8s_openapi::api::core::v1::Taint;
 use kube::Client;

@@ -9,7 +9,7 @@ use super::{
     actions::{PodSyncState, api_status},
     record::{PodRecord, PostStart, Run, RunExit, RunState, Successor},
 };
-use crate::pod_containers::{BACK_OFF_ANNOTATION, PodContainer, pod_containers};
+use crate::spec::containers::{BACK_OFF_ANNOTATION, PodContainer, pod_containers};
 use k8s_openapi::{api::core::v1 as api, apimachinery::pkg::apis::meta::v1::Time};
 use luthier_env::WallTime;
 use luthier_runtime::{ContainerId, ContainerStatus, Exit, PodStatus, SandboxId, State};

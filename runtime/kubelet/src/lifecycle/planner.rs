@@ -9,7 +9,7 @@ use super::{
     history::History,
     record::Successor,
 };
-use crate::pod_containers::{ContainerRole, PodContainer, back_off, pod_containers};
+use crate::spec::containers::{ContainerRole, PodContainer, back_off, pod_containers};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::WallTime;
 use luthier_runtime::{ContainerStatus as RuntimeContainerStatus, PodStatus, SandboxId, State};
@@ -306,7 +306,7 @@ impl Planner<'_> {
             Some((last, _)) => {
                 let annotated = last
                     .annotations
-                    .get(crate::pod_containers::BACK_OFF_ANNOTATION);
+                    .get(crate::spec::containers::BACK_OFF_ANNOTATION);
                 let annotated = annotated.and_then(|s| s.parse().ok()).unwrap_or(0);
                 // Created but never started: the attempt is reused, unless its sandbox is gone.
                 let same = Some(&last.sandbox) == self.sandbox;

@@ -2,7 +2,7 @@
 
 use crate::{
     lifecycle::{actions::ProbeResults, history::History},
-    pod_containers::pod_containers,
+    spec::containers::pod_containers,
 };
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use luthier_env::MonotonicTime;

@@ -3,7 +3,7 @@
 //! The names of fields and variants are a format on disk. Times are nanoseconds since the Unix
 //! epoch, because no other clock outlasts a reboot.
 
-use crate::pod_containers::{ContainerRole, pod_containers};
+use crate::spec::containers::{ContainerRole, pod_containers};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use luthier_env::WallTime;
 use luthier_runtime::{ContainerId, ContainerStatus, Exit};

@@ -16,7 +16,7 @@ use crate::{
         history::History,
         record::PodRecord,
     },
-    pod_containers::{ContainerRole, pod_containers},
+    spec::containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::{
     api::core::v1::{HostIP, Pod, PodCondition, PodIP, PodStatus},

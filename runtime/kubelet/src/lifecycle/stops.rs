@@ -10,9 +10,9 @@ use super::{
     history::History,
     record::{EndCause, Life, PostStart, Run, Stop, StopCause, Successor, Timer},
 };
-use crate::{
-    pod_containers::{ContainerRole, PodContainer, pod_containers},
-    pod_spec::grace_period,
+use crate::spec::{
+    containers::{ContainerRole, PodContainer, pod_containers},
+    grace_period,
 };
 use k8s_openapi::api::core::v1::{Pod, Probe};
 use luthier_runtime::{ContainerId, ContainerStatus, PodStatus};

@@ -10,7 +10,10 @@ use super::{
     test_properties::{self as properties, Process, Violation},
     test_scenario::{Event, LAST_EVENT_SECOND, MAX_GRACE_SECONDS, Scenario},
 };
-use crate::{pod_containers::pod_container, pod_spec::is_terminal, test_fixtures::seconds};
+use crate::{
+    spec::{containers::pod_container, is_terminal},
+    test_fixtures::seconds,
+};
 use k8s_openapi::api::core::v1::{EphemeralContainer, Pod};
 use luthier_runtime::{
     ContainerId, ContainerStatus, Exit, PodStatus, SandboxId, SandboxNetwork, SandboxStatus, State,

@@ -5,8 +5,10 @@ use super::{
     Step, actions::api_status, probes::ProbeType, stops::StopStage, test_scenario::Program,
 };
 use crate::{
-    pod_containers::{ContainerRole, PodContainer, pod_container, pod_containers},
-    pod_spec::is_terminal,
+    spec::{
+        containers::{ContainerRole, PodContainer, pod_container, pod_containers},
+        is_terminal,
+    },
     test_fixtures::seconds,
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
@@ -204,7 +206,7 @@ fn check_status(pod: &Pod, status: &PodStatus) -> Result<(), Violation> {
         {
             let spec = pod_container(pod, &new.name).unwrap();
             let is_valid =
-                restarts(pod, &spec, code) || crate::pod_containers::can_restart_all(pod);
+                restarts(pod, &spec, code) || crate::spec::containers::can_restart_all(pod);
             require(is_valid, Violation::InvalidStatus)?;
         }
     }

@@ -8,9 +8,9 @@ use super::{
     record::{EndCause, Life, PodRecord, Successor, Termination, Timer},
     status::time,
 };
-use crate::{
-    pod_containers::{ContainerRole, pod_containers},
-    pod_spec::{grace_period, is_terminal},
+use crate::spec::{
+    containers::{ContainerRole, pod_containers},
+    grace_period, is_terminal,
 };
 use luthier_env::WallTime;
 use std::time::Duration;

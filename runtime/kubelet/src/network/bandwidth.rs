@@ -1,6 +1,10 @@
 //! A pod's bandwidth limits, from its annotations.
 
-use crate::{agent::Agent, network_mode, quantity, runtime_class};
+use crate::{
+    agent::{Agent, runtime_class},
+    network::mode,
+    spec::quantity,
+};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
 use luthier_net::Bandwidth;
 use luthier_runtime::NetworkOwner;
@@ -27,7 +31,7 @@ pub(crate) fn limits(agent: &Agent, pod: &Pod) -> Result<Option<Bandwidth>, Stri
         NetworkOwner::Agent => plugin.is_some_and(|plugin| plugin.capabilities().bandwidth),
         _ => agent.is_simulated(), // simulated pods send no traffic
     };
-    let fault = if !network_mode::has_own_network(runtime_class::capabilities(agent, pod), pod) {
+    let fault = if !mode::has_own_network(runtime_class::capabilities(agent, pod), pod) {
         "the pod shares the node's network, whose bandwidth cannot be limited"
     } else if !is_supported {
         "this node's network plugin cannot limit bandwidth"

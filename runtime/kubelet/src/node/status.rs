@@ -1,10 +1,11 @@
 //! The content of the Node's status.
 
 use crate::{
-    addresses::AddressFault,
-    agent::Agent,
-    node_state::{NOT_READY_MESSAGE, RuntimeHealth},
-    thresholds::Pressure,
+    agent::{
+        Agent,
+        node_state::{NOT_READY_MESSAGE, RuntimeHealth},
+    },
+    settings::{addresses::AddressFault, thresholds::Pressure},
 };
 use k8s_openapi::api::core::v1::{
     DaemonEndpoint, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,

@@ -2,15 +2,16 @@
 
 use super::{pod_sync::PodSync, preemption};
 use crate::{
-    admission,
-    agent::{Agent, worker_state::Admission},
-    capacity::{self, Fit},
+    admission::{self, placement},
+    agent::{
+        Agent,
+        capacity::{self, Fit},
+        runtime_class,
+        worker_state::Admission,
+    },
     lifecycle::{actions::PodActions, record::Termination},
     locks::lock,
-    placement,
-    pod_spec::is_critical,
-    rejection::Rejection,
-    runtime_class,
+    spec::{is_critical, rejection::Rejection},
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;

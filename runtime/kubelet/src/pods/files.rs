@@ -2,14 +2,15 @@
 
 use crate::{
     agent::{
-        Agent, watches,
+        Agent, fetch, qos, watches,
         worker_state::{PodWorkerState, Refreshed},
     },
-    environment::{References, namespace},
-    fetch,
-    fetched::Fetched,
     locks::lock,
-    qos, volumes,
+    spec::{
+        environment::{References, namespace},
+        fetched::Fetched,
+    },
+    volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_kube::ObjectKey;

@@ -8,9 +8,8 @@ use super::{
 };
 use crate::{
     admission,
-    agent::{Agent, worker_state::PodWorkerState},
-    capacity::AdmissionState,
-    hooks,
+    agent::{Agent, capacity::AdmissionState, runtime_class, worker_state::PodWorkerState},
+    containers::{hooks, termination_message::add_termination_messages},
     lifecycle::{
         self, Input, Request, Step,
         actions::{PodActions, PodSyncState, format_pod},
@@ -19,10 +18,7 @@ use crate::{
     },
     locks::lock,
     network,
-    pod_containers::pod_container,
-    pod_spec::{self, is_projected, is_terminal, volumes},
-    runtime_class,
-    termination_message::add_termination_messages,
+    spec::{self, containers::pod_container, is_projected, is_terminal, volumes},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Ctx, Next};
@@ -374,7 +370,7 @@ step
     fn addresses(&self, pod: &Pod) -> Vec<IpAddr> {
         let now = lock(&self.state).addresses.clone();
         now.unwrap_or_else(|| {
-            if pod_spec::uses_host_network(pod) {
+            if spec::uses_host_network(pod) {
                 return self.agent.addresses.get();
             }
             network::reported_addresses(pod)

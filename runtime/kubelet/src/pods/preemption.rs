@@ -1,12 +1,13 @@
 //! Stops running pods to make room for a critical one (Kubernetes: pkg/kubelet/preemption).
 
 use crate::{
-    agent::Agent,
-    capacity::{self, AdmissionState, Shortfall, Units},
+    agent::{
+        Agent,
+        capacity::{self, AdmissionState, Shortfall, Units},
+    },
     lifecycle::record::Termination,
     locks::lock,
-    pod_spec::{is_critical, uid_of},
-    rejection::Rejection,
+    spec::{is_critical, rejection::Rejection, uid_of},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_kube::rules::{QosClass, qos_class};

@@ -2,12 +2,11 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::{Agent, worker_state::PodWorkerState},
+    agent::{Agent, runtime_calls, worker_state::PodWorkerState},
+    containers::probe::run_once,
     lifecycle::probes::{ProbeType, ProbeWorker},
     locks::lock,
-    pod_containers::pod_container,
-    probe::run_once,
-    runtime_calls,
+    spec::containers::pod_container,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{ContainerId, State};

@@ -2,12 +2,13 @@
 //! `enforceNodeAllocatableCgroups` in pkg/kubelet/cm).
 
 use crate::{
-    agent::Agent,
-    capacity,
-    options::policies::SwapBehavior,
-    qos::{self, cpu_shares},
-    quantity::{milli, whole},
-    runtime_calls,
+    agent::{
+        Agent, capacity,
+        qos::{self, cpu_shares},
+        runtime_calls,
+    },
+    settings::options::policies::SwapBehavior,
+    spec::quantity::{milli, whole},
 };
 use luthier_env::{Cancel, Impact};
 use luthier_kube::rules::{QosClass, qos_class};
@@ -69,7 +70,9 @@ fn groups(agent: &Agent) -> [(&'static str, Resources); 3] {
     }
     let reserved_pids = agent.options.reserved("pid");
     if reserved_pids > 0 && supports(Feature::PidsLimit) {
-        let left = crate::host::pids().capacity.saturating_sub(reserved_pids);
+        let left = crate::settings::machine::procfs::pids()
+            .capacity
+            .saturating_sub(reserved_pids);
         all.pids_limit = qos::pids_limit(left);
     }
     let active = agent.pods.active();

@@ -3,10 +3,10 @@
 use super::pod_sync::PodSync;
 use crate::{
     agent::{Agent, worker_state::Progress},
-    environment::namespace,
     error::describe,
     lifecycle::status::{RESTARTING_ALL, has_status, set_transition_times, status_patch},
     locks::lock,
+    spec::environment::namespace,
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::{

@@ -12,22 +12,23 @@ use super::pod_sync::PodSync;
 use crate::{
     admission::fields,
     agent::{
-        Agent,
+        Agent, capacity,
+        qos::NodeLimits,
+        runtime_class,
         worker_state::{InForce, Requirements, Resize, SandboxInForce},
     },
-    capacity,
     lifecycle::{
         actions::api_status,
         status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
     },
     locks::lock,
-    pod_containers::{ContainerRole, pod_containers},
-    pod_resources::containers,
-    pod_spec::uid_of,
-    qos::NodeLimits,
-    quantity,
-    rejection::Rejection,
-    runtime_class,
+    spec::{
+        containers::{ContainerRole, pod_containers},
+        quantity,
+        rejection::Rejection,
+        resources::containers,
+        uid_of,
+    },
 };
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@
 use super::{pod_sync::PodSync, probing, report, storage, work};
 use crate::{
     agent::worker_state::{Cleanup, Progress},
-    checkpoint, hooks,
+    containers::{checkpoint, hooks, termination},
     lifecycle::{
         Input, Request,
         actions::PodSyncState,
@@ -12,8 +12,7 @@ use crate::{
         stops::{StopAction, StopStage},
     },
     locks::lock,
-    pod_containers::pod_container,
-    termination,
+    spec::containers::pod_container,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Next;

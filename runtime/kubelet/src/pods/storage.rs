@@ -3,15 +3,16 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::{Agent, worker_state::Cleanup},
-    disk_usage,
+    agent::{Agent, runtime_calls, stats_cache::PodDiskUsage, worker_state::Cleanup},
     lifecycle::record::Termination,
     locks::lock,
-    pod_containers::pod_containers,
-    pod_spec::{is_critical, uid_of, volumes},
-    quantity::{self, whole},
-    runtime_calls,
-    stats_cache::PodDiskUsage,
+    node::disk_usage,
+    spec::{
+        containers::pod_containers,
+        is_critical,
+        quantity::{self, whole},
+        uid_of, volumes,
+    },
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
 use luthier_kube::rules::{Side, Totals, pod_totals};

@@ -3,16 +3,19 @@
 use super::files::{self, RunHistory};
 use crate::{
     agent::{
-        Agent,
+        Agent, runtime_calls, runtime_class,
         worker_state::{Cleanup, PodWorkerState},
     },
-    checkpoint,
-    launch::{SandboxContext, has_run},
+    containers::{
+        checkpoint,
+        launch::{SandboxContext, has_run},
+        sandbox,
+    },
     lifecycle::actions::PodActions,
     locks::lock,
-    network, network_mode,
-    pod_containers::pod_container,
-    runtime_calls, runtime_class, sandbox, volumes,
+    network::{self, mode},
+    spec::containers::pod_container,
+    volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{ContainerStatus, NetworkOwner, PodStatus, SandboxStatus};
@@ -154,13 +157,13 @@ async fn remove_old_run(agent: &Agent, pod: &Pod, view: &PodStatus, old: &Contai
 
     if let Some(disk) = agent.runtime.memory_disk() {
         let (uid, name) = (&view.pod_uid, &old.name);
-        disk.remove(crate::logs::in_memory(uid, name, old.attempt));
+        disk.remove(crate::containers::logs::in_memory(uid, name, old.attempt));
         let directory = volumes::simulated::pod_dir(uid);
         disk.remove(volumes::termination_file(&directory, name, old.attempt));
     } else if let Some(logs) = agent.pod_log_dir(pod) {
         let (name, attempt) = (old.name.clone(), old.attempt);
         let remove = move |directory: &Path| {
-            crate::logs::remove(&logs.join(&name), attempt);
+            crate::containers::logs::remove(&logs.join(&name), attempt);
             luthier_fstree::remove(volumes::termination_file(directory, &name, attempt))
         };
         if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
@@ -185,7 +188,7 @@ async fn create_sandbox(
         return runtime_class::resolve(agent, pod).await;
     }
     if runtime_class::capabilities(agent, pod).network == NetworkOwner::Runtime
-        && network_mode::has_own_network(runtime_class::capabilities(agent, pod), pod)
+        && mode::has_own_network(runtime_class::capabilities(agent, pod), pod)
         && let Some(fault) = agent.node_state.network_not_ready()
     {
         report_network_fault(agent, pod, &fault);
@@ -234,7 +237,7 @@ async fn attach(
             .await
             .map(Some);
     }
-    let is_static = agent.pods.is_static_uid(crate::pod_spec::uid_of(pod));
+    let is_static = agent.pods.is_static_uid(crate::spec::uid_of(pod));
     let mut reported = None;
     while env
         .timeout(NETWORK_EVENT_DELAY, network.until_ready())

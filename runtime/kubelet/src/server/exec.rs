@@ -3,7 +3,7 @@
 use super::{
     HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query, spdy, websocket,
 };
-use crate::pod_containers::pod_container;
+use crate::spec::containers::pod_container;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, stream::SplitSink};
 use http::{Request, StatusCode};

@@ -2,13 +2,13 @@
 
 use super::{Body, HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query};
 use crate::{
+    containers::logs::{LogOptions, in_memory, read, read_memory},
     lifecycle::{
         Input,
         actions::{PodSyncState, api_status},
         history::History,
     },
-    logs::{LogOptions, in_memory, read, read_memory},
-    pod_containers::pod_container,
+    spec::containers::pod_container,
 };
 use futures::StreamExt;
 use http::{Response, StatusCode, header};

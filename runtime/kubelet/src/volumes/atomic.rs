@@ -6,7 +6,7 @@
 //! links, so the mount points of nested mounts stay.
 
 use super::payload::File;
-use crate::pod_file;
+use crate::volumes::pod_file;
 use luthier_fstree::{Event, Next, walk};
 use std::{
     collections::BTreeSet,

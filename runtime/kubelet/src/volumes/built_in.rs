@@ -2,14 +2,12 @@
 
 use super::{atomic, host_path, may_mount, ownership::FsGroup, payload, propagation, tmpfs::Tmpfs};
 use crate::{
-    agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource, Warning},
-    capacity,
-    environment::References,
-    fetched::Fetched,
+    agent::{
+        capacity, qos,
+        volume_plugin::{VolumeContext, VolumePlugin, VolumeSource, Warning},
+    },
     locks::lock,
-    pod_spec::claim_name,
-    qos,
-    quantity::whole,
+    spec::{claim_name, environment::References, fetched::Fetched, quantity::whole},
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};

@@ -2,12 +2,13 @@
 
 use super::{atomic, host_path, plugin, simulated, sub_path};
 use crate::{
-    agent::Agent,
-    environment::{Budget, ConfigError},
-    pod_containers::PodContainer,
-    pod_file,
-    pod_spec::{is_projected, volumes},
-    runtime_class,
+    agent::{Agent, runtime_class},
+    spec::{
+        containers::PodContainer,
+        environment::{Budget, ConfigError},
+        is_projected, volumes,
+    },
+    volumes::pod_file,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
 use luthier_runtime::{Feature, MemoryDisk, Mount, Propagation};

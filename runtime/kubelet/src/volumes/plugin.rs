@@ -6,7 +6,7 @@ use crate::{
         Agent,
         volume_plugin::{LockedDirectory, VolumeContext, VolumePlugin, VolumeSource},
     },
-    pod_spec::is_projected,
+    spec::is_projected,
 };
 use k8s_openapi::api::core::v1::{PersistentVolume, Volume};
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! Mount propagation through an `emptyDir` on a node whose mounts are private, as without systemd.
 
 use super::unmount::unescape;
-use crate::pod_containers::pod_containers;
+use crate::spec::containers::pod_containers;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use nix::mount::{MsFlags, mount};
 use std::{fs, io, path::Path};

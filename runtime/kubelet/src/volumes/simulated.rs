@@ -5,11 +5,8 @@
 
 use super::payload;
 use crate::{
-    agent::Agent,
-    environment::References,
-    fetch,
-    fetched::Fetched,
-    pod_spec::{claim_name, is_projected, volumes},
+    agent::{Agent, fetch},
+    spec::{claim_name, environment::References, fetched::Fetched, is_projected, volumes},
 };
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 use luthier_runtime::MemoryDisk;

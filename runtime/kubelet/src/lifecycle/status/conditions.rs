@@ -3,7 +3,7 @@
 use super::{RESTARTING_ALL, time};
 use crate::{
     lifecycle::record::Life,
-    pod_containers::{ContainerRole, can_restart_all, pod_containers},
+    spec::containers::{ContainerRole, can_restart_all, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 use luthier_env::WallTime;

@@ -8,7 +8,7 @@ use crate::{
         history::{History, KILLED_EXIT_CODE, RESTART_ALL_MESSAGE, RESTART_ALL_REASON},
         record::Successor,
     },
-    pod_containers::{ContainerRole, PodContainer},
+    spec::containers::{ContainerRole, PodContainer},
 };
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,

@@ -3,7 +3,7 @@
 use super::StatusContext;
 use crate::{
     lifecycle::actions::PodActions,
-    pod_containers::{ContainerRole, pod_containers},
+    spec::containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 

@@ -7,7 +7,7 @@
 use super::containers::unknown_exit;
 use crate::{
     lifecycle::{actions::PodActions, record::PodRecord},
-    pod_containers::{ContainerRole, pod_containers},
+    spec::containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodStatus};
 

@@ -7,17 +7,15 @@ use super::{RETRY_PERIOD, may_be_resized, pod_requirements, restarts_for, summar
 use crate::{
     agent::{
         Agent,
+        qos::NodeLimits,
+        runtime_calls,
         worker_state::{InForce, PodWorkerState, Requirements},
     },
-    checkpoint,
+    containers::checkpoint,
     lifecycle::actions::{PodActions, api_status},
     locks::lock,
-    pod_resources::containers,
-    pod_spec::uid_of,
     pods::pod_sync::PodSync,
-    qos::NodeLimits,
-    quantity::milli,
-    runtime_calls,
+    spec::{quantity::milli, resources::containers, uid_of},
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 use luthier_runtime::{ContainerId, ErrorKind, Resources, SandboxId, SandboxStatus};

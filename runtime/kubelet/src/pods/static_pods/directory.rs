@@ -8,7 +8,7 @@ use crate::{
     agent::Agent,
     lifecycle::status::time,
     locks::lock,
-    pod_spec::{is_static_uid, is_terminal, uid_of},
+    spec::{is_static_uid, is_terminal, uid_of},
     volumes::{self, record},
 };
 use k8s_openapi::api::core::v1::Pod;

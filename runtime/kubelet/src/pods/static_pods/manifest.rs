@@ -2,9 +2,8 @@
 
 use super::validation;
 use crate::{
-    capacity,
-    pod_spec::{MIRROR_ANNOTATION, SOURCE_ANNOTATION, UID_BYTES},
-    quantity,
+    agent::capacity,
+    spec::{MIRROR_ANNOTATION, SOURCE_ANNOTATION, UID_BYTES, quantity},
 };
 use k8s_openapi::{
     api::core::v1::{Container, Pod, Toleration},

@@ -5,8 +5,8 @@ use crate::{
     error::describe,
     lifecycle::status::has_status,
     locks::lock,
-    pod_spec::{MIRROR_ANNOTATION, annotation, is_mirror, is_terminal, uid_of},
     pods::report,
+    spec::{MIRROR_ANNOTATION, annotation, is_mirror, is_terminal, uid_of},
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};

@@ -21,7 +21,7 @@ spec:
 fn manifest_gets_the_nodes_name_and_the_apis_defaults() {
     let (pod, warnings) = parse(MANIFEST.as_bytes(), "N1").unwrap();
     assert!(
-        crate::pod_spec::is_static(&pod) && warnings.is_empty(),
+        crate::spec::is_static(&pod) && warnings.is_empty(),
         "{warnings:?}"
     );
     for (pointer, expected) in [

@@ -1,8 +1,6 @@
 //! The part of the API server's validation on which the kubelet relies to run a pod correctly.
 
-use crate::{
-    environment::namespace, pod_containers::pod_containers, pod_spec::volumes, quantity::milli,
-};
+use crate::spec::{containers::pod_containers, environment::namespace, quantity::milli, volumes};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
 use luthier_apimachinery::name::{is_label, is_subdomain};
 use serde_json::{Value, json};

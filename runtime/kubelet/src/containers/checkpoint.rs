@@ -1,0 +1,98 @@
+//! The files in `pods/<uid>/checkpoint`, from which containers restart without the API.
+//!
+//! They are needed only while the pod's sandbox lives, so they are not synced. If they can hold
+//! Secrets, the directory is a tmpfs where the agent may mount one.
+
+use crate::{
+    agent::{Agent, fetch},
+    volumes,
+};
+use k8s_openapi::{api::core::v1::Pod, serde::de::DeserializeOwned};
+use serde_json::{Value, json};
+use std::{fs, io, net::IpAddr, path::Path};
+
+const DIRECTORY: &str = "checkpoint";
+/// The magic and version that precede the JSON of each file.
+const HEADER: &str = "luthier-checkpoint 1\n";
+
+/// The content of one file.
+#[derive(Copy, Clone, Debug)]
+pub(crate) enum Item<'a> {
+    /// The pod with its allocated resources, and its addresses.
+    Pod,
+    /// The variables with which the container of this name last started.
+    Environment(&'a str),
+    /// The Secret at this index of `imagePullSecrets`.
+    PullSecret(usize),
+}
+
+impl Item<'_> {
+    fn file_name(self) -> String {
+        match self {
+            Self::Pod => "pod".to_owned(),
+            Self::Environment(container) => format!("env-{container}"),
+            Self::PullSecret(index) => format!("pull-secret-{index}"),
+        }
+    }
+}
+
+/// Saves the pod that containers restart from.
+pub(crate) async fn save_pod(agent: &Agent, pod: &Pod, addresses: &[IpAddr]) {
+    save(agent, pod, Item::Pod, || json!([pod, addresses])).await;
+}
+
+/// Saves an item. A failure is logged, and only prevents restarts while the API is unreachable.
+pub(crate) async fn save(agent: &Agent, pod: &Pod, item: Item<'_>, value: impl FnOnce() -> Value) {
+    if agent.root.is_none() {
+        return;
+    }
+    let (name, text) = (item.file_name(), format!("{HEADER}{}", value()));
+    let in_memory = volumes::may_mount(agent, pod) && fetch::has_secrets_outside_volumes(pod);
+    let write = move |pod_dir: &Path| {
+        let directory = pod_dir.join(DIRECTORY);
+        fs::create_dir_all(pod_dir)?;
+        volumes::private_directory(&directory, in_memory)?;
+        luthier_env::replace_file_unsynced(&directory.join(name), text.as_bytes())
+    };
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    if let Err(e) = volumes::in_pod_directory(agent, uid, write).await {
+        tracing::warn!(pod = uid, "cannot save the checkpoint {item:?}: {e}");
+    }
+}
+
+/// Returns an item, unless it is missing, damaged or of a newer version.
+pub(crate) async fn load<T: DeserializeOwned>(
+    agent: &Agent,
+    uid: &str,
+    item: Item<'_>,
+) -> Option<T> {
+    let path = agent.pod_dir(uid)?.join(DIRECTORY).join(item.file_name());
+    let text = agent
+        .env
+        .blocking(move || fs::read_to_string(path))
+        .await
+        .ok()?;
+    let parsed = text.and_then(|text| match text.strip_prefix(HEADER) {
+        Some(json) => Ok(serde_json::from_str(json)?),
+        None => Err(io::Error::other("it is damaged or of a newer version")),
+    });
+    if let Err(e) = &parsed
+        && e.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(
+            pod = uid,
+            "cannot read the checkpoint {item:?}: {e}; the pod restarts once a server responds"
+        );
+    }
+    parsed.ok()
+}
+
+/// Removes the saved pod, so that nothing of it restarts without the API.
+pub(crate) async fn remove_pod(agent: &Agent, uid: &str) {
+    let remove = |pod_dir: &Path| {
+        luthier_fstree::remove(pod_dir.join(DIRECTORY).join(Item::Pod.file_name()))
+    };
+    if let Err(e) = volumes::in_pod_directory(agent, uid, remove).await {
+        tracing::warn!(pod = uid, "cannot remove the checkpoint: {e}");
+    }
+}

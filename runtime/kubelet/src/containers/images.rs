@@ -1,0 +1,283 @@
+//! Image pulls: the pull policy, credentials, events and back-off (Kubernetes: pkg/kubelet/images).
+
+mod account;
+
+use crate::{
+    agent::{Agent, runtime_calls, runtime_class},
+    containers::checkpoint::{self, Item},
+    lifecycle::actions::{StartFailure, StatusReason},
+    settings::credentials::{Keyring, PodAccount, Requester},
+    spec::{containers::PodContainer, environment::namespace},
+};
+use account::Account;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use kube::Api;
+use luthier_kube::ApiError;
+use luthier_runtime::{
+    Auth, ErrorKind, Image, ImageFailure, ImageReference, ImageService, OnProgress, Progress,
+    PullRequest,
+};
+use serde_json::json;
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+const INITIAL_BACK_OFF: Duration = Duration::from_secs(10);
+const MAX_BACK_OFF: Duration = Duration::from_secs(300);
+/// The delay before a pull's first progress event. It doubles, up to `MAX_BACK_OFF`.
+const FIRST_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Creates a start failure. Its back-off starts at 10 s, and doubles up to 300 s while the reason
+/// stays the same.
+pub(crate) fn failure(
+    agent: &Agent,
+    before: Option<&StartFailure>,
+    first: StatusReason,
+    then: Option<StatusReason>,
+) -> StartFailure {
+    let same = before.filter(|b| b.first.reason == first.reason);
+    StartFailure {
+        wait: same.map_or(INITIAL_BACK_OFF, |b| (b.wait * 2).min(MAX_BACK_OFF)),
+        at: agent.env.wall(),
+        then: then.unwrap_or_else(|| first.clone()),
+        first,
+    }
+}
+
+/// Ensures that the image of a container or of its volume is present, according to the pull policy.
+/// Returns the image, or `None` if the runtime has no image service.
+///
+/// # Errors
+/// The waiting reason and back-off of the container.
+pub(crate) async fn ensure(
+    agent: &Agent,
+    pod: &Pod,
+    pod_container: &PodContainer<'_>,
+    (name, policy): (Option<&str>, Option<&str>),
+    before: Option<&StartFailure>,
+) -> Result<Option<Image>, StartFailure> {
+    let name = name.unwrap_or_default();
+    let handler = runtime_class::handler(agent, pod);
+    let fails = |reason: &str, message: String, back_off: bool| {
+        agent.record_container_event(
+            pod,
+            pod_container,
+            true,
+            "Failed",
+            format!("Error: {reason}"),
+        );
+        let then = format!("Back-off pulling image {name:?}: {message}");
+        let then = back_off.then(|| StatusReason::new("ImagePullBackOff", then));
+        failure(agent, before, StatusReason::new(reason, message), then)
+    };
+    // "Error: REASON" alone would leave the cause out of the pod's events.
+    let refuses = |event: &str, reason: &str, message: String| {
+        agent.record_container_event(pod, pod_container, true, event, message.clone());
+        fails(reason, message, false)
+    };
+    if name.is_empty() {
+        let message = "the container names no image".to_owned();
+        return Err(refuses("InspectFailed", "InvalidImageName", message));
+    }
+    let prefixes = &handler.capabilities.images;
+    if !prefixes.iter().any(|form| name.starts_with(form)) {
+        let message = unsupported_image(name, prefixes);
+        return Err(refuses("Failed", "ErrImageUnsupported", message));
+    }
+    let Some(images) = handler.images else {
+        return Ok(None);
+    };
+    let mut present = match runtime_calls::write(&agent.env, images.status(name)).await {
+        Ok(present) => present.filter(|_| policy != Some("Always")),
+        Err(e) if is_invalid_name(&e) => {
+            let message = format!("Failed to parse image {name:?}: {}", e.kind);
+            return Err(refuses("InspectFailed", "InvalidImageName", message));
+        }
+        Err(e) => {
+            let message = format!("Failed to inspect image {name:?}: {e}");
+            return Err(refuses("InspectFailed", "ImageInspectError", message));
+        }
+    };
+    // Another pod's credentials may have pulled it (KEP-2535)
+    let unverified = |image: &Image| image.needs_credentials && !has_run(pod, image);
+    let mut secrets = Vec::new();
+    if present.as_ref().is_none_or(unverified) {
+        secrets = pull_credentials(agent, pod, name).await;
+        let local = PullRequest::new(name).with_local_only(true);
+        if present.is_some() && pull(agent, pod, images, local, &secrets).await.is_err() {
+            present = None;
+        }
+    }
+    if present.is_some() {
+        let note = format!(
+            "Container image {name:?} already present on machine and can be accessed by the pod"
+        );
+        agent.record_container_event(pod, pod_container, false, "Pulled", note);
+        return Ok(present);
+    }
+    if policy == Some("Never") {
+        let message = format!("Container image {name:?} is not present with pull policy of Never");
+        return Err(refuses("ErrImageNeverPull", "ErrImageNeverPull", message));
+    }
+    if before.is_some() {
+        let note = format!("Back-off pulling image {name:?}");
+        agent.record_container_event(pod, pod_container, false, "BackOff", note);
+    }
+    agent.record_container_event(
+        pod,
+        pod_container,
+        false,
+        "Pulling",
+        format!("Pulling image {name:?}"),
+    );
+    let began = agent.env.now();
+    let report = |Progress { done, total }| {
+        let megabytes = |bytes: u64| bytes as f64 / 1e6;
+        let (done, total) = (megabytes(done), megabytes(total));
+        let note = format!("Pulling image {name:?}: {done:.1} of {total:.1} MB");
+        agent.record_container_event(pod, pod_container, false, "Pulling", note);
+    };
+    match pull_with_progress(agent, pod, images, name, &secrets, report).await {
+        Ok(None) => {
+            let message = format!("image {name:?} was removed right after its pull");
+            Err(fails("ErrImagePull", message, true))
+        }
+        Ok(Some(image)) => {
+            let took = agent.env.now() - began;
+            let size = image.size;
+            let note = format!(
+                "Successfully pulled image {name:?} in {took:.3?} ({took:.3?} including waiting). Image size: {size} bytes."
+            );
+            agent.record_container_event(pod, pod_container, false, "Pulled", note);
+            Ok(Some(image))
+        }
+        Err(e) => {
+            let message = format!("failed to pull image {name:?}: {}", e.kind);
+            agent.record_container_event(pod, pod_container, true, "Failed", message.clone());
+            let invalid = is_invalid_name(&e);
+            let reason = if invalid {
+                "InvalidImageName"
+            } else {
+                "ErrImagePull"
+            };
+            Err(fails(reason, message, !invalid))
+        }
+    }
+}
+
+/// Explains why a runtime that takes only names with one of `prefixes` cannot run an image.
+fn unsupported_image(name: &str, prefixes: &[String]) -> String {
+    let remedy = match prefixes {
+        [only] if only == "host:" => {
+            ". Container images need a node that runs as root, with a runtime other than `process`"
+        }
+        _ => "",
+    };
+    format!(
+        "this node cannot run the image {name:?}: it runs only images that begin with `{}`{remedy}",
+        prefixes.join("` or `")
+    )
+}
+
+fn is_invalid_name(e: &luthier_runtime::Error) -> bool {
+    matches!(e.kind, ErrorKind::Image(ImageFailure::InvalidName, _))
+}
+
+/// Returns whether a container of the pod has run this image. It then restarts without its pull
+/// secrets, which cannot be read while the API server is unreachable.
+fn has_run(pod: &Pod, image: &Image) -> bool {
+    let lists =
+        (pod.status.iter()).flat_map(|s| [&s.container_statuses, &s.init_container_statuses]);
+    (lists.flatten().flatten()).any(|status| image.digests.contains(&status.image_id))
+}
+
+async fn pull_with_progress(
+    agent: &Agent,
+    pod: &Pod,
+    images: &dyn ImageService,
+    name: &str,
+    secrets: &[Auth],
+    report: impl Fn(Progress),
+) -> luthier_runtime::Result<Option<Image>> {
+    let latest = Arc::new(Mutex::new(Progress::default()));
+    let written = latest.clone();
+    let on_progress = OnProgress::new(move |progress| {
+        *written.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+    });
+    let request = PullRequest::new(name).with_progress(on_progress);
+    let mut pulled = pin!(pull(agent, pod, images, request, secrets));
+    let mut interval = FIRST_PROGRESS_INTERVAL;
+    loop {
+        if let Ok(id) = agent.env.timeout(interval, &mut pulled).await {
+            return images.status(&id?).await;
+        }
+        let progress = *latest.lock().unwrap_or_else(PoisonError::into_inner);
+        if progress.total > 0 {
+            report(progress);
+        }
+        interval = (interval * 2).min(MAX_BACK_OFF);
+    }
+}
+
+/// Pulls with the pod's credentials, then with the node's, then without any. Returns the image ID.
+async fn pull(
+    agent: &Agent,
+    pod: &Pod,
+    images: &dyn ImageService,
+    request: PullRequest,
+    secrets: &[Auth],
+) -> luthier_runtime::Result<String> {
+    let account = Account::of(agent.api(), pod);
+    let requester = Requester {
+        secrets,
+        account: account.as_ref().map(|account| account as &dyn PodAccount),
+    };
+    agent.credentials.pull_for(images, request, requester).await
+}
+
+/// Returns the entries of the pod's imagePullSecrets that match the image.
+async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
+    let Ok(image) = image.parse::<ImageReference>() else {
+        return Vec::new();
+    };
+    let names = (pod.spec.iter()).flat_map(|s| s.image_pull_secrets.iter().flatten());
+    let mut keyring = Keyring::<Auth>::default();
+    for (index, name) in names
+        .map(|n| &n.name)
+        .filter(|name| !name.is_empty())
+        .enumerate()
+    {
+        let secret = pull_secret(agent, pod, name, index).await;
+        let note = match secret.map(|secret| keyring.add(&secret)) {
+            Ok(Ok(())) => continue,
+            Ok(Err(why)) => format!("Unable to use image pull secret {name}: {why}"),
+            Err(error) => {
+                tracing::debug!(secret = name, %error, "cannot read an image pull secret");
+                format!(
+                    "Unable to retrieve some image pull secrets ({name}); \
+                     attempting to pull the image may not succeed."
+                )
+            }
+        };
+        agent.record_event(pod, true, "FailedToRetrieveImagePullSecret", note);
+    }
+    keyring.lookup(&image)
+}
+
+/// Reads a pull secret, from the pod's checkpoint if the API request fails.
+async fn pull_secret(agent: &Agent, pod: &Pod, name: &str, index: usize) -> kube::Result<Secret> {
+    let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
+    let (item, uid) = (Item::PullSecret(index), pod.metadata.uid.as_deref());
+    match agent.api().call(secrets.get(name)).await {
+        Ok(secret) => {
+            checkpoint::save(agent, pod, item, || json!(secret)).await;
+            Ok(secret)
+        }
+        Err(e) if e.is_not_found() => Err(e),
+        Err(e) => checkpoint::load(agent, uid.unwrap_or_default(), item)
+            .await
+            .ok_or(e),
+    }
+}

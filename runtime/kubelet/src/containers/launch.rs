@@ -1,0 +1,309 @@
+//! Starts one container: pulls its image, builds its configuration, records it and starts it.
+
+pub(crate) mod image_volumes;
+
+use crate::{
+    admission::fields,
+    agent::{Agent, qos::NodeLimits, runtime_calls, runtime_class},
+    containers::{
+        checkpoint::{self, Item},
+        hooks, images,
+    },
+    lifecycle::actions::{ContainerToStart, StartFailure, StatusReason},
+    network::hosts,
+    spec::{
+        self,
+        containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
+        environment::{Budget, ConfigError, References, environment, namespace},
+        security,
+    },
+    volumes,
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_runtime::{
+    ContainerConfig, ContainerId, ContainerStatus, ErrorKind, Image, PodStatus, SandboxNetwork,
+    SandboxStatus,
+};
+use serde_json::json;
+use std::{collections::BTreeMap, io, path::PathBuf};
+
+/// The sandbox and references that all containers of a pod are started with.
+#[derive(Debug)]
+pub(crate) struct SandboxContext<'a> {
+    pub(crate) agent: &'a Agent,
+    pub(crate) pod: &'a Pod,
+    pub(crate) sandbox: &'a SandboxStatus,
+    pub(crate) refs: &'a References,
+    /// Whether `refs` lacks the API's objects, so that containers take their saved environment.
+    pub(crate) from_checkpoint: bool,
+}
+
+/// Returns whether a container of this name was created in the pod's live sandbox.
+pub(crate) fn has_run(view: &PodStatus, name: &str) -> bool {
+    let live = view.sandbox().filter(|s| s.ready);
+    live.zip(view.container(name))
+        .is_some_and(|(sandbox, c)| c.sandbox == sandbox.id)
+}
+
+impl SandboxContext<'_> {
+    /// Starts a container. One whose command cannot run appears as exited in the runtime status.
+    ///
+    /// # Errors
+    /// The waiting reason and back-off of the container.
+    pub(crate) async fn start(
+        &self,
+        pod_container: &PodContainer<'_>,
+        start: &ContainerToStart,
+        before: Option<&StartFailure>,
+    ) -> Result<(), StartFailure> {
+        let Self { agent, pod, .. } = *self;
+        let reason = if start.attempt == 0 {
+            "its turn has come"
+        } else {
+            "its last run has ended"
+        };
+        tracing::debug!(
+            container = start.name,
+            attempt = start.attempt,
+            reason,
+            "starting a container"
+        );
+
+        let fails = |reason: &str, message: String| {
+            agent.record_container_event(
+                pod,
+                pod_container,
+                true,
+                "Failed",
+                format!("Error: {message}"),
+            );
+            images::failure(agent, before, StatusReason::new(reason, message), None)
+        };
+        fields::check_container(agent, pod, pod_container)
+            .map_err(|e| fails("CreateContainerConfigError", e.message))?;
+        image_volumes::mount_images(agent, pod, pod_container, before).await?;
+        let c = &pod_container.container;
+        let wanted = (c.image.as_deref(), c.image_pull_policy.as_deref());
+        let image = images::ensure(agent, pod, pod_container, wanted, before).await?;
+        let config = self.config(pod_container, start, image.as_ref()).await;
+        let config = config.map_err(|e| fails("CreateContainerConfigError", e.0))?;
+        let created =
+            runtime_calls::write(&agent.env, agent.runtime.create(&self.sandbox.id, &config)).await;
+        let id = created.map_err(|e| match &e.kind {
+            ErrorKind::InvalidConfig(why) | ErrorKind::Unsupported(why) => {
+                fails("CreateContainerConfigError", why.clone())
+            }
+            ErrorKind::Image(..) => fails("ErrImagePull", e.kind.to_string()),
+            _ => fails("CreateContainerError", e.to_string()),
+        })?;
+        agent.record_container_event(pod, pod_container, false, "Created", "Container created");
+
+        let recorded = self.record_launch(pod_container, &id, &config).await;
+        recorded.map_err(|e| {
+            fails(
+                "RunContainerError",
+                format!("cannot save the pod's record: {e}"),
+            )
+        })?;
+        if let Err(e) = self.start_created(&id).await {
+            if matches!(e.kind, ErrorKind::CannotRun(_)) {
+                // The runtime reports it as exited, so it is handled like any failed container.
+                agent.record_container_event(
+                    pod,
+                    pod_container,
+                    true,
+                    "Failed",
+                    format!("Error: {e}"),
+                );
+                return Ok(());
+            }
+            return Err(fails("RunContainerError", e.to_string()));
+        }
+        agent.record_container_event(pod, pod_container, false, "Started", "Container started");
+        Ok(())
+    }
+
+    /// Records a run before it begins, so that no power cut can hide it.
+    async fn record_launch(
+        &self,
+        pod_container: &PodContainer<'_>,
+        id: &ContainerId,
+        config: &ContainerConfig,
+    ) -> io::Result<()> {
+        let Agent { env, records, .. } = self.agent;
+        let mut container = ContainerStatus::new(
+            id.clone(),
+            self.sandbox.id.clone(),
+            &config.name,
+            config.attempt,
+            env.wall(),
+        );
+        container.image.clone_from(&config.image);
+        container.image_id.clone_from(&config.image_id);
+        let is_needed = records.update(self.uid(), |record| {
+            record.launch(&container, pod_container.post_start().is_some());
+            record.must_survive_power_cut(self.pod)
+        });
+
+        // A pod that restarts anyway also does so on a full disk. Its next sync reports the error.
+        let saved = records.save(env, self.pod).await;
+        if is_needed { saved } else { Ok(()) }
+    }
+
+    /// Starts a container, and returns only once the outcome is known. A container that started
+    /// although the response was lost still needs its postStart hook.
+    async fn start_created(&self, id: &ContainerId) -> luthier_runtime::Result<()> {
+        let agent = self.agent;
+        loop {
+            match runtime_calls::write(&agent.env, agent.runtime.start(id)).await {
+                Err(e) if runtime_calls::is_indefinite(&e) => {
+                    tracing::warn!(container = %id, "cannot start the container, retrying: {e}");
+                    agent.env.sleep(runtime_calls::RETRY_DELAY).await;
+                }
+                Err(e) => {
+                    let view = runtime_calls::view(&agent.env, &*agent.runtime, self.uid()).await;
+                    let runs = view.by_id(id).is_some_and(|c| c.state.is_running());
+                    return if runs { Ok(()) } else { Err(e) };
+                }
+                Ok(()) => return Ok(()),
+            }
+        }
+    }
+
+    fn uid(&self) -> &str {
+        self.pod.metadata.uid.as_deref().unwrap_or_default()
+    }
+
+    async fn environment(
+        &self,
+        pod_container: &PodContainer<'_>,
+    ) -> Result<Vec<(String, String)>, ConfigError> {
+        let item = Item::Environment(pod_container.name());
+        if self.from_checkpoint {
+            let saved = checkpoint::load(self.agent, self.uid(), item).await;
+            let why = "the API server is unreachable, and the container has no saved environment";
+            return saved.ok_or_else(|| ConfigError(why.to_owned()));
+        }
+        let env = environment(self.pod, &pod_container.container, self.refs)?;
+        if pod_container.role != ContainerRole::Ephemeral {
+            checkpoint::save(self.agent, self.pod, item, || json!(env)).await;
+        }
+        Ok(env)
+    }
+
+    async fn config(
+        &self,
+        pod_container: &PodContainer<'_>,
+        start: &ContainerToStart,
+        image: Option<&Image>,
+    ) -> Result<ContainerConfig, ConfigError> {
+        let Self {
+            agent, pod, refs, ..
+        } = *self;
+        let c = &pod_container.container;
+        let mut env = self.environment(pod_container).await?;
+        if spec::is_host_program(pod_container) && self.sandbox.network != SandboxNetwork::Host {
+            let why = "a host: program runs on the node's network, so it cannot join a pod that \
+                has a network of its own; use an image";
+            return Err(ConfigError(why.to_owned()));
+        }
+        let pid_target = self.pid_target(pod_container).await?;
+        let hosts = runtime_class::capabilities(agent, pod).own_root && agent.root.is_some();
+        let hosts = hosts.then(|| hosts::file(pod, &agent.dns.domain, &refs.pod_ips));
+        let unreadable = |e| ConfigError(format!("cannot read the node's /etc/hosts: {e}"));
+        let hosts = hosts.transpose().map_err(unreadable)?;
+        let mounts =
+            volumes::prepare_mounts(agent, pod, pod_container, start.attempt, &env, hosts).await?;
+        if let Some(at) = agent.api_address {
+            for (name, value) in [
+                ("HOST", agent.addresses.successor_of(at.ip()).to_string()),
+                ("PORT", at.port().to_string()),
+            ] {
+                let name = format!("KUBERNETES_SERVICE_{name}");
+                env.retain(|(n, _)| *n != name);
+                env.push((name, value));
+            }
+        }
+        let values: BTreeMap<&str, &str> = env.iter().map(|(n, v)| (&**n, &**v)).collect();
+        let budget = Budget::default();
+        let words = |words: &Option<Vec<String>>| -> Result<Vec<String>, ConfigError> {
+            let all = words.iter().flatten();
+            all.map(|w| budget.expand(w, |name| values.get(name).copied()))
+                .collect()
+        };
+        let mut annotations = BTreeMap::new();
+        if !start.back_off.is_zero() {
+            annotations.insert(
+                BACK_OFF_ANNOTATION.to_owned(),
+                start.back_off.as_secs().to_string(),
+            );
+        }
+        let log = PathBuf::from(pod_container.name()).join(format!("{}.log", start.attempt));
+        let on = |value: Option<bool>| value == Some(true);
+        let config =
+            ContainerConfig::new(pod_container.name(), c.image.clone().unwrap_or_default())
+                .with_image_id(image.map(|i| i.id.clone()).unwrap_or_default())
+                .with_attempt(start.attempt)
+                .with_command(words(&c.command)?)
+                .with_args(words(&c.args)?)
+                .with_working_dir(c.working_dir.clone().unwrap_or_default())
+                .with_mounts(mounts)
+                .with_stdin(on(c.stdin))
+                .with_stdin_once(on(c.stdin_once))
+                .with_tty(on(c.tty))
+                .with_pid_target(pid_target)
+                .with_resources(NodeLimits::of(agent, pod).container(pod, c))
+                .with_log_path(if agent.has_files() {
+                    log
+                } else {
+                    PathBuf::new()
+                })
+                .with_stop_signal(stop_signal(pod_container))
+                .with_annotations(annotations)
+                .with_pod_name(pod.metadata.name.clone().unwrap_or_default())
+                .with_pod_namespace(namespace(pod))
+                .with_pod_labels(pod.metadata.labels.clone().unwrap_or_default())
+                .with_pod_annotations(pod.metadata.annotations.clone().unwrap_or_default())
+                .with_runs_to_completion(pod_container.runs_to_completion(pod))
+                .with_hook_commands(hooks::commands(pod_container))
+                .with_env(env);
+        let runtime = runtime_class::capabilities(agent, pod);
+        let root = agent.root.as_deref();
+        security::apply(config, runtime, root, agent.policy.selinux, pod, c, image)
+    }
+
+    /// Returns the container whose PID namespace an ephemeral container joins.
+    async fn pid_target(
+        &self,
+        pod_container: &PodContainer<'_>,
+    ) -> Result<Option<ContainerId>, ConfigError> {
+        let Some(spec) = &self.pod.spec else {
+            return Ok(None);
+        };
+        let mut ephemeral = spec.ephemeral_containers.iter().flatten();
+        let own = ephemeral.find(|c| c.name == pod_container.name());
+        let target = own.and_then(|c| c.target_container_name.as_deref());
+        let sees_all = spec.host_pid == Some(true)
+            || spec.share_process_namespace == Some(true)
+            || spec::is_host_program(pod_container);
+        let Some(target) = target.filter(|name| !name.is_empty() && !sees_all) else {
+            return Ok(None);
+        };
+        let fails = |why: &str| ConfigError(format!("targetContainerName {target:?}: {why}"));
+        let view = runtime_calls::view(&self.agent.env, &*self.agent.runtime, self.uid()).await;
+        let running = view.container(target).filter(|c| c.state.is_running());
+        let running = running.ok_or_else(|| fails("that container is not running"))?;
+        Ok(Some(running.id.clone()))
+    }
+}
+
+fn stop_signal(pod_container: &PodContainer<'_>) -> String {
+    let of_lifecycle = pod_container.container.lifecycle.as_ref();
+    let signal = of_lifecycle.and_then(|l| l.stop_signal.clone());
+    // Sidecars and init containers can have a stop signal too.
+    let is_supported = matches!(
+        pod_container.role,
+        ContainerRole::Main | ContainerRole::Sidecar | ContainerRole::Init
+    );
+    signal.filter(|_| is_supported).unwrap_or_default()
+}

@@ -1,0 +1,84 @@
+//! Image volumes.
+//!
+//! The image is pulled and mounted when the first container that uses it starts, so a failed pull
+//! shows in that container's status. The pod keeps these files even if the tag moves.
+
+use crate::{
+    agent::{Agent, runtime_calls, runtime_class, volume_plugin::LockedDirectory},
+    containers::images,
+    lifecycle::actions::{StartFailure, StatusReason},
+    spec::{containers::PodContainer, uid_of, volumes},
+};
+use k8s_openapi::api::core::v1::Pod;
+use std::io;
+
+/// Pulls and mounts the image volumes of a container, unless they are mounted.
+///
+/// # Errors
+/// The waiting reason and back-off of the container.
+pub(crate) async fn mount_images(
+    agent: &Agent,
+    pod: &Pod,
+    pod_container: &PodContainer<'_>,
+    before: Option<&StartFailure>,
+) -> Result<(), StartFailure> {
+    let mounts = pod_container
+        .container
+        .volume_mounts
+        .as_deref()
+        .unwrap_or_default();
+    for volume in volumes(pod) {
+        let name = &volume.name;
+        let is_used = mounts.iter().any(|mount| mount.name == *name);
+        let Some(source) = volume.image.as_ref().filter(|_| is_used) else {
+            continue;
+        };
+        let fails = |e: io::Error| {
+            let message = format!("cannot mount the image volume {name:?}: {e}");
+            agent.record_container_event(pod, pod_container, true, "Failed", &message);
+            images::failure(
+                agent,
+                before,
+                StatusReason::new("ImageVolumeMountFailed", message),
+                None,
+            )
+        };
+        if is_mounted(agent, pod, name).await.map_err(fails)? {
+            continue;
+        }
+        let wanted = (source.reference.as_deref(), source.pull_policy.as_deref());
+        if let Some(image) = images::ensure(agent, pod, pod_container, wanted, before).await? {
+            mount(agent, pod, name, image.id).await.map_err(fails)?;
+        }
+    }
+    Ok(())
+}
+
+async fn is_mounted(agent: &Agent, pod: &Pod, name: &str) -> io::Result<bool> {
+    let Some(directory) = LockedDirectory::acquire(agent, uid_of(pod)).await else {
+        return Ok(false);
+    };
+    let path = directory.volume(name);
+    directory
+        .run(move |_| luthier_fstree::is_mount_point(&path))
+        .await
+}
+
+async fn mount(agent: &Agent, pod: &Pod, name: &str, image: String) -> io::Result<()> {
+    let Some(directory) = LockedDirectory::acquire(agent, uid_of(pod)).await else {
+        return Ok(());
+    };
+    let (path, guard) = (directory.volume(name), directory.guard);
+    let (own, pod) = (agent.clone(), pod.clone());
+    // The task keeps the lock if the pod terminates, so the mount cannot follow the teardown.
+    let task = agent.env.spawn("image volume", async move {
+        let _guard = guard;
+        let images = runtime_class::handler(&own, &pod)
+            .images
+            .ok_or(io::ErrorKind::Unsupported)?;
+        runtime_calls::write(&own.env, images.mount(&image, &path))
+            .await
+            .map_err(io::Error::other)
+    });
+    task.await.map_err(io::Error::other)?
+}

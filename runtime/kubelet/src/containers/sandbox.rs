@@ -1,0 +1,122 @@
+//! The configuration of a pod's sandbox.
+
+use crate::{
+    agent::{Agent, id_ranges, qos::NodeLimits, runtime_class},
+    network::{
+        dns, hosts,
+        mode::{has_own_network, has_pod_networks},
+    },
+    spec::{
+        self, containers::pod_containers, environment::namespace, is, is_host_program,
+        runs_host_programs, sysctls::dotted, uses_host_network,
+    },
+    volumes,
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_kube::rules::{QosClass, qos_class};
+use luthier_net::Protocol;
+use luthier_runtime::{PortMapping, SandboxConfig};
+use std::collections::BTreeMap;
+
+/// Returns the sandbox configuration for the runtime. Allocates the pod's ID range if it needs one.
+///
+/// # Errors
+/// The node's `resolv.conf` cannot be read, or no ID range can be allocated.
+pub(crate) async fn config(
+    agent: &Agent,
+    pod: &Pod,
+    attempt: u32,
+) -> Result<SandboxConfig, String> {
+    let meta = &pod.metadata;
+    let uid = meta.uid.clone().unwrap_or_default();
+    let group = match qos_class(pod) {
+        QosClass::Guaranteed => format!("pod{uid}"),
+        class => format!("{}/pod{uid}", class.name().to_ascii_lowercase()),
+    };
+    let user_namespace = match is(pod, |s| s.host_users, false) {
+        true => Some(id_ranges::allocate(agent, &uid).await?),
+        false => None,
+    };
+    let privileged = pod_containers(pod).iter().any(|m| {
+        let security = m.container.security_context.as_ref();
+        security.and_then(|s| s.privileged) == Some(true)
+    });
+    let runtime = runtime_class::capabilities(agent, pod);
+    let host_network =
+        uses_host_network(pod) || (has_pod_networks(runtime) && runs_host_programs(pod));
+    let share_pids = is(pod, |s| s.share_process_namespace, true)
+        && !pod_containers(pod).iter().all(is_host_program);
+    let logs = match agent.runtime.memory_disk() {
+        Some(_) => volumes::simulated::log_dir(&uid),
+        None => agent.pod_log_dir(pod).unwrap_or_default(),
+    };
+    let handler = runtime_class::handler_name(agent, pod).unwrap_or_default();
+    let mut annotations = meta.annotations.clone().unwrap_or_default();
+    annotations.remove(runtime_class::ANNOTATION);
+    if !handler.is_empty() {
+        annotations.insert(runtime_class::ANNOTATION.to_owned(), handler.clone());
+    }
+    let ports = has_own_network(runtime, pod).then(|| port_mappings(pod));
+    Ok(SandboxConfig::new(uid, attempt)
+        .with_namespace(namespace(pod))
+        .with_name(meta.name.clone().unwrap_or_default())
+        .with_hostname(hostname(agent, pod))
+        .with_labels(meta.labels.clone().unwrap_or_default())
+        .with_annotations(annotations)
+        .with_runtime_handler(handler)
+        .with_port_mappings(ports.unwrap_or_default())
+        .with_host_network(host_network)
+        .with_host_pid(is(pod, |s| s.host_pid, true))
+        .with_host_ipc(is(pod, |s| s.host_ipc, true))
+        .with_share_pids(share_pids)
+        .with_user_namespace(user_namespace)
+        .with_privileged(privileged)
+        .with_log_directory(logs)
+        .with_cgroup_parent(group)
+        .with_resources(NodeLimits::of(agent, pod).pod(pod))
+        .with_sysctls(sysctls(pod))
+        .with_dns(dns::for_pod(agent, pod).await?))
+}
+
+fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
+    let all = spec::host_ports(pod).into_iter().map(|port| {
+        let protocol = match port.protocol {
+            Protocol::Udp => "UDP",
+            Protocol::Sctp => "SCTP",
+            _ => "TCP",
+        };
+        PortMapping::new(protocol, port.host, port.workload).with_host_ip(port.address)
+    });
+    all.collect()
+}
+
+/// Returns the pod's hostname, which is empty if the pod uses the node's.
+fn hostname(agent: &Agent, pod: &Pod) -> String {
+    match uses_host_network(pod) {
+        true => String::new(),
+        false => hosts::kernel_hostname(pod, &agent.dns.domain),
+    }
+}
+
+fn sysctls(pod: &Pod) -> BTreeMap<String, String> {
+    let security = pod.spec.as_ref().and_then(|s| s.security_context.as_ref());
+    let all = security
+        .into_iter()
+        .flat_map(|s| s.sysctls.iter().flatten());
+    all.map(|s| (dotted(&s.name), s.value.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn sysctl_names_with_slashes_become_dotted() {
+        for (name, expected) in [
+            ("kernel.shm_rmid_forced", "kernel.shm_rmid_forced"),
+            ("kernel/shm_rmid_forced", "kernel.shm_rmid_forced"),
+            ("net/ipv4/conf/eth0.1/x", "net.ipv4.conf.eth0/1.x"),
+            ("net.ipv4.conf.eth0/1.x", "net.ipv4.conf.eth0/1.x"),
+        ] {
+            assert_eq!(super::dotted(name), expected);
+        }
+    }
+}

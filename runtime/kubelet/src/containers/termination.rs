@@ -1,0 +1,79 @@
+//! Stops containers. `lifecycle::stops` has the rules.
+
+use crate::{
+    agent::{Agent, runtime_calls},
+    containers::hooks,
+    lifecycle::stops::{MIN_KILL_DELAY, has_turn},
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_env::{Env, MonotonicTime};
+use luthier_runtime::{
+    ContainerId, ContainerRuntime, ContainerRuntimeExt, ContainerStatus, PodStatus,
+};
+use std::time::Duration;
+
+/// The time after its deadline at which a container that still runs is stopped again. A daemon that
+/// restarts forgets the kill that it had scheduled.
+const REPEAT_STOP_DELAY: Duration = Duration::from_secs(10);
+/// The time after its deadline for which [`stop_and_wait`] waits for a container's exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Sends the stop signal, and has the container killed at the deadline. It repeats that until the
+/// future is dropped, which the caller does when it sees the exit.
+pub(crate) async fn signal(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    id: &ContainerId,
+    deadline: MonotonicTime,
+) {
+    loop {
+        let grace = (deadline - env.now()).max(MIN_KILL_DELAY);
+        let delay = match runtime_calls::write(env, runtime.stop(id, grace)).await {
+            Ok(()) => (deadline - env.now()) + REPEAT_STOP_DELAY,
+            Err(e) => {
+                tracing::warn!(container = %id, "cannot stop the container: {e}");
+                runtime_calls::RETRY_DELAY
+            }
+        };
+        env.sleep(delay).await;
+    }
+}
+
+/// Takes a container of an ending pod through all stages of its stop, while no pod worker runs.
+pub(crate) async fn stop_in_turn(
+    agent: &Agent,
+    pod: Option<&Pod>,
+    uid: &str,
+    container: &ContainerStatus,
+    deadline: MonotonicTime,
+) {
+    if let Some(pod) = pod.filter(|_| container.state.is_running()) {
+        hooks::pre_stop(agent, pod, container, deadline - agent.env.now()).await;
+        let is_due = |view: &PodStatus| has_turn(pod, view, &container.name).then_some(());
+        luthier_env::select! {
+            _ = agent.runtime.until(uid, is_due) => {},
+            () = agent.env.sleep_until(deadline) => {},
+        }
+    }
+    stop_and_wait(&agent.env, &*agent.runtime, uid, &container.id, deadline).await;
+}
+
+/// Sends the stop signal, and waits a limited time for the exit.
+pub(crate) async fn stop_and_wait(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    uid: &str,
+    id: &ContainerId,
+    deadline: MonotonicTime,
+) {
+    let has_exited = |view: &PodStatus| {
+        view.by_id(id)
+            .is_none_or(|c| c.state.exit().is_some())
+            .then_some(())
+    };
+    luthier_env::select! {
+        () = signal(env, runtime, id, deadline) => {},
+        _ = runtime.until(uid, has_exited) => {},
+        () = env.sleep_until(deadline + EXIT_TIMEOUT) => {},
+    }
+}

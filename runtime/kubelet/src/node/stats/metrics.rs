@@ -1,0 +1,191 @@
+//! `/metrics` and `/metrics/resource`, with the metric names of Kubernetes' kubelet.
+
+use super::snapshot::{Sample, Snapshot};
+use crate::{agent::Agent, locks::lock, node::KUBELET_VERSION, settings::machine::procfs};
+use luthier_core::MetricSet;
+use luthier_runtime::{PodStatus, State};
+use std::time::Duration;
+
+/// The wait for the runtime's pods. It is short, so that a scrape of a hung node still succeeds.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A metric of `/metrics/resource`. Its name follows `node_`, `pod_` or `container_`.
+struct Family {
+    name: &'static str,
+    kind: &'static str,
+    help: &'static str,
+    value: fn(&Sample) -> Option<f64>,
+}
+
+const FAMILIES: [Family; 3] = [
+    Family {
+        name: "cpu_usage_seconds_total",
+        kind: "counter",
+        help: "CPU time in core-seconds",
+        value: |sample| Some(seconds(sample.cpu_nanos)),
+    },
+    Family {
+        name: "memory_working_set_bytes",
+        kind: "gauge",
+        help: "Working set in bytes",
+        value: |sample| Some(sample.working_set as f64),
+    },
+    Family {
+        name: "swap_usage_bytes",
+        kind: "gauge",
+        help: "Swap in use in bytes",
+        value: |sample| Some(sample.swap? as f64),
+    },
+];
+
+/// Returns the usage of the node, its pods and their containers.
+pub(crate) async fn resource(agent: &Agent) -> String {
+    let snapshot = Snapshot::take(agent).await;
+    let snapshot = snapshot.inspect_err(|e| tracing::warn!("cannot serve resource metrics: {e}"));
+    let failed = MetricSet::default().with_gauge(
+        "resource_scrape_error",
+        "1 if the containers could not be measured",
+        [([], f64::from(snapshot.is_err()))],
+    );
+    snapshot.as_ref().map(usage).unwrap_or_default() + &failed.to_string()
+}
+
+/// Formats samples with the timestamps that metrics-server computes rates from. [`MetricSet`] has
+/// none.
+fn usage(snapshot: &Snapshot) -> String {
+    let (mut pods, mut containers, mut starts) = (Vec::new(), Vec::new(), Vec::new());
+    for pod in &snapshot.pods {
+        let (namespace, name) = (&*pod.sandbox.namespace, &*pod.sandbox.name);
+        let labels = format!("namespace={namespace:?},pod={name:?}");
+        pods.push((format!("{{{labels}}}"), &pod.total));
+        for (container, sample) in &pod.containers {
+            containers.push((format!("{{container={container:?},{labels}}}"), sample));
+            let labels = [
+                ("container", &**container),
+                ("namespace", namespace),
+                ("pod", name),
+            ];
+            starts.push((labels, seconds(sample.started.0)));
+        }
+    }
+    let node = vec![(String::new(), &snapshot.node)];
+    let mut text = String::new();
+    for (scope, samples) in [("node", node), ("pod", pods), ("container", containers)] {
+        for Family {
+            name,
+            kind,
+            help,
+            value,
+        } in FAMILIES
+        {
+            text += &format!("# HELP {scope}_{name} {help}.\n# TYPE {scope}_{name} {kind}\n");
+            for (labels, sample) in &samples {
+                if let Some(value) = value(sample) {
+                    let millis = sample.at.0 / 1_000_000;
+                    text += &format!("{scope}_{name}{labels} {value} {millis}\n");
+                }
+            }
+        }
+    }
+    let starts = MetricSet::default().with_gauge(
+        "container_start_time_seconds",
+        "Start time in seconds since the Unix epoch",
+        starts,
+    );
+    text + &starts.to_string()
+}
+
+/// Returns the metrics of the agent itself.
+pub(crate) async fn kubelet(agent: &Agent) -> String {
+    let views = agent
+        .call_runtime(LIST_TIMEOUT, agent.runtime.views())
+        .await;
+    let evictions = lock(&agent.node_state.evictions).clone();
+    let images = lock(&agent.node_state.images).removed.clone();
+    let mut set = MetricSet::default()
+        .with_health(agent.env.health())
+        .with_gauge(
+            "kubernetes_build_info",
+            "Always 1",
+            [([("git_version", KUBELET_VERSION)], 1.0)],
+        )
+        .with_gauge(
+            "kubelet_node_name",
+            "Always 1",
+            [([("node", &*agent.name)], 1.0)],
+        )
+        .with_gauge(
+            "kubelet_active_pods",
+            "Number of admitted pods that have not ended",
+            [([], agent.pods.active().len() as f64)],
+        )
+        .with_counter(
+            "kubelet_evictions",
+            "Number of pods evicted under node pressure",
+            evictions
+                .into_iter()
+                .map(|(signal, n)| ([("eviction_signal", signal)], n as f64)),
+        )
+        .with_counter(
+            "kubelet_image_garbage_collected_total",
+            "Number of unused images that were removed",
+            images
+                .into_iter()
+                .map(|(reason, n)| ([("reason", reason)], n as f64)),
+        );
+    if let Ok(views) = views {
+        set = with_running(set, &views);
+    }
+    if !agent.is_simulated() {
+        let own = procfs::process();
+        set = set
+            .with_counter(
+                "process_cpu_seconds_total",
+                "CPU time in seconds",
+                [([], seconds(own.cpu_nanos))],
+            )
+            .with_gauge(
+                "process_resident_memory_bytes",
+                "Resident memory in bytes",
+                [([], own.resident_bytes as f64)],
+            )
+            .with_gauge(
+                "process_start_time_seconds",
+                "Start time in seconds since the Unix epoch",
+                [([], seconds(own.started.0))],
+            );
+    }
+    set.to_string()
+}
+
+fn with_running(set: MetricSet, views: &[PodStatus]) -> MetricSet {
+    let pods = views
+        .iter()
+        .filter(|view| view.sandboxes.iter().any(|s| s.ready));
+    let count = |name, is: fn(&State) -> bool| {
+        let all = views.iter().flat_map(|view| &view.containers);
+        (
+            [("container_state", name)],
+            all.filter(|c| is(&c.state)).count() as f64,
+        )
+    };
+    let containers = [
+        count("created", |state| *state == State::Created),
+        count("running", State::is_running),
+        count("exited", |state| state.exit().is_some()),
+    ];
+    set.with_gauge(
+        "kubelet_running_pods",
+        "Number of pods with a ready sandbox",
+        [([], pods.count() as f64)],
+    )
+    .with_gauge(
+        "kubelet_running_containers",
+        "Number of containers",
+        containers,
+    )
+}
+
+fn seconds(nanos: u64) -> f64 {
+    nanos as f64 / 1e9
+}

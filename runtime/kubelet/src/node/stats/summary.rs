@@ -1,0 +1,246 @@
+//! The Summary API (Kubernetes: k8s.io/kubelet/pkg/apis/stats/v1alpha1).
+
+use super::{
+    FileSystems,
+    file_systems::{self, FileSystem},
+    pods_memory_limit,
+    snapshot::{PodSample, Sample, Snapshot},
+};
+use crate::{
+    agent::{
+        Agent, qos,
+        stats_cache::{PodDiskUsage, cpu::MIN_RATE_WINDOW},
+    },
+    settings::machine::procfs::{self, Level},
+    spec::{containers::pod_container, quantity::whole},
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_env::WallTime;
+use luthier_fstree::Usage;
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Returns the summary. Without a recent earlier request, it takes two samples to have CPU rates.
+pub(crate) async fn get(agent: &Agent, only_cpu_and_memory: bool) -> Result<Value, String> {
+    let mut snapshot = Snapshot::take(agent).await?;
+    if snapshot.node.nano_cores.is_none() {
+        agent.env.sleep(MIN_RATE_WINDOW).await;
+        snapshot = Snapshot::take(agent).await?;
+    }
+    let disks = match only_cpu_and_memory {
+        true => None,
+        false => Some(FileSystems::measure(agent).await),
+    };
+    let specs: BTreeMap<_, _> = agent
+        .pods
+        .active()
+        .into_iter()
+        .filter_map(|pod| Some((pod.metadata.uid.clone()?, pod)))
+        .collect();
+    let mut pods = Vec::new();
+    for sample in &snapshot.pods {
+        let spec = specs.get(&sample.uid);
+        let mut stats = pod(sample, spec.map(Arc::as_ref));
+        if let Some(disks) = &disks {
+            stats["process_stats"] = json!({"process_count": sample.total.pids});
+            if let Some(spec) = spec
+                && let Some(usage) = file_systems::of_pod(agent, spec).await
+            {
+                add_storage(&mut stats, sample, &usage, disks);
+                stats["volume"] = volumes(agent, sample, &usage, disks).await.into();
+            }
+        }
+        pods.push(stats);
+    }
+    let mut summary = json!({"node": node(agent, &snapshot, disks.as_ref())});
+    summary["pods"] = pods.into();
+    remove_nulls(&mut summary);
+    Ok(summary)
+}
+
+fn node(agent: &Agent, snapshot: &Snapshot, disks: Option<&FileSystems>) -> Value {
+    let at = snapshot.node.at;
+    let mut stats = cpu_and_memory(&snapshot.node, Some(snapshot.memory_capacity));
+    stats["nodeName"] = json!(agent.name);
+    let kubelet = snapshot.process.map(|own| container("kubelet", &own, None));
+    let pods = container("pods", &snapshot.all_pods, Some(pods_memory_limit(agent)));
+    stats["systemContainers"] = kubelet.into_iter().chain([pods]).collect();
+    if let Some(swap) = snapshot.swap {
+        stats["swap"]["swapAvailableBytes"] = json!(swap.available);
+    }
+    let Some(disks) = disks else {
+        return stats;
+    };
+    stats["fs"] = json!(disks.node.map(|fs| whole_file_system(at, fs)));
+    let images = disks.images.first().map(|fs| whole_file_system(at, *fs));
+    stats["runtime"] = json!({"imageFs": images, "containerFs": images});
+    let mut pids = Level::after_using(1 << 22, snapshot.all_pods.pids); // Linux's PID_MAX_LIMIT
+    if !agent.is_simulated() {
+        pids = procfs::pids();
+        stats["network"] = procfs::network();
+        stats["network"]["time"] = time(at);
+        let [faults, major_faults] = procfs::page_faults();
+        stats["memory"]["pageFaults"] = json!(faults);
+        stats["memory"]["majorPageFaults"] = json!(major_faults);
+        for resource in ["cpu", "memory", "io"] {
+            if let Some(stalls) = procfs::stalls(resource) {
+                stats[resource]["time"] = time(at);
+                stats[resource]["psi"] = stalls;
+            }
+        }
+    }
+    stats["rlimit"] = json!({"time": time(at), "maxpid": pids.capacity, "curproc": pids.used()});
+    stats
+}
+
+fn pod(sample: &PodSample, spec: Option<&Pod>) -> Value {
+    let limit_of = |name: &str| {
+        let found = pod_container(spec?, name)?;
+        let limit = found
+            .container
+            .resources
+            .as_ref()?
+            .limits
+            .as_ref()?
+            .get("memory")?;
+        u64::try_from(whole(limit)?).ok().filter(|limit| *limit > 0)
+    };
+    let of_pod =
+        spec.and_then(|pod| u64::try_from(whole(qos::pod_limits(pod)?.get("memory")?)?).ok());
+    let limit = of_pod.or_else(|| {
+        sample
+            .containers
+            .keys()
+            .map(|name| limit_of(name))
+            .reduce(|a, b| a?.checked_add(b?))?
+    });
+    let mut stats = cpu_and_memory(&sample.total, limit);
+    let sandbox = &sample.sandbox;
+    stats["podRef"] =
+        json!({"name": sandbox.name, "namespace": sandbox.namespace, "uid": sample.uid});
+    stats["containers"] = sample
+        .containers
+        .iter()
+        .map(|(name, sample)| container(name, sample, limit_of(name)))
+        .collect();
+    stats
+}
+
+fn container(name: &str, sample: &Sample, memory_limit: Option<u64>) -> Value {
+    let mut stats = cpu_and_memory(sample, memory_limit);
+    stats["name"] = json!(name);
+    stats
+}
+
+fn cpu_and_memory(sample: &Sample, memory_limit: Option<u64>) -> Value {
+    let at = time(sample.at);
+    json!({
+        "startTime": crate::lifecycle::status::time(sample.started),
+        "cpu": {
+            "time": at,
+            "usageNanoCores": sample.nano_cores,
+            "usageCoreNanoSeconds": sample.cpu_nanos,
+        },
+        "memory": {
+            "time": at,
+            "availableBytes": memory_limit.map(|limit| limit.saturating_sub(sample.working_set)),
+            "usageBytes": sample.memory_usage,
+            "workingSetBytes": sample.working_set,
+            "rssBytes": sample.rss,
+        },
+        "swap": sample.swap.map(|bytes| json!({"time": at, "swapUsageBytes": bytes})),
+    })
+}
+
+fn add_storage(stats: &mut Value, sample: &PodSample, usage: &PodDiskUsage, disks: &FileSystems) {
+    let at = sample.total.at;
+    let layers = disks.images.first().copied().or(disks.node);
+    for (index, name) in sample.containers.keys().enumerate() {
+        if let Some(usage) = usage.containers.get(name) {
+            stats["containers"][index]["rootfs"] = files(at, layers, usage.rootfs);
+            stats["containers"][index]["logs"] = files(at, disks.node, usage.logs);
+        }
+    }
+    stats["ephemeral-storage"] = files(at, disks.node, usage.total());
+}
+
+async fn volumes(
+    agent: &Agent,
+    sample: &PodSample,
+    usage: &Arc<PodDiskUsage>,
+    disks: &FileSystems,
+) -> Vec<Value> {
+    let (at, node, usage) = (sample.total.at, disks.node, usage.clone());
+    let directory = agent.pod_dir(&sample.uid).filter(|_| !agent.is_simulated());
+    let namespace = sample.sandbox.namespace.clone();
+    let measure = move || {
+        let on_disk = usage
+            .volumes
+            .iter()
+            .map(|(name, usage)| (name, files(at, node, *usage)));
+        let in_memory = usage.memory_volumes.iter().map(|(name, usage)| {
+            let tmpfs = directory
+                .as_ref()
+                .and_then(|pod| FileSystem::of(&pod.join("volumes").join(name)));
+            (name, files(at, tmpfs, *usage))
+        });
+        let claims = usage
+            .claims
+            .iter()
+            .filter(|_| directory.is_some())
+            .filter_map(|(name, (claim, path))| {
+                let mut stats = whole_file_system(at, FileSystem::of(path)?);
+                stats["pvcRef"] = json!({"name": claim, "namespace": namespace});
+                Some((name, stats))
+            });
+        let named = on_disk
+            .chain(in_memory)
+            .chain(claims)
+            .map(|(name, mut stats)| {
+                stats["name"] = json!(name);
+                stats
+            });
+        named.collect()
+    };
+    agent.env.blocking(measure).await.unwrap_or_default()
+}
+
+fn whole_file_system(at: WallTime, fs: FileSystem) -> Value {
+    files(
+        at,
+        Some(fs),
+        Usage {
+            bytes: fs.used,
+            inodes: fs.inodes.used(),
+        },
+    )
+}
+
+/// Returns the `FsStats` of some files on a file system.
+fn files(at: WallTime, fs: Option<FileSystem>, usage: Usage) -> Value {
+    json!({
+        "time": time(at),
+        "availableBytes": fs.map(|fs| fs.bytes.available),
+        "capacityBytes": fs.map(|fs| fs.bytes.capacity),
+        "usedBytes": usage.bytes,
+        "inodesFree": fs.map(|fs| fs.inodes.available),
+        "inodes": fs.map(|fs| fs.inodes.capacity),
+        "inodesUsed": usage.inodes,
+    })
+}
+
+/// Formats a time with its fraction, since clients compute rates from it.
+fn time(at: WallTime) -> Value {
+    luthier_kube::time(at).0.to_string().into()
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        _ => {}
+    }
+}
