@@ -19,6 +19,7 @@ mod route;
 mod router;
 mod serve;
 mod warnings;
+mod yielding;
 
 pub use crate::response::{ApiResponse, Body, Format, Media, Shape};
 pub use mount::{ClientAddress, Mount};

@@ -96,7 +96,10 @@ impl Query {
     /// Parses a query string, without its `?`.
     pub fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|p| !p.is_empty());
-        let decode = |s: &str| decode(&s.replace('+', " "));
+        let decode = |text: &str| match memchr::memchr2(b'%', b'+', text.as_bytes()) {
+            Some(_) => decode(&text.replace('+', " ")),
+            None => text.to_owned(),
+        };
         Self(
             pairs
                 .map(|p| p.split_once('=').unwrap_or((p, "")))

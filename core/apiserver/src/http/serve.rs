@@ -4,6 +4,7 @@ use super::{
     Mount, Router,
     connection::{Activity, CloseReason},
     handle::{MAX_HEADER_BYTES, Peer},
+    yielding::Yielding,
 };
 use crate::{dial::nodes::Duplex, plugins::authentication::proxy::Holder};
 use futures::FutureExt;
@@ -168,7 +169,7 @@ pub(crate) async fn serve(
 pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[Mount]>) {
     let (env, closing) = (peer.router.cx.env.clone(), peer.closing.clone());
     // A silent client gets no buffers, and the wait for it is bounded.
-    let mut stream = BufReader::with_capacity(PREFACE_BYTES, stream);
+    let mut stream = BufReader::with_capacity(PREFACE_BYTES, Yielding::new(stream));
     let begun = luthier_env::select! {
         begun = env.timeout(super::connection::FIRST_REQUEST_TIMEOUT, stream.fill_buf()) => matches!(begun, Ok(Ok([_, ..]))),
         () = closing.cancelled() => false,
