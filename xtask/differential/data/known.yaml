@@ -18,6 +18,10 @@
   source: staging/src/k8s.io/apimachinery/pkg/runtime/converter.go
   difference: '(\w+ (Apply|Strategic)\S*|policy \S+): (code (403|422|500) .*|extra FieldValueInvalid patch|missing FieldValue.*)'
   context: 'got  \d+ .*(cannot unmarshal number 2147483648|2147483648.*unrecognized type: int32)'
+- reason: A patch with a number beyond 32 bits is rejected before the mutating webhooks.
+  source: staging/src/k8s.io/apimachinery/pkg/runtime/converter.go
+  difference: '\w+ (Apply|Strategic)\S*: missing value webhook.mutating:\w+:\w+/\w*'
+  context: '2147483648.*\n  want .*\n  with [45]'
 - reason: A scale that changes nothing writes nothing. Kubernetes rewrites managedFields.
   source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/scalehandler.go
   difference: '\w+ \w+/scale: other value metadata.resourceVersion'
