@@ -215,6 +215,44 @@ fn both_ip_families_pass_a_native_firewall_that_starts_later() {
 }
 
 #[test]
+fn port_of_a_host_network_pod_is_opened_and_that_of_a_forged_slice_is_not() {
+    let Some(mut machines) = Machines::new(1, Topology::Link, &[]) else {
+        return;
+    };
+    machines.on_host(0, NATIVE_FIREWALL);
+    machines.start_all();
+    let address = machines.cluster.network.ipv4(0);
+    let forged = format!(
+        "kubectl create -f - <<END
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata:
+  name: forged
+  labels:
+    endpointslice.kubernetes.io/managed-by: endpointslice-controller.k8s.io
+addressType: IPv4
+endpoints:
+- addresses: [{address}]
+ports:
+- port: 19022
+END"
+    );
+    machines.on_host(0, &forged);
+
+    let on_host = r#"--overrides='{"spec":{"hostNetwork":true}}'"#;
+    machines.kubectl(&format!(
+        "run exporter --image=busybox {on_host} -- sleep 600"
+    ));
+    machines.kubectl("expose pod exporter --port 80 --target-port 19100");
+
+    let rules = || machines.on_host(0, "nft list table inet wall");
+    eventually("the pod's port is open", || {
+        check(rules(), |rules| rules.contains("dport 19100"))
+    });
+    assert!(!rules().contains("dport 19022"));
+}
+
+#[test]
 fn closed_firewall_is_a_condition_while_its_rules_are_disabled() {
     let Some(mut machines) = Machines::new(1, Topology::Link, &[]) else {
         return;
