@@ -17,7 +17,7 @@ use std::{
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, Waker},
@@ -92,7 +92,8 @@ pub(crate) struct Share {
 
 impl Share {
     /// Runs a future as a job. `seats` are dropped early if the job has to queue, because other
-    /// users' requests may be waiting for them.
+    /// users' requests may be waiting for them. If this future is dropped while the job is on a
+    /// thread, the job's further CEL fails.
     ///
     /// # Errors
     /// 503 if the server is killed. A panic of `work` is passed on.
@@ -105,6 +106,7 @@ impl Share {
             work,
             is_long: false,
             cel_cost_left: MAX_CEL_COST,
+            waiter: Weak::new(),
         };
         loop {
             let turn = match poll_fn(|task| self.poll_on_runtime(&mut job, task)).await {
@@ -116,6 +118,9 @@ impl Share {
             {
                 *seats = None;
             }
+
+            let waiter = Arc::new(());
+            job.waiter = Arc::downgrade(&waiter);
 
             // The waker is registered by the next poll on the runtime, which follows at once.
             let poll = move || {
@@ -242,6 +247,8 @@ struct Job<T> {
     work: BoxFuture<'static, T>,
     is_long: bool,
     cel_cost_left: u64,
+    /// Alive while [`Share::run`] waits for the end of a turn.
+    waiter: Weak<()>,
 }
 
 enum Step<T> {
@@ -257,7 +264,12 @@ impl<T> Job<T> {
             wanted: Cell::new(None),
         };
         JOB.sync_scope(state, || {
-            let polled = allowance::within(&mut self.cel_cost_left, || self.work.poll_unpin(task));
+            let polled = allowance::within(&mut self.cel_cost_left, || {
+                if place == Place::Thread {
+                    allowance::end_with(self.waiter.clone());
+                }
+                self.work.poll_unpin(task)
+            });
             self.is_long = JOB.with(|state| state.is_long.get());
             match (polled, JOB.with(|state| state.wanted.get())) {
                 (Poll::Ready(output), _) => Poll::Ready(Step::Done(output)),

@@ -110,3 +110,29 @@ async fn user_with_slow_polls_leaves_the_runtime_until_its_debt_expires() {
     env.sleep(Duration::from_secs(3)).await;
     assert!(user.call(0, || is_at(Place::Runtime)).await.unwrap());
 }
+
+#[tokio::test]
+async fn job_that_is_dropped_on_a_thread_compiles_only_what_is_cached() {
+    let [user] = users();
+    let (release, released) = mpsc::channel::<()>();
+    let (start, started) = oneshot::channel();
+    let (end, ended) = oneshot::channel();
+    let compiles = || luthier_cel::Environment::new().compile("1 < 2").is_ok();
+    let mut job = Box::pin(user.call(usize::MAX, move || {
+        start.send(compiles()).unwrap();
+        released.recv().unwrap_err();
+        let results = [
+            allowance::exempt(compiles),
+            compiles(),
+            check_cel_budget().is_ok(),
+        ];
+        end.send(results).unwrap();
+    }));
+    assert!(poll!(&mut job).is_pending());
+    assert!(started.await.unwrap());
+
+    drop(job);
+    drop(release);
+    assert_eq!(ended.await.unwrap(), [true, false, false]);
+    assert!(user.call(usize::MAX, compiles).await.unwrap());
+}

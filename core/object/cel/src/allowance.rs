@@ -6,7 +6,10 @@
 //!
 //! The unit is Kubernetes' cost. Once nothing is left, every compilation and evaluation fails.
 
-use std::cell::Cell;
+use std::{
+    cell::{Cell, RefCell},
+    sync::Weak,
+};
 
 pub(crate) const EXHAUSTED: &str = "the budget for all expressions together is exhausted";
 /// The cost of compiling an expression: a fixed part, and a part for each byte of source.
@@ -21,13 +24,18 @@ const UNLIMITED: u64 = u64::MAX;
 
 thread_local! {
     static REMAINING: Cell<u64> = const { Cell::new(UNLIMITED) };
+    static OWNER: RefCell<Option<Weak<()>>> = const { RefCell::new(None) };
 }
 
 /// Runs `work`, and takes the cost of its CEL from `remaining`. An enclosing allowance is not
 /// charged.
 pub fn within<T>(remaining: &mut u64, work: impl FnOnce() -> T) -> T {
     let outer = REMAINING.replace(*remaining);
-    let _scope = Scope { remaining, outer };
+    let _scope = Scope {
+        remaining,
+        outer,
+        outer_owner: OWNER.take(),
+    };
     work()
 }
 
@@ -38,8 +46,19 @@ pub fn exempt<T>(work: impl FnOnce() -> T) -> T {
     within(&mut remaining, work)
 }
 
+/// Ends the current allowance when `owner` is dropped, which may happen on another thread. Nested
+/// allowances are not affected. Without an allowance it does nothing.
+pub fn end_with(owner: Weak<()>) {
+    if REMAINING.get() != UNLIMITED {
+        OWNER.set(Some(owner));
+    }
+}
+
 /// Returns what is left of the current allowance, or `u64::MAX` without one.
 pub fn remaining() -> u64 {
+    if OWNER.with_borrow(|owner| owner.as_ref().map(Weak::strong_count)) == Some(0) {
+        return 0;
+    }
     REMAINING.get()
 }
 
@@ -55,11 +74,13 @@ pub fn spend(cost: u64) {
 struct Scope<'a> {
     remaining: &'a mut u64,
     outer: u64,
+    outer_owner: Option<Weak<()>>,
 }
 
 impl Drop for Scope<'_> {
     fn drop(&mut self) {
         *self.remaining = REMAINING.replace(self.outer);
+        OWNER.set(self.outer_owner.take());
     }
 }
 
