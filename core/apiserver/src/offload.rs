@@ -16,7 +16,9 @@ mod share;
 
 pub(crate) use share::{Pool, Share};
 
+use futures::{FutureExt, future::BoxFuture};
 use luthier_cel::allowance;
+use luthier_env::Env;
 use luthier_object::status::{Result, Status};
 use std::{cell::Cell, future::poll_fn, task::Poll};
 
@@ -52,6 +54,16 @@ enum Turn {
     /// After the earlier jobs of the same user.
     InOrder,
     Ahead,
+}
+
+/// Runs an endless task of the server as a job that waits for no user and has no CEL budget. Its
+/// stages begin with [`shared_stage_of`], after which small ones return to the runtime.
+pub(crate) async fn run_task(env: Env, mut work: BoxFuture<'static, ()>) {
+    let work = poll_fn(move |task| allowance::exempt(|| work.poll_unpin(task)));
+    let threads = Pool::with_threads_per_user(1).share(&env);
+    if let Err(error) = threads.run(&mut None::<()>, work.boxed()).await {
+        tracing::debug!(%error, "a task of the API server has ended");
+    }
 }
 
 /// Begins a stage. The job leaves the runtime if it is known to be long.

@@ -12,6 +12,7 @@ use crate::{
     extend::{Context, Extensions, Resource},
     http::{self, Router},
     loopback::LoopbackPolicy,
+    offload,
     plugins::{
         admission, aggregation,
         authentication::{self, Authenticator},
@@ -309,6 +310,7 @@ async fn load_cache(cx: &Context) -> Result<(), BuildError> {
     };
     let (loaded, ready) = tokio::sync::oneshot::channel();
     let work = async move { storage.follow(loaded, &is_served).await };
+    let work = offload::run_task(cx.env.clone(), work.boxed());
     spawn_until(&cx.env, "apiserver/cache", &cx.closing, work.boxed());
     ready.await.map_err(|_| {
         BuildError::new(BuildErrorKind::Stopped, "start", "the watch cache")

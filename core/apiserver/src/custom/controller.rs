@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     extend::Context,
+    offload::{self, Pool},
     registry::{Call, metadata},
     request::{DeleteOptions, Info},
     storage::Object,
@@ -42,12 +43,14 @@ pub(super) async fn run(cx: Arc<Context>, definitions: Arc<Definitions>) {
         "updating CustomResourceDefinitions",
         Impact::Advisory,
     );
+    let threads = Pool::new(&cx.env).share(&cx.env);
     let mut delayed = BTreeMap::<String, Option<Status>>::new();
     let mut timer = Box::pin(cx.env.sleep(RECHECK_DELAY));
     loop {
         for name in definitions.take_dirty() {
             delayed.remove(&name);
-            match reconcile(&cx, &definitions, &name).await {
+            let job = Box::pin(reconcile(cx.clone(), definitions.clone(), name.clone()));
+            match threads.run(&mut None::<()>, job).await.flatten() {
                 Ok(Next::OnChange) => {}
                 Ok(Next::Now) => definitions.requeue(name),
                 outcome => delayed.extend([(name, outcome.err())]),
@@ -91,17 +94,17 @@ fn has_finalizer(definition: &Tree) -> bool {
         .any(|name| name == FINALIZER)
 }
 
-async fn reconcile(cx: &Arc<Context>, definitions: &Definitions, name: &str) -> Result<Next> {
-    let Some(entry) = definitions.get(name) else {
+async fn reconcile(cx: Arc<Context>, definitions: Arc<Definitions>, name: String) -> Result<Next> {
+    let Some(entry) = definitions.get(&name) else {
         return Ok(Next::OnChange);
     };
     if !entry.object.is_terminating() {
         let accept = |definition: &mut Tree, now: &str| {
             definitions.decide(definition).write(definition, now);
         };
-        write(cx, &entry, &accept).await?;
+        write(&cx, &entry, &accept).await?;
     } else if has_finalizer(&entry.summary) {
-        return finalize(cx, definitions, &entry).await;
+        return finalize(&cx, &definitions, &entry).await;
     }
     Ok(Next::OnChange)
 }
@@ -166,6 +169,7 @@ async fn finalize(cx: &Arc<Context>, definitions: &Definitions, entry: &Entry) -
 /// Deletes each object in the version that it is stored in, served or not, so that no conversion
 /// webhook is needed.
 async fn delete(cx: &Arc<Context>, entry: &Entry, objects: &[Arc<Object>]) -> Result<()> {
+    offload::shared_stage_of(entry.object.stored().len()).await;
     let definition = entry.object.tree();
     let resources = Vec::from_iter(version::versions(&definition).map(|one| {
         Arc::new(strategy::resource(

@@ -1,8 +1,7 @@
 //! The threads on which jobs run, and the order of their turns.
 
 use super::*;
-use futures::{FutureExt, poll};
-use luthier_env::Env;
+use futures::poll;
 use std::{
     panic::AssertUnwindSafe,
     sync::{Arc, mpsc},
@@ -135,4 +134,20 @@ async fn job_that_is_dropped_on_a_thread_compiles_only_what_is_cached() {
     drop(release);
     assert_eq!(ended.await.unwrap(), [true, false, false]);
     assert!(user.call(usize::MAX, compiles).await.unwrap());
+}
+
+#[tokio::test]
+async fn task_has_no_cel_budget_and_returns_to_the_runtime_after_a_long_stage() {
+    let runtime = thread::current().id();
+    let task = async move {
+        shared_stage_of(MAX_INLINE_BYTES + 1).await;
+        assert_ne!(thread::current().id(), runtime);
+        allowance::spend(MAX_CEL_COST);
+        check_cel_budget().unwrap();
+
+        tokio::task::yield_now().await;
+        shared_stage_of(MAX_INLINE_BYTES).await;
+        assert_eq!(thread::current().id(), runtime);
+    };
+    run_task(Env::real(), task.boxed()).await;
 }

@@ -1,10 +1,13 @@
 //! The task that watches the store and updates the cache.
 
 use super::{Change, Object, view::INDEXED_BY_NODE};
-use crate::storage::{
-    Storage,
-    keys::{self, ROOT},
-    timelines,
+use crate::{
+    offload,
+    storage::{
+        Storage,
+        keys::{self, ROOT},
+        timelines,
+    },
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -116,11 +119,14 @@ async fn changes(storage: &Storage, after: Revision) -> luthier_store::Error {
             match next {
                 Some(Ok(changes)) => {
                     revision = changes.revision.0;
-                    bytes += changes
+                    let commit_bytes = changes
                         .events
                         .iter()
                         .map(|e| e.kv.value.len())
                         .sum::<usize>();
+                    bytes += commit_bytes;
+                    // The rest of the batch does not wait, so the observers run on the thread too.
+                    offload::shared_stage_of(commit_bytes).await;
                     read(storage, changes, &mut pending);
                 }
                 end => {
@@ -283,6 +289,13 @@ async fn load(storage: &Storage) -> luthier_store::Result<Revision> {
     pending.sort_by_cached_key(|change| {
         Some(change.revision).filter(|at| !is_pod(&change) || Some(*at) == newest_pod)
     });
+
+    // The observer of definitions builds their schemas.
+    let definitions = pending.iter().filter(|change| &*change.resource == CRDS);
+    let bytes: usize = definitions
+        .filter_map(|change| Some(change.new.as_ref()?.stored().len()))
+        .sum();
+    offload::shared_stage_of(bytes).await;
     publish(storage, pending, revision.0, Origin::List);
     Ok(revision)
 }
