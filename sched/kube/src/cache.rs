@@ -29,6 +29,7 @@ mod conclusion;
 mod cycle;
 pub(crate) mod devices;
 mod gangs;
+mod selector_cost;
 mod storage;
 
 /// The scheduler's state machine. It receives API events, keeps the cluster snapshot and the queue,
@@ -52,6 +53,8 @@ pub(crate) struct SchedulerCache {
     /// The CSINode of each node, by name.
     drivers: BTreeMap<String, Arc<CSINode>>,
     device_claims: devices::DeviceClaims,
+    /// The time until which the pods with device claims of each namespace let other pods pass.
+    demoted: BTreeMap<String, MonotonicTime>,
     /// The time of the last flush of unschedulable pods.
     last_flush: MonotonicTime,
 }
@@ -105,6 +108,7 @@ impl SchedulerCache {
                 .collect(),
             drivers: BTreeMap::new(),
             device_claims: devices::DeviceClaims::default(),
+            demoted: BTreeMap::new(),
             last_flush: MonotonicTime::default(),
         }
     }
@@ -134,7 +138,11 @@ impl SchedulerCache {
         let Some(first) = self.queue.pop() else {
             return false;
         };
-        self.begin(now, first, peers);
+        if self.is_demoted(now, &first) {
+            self.postpone(now, &first.pod);
+        } else {
+            self.begin(now, first, peers);
+        }
         true
     }
 

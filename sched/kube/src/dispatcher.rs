@@ -29,6 +29,7 @@ pub(crate) struct Dispatcher {
     /// Whether extenders are skipped, so that every candidate is accepted.
     offline: bool,
     fault: Option<String>,
+    selector_cost: u64,
     progress: Progress,
 }
 
@@ -87,6 +88,7 @@ impl Dispatcher {
             last: None,
             offline: false,
             fault: None,
+            selector_cost: 0,
             progress,
         }
     }
@@ -124,6 +126,11 @@ impl Dispatcher {
     /// so it cannot be blamed on another pod.
     pub(crate) fn take_fault(&mut self) -> Option<String> {
         self.fault.take()
+    }
+
+    /// Returns the cost of device selectors since the last call.
+    pub(crate) fn take_selector_cost(&mut self) -> u64 {
+        std::mem::take(&mut self.selector_cost)
     }
 
     fn profile(&self, pod: &PodUid) -> usize {
@@ -164,6 +171,7 @@ impl Dispatcher {
     ) -> Result<T, String> {
         let mut remaining = MAX_SELECTOR_COST;
         let result = allowance::within(&mut remaining, || self.call(pod, call))?;
+        self.selector_cost += MAX_SELECTOR_COST - remaining;
         if remaining == 0 {
             return Err(format!(
                 "the device selectors cost more than {MAX_SELECTOR_COST} in one attempt; \
@@ -193,11 +201,7 @@ impl Dispatcher {
             Err(fault) => {
                 let mut rejection = Rejection::of(cluster.nodes().len());
                 // Any event retries a pod after a panic; costly selectors wait for one about devices.
-                let plugin = if self.fault.is_some() {
-                    FAULT
-                } else {
-                    "DynamicResources"
-                };
+                let plugin = if self.fault.is_some() { FAULT } else { DEVICES };
                 rejection.refuse_pod(plugin, fault);
                 Decision::Wait(rejection)
             }
@@ -207,6 +211,8 @@ impl Dispatcher {
 
 /// The plugin name reported for a rejection that a panic caused.
 const FAULT: &str = "SchedulerError";
+/// The plugin name reported for a rejection that the cost of selectors caused.
+pub(crate) const DEVICES: &str = "DynamicResources";
 
 impl Scheduler for Dispatcher {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {

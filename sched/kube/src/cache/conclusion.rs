@@ -16,6 +16,7 @@ use std::sync::Arc;
 impl SchedulerCache {
     pub(super) fn conclude(&mut self, now: MonotonicTime, mut cycle: Cycle) {
         self.profiles.metrics().decided(now - cycle.started);
+        self.charge_selectors(now, &cycle.pods[0].pod);
         self.invalidate_stale_results(&mut cycle);
         let preempting = |v: &PodResult| matches!(v, PodResult::Preempts { .. });
         let unaided = cycle.results.iter().take_while(|v| !preempting(v));

@@ -77,3 +77,22 @@ fn unconfirmed_write_keeps_its_device_until_the_timeout() {
     assert!(next(&mut cache, 120).is_none());
     assert_eq!(describe(next(&mut cache, 121)), "b on n");
 }
+
+#[test]
+fn other_pod_passes_pods_with_costly_selectors_which_then_follow_at_once() {
+    let mut cache = synced_cache(&["n"]);
+    cache.device_class_changed(at(0), upsert(&object("any", "1", json!({}))));
+    cache.device_slice_changed(at(0), upsert(&object("n", "1", pool("n", &[0; 3]))));
+    for name in ["a", "b", "c"] {
+        let expression = format!("'{}' != ''", name.repeat(4_000));
+        let request = json!({ "selectors": [{ "cel": { "expression": expression } }] });
+        let claim = object(name, "1", json!({ "devices": one(request) }));
+        cache.device_claim_changed(at(0), upsert(&claim));
+        cache.pod_changed(at(0), upsert(&pod(name, None)));
+    }
+    cache.pod_changed(at(0), upsert(&object("z", "1", json!({}))));
+
+    for expected in ["a on n", "z on n", "b on n", "c on n"] {
+        assert_eq!(describe(next(&mut cache, 0)), expected);
+    }
+}
