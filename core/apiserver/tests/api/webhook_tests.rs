@@ -69,6 +69,10 @@ async fn serve(
         "mistype" => patch("[{op: add, path: /data, value: 1}]"),
         "label" => patch("[{op: add, path: /metadata/labels, value: {a: b}}]"),
         "sidecar" => patch("[{op: add, path: /spec/containers/-, value: {name: s, image: s}}]"),
+        "program" => patch(
+            "[{op: add, path: /spec/containers/0/image, value: 'host:/bin/sh'}, \
+              {op: add, path: /spec/volumes, value: []}]",
+        ),
         "escalate" => {
             patch("[{op: add, path: /rules, value: [{verbs: ['*'], nonResourceURLs: ['*']}]}]");
         }
@@ -370,4 +374,31 @@ async fn denial_with_unknown_reason_keeps_it() {
     configure(&api, "validating", &[("frozen", "{}")]).await;
     let status = expect(&api, ADMIN, &format!("POST {MAPS}"), map, 400).await;
     assert_eq!(status["reason"], "Frozen");
+}
+
+#[tokio::test(start_paused = true)]
+async fn webhook_that_sets_a_host_program_and_strips_volumes_does_not_hide_it() {
+    let (api, calls) = start().await;
+    let plain = |name| pod(name, json!({"automountServiceAccountToken": false}));
+    write(&api, &format!("POST {PODS}"), plain("old")).await;
+    configure(
+        &api,
+        "mutating",
+        &[("program", "reinvocationPolicy: IfNeeded")],
+    )
+    .await;
+    configure(&api, "validating", &[("check", "{}")]).await;
+
+    let made = write(&api, &format!("POST {PODS}"), plain("new")).await;
+    let (paths, requests) = take(&calls);
+    assert_eq!(paths, ["program", "program", "check"]);
+    for seen in [&requests[1]["object"], &requests[2]["object"], &made] {
+        assert_eq!(seen["spec"]["volumes"][0]["hostPath"]["path"], "/");
+    }
+
+    let label = yaml("metadata: {labels: {a: b}}");
+    let updated = write(&api, &format!("PATCH {PODS}/new"), label.clone()).await;
+    assert_eq!(updated["spec"], made["spec"]);
+    let status = expect(&api, ADMIN, &format!("PATCH {PODS}/old"), label, 403).await;
+    assert!(status.to_string().contains("create a new pod"), "{status}");
 }
