@@ -78,9 +78,11 @@ impl State {
     }
 }
 
-/// The target of a PTR record. Names that a user chose sort first: most clients use only one.
+/// The target of a PTR record. Services sort first, then the names that a user chose: most clients
+/// use only one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Pointer {
+    is_endpoint: bool,
     generated: bool,
     name: Name,
 }

@@ -130,7 +130,13 @@ impl Zone {
         let Some(pointers) = state.pointers.get(&address) else {
             return (!state.synced).then_some(Found::NotSynced);
         };
-        let pointers = pointers.iter().filter(|_| asks(kind, RecordType::PTR));
+
+        // Any namespace can list a cluster IP as an endpoint, and must not rename it that way.
+        let is_cluster_ip = pointers.iter().any(|pointer| !pointer.is_endpoint);
+        let pointers = pointers
+            .iter()
+            .filter(|pointer| !(is_cluster_ip && pointer.is_endpoint))
+            .filter(|_| asks(kind, RecordType::PTR));
         Some(Found::data(
             pointers.map(|pointer| RData::PTR(PTR(pointer.name.clone()))),
         ))

@@ -164,12 +164,22 @@ impl Entry {
     /// Returns the PTR records. Of a Service with a cluster address, only endpoints with a hostname
     /// of their own have one, so that an ordinary Service does not rename the pods behind it.
     pub(super) fn pointers(&self) -> Vec<(IpAddr, Pointer)> {
-        let pointer = |generated, name| Pointer { generated, name };
+        let of_service = || Pointer {
+            is_endpoint: false,
+            generated: false,
+            name: self.name.clone(),
+        };
+        let of_endpoint = |endpoint: &Endpoint| Pointer {
+            is_endpoint: true,
+            generated: endpoint.generated,
+            name: self.name_of(endpoint),
+        };
+
         let own = self.addresses.iter();
-        let own = own.map(|address| (*address, pointer(false, self.name.clone())));
+        let own = own.map(|address| (*address, of_service()));
         let named = self.endpoints.iter();
         let named = named.filter(|e| self.is_headless() || !e.generated);
-        let named = named.map(|e| (e.address, pointer(e.generated, self.name_of(e))));
+        let named = named.map(|e| (e.address, of_endpoint(e)));
         own.chain(named).collect()
     }
 }

@@ -59,6 +59,26 @@ fn check(zone: &Zone, cases: &[(&str, &str)]) {
 }
 
 #[test]
+fn reverse_lookup_of_a_cluster_ip_ignores_endpoints_with_that_address() {
+    let zone = zone();
+    let address = ip("10.43.0.10");
+    let question = "10.0.43.10.in-addr.arpa PTR";
+    let other = Service::headless([Endpoint::new(address, []).with_hostname("ns")]);
+    zone.set("a", "other", other).unwrap();
+
+    zone.set(
+        "kube-system",
+        "kube-dns",
+        Service::cluster_ip([address], []),
+    )
+    .unwrap();
+    assert_eq!(ask(&zone, question), "kube-dns.kube-system.svc.Z");
+
+    zone.remove("kube-system", "kube-dns");
+    assert_eq!(ask(&zone, question), "ns.other.a.svc.Z");
+}
+
+#[test]
 fn records_follow_the_specification() {
     let zone = zone();
     zone.set_synced();
