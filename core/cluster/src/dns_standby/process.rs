@@ -52,6 +52,7 @@ impl Process {
         remove_if_present(&new)?;
         let listener = UnixListener::bind(&new)?;
         let inode = fs::metadata(&new)?.ino();
+        #[expect(clippy::disallowed_methods, reason = "moves a socket")]
         fs::rename(&new, config.run_dir.join(SOCKET_FILE))?;
         Ok(Self {
             env: Env::real(),
