@@ -111,6 +111,15 @@ pub(super) fn status(
                     lock(&state).sent = Some((status, version));
                     lock(&state).record(&agent.env, "pod-status", None);
                     until_cached(&agent, version).await;
+
+                    // After a restore that kept the revisions, the cache is at a later version until
+                    // it lists again, and still lacks this write.
+                    let cached = agent.pods.api.get(&key_of(&*pod));
+                    let is_unchanged =
+                        cached.is_some_and(|cached| version_of(&*cached) == version_of(&*pod));
+                    if is_unchanged && version != version_of(&*pod) {
+                        agent.env.sleep(RETRY_DELAY).await;
+                    }
                 }
                 Err(e) if e.is_not_found() || e.is_conflict() => {
                     // The pod was deleted or replaced. The cache will reflect that shortly.
