@@ -12,6 +12,8 @@ pub(crate) enum Defect {
     UnconfirmedRemoval,
     /// Agents accept any server, whatever its store has lost
     UnguardedAgents,
+    /// A restore omits --bump-revision, although nodes are running
+    UnbumpedRestore,
 }
 
 /// Returns a client to which every PersistentVolume appears to be due for removal.

@@ -2,6 +2,7 @@
 
 use crate::{
     cluster::Cluster,
+    defects::Defect,
     injection::Injector,
     lock,
     model::{Checkpoint, Model, SharedModel},
@@ -51,6 +52,7 @@ pub(crate) struct Disaster<'a> {
     pub(crate) cluster: &'a mut Cluster,
     pub(crate) injector: &'a mut Injector,
     pub(crate) model: &'a SharedModel,
+    pub(crate) defect: Option<Defect>,
 }
 
 impl Disaster<'_> {
@@ -83,7 +85,7 @@ impl Disaster<'_> {
             }
         }
 
-        let is_bumped = rng.below(2) == 0;
+        let is_bumped = self.defect != Some(Defect::UnbumpedRestore);
         lock(self.model).trace(format_args!("FAULT restore (bumped: {is_bumped})"));
         if is_bumped {
             snapshot.state.skip(BUMP_REVISIONS);

@@ -138,6 +138,7 @@ async fn history(world: Sim, settings: Settings, disks: &Path) -> Result<Summary
                 cluster: &mut cluster,
                 injector: &mut injector,
                 model: &model,
+                defect: settings.defect,
             };
             disaster.run(end).await;
         }

@@ -151,6 +151,16 @@ mod tests {
         }
     }
 
+    /// In this history a pod's status is written between the restore and its node's next list.
+    #[test]
+    fn status_is_not_written_in_a_loop_after_an_unbumped_restore() {
+        let settings = Settings {
+            traced: false,
+            defect: Some(Defect::UnbumpedRestore),
+        };
+        history::run(251, settings).unwrap();
+    }
+
     #[test]
     fn same_seed_gives_same_history() {
         let digest = |seed| {
