@@ -43,7 +43,7 @@ fn check(_: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
         let why = format!(
             "container {name:?} cannot get the image {image:?}: a host: program has access to the \
              node's files, and this pod was admitted without a hostPath volume of \"/\"; \
-             create a new pod with that image, for example with `kubectl debug --copy-to`"
+             create a new pod with that image"
         );
         return Err(forbidden(write, Some(new), why));
     }
