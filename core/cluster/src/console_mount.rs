@@ -32,6 +32,7 @@ pub(crate) fn mount(env: &Env, api: &ApiServer, profiles: Option<Profiles>, stop
             .boxed()
     });
     mount
+        .with_buffered_bodies()
         .with_max_body_bytes(Console::MAX_BODY_BYTES)
         .with_user(move |request| {
             let user = sessions.user_of(request)?;

@@ -1,6 +1,7 @@
 //! Other services on the API's port.
 
 mod gate;
+mod relay;
 
 use super::Body;
 use crate::{offload, request::Identity};
@@ -28,13 +29,15 @@ pub struct ClientAddress(pub IpAddr);
 ///
 /// # Guarantees
 /// Its requests share the memory, the queues and the threads of their user with those of the API.
-/// The handler is called once the whole body has arrived, and must return the head of its response
-/// within 60 s of the request's start. The body of the response may stream without end. Past a
-/// limit, or after a panic, the client gets a `Status`.
+/// The handler gets the request's body as it arrives, and must return the head of its response
+/// within 60 s of the request's start. Past a limit, or after a panic, the client gets a `Status`.
+/// From that head on, the response and a request without `Content-Length` may stream without end.
 ///
 /// # Caveats
 /// The handler must authenticate and authorize its requests. The server's authenticators see the
 /// credentials only to choose whose limits apply: unknown ones count as none, and are passed on.
+/// The handler must also bound what it keeps of a request's body after it has responded. Trailers
+/// reach it only with a body that is not buffered and has no `Content-Length`.
 #[derive(Clone)]
 pub struct Mount {
     prefix: Arc<str>,
@@ -42,6 +45,7 @@ pub struct Mount {
     handler: Arc<Handler>,
     find_user: Option<Arc<FindUser>>,
     max_body_bytes: usize,
+    buffers_bodies: bool,
 }
 
 impl Mount {
@@ -59,6 +63,7 @@ impl Mount {
             handler: Arc::new(handler),
             find_user: None,
             max_body_bytes: MAX_BODY_BYTES,
+            buffers_bodies: false,
         }
     }
 
@@ -67,6 +72,14 @@ impl Mount {
     #[must_use]
     pub fn with_max_body_bytes(mut self, bytes: usize) -> Self {
         self.max_body_bytes = bytes;
+        self
+    }
+
+    /// Calls the handler only once the whole body has arrived, so that a slow client holds nothing
+    /// of the service's own.
+    #[must_use]
+    pub fn with_buffered_bodies(mut self) -> Self {
+        self.buffers_bodies = true;
         self
     }
 

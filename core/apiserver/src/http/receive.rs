@@ -40,6 +40,32 @@ pub(super) struct Limits {
     pub(super) is_lease: bool,
 }
 
+impl Limits {
+    /// Charges `added` bytes of a body of at least `size`. Fails with 413 or 429.
+    pub(super) fn admit(
+        self,
+        charge: Option<&mut Charge>,
+        added: usize,
+        size: usize,
+    ) -> Result<()> {
+        let reserve = match size {
+            size if size > self.max_bytes => {
+                return Err(too_large(format!("limit is {}", self.max_bytes)));
+            }
+            size if size > SMALL_BYTES => 0,
+            _ if self.is_lease => 2 * RESERVE_BYTES,
+            _ => RESERVE_BYTES,
+        };
+        if charge.is_none_or(|charge| charge.try_add(added, MAX_RECEIVED_BYTES, reserve)) {
+            return Ok(());
+        }
+        Err(too_many(
+            "bytes of request bodies of one user",
+            MAX_RECEIVED_BYTES,
+        ))
+    }
+}
+
 /// Charges the memory of an unusually large head like a body, because a watch or a queued request
 /// keeps it. Fails with 429.
 pub(super) fn charge_head(account: &Arc<Account>, head: &Parts) -> Result<Option<Charge>> {
@@ -73,30 +99,11 @@ pub(super) async fn read(
     env: &Env,
     mut body: Incoming,
     mut charge: Option<&mut Charge>,
-    Limits {
-        max_bytes,
-        is_lease,
-    }: Limits,
+    limits: Limits,
 ) -> Result<Bytes> {
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    let mut admit = |added: usize, size: usize| {
-        let reserve = match size.max(declared) {
-            size if size > max_bytes => {
-                return Err(too_large(format!("limit is {max_bytes}")));
-            }
-            size if size > SMALL_BYTES => 0,
-            _ if is_lease => 2 * RESERVE_BYTES,
-            _ => RESERVE_BYTES,
-        };
-        let charge = charge.as_deref_mut();
-        match charge.is_none_or(|charge| charge.try_add(added, MAX_RECEIVED_BYTES, reserve)) {
-            true => Ok(()),
-            false => Err(too_many(
-                "bytes of request bodies of one user",
-                MAX_RECEIVED_BYTES,
-            )),
-        }
-    };
+    let mut admit =
+        |added: usize, size: usize| limits.admit(charge.as_deref_mut(), added, size.max(declared));
     // Most bodies are one frame; the frames of others are copied, since each pins a buffer.
     let (mut first, mut all) = (Bytes::new(), Vec::new());
     let mut admitted = admit(REQUEST_BYTES, 0);

@@ -1,6 +1,9 @@
 //! Runs the request of a mounted service within the limits of the API's own requests.
 
-use super::{ClientAddress, Mount};
+use super::{
+    ClientAddress, Mount,
+    relay::{Held, Relay, replay},
+};
 use crate::{
     dial::exchange,
     http::{
@@ -14,18 +17,25 @@ use crate::{
     request::{Identity, Info, Query, Request},
     response::{ApiResponse, Body, erase},
 };
-use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Fuse, FusedFuture},
+};
 use http::{HeaderMap, Response, request::Parts};
 use http_body::Body as _;
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use hyper::body::Incoming;
 use luthier_env::Env;
-use luthier_object::status::{Result, Status};
+use luthier_object::status::Result;
 use std::{pin::pin, sync::Arc};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::Mutex;
 
-const PIPE_BYTES: usize = 64 << 10;
+/// The body of a request on its way to the handler.
+struct Arrival {
+    body: Incoming,
+    held: Arc<Mutex<Held>>,
+    /// Passes on the part that has not arrived yet.
+    rest: Fuse<BoxFuture<'static, Result<()>>>,
+}
 
 impl Mount {
     pub(in crate::http) fn handle(
@@ -42,7 +52,7 @@ impl Mount {
     async fn respond(&self, peer: &Peer, request: http::Request<Incoming>) -> Result<Handled> {
         let env = &peer.router.cx.env;
         let deadline = Deadline::longest(env.now());
-        let (mut head, mut body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         check_headers(&mut head)?;
         if let Some(address) = peer.address {
             head.extensions.insert(ClientAddress(address));
@@ -53,23 +63,11 @@ impl Mount {
         let large_head = receive::charge_head(&account, &head)?;
         let slot = account.open_stream()?;
 
-        let mut received = account.receive();
-        let mut body_bytes = 0;
-        if !body.is_end_stream() {
-            let limits = Limits {
-                max_bytes: self.max_body_bytes,
-                is_lease: false,
-            };
-            let read = pin!(receive::read(env, erase(body), Some(&mut received), limits));
-            let bytes = deadline.run(env, read).await;
-            let bytes = bytes.ok_or_else(|| deadline.body_stalled())??;
-            body_bytes = bytes.len();
-            body = replay(env, bytes).await.map_err(Status::internal)?;
-        }
-
-        let _working = account
-            .reserve_for_mount(env, body_bytes, deadline.patience())
-            .await?;
+        let Arrival {
+            body,
+            held,
+            mut rest,
+        } = self.receive(env, &account, deadline, body).await?;
         let request = http::Request::from_parts(head, body);
         let call = async {
             account.room_to_send().await;
@@ -80,9 +78,22 @@ impl Mount {
             let work = (self.handler)(request, peer.certificate.clone());
             account.threads(env).run(&mut None::<()>, work).await
         };
-        let response = deadline.run(env, pin!(call)).await;
-        let mut response: Response<Body> = response.ok_or_else(|| deadline.exceeded())??;
+        let call = pin!(call);
+        let response = luthier_env::select! {
+            Err(status) = &mut rest => return Err(status),
+            response = deadline.run(env, call) => response,
+        };
+        let mut response: Response<Body> = match response {
+            Some(response) => response?,
+            None if rest.is_terminated() => return Err(deadline.exceeded()),
+            None => return Err(deadline.body_stalled()),
+        };
 
+        drop(held);
+        if !rest.is_terminated() {
+            // From here on, a failure reaches the handler through its body.
+            env.spawn("apiserver/mounted body", rest).detach();
+        }
         if response.body().whole().is_none() {
             let threads = account.threads(env).clone();
             response =
@@ -93,7 +104,53 @@ impl Mount {
             response.body_mut().attach(charge);
         }
         ticket.add_headers(response.headers_mut());
-        Ok((response, Some(account)))
+        Ok((response, Some(account.clone())))
+    }
+
+    async fn receive(
+        &self,
+        env: &Env,
+        account: &Arc<Account>,
+        deadline: Deadline,
+        mut body: Incoming,
+    ) -> Result<Arrival> {
+        let limits = Limits {
+            max_bytes: self.max_body_bytes,
+            is_lease: false,
+        };
+        let patience = deadline.patience();
+        let mut held = Held {
+            received: account.receive(),
+            working: Vec::new(),
+        };
+        if !self.buffers_bodies && !body.is_end_stream() {
+            let held = Arc::new(Mutex::new(held));
+            let relay = Relay {
+                env: env.clone(),
+                account: account.clone(),
+                limits,
+                patience,
+                held: Arc::downgrade(&held),
+            };
+            let (body, rest) = relay.start(body).await?;
+            let rest = rest.fuse();
+            return Ok(Arrival { body, held, rest });
+        }
+
+        let mut body_bytes = 0;
+        if !body.is_end_stream() {
+            let read = receive::read(env, erase(body), Some(&mut held.received), limits);
+            let bytes = deadline.run(env, pin!(read)).await;
+            let bytes = bytes.ok_or_else(|| deadline.body_stalled())??;
+            body_bytes = bytes.len();
+            body = replay(env, bytes).await?;
+        }
+        held.working = account.reserve_for_mount(env, body_bytes, patience).await?;
+        Ok(Arrival {
+            body,
+            held: Arc::new(Mutex::new(held)),
+            rest: Fuse::terminated(),
+        })
     }
 
     /// Returns the priority level and the account of a request's user.
@@ -119,24 +176,4 @@ impl Mount {
             .classify(&router.cx, &request, router.cx.env.now());
         (ticket, account)
     }
-}
-
-/// Converts bytes to the type of body that a handler takes. Only a connection of hyper can create
-/// one, so they are received as a response over a pipe.
-async fn replay(env: &Env, bytes: Bytes) -> hyper::Result<Incoming> {
-    let (near, mut far) = tokio::io::duplex(PIPE_BYTES);
-    let (mut sender, connection) = http1::handshake(TokioIo::new(near)).await?;
-    let respond = async move {
-        // hyper rejects a response that precedes its request.
-        far.read_u8().await?;
-        let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", bytes.len());
-        far.write_all(head.as_bytes()).await?;
-        far.write_all(&bytes).await
-    };
-    // Either fails only if the handler drops the body.
-    let both = futures::future::join(connection, respond).map(drop);
-    env.spawn("apiserver/mounted body", both).detach();
-
-    let request = http::Request::new(http_body_util::Full::<Bytes>::default());
-    Ok(sender.send_request(request).await?.into_body())
 }
