@@ -190,15 +190,19 @@ impl Api {
         })
     }
 
+    async fn collect(&self, body: Body) -> Result<Bytes> {
+        self.collect_up_to(body, MAX_RESPONSE_BYTES).await
+    }
+
     /// Reads a body, and announces the work of decoding it.
-    async fn collect(&self, mut body: Body) -> Result<Bytes> {
+    pub(crate) async fn collect_up_to(&self, mut body: Body, max_bytes: usize) -> Result<Bytes> {
         let charge = self.memory().share.charge();
         let mut all = Vec::new();
         let read = async {
             while let Some(frame) = body.frame().await {
                 let data = frame?.into_data().unwrap_or_default();
-                if all.len() + data.len() > MAX_RESPONSE_BYTES {
-                    let why = format!("the API's response exceeds {MAX_RESPONSE_BYTES} bytes");
+                if all.len() + data.len() > max_bytes {
+                    let why = format!("the API's response exceeds {max_bytes} bytes");
                     return Err(Error::new(413, why));
                 }
                 charge.add(data.len())?;

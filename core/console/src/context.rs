@@ -28,7 +28,7 @@ pub(crate) struct Shared {
     pub(crate) budget: Budget,
     pub(crate) history: Arc<History>,
     /// Allows one drain preview at a time, because each copies the cluster's state.
-    pub(crate) previews: Semaphore,
+    pub(crate) previews: Arc<Semaphore>,
 }
 
 impl Shared {
@@ -37,7 +37,7 @@ impl Shared {
             profiles,
             budget: Budget::default(),
             history: Arc::default(),
-            previews: Semaphore::new(1),
+            previews: Arc::new(Semaphore::new(1)),
         }
     }
 }

@@ -102,6 +102,11 @@ impl std::error::Error for Error {}
 
 impl From<kube::Error> for Error {
     fn from(error: kube::Error) -> Self {
+        if let kube::Error::Service(cause) = &error
+            && let Some(own) = cause.downcast_ref::<Self>()
+        {
+            return own.clone();
+        }
         match error {
             kube::Error::Api(status) => Self::new(status.code, status.message),
             other => Self::new(

@@ -569,3 +569,18 @@ async fn api_requests_have_the_address_of_their_page_and_not_of_the_login() {
         assert_eq!(addresses, [Some(address)]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn drain_preview_is_rejected_if_the_cluster_exceeds_the_budget() {
+    let f = Fixture::new().await;
+    f.apply(VIEWER).await;
+    f.apply(WORKLOADS).await;
+    expect(f.get("/r/nodes/-/one/drain").await, 200, "Preview: ");
+
+    let spec = json!({ "providerID": "x".repeat(1 << 20) });
+    let node = json!({ "metadata": { "generateName": "n" }, "spec": spec });
+    for _ in 0..33 {
+        f.call("POST", "/api/v1/nodes", node.clone()).await;
+    }
+    expect(f.get("/r/nodes/-/one/drain").await, 413, "too much memory");
+}

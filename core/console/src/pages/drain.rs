@@ -1,14 +1,16 @@
 //! The preview of a drain, and the drain itself.
 
+mod preview;
+
 use super::{actions::set_cordon, object::Object};
 use crate::{
-    api::{Api, Fields, REQUEST_TIMEOUT, timed_out},
+    api::{Api, Fields},
     discovery::object_page,
     error::{Error, Result},
     stream::Output,
     view,
 };
-use luthier_sched_kube::{DrainOutcome, DrainPlan, DrainedPod};
+use luthier_sched_kube::{DrainOutcome, DrainedPod};
 use maud::{Markup, html};
 use serde_json::json;
 use std::time::Duration;
@@ -32,23 +34,9 @@ enum Progress {
     Failed(String),
 }
 
-async fn plan(node: &Object<'_>) -> Result<DrainPlan> {
-    let (api, shared) = (&node.cx.api, &node.cx.shared);
-    let _permit = shared.previews.acquire().await;
-    let (profiles, nodes) = (
-        shared.profiles.clone().unwrap_or_default(),
-        [node.name.into()],
-    );
-    let plan = DrainPlan::read(&api.env, &api.client, &profiles, &nodes);
-    Ok(api
-        .env
-        .timeout(REQUEST_TIMEOUT, plan)
-        .await
-        .map_err(timed_out)??)
-}
-
 pub(super) async fn tab(node: &Object<'_>) -> Result<Markup> {
-    let (plan, can_drain) = (plan(node).await?, node.permits("patch", "").await);
+    let plan = preview::plan(node.cx, node.name).await?;
+    let can_drain = node.permits("patch", "").await;
     Ok(html! {
         div id="progress" {
             p.notice.bad[plan.is_blocked()] {
@@ -150,7 +138,7 @@ pub(super) async fn run(node: &Object<'_>, output: &Output) -> Result<String> {
 
 /// Fails if a pod needs a consent that the form does not give.
 async fn pods_to_evict(node: &Object<'_>) -> Result<Vec<(DrainedPod, Progress)>> {
-    let mut pods = plan(node).await?.pods;
+    let mut pods = preview::plan(node.cx, node.name).await?.pods;
     for (name, label, needs) in CONSENTS {
         if let Some(pod) = pods
             .iter()
