@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The magic and version that precede the JSON of each file.
-const HEADER: &str = "luthier-pod-record 1\n";
+const HEADER: &str = "luthier-pod-life 1\n";
 
 /// The records of a node's pods. The default keeps them only in memory.
 #[derive(Debug, Default)]

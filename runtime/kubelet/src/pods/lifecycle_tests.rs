@@ -35,7 +35,7 @@ async fn run_that_was_never_reported_is_not_repeated_after_a_reboot() {
 
 #[tokio::test(start_paused = true)]
 async fn reported_status_replaces_an_unreadable_record_after_a_reboot() {
-    for content in ["", "luthier-pod-record 1\n{", "luthier-pod-record 2\n{}"] {
+    for content in ["", "luthier-pod-life 1\n{", "luthier-pod-life 2\n{}"] {
         let mut node = test_node();
         node.add(pod("a", with_policy("web", "Never")));
         node.after(1.0).await;
@@ -49,7 +49,7 @@ async fn reported_status_replaces_an_unreadable_record_after_a_reboot() {
 
 #[tokio::test(start_paused = true)]
 async fn record_of_version_1_is_read() {
-    let record = r#"luthier-pod-record 1
+    let record = r#"luthier-pod-life 1
         {"life": {"Terminating": {"Failed":
             {"reason": "Evicted", "message": "m", "disruption": null, "grace": null}}},
          "start_time": null,
