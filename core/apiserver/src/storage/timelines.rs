@@ -17,9 +17,9 @@
 //! The last 256 timelines are kept. A client that has made no request in any of them is accepted,
 //! and so is one that is 500 million revisions behind: that is how etcd marks a restore.
 
-use super::{View, store_key};
+use super::{Object, View, store_key};
 use luthier_env::Env;
-use luthier_store::{Result, Revision, Store, StoreExt};
+use luthier_store::{KeyRange, RangeRequest, Result, Revision, Store, StoreExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{cmp::Ordering, fmt};
@@ -29,6 +29,7 @@ use std::{cmp::Ordering, fmt};
 pub(crate) const RESOURCE: &str = "luthier/timelines";
 const NAME: &str = "cluster";
 const API_VERSION: &str = "luthier/v1";
+const NAMESPACES: &str = "/namespaces";
 
 const MAX_TIMELINES: usize = 256;
 /// Half of the customary `--bump-revision 1000000000`, since a client is ahead of the snapshot.
@@ -55,6 +56,46 @@ pub async fn begin_after_restore(env: &Env, store: &dyn Store) -> Result<()> {
         ..Record::default()
     };
     append(env, store, restart).await
+}
+
+/// Checks that `store` has all that was seen up to `position`, the value of a response's header
+/// `luthier-position`. A malformed position passes.
+///
+/// A server calls this before [`begin`]. Otherwise starts that are refused again and again would
+/// push the evidence out of the record.
+///
+/// # Errors
+/// Returns the store's error.
+pub async fn verify(env: &Env, store: &dyn Store, position: &str) -> Result<Option<Mismatch>> {
+    let Some(seen) = Position::parse(position) else {
+        return Ok(None);
+    };
+
+    let stored = store.get(store_key(NAMESPACES, "default")).await?;
+    let namespace = stored
+        .and_then(|kv| Object::new(NAMESPACES, "default", kv.value.clone(), kv.modified.0).ok());
+    if namespace.is_none_or(|namespace| namespace.uid() != seen.cluster) {
+        return Ok(Some(Mismatch::OtherCluster));
+    }
+
+    let request = RangeRequest::new(KeyRange::one(store_key(RESOURCE, NAME)));
+    let found = store.range(request).await?;
+    let record = found
+        .kvs
+        .first()
+        .and_then(|kv| Record::decode(&kv.value, kv.modified.0));
+    let record = record.unwrap_or_default();
+    if record.continues(&seen, found.revision.0) {
+        return Ok(None);
+    }
+
+    // Leases that expire would take the store past the lost revisions within the same timeline.
+    if record.timeline_at(seen.revision) == Some(seen.timeline)
+        && let Err(error) = begin(env, store).await
+    {
+        tracing::warn!("cannot record that the store went back: {error}");
+    }
+    Ok(Some(Mismatch::WentBack))
 }
 
 async fn append(env: &Env, store: &dyn Store, prepare: impl Fn(Record) -> Record) -> Result<()> {
@@ -167,14 +208,17 @@ impl Record {
 /// Returns the UID of the namespace `default`. It cannot be deleted, and the stores and snapshots of
 /// every release have it.
 fn cluster_id(view: &View) -> &str {
-    let namespace = view.collection("/namespaces").get_key("default");
+    let namespace = view.collection(NAMESPACES).get_key("default");
     namespace.map_or("", |namespace| namespace.uid())
 }
 
 /// The reason why a server must not serve a client.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Mismatch {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mismatch {
+    /// The store holds another cluster, or none.
     OtherCluster,
+    /// The store has lost revisions without a restore.
     WentBack,
 }
 

@@ -118,6 +118,13 @@ impl ClusterGuard {
         }))
     }
 
+    /// Returns the newest position that was seen.
+    #[cfg(feature = "server")]
+    pub(crate) fn position(&self) -> Option<String> {
+        let state = self.lock();
+        Some(state.seen.as_ref()?.text.to_str().ok()?.to_owned())
+    }
+
     async fn send(self, inner: Client, mut request: Request<Body>) -> kube::Result<Response<Body>> {
         let path = request.uri().path();
         // A pod writes such a response, and not every server replaces the header in it.

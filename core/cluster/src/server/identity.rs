@@ -13,7 +13,7 @@ use crate::{
     },
 };
 use kube::Client;
-use luthier_apiserver::timelines;
+use luthier_apiserver::timelines::{self, Mismatch};
 use luthier_env::Env;
 use luthier_store::Store;
 
@@ -94,6 +94,11 @@ impl Remembered {
             return Ok(ClusterGuard::new()); // each start is meant to be a new cluster
         }
 
+        let guard = ClusterGuard::saved_in(env, self.data.path());
+        if let Some(position) = guard.position() {
+            self.check_history(env, store, &position).await?;
+        }
+
         let begun = if self.is_restored {
             timelines::begin_after_restore(env, store).await
         } else {
@@ -108,10 +113,28 @@ impl Remembered {
             ),
             Err(error) => return Err(Error::caused(ErrorKind::Store, &error)),
         }
-        Ok(ClusterGuard::saved_in(env, self.data.path()))
+        Ok(guard)
     }
 
-    /// Rejects a store that lacks what this server has seen, by the rule that applies to clients.
+    /// Rejects a store that lacks what this server has seen, before any controller acts on it.
+    async fn check_history(
+        &self,
+        env: &Env,
+        store: &dyn Store,
+        position: &str,
+    ) -> Result<(), Error> {
+        let mismatch = timelines::verify(env, store, position).await;
+        match mismatch.map_err(|e| Error::caused(ErrorKind::Store, &e))? {
+            None => Ok(()),
+            Some(Mismatch::WentBack) if self.is_restored => Ok(()),
+            Some(Mismatch::WentBack) => {
+                Err(self.changed(Fault::WentBack, "it went back in time without a restore"))
+            }
+            Some(_) => Err(self.changed(Fault::OtherCluster, "it belongs to another cluster")),
+        }
+    }
+
+    /// Saves the position in the new timeline, or fails if the server would refuse its own node.
     /// Call it before the API's port is served.
     pub(crate) async fn check_position(
         &self,
@@ -125,21 +148,24 @@ impl Remembered {
         let Some(refusal) = Refusal::of(&error) else {
             return Err(Error::caused(ErrorKind::Request, &error));
         };
+        Err(self.changed(refusal.fault, &refusal.cause))
+    }
 
-        let setting = match refusal.fault {
+    fn changed(&self, fault: Fault, cause: &str) -> Error {
+        let setting = match fault {
             Fault::OtherCluster => Setting::Datastore,
             Fault::WentBack => Setting::History,
         };
-        Err(Error::worded(ErrorKind::Settings, |w| {
+        Error::worded(ErrorKind::Settings, |w| {
             format!(
                 "{} is not as this server left it: {}. {}. To go on with its data, which stops the \
                  pods that it lacks, {} once",
                 self.store_name(),
-                refusal.cause,
+                cause,
                 self.remedy(w),
                 setting.how_to_change(w)
             )
-        }))
+        })
     }
 
     fn lost(&self, fault: &str) -> Error {

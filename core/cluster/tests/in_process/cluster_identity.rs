@@ -161,7 +161,15 @@ async fn external_store_that_is_empty_or_older_is_refused() {
     on(&copy).start().await.unwrap().stop().await;
 
     assert_has(&refusal(on(&State::new())).await, "holds no cluster");
-    assert_has(&refusal(on(&copy)).await, "--change-setting history");
+
+    // A service manager repeats the start for ever, which must not wear the refusal down.
+    let older = store_with(&env, copy.clone());
+    let start = server(temp.path()).with_store(older.clone());
+    assert_has(&refusal(start).await, "--change-setting history");
+    assert_eq!(
+        older.machine().state().status().revision,
+        copy.status().revision
+    );
 
     let accepted = on(&copy).with_changed_setting(Setting::History);
     accepted.start().await.unwrap().stop().await;
