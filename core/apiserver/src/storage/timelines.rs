@@ -19,7 +19,7 @@
 
 use super::{Object, View, store_key};
 use luthier_env::Env;
-use luthier_store::{KeyRange, RangeRequest, Result, Revision, Store, StoreExt};
+use luthier_store::{ErrorKind, KeyRange, RangeRequest, Result, Revision, Store, StoreExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{cmp::Ordering, fmt};
@@ -32,6 +32,8 @@ const API_VERSION: &str = "luthier/v1";
 const NAMESPACES: &str = "/namespaces";
 
 const MAX_TIMELINES: usize = 256;
+/// How often a write with an unknown outcome is repeated.
+const MAX_REPEATS: u32 = 3;
 /// Half of the customary `--bump-revision 1000000000`, since a client is ahead of the snapshot.
 const MIN_BUMP_REVISIONS: u64 = 500_000_000;
 
@@ -104,6 +106,7 @@ async fn append(env: &Env, store: &dyn Store, prepare: impl Fn(Record) -> Record
     env.secret(&format!("timeline {}", env.wall().0), &mut random);
     let id = format!("{:016x}", u64::from_le_bytes(random));
 
+    let mut repeats = 0;
     loop {
         let stored = store.get(key.clone()).await?;
         let seen = stored.as_ref().map_or(Revision(0), |kv| kv.modified);
@@ -115,9 +118,14 @@ async fn append(env: &Env, store: &dyn Store, prepare: impl Fn(Record) -> Record
             "kind": "Timelines", "apiVersion": API_VERSION,
             "metadata": { "name": NAME }, "record": record,
         });
-        let written = store.update(key.clone(), seen, object.to_string()).await?;
-        if written.is_some() {
-            return Ok(());
+        match store.update(key.clone(), seen, object.to_string()).await {
+            Ok(Some(_)) => return Ok(()),
+            Ok(None) => {}
+            // Leaders change while servers restart. A timeline that is listed twice does no harm.
+            Err(error) if *error.kind() == ErrorKind::Indeterminate && repeats < MAX_REPEATS => {
+                repeats += 1;
+            }
+            Err(error) => return Err(error),
         }
     }
 }
@@ -173,7 +181,8 @@ impl Record {
     /// Returns the position of `view`.
     pub(crate) fn position<'a>(&'a self, view: &'a View) -> Option<Position<'a>> {
         Some(Position {
-            cluster: cluster_id(view),
+            // The cache may still lack the namespace that another server has just created.
+            cluster: Some(cluster_id(view)).filter(|id| !id.is_empty())?,
             restored_at: self.restored_at,
             revision: view.revision(),
             timeline: self.timeline_at(view.revision())?,
