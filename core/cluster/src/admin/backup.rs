@@ -10,6 +10,7 @@ use luthier_env::Env;
 use std::{
     fs::{self, File},
     io,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
 
@@ -18,6 +19,8 @@ const INDEX_FILE: &str = "index";
 const HEADER: &str = "luthier-backup 1\n";
 const SNAPSHOT_FILE: &str = "snapshot.db";
 const VOLUMES: &str = "storage";
+/// The name of a copy until it is complete. A volume's name may be too long for a suffix.
+const STAGING: &str = ".partial";
 /// The entries of a data directory that a server cannot make again.
 const ENTRIES: [&str; 7] = [
     "pki",
@@ -52,7 +55,8 @@ pub struct BackupReport {
     pub has_store: bool,
     /// The other entries of the data directory that were copied, such as `pki`.
     pub copied: Vec<&'static str>,
-    /// The entries that a restore did not replace, because the data directory has them.
+    /// The entries that a restore did not replace, because the data directory has them. `storage`
+    /// is in both lists if only some volumes were missing.
     pub kept: Vec<&'static str>,
     /// The number of files and folders that were not copied, because their path has more than 3,072
     /// bytes or was renamed meanwhile.
@@ -101,7 +105,7 @@ impl Backup {
     /// Use the path that the server had, because PersistentVolumes name it.
     ///
     /// # Guarantees
-    /// Files and volumes that the directory still has are kept.
+    /// Files and volumes that the directory still has are kept, and missing volumes are added.
     ///
     /// # Errors
     /// Fails if the backup is incomplete, or the directory is in use or has a store or other keys.
@@ -231,21 +235,53 @@ fn copy_entries(names: &[&'static str], from: &Path, to: &Path) -> Result<Backup
         if is_vacant(&source) {
             continue;
         }
-        if !is_vacant(&target) {
-            report.kept.push(name);
-            continue;
-        }
 
-        report.left_out += copy_entry(&source, &target).map_err(|e| {
+        let failed = |e: io::Error| {
             invalid(format!(
                 "cannot copy {} to {}: {e}",
                 source.display(),
                 target.display()
             ))
-        })?;
-        report.copied.push(name);
+        };
+        if name == VOLUMES && target.is_dir() {
+            add_volumes(&source, &target, &mut report).map_err(failed)?;
+        } else if is_vacant(&target) {
+            report.left_out += copy_entry(&source, &target).map_err(failed)?;
+            report.copied.push(name);
+        } else {
+            report.kept.push(name);
+        }
     }
     Ok(report)
+}
+
+/// Copies the volumes that `to` lacks. That directory stays, since it may be a mount or a link.
+fn add_volumes(from: &Path, to: &Path, report: &mut BackupReport) -> io::Result<()> {
+    // Volumes are world-writable, so only this mode keeps other users out.
+    fs::set_permissions(to, fs::metadata(from)?.permissions())?;
+
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        if entry.file_name() == STAGING {
+            continue;
+        }
+
+        let target = to.join(entry.file_name());
+        if fs::symlink_metadata(&target).is_ok() {
+            report.kept.push(VOLUMES);
+            continue;
+        }
+        if entry.file_type()?.is_symlink() {
+            symlink(fs::read_link(entry.path())?, &target)?;
+        } else {
+            report.left_out += copy_entry(&entry.path(), &target)?;
+        }
+        report.copied.push(VOLUMES);
+    }
+
+    report.kept.dedup();
+    report.copied.dedup();
+    File::open(to)?.sync_all()
 }
 
 /// Copies a file or a directory, which appears at `to` only once it is complete and synced.
@@ -258,7 +294,7 @@ fn copy_entry(from: &Path, to: &Path) -> io::Result<u64> {
         return Err(io::Error::other("one is inside the other"));
     }
 
-    let staging = to.with_added_extension("partial");
+    let staging = to.with_file_name(STAGING);
     luthier_fstree::remove(&staging)?;
     let left_out = luthier_fstree::copy(&from, &staging)?;
     nix::unistd::syncfs(File::open(&staging)?)?;

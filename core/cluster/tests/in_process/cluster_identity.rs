@@ -194,12 +194,14 @@ async fn client_does_not_fail_over_to_another_cluster_with_the_same_keys() {
 }
 
 #[tokio::test]
-async fn restore_in_place_keeps_volumes_and_rejects_an_incomplete_backup() {
+async fn restore_in_place_adds_only_missing_volumes_and_rejects_an_incomplete_backup() {
     let env = Env::real();
     let temp = tempfile::tempdir().unwrap();
     let [dir, saved] = ["data", "saved"].map(|name| temp.path().join(name));
     server(&dir).start().await.unwrap().stop().await;
-    fs::create_dir(dir.join("storage")).unwrap();
+    let deleted = dir.join("storage").join("v".repeat(255));
+    fs::create_dir_all(&deleted).unwrap();
+    fs::write(deleted.join("file"), "saved").unwrap();
     fs::write(dir.join("storage/file"), "old").unwrap();
     let backup = Backup::at(&saved);
     backup.save(&env, &dir).await.unwrap();
@@ -208,11 +210,13 @@ async fn restore_in_place_keeps_volumes_and_rejects_an_incomplete_backup() {
         "exists",
     );
     fs::write(dir.join("storage/file"), "new").unwrap();
+    luthier_fstree::remove(&deleted).unwrap();
     luthier_fstree::remove(dir.join("store")).unwrap();
 
     backup.restore(&env, &dir).await.unwrap();
 
     assert_eq!(fs::read_to_string(dir.join("storage/file")).unwrap(), "new");
+    assert_eq!(fs::read_to_string(deleted.join("file")).unwrap(), "saved");
     fs::remove_file(saved.join("snapshot.db")).unwrap();
     let error = backup
         .restore(&env, temp.path().join("new"))
