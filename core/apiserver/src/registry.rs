@@ -15,6 +15,7 @@ mod pipeline;
 mod projection;
 mod ratchet;
 mod read;
+mod repairable;
 mod reply;
 mod scale;
 mod update;

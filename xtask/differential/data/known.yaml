@@ -18,10 +18,6 @@
   source: staging/src/k8s.io/apimachinery/pkg/runtime/converter.go
   difference: '(\w+ (Apply|Strategic)\S*|policy \S+): (code (403|422|500) .*|extra FieldValueInvalid patch|missing FieldValue.*)'
   context: 'got  \d+ .*(cannot unmarshal number 2147483648|2147483648.*unrecognized type: int32)'
-- reason: A patch with a number beyond 32 bits is rejected before the mutating webhooks.
-  source: staging/src/k8s.io/apimachinery/pkg/runtime/converter.go
-  difference: '\w+ (Apply|Strategic)\S*: missing value webhook.mutating:\w+:\w+/\w*'
-  context: '2147483648.*\n  want .*\n  with [45]'
 - reason: A scale that changes nothing writes nothing. Kubernetes rewrites managedFields.
   source: staging/src/k8s.io/apimachinery/pkg/util/managedfields/scalehandler.go
   difference: '\w+ \w+/scale: other value metadata.resourceVersion'
@@ -162,10 +158,6 @@
 - reason: In the deletion of a collection, a webhook gets each object's name. Kubernetes leaves it empty.
   source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/delete.go
   difference: '\w+ DELETE/\.\.: extra value webhook.\w+:DELETE:\w+/\.name'
-- reason: An apply with a null that a custom kind forbids is rejected before the mutating webhooks, not after.
-  source: staging/src/k8s.io/apiserver/pkg/endpoints/handlers/patch.go
-  difference: 'custom Apply\S+: missing value webhook.mutating:\w+:widgets/\w*'
-  context: 'with 422 .*Invalid value: "null"'
 - reason: A binding with a malformed roleRef is rejected with another code.
   source: pkg/registry/rbac/validation/rule.go
   difference: '\w*RoleBinding \w+: code 4\d\d for [45]00: (unsupported role reference kind.*|parameter|(invalid )?resource name.*)'

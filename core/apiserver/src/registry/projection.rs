@@ -4,13 +4,19 @@ use super::{
     Call, Change, Reply, decode,
     metadata::{metadata, text},
     patch,
+    repairable::Fault,
 };
 use crate::{
     extend::{Outcome, Projection, restore},
     request::check_write_options,
 };
 use bytes::Bytes;
-use luthier_object::{kinds::Kind, managed_fields, status::Result, tree::Tree};
+use luthier_object::{
+    kinds::Kind,
+    managed_fields,
+    status::{Result, Status},
+    tree::Tree,
+};
 
 const SHARED_METADATA: [&str; 5] = [
     "name",
@@ -101,6 +107,23 @@ impl Change for ViewChange<'_> {
             share_metadata(&mut new, &view, &["resourceVersion"]);
         }
         Ok(new)
+    }
+
+    fn repairable(
+        &self,
+        call: &Call,
+        old: Option<&Tree>,
+        rejection: &Status,
+    ) -> Option<(Tree, Fault)> {
+        Fault::overflow(call, self.kind, &self.body, rejection, |body| {
+            let given = self.given.clone();
+            Self {
+                body,
+                given,
+                ..*self
+            }
+            .apply(call, old)
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use super::{
     metadata::{metadata, set_revision, text},
     patch,
     pipeline::{Plan, Written},
+    repairable::Fault,
 };
 use crate::{
     offload,
@@ -16,7 +17,6 @@ use http::header;
 use luthier_object::{
     kinds::Kind,
     limits::Attempts,
-    managed_fields::{self, Manager},
     status::{Result, Status},
     tree::Tree,
 };
@@ -26,6 +26,11 @@ use luthier_object::{
 pub(crate) trait Change: Send + Sync {
     /// Returns the desired object. `old` is `None` if the object is missing and may be created.
     fn apply(&self, call: &Call, old: Option<&Tree>) -> Result<Tree>;
+
+    /// Returns the object for mutating admission, if that can repair what `apply` has rejected.
+    fn repairable(&self, _: &Call, _old: Option<&Tree>, _: &Status) -> Option<(Tree, Fault)> {
+        None
+    }
 
     /// Returns whether a missing object is created.
     fn creates(&self) -> bool {
@@ -70,32 +75,8 @@ struct Patch {
 }
 
 impl Patch {
-    /// Validates the whole of a custom resource that an apply has rejected for a `null`.
-    fn with_all_causes(&self, call: &Call, old: Option<&Tree>, status: Status) -> Status {
-        let kind = &call.kind;
-        if status.code == 422
-            && kind.custom
-            && call.request.is_apply()
-            && let Ok(strategy) = call.resource.strategy(call.subresource())
-            && let Ok((config, _)) = managed_fields::read_config(&self.body)
-            && let manager = Manager::of(&call.request, kind, true)
-            && let Ok(mut new) = managed_fields::apply(kind, old, &config, &manager, true, "")
-        {
-            call.resource.set_defaults(&mut new);
-            call.mask(&mut new, old);
-            let errors = strategy.validate(&call.review_of(call.name(), old), &new);
-            if !errors.is_empty() {
-                return Status::invalid(&kind.group, &kind.kind, call.name(), errors);
-            }
-        }
-        status
-    }
-}
-
-impl Change for Patch {
-    fn apply(&self, call: &Call, old: Option<&Tree>) -> Result<Tree> {
-        let mut new = patch(&call.cx, &call.request, &call.kind, old, &self.body)
-            .map_err(|status| self.with_all_causes(call, old, status))?;
+    /// Sets the defaults of a patched object, and checks that it is the one in the request's path.
+    fn complete(call: &Call, old: Option<&Tree>, mut new: Tree) -> Result<Tree> {
         call.resource.default_changes(old, &mut new);
         if old.is_none() {
             let at = metadata(&mut new);
@@ -110,6 +91,28 @@ impl Change for Patch {
         call.match_namespace(&mut new)?;
         call.match_name(&mut new)?;
         Ok(new)
+    }
+}
+
+impl Change for Patch {
+    fn apply(&self, call: &Call, old: Option<&Tree>) -> Result<Tree> {
+        let new = patch(&call.cx, &call.request, &call.kind, old, &self.body)?;
+        Self::complete(call, old, new)
+    }
+
+    fn repairable(
+        &self,
+        call: &Call,
+        old: Option<&Tree>,
+        rejection: &Status,
+    ) -> Option<(Tree, Fault)> {
+        if call.kind.custom {
+            let (new, fault) = Fault::null(call, old, &self.body, rejection)?;
+            return Some((Self::complete(call, old, new).ok()?, fault));
+        }
+        Fault::overflow(call, &call.kind, &self.body, rejection, |body| {
+            Self { body, ..*self }.apply(call, old)
+        })
     }
 
     fn creates(&self) -> bool {
@@ -218,8 +221,12 @@ impl Call {
                 return Err(self.not_found(self.name()));
             }
         };
-        let mut new = offload::attempt(|| change.apply(self, old.as_ref())).await?;
+        let (mut new, fault) = offload::attempt(|| self.desired(change, old.as_ref())).await?;
         self.mutate(&mut new, old.as_ref()).await?;
+        if let Some(fault) = fault {
+            offload::attempt(|| fault.check(self, &new, old.as_ref())).await?;
+        }
+
         if let Some(stored) = stored {
             self.match_revision(&mut new, stored.revision())?;
         } else {
@@ -230,6 +237,16 @@ impl Call {
         }
         let plan = self.plan(&mut new, stored.zip(old.as_ref())).await?;
         Ok((new, plan))
+    }
+
+    fn desired(&self, change: &dyn Change, old: Option<&Tree>) -> Result<(Tree, Option<Fault>)> {
+        match change.apply(self, old) {
+            Ok(new) => Ok((new, None)),
+            Err(rejection) => {
+                let (new, fault) = change.repairable(self, old, &rejection).ok_or(rejection)?;
+                Ok((new, Some(fault)))
+            }
+        }
     }
 
     /// Fails with 409 if `new` has a UID that is not the old object's.

@@ -3,7 +3,7 @@
 use crate::{
     auth_tests::{builder, yaml},
     guard_tests::{ADMIN, PODS, expect, plugin_tests::contains, pod},
-    test_fixture::{MAPS, get, json_of, send, settle, write},
+    test_fixture::{FOOS, MAPS, define, foo, get, json_of, send, settle, write},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kube::client::Body;
@@ -73,6 +73,7 @@ async fn serve(
             "[{op: add, path: /spec/containers/0/image, value: 'host:/bin/sh'}, \
               {op: add, path: /spec/volumes, value: []}]",
         ),
+        "repair" => patch("[{op: replace, path: /spec/leaseTransitions, value: 7}]"),
         "escalate" => {
             patch("[{op: add, path: /rules, value: [{verbs: ['*'], nonResourceURLs: ['*']}]}]");
         }
@@ -401,4 +402,37 @@ async fn webhook_that_sets_a_host_program_and_strips_volumes_does_not_hide_it() 
     assert_eq!(updated["spec"], made["spec"]);
     let status = expect(&api, ADMIN, &format!("PATCH {PODS}/old"), label, 403).await;
     assert!(status.to_string().contains("create a new pod"), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn applied_null_or_overflow_is_rejected_unless_a_webhook_repairs_it() {
+    let (api, calls) = start().await;
+    let spec = yaml("{type: object, properties: {leaseTransitions: {type: integer}}}");
+    define(
+        &api,
+        json!({"type": "object", "properties": {"spec": spec}}),
+    )
+    .await;
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+    let lease = yaml("{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: a}}");
+
+    for (path, mut object, sent, shown, code) in [
+        (FOOS, foo("a"), Value::Null, Value::Null, 422),
+        (leases, lease, json!((1_i64 << 32) + 1), json!(1), 500),
+    ] {
+        let line = format!("PATCH {path}/a?fieldManager=m");
+        object["spec"] = json!({"leaseTransitions": sent});
+        configure(&api, "mutating", &[("check", "{}")]).await;
+        take(&calls);
+        expect(&api, ADMIN, &line, object.clone(), code).await;
+        let (_, requests) = take(&calls);
+        assert_eq!(
+            requests[0]["object"]["spec"],
+            json!({"leaseTransitions": shown})
+        );
+
+        configure(&api, "mutating", &[("repair", "{}")]).await;
+        let stored = expect(&api, ADMIN, &line, object, 201).await;
+        assert_eq!(stored["spec"]["leaseTransitions"], 7);
+    }
 }
