@@ -7,6 +7,9 @@ use crate::{
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The start of the signature of a call, or a field of one, that only kube-apiserver's webhook got.
+pub(crate) const SKIPPED_CALL: &str = "missing value webhook.";
+
 /// The columns whose cells depend on the clock or on an allocation.
 const VOLATILE_COLUMNS: [&str; 7] = [
     "Age",
@@ -29,15 +32,17 @@ pub(crate) struct Difference {
 pub(crate) fn compare(responses: &[Response; 2]) -> Vec<Difference> {
     let [theirs, ours] = responses;
     let mut found = contents(responses);
-    // A request that only one server rejects differs already, and ends at another stage.
-    if theirs.code == ours.code || ours.is_success() && theirs.is_success() {
-        let mut calls = Vec::new();
-        values("webhook", &theirs.calls, &ours.calls, &mut calls);
-        for call in &mut calls {
-            call.detail += &format!("\n  with {} {}", theirs.code, messages(theirs));
-        }
-        found.extend(calls);
+    let mut calls = Vec::new();
+    values("webhook", &theirs.calls, &ours.calls, &mut calls);
+    if theirs.code != ours.code && !(ours.is_success() && theirs.is_success()) {
+        // The request differs already, and ends at another stage. What Luthier accepts must still
+        // pass every webhook.
+        calls.retain(|call| ours.is_success() && call.signature.starts_with(SKIPPED_CALL));
     }
+    for call in &mut calls {
+        call.detail += &format!("\n  with {} {}", theirs.code, messages(theirs));
+    }
+    found.extend(calls);
     found
 }
 

@@ -1,6 +1,9 @@
 //! The list of expected differences, `data/known.yaml`.
 
-use crate::json::{items, read_data, text};
+use crate::{
+    compare::SKIPPED_CALL,
+    json::{items, read_data, text},
+};
 use luthier_lab::Outcome;
 use regex::Regex;
 
@@ -38,7 +41,10 @@ impl Known {
         Ok(all)
     }
 
+    /// No entry explains a skipped call to a webhook, however wide its pattern is.
     pub(crate) fn explains(&self, headline: &str, context: &str) -> bool {
-        self.difference.is_match(headline) && self.context.is_match(context)
+        !headline.contains(SKIPPED_CALL)
+            && self.difference.is_match(headline)
+            && self.context.is_match(context)
     }
 }
