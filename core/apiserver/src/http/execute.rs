@@ -35,6 +35,7 @@ use std::{
     sync::Arc,
     task::{self, Poll},
 };
+use tokio::sync::oneshot;
 
 /// An authenticated and classified request on its way to a response.
 pub(super) struct Exchange<'a> {
@@ -330,9 +331,19 @@ impl Exchange<'_> {
         let mut seats = self.seats.take();
         let held = (received, memory, self.account.clone());
         let work = job(call, input, weight.saturating_add(stored));
+        // A dry run cannot be left half done, so it ends as soon as nothing waits for its result.
+        let is_dry_run = call.request.dry_run();
+        let (_waiter, abandoned) = is_dry_run.then(oneshot::channel::<()>).unzip();
         let work = async move {
             let _held = held;
-            threads.run(&mut seats, work).await?
+            let work = pin!(threads.run(&mut seats, work));
+            let Some(abandoned) = abandoned else {
+                return work.await?;
+            };
+            luthier_env::select! {
+                _ = abandoned => Err(deadline.exceeded()),
+                done = work => done?,
+            }
         };
         let mut write = Unfinished {
             env,
