@@ -1,7 +1,8 @@
 //! Connections from the API server to kubelets, for logs, exec, attach and port-forward.
 
-use super::timeouts::{self, NODE_DIAL_TIMEOUT};
+use super::timeouts::{self, NEXT_ADDRESS_DELAY, NODE_DIAL_TIMEOUT};
 use async_trait::async_trait;
+use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
 use luthier_object::tree::Tree;
 use luthier_pki::{CertificateAuthority, Subject, explain_tls_error};
@@ -240,20 +241,39 @@ async fn connect(
     node: &NodeAddress,
     config: Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    // The preferred address comes first, so its error is the one to report.
-    let mut first = None;
-    for host in &node.hosts {
-        match TcpStream::connect((host.as_str(), node.port)).await {
-            Ok(stream) => {
-                let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-                timeouts::configure(&stream)?;
-                return TlsConnector::from(config).connect(name, stream).await;
-            }
-            Err(e) => first = first.or(Some(e)),
+    // This dialer has only real sockets, so its clock is the real one too.
+    let env = Env::real();
+    let attempt = |index: usize| TcpStream::connect((node.hosts[index].clone(), node.port));
+    let (index, stream) = first_connected(&env, node.hosts.len(), attempt).await?;
+
+    let name = ServerName::try_from(node.hosts[index].clone()).map_err(io::Error::other)?;
+    timeouts::configure(&stream)?;
+    TlsConnector::from(config).connect(name, stream).await
+}
+
+/// Returns the first of `count` attempts to succeed, with its index. As in RFC 8305, the next one
+/// starts after a failure or a delay, and the earlier ones continue.
+async fn first_connected<T, F: Future<Output = io::Result<T>>>(
+    env: &Env,
+    count: usize,
+    attempt: impl Fn(usize) -> F,
+) -> io::Result<(usize, T)> {
+    let mut waiting = 0..count;
+    let mut running = FuturesUnordered::new();
+    let mut reported = io::Error::new(io::ErrorKind::NotFound, "the Node has no address");
+    loop {
+        if let Some(index) = waiting.next() {
+            let connecting = attempt(index);
+            running.push(async move { (index, connecting.await) });
+        }
+        match env.timeout(NEXT_ADDRESS_DELAY, running.next()).await {
+            Ok(Some((index, Ok(stream)))) => return Ok((index, stream)),
+            // The preferred address comes first, so its error is the one to report.
+            Ok(Some((0, Err(error)))) => reported = error,
+            Ok(None) => return Err(reported),
+            Ok(Some(_)) | Err(_) => {}
         }
     }
-    let none = || io::Error::new(io::ErrorKind::NotFound, "the Node has no address");
-    Err(first.unwrap_or_else(none))
 }
 
 fn is_unknown_issuer(error: &io::Error) -> bool {
@@ -271,6 +291,31 @@ mod tests {
     use luthier_pki::{CertificateTemplate, ServerIdentity, client_config, server_config};
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_address_delays_the_next_by_two_seconds_and_can_still_win() {
+        let env = &Env::simulated(1);
+        // Each attempt has a duration in seconds, and succeeds or fails.
+        for (attempts, wanted, elapsed) in [
+            ([(1, true), (0, true)], Ok(0), 1),
+            ([(99, false), (0, true)], Ok(1), 2),
+            ([(0, false), (0, true)], Ok(1), 0),
+            ([(9, true), (0, false)], Ok(0), 9),
+            ([(9, false), (0, false)], Err("0".to_owned()), 9),
+        ] {
+            let start = env.now();
+            let connected = first_connected(env, attempts.len(), |index| async move {
+                let (seconds, succeeds) = attempts[index];
+                env.sleep(std::time::Duration::from_secs(seconds)).await;
+                succeeds
+                    .then_some(())
+                    .ok_or_else(|| io::Error::other(index.to_string()))
+            });
+            let index = connected.await.map(|(index, ())| index);
+            assert_eq!(index.map_err(|error| error.to_string()), wanted);
+            assert_eq!((env.now() - start).as_secs(), elapsed);
+        }
+    }
 
     #[tokio::test]
     async fn dialer_accepts_only_the_certificate_of_the_node_it_dials() {

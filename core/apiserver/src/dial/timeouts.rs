@@ -15,6 +15,8 @@ use tokio::net::TcpStream;
 
 /// The time to connect to a kubelet. client-go allows 10 s for the TLS handshake alone.
 pub(super) const NODE_DIAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time after which a node's next address is tried too. It allows for one lost SYN.
+pub(super) const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(2);
 /// The time for the head of a kubelet's response, and again for the text of an error.
 pub(crate) const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for the head of a proxied response. Long polls and profiles take minutes.
