@@ -28,6 +28,10 @@ const STRIPPED_HEADERS: [&str; 9] = [
     "keep-alive",
 ];
 
+/// The read buffer of a connection, and so the largest head of a response. A stream whose client
+/// does not read holds a few of them.
+const MAX_BUFFER_BYTES: usize = 64 << 10;
+
 pub(super) type Sender = http1::SendRequest<Full<Bytes>>;
 
 /// Passes a response on to the client. After an upgrade both connections are joined, byte for
@@ -40,7 +44,9 @@ pub(crate) fn relay(env: &Env, input: &Input, mut response: Response<Incoming>) 
     }
     let (near, far) = (input.upgrade.clone(), hyper::upgrade::on(&mut response));
     let closing = input.closing.clone();
+    let slot = input.slot.0.clone();
     let work = async move {
+        let _slot = slot;
         // A service in this process has no connection of its own, and takes the client's.
         let (Some(near), Ok(far)) = (near, far.await) else {
             return;
@@ -79,7 +85,9 @@ pub(crate) async fn send(
 }
 
 pub(super) async fn handshake(env: &Env, stream: NodeStream) -> hyper::Result<Sender> {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(MAX_BUFFER_BYTES);
+    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     let work = async move {
         // A failure reaches the caller through the response or its body.
         let _ = connection.with_upgrades().await;

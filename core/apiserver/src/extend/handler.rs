@@ -11,7 +11,7 @@ use luthier_object::{
     status::{Result, Status},
     tree::Tree,
 };
-use std::sync::Arc;
+use std::{fmt::Debug, panic::AssertUnwindSafe, sync::Arc};
 
 /// The code behind a computed kind, an action or a connection. The request is already authorized
 /// and, unless it only reads, admitted. A handler must honour [`Request::dry_run`].
@@ -52,6 +52,9 @@ pub struct Input {
     pub upgrade: Option<OnUpgrade>,
     /// Cancelled when a long-running response must end.
     pub closing: Cancel,
+    /// Counts the request among its user's streams. An upgraded connection outlives its response,
+    /// so it must keep this.
+    pub(crate) slot: AssertUnwindSafe<Option<Arc<dyn Debug + Send + Sync>>>,
 }
 
 /// The result of a request, before it is encoded in the format that the client accepts.

@@ -19,7 +19,7 @@ use crate::{
     },
     registry::{Call, Reply},
     request::{Info, Request},
-    response::{ApiResponse, Format, Incoming},
+    response::{ApiResponse, Format, Incoming, guarded},
 };
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
@@ -119,9 +119,11 @@ impl Exchange<'_> {
         if !self.account.has_room_to_send() {
             self.wait_for_room(&call).boxed().await?;
         }
-        let slot = is_stream.then(|| self.account.open_stream()).transpose()?;
-        let reply = if is_stream {
-            self.connect(&call).boxed().await?
+        let slot = is_stream
+            .then(|| self.account.open_relay().map(Arc::new))
+            .transpose()?;
+        let reply = if let Some(slot) = &slot {
+            self.connect(&call, slot.clone()).boxed().await?
         } else if call.request.info.verb == "list" {
             let work = job(&call, self.input(Bytes::new()), 0);
             self.run_job(work).boxed().await??
@@ -268,6 +270,7 @@ impl Exchange<'_> {
             object: None,
             upgrade,
             closing: self.peer.closing.clone(),
+            slot: AssertUnwindSafe(None),
         }
     }
 
@@ -296,8 +299,12 @@ impl Exchange<'_> {
         Ok((self.input(body), charge))
     }
 
-    async fn connect(&mut self, call: &Arc<Call>) -> Result<Reply> {
-        let (input, _charge) = self.receive(&call.request.info).await?;
+    async fn connect(&mut self, call: &Arc<Call>, slot: Arc<Charge>) -> Result<Reply> {
+        let (mut input, charge) = self.receive(&call.request.info).await?;
+        // A pod can respond first, and leave the body in the outgoing connection.
+        input.body = guarded(input.body, charge);
+        input.slot.0 = Some(slot);
+
         let threads = self.account.threads(&self.cx.env);
         threads.run(&mut self.seats, job(call, input, 0)).await?
     }
@@ -362,12 +369,13 @@ impl Exchange<'_> {
     /// calls this one to authorize it.
     async fn forward(&mut self, backend: &Backend, mut request: Request) -> Result<ApiResponse> {
         let is_seated = self.seats.take().is_some();
-        let (input, _charge) = self.receive(&request.info).await?;
+        let (mut input, _charge) = self.receive(&request.info).await?;
         if !is_seated {
             self.take_seats().await?;
             self.seats = None;
         }
-        let slot = self.account.open_stream()?;
+        let slot = Arc::new(self.account.open_stream()?);
+        input.slot.0 = Some(slot.clone());
         if let Some(id) = &self.progress.audit_id {
             request.headers.insert("audit-id", id.clone());
         }

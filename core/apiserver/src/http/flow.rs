@@ -32,8 +32,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 /// The JSON that one user's small writes are working on, and as much again for large ones. Its trees
 /// take several times that.
 pub(super) const MAX_WORKING_BYTES: usize = 4 << 20;
-/// The watches, logs and proxied requests of one user.
+/// The watches and the aggregated or mounted requests of one user.
 pub(super) const MAX_STREAMS: usize = 10_000;
+/// The logs, exec, attach, port-forward and proxies of one user. Each has a connection with buffers
+/// to a node or pod.
+pub(super) const MAX_RELAYS: usize = 1000;
 /// The bytes of request bodies that one user has in the server.
 pub(super) const MAX_RECEIVED_BYTES: usize = 16 * MAX_BODY_BYTES;
 /// The bytes of responses that one user has not read.
@@ -48,6 +51,7 @@ const MIN_SWEPT_ACCOUNTS: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Gauge {
     Streams,
+    Relays,
     Received,
     Unsent,
     /// Unsent small responses and errors, which never wait for room.
@@ -62,7 +66,7 @@ struct Budget {
     /// The same for mounted services, which keep theirs while they wait for writes.
     mounted: [Arc<Semaphore>; 2],
     /// By [`Gauge`].
-    gauges: [AtomicUsize; 4],
+    gauges: [AtomicUsize; 5],
 }
 
 impl Budget {
@@ -285,6 +289,18 @@ impl Account {
         }
     }
 
+    /// Counts a stream from a node or pod. Fails with 429 if there are too many.
+    pub(super) fn open_relay(self: &Arc<Self>) -> Result<Charge> {
+        let mut charge = self.charge(Gauge::Relays);
+        if charge.try_add(1, MAX_RELAYS, 0) {
+            return Ok(charge);
+        }
+        Err(too_many(
+            "log, exec, attach, port-forward and proxy streams of one user",
+            MAX_RELAYS,
+        ))
+    }
+
     /// Returns an empty charge for a request body.
     pub(super) fn receive(self: &Arc<Self>) -> Charge {
         self.charge(Gauge::Received)
@@ -389,6 +405,7 @@ impl Charge {
 }
 
 impl Attachment for Charge {}
+impl Attachment for Arc<Charge> {}
 
 impl Drop for Charge {
     fn drop(&mut self) {

@@ -259,12 +259,17 @@ impl Connection<'_> {
         let pieces = exchange::chunks(response.await?.into_body())
             .filter(|piece| std::future::ready(!piece.is_empty()));
         let as_text = protocol == Some(BASE64);
+        let slot = self.input.slot.0.clone();
         // An empty first message shows that the stream is open.
         let messages = stream::iter([Bytes::new()])
             .chain(pieces)
-            .map(move |piece| match as_text {
-                true => Message::text(STANDARD.encode(piece)),
-                false => Message::Binary(piece),
+            .map(move |piece| {
+                let _slot = &slot;
+                if as_text {
+                    Message::text(STANDARD.encode(piece))
+                } else {
+                    Message::Binary(piece)
+                }
             });
         Ok(handshake.send(&self.cx.env, self.input.closing.clone(), messages))
     }
