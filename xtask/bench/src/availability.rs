@@ -72,7 +72,7 @@ impl Scenario {
     /// Runs the scenario on the calling thread, which permanently leaves the machine's network
     /// namespace.
     pub(crate) fn run(&self, measurements: &mut Measurements, size: &Size) -> Outcome {
-        let network = Network::enter(network::HOSTS.len())?;
+        let network = Network::enter(network::AGENT + 1)?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;

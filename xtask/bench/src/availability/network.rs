@@ -3,8 +3,10 @@
 use crate::Outcome;
 use luthier_lab::{Network, output};
 
-/// The numbers of the hosts.
+/// The numbers of the servers' hosts.
 pub(super) const HOSTS: [usize; 3] = [0, 1, 2];
+/// The number of the host for an agent.
+pub(super) const AGENT: usize = HOSTS.len();
 
 /// Drops packets to the peer port at the `input` or `output` hook of a host. Members write only on
 /// connections that they opened, so messages still flow the other way.

@@ -4,13 +4,15 @@
 
 mod fixture;
 mod inputs;
+mod node;
 mod sender;
+mod socket;
 
 use super::{
     STEP_TIMEOUT, Size,
     client::{Client, Connection, field},
     ensure, eventually,
-    network::HOSTS,
+    network::{AGENT, HOSTS},
     servers::Servers,
 };
 use crate::{Outcome, measurements::Measurements};
@@ -54,11 +56,13 @@ async fn measure(servers: &mut Servers, results: &mut Measurements, size: &Size)
         token: fixture::create(&admin, host).await?,
         host,
     };
+    node::start(servers, &admin, host).await?;
     let mut loads = inputs::all(&sender).await?;
     loads.retain(|load| load.name.contains(size.load.as_deref().unwrap_or("")));
     ensure(!loads.is_empty(), "--load matches the name of no load")?;
     for load in &loads {
-        sender.verify(load).await?;
+        let verified = sender.verify(load).await;
+        verified.map_err(|why| format!("{}: {why}", load.name))?;
     }
 
     let changes = servers.leader_changes().await?;
@@ -83,7 +87,9 @@ async fn measure(servers: &mut Servers, results: &mut Measurements, size: &Size)
         );
     }
 
-    let mut too_large = 0;
+    let peak = servers.peak_megabytes(AGENT)?;
+    results.add("overload: peak memory of the agent", peak, "MB");
+    let mut too_large = usize::from(peak > MAX_MEGABYTES);
     for host in HOSTS {
         let peak = servers.peak_megabytes(host)?;
         results.add(
@@ -94,7 +100,7 @@ async fn measure(servers: &mut Servers, results: &mut Measurements, size: &Size)
         too_large += usize::from(peak > MAX_MEGABYTES);
     }
     results.violations(
-        format!("overload: servers above {MAX_MEGABYTES} MB"),
+        format!("overload: processes above {MAX_MEGABYTES} MB"),
         too_large,
     );
 

@@ -3,7 +3,7 @@
 use super::{
     client::{Client, Connection},
     ensure, eventually,
-    network::HOSTS,
+    network::{AGENT, HOSTS},
 };
 use crate::{
     Outcome,
@@ -43,14 +43,13 @@ impl Servers {
         })
     }
 
-    /// Starts `luthier`, and returns when its API is ready.
-    pub(super) async fn start(&mut self, host: usize, line: &str) -> Outcome<Client> {
+    fn spawn(&mut self, host: usize, name: &str, line: &str) -> Outcome {
         let log = File::options()
             .create(true)
             .append(true)
             .open(self.log(host))?;
         let line = format!(
-            "{line} --node-name master-{host} --node-ip {}",
+            "{line} --node-name {name} --node-ip {}",
             Network::address(host)
         );
         let child = self
@@ -59,6 +58,39 @@ impl Servers {
             .stderr(log)
             .spawn()?;
         self.running.insert(host, child);
+        Ok(())
+    }
+
+    /// Starts an agent that joins the server on `member`, and has the image in `archive`.
+    pub(super) async fn start_agent(&mut self, member: usize, archive: &[u8]) -> Outcome {
+        let token = self.run(member, "token create").await?;
+        let server = Network::address(member);
+        let line =
+            format!("agent --server https://{server}:6443 --token {token} --resolv-conf /dev/null");
+        self.spawn(AGENT, "agent", &line)?;
+
+        let file = self.dir.path().join("image.tar");
+        fs::write(&file, archive)?;
+        let admin = Client::new(&self.env, &self.data(member))?;
+        let mut connection = admin.connect(member).await?;
+        eventually(&self.env, async || {
+            connection.get("/api/v1/nodes/agent").await
+        })
+        .await?;
+        let mut import = self.command(AGENT, "image import")?;
+        self.env
+            .blocking(move || output(import.arg(file)).map(drop))
+            .await?
+    }
+
+    /// Returns the hosts of the running servers.
+    fn hosts(&self) -> impl Iterator<Item = usize> {
+        self.running.keys().copied().filter(|&host| host != AGENT)
+    }
+
+    /// Starts `luthier`, and returns when its API is ready.
+    pub(super) async fn start(&mut self, host: usize, line: &str) -> Outcome<Client> {
+        self.spawn(host, &format!("master-{host}"), line)?;
         let data = self.data(host);
         eventually(&self.env, async || {
             ensure(
@@ -120,7 +152,7 @@ impl Servers {
     /// Returns the host of the store's Raft leader.
     pub(super) async fn leader(&self) -> Outcome<usize> {
         eventually(&self.env, async || {
-            for &host in self.running.keys() {
+            for host in self.hosts() {
                 if self.has_metric(host, "etcd_server_is_leader 1").await? {
                     return Ok(host);
                 }
@@ -134,7 +166,7 @@ impl Servers {
     pub(super) async fn leader_changes(&self) -> Outcome<usize> {
         const NAME: &str = "etcd_server_leader_changes_seen_total ";
         let mut changes = 0;
-        for &host in self.running.keys() {
+        for host in self.hosts() {
             let metrics = self.metrics(host).await?;
             let count = metrics.lines().find_map(|line| line.strip_prefix(NAME));
             changes += count
@@ -168,10 +200,10 @@ impl Servers {
     }
 
     pub(super) fn print_logs(&self) {
-        for host in HOSTS {
+        for host in HOSTS.into_iter().chain([AGENT]) {
             let log = fs::read_to_string(self.log(host)).unwrap_or_default();
             for line in log.lines().skip(log.lines().count().saturating_sub(20)) {
-                eprintln!("server {host}: {line}");
+                eprintln!("host {host}: {line}");
             }
         }
     }
@@ -228,6 +260,15 @@ impl Drop for Servers {
     fn drop(&mut self) {
         for child in self.running.values_mut() {
             let _ = child.kill().and_then(|()| child.wait());
+        }
+
+        // Containers and their mounts outlive an agent.
+        if self.running.contains_key(&AGENT)
+            && let Err(why) = self
+                .command(AGENT, "down")
+                .and_then(|mut down| output(&mut down))
+        {
+            eprintln!("the agent's pods were not removed: {why}");
         }
     }
 }

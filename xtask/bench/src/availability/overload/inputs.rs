@@ -5,7 +5,9 @@ use super::{
         APPS, COMPARED_ITEMS, CORE, FOOS, MAPS, custom, deployment, large_map, large_metadata,
         pod_spec,
     },
-    sender::{Input, Load, Mode, Sender},
+    node::{ECHO_PORT, NAME, WEB_PORT},
+    sender::{FORM, Input, LIVE, Load, Mode, Sender},
+    socket,
 };
 use crate::Outcome;
 use luthier_lab::oversized::{self, joined};
@@ -17,8 +19,6 @@ const YAML: &str = "application/yaml";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1";
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-const FORM: &str = "application/x-www-form-urlencoded";
-const LIVE: &str = "application/x-ndjson";
 const MERGE: &str = "application/merge-patch+json";
 /// The store keeps each revision until it compacts. Its quota bounds that, not the port's limits.
 const STORED_WRITE_PAUSE: Duration = Duration::from_secs(2);
@@ -57,7 +57,8 @@ pub(super) async fn all(sender: &Sender) -> Outcome<Vec<Load>> {
     ]);
     let echoed = ["", "console/"].map(|root| get(&format!("/{root}{}", "a".repeat(60_000)), "*/*"));
 
-    Ok(vec![
+    let mut loads = streams(csrf);
+    loads.extend([
         Load::new("api: writes", Mode::Accepted, 8, writes()),
         Load::new(
             "api: stored writes",
@@ -100,7 +101,69 @@ pub(super) async fn all(sender: &Sender) -> Outcome<Vec<Load>> {
         Load::new("anonymous: unread errors", Mode::Unread, 400, echoed.into()).anonymous(),
         Load::new("anonymous: writes", Mode::Any, 2, writes()).anonymous(),
         Load::new("anonymous: stalled logins", Mode::Stalled, 800, vec![login]).anonymous(),
-    ])
+    ]);
+    Ok(loads)
+}
+
+/// Returns the loads that reach the node. Together they have a few more streams than a user may.
+fn streams(csrf: &str) -> Vec<Load> {
+    let pod = format!("{CORE}/pods/{NAME}");
+    let logs = ["follow=true", "timestamps=true", "tailLines=1000000"]
+        .map(|option| get(&format!("{pod}/log?container=log&{option}"), "*/*"));
+
+    let proxies =
+        ["pods", "services"].map(|plural| format!("{CORE}/{plural}/{NAME}:{WEB_PORT}/proxy"));
+    let mut downloads = Vec::new();
+    for file in ["large.bin", "page.html"] {
+        downloads.extend(
+            proxies
+                .iter()
+                .map(|proxy| get(&format!("{proxy}/{file}"), "*/*")),
+        );
+    }
+    let uploads =
+        proxies.map(|proxy| send("POST", &format!("{proxy}/"), JSON, " ".repeat(3 << 20)));
+
+    let message = socket::message(1 << 20);
+    let sockets = [
+        format!("{pod}/exec?container=echo&stdin=true&stdout=true&command=cat"),
+        format!("{pod}/attach?container=talk&stdin=true&stdout=true"),
+        format!("{pod}/portforward?ports={ECHO_PORT}"),
+    ];
+    let sockets = sockets.map(|path| Input {
+        body: message.clone(),
+        ..get(&path, "*/*")
+    });
+
+    let page = format!("/console/r/pods/default/{NAME}");
+    let [typed, noisy] = ["cat", "cat+/dev/urandom"].map(|command| {
+        let form = format!("csrf={csrf}&container=echo&rows=150&columns=400&command={command}");
+        send("POST", &format!("{page}/shell"), LIVE, form)
+    });
+    let live = vec![get(&format!("{page}/logs?container=log"), LIVE), noisy];
+
+    vec![
+        Load::new(
+            "node: sockets",
+            Mode::Socket { is_read: true },
+            3,
+            sockets.to_vec(),
+        ),
+        Load::new(
+            "node: unread sockets",
+            Mode::Socket { is_read: false },
+            90,
+            sockets.into(),
+        ),
+        Load::new("node: console keys", Mode::Typed, 1, vec![typed]),
+        Load::new("node: console streams", Mode::Followed, 2, live.clone()),
+        Load::new("node: unread console streams", Mode::Unread, 8, live),
+        Load::new("node: proxied bodies", Mode::Any, 4, uploads.into()),
+        Load::new("node: proxies", Mode::Followed, 2, downloads.clone()),
+        Load::new("node: unread proxies", Mode::Unread, 200, downloads),
+        Load::new("node: logs", Mode::Followed, 3, logs.to_vec()),
+        Load::new("node: unread logs", Mode::Unread, 700, logs.into()),
+    ]
 }
 
 fn send(method: &'static str, path: &str, media: &'static str, body: impl ToString) -> Input {

@@ -1,13 +1,18 @@
-//! Sends loads over HTTP/2, and counts their outcomes.
+//! Sends loads over HTTP/2 or WebSockets, and counts their outcomes.
 
+use super::socket;
 use crate::{
     Outcome,
-    availability::{client::Client, ensure},
+    availability::{
+        STEP_TIMEOUT,
+        client::{Client, field},
+        ensure,
+    },
 };
 use bytes::Bytes;
 use futures::{
     StreamExt,
-    future::try_join_all,
+    future::{join_all, try_join_all},
     stream::{self, BoxStream},
 };
 use http::{Request, Response};
@@ -28,6 +33,11 @@ use std::{
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time for which a response is left unread.
 const UNREAD_TIME: Duration = Duration::from_secs(20);
+/// More output than any error has. A stream reports those after its status.
+const MIN_STREAM_BYTES: u64 = 16 << 10;
+
+pub(super) const FORM: &str = "application/x-www-form-urlencoded";
+pub(super) const LIVE: &str = "application/x-ndjson";
 
 type Link = http2::SendRequest<StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>>;
 
@@ -36,7 +46,7 @@ type Link = http2::SendRequest<StreamBody<BoxStream<'static, Result<Frame<Bytes>
 pub(super) struct Input {
     pub(super) method: &'static str,
     pub(super) path: String,
-    /// The `Accept` of a `GET`, and else the `Content-Type`.
+    /// The `Accept` of a `GET` or a live page, and else the `Content-Type`.
     pub(super) media: &'static str,
     pub(super) body: Bytes,
 }
@@ -54,6 +64,12 @@ pub(super) enum Mode {
     Stalled,
     /// The response is not read.
     Unread,
+    /// The response is large or has no end, and is read.
+    Followed,
+    /// A shell of the console, which gets the largest input again and again.
+    Typed,
+    /// A WebSocket, on which the body is repeated without end.
+    Socket { is_read: bool },
 }
 
 /// Inputs that are sent in turn on one connection.
@@ -103,6 +119,11 @@ impl Load {
         );
     }
 
+    fn next_input(&self) -> &Input {
+        let number = self.sent.replace(self.sent.get() + 1);
+        &self.inputs[number % self.inputs.len()]
+    }
+
     fn count(&self, code: u16) {
         *self.outcomes.borrow_mut().entry(code).or_default() += 1;
     }
@@ -138,6 +159,23 @@ impl Sender {
     /// Sends each input once, because under load it may only ever get 429. Checks that those which
     /// claim to be accepted are, since a rejection is cheap.
     pub(super) async fn verify(&self, load: &Load) -> Outcome {
+        if matches!(
+            load.mode,
+            Mode::Followed | Mode::Typed | Mode::Socket { .. }
+        ) {
+            for input in &load.inputs {
+                let read = self
+                    .client
+                    .env
+                    .timeout(STEP_TIMEOUT, self.sample(load, input));
+                let read = read.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+                let read = read.map_err(|why| format!("{}: {why}", input.path))?;
+                ensure(
+                    read >= MIN_STREAM_BYTES,
+                    format!("{} ended after {read} bytes", input.path),
+                )?;
+            }
+        }
         if load.mode == Mode::Any {
             for input in &load.inputs {
                 let mut link = self.connect(load.mode).await?;
@@ -151,14 +189,32 @@ impl Sender {
         for input in &load.inputs {
             faults.extend(self.fetch(input).await.err().map(|why| why.to_string()));
         }
-        ensure(
-            faults.is_empty(),
-            format!("{}: {}", load.name, faults.join("\n")),
-        )
+        ensure(faults.is_empty(), faults.join("\n"))
+    }
+
+    /// Reads the start of a stream, and returns its size.
+    async fn sample(&self, load: &Load, input: &Input) -> Outcome<u64> {
+        if let Mode::Socket { .. } = load.mode {
+            let response = socket::open(&self.client, self.host, &self.token, &input.path).await?;
+            ensure(response.status() == 101, response.status().to_string())?;
+            return socket::exchange(response, &input.body, Some(MIN_STREAM_BYTES)).await;
+        }
+
+        let mut link = self.connect(load.mode).await?;
+        let mut response = self.send(&mut link, load, input).await?;
+        ensure(response.status() == 200, response.status().to_string())?;
+        if load.mode == Mode::Typed {
+            self.fetch(&keys(input, &mut response).await?).await?;
+        }
+        read(&mut response, MIN_STREAM_BYTES).await
     }
 
     /// Sends a load without end. The server may close its connection.
     pub(super) async fn repeat(&self, load: &Load) {
+        if let Mode::Socket { is_read } = load.mode {
+            join_all((0..load.concurrency).map(|_| self.repeat_socket(load, is_read))).await;
+            return;
+        }
         loop {
             let sent = async {
                 let link = self.connect(load.mode).await?;
@@ -171,10 +227,38 @@ impl Sender {
         }
     }
 
+    async fn repeat_socket(&self, load: &Load, is_read: bool) {
+        loop {
+            let input = load.next_input();
+            let sent = async {
+                let response =
+                    socket::open(&self.client, self.host, &self.token, &input.path).await?;
+                load.count(response.status().as_u16());
+                if response.status() == 101 {
+                    socket::exchange(response, &input.body, is_read.then_some(u64::MAX)).await?;
+                }
+                Outcome::Ok(())
+            };
+            if sent.await.is_err() {
+                load.count(0);
+            }
+            self.client.env.sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn repeat_keys(&self, link: &mut Link, load: &Load, keys: &Input) -> Outcome {
+        loop {
+            let code = self.send(link, load, keys).await?.status();
+            load.count(code.as_u16());
+            if !code.is_success() {
+                self.client.env.sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
     async fn work(&self, mut link: Link, load: &Load) -> Outcome {
         loop {
-            let number = load.sent.replace(load.sent.get() + 1);
-            let input = &load.inputs[number % load.inputs.len()];
+            let input = load.next_input();
             let mut response = self.send(&mut link, load, input).await?;
             load.count(response.status().as_u16());
 
@@ -184,8 +268,14 @@ impl Sender {
                 Mode::Paced(pause) => pause,
                 _ => Duration::ZERO,
             };
-            if load.mode != Mode::Unread {
-                while response.frame().await.transpose()?.is_some() {}
+            if load.mode == Mode::Typed && response.status() == 200 {
+                let keys = keys(input, &mut response).await?;
+                luthier::env::select! {
+                    typed = self.repeat_keys(&mut link, load, &keys) => typed?,
+                    ended = read(&mut response, u64::MAX) => ended.map(drop)?,
+                }
+            } else if load.mode != Mode::Unread {
+                read(&mut response, u64::MAX).await?;
             }
             self.client.env.sleep(pause).await;
         }
@@ -209,7 +299,7 @@ impl Sender {
         load: &Load,
         input: &Input,
     ) -> Outcome<Response<Incoming>> {
-        let header = if input.method == "GET" {
+        let header = if input.method == "GET" || input.media == LIVE {
             "accept"
         } else {
             "content-type"
@@ -218,6 +308,9 @@ impl Sender {
             .method(input.method)
             .uri(format!("https://kubernetes{}", input.path))
             .header(header, input.media);
+        if input.method == "POST" && input.media == LIVE {
+            request = request.header("content-type", FORM);
+        }
         if load.has_token {
             request = request.header("authorization", format!("Bearer {}", self.token));
         }
@@ -228,4 +321,33 @@ impl Sender {
         link.ready().await?;
         Ok(link.send_request(request.body(body)?).await?)
     }
+}
+
+/// Discards a body up to its end or `wanted` bytes, and returns the number read.
+async fn read(response: &mut Response<Incoming>, wanted: u64) -> Outcome<u64> {
+    let mut bytes = 0;
+    while bytes < wanted
+        && let Some(frame) = response.frame().await
+    {
+        bytes += frame?.data_ref().map_or(0, Bytes::len) as u64;
+    }
+    Ok(bytes)
+}
+
+/// Returns the largest input for the shell that `opened` has started.
+async fn keys(opened: &Input, response: &mut Response<Incoming>) -> Outcome<Input> {
+    let mut lines = String::new();
+    while !(lines.contains(r#""shell":"#) && lines.ends_with('\n')) {
+        let frame = response.frame().await;
+        let frame = frame.ok_or_else(|| format!("no shell in {lines}"))??;
+        lines += &String::from_utf8_lossy(&frame.into_data().unwrap_or_default());
+    }
+    let form = String::from_utf8_lossy(&opened.body);
+    let text = format!("{}%0A", "x".repeat(399)).repeat(155);
+    Ok(Input {
+        method: "POST",
+        path: "/console/input".into(),
+        media: FORM,
+        body: format!("{form}&shell={}&text={text}", field(&lines, "shell")?).into(),
+    })
 }
