@@ -1,5 +1,7 @@
 //! WebSocket upgrades, and tunnelling of other protocols through a WebSocket.
 
+mod pieces;
+
 use super::{Body, HandlerResult, bad_request};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, stream::SplitSink};
@@ -8,17 +10,18 @@ use http_body_util::Empty;
 use hyper::{body::Incoming, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
 use luthier_env::Env;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use pieces::MAX_PIECE_BYTES;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, Join, WriteHalf};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
         Message,
         handshake::derive_accept_key,
-        protocol::{CloseFrame, Role, frame::coding::CloseCode},
+        protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
     },
 };
 
-pub(super) type Socket = WebSocketStream<TokioIo<Upgraded>>;
+pub(super) type Socket = WebSocketStream<Join<DuplexStream, WriteHalf<TokioIo<Upgraded>>>>;
 
 /// Returns the subprotocols that the client offers, or `None` if it requests no WebSocket upgrade.
 pub(super) fn offered(headers: &HeaderMap) -> Option<Vec<String>> {
@@ -52,12 +55,10 @@ pub(super) fn accept<F: Future<Output = ()> + Send>(
     if !protocol.is_empty() {
         response = response.header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
     }
+    let protocol = protocol.to_owned();
     let task = async move {
         match hyper::upgrade::on(request).await {
-            Ok(upgraded) => {
-                let io = TokioIo::new(upgraded);
-                work(WebSocketStream::from_raw_socket(io, Role::Server, None).await).await;
-            }
+            Ok(upgraded) => serve(upgraded, &protocol, work).await,
             Err(e) => tracing::debug!("the WebSocket upgrade failed: {e}"),
         }
     };
@@ -65,6 +66,31 @@ pub(super) fn accept<F: Future<Output = ()> + Send>(
     response
         .body(empty())
         .map_err(|e| bad_request(e.to_string()))
+}
+
+/// Runs `work` on a socket that yields the client's messages in pieces.
+async fn serve<F: Future<Output = ()>>(
+    upgraded: Upgraded,
+    protocol: &str,
+    work: impl FnOnce(Socket) -> F,
+) {
+    let (read, write) = tokio::io::split(TokioIo::new(upgraded));
+    let (near, far) = tokio::io::duplex(2 * MAX_PIECE_BYTES);
+    let receive = async {
+        if let Err(error) = pieces::copy(protocol, BufReader::new(read), far).await {
+            tracing::debug!(%error, "the input of a WebSocket has ended");
+        }
+        // `work` still gets what was received, and then the end.
+        std::future::pending::<()>().await;
+    };
+
+    let config = WebSocketConfig::default().read_buffer_size(MAX_PIECE_BYTES);
+    let io = tokio::io::join(near, write);
+    let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
+    luthier_env::select! {
+        () = work(socket) => {}
+        () = receive => {}
+    }
 }
 
 pub(super) fn empty() -> Body {

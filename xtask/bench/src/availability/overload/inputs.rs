@@ -124,7 +124,7 @@ fn streams(csrf: &str) -> Vec<Load> {
     let uploads =
         proxies.map(|proxy| send("POST", &format!("{proxy}/"), JSON, " ".repeat(3 << 20)));
 
-    let message = socket::message(1 << 20);
+    let message = socket::message(16 << 20);
     let sockets = [
         format!("{pod}/exec?container=echo&stdin=true&stdout=true&command=cat"),
         format!("{pod}/attach?container=talk&stdin=true&stdout=true"),
