@@ -6,16 +6,17 @@ use super::{
     Body, Router,
     connection::Activity,
     execute::catch_panic,
-    flow::{MAX_STREAMS, MAX_WORKING_BYTES},
+    flow::{MAX_RELAYS, MAX_STREAMS, MAX_WORKING_BYTES},
     handle::Peer,
     serve::converse,
 };
-use crate::{ApiServer, plugins::authentication::Authenticator, request::Identity};
+use crate::{AdmissionHook, ApiServer, plugins::authentication::Authenticator, request::Identity};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use k8s_openapi::api::core::v1::ConfigMap;
 use luthier_env::{Env, Task};
 use luthier_store::MemoryStore;
 use std::{convert::Infallible, sync::Arc, time::Duration};
@@ -189,6 +190,51 @@ async fn watch_past_the_limit_on_streams_gets_429() {
     assert_eq!(timed(&server, "a", &line, false).await, (429, 0));
     drop(last);
     assert_eq!(timed(&server, "a", &line, false).await, (200, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_past_the_limit_on_relays_gets_429_and_a_watch_does_not() {
+    let (_api, server) = start().await;
+    let account = server.flow.account(&master("a"));
+    let mut held = Vec::from_iter((0..MAX_RELAYS).map(|_| account.open_relay().unwrap()));
+    let log = "GET /api/v1/namespaces/default/pods/absent/log";
+    let watch = format!("GET {MAPS}?watch=1");
+    assert_eq!(timed(&server, "a", log, false).await, (429, 0));
+    assert_eq!(timed(&server, "a", &watch, false).await, (200, 0));
+    assert_eq!(timed(&server, "b", log, false).await, (404, 0));
+
+    held.pop();
+    assert_eq!(timed(&server, "a", log, false).await, (404, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn disconnect_ends_a_dry_run_and_not_a_write() {
+    let env = Env::simulated(1);
+    let running = Arc::new(());
+    let counter = Arc::downgrade(&running);
+    let hook = AdmissionHook::validating_async::<ConfigMap, _>(move |_| {
+        let counted = counter.upgrade();
+        async move {
+            let _counted = counted;
+            std::future::pending().await
+        }
+    });
+    let key = Arc::new(luthier_pki::TokenKey::generate().unwrap());
+    let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)))
+        .with_authenticator(Authenticator::new(key).with_token("a", master("a")))
+        .with_admission(hook);
+    let api = builder.build().await.unwrap();
+
+    for (query, left) in [("?dryRun=All", 0), ("", 1)] {
+        let line = format!("POST {MAPS}{query}");
+        let request = send(api.router(), "a", &line, OBJECT.into(), false);
+        env.sleep(Duration::from_secs(1)).await;
+        assert_eq!(Arc::strong_count(&running), 2, "{query}");
+
+        request.abort();
+        env.sleep(Duration::from_millis(1)).await;
+        assert_eq!(Arc::strong_count(&running), 1 + left, "{query}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
