@@ -41,9 +41,13 @@ impl RecordStore {
     /// Reads all records. For one that is damaged or newer, the pod's reported status has to do.
     pub(crate) fn open(root: &Path) -> io::Result<Self> {
         let directory = root.join("records");
-        if !directory.exists() {
-            fs::create_dir_all(&directory)?;
-            fs::File::open(root)?.sync_all()?;
+        if let Err(e) = ensure_directory(&directory) {
+            // Only an agent that runs can free a full disk. Each write tries again.
+            tracing::warn!("cannot create {}: {e}", directory.display());
+            return Ok(Self {
+                directory: Some(directory),
+                ..Self::default()
+            });
         }
 
         let mut entries = BTreeMap::new();
@@ -54,7 +58,10 @@ impl RecordStore {
                 .extension()
                 .is_some_and(|extension| extension == "new")
             {
-                fs::remove_file(file.path())?; // left by an interrupted write
+                // An interrupted write left it.
+                if let Err(e) = fs::remove_file(file.path()) {
+                    tracing::warn!("cannot remove {}: {e}", file.path().display());
+                }
                 continue;
             }
 
@@ -157,6 +164,7 @@ impl Entry {
             return Ok(());
         }
 
+        path.parent().map_or(Ok(()), ensure_directory)?;
         let text = format!("{HEADER}{}", serde_json::to_string(&record)?);
         if must_sync {
             replace_file(path, text.as_bytes())?;
@@ -166,6 +174,15 @@ impl Entry {
         *lock(&self.saved) = record;
         Ok(())
     }
+}
+
+/// Creates a missing directory so that it survives a power cut.
+fn ensure_directory(directory: &Path) -> io::Result<()> {
+    if directory.exists() {
+        return Ok(());
+    }
+    fs::create_dir_all(directory)?;
+    fs::File::open(directory.join(".."))?.sync_all()
 }
 
 fn read(path: &Path) -> io::Result<PodRecord> {

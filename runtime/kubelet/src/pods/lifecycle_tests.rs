@@ -2,7 +2,7 @@
 
 use super::tests::{one, pod, test_node};
 use crate::{lifecycle::record::Termination, test_node::TestNode};
-use luthier_runtime::Program;
+use luthier_runtime::{ContainerRuntime, Program};
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -14,6 +14,14 @@ fn with_policy(image: &str, policy: &str) -> Value {
 
 fn record_file(node: &TestNode) -> PathBuf {
     node.disk.path().join("records/uid-a")
+}
+
+/// Makes all writes of records fail until the returned link is removed.
+fn block_records(node: &TestNode) -> PathBuf {
+    let directory = node.disk.path().join("records");
+    luthier_fstree::remove(&directory).unwrap();
+    std::os::unix::fs::symlink("missing", &directory).unwrap();
+    directory
 }
 
 fn status(node: &TestNode) -> Value {
@@ -72,15 +80,14 @@ async fn record_of_version_1_is_read() {
 #[tokio::test(start_paused = true)]
 async fn unwritable_record_holds_back_only_pods_that_must_not_run_twice() {
     let node = test_node();
-    let directory = node.disk.path().join("records");
-    fs::remove_dir(&directory).unwrap();
+    let link = block_records(&node);
     node.add(pod("a", with_policy("web", "Never")));
     node.add(pod("b", one("web")));
     node.after(3.0).await;
     assert_eq!(node.summary("a"), "Pending c#0:RunContainerError");
     assert_eq!(node.summary("b"), "Running ready c#0:runs");
 
-    fs::create_dir(&directory).unwrap();
+    fs::remove_file(link).unwrap();
     node.after(20.0).await;
     assert_eq!(node.summary("a"), "Running ready c#0:runs");
 }
@@ -204,4 +211,26 @@ async fn restart_all_rule_runs_the_pod_from_its_first_init_container_in_the_same
         "Running ready i#1:Completed(0) c#1:runs d#1:runs"
     );
     assert_eq!(node.container("a", "c").await.sandbox, first.sandbox);
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_can_write_no_record_starts_and_evicts_and_deletes_pods() {
+    let mut node = test_node();
+    node.add(pod("a", with_policy("web", "Never")));
+    node.add(pod("b", with_policy("web", "Never")));
+    node.after(1.0).await;
+
+    block_records(&node);
+    node.restart_agent();
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+
+    let eviction = Termination::new("Evicted", "no disk space");
+    node.agent.pods.request_termination("uid-a", eviction);
+    node.delete("b", 30);
+    node.after(3.0).await;
+    assert_eq!(status(&node)["reason"], "Evicted");
+    assert_eq!(node.summary("b"), "gone");
+    let views = node.runtime.views().await.unwrap();
+    assert!(views.iter().all(|view| view.containers.is_empty()));
 }
