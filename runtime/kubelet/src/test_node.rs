@@ -57,6 +57,7 @@ struct State {
     others: BTreeMap<String, Value>,
     events: Vec<String>,
     writes: usize,
+    loses_next_delete: bool,
 }
 
 impl TestNode {
@@ -197,6 +198,11 @@ impl TestNode {
         self.api.put(&self.pods, pod);
     }
 
+    /// Makes the API accept the node's next deletion and keep the pod, as a restore does.
+    pub(crate) fn lose_next_delete(&self) {
+        self.api.state.lock().unwrap().loses_next_delete = true;
+    }
+
     /// Changes a pod's spec.
     pub(crate) fn update(&self, name: &str, change: impl FnOnce(&mut Value)) {
         let mut pod = json!(*self.get(name).unwrap());
@@ -325,7 +331,10 @@ impl FakeApi {
         self.state.lock().unwrap().writes += 1;
         if *method == Method::DELETE {
             assert_eq!(body["preconditions"]["uid"], json!(pod.metadata.uid));
-            self.remove(pods, &key);
+            let is_lost = std::mem::take(&mut self.state.lock().unwrap().loses_next_delete);
+            if !is_lost {
+                self.remove(pods, &key);
+            }
             return Ok(json!(*pod));
         }
         assert_eq!(body["metadata"]["uid"], json!(pod.metadata.uid));

@@ -55,8 +55,6 @@ pub(crate) struct PodWorkerState {
     pub(crate) back_off_reported: BTreeSet<ContainerId>,
     /// The status that was last written, and the pod's resource version after that write.
     pub(crate) sent: Option<(PodStatus, u64)>,
-    /// Whether the API server has accepted the final deletion, or no longer has the pod.
-    pub(crate) delete_accepted: bool,
     /// The time since which the status in the API has been out of date.
     pub(crate) stale: Option<MonotonicTime>,
     /// The objects from which containers last got their environment.

@@ -234,3 +234,17 @@ async fn agent_that_can_write_no_record_starts_and_evicts_and_deletes_pods() {
     let views = node.runtime.views().await.unwrap();
     assert!(views.iter().all(|view| view.containers.is_empty()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn final_deletion_that_a_restore_undid_is_repeated_after_a_pause() {
+    let node = test_node();
+    node.add(pod("a", one("web")));
+    node.after(1.0).await;
+
+    node.lose_next_delete();
+    node.delete("a", 30);
+    node.after(20.0).await;
+    assert!(node.get("a").is_some());
+    node.after(15.0).await;
+    assert_eq!(node.summary("a"), "gone");
+}

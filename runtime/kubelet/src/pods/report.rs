@@ -29,6 +29,9 @@ const MAX_BATCH_PERIOD: Duration = Duration::from_secs(2);
 /// The delay before a failed write is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The delay before a deletion that the API server has accepted is sent again.
+const REPEAT_DELETE_DELAY: Duration = Duration::from_secs(30);
+
 /// The state of a pod's status in the API.
 pub(super) enum StatusSync {
     /// The API has the current status.
@@ -191,23 +194,26 @@ fn is_true(status: &PodStatus, type_: &str) -> bool {
 
 /// Removes a terminating pod from the API, once its containers have stopped.
 ///
-/// The request is not repeated once it has succeeded: finalizers or a stale watch can keep the pod
-/// in the cache for any length of time.
+/// A pod that stays in the cache is deleted again after a pause: the watch may only be stale, but
+/// a restore of the store may also have undone the deletion.
 pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
     let pods = &pod_sync.agent.pods;
     if pods.is_static_uid(&pod_sync.view.pod_uid) {
         return pods.statics.remove(&key_of(&**pod));
     }
-    if lock(&pod_sync.state).delete_accepted {
-        return;
+
+    let has_finalizers = pod.metadata.finalizers.iter().any(|all| !all.is_empty());
+    if has_finalizers && pod.metadata.deletion_grace_period_seconds == Some(0) {
+        return; // the API server removes it with its last finalizer
     }
+
     let pod = pod.clone();
     pod_sync.spawn(
         "delete",
         "nothing of the pod runs",
         |agent, state| async move {
             match delete_now(&agent, &pod).await {
-                Ok(()) => lock(&state).delete_accepted = true,
+                Ok(()) => agent.env.sleep(REPEAT_DELETE_DELAY).await,
                 // Another pod has the name, or the request lost a race with other writes.
                 Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
                 Err(e) => {

@@ -24,6 +24,7 @@ impl PodSync<'_> {
     pub(super) fn clean_up(&self) -> Option<Next> {
         let exists = !(self.view.sandboxes.is_empty() && self.view.containers.is_empty());
         if !exists && lock(&self.state).cleanup == Cleanup::Removed {
+            self.cx.stop_child("delete");
             return None;
         }
 
