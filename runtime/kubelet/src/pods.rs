@@ -44,8 +44,9 @@ pub(crate) use static_pods::StaticPods;
 
 use crate::{
     agent::{Agent, pod_manager::Source, runtime_calls},
+    lifecycle::record::EndCause,
     locks::lock,
-    spec::{is_mirror, uid_of},
+    spec::{is_mirror, is_terminal, uid_of},
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
@@ -155,20 +156,29 @@ impl ControlLoop for PodWorkers {
 
         let name = entry.key.as_ref().map(tracing::field::display);
         let span = tracing::info_span!("pod_sync", pod = name, %uid);
-        let next = match entry.key.and_then(|key| pods.current(&key, uid)) {
+        let current = entry.key.and_then(|key| pods.current(&key, uid));
+        let next = match current {
             // This agent has no static pods.
             Some(pod) if is_mirror(&pod) => {
                 span.in_scope(|| report::delete(&pod_sync, &pod));
                 Next::Done
             }
-            Some(pod) => pod_sync.sync_pod(pod).instrument(span).await,
-            None => {
+            Some(pod) if !is_undeleted(agent, &pod) => {
+                pod_sync.sync_pod(pod).instrument(span).await
+            }
+            undeleted => {
                 lock(&agent.tracker).release(uid);
                 let next = span.in_scope(|| pod_sync.clean_up());
                 if next.is_none() {
                     agent.records.forget(uid);
                     lock(&pods.handlers).remove(uid);
                     lock(&pods.entries).remove(uid);
+                    if let Some(pod) = undeleted {
+                        lock(&agent.tracker).observe(&pod);
+                        lock(&pods.entries).entry(uid.clone()).or_default().key =
+                            Some(key_of(&*pod));
+                        pods.request_sync(uid);
+                    }
                 }
                 next.unwrap_or(Next::Done)
             }
@@ -181,4 +191,13 @@ impl ControlLoop for PodWorkers {
     fn on_error(&self, _: &String, _: &Error) -> Retry {
         Retry::After(runtime_calls::RETRY_DELAY)
     }
+}
+
+/// Returns whether a restore of the store has brought back a pod that this node is deleting. The
+/// deletion finishes, and the pod then starts anew (`restartRequested` in
+/// pkg/kubelet/pod_workers.go).
+fn is_undeleted(agent: &Agent, pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_none()
+        && !is_terminal(pod)
+        && agent.records.get(uid_of(pod)).life.end_cause() == Some(&EndCause::Deleted)
 }

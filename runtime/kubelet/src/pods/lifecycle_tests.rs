@@ -248,3 +248,22 @@ async fn final_deletion_that_a_restore_undid_is_repeated_after_a_pause() {
     node.after(15.0).await;
     assert_eq!(node.summary("a"), "gone");
 }
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_a_restore_brings_back_during_its_deletion_runs_again() {
+    for restarts_agent in [false, true] {
+        let mut node = test_node();
+        node.add(pod("a", one("stubborn")));
+        node.after(1.0).await;
+        let snapshot = json!(*node.get("a").unwrap());
+        node.delete("a", 30);
+        node.after(5.0).await;
+
+        node.add(snapshot);
+        if restarts_agent {
+            node.restart_agent();
+        }
+        node.after(40.0).await;
+        assert_eq!(node.summary("a"), "Running ready c#1:runs");
+    }
+}

@@ -107,13 +107,14 @@ impl PodSync<'_> {
     /// Advances the pod's record in memory.
     pub(super) fn step(&self, input: &Input<'_>) -> Step {
         self.agent.records.update(&self.view.pod_uid, |record| {
-let step = lifecycle::step(record.clone(), input);
-if step.record.life != record.life {
-tracing::debug!(from = ?record.life, to = ?step.record.life, "the pod's stage changes");
-}
-record.clone_from(&step.record);
-step
-})
+            let step = lifecycle::step(record.clone(), input);
+            let next = &step.record.life;
+            if *next != record.life {
+                tracing::debug!(from = ?record.life, to = ?next, "the pod's stage changes");
+            }
+            record.clone_from(&step.record);
+            step
+        })
     }
 
     /// Starts a child task in the span of this sync and logs its reason, unless it is running.
