@@ -56,6 +56,11 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether commands are kept nowhere. See [`Store::is_volatile`].
+    fn is_volatile(&self) -> bool {
+        false
+    }
+
     /// Returns whether this member is the leader, or `None` if it is the only source of commands.
     ///
     /// With several members, keep-alives are replicated as commands, and the leader expires leases.
@@ -399,6 +404,10 @@ impl<S: Sequencer> Store for LocalStore<S> {
         Some(self)
     }
 
+    fn is_volatile(&self) -> bool {
+        self.0.sequencer.is_volatile()
+    }
+
     fn leases(&self) -> Option<&dyn Leases> {
         Some(self)
     }
@@ -507,6 +516,10 @@ pub struct InMemory(StateMachine);
 impl Sequencer for InMemory {
     async fn submit(&self, command: Command) -> Result<ApplyResult> {
         self.0.apply(&command)
+    }
+
+    fn is_volatile(&self) -> bool {
+        true
     }
 }
 

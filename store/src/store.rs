@@ -80,6 +80,11 @@ pub trait Store: Debug + Send + Sync + 'static {
     fn backup(&self) -> Option<&dyn Backup> {
         None
     }
+    /// Returns whether the store is meant to lose its data when the process exits. A server takes
+    /// any other store that has become empty for a lost one, and refuses to start on it.
+    fn is_volatile(&self) -> bool {
+        false
+    }
 }
 
 /// The optional API of a store for taking a full backup.
@@ -121,6 +126,7 @@ macro_rules! forward { ($($pointer:ty),*) => { $(
         fn quota(&self) -> Option<&dyn Quota> { (**self).quota() }
         fn membership(&self) -> Option<&dyn Membership> { (**self).membership() }
         fn backup(&self) -> Option<&dyn Backup> { (**self).backup() }
+        fn is_volatile(&self) -> bool { (**self).is_volatile() }
     }
 )* } }
 forward!(Arc<S>, Box<S>);

@@ -269,7 +269,7 @@ impl Starting {
                     .into()
             }));
         }
-        let remembered = Remembered::read(data, &choice, options)?;
+        let mut remembered = Remembered::read(data, &choice, options)?;
         let join = peers::join(env, options, data).await?;
         if join.is_empty() {
             remembered.check_store_exists()?;

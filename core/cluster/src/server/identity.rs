@@ -73,12 +73,18 @@ impl Remembered {
         remove_file(&self.data.join(CLUSTER_ID_FILE))
     }
 
-    /// Rejects an empty store. Call it before anything is written to it.
-    pub(crate) async fn check_content(&self, store: &dyn Store) -> Result<(), Error> {
-        if self.had_cluster && !settings::has_cluster(store).await? {
-            return Err(self.lost("holds no cluster"));
+    /// Rejects a store that has become empty. Call it before anything is written to it.
+    pub(crate) async fn check_content(&mut self, store: &dyn Store) -> Result<(), Error> {
+        if !self.had_cluster || settings::has_cluster(store).await? {
+            return Ok(());
         }
-        Ok(())
+
+        // A program may keep only its keys on disk, and start each run with a new cluster.
+        if self.choice == Choice::Custom && store.is_volatile() && !self.had_store {
+            self.is_replaced = true;
+            return Ok(());
+        }
+        Err(self.lost("holds no cluster"))
     }
 
     /// Begins this server's timeline, and returns the guard for its own node.

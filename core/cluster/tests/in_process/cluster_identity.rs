@@ -11,6 +11,7 @@ use luthier::{
     server::{Datastore, Setting},
     store::{MemoryStore, State, StoreExt},
 };
+use luthier_store_raft::RaftStore;
 use serde_json::json;
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -160,7 +161,10 @@ async fn external_store_that_is_empty_or_older_is_refused() {
     let copy = store.machine().state();
     on(&copy).start().await.unwrap().stop().await;
 
-    assert_has(&refusal(on(&State::new())).await, "holds no cluster");
+    let lost = tempfile::tempdir().unwrap();
+    let empty = RaftStore::open(&env, lost.path(), Default::default()).await;
+    let start = server(temp.path()).with_store(Arc::new(empty.unwrap()));
+    assert_has(&refusal(start).await, "holds no cluster");
 
     // A service manager repeats the start for ever, which must not wear the refusal down.
     let older = store_with(&env, copy.clone());
@@ -173,6 +177,17 @@ async fn external_store_that_is_empty_or_older_is_refused() {
 
     let accepted = on(&copy).with_changed_setting(Setting::History);
     accepted.start().await.unwrap().stop().await;
+}
+
+#[tokio::test]
+async fn program_may_pass_a_new_memory_store_at_each_start() {
+    let temp = tempfile::tempdir().unwrap();
+    for _ in 0..2 {
+        let store = Arc::new(MemoryStore::new(&Env::real()));
+        let cluster = server(temp.path()).with_store(store).start().await.unwrap();
+        assert!(cluster.admin().apiserver_version().await.is_ok());
+        cluster.stop().await;
+    }
 }
 
 #[tokio::test]
