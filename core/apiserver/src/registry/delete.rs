@@ -240,7 +240,7 @@ impl Call {
         let granted = number(old, "deletionGracePeriodSeconds");
         match self.strategy()?.deletion(old, &options) {
             Deletion::Graceful(grace) if !is_terminating(old) => {
-                options.grace = Some(valid_grace(grace))
+                options.grace = Some(valid_grace(grace));
             }
             Deletion::Graceful(_) if granted > 0 => options.grace = options.grace.or(Some(granted)),
             Deletion::Marked(_) => options.uid = Some(uid_of(old)),

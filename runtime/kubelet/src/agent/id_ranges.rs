@@ -40,7 +40,7 @@ impl IdRanges {
                 Ok(first) => drop(all.insert(entry.file_name().to_string_lossy().into(), first)),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => {
-                    tracing::warn!(path = %path.display(), "skipping the ID range: {e}; recreate its pod")
+                    tracing::warn!(path = %path.display(), "skipping the ID range: {e}; recreate its pod");
                 }
             }
         }

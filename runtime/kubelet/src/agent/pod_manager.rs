@@ -143,7 +143,7 @@ impl PodManager {
         let uid = uid.to_owned();
         async move {
             self.until(&uid, |state| state.progress >= Progress::Ended)
-                .await
+                .await;
         }
     }
 

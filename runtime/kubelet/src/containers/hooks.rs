@@ -37,7 +37,7 @@ pub(crate) async fn post_start(agent: &Agent, pod: &Pod, container: &ContainerSt
         outcome = PostStart::Failed;
     }
     agent.records.update(uid_of(pod), |record| {
-        record.finish_post_start(&container.id, outcome)
+        record.finish_post_start(&container.id, outcome);
     });
 }
 

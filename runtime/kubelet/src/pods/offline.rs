@@ -114,7 +114,7 @@ async fn run_hooks_and_stops(agent: &Agent, pod: &Pod, view: &PodStatus, step: &
                     &action.id,
                     agent.env.now() + left,
                 )
-                .await
+                .await;
             }
             _ => {}
         }

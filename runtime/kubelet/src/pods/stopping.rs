@@ -169,13 +169,13 @@ impl PodSync<'_> {
                     agent
                         .records
                         .update(&uid, |record| record.finish_pre_stop(&container.id));
-                })
+                });
             }
             StopStage::AwaitTurn => {}
             StopStage::Signal => {
                 self.spawn(&child, "the stop signal is due", |agent, _| async move {
                     termination::signal(&agent.env, &*agent.runtime, &container.id, deadline).await;
-                })
+                });
             }
         }
     }
