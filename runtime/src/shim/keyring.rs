@@ -1,6 +1,6 @@
 //! The session keyring that containers and execs inherit from the shim (session-keyring(7)).
 //!
-//! Whoever has a keyring may read its keys, whatever the user or namespace, and the agent's may
+//! A keyring's holder may read its keys, whatever the user or namespace, and the agent's may
 //! hold a login's Kerberos tickets or disk keys. runc names a container's keyring, so that root in
 //! any container can join it. Ours have no name, and so an exec gets one of its own.
 

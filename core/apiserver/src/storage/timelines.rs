@@ -32,7 +32,7 @@ const API_VERSION: &str = "luthier/v1";
 const NAMESPACES: &str = "/namespaces";
 
 const MAX_TIMELINES: usize = 256;
-/// How often a write with an unknown outcome is repeated.
+/// The number of times that a write with an unknown outcome is repeated.
 const MAX_REPEATS: u32 = 3;
 /// Half of the customary `--bump-revision 1000000000`, since a client is ahead of the snapshot.
 const MIN_BUMP_REVISIONS: u64 = 500_000_000;

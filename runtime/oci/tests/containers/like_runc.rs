@@ -1,4 +1,4 @@
-//! What runc does for a container or an exec, and libcontainer leaves to us.
+//! The steps that runc takes for a container or an exec, and libcontainer leaves to us.
 
 use super::{
     TestNode,

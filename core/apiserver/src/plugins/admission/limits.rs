@@ -117,7 +117,8 @@ fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
                     }
                 }
                 "Pod" if of_pod => {
-                    let (requests, limits) = (total(new, Side::Requests), total(new, Side::Limits));
+                    let requests = total(new, Side::Requests);
+                    let limits = total(new, Side::Limits);
                     judge(&kind, &bounds, &requests, &limits, &mut wrong);
                 }
                 "PersistentVolumeClaim" if !of_pod => {
