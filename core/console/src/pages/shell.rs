@@ -119,6 +119,9 @@ pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
                         });
                     }
                     changed.notify_one();
+                    // A program can write faster than this reads. The loop would then keep its
+                    // user's thread for good, and see neither keys nor a disconnect.
+                    tokio::task::yield_now().await;
                 }
                 [STATUS, status @ ..] if !status.is_empty() => {
                     let status: Value = cx.api.decode(status)?;
