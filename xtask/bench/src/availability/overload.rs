@@ -61,6 +61,7 @@ async fn measure(servers: &mut Servers, results: &mut Measurements, size: &Size)
     loads.retain(|load| load.name.contains(size.load.as_deref().unwrap_or("")));
     ensure(!loads.is_empty(), "--load matches the name of no load")?;
     for load in &loads {
+        eprintln!("checking {} ...", load.name);
         let verified = sender.verify(load).await;
         verified.map_err(|why| format!("{}: {why}", load.name))?;
     }
