@@ -322,6 +322,10 @@ fn kill_at_random_moments_neither_leaks_nor_duplicates_an_address() {
             assert_eq!(victim.try_wait().unwrap(), None);
             victim.kill().unwrap();
             victim.wait().unwrap();
+            // A child that the victim has just forked shares its lock until it executes nft.
+            let lock = std::fs::File::open(dir.path().join("1/ipam/lock")).unwrap();
+            lock.lock().unwrap();
+            lock.unlock().unwrap();
 
             let ptp = Ptp::open(&env, options(1, dir.path())).await.unwrap();
             ptp.check(&kept).await.unwrap();
