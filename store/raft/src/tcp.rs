@@ -1,3 +1,5 @@
+mod thread;
+
 use crate::{Inbox, Peer, PeerMessage, Transport};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
@@ -12,6 +14,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
+use thread::ThreadGuard;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -35,6 +38,8 @@ pub struct TcpTransport {
     env: Env,
     /// The runtime for sockets. Members send from threads that have no I/O driver.
     runtime: Handle,
+    /// Keeps the thread of `runtime` running, if the transport has its own.
+    thread: Option<ThreadGuard>,
     tls: Tls,
     address: SocketAddr,
     listener: Mutex<Option<TcpListener>>,
@@ -109,9 +114,38 @@ impl TcpTransport {
     /// Any socket error.
     pub async fn bind(env: &Env, address: SocketAddr, tls: Tls) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind(address).await?;
+        Self::new(env, listener, tls, None)
+    }
+
+    /// Listens like [`bind`](Self::bind), and serves all connections on a thread of its own.
+    ///
+    /// Use this in a process that has other work. Heartbeats that wait behind its tasks for half a
+    /// second cause an election.
+    ///
+    /// # Errors
+    ///
+    /// Any socket error, or a failure to start the thread.
+    pub async fn bind_with_thread(
+        env: &Env,
+        address: SocketAddr,
+        tls: Tls,
+    ) -> io::Result<Arc<Self>> {
+        let listener = TcpListener::bind(address).await?.into_std()?;
+        let (runtime, thread) = thread::start().await?;
+        let _inside = runtime.enter();
+        Self::new(env, TcpListener::from_std(listener)?, tls, Some(thread))
+    }
+
+    fn new(
+        env: &Env,
+        listener: TcpListener,
+        tls: Tls,
+        thread: Option<ThreadGuard>,
+    ) -> io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             env: env.clone(),
             runtime: Handle::current(),
+            thread,
             tls,
             address: listener.local_addr()?,
             listener: Mutex::new(Some(listener)),
@@ -188,6 +222,7 @@ impl Transport for TcpTransport {
                 env.spawn("store peer in", work).detach();
             }
         };
+        let _inside = self.runtime.enter();
         self.env.spawn("store peers", accept).detach();
     }
 
@@ -201,6 +236,9 @@ impl Transport for TcpTransport {
                 to.address.clone(),
                 messages,
             );
+            // The last messages of a member that stops are sent after the transport is dropped.
+            let thread = self.thread.clone();
+            let run_sender = run_sender.map(move |()| drop(thread));
             let _inside = self.runtime.enter();
             self.env.spawn("store peer out", run_sender).detach();
             queue

@@ -265,7 +265,8 @@ impl PeerPort {
         let listen = async |port| {
             let (at, tls) = (SocketAddr::new(ip, port), tls(&self.env, &self.pki));
             let transport =
-                TcpTransport::bind(&self.env, at, tls.map_err(certificate_error)?).await;
+                TcpTransport::bind_with_thread(&self.env, at, tls.map_err(certificate_error)?)
+                    .await;
             transport.map_err(|e| {
                 Error::worded(ErrorKind::Listen, |w| {
                     format!(
