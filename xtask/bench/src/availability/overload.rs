@@ -19,7 +19,7 @@ use crate::{Outcome, measurements::Measurements};
 use futures::future::join_all;
 use luthier::pki::CertificateTemplate;
 use sender::{Load, Sender};
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 const MAX_MEGABYTES: f64 = 1000.0;
 const MAX_P99: Duration = Duration::from_secs(1);
@@ -71,12 +71,24 @@ async fn measure(servers: &mut Servers, results: &mut Measurements, size: &Size)
     let other = CertificateTemplate::client("other");
     let other = Client::with_user(&env, &servers.data(0), Some(other))?;
     let duration = Duration::from_secs(size.seconds);
-    let latencies = luthier::env::select! {
-        latencies = env.blocking(move || probe_all(&other, host, duration)) => latencies??,
-        _ = join_all(loads.iter().map(|load| sender.repeat(load))) => unreachable!("loads have no end"),
-    };
 
-    loads.iter().for_each(Load::print_outcomes);
+    // Each load has a task, because futures of one task share its budget, and can starve each other.
+    let sender = Arc::new(sender);
+    let loads: Vec<Arc<Load>> = loads.into_iter().map(Arc::new).collect();
+    let mut tasks = Vec::new();
+    for load in &loads {
+        let sender = sender.clone();
+        let load = load.clone();
+        tasks.push(env.spawn(load.name, async move { sender.repeat(&load).await }));
+    }
+    let latencies = env
+        .blocking(move || probe_all(&other, host, duration))
+        .await??;
+    drop(tasks);
+
+    loads.iter().for_each(|load| load.print_outcomes());
+    let starved = loads.iter().filter(|load| load.is_starved());
+    results.violations("overload: loads without any response", starved.count());
     for ((name, _), mut times) in PROBES.into_iter().zip(latencies) {
         times.sort_unstable();
         let p99 = times[times.len() * 99 / 100];

@@ -23,9 +23,12 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use std::{
-    cell::{Cell, RefCell},
     collections::BTreeMap,
     convert::Infallible,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -79,9 +82,9 @@ pub(super) struct Load {
     concurrency: usize,
     inputs: Vec<Input>,
     has_token: bool,
-    sent: Cell<usize>,
+    sent: AtomicUsize,
     /// The number of responses by status, and under 0 that of broken requests.
-    outcomes: RefCell<BTreeMap<u16, usize>>,
+    outcomes: Mutex<BTreeMap<u16, usize>>,
 }
 
 impl Load {
@@ -97,8 +100,8 @@ impl Load {
             concurrency,
             inputs,
             has_token: true,
-            sent: Cell::new(0),
-            outcomes: RefCell::default(),
+            sent: AtomicUsize::new(0),
+            outcomes: Mutex::default(),
         }
     }
 
@@ -113,19 +116,28 @@ impl Load {
         eprintln!(
             "{}: {} requests of {} inputs, by status {:?}",
             self.name,
-            self.sent.get(),
+            self.sent.load(Ordering::Relaxed),
             self.inputs.len(),
-            self.outcomes.borrow()
+            self.outcomes()
         );
     }
 
+    /// Returns whether the load got no response, although it should have.
+    pub(super) fn is_starved(&self) -> bool {
+        self.mode != Mode::Stalled && self.outcomes().keys().all(|code| *code == 0)
+    }
+
+    fn outcomes(&self) -> MutexGuard<'_, BTreeMap<u16, usize>> {
+        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn next_input(&self) -> &Input {
-        let number = self.sent.replace(self.sent.get() + 1);
+        let number = self.sent.fetch_add(1, Ordering::Relaxed);
         &self.inputs[number % self.inputs.len()]
     }
 
     fn count(&self, code: u16) {
-        *self.outcomes.borrow_mut().entry(code).or_default() += 1;
+        *self.outcomes().entry(code).or_default() += 1;
     }
 }
 
@@ -330,6 +342,7 @@ async fn read(response: &mut Response<Incoming>, wanted: u64) -> Outcome<u64> {
         && let Some(frame) = response.frame().await
     {
         bytes += frame?.data_ref().map_or(0, Bytes::len) as u64;
+        tokio::task::yield_now().await;
     }
     Ok(bytes)
 }

@@ -6,7 +6,13 @@ use http::{Request, Response};
 use http_body_util::Empty;
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
-use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
+use std::future::pending;
+use tokio::{
+    io::{self, AsyncReadExt, AsyncWriteExt},
+    task::yield_now,
+};
+
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Returns a binary message of `bytes`, 64 KiB or more, for channel 0: stdin, or the first port.
 pub(super) fn message(bytes: usize) -> Bytes {
@@ -50,22 +56,32 @@ pub(super) async fn exchange(
     wanted: Option<u64>,
 ) -> Outcome<u64> {
     let socket = TokioIo::new(hyper::upgrade::on(response).await?);
-    let (output, mut input) = io::split(socket);
+    let (mut output, mut input) = io::split(socket);
+
+    // Both directions yield, or the first busy one would use up the budget of the whole task.
     let write = async {
-        loop {
-            if let Err(error) = input.write_all(message).await {
-                return error;
-            }
+        for chunk in message.chunks(CHUNK_BYTES).cycle() {
+            input.write_all(chunk).await?;
+            yield_now().await;
         }
+        pending().await
     };
     let read = async {
-        match wanted {
-            Some(bytes) => io::copy(&mut output.take(bytes), &mut io::sink()).await,
-            None => std::future::pending().await,
+        let Some(wanted) = wanted else {
+            return pending().await;
+        };
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut bytes = 0;
+        while bytes < wanted
+            && let count @ 1.. = output.read(&mut chunk).await?
+        {
+            bytes += count as u64;
+            yield_now().await;
         }
+        Ok(bytes)
     };
     luthier::env::select! {
-        read = read => Ok(read?),
-        error = write => Err(error.into()),
+        read = read => read,
+        failed = write => failed,
     }
 }
