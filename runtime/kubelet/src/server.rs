@@ -19,6 +19,7 @@ pub(crate) use auth::{AccessPolicy, Peer};
 
 use crate::{
     agent::Agent,
+    containers::logs::LogThreads,
     node::stats::{metrics, summary},
 };
 use auth::Reviewer;
@@ -69,15 +70,19 @@ fn full(content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
 pub(crate) struct KubeletServer {
     agent: Arc<Agent>,
     reviewer: Arc<Reviewer>,
+    log_threads: LogThreads,
 }
 
 /// The timeout of a TLS handshake, so that idle sockets cannot accumulate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The bound on the head of a request, and on the unsent part of a response. A URL has up to 64 KiB.
+const MAX_BUFFER_BYTES: usize = 96 << 10;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl KubeletServer {
     pub(crate) fn new(agent: Arc<Agent>) -> Self {
         Self {
+            log_threads: LogThreads::new(&agent.env),
             agent,
             reviewer: Arc::new(Reviewer::new()),
         }
@@ -143,6 +148,7 @@ impl KubeletServer {
             async move { Ok::<_, Infallible>(api.handle(request, &peer).await) }
         });
         let connection = http1::Builder::new()
+            .max_buf_size(MAX_BUFFER_BYTES)
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades();
         if let Err(e) = connection.await {

@@ -6,9 +6,11 @@
 
 mod read;
 mod rotate;
+mod threads;
 
 pub(crate) use read::{LogOptions, read, read_memory};
 pub(crate) use rotate::rotate_logs;
+pub(crate) use threads::LogThreads;
 
 use luthier_fstree::Usage;
 use std::{

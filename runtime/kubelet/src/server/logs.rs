@@ -79,7 +79,14 @@ pub(super) async fn handle(
     let lines = match (agent.runtime.memory_disk(), agent.pod_log_dir(pod)) {
         (Some(disk), _) => read_memory(disk.clone(), path, options, ended).left_stream(),
         (None, Some(logs)) => {
-            let lines = read(&agent.env, logs.join(container), attempt, options, ended).await;
+            let lines = read(
+                &api.log_threads,
+                logs.join(container),
+                attempt,
+                options,
+                ended,
+            )
+            .await;
             let missing =
                 |e| http_error(StatusCode::NOT_FOUND, format!("cannot open the log: {e}"));
             lines.map_err(missing)?.right_stream()

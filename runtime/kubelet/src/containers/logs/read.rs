@@ -1,11 +1,10 @@
 //! Reads and follows container logs.
 
-use super::files;
+use super::{LogThreads, files};
 use crate::volumes::pod_file::open_regular;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, stream};
 use k8s_openapi::jiff::Timestamp;
-use luthier_env::Env;
 use luthier_runtime::MemoryDisk;
 use std::{
     collections::VecDeque,
@@ -46,19 +45,18 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 /// # Errors
 /// The log does not exist or cannot be opened.
 pub(crate) async fn read(
-    env: &Env,
+    threads: &LogThreads,
     directory: PathBuf,
     attempt: u32,
     options: LogOptions,
     ended: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send + 'static> {
     let (tail, follow) = (options.tail, options.follow);
-    let begin = env
-        .blocking(move || Reader::open(directory, attempt, tail, follow))
-        .await;
-    let reader = begin.map_err(io::Error::other)??;
+    let reader = threads
+        .run(move || Reader::open(directory, attempt, tail, follow))
+        .await??;
     let state = LogStream {
-        env: env.clone(),
+        threads: threads.clone(),
         reader: Some(reader),
         filter: LineFilter {
             left: options.limit.unwrap_or(u64::MAX),
@@ -119,7 +117,7 @@ pub(crate) fn read_memory(
 
 /// The state of a log stream.
 struct LogStream {
-    env: Env,
+    threads: LogThreads,
     reader: Option<Reader>,
     filter: LineFilter,
     ended: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -131,7 +129,7 @@ impl LogStream {
     async fn next(&mut self) -> Option<io::Result<Bytes>> {
         loop {
             let mut reader = self.reader.take()?;
-            let read = self.env.blocking(move || {
+            let read = self.threads.run(move || {
                 let chunk = reader.next_chunk();
                 (reader, chunk)
             });
@@ -156,7 +154,7 @@ impl LogStream {
             self.reader = Some(reader);
             luthier_env::select! {
                 () = &mut self.ended => self.last = true,
-                () = self.env.sleep(FOLLOW_POLL_PERIOD) => {}
+                () = self.threads.env.sleep(FOLLOW_POLL_PERIOD) => {}
             }
         }
     }
@@ -336,6 +334,7 @@ impl LineFilter {
 mod tests {
     use super::*;
     use futures::{StreamExt, TryStreamExt};
+    use luthier_env::Env;
 
     fn line(i: usize) -> String {
         let stream = ["stdout", "stderr"][i % 2];
@@ -345,7 +344,8 @@ mod tests {
     async fn all(directory: &Path, options: LogOptions) -> String {
         let env = Env::real();
         let ended = std::future::ready(());
-        let log = read(&env, directory.to_owned(), 0, options, ended)
+        let threads = LogThreads::new(&env);
+        let log = read(&threads, directory.to_owned(), 0, options, ended)
             .await
             .unwrap();
         let chunks: Vec<Bytes> = log.try_collect().await.unwrap();
@@ -430,7 +430,8 @@ mod tests {
         };
         let ended = async move { drop(ended.await) };
         let env = Env::real();
-        let log = read(&env, dir.path().to_owned(), 0, options, ended);
+        let threads = LogThreads::new(&env);
+        let log = read(&threads, dir.path().to_owned(), 0, options, ended);
         let mut log = Box::pin(log.await.unwrap());
         assert_eq!(log.next().await.unwrap().unwrap(), "line 1\n");
         #[expect(clippy::disallowed_methods, reason = "rotates a log")]
