@@ -212,7 +212,7 @@ impl Call {
     ) -> Result<(Tree, Plan)> {
         let old = match stored {
             Some(stored) => Some(self.tree(stored).await?),
-            None if change.creates() => self.require_verb("create").await.map(|()| None)?,
+            None if change.creates() => None,
             None => {
                 if self.kind.behaviour.create_on_update {
                     // For these kinds, a UID that matches no object is a conflict in a subresource too.
@@ -223,6 +223,11 @@ impl Call {
         };
         let (mut new, fault) = offload::attempt(|| self.desired(change, old.as_ref())).await?;
         self.mutate(&mut new, old.as_ref()).await?;
+        if stored.is_none() {
+            // Kubernetes too checks this right only after mutating admission: `withAuthorization`
+            // in `k8s.io/apiserver/pkg/endpoints/handlers/update.go`.
+            self.require_verb("create").await?;
+        }
         if let Some(fault) = fault {
             offload::attempt(|| fault.check(self, &new, old.as_ref())).await?;
         }
