@@ -51,6 +51,8 @@ pub struct CheckMetrics {
 #[derive(Debug, Default)]
 struct Registry {
     groups: BTreeMap<&'static str, Group>,
+    /// The name of the check that each alias stands for.
+    aliases: BTreeMap<&'static str, &'static str>,
     next_id: u64,
 }
 
@@ -133,6 +135,12 @@ impl Health {
         }
     }
 
+    /// Makes [`respond`](Self::respond) list and serve the check `name` also as `alias`. Excluding
+    /// either name excludes both. Logs and metrics have only `name`.
+    pub fn add_alias(&self, name: &'static str, alias: &'static str) {
+        self.lock().aliases.insert(alias, name);
+    }
+
     /// Returns the subject and cause of the most severe failure of the check `name`, if any.
     pub fn failure(&self, name: &str) -> Option<String> {
         let registry = self.lock();
@@ -169,8 +177,8 @@ impl Health {
             _ => return None,
         };
         let registry = self.lock();
-        let groups = registry.groups.iter().filter(|_| threshold.is_some());
-        let groups = groups.map(|(name, group)| (*name, group.most_severe()));
+        let groups = registry.listed().filter(|_| threshold.is_some());
+        let groups = groups.map(|(name, group)| (name, group.most_severe()));
         let mut checks = [("ping", None)].into_iter().chain(groups);
         if let Some(only) = only {
             return Some(match checks.find(|(name, _)| *name == only)?.1 {
@@ -183,10 +191,14 @@ impl Health {
             let pairs = query.split('&');
             pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
         };
+        let is_excluded = |name: &str| {
+            let mut excluded = parameters().filter(|(key, _)| *key == "exclude");
+            excluded.any(|(_, other)| registry.resolve(other) == registry.resolve(name))
+        };
         let (mut text, mut failed) = (String::new(), false);
         for (name, failure) in checks {
             text += &match failure {
-                _ if parameters().any(|p| p == ("exclude", name)) => {
+                _ if is_excluded(name) => {
                     format!("[+]{name} excluded: ok\n")
                 }
                 None => format!("[+]{name} ok\n"),
@@ -208,6 +220,19 @@ impl Health {
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
         lock(&self.0)
+    }
+}
+
+impl Registry {
+    /// Returns each group under its name, and then under its aliases.
+    fn listed(&self) -> impl Iterator<Item = (&'static str, &Group)> {
+        let named = self.groups.iter().map(|(name, group)| (*name, group));
+        let aliases = self.aliases.iter();
+        named.chain(aliases.filter_map(|(alias, name)| Some((*alias, self.groups.get(name)?))))
+    }
+
+    fn resolve<'a>(&self, name: &'a str) -> &'a str {
+        self.aliases.get(name).copied().unwrap_or(name)
     }
 }
 
@@ -327,6 +352,28 @@ mod tests {
             assert_eq!(env.health().respond("/readyz/unknown", "", true), None);
             drop(check);
             assert_eq!(paths.map(|path| get(path, "").0), [200; 4]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn alias_is_listed_served_and_excluded_with_its_check() {
+        let env = Env::simulated(1);
+        let get = |path, query| env.health().respond(path, query, true);
+        env.health().add_alias("a", "b");
+        assert_eq!(get("/readyz/b", ""), None);
+
+        let check = env.check("a", "subject", Impact::Unready);
+        let listed = "[+]ping ok\n[+]a ok\n[+]b ok\nreadyz check passed\n";
+        assert_eq!(get("/readyz", "verbose").unwrap().1, listed);
+
+        let check = check.with_grace(Duration::ZERO);
+        check.failed("cause");
+        assert_eq!(
+            get("/readyz/b", "").unwrap().1,
+            "b failed: subject: cause\n"
+        );
+        for query in ["exclude=a", "exclude=b"] {
+            assert_eq!(get("/readyz", query).unwrap().0, 200, "{query}");
         }
     }
 
