@@ -15,7 +15,9 @@ use std::{fmt::Debug, sync::Arc, time::Duration};
 ///
 /// # Guarantees
 /// A key is never reconciled concurrently. Deleted objects are reconciled like any other. An event
-/// that arrives during a reconcile requeues the key.
+/// that arrives during a reconcile requeues the key. A reconcile and its child tasks run in the
+/// `tracing` span `reconcile`, which has the loop's name and the key's `Debug` form, so a key must
+/// hold no secret.
 ///
 /// # Assumptions
 /// `reconcile` is idempotent and cancel safe: its future may be dropped at any await on timeout,

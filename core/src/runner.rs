@@ -24,6 +24,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::mpsc;
+use tracing::Instrument;
 
 /// The health check under which failing keys are reported.
 const CHECK_NAME: &str = "reconcile";
@@ -395,7 +396,11 @@ impl<L: ControlLoop> LoopState<L> {
             (self.control.clone(), self.options.limit, self.env.now());
         let waited = started_at - self.queue.ready_since(slot);
         let measured = self.recorder.start(waited);
-        async move {
+
+        // No parent: a reconcile is not part of whatever started the runner.
+        let controller = control.name();
+        let span = tracing::info_span!(parent: None, "reconcile", controller, ?key, attempt);
+        let job = async move {
             let _measured = measured;
             let work = AssertUnwindSafe(control.reconcile(&cx, &key)).catch_unwind();
             let (end, outcome) = match cx.env.timeout(limit, work).await {
@@ -421,7 +426,8 @@ impl<L: ControlLoop> LoopState<L> {
                 outcome,
                 took: cx.env.now() - started_at,
             }
-        }
+        };
+        job.instrument(span)
     }
 
     fn end(

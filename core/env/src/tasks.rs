@@ -211,6 +211,7 @@ impl Env {
     /// Spawns `work` as a task of this node.
     ///
     /// Dropping the [`Task`] detaches it. After [`kill`](Self::kill), `work` is never started.
+    /// A task may outlive its caller, so it does not inherit the caller's `tracing` span.
     pub fn spawn<T: Send + 'static>(
         &self,
         name: impl Into<String>,
@@ -305,7 +306,8 @@ impl Env {
         }
     }
 
-    /// Runs blocking code on tokio's blocking thread pool. In a simulation it runs inline.
+    /// Runs blocking code on tokio's blocking thread pool, in the caller's `tracing` span. In a
+    /// simulation it runs inline.
     ///
     /// # Errors
     /// Returns [`TaskError`] if `work` panics.
@@ -320,8 +322,10 @@ impl Env {
         if self.simulated {
             return Ok(work());
         }
+        let span = tracing::Span::current();
         // One type of task for all callers, as in `spawn_boxed`.
-        let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+        let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> =
+            Box::new(move || Box::new(span.in_scope(work)));
         match tokio::task::spawn_blocking(work).await {
             Ok(output) => Ok(*output
                 .downcast()

@@ -31,7 +31,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An event recorder, which writes the events that `kubectl describe` shows.
 ///
-/// A repeated event increments the count of the existing one. Clones share one queue.
+/// A repeated event increments the count of the existing one. Clones share one queue. Each event
+/// is also logged at `debug`, in the caller's span.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     events: mpsc::Sender<PendingEvent>,
@@ -131,6 +132,8 @@ impl Recorder {
         note: String,
     ) {
         let key = key_of(object);
+        tracing::debug!(kind = &*K::kind(kind), object = ?key, reason, note, "recording an event");
+
         let pending = PendingEvent {
             namespace: if key.namespace.is_empty() {
                 "default".to_owned()

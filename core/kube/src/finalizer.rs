@@ -138,9 +138,13 @@ async fn update(
         let mut finalizers = meta.finalizers.take().unwrap_or_default();
         match (change, finalizers.iter().any(|f| f == name)) {
             (Change::Add, false) if meta.deletion_timestamp.is_none() => {
+                tracing::debug!(finalizer = name, "adding the finalizer");
                 finalizers.push(name.to_owned());
             }
-            (Change::Remove, true) => finalizers.retain(|f| f != name),
+            (Change::Remove, true) => {
+                tracing::debug!(finalizer = name, "removing the finalizer: clean-up is done");
+                finalizers.retain(|f| f != name);
+            }
             _ => return Ok(()),
         }
         // The patch replaces the whole list, which the version makes safe.

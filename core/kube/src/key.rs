@@ -13,8 +13,9 @@ use std::fmt;
 ///
 /// assert_eq!(ObjectKey::new("default", "web").to_string(), "default/web");
 /// assert_eq!(ObjectKey::new("", "node-1").to_string(), "node-1");
+/// assert_eq!(format!("{:?}", ObjectKey::new("default", "web")), r#""default/web""#);
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
     /// The object's namespace. Empty for cluster-scoped kinds.
     pub namespace: String,
@@ -38,6 +39,17 @@ impl fmt::Display for ObjectKey {
             write!(f, "{}/", self.namespace)?;
         }
         f.write_str(&self.name)
+    }
+}
+
+/// Quotes `namespace/name`, so that one search finds an object in spans, logs and health checks.
+impl fmt::Debug for ObjectKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("\"")?;
+        if !self.namespace.is_empty() {
+            write!(f, "{}/", self.namespace.escape_debug())?;
+        }
+        write!(f, "{}\"", self.name.escape_debug())
     }
 }
 

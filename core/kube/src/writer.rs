@@ -133,6 +133,8 @@ impl Writer {
         if let Some(uid) = &meta.uid {
             patch["metadata"]["uid"] = json!(uid);
         }
+        let kind = K::kind(&());
+        tracing::debug!(kind = &*kind, object = ?key_of(object), "applying the status");
         let target = Target::of(&self.client, object);
         let stored = target.apply_status(&self.manager, &patch).await?;
         let stored: K = serde_json::from_str(&stored).map_err(Error::SerdeError)?;
@@ -169,6 +171,7 @@ impl Writer {
             let fault = format!("the {kind} {name} {fault} metadata.namespace");
             return Err(invalid(fault));
         }
+        tracing::debug!(kind = &*kind, namespace, name, "applying the object");
         let target = Target::new::<K>(&self.client, namespace, name);
         let stored = target.apply(&self.manager, &object).await?;
         serde_json::from_str(&stored).map_err(Error::SerdeError)

@@ -12,6 +12,7 @@ use std::{
     },
 };
 use tokio::sync::mpsc;
+use tracing::Instrument;
 
 /// The child tasks of a loop, by slot and name. A child stays in the map until the loop has
 /// received its completion, so a slot with children is never reused.
@@ -39,12 +40,14 @@ impl Children {
         }
         let id = self.started.fetch_add(1, Ordering::Relaxed);
         let (ended, end) = (self.ended.clone(), (cx.slot, name.clone(), id));
-        let task = cx.env.spawn(format!("{} {name}", cx.name), async move {
+        let child = async move {
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 tracing::error!(child = end.1, "child task panicked");
             }
             let _ = ended.send(end).await; // fails only if the loop has stopped
-        });
+        };
+        let task_name = format!("{} {name}", cx.name);
+        let task = cx.env.spawn(task_name, child.in_current_span());
         tasks.insert((cx.slot, name), (id, AbortOnDrop(task)));
         true
     }

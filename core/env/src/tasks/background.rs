@@ -66,7 +66,8 @@ impl IdleThread {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, TaskError> {
         let (result_tx, done) = oneshot::channel();
-        let slice = Box::new(move || drop(result_tx.send(work())));
+        let span = tracing::Span::current();
+        let slice = Box::new(move || drop(result_tx.send(span.in_scope(work))));
         self.slices
             .get_or_init(start)
             .send(slice)
