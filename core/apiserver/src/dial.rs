@@ -5,6 +5,7 @@ pub(crate) mod exchange;
 mod local;
 pub mod nodes;
 mod pool;
+mod splice;
 mod target;
 pub(crate) mod timeouts;
 mod tls;

@@ -1,6 +1,6 @@
 //! One HTTP exchange with another server on behalf of a client.
 
-use super::nodes::NodeStream;
+use super::{nodes::NodeStream, splice::splice};
 use crate::{
     extend::Input,
     response::{ApiResponse, Body, Incoming, erase, header_items},
@@ -45,6 +45,7 @@ pub(crate) fn relay(env: &Env, input: &Input, mut response: Response<Incoming>) 
     let (near, far) = (input.upgrade.clone(), hyper::upgrade::on(&mut response));
     let closing = input.closing.clone();
     let slot = input.slot.0.clone();
+    let clock = env.clone();
     let work = async move {
         let _slot = slot;
         // A service in this process has no connection of its own, and takes the client's.
@@ -52,9 +53,8 @@ pub(crate) fn relay(env: &Env, input: &Input, mut response: Response<Incoming>) 
             return;
         };
         let Ok(near) = near.await else { return };
-        let (mut near, mut far) = (TokioIo::new(near), TokioIo::new(far));
         luthier_env::select! {
-            _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
+            () = splice(&clock, TokioIo::new(near), TokioIo::new(far)) => {}
             () = closing.cancelled() => {}
         }
     };

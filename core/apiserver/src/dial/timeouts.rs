@@ -26,8 +26,8 @@ pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// As in client-go.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Sets the options of an outgoing connection.
-pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
+/// Sets the options of a connection, so that an idle one ends if its peer vanishes.
+pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_INTERVAL)
         .with_interval(KEEPALIVE_INTERVAL);

@@ -6,7 +6,10 @@ use super::{
     handle::{MAX_HEADER_BYTES, Peer},
     yielding::Yielding,
 };
-use crate::{dial::nodes::Duplex, plugins::authentication::proxy::Holder};
+use crate::{
+    dial::{nodes::Duplex, timeouts},
+    plugins::authentication::proxy::Holder,
+};
 use futures::FutureExt;
 use hyper::service::service_fn;
 use hyper_util::{
@@ -127,7 +130,7 @@ pub(crate) async fn serve(
         if is_full {
             continue;
         }
-        let _ = stream.set_nodelay(true);
+        let _ = timeouts::configure(&stream);
         let mut peer = Peer {
             router: router.clone(),
             identity: None,
