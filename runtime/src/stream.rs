@@ -164,6 +164,14 @@ impl Input {
         let _ = self.0.send(Command::Close).await;
     }
 
+    /// Waits until the runtime has taken all messages from the buffer, or accepts no more.
+    ///
+    /// A runtime handles them in order. After [`close`](Self::close), it has therefore passed on
+    /// all data, and dropping the session loses none.
+    pub async fn flush(&self) {
+        let _ = self.0.reserve_many(self.0.max_capacity()).await;
+    }
+
     /// Sets the terminal's size in characters.
     pub async fn resize(&self, columns: u16, rows: u16) {
         let _ = self.0.send(Command::Resize { columns, rows }).await;

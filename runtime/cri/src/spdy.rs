@@ -22,10 +22,13 @@ use tokio::{
 };
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time that a container has to read the rest of its input after its client has left.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const READ_BUFFER_BYTES: usize = 32 << 10;
 const MAX_STATUS_BYTES: usize = 64 << 10;
 
 pub(crate) struct Tunnel {
+    env: Env,
     socket: TokioIo<Upgraded>,
     streams: Streams,
 }
@@ -93,7 +96,11 @@ impl Tunnel {
                 let count = socket.read(&mut buffer).await?;
                 streams.receive(&buffer[..count])?;
             }
-            Ok(Self { socket, streams })
+            Ok(Self {
+                env: env.clone(),
+                socket,
+                streams,
+            })
         };
         let opened = env.timeout(OPEN_TIMEOUT, open).await;
         opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
@@ -102,6 +109,7 @@ impl Tunnel {
     /// Copies both directions, each at its own pace, until the output ends or is dropped.
     pub(crate) async fn run(self, peer: &mut SessionPeer) -> io::Result<Ending> {
         let Self {
+            env,
             socket,
             mut streams,
         } = self;
@@ -111,7 +119,13 @@ impl Tunnel {
         let dropped = || io::Error::other("the session was dropped");
         while !streams.unfinished.is_empty() || !streams.received.is_empty() {
             luthier_env::select! {
-                () = peer.output.closed() => return Err(dropped()),
+                () = peer.output.closed() => {
+                    if streams.ending.is_input_closed {
+                        let delivered = deliver_input(&unsent, &mut reader, &mut writer);
+                        let _ = env.timeout(DELIVERY_TIMEOUT, delivered).await;
+                    }
+                    return Err(dropped());
+                }
                 written = writer.write(&unsent), if !unsent.is_empty() => match written {
                     Ok(count @ 1..) => unsent.advance(count),
                     // The output that is still to be read has the result.
@@ -219,6 +233,21 @@ impl Streams {
         self.connection.take_output();
         Ok(())
     }
+}
+
+/// Waits until the server has read the input of a dropped session. Closing the socket with output
+/// unread would reset the connection, and discard the input in transit.
+async fn deliver_input(
+    unsent: &[u8],
+    reader: &mut (impl tokio::io::AsyncRead + Unpin),
+    writer: &mut (impl tokio::io::AsyncWrite + Unpin),
+) {
+    let send = async {
+        writer.write_all(unsent).await?;
+        writer.shutdown().await
+    };
+    let mut discarded = tokio::io::sink();
+    let _ = futures::future::join(send, tokio::io::copy(reader, &mut discarded)).await;
 }
 
 async fn upgrade(env: &Env, url: &str, protocol: &str) -> io::Result<TokioIo<Upgraded>> {

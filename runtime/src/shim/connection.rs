@@ -2,7 +2,10 @@
 
 use super::wire::{FrameKind, Reply, decode, encode, encode_message};
 use crate::os;
-use nix::poll::PollFlags;
+use nix::{
+    poll::PollFlags,
+    sys::socket::{getsockopt, setsockopt, sockopt},
+};
 use std::{
     io::{self, ErrorKind, Read},
     os::{
@@ -139,6 +142,16 @@ impl Connection {
     /// Closes the connection once all buffered output is sent.
     pub(super) fn finish(&mut self) {
         self.close_when_flushed = true;
+        if self.outbox.is_empty() {
+            return;
+        }
+
+        // The shim may exit before a slow client has read the rest. The kernel keeps it for longer.
+        let size = getsockopt(&self.stream, sockopt::SndBuf).unwrap_or(0) + self.outbox.len();
+        if setsockopt(&self.stream, sockopt::SndBufForce, &size).is_err() {
+            let _ = setsockopt(&self.stream, sockopt::SndBuf, &size);
+        }
+        self.flush();
     }
 
     pub(super) fn flush(&mut self) {
@@ -150,6 +163,8 @@ impl Connection {
                 }
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                // The input of a client that has left is still read to its end.
+                Err(e) if e.kind() == ErrorKind::BrokenPipe => self.outbox.clear(),
                 Err(_) => self.broken = true,
             }
         }
@@ -176,6 +191,37 @@ impl Connection {
 mod tests {
     use super::*;
     use crate::shim::supervisor::clocks;
+
+    #[test]
+    fn backlog_of_a_finished_connection_outlives_the_shim() {
+        let (ours, mut client) = UnixStream::pair().unwrap();
+        let mut connection = Connection::new(ours).unwrap();
+        let mut sent = 0;
+        while connection.outbox.len() < BACKLOG_BYTES {
+            connection.data(FrameKind::Stdout, &[0; 16 << 10]);
+            sent += 5 + (16 << 10);
+        }
+        connection.finish();
+        drop(connection);
+        assert_eq!(client.read_to_end(&mut Vec::new()).unwrap(), sent);
+    }
+
+    #[test]
+    fn input_of_a_client_that_has_left_is_read_after_a_failed_write() {
+        let (ours, mut client) = UnixStream::pair().unwrap();
+        let mut connection = Connection::new(ours).unwrap();
+        let mut frame = Vec::new();
+        encode(FrameKind::Input, b"last", &mut frame);
+        io::Write::write_all(&mut client, &frame).unwrap();
+        drop(client);
+
+        connection.data(FrameKind::Stdout, b"echo");
+        connection.fill();
+        assert!(!connection.is_closed());
+        assert_eq!(connection.next(), Some((FrameKind::Input, b"last".into())));
+        connection.fill();
+        assert!(connection.is_closed());
+    }
 
     #[test]
     fn attached_client_is_disconnected_only_after_a_stall_without_progress() {

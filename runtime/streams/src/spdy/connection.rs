@@ -163,6 +163,14 @@ impl Connection {
         }
     }
 
+    /// Sends an empty data frame, which shows whether the connection still works. Unlike a ping,
+    /// it needs no reply, which a peer with blocked writes could not send.
+    pub fn keep_alive(&mut self, id: StreamId) {
+        if self.streams.get(&id).is_some_and(|s| s.local_open) {
+            self.data(id, 0, &[]);
+        }
+    }
+
     /// Half-closes a stream (FIN). The peer may still send.
     pub fn finish(&mut self, id: StreamId) {
         if self.streams.get(&id).is_some_and(|s| s.local_open) {
@@ -395,6 +403,7 @@ mod tests {
         client.send(id, b"too late");
         assert!(client.take_output().is_empty());
         server.reply(id, &Headers::default());
+        server.keep_alive(id);
         server.send(id, b"hello");
         server.finish(id);
         assert_eq!(
