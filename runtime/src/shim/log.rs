@@ -93,7 +93,8 @@ fn lines(stream: Stream, now: u64, text: &[u8], all: bool) -> (Vec<u8>, usize) {
             // A newline directly after a maximum-length entry ends that entry
             None if rest.get(MAX_LINE_BYTES) == Some(&b'\n') => (MAX_LINE_BYTES, 1, "F "),
             None if rest.len() > MAX_LINE_BYTES => (MAX_LINE_BYTES, 0, "P "),
-            None if all => (rest.len(), 0, "F "),
+            // As in containerd, so that readers add no newline that the container did not write
+            None if all => (rest.len(), 0, "P "),
             None => break,
         };
         out.extend_from_slice(head.as_bytes());
@@ -143,7 +144,7 @@ mod tests {
             format!("{at} stdout P {long}"),
             format!("{at} stdout F x"),
             format!("{at} stdout F "),
-            format!("{at} stdout F last"),
+            format!("{at} stdout P last"),
         ];
         assert!(text.lines().eq(want.iter().map(String::as_str)));
     }

@@ -4,11 +4,14 @@
 //! A full file is rotated to `<attempt>.log.<number>`, and the runtime opens a new one. Readers
 //! read the files in order and follow rotations.
 
+mod filter;
 mod read;
 mod rotate;
+mod tail;
 mod threads;
 
-pub(crate) use read::{LogOptions, read, read_memory};
+pub(crate) use filter::LogOptions;
+pub(crate) use read::{read, read_memory};
 pub(crate) use rotate::rotate_logs;
 pub(crate) use threads::LogThreads;
 

@@ -1,43 +1,23 @@
 //! Reads and follows container logs.
 
-use super::{LogThreads, files};
+use super::{LogOptions, LogThreads, files, filter::LineFilter, tail::Tail};
 use crate::volumes::pod_file::open_regular;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, stream};
-use k8s_openapi::jiff::Timestamp;
 use luthier_runtime::MemoryDisk;
 use std::{
-    collections::VecDeque,
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom},
     os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     pin::Pin,
     time::Duration,
 };
 
-/// The options of `kubectl logs`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LogOptions {
-    /// Whether to stream until the container exits.
-    pub(crate) follow: bool,
-    /// The number of lines from the end to start at.
-    pub(crate) tail: Option<u64>,
-    /// The time of the earliest line to return.
-    pub(crate) since: Option<Timestamp>,
-    /// Whether to prefix each line with its timestamp.
-    pub(crate) timestamps: bool,
-    /// The maximum number of bytes to return.
-    pub(crate) limit: Option<u64>,
-    /// The only stream to return: `stdout` or `stderr`.
-    pub(crate) stream: Option<&'static str>,
-}
+const CHUNK_BYTES: u64 = 64 << 10;
 
 /// The polling interval of a followed file. Files that are not followed are never polled.
 const FOLLOW_POLL_PERIOD: Duration = Duration::from_millis(100);
-
-/// The maximum length of a line that is buffered. Runtimes split their lines at 16 KiB.
-const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// Returns a container's log as a stream of chunks. With `follow`, the stream ends after `ended`
 /// resolves, which signals that the container has exited.
@@ -58,13 +38,9 @@ pub(crate) async fn read(
     let state = LogStream {
         threads: threads.clone(),
         reader: Some(reader),
-        filter: LineFilter {
-            left: options.limit.unwrap_or(u64::MAX),
-            rest: Vec::new(),
-            options,
-        },
+        filter: LineFilter::new(options),
         ended: Box::pin(ended),
-        last: false,
+        last: !follow,
     };
     Ok(stream::unfold(state, |mut state| async move {
         let chunk = state.next().await?;
@@ -80,29 +56,30 @@ pub(crate) fn read_memory(
     ended: impl Future<Output = ()> + Send + 'static,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     let (data, end) = disk.read_from(&path, 0).unwrap_or_default();
-    let lines = data.split_inclusive(|byte| *byte == b'\n').rev();
-    let wanted = options.tail.and_then(|n| usize::try_from(n).ok());
-    let bytes: usize = lines
-        .take(wanted.unwrap_or(usize::MAX))
-        .map(<[u8]>::len)
-        .sum();
+    let bytes = match options.tail {
+        Some(lines) => data.len() - Tail::new(lines).extend_in_memory(&data),
+        None => data.len(),
+    };
     // `None` once the container has exited, so that the next end of the log is final.
     let ended = options.follow.then(|| ended.boxed());
-    let filter = LineFilter {
-        left: options.limit.unwrap_or(u64::MAX),
-        rest: Vec::new(),
-        options,
-    };
+    let filter = LineFilter::new(options);
     let first = (end - bytes as u64, filter, ended);
     stream::unfold(first, move |(mut offset, mut filter, mut ended)| {
         let (disk, path) = (disk.clone(), path.clone());
         async move {
-            while filter.left > 0 {
+            while !filter.is_done() {
                 let data;
                 (data, offset) = disk.read_from(&path, offset).unwrap_or_default();
-                let text = filter.take(&data);
+                let text = if data.is_empty() {
+                    filter.flush()
+                } else {
+                    filter.take(&data)
+                };
                 if !text.is_empty() {
                     return Some((Ok(text), (offset, filter, ended)));
+                }
+                if !data.is_empty() {
+                    continue;
                 }
                 let exit = ended.as_mut()?;
                 luthier_env::select! {
@@ -121,7 +98,7 @@ struct LogStream {
     reader: Option<Reader>,
     filter: LineFilter,
     ended: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Whether the container has exited, so that the next end of file is final.
+    /// Whether the next end of file is final: the log is not followed, or the container has exited.
     last: bool,
 }
 
@@ -138,20 +115,22 @@ impl LogStream {
                 Ok(chunk) => chunk,
                 Err(e) => return Some(Err(e)), // the reader is dropped, which ends the stream
             };
-            if !chunk.is_empty() {
-                let text = self.filter.take(&chunk);
-                if self.filter.left > 0 {
-                    self.reader = Some(reader);
-                }
-                if text.is_empty() {
-                    continue;
-                }
+            let text = if chunk.is_empty() {
+                self.filter.flush()
+            } else {
+                self.filter.take(&chunk)
+            };
+            let is_over = self.filter.is_done() || (chunk.is_empty() && self.last);
+            if !is_over {
+                self.reader = Some(reader);
+            }
+            if !text.is_empty() {
                 return Some(Ok(text));
             }
-            if !self.filter.options.follow || self.last {
-                return None;
+            if is_over || !chunk.is_empty() {
+                continue;
             }
-            self.reader = Some(reader);
+
             luthier_env::select! {
                 () = &mut self.ended => self.last = true,
                 () = self.threads.env.sleep(FOLLOW_POLL_PERIOD) => {}
@@ -161,172 +140,97 @@ impl LogStream {
 }
 
 /// A sequential reader over a container's log files.
+///
+/// A rotation changes the names, also while a slow client reads. So the next file is looked up only
+/// at the end of the open one.
 struct Reader {
     directory: PathBuf,
     attempt: u32,
     file: File,
-    later: VecDeque<PathBuf>,
-    /// The offset in the last file at which to stop. `None` when following.
-    end: Option<u64>,
+    /// The last file and the offset in it at which to stop. `None` when following.
+    end: Option<(File, u64)>,
 }
 
 impl Reader {
     fn open(directory: PathBuf, attempt: u32, tail: Option<u64>, follow: bool) -> io::Result<Self> {
-        let mut later: VecDeque<_> = files(&directory, attempt).into();
-        let newest = later.back().ok_or(io::ErrorKind::NotFound)?;
-        let newest = fs::metadata(newest)?.len();
-        let mut from = 0;
-        if let Some(mut lines) = tail {
+        let mut older = files(&directory, attempt);
+        let last = open_regular(&older.pop().ok_or(io::ErrorKind::NotFound)?)?;
+        let length = last.metadata()?.len();
+
+        let mut file = last.try_clone()?;
+        if let Some(lines) = tail {
             // Walk back from the newest file to the one that holds the first requested line.
-            let mut keep = 0;
-            for path in later.iter().rev() {
-                let end = match keep {
-                    0 => newest,
-                    _ => fs::metadata(path)?.len(),
-                };
-                keep += 1;
-                let (at, found) = line_from_end(path, end, lines)?;
-                from = at;
-                lines -= found;
-                if lines == 0 {
-                    break;
-                }
+            let mut tail = Tail::new(lines);
+            let mut from = tail.extend_in_file(&file, length)?;
+            while !tail.is_complete()
+                && let Some(path) = older.pop()
+            {
+                file = open_regular(&path)?;
+                from = tail.extend_in_file(&file, file.metadata()?.len())?;
             }
-            later.drain(..later.len() - keep);
+            file.seek(SeekFrom::Start(from))?;
+        } else if let Some(oldest) = older.first() {
+            file = open_regular(oldest)?;
         }
-        let first = later.pop_front().ok_or(io::ErrorKind::NotFound)?;
-        let mut file = open_regular(&first)?;
-        file.seek(SeekFrom::Start(from))?;
         Ok(Self {
             directory,
             attempt,
             file,
-            later,
-            end: (!follow).then_some(newest),
+            end: (!follow).then_some((last, length)),
         })
     }
 
     /// Returns the next chunk, which is empty if no more data is available.
     fn next_chunk(&mut self) -> io::Result<Vec<u8>> {
         loop {
-            let mut room = 64 << 10;
-            if let Some(end) = self.end.filter(|_| self.later.is_empty()) {
-                room = room.min(end.saturating_sub(self.file.stream_position()?));
+            if let Some((last, length)) = &self.end
+                && last.metadata()?.ino() == self.file.metadata()?.ino()
+            {
+                let left = length.saturating_sub(self.file.stream_position()?);
+                return self.read_up_to(left.min(CHUNK_BYTES));
             }
-            let mut chunk = vec![0; room as usize];
-            let n = self.file.read(&mut chunk)?;
-            if n > 0 {
-                chunk.truncate(n);
+            let chunk = self.read_up_to(CHUNK_BYTES)?;
+            if !chunk.is_empty() {
                 return Ok(chunk);
             }
-            if self.later.is_empty() && self.end.is_none() {
-                self.later = self.newer()?;
+            let Some(next) = self.next_file()? else {
+                return Ok(chunk);
+            };
+
+            // The runtime may have written to the old file once more before it opened the new one.
+            let chunk = self.read_up_to(CHUNK_BYTES)?;
+            if !chunk.is_empty() {
+                return Ok(chunk);
             }
-            match self.later.pop_front() {
-                Some(next) => self.file = open_regular(&next)?,
-                None => return Ok(Vec::new()),
-            }
+            self.file = next;
         }
     }
 
-    /// Returns the files that are newer than the open one, which may have been rotated meanwhile.
-    fn newer(&self) -> io::Result<VecDeque<PathBuf>> {
+    fn read_up_to(&mut self, bytes: u64) -> io::Result<Vec<u8>> {
+        let mut chunk = vec![0; bytes as usize];
+        let count = self.file.read(&mut chunk)?;
+        chunk.truncate(count);
+        Ok(chunk)
+    }
+
+    /// Opens the file that follows the open one, which may have been rotated meanwhile.
+    fn next_file(&self) -> io::Result<Option<File>> {
+        if let Some((last, _)) = &self.end
+            && last.metadata()?.nlink() == 0
+        {
+            return last.try_clone().map(Some); // all files before it were removed too
+        }
+
         let inode = self.file.metadata()?.ino();
-        let mut all: VecDeque<_> = files(&self.directory, self.attempt).into();
-        let is_open_file = |path: &Path| fs::metadata(path).is_ok_and(|m| m.ino() == inode);
+        let is_open_file = |path: &PathBuf| fs::metadata(path).is_ok_and(|m| m.ino() == inode);
+        let mut all = files(&self.directory, self.attempt);
+        if !all.iter().any(is_open_file) {
+            // A listing misses a file that is renamed meanwhile.
+            all = files(&self.directory, self.attempt);
+        }
         // If it was removed, all remaining files are newer.
-        if let Some(at) = all.iter().position(|path| is_open_file(path)) {
-            all.drain(..=at);
-        }
-        Ok(all)
-    }
-}
-
-/// Returns the offset of the last `lines` lines before `end`, and the number of lines found, which
-/// may be smaller.
-fn line_from_end(path: &Path, mut end: u64, lines: u64) -> io::Result<(u64, u64)> {
-    let mut file = open_regular(path)?;
-    if lines == 0 {
-        return Ok((end, 0));
-    }
-    let mut found = 0;
-    let mut block = vec![0; 64 << 10];
-    let last = end;
-    while end > 0 {
-        let start = end.saturating_sub(block.len() as u64);
-        let part = &mut block[..(end - start) as usize];
-        file.seek(SeekFrom::Start(start))?;
-        file.read_exact(part)?;
-        for (i, byte) in part.iter().enumerate().rev() {
-            // The file's final newline ends the last line and does not start another.
-            if *byte == b'\n' && start + i as u64 + 1 != last {
-                found += 1;
-                if found == lines {
-                    return Ok((start + i as u64 + 1, lines));
-                }
-            }
-        }
-        end = start;
-    }
-    Ok((0, found + u64::from(last > 0)))
-}
-
-/// A filter that converts CRI log lines to the output that the options select.
-struct LineFilter {
-    options: LogOptions,
-    /// The incomplete last line of the previous chunk.
-    rest: Vec<u8>,
-    left: u64,
-}
-
-impl LineFilter {
-    fn take(&mut self, chunk: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(chunk.len());
-        self.rest.extend_from_slice(chunk);
-        let whole = self
-            .rest
-            .iter()
-            .rposition(|b| *b == b'\n')
-            .map_or(0, |i| i + 1);
-        let lines: Vec<u8> = self.rest.drain(..whole).collect();
-        if self.rest.len() > MAX_LINE_BYTES {
-            self.rest.clear();
-        }
-        for line in lines.split_inclusive(|b| *b == b'\n') {
-            self.line(line, &mut out);
-        }
-        out.truncate(usize::try_from(self.left).unwrap_or(usize::MAX));
-        self.left -= out.len() as u64;
-        out.into()
-    }
-
-    fn line(&self, line: &[u8], out: &mut Vec<u8>) {
-        let mut parts = line.splitn(4, |b| *b == b' ');
-        let (Some(time), Some(stream), Some(tag), Some(text)) =
-            (parts.next(), parts.next(), parts.next(), parts.next())
-        else {
-            return; // truncated by a crash
-        };
-        if self.options.stream.is_some_and(|s| s.as_bytes() != stream) {
-            return;
-        }
-        if let Some(since) = self.options.since {
-            let at = std::str::from_utf8(time).ok();
-            let at = at.and_then(|t| t.parse::<Timestamp>().ok());
-            if at.is_some_and(|at| at < since) {
-                return;
-            }
-        }
-        if self.options.timestamps {
-            out.extend_from_slice(time);
-            out.push(b' ');
-        }
-        // A partial entry (`P`) continues in the next one.
-        let text = match tag {
-            b"P" => text.strip_suffix(b"\n").unwrap_or(text),
-            _ => text,
-        };
-        out.extend_from_slice(text);
+        let next = all.iter().position(is_open_file).map_or(0, |at| at + 1);
+        all.get(next).map(|path| open_regular(path)).transpose()
     }
 }
 
@@ -335,6 +239,7 @@ mod tests {
     use super::*;
     use futures::{StreamExt, TryStreamExt};
     use luthier_env::Env;
+    use std::path::Path;
 
     fn line(i: usize) -> String {
         let stream = ["stdout", "stderr"][i % 2];
@@ -452,29 +357,63 @@ mod tests {
         std::os::unix::fs::symlink(at("elsewhere"), at("0.log")).unwrap();
         assert_eq!(all(dir.path(), LogOptions::default()).await, "line 2\n");
 
-        // The link replaces a file that the reader has already listed.
+        // The link replaces a file after the reader has started.
         fs::remove_file(at("0.log")).unwrap();
         fs::write(at("0.log"), line(3)).unwrap();
-        let mut reader = Reader::open(dir.path().to_owned(), 0, None, false).unwrap();
+        let mut reader = Reader::open(dir.path().to_owned(), 0, None, true).unwrap();
         fs::remove_file(at("0.log")).unwrap();
         std::os::unix::fs::symlink(at("elsewhere"), at("0.log")).unwrap();
         assert_eq!(reader.next_chunk().unwrap(), line(2).as_bytes());
-        let error = reader.next_chunk().unwrap_err();
-        assert_eq!(error.raw_os_error(), Some(nix::libc::ELOOP));
+        assert!(reader.next_chunk().unwrap().is_empty());
     }
 
     #[test]
-    fn log_without_newlines_is_not_buffered_whole() {
-        let mut filter = LineFilter {
-            options: LogOptions::default(),
-            rest: Vec::new(),
-            left: u64::MAX,
-        };
-        let chunk = vec![0; MAX_LINE_BYTES / 2];
-        for _ in 0..4 {
-            assert!(filter.take(&chunk).is_empty());
-            assert!(filter.rest.len() <= MAX_LINE_BYTES);
+    fn slow_reader_skips_no_file_that_is_rotated_meanwhile() {
+        for (follow, last) in [(false, 2), (true, 3)] {
+            let dir = tempfile::tempdir().unwrap();
+            let at = |name: &str| dir.path().join(name);
+            fs::write(at("0.log.1"), line(1)).unwrap();
+            fs::write(at("0.log"), line(2)).unwrap();
+            let mut reader = Reader::open(dir.path().to_owned(), 0, None, follow).unwrap();
+            #[expect(clippy::disallowed_methods, reason = "rotates a log")]
+            fs::rename(at("0.log"), at("0.log.2")).unwrap();
+            fs::write(at("0.log"), line(3)).unwrap();
+
+            for i in 1..=last {
+                assert_eq!(reader.next_chunk().unwrap(), line(i).as_bytes());
+            }
+            assert!(reader.next_chunk().unwrap().is_empty());
         }
-        assert_eq!(filter.take(format!("\n{}", line(1)).as_bytes()), "line 1\n");
+    }
+
+    #[tokio::test]
+    async fn tail_counts_a_long_line_once_also_across_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let piece = "x".repeat(16 << 10);
+        let partial = format!("t2 stdout P {piece}\n").repeat(5);
+        fs::write(
+            dir.path().join("0.log.1"),
+            format!("t1 stdout F a\n{partial}"),
+        )
+        .unwrap();
+        fs::write(
+            dir.path().join("0.log"),
+            format!("{partial}t3 stdout F y\nt4 stdout P z\n"),
+        )
+        .unwrap();
+
+        let long = format!("t2 {}y\n", piece.repeat(10));
+        for (tail, before) in [
+            (1, String::new()),
+            (2, long.clone()),
+            (3, format!("t1 a\n{long}")),
+        ] {
+            let options = LogOptions {
+                tail: Some(tail),
+                timestamps: true,
+                ..LogOptions::default()
+            };
+            assert!(all(dir.path(), options).await == before + "t4 z", "{tail}");
+        }
     }
 }

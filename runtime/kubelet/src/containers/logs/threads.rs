@@ -24,7 +24,7 @@ impl LogThreads {
     }
 
     /// Runs `work` on a blocking thread. It keeps its turn even if the caller is dropped.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
