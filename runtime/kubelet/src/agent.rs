@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub(crate) mod capacity;
 pub(crate) mod config;
+pub(crate) mod counters;
 pub(crate) mod fetch;
 pub(crate) mod id_ranges;
 pub(crate) mod node_state;

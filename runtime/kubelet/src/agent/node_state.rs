@@ -1,5 +1,6 @@
 //! The state of the node that its loops publish to admission, the Node's status and the metrics.
 
+use super::counters::Counters;
 use crate::{
     locks::lock,
     settings::thresholds::Pressure,
@@ -23,6 +24,7 @@ pub(crate) struct NodeState {
     pub(crate) images: Mutex<ImageRecords>,
     /// The number of evictions by signal.
     pub(crate) evictions: Mutex<BTreeMap<&'static str, u64>>,
+    pub(crate) counters: Counters,
     /// Notified, for one waiter, when the Node's status needs to be written.
     pub(crate) changed: Notify,
     /// Notified, for all waiters, when it has been written.

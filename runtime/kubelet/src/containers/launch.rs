@@ -38,6 +38,12 @@ pub(crate) struct SandboxContext<'a> {
     pub(crate) from_checkpoint: bool,
 }
 
+/// The outcome of a start that the runtime has on record.
+enum Launched {
+    Running,
+    CannotRun,
+}
+
 /// Returns whether a container of this name was created in the pod's live sandbox.
 pub(crate) fn has_run(view: &PodStatus, name: &str) -> bool {
     let live = view.sandbox().filter(|s| s.ready);
@@ -56,6 +62,25 @@ impl SandboxContext<'_> {
         start: &ContainerToStart,
         before: Option<&StartFailure>,
     ) -> Result<(), StartFailure> {
+        let counters = &self.agent.node_state.counters;
+        counters.count_start(pod_container.role);
+        let launched = self.launch(pod_container, start, before).await;
+        let reason = match &launched {
+            Ok(Launched::Running) => return Ok(()),
+            Ok(Launched::CannotRun) => "RunContainerError",
+            Err(failure) => failure.first.reason.as_str(),
+        };
+        let is_first = start.attempt == 0 && before.is_none();
+        counters.count_start_error(self.pod, pod_container.role, reason, is_first);
+        launched.map(drop)
+    }
+
+    async fn launch(
+        &self,
+        pod_container: &PodContainer<'_>,
+        start: &ContainerToStart,
+        before: Option<&StartFailure>,
+    ) -> Result<Launched, StartFailure> {
         let Self { agent, pod, .. } = *self;
         let reason = if start.attempt == 0 {
             "its turn has come"
@@ -115,12 +140,12 @@ impl SandboxContext<'_> {
                     "Failed",
                     format!("Error: {e}"),
                 );
-                return Ok(());
+                return Ok(Launched::CannotRun);
             }
             return Err(fails("RunContainerError", e.to_string()));
         }
         agent.record_container_event(pod, pod_container, false, "Started", "Container started");
-        Ok(())
+        Ok(Launched::Running)
     }
 
     /// Records a run before it begins, so that no power cut can hide it.

@@ -76,6 +76,8 @@ pub(super) fn status(
     }
     let pods = &pod_sync.agent.pods;
     if pods.is_static_uid(&pod_sync.view.pod_uid) {
+        let counters = &pod_sync.agent.node_state.counters;
+        counters.count_terminations(&[pod.status.as_ref()], &status);
         pods.update_static(key_of(&**pod), |pod| pod.status = Some(status));
         return StatusSync::InFlight;
     }
@@ -111,6 +113,12 @@ pub(super) fn status(
         |agent, state| async move {
             match write_status(&agent, &pod, &status).await {
                 Ok(version) => {
+                    let sent = lock(&state).sent.clone().map(|(sent, _)| sent);
+                    let earlier = [pod.status.as_ref(), sent.as_ref()];
+                    agent
+                        .node_state
+                        .counters
+                        .count_terminations(&earlier, &status);
                     lock(&state).sent = Some((status, version));
                     lock(&state).record(&agent.env, "pod-status", None);
                     until_cached(&agent, version).await;

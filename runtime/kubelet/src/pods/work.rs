@@ -218,9 +218,12 @@ async fn create_sandbox(
             .map_err(|e| e.to_string())?;
     }
     tracing::debug!(attempt, reason = "none is ready", "creating a sandbox");
-    let config = sandbox::config(agent, pod, attempt).await?;
+    let counters = &agent.node_state.counters;
+    let config = sandbox::config(agent, pod, attempt).await;
+    let config = config.inspect_err(|_| counters.count_sandbox(pod, true))?;
     lock(state).resize.record_sandbox(agent, pod);
     let created = runtime_calls::write(&agent.env, agent.runtime.create_sandbox(&config)).await;
+    counters.count_sandbox(pod, created.is_err());
     created.map(drop).map_err(|e| e.to_string())
 }
 

@@ -1,10 +1,17 @@
 //! `/metrics` and `/metrics/resource`, with the metric names of Kubernetes' kubelet.
 
 use super::snapshot::{Sample, Snapshot};
-use crate::{agent::Agent, locks::lock, node::KUBELET_VERSION, settings::machine::procfs};
+use crate::{
+    agent::Agent,
+    lifecycle::status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
+    locks::lock,
+    node::KUBELET_VERSION,
+    settings::machine::procfs,
+};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_core::MetricSet;
 use luthier_runtime::{PodStatus, State};
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// The wait for the runtime's pods. It is short, so that a scrape of a hung node still succeeds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,7 +109,8 @@ pub(crate) async fn kubelet(agent: &Agent) -> String {
         .await;
     let evictions = lock(&agent.node_state.evictions).clone();
     let images = lock(&agent.node_state.images).removed.clone();
-    let mut set = MetricSet::default()
+    let counters = agent.node_state.counters.metrics();
+    let mut set = with_resizes(counters, &agent.pods.active())
         .with_health(agent.env.health())
         .with_gauge(
             "kubernetes_build_info",
@@ -156,6 +164,28 @@ pub(crate) async fn kubelet(agent: &Agent) -> String {
             );
     }
     set.to_string()
+}
+
+fn with_resizes(set: MetricSet, pods: &[Arc<Pod>]) -> MetricSet {
+    let count = |type_: &str, reason: Option<&str>| {
+        let statuses = pods.iter().filter_map(|pod| pod.status.as_ref());
+        let conditions = statuses.flat_map(|status| status.conditions.iter().flatten());
+        let found = conditions
+            .filter(|c| c.type_ == type_ && (reason.is_none() || c.reason.as_deref() == reason));
+        found.count() as f64
+    };
+    let pending = [("deferred", "Deferred"), ("infeasible", "Infeasible")]
+        .map(|(label, reason)| ([("reason", label)], count(RESIZE_PENDING, Some(reason))));
+    set.with_gauge(
+        "kubelet_pod_pending_resizes",
+        "Number of pods whose resize is not admitted",
+        pending,
+    )
+    .with_gauge(
+        "kubelet_pod_in_progress_resizes",
+        "Number of pods that are being resized",
+        [([], count(RESIZE_IN_PROGRESS, None))],
+    )
 }
 
 fn with_running(set: MetricSet, views: &[PodStatus]) -> MetricSet {
