@@ -1,12 +1,16 @@
-//! The kubelet API: logs, exec, attach, port-forward, the pod list, stats and metrics.
+//! The kubelet API: logs, exec, attach, port-forward, pod lists, stats, metrics and settings.
 //!
-//! Paths and parameters are those of Kubernetes' kubelet, so any API server can call it. Over the
-//! network, requests pass [`auth`]. An in-process connection from
+//! Paths and parameters are those of Kubernetes' kubelet (pkg/kubelet/server/server.go), so any API
+//! server can call it. Over the network, requests pass [`auth`]. An in-process connection from
 //! [`Kubelet::connect`](crate::Kubelet::connect) needs no credentials.
 
 mod auth;
 mod exec;
+mod health;
+mod introspection;
+mod linger;
 mod logs;
+mod node_logs;
 mod port_forward;
 mod query;
 mod spdy;
@@ -24,20 +28,21 @@ use crate::{
 };
 use auth::Reviewer;
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header, request::Parts};
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use introspection::Settings;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Cancel;
 use luthier_pki::{ServerTls, Subject};
+use nix::sys::socket::{setsockopt, sockopt};
 use query::Query;
 use rustls::ServerConfig;
-use serde_json::json;
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, path::Path, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
 };
 use tokio_rustls::TlsAcceptor;
 
@@ -55,6 +60,18 @@ fn http_error(code: StatusCode, why: impl Into<String>) -> HttpError {
 
 fn bad_request(why: impl Into<String>) -> HttpError {
     http_error(StatusCode::BAD_REQUEST, why)
+}
+
+fn not_allowed(why: &str) -> HttpError {
+    http_error(StatusCode::METHOD_NOT_ALLOWED, why)
+}
+
+/// Sets the options of a connection, so that an idle one ends if its client vanishes.
+fn configure(stream: &TcpStream) -> io::Result<()> {
+    setsockopt(stream, sockopt::KeepAlive, &true)?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &KEEPALIVE_SECONDS)?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &KEEPALIVE_SECONDS)?;
+    stream.set_nodelay(true)
 }
 
 fn full(content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
@@ -77,6 +94,9 @@ pub(crate) struct KubeletServer {
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bound on the head of a request, and on the unsent part of a response. A URL has up to 64 KiB.
 const MAX_BUFFER_BYTES: usize = 96 << 10;
+const KEEPALIVE_SECONDS: u32 = 30;
+/// The directory that `/logs/` serves.
+const NODE_LOG_DIRECTORY: &str = "/var/log";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl KubeletServer {
@@ -110,6 +130,9 @@ impl KubeletServer {
                 env.sleep(Duration::from_millis(100)).await; // out of file descriptors
                 continue;
             };
+            if let Err(error) = configure(&stream) {
+                tracing::debug!(%from, "cannot set the options of a connection: {error}");
+            }
             let (api, acceptor, access) = (self.clone(), acceptor.clone(), access.clone());
             let (inner, cancel, tls) = (env.clone(), cancel.clone(), tls.clone());
             let work = async move {
@@ -162,17 +185,11 @@ impl KubeletServer {
             .reviewer
             .check(self.agent.api(), &self.agent.name, peer, &head)
             .await;
-        let (uri, health, authorized) = (&head.uri, self.agent.env.health(), access.is_ok());
-        let checked = health.respond(uri.path(), uri.query().unwrap_or_default(), authorized);
-        let response = if let Some((code, text)) = checked {
-            match code {
-                200 => Ok(full("text/plain", text)),
-                _ => Err(http_error(StatusCode::INTERNAL_SERVER_ERROR, text)),
-            }
-        } else if let Err(rejection) = access {
-            Err(rejection)
-        } else {
-            self.route(Request::from_parts(head, body)).await
+        let response = match access {
+            Ok(()) => self.route(Request::from_parts(head, body)).await,
+            Err(rejection) => self
+                .respond_without_access(peer, &head)
+                .unwrap_or(Err(rejection)),
         };
         response.unwrap_or_else(|HttpError(code, why)| {
             let mut response = full("text/plain", why);
@@ -181,17 +198,71 @@ impl KubeletServer {
         })
     }
 
+    /// Returns the response to a health probe, which needs no credentials. A client that presents
+    /// some is held to its rights at `/healthz`, as in Kubernetes.
+    fn respond_without_access(&self, peer: &Peer, head: &Parts) -> Option<HandlerResult> {
+        let has_credentials =
+            matches!(peer, Peer::Certified(_)) || head.headers.contains_key(header::AUTHORIZATION);
+        if has_credentials && head.uri.path().starts_with("/healthz") {
+            return None;
+        }
+        let results = &self.agent.node_state.counters;
+        health::respond(self.agent.env.health(), results, &head.uri, false)
+    }
+
     async fn route(&self, request: Request<Incoming>) -> HandlerResult {
+        let agent = &*self.agent;
+        let counters = &agent.node_state.counters;
+        if let Some(response) = health::respond(agent.env.health(), counters, request.uri(), true) {
+            return response;
+        }
+
         let path = request.uri().path().to_owned();
         let parts: Vec<&str> = path.trim_end_matches('/').split('/').skip(1).collect();
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let reads = request.method() == Method::GET;
+        let creates = request.method() == Method::POST;
         match *parts.as_slice() {
-            ["metrics"] if reads => Ok(full(PROMETHEUS_TEXT, metrics::kubelet(&self.agent).await)),
+            ["metrics"] if reads => Ok(full(PROMETHEUS_TEXT, metrics::kubelet(agent).await)),
             ["metrics", "resource"] if reads => {
-                Ok(full(PROMETHEUS_TEXT, metrics::resource(&self.agent).await))
+                Ok(full(PROMETHEUS_TEXT, metrics::resource(agent).await))
             }
-            ["pods"] if reads => Ok(self.list()),
+            ["metrics", "slis"] if reads => Ok(full(PROMETHEUS_TEXT, counters.slis().to_string())),
+            ["pods"] if reads => Ok(introspection::pods(&agent.pods)),
+            ["runningpods"] if reads => {
+                introspection::running_pods(&agent.env, &*agent.runtime).await
+            }
+            ["configz"] if reads => Ok(introspection::configz(&self.settings())),
+            ["flagz"] if reads => Ok(introspection::flagz(&self.settings(), request.headers())),
+            ["statusz"] if reads => Ok(introspection::statusz(
+                agent.started,
+                agent.env.wall(),
+                request.headers(),
+            )),
+            ["logs", ..] if reads => {
+                // A simulated node is not the machine that it runs on.
+                let root = (!agent.is_simulated()).then(|| Path::new(NODE_LOG_DIRECTORY));
+                node_logs::handle(&self.log_threads, root, &path, request.headers()).await
+            }
+            ["debug", "pprof", ..] => Err(not_allowed("profiling endpoint is disabled.")),
+            ["debug", "flags", "v"] => Err(not_allowed("flags endpoint is disabled.")),
+            ["checkpoint", _, _, _] if creates => Err(http_error(
+                StatusCode::NOT_IMPLEMENTED,
+                "this kubelet cannot checkpoint containers",
+            )),
+            ["run", ns, pod, container] if creates => {
+                let pod = self.pod(ns, pod, None)?;
+                exec::run(self, &pod, container, &query).await
+            }
+            ["run", ns, pod, uid, container] if creates => {
+                let pod = self.pod(ns, pod, Some(uid))?;
+                exec::run(self, &pod, container, &query).await
+            }
+            ["run" | "checkpoint", ..] if !creates => Err(not_allowed("the method must be POST")),
+            // Otherwise the right to update or delete `nodes/proxy` would allow commands.
+            ["exec" | "attach" | "portForward", ..] if !reads && !creates => {
+                Err(not_allowed("the method must be GET or POST"))
+            }
             ["stats", "summary"] if reads => {
                 match summary::get(&self.agent, query.flag(&["only_cpu_and_memory"])).await {
                     Ok(summary) => Ok(full("application/json", summary.to_string())),
@@ -230,11 +301,22 @@ impl KubeletServer {
         }
     }
 
-    fn list(&self) -> Response<Body> {
-        let pods = self.agent.pods.all();
-        let items: Vec<&Pod> = pods.iter().map(|p| &**p).collect();
-        let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
-        full("application/json", list.to_string())
+    fn settings(&self) -> Settings {
+        let agent = &self.agent;
+        let pods = &agent.pods.config;
+        let mut options = agent.options.clone();
+        // The builder can set these too.
+        options.static_pod_path.clone_from(&pods.static_pod_path);
+        options.pod_max_pids = pods.pod_max_pids;
+        options.swap_behavior = pods.swap_behavior;
+        Settings {
+            options,
+            node: agent.node(),
+            max_pods: agent.machine.pods,
+            dns: agent.dns.clone(),
+            resolv_conf: agent.resolv_conf.clone(),
+            root: agent.root.clone(),
+        }
     }
 
     /// Returns a pod that is bound to this node, or a 404 error.

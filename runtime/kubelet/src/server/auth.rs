@@ -232,7 +232,12 @@ fn subresources(path: &str) -> &'static [&'static str] {
     match path.split('/').nth(1) {
         Some("stats") => &["stats"],
         Some("metrics") => &["metrics"],
-        Some("pods") => &["pods", "proxy"],
+        Some("logs") => &["log"],
+        Some("checkpoint") => &["checkpoint"],
+        Some("statusz") => &["statusz"],
+        Some("flagz") => &["configz"],
+        Some("configz") => &["configz", "proxy"],
+        Some("pods" | "runningpods") => &["pods", "proxy"],
         Some("healthz") => &["healthz", "proxy"],
         _ => &["proxy"],
     }
@@ -272,6 +277,24 @@ impl<V: Clone> Cache<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_pods_health_and_configuration_fall_back_to_the_proxy_subresource() {
+        for (path, expected) in [
+            ("/runningpods/", "pods proxy"),
+            ("/healthz/ping", "healthz proxy"),
+            ("/configz", "configz proxy"),
+            ("/flagz", "configz"),
+            ("/statusz", "statusz"),
+            ("/logs/syslog", "log"),
+            ("/metrics/slis", "metrics"),
+            ("/checkpoint/ns/a/c", "checkpoint"),
+            ("/logsx", "proxy"),
+            ("/run/ns/a/c", "proxy"),
+        ] {
+            assert_eq!(subresources(path).join(" "), expected, "{path}");
+        }
+    }
 
     #[test]
     fn full_cache_drops_short_lived_entries_and_returns_no_expired_one() {

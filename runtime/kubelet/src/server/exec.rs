@@ -1,23 +1,30 @@
-//! The exec and attach endpoints, over WebSocket or SPDY.
+//! The exec and attach endpoints, over WebSocket or SPDY, and `/run`.
+
+mod relay;
 
 use super::{
-    HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query, spdy, websocket,
+    HandlerResult, HttpError, KubeletServer, bad_request, full, http_error, linger::linger,
+    query::Query, spdy, websocket,
 };
 use crate::spec::containers::pod_container;
 use bytes::Bytes;
-use futures::{SinkExt, StreamExt, stream::SplitSink};
+use futures::StreamExt;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::Env;
-use luthier_runtime::{ContainerId, Input, Output, Outputs, Session, StreamRequest};
+use luthier_env::{Cancel, Env, error_chain};
+use luthier_runtime::{ContainerId, Session, StreamRequest};
 use luthier_streams::{
-    Channel, Message, Outcome, Protocol, Subprotocol, TerminalSize,
+    Channel, Message, Protocol, Subprotocol,
     spdy::{Event, StreamId},
 };
+use relay::{Client, SpdyClient, WebSocketClient, copy_output, handle_input};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_tungstenite::tungstenite::Message as Frame;
+
+/// The time after which a command of `/run` is killed: the write timeout of Kubernetes' kubelet.
+const RUN_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// Handles `kubectl exec`.
 pub(super) async fn exec(
@@ -37,7 +44,8 @@ pub(super) async fn exec(
         stdin: query.flag(&["input", "stdin"]),
         tty: query.flag(&["tty"]),
     };
-    upgrade(api, query, request, stream_request).await
+    let options = StreamOptions::of(query, Kind::Exec);
+    upgrade(api, options, request, stream_request).await
 }
 
 /// Handles `kubectl attach`.
@@ -52,7 +60,47 @@ pub(super) async fn attach(
         container: running(api, pod, container).await?,
         stdin: query.flag(&["input", "stdin"]),
     };
-    upgrade(api, query, request, stream_request).await
+
+    // As in containerd (`Attach` in internal/cri/io/container_io.go), the end of the input is either
+    // passed on or ends the session. A terminal has no end of input.
+    let closes_stdin = pod_container(pod, container)
+        .is_some_and(|c| c.container.stdin_once == Some(true) && c.container.tty != Some(true));
+    let kind = if closes_stdin {
+        Kind::AttachUntilExit
+    } else {
+        Kind::AttachUntilEndOfInput
+    };
+    upgrade(api, StreamOptions::of(query, kind), request, stream_request).await
+}
+
+/// Handles `/run`, which returns the output of a command (`getRun` in
+/// pkg/kubelet/server/server.go).
+pub(super) async fn run(
+    api: &KubeletServer,
+    pod: &Pod,
+    container: &str,
+    query: &Query,
+) -> HandlerResult {
+    let text = query.get("cmd");
+    let text = text.ok_or_else(|| bad_request("query parameter \"cmd\" is required"))?;
+    let command = Vec::from_iter(text.split(' ').map(ToOwned::to_owned));
+    let id = running(api, pod, container).await?;
+
+    let done = api
+        .agent
+        .runtime
+        .exec_sync(&id, &command, RUN_TIMEOUT)
+        .await;
+    let done = done.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, error_chain(&e)))?;
+    if done.code != 0 {
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        let why = format!("command '{text}' exited with {}: {stderr}", done.code);
+        return Err(http_error(StatusCode::INTERNAL_SERVER_ERROR, why));
+    }
+    Ok(full(
+        "application/json",
+        [done.stdout, done.stderr].concat(),
+    ))
 }
 
 async fn running(api: &KubeletServer, pod: &Pod, name: &str) -> Result<ContainerId, HttpError> {
@@ -76,19 +124,27 @@ struct StreamOptions {
     stdout: bool,
     stderr: bool,
     tty: bool,
-    /// False for attach, where kubectl takes any exit code but 0 for a failure to attach.
-    reports_exit_code: bool,
+    kind: Kind,
+}
+
+/// The kind of a session, by what ends it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Kind {
+    Exec,
+    AttachUntilExit,
+    /// The container keeps its input open for the next client.
+    AttachUntilEndOfInput,
 }
 
 impl StreamOptions {
-    fn of(query: &Query, request: &StreamRequest) -> Self {
+    fn of(query: &Query, kind: Kind) -> Self {
         let tty = query.flag(&["tty"]);
         Self {
             stdin: query.flag(&["input", "stdin"]),
             stdout: query.flag(&["output", "stdout"]),
             stderr: query.flag(&["error", "stderr"]) && !tty,
             tty,
-            reports_exit_code: matches!(request, StreamRequest::Exec { .. }),
+            kind,
         }
     }
 
@@ -102,11 +158,10 @@ impl StreamOptions {
 
 async fn upgrade(
     api: &KubeletServer,
-    query: &Query,
+    options: StreamOptions,
     request: Request<Incoming>,
     stream_request: StreamRequest,
 ) -> HandlerResult {
-    let options = StreamOptions::of(query, &stream_request);
     if !(options.stdin || options.stdout || options.stderr) {
         return Err(bad_request(
             "you must specify at least 1 of stdin, stdout, stderr",
@@ -150,9 +205,6 @@ async fn upgrade(
     )
 }
 
-/// The time that a client has to close the connection after it was sent the exit status.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The maximum number of events that are buffered before all of a client's streams are open.
 const MAX_EARLY_EVENTS: usize = 64;
 
@@ -165,14 +217,15 @@ async fn over_websocket(
 ) {
     let Session { input, mut output } = session;
     let (send, mut receive) = socket.split();
-    let mut client = WebSocketClient(send, protocol);
+    let mut client = WebSocketClient::new(send, protocol);
+    let detached = Cancel::new();
     let up = async {
         while let Some(Ok(frame)) = receive.next().await {
             // As in Kubernetes, a message that cannot be decoded is skipped.
             if matches!(frame, Frame::Binary(_) | Frame::Text(_))
                 && let Ok(message) = protocol.decode(frame.into_data())
             {
-                handle_input(&input, message).await;
+                handle_input(env, &input, options, message, &detached).await;
             }
         }
     };
@@ -183,86 +236,22 @@ async fn over_websocket(
             StreamOptions { stderr: true, .. } => Channel::Stderr,
             _ => Channel::Error,
         };
-        client.write(first, Bytes::new()).await;
-        let outcome = copy_output(&mut output, options, &mut client).await;
+        client.write(first, Bytes::new()).await?;
+        let outcome = copy_output(env, &mut output, options, &mut client, &detached).await?;
         if let Some(report) = protocol.report(&outcome) {
-            client.write(Channel::Error, report.into()).await;
+            client.write(Channel::Error, report.into()).await?;
         }
-        websocket::finish(&mut client.0).await;
+        client.finish().await
     };
-    luthier_env::select! {
-        () = down => {}
-        () = up => return, // the client disconnected: dropping the session ends its process
-    }
-    let rest = async { while let Some(Ok(_)) = receive.next().await {} };
-    let _ = env.timeout(CLOSE_TIMEOUT, rest).await;
-}
+    // If the client has disconnected, dropping the session ends its process.
+    let finished = luthier_env::select! {
+        finished = down => finished,
+        () = up => return,
+    };
 
-async fn handle_input(input: &Input, message: Message) {
-    match message {
-        Message::Data(Channel::Stdin, data) if !data.is_empty() => {
-            input.send(data).await;
-        }
-        Message::Data(Channel::Resize, text) => {
-            if let Some(size) = TerminalSize::from_json(&text) {
-                input.resize(size.width, size.height).await;
-            }
-        }
-        Message::Close(Channel::Stdin) => input.close().await,
-        _ => {}
-    }
-}
-
-/// The sending side of a connection to the client.
-trait Client {
-    /// Writes data to a channel, and returns whether it succeeded.
-    fn write(&mut self, channel: Channel, data: Bytes) -> impl Future<Output = bool> + Send;
-}
-
-struct WebSocketClient(SplitSink<websocket::Socket, Frame>, Subprotocol);
-
-impl Client for WebSocketClient {
-    async fn write(&mut self, channel: Channel, data: Bytes) -> bool {
-        let payload = self.1.encode(channel, data);
-        let frame = match self.1.is_text() {
-            true => Frame::text(String::from_utf8_lossy(&payload).into_owned()),
-            false => Frame::Binary(payload),
-        };
-        self.0.send(frame).await.is_ok()
-    }
-}
-
-struct SpdyClient<'a, S>(&'a spdy::Writer<S>, &'a BTreeMap<Channel, StreamId>);
-
-impl<S: AsyncRead + AsyncWrite + Send> Client for SpdyClient<'_, S> {
-    async fn write(&mut self, channel: Channel, data: Bytes) -> bool {
-        match self.1.get(&channel) {
-            Some(id) => self.0.send(*id, &data).await.is_ok(),
-            None => false,
-        }
-    }
-}
-
-/// Copies the process's output to the client until it exits, and returns the outcome.
-async fn copy_output(
-    output: &mut Outputs,
-    options: StreamOptions,
-    client: &mut impl Client,
-) -> Outcome {
-    loop {
-        match output.next().await {
-            Some(Output::Stdout(data)) if options.stdout && !data.is_empty() => {
-                client.write(Channel::Stdout, data).await;
-            }
-            Some(Output::Stderr(data)) if options.stderr && !data.is_empty() => {
-                client.write(Channel::Stderr, data).await;
-            }
-            Some(Output::End(Ok(_))) if !options.reports_exit_code => break Outcome::Exited(0),
-            Some(Output::End(Ok(code))) => break Outcome::Exited(code),
-            Some(Output::End(Err(e))) => break Outcome::Failed(e.to_string()),
-            Some(_) => {}
-            None => break Outcome::Failed("the connection to the container was lost".to_owned()),
-        }
+    drop((input, output));
+    if finished.is_ok() {
+        linger(env, receive).await;
     }
 }
 
@@ -302,6 +291,7 @@ async fn over_spdy(
     }
     let session = open.await.unwrap_or_else(|e| Session::ended(Err(e)));
     let Session { input, mut output } = session;
+    let detached = Cancel::new();
     let channel_of = |id: StreamId| {
         let found = streams.iter().find(|(_, i)| **i == id);
         found.map(|(channel, _)| *channel)
@@ -319,12 +309,14 @@ async fn over_spdy(
             match event {
                 Event::Data(id, data) => {
                     if let Some(channel) = channel_of(id) {
-                        handle_input(&input, Message::Data(channel, data)).await;
+                        let message = Message::Data(channel, data);
+                        handle_input(env, &input, options, message, &detached).await;
                     }
                 }
                 Event::Finished(id) | Event::Reset(id, _) => {
                     if let Some(channel) = channel_of(id) {
-                        handle_input(&input, Message::Close(channel)).await;
+                        let message = Message::Close(channel);
+                        handle_input(env, &input, options, message, &detached).await;
                     }
                 }
                 _ => {}
@@ -333,16 +325,19 @@ async fn over_spdy(
     };
     let down = async {
         let mut client = SpdyClient(&writer, &streams);
-        let outcome = copy_output(&mut output, options, &mut client).await;
-        client.write(Channel::Error, outcome.to_json().into()).await;
-        for id in streams.values() {
-            let _ = writer.finish(*id).await;
-        }
+        let outcome = copy_output(env, &mut output, options, &mut client, &detached).await?;
+        client
+            .write(Channel::Error, outcome.to_json().into())
+            .await?;
+        client.finish().await
     };
-    luthier_env::select! {
-        () = down => {}
+    let finished = luthier_env::select! {
+        finished = down => finished,
         () = up => return, // the client disconnected
+    };
+
+    drop((input, output));
+    if finished.is_ok() {
+        linger(env, events.into_activity()).await;
     }
-    let rest = async { while events.next().await.is_some() {} };
-    let _ = env.timeout(CLOSE_TIMEOUT, rest).await;
 }

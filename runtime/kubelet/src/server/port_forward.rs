@@ -1,23 +1,29 @@
 //! The port-forward endpoint, which multiplexes connections to a pod's ports.
 
-use super::{HandlerResult, KubeletServer, bad_request, http_error, query::Query, spdy, websocket};
+use super::{
+    HandlerResult, KubeletServer, bad_request, http_error, linger::linger, query::Query, spdy,
+    websocket,
+};
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::Env;
+use luthier_env::{Cancel, Env};
 use luthier_runtime::{ContainerRuntime, Output, SandboxId, Session, StreamRequest};
 use luthier_streams::{
     PORT_FORWARD_PROTOCOL, PORT_FORWARD_TUNNEL_PROTOCOL, Protocol,
     spdy::{Event, Headers, StreamId},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::mpsc,
 };
 use tokio_tungstenite::tungstenite::Message as Frame;
+
+/// The time that a pod has to read the rest of a connection that its client has abandoned.
+const ABANDONED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pod that connections are forwarded to.
 #[derive(Clone, Debug)]
@@ -108,6 +114,8 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
     let writer = events.writer.clone();
     let mut errors: BTreeMap<String, StreamId> = BTreeMap::new();
     let mut inputs: BTreeMap<StreamId, mpsc::Sender<Bytes>> = BTreeMap::new();
+    // A token is cancelled when either side gives up its stream.
+    let mut streams: BTreeMap<StreamId, Cancel> = BTreeMap::new();
     let request = |h: &Headers| {
         let id = h.get("requestid").or(h.get("port"));
         id.unwrap_or_default().to_owned()
@@ -125,9 +133,13 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
                         inputs.insert(id, to);
                         let error = errors.remove(&request(&headers));
                         let (target, writer) = (target.clone(), writer.clone());
+                        let ended = Cancel::new();
+                        streams.retain(|_, ended| !ended.is_cancelled());
+                        streams.insert(id, ended.clone());
                         let env = target.env.clone();
                         env.spawn("forwarded connection", async move {
-                            forward(&target, port, from, &writer, id, error).await;
+                            forward(&target, port, from, &writer, id, error, &ended).await;
+                            ended.cancel();
                         })
                         .detach();
                     }
@@ -137,7 +149,7 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
                     }
                 }
                 if writer.accept(id).await.is_err() {
-                    return;
+                    break;
                 }
             }
             Event::Data(id, data) => {
@@ -147,12 +159,19 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
                     inputs.remove(&id);
                 }
             }
-            Event::Finished(id) | Event::Reset(id, _) => {
+            Event::Finished(id) => {
                 inputs.remove(&id);
+            }
+            Event::Reset(id, _) => {
+                inputs.remove(&id);
+                if let Some(ended) = streams.remove(&id) {
+                    ended.cancel();
+                }
             }
             _ => {}
         }
     }
+    streams.values().for_each(Cancel::cancel);
 }
 
 async fn forward<S: AsyncRead + AsyncWrite>(
@@ -162,10 +181,11 @@ async fn forward<S: AsyncRead + AsyncWrite>(
     writer: &spdy::Writer<S>,
     id: StreamId,
     error: Option<StreamId>,
+    abandoned: &Cancel,
 ) {
     let failure = match target.open(port).await {
         Err(e) => Some(e),
-        Ok(Session { input, mut output }) => {
+        Ok(Session { input, output }) => {
             let up = async {
                 while let Some(data) = from.recv().await {
                     if !input.send(data).await {
@@ -173,8 +193,24 @@ async fn forward<S: AsyncRead + AsyncWrite>(
                     }
                 }
                 input.close().await;
+
+                // The client's close is only a half-close.
+                abandoned.cancelled().await;
+                input.flush().await;
+            };
+            let overdue = async {
+                abandoned.cancelled().await;
+                target.env.sleep(ABANDONED_TIMEOUT).await;
+            };
+            // Only the wait for output is interrupted. A write must not be: the streams share the
+            // connection, and half a frame would break them all.
+            let stop = Cancel::new();
+            let up = async {
+                luthier_env::select! { () = up => {}, () = overdue => {} }
+                stop.cancel();
             };
             let down = async {
+                let mut output = std::pin::pin!(output.take_until(stop.cancelled()));
                 while let Some(chunk) = output.next().await {
                     match chunk {
                         Output::Stdout(data) if writer.send(id, &data).await.is_err() => break,
@@ -185,8 +221,7 @@ async fn forward<S: AsyncRead + AsyncWrite>(
                 }
                 None
             };
-            // The connection ends when the pod's side closes. The client's close is only a
-            // half-close.
+            // The connection ends when the pod's side closes.
             let down = std::pin::pin!(down);
             match futures::future::select(std::pin::pin!(up), down).await {
                 futures::future::Either::Left(((), down)) => down.await,
@@ -271,8 +306,9 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
     };
     luthier_env::select! {
         _ = futures::future::join(pumps, down) => {}
-        () = up => {}
+        () = up => return,
     }
+    linger(&target.env, receive).await;
 }
 
 fn framed(channel: u8, data: &[u8]) -> Bytes {

@@ -36,6 +36,11 @@ impl Query {
 
 /// Decodes `application/x-www-form-urlencoded` text.
 fn decode(text: &str) -> String {
+    String::from_utf8_lossy(&percent_decode(&text.replace('+', " "))).into_owned()
+}
+
+/// Decodes the `%XX` sequences of a part of a URL.
+pub(super) fn percent_decode(text: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let bytes = text.as_bytes();
     let mut i = 0;
@@ -49,12 +54,11 @@ fn decode(text: &str) -> String {
                 i += 3;
                 continue;
             }
-            (b'+', _) => out.push(b' '),
             (byte, _) => out.push(byte),
         }
         i += 1;
     }
-    String::from_utf8_lossy(&out).into_owned()
+    out
 }
 
 #[cfg(test)]

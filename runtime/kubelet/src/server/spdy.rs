@@ -95,14 +95,28 @@ impl<S: AsyncRead + AsyncWrite> Events<S> {
             if let Some(event) = self.waiting.pop_front() {
                 return Some(event);
             }
-            let n = self.read.read(&mut self.buffer).await.ok()?;
-            if n == 0 {
-                return None;
-            }
-            let events = self.writer.lock().receive(&self.buffer[..n]);
-            self.waiting.extend(events.ok()?);
-            self.writer.flush().await.ok()?; // ping replies and window updates
+            self.receive().await?;
         }
+    }
+
+    /// Reads from the socket once. Returns `None` if the connection is closed.
+    async fn receive(&mut self) -> Option<()> {
+        let n = self.read.read(&mut self.buffer).await.ok()?;
+        if n == 0 {
+            return None;
+        }
+        let events = self.writer.lock().receive(&self.buffer[..n]);
+        self.waiting.extend(events.ok()?);
+        self.writer.flush().await.ok() // ping replies and window updates
+    }
+
+    /// Discards all further events, and yields an item whenever the peer has sent something.
+    pub(super) fn into_activity(self) -> impl futures::Stream<Item = ()> {
+        futures::stream::unfold(self, |mut events| async move {
+            events.waiting.clear();
+            events.receive().await?;
+            Some(((), events))
+        })
     }
 }
 
@@ -127,6 +141,11 @@ impl<S: AsyncRead + AsyncWrite> Writer<S> {
 
     pub(super) async fn send(&self, id: StreamId, data: &[u8]) -> io::Result<()> {
         self.lock().send(id, data);
+        self.flush().await
+    }
+
+    pub(super) async fn keep_alive(&self, id: StreamId) -> io::Result<()> {
+        self.lock().keep_alive(id);
         self.flush().await
     }
 

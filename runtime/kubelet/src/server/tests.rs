@@ -1,6 +1,6 @@
 //! Tests of the kubelet API with each client protocol, over in-memory connections in virtual time.
 
-use super::{KubeletServer, Peer};
+use super::{KubeletServer, Peer, linger::LINGER_TIMEOUT};
 use crate::test_node::TestNode;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -14,7 +14,7 @@ use luthier_streams::{
     spdy::{Connection, Event, Headers, Role, StreamId},
 };
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::{WebSocketStream, tungstenite::Message as Frame};
 
@@ -30,6 +30,7 @@ async fn start_node() -> (TestNode, KubeletServer) {
     (node, api)
 }
 
+/// Sends a request. `path` may start with another method than GET.
 async fn send_get(
     node: &TestNode,
     api: &KubeletServer,
@@ -50,7 +51,11 @@ async fn send_get(
     node.env
         .spawn("client", connection.with_upgrades())
         .detach();
-    let mut request = Request::get(path).header("host", "node");
+    let (method, path) = path.split_once(' ').unwrap_or(("GET", path));
+    let mut request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "node");
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
@@ -155,7 +160,7 @@ async fn only_the_api_server_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_requests_are_rejected_with_400_or_404() {
+async fn invalid_requests_are_rejected_with_400_404_or_405() {
     let (node, api) = start_node().await;
     for (path, code) in [
         ("/x", 404),
@@ -169,6 +174,11 @@ async fn invalid_requests_are_rejected_with_400_or_404() {
         ("/exec/ns/a/c?command=x&output=1", 400), // no upgrade
         ("/exec/ns/a/other-uid/c?command=x&output=1", 404),
         ("/portForward/ns/a", 400),
+        ("DELETE /exec/ns/a/c?command=x&output=1", 405),
+        ("/run/ns/a/c?cmd=true", 405),
+        ("POST /run/ns/a/c", 400),
+        ("/debug/pprof/heap", 405),
+        ("/logs/syslog", 404),
     ] {
         let (got, body) = text(send_get(&node, &api, true, path, &[]).await).await;
         assert_eq!(got.as_u16(), code, "{path}: {body}");
@@ -297,4 +307,148 @@ async fn exec_uses_the_framing_of_each_older_websocket_subprotocol() {
         }
         assert_eq!(frames, expected, "{protocol}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn usual_paths_report_the_state_of_the_node() {
+    let (node, api) = start_node().await;
+    for (path, part) in [
+        ("/configz", r#""memory.available":"100Mi""#),
+        ("/configz", r#""maxPods":1000"#),
+        ("/flagz", "\ncontainer-log-max-size=10Mi\n"),
+        ("/statusz", "\nUp: 0 hr 00 min 01 sec\n"),
+        ("/runningpods/", r#""name":"c""#),
+        ("/logs/", "<pre>\n</pre>"),
+        ("POST /run/ns/a/c?cmd=say+out+err", "out\nerr\n"),
+        ("/healthz/syncloop", "ok"),
+        ("/healthz?verbose", "[+]syncloop ok\n"),
+        (
+            "/metrics/slis",
+            r#"{name="ping",status="success",type="healthz"} 1"#,
+        ),
+    ] {
+        let (code, body) = text(send_get(&node, &api, true, path, &[]).await).await;
+        assert!(
+            code == StatusCode::OK && body.contains(part),
+            "{path}: {code} {body}"
+        );
+    }
+
+    let accept = [(
+        "accept",
+        "application/json;v=v1beta1;g=config.k8s.io;as=Statusz",
+    )];
+    let (_, body) = text(send_get(&node, &api, true, "/statusz", &accept).await).await;
+    assert!(body.contains(r#""uptimeSeconds":1"#), "{body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn healthz_rejects_credentials_that_give_no_access() {
+    let (node, api) = start_node().await;
+    let credentials = [("authorization", "Basic eDp5")];
+    for (path, code) in [("/healthz", 401), ("/healthz/ping", 401), ("/livez", 200)] {
+        let response = send_get(&node, &api, false, path, &credentials).await;
+        assert_eq!(response.status(), code, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn starts_failures_and_terminations_are_counted_once() {
+    let (mut node, api) = start_node().await;
+    let missing =
+        json!([{"name": "X", "valueFrom": {"secretKeyRef": {"name": "none", "key": "k"}}}]);
+    node.add(
+        json!({"metadata": {"name": "b"}, "spec": {"hostUsers": false,
+        "containers": [{"name": "c", "image": "x", "env": missing}]}}),
+    );
+    node.add(
+        json!({"metadata": {"name": "d"}, "spec": {"activeDeadlineSeconds": 5,
+        "containers": [{"name": "c", "image": "x"}]}}),
+    );
+    node.after(60.0).await;
+    node.restart_agent();
+    node.after(60.0).await;
+
+    let (_, body) = text(send_get(&node, &api, true, "/metrics", &[]).await).await;
+    let value = |name: &str| {
+        let line = body.lines().find(|line| line.starts_with(name));
+        line.and_then(|line| line.rsplit(' ').next())
+    };
+    for (name, expected) in [
+        ("kubelet_started_pods_total", "3"),
+        ("kubelet_started_user_namespaced_pods_total", "1"),
+        ("kubelet_started_user_namespaced_pods_errors_total", "1"),
+        (
+            "kubelet_terminated_containers_total{container_type=\"container\",exit_code=",
+            "1",
+        ),
+    ] {
+        assert_eq!(value(name), Some(expected), "{name} in {body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn attach_ends_with_its_input_unless_that_closes_stdin() {
+    let (node, api) = start_node().await;
+    for (name, stdin_once, tty, ends) in [
+        ("open", false, false, true),
+        ("tty", false, true, true),
+        ("once-tty", true, true, true),
+        ("once", true, false, false),
+    ] {
+        node.add(json!({"metadata": {"name": name}, "spec": {"containers": [
+            {"name": "c", "image": "x", "stdin": true, "stdinOnce": stdin_once, "tty": tty}]}}));
+        node.after(1.0).await;
+        let path = format!("/attach/ns/{name}/c?input=1&output=1");
+        let limit = Duration::from_secs(5);
+
+        let mut socket = websocket(&node, &api, &path, "v5.channel.k8s.io").await;
+        let close = Frame::Binary(Message::Close(Channel::Stdin).encode());
+        socket.send(close).await.unwrap();
+        let closed = node.env.timeout(limit, socket.count()).await;
+        assert_eq!(closed.is_ok(), ends, "{name} over WebSocket");
+
+        let io = spdy(&node, &api, &path, "v4.channel.k8s.io").await;
+        let streams: [(&[_], _); 3] = [
+            (&[("streamType", "error")], ""),
+            (&[("streamType", "stdout")], ""),
+            (&[("streamType", "stdin")], "line\n"),
+        ];
+        let got = node.env.timeout(limit, exchange(io, &streams)).await;
+        let outcome = got.ok().map(|got| Outcome::from_json(got[0].as_bytes()));
+        assert_eq!(
+            outcome,
+            ends.then_some(Outcome::Exited(0)),
+            "{name} over SPDY"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_exec_stays_connected_until_its_client_falls_silent() {
+    let (node, api) = start_node().await;
+    let path = "/exec/ns/a/c?command=true&output=1";
+    let mut socket = websocket(&node, &api, path, "v5.channel.k8s.io").await;
+    for _ in 0..4 {
+        node.env.sleep(LINGER_TIMEOUT / 2).await;
+        socket.send(Frame::Ping(Bytes::new())).await.unwrap();
+    }
+    node.env.sleep(2 * LINGER_TIMEOUT).await;
+    assert!(socket.send(Frame::Ping(Bytes::new())).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_exec_sends_heartbeats() {
+    let (node, api) = start_node().await;
+    let path = "/exec/ns/a/c?command=sleep&command=70&output=1";
+    let socket = websocket(&node, &api, path, "v5.channel.k8s.io").await;
+    let frames: Vec<_> = socket.collect().await;
+    assert_eq!(
+        frames
+            .iter()
+            .flatten()
+            .filter(|frame| frame.is_pong())
+            .count(),
+        3
+    );
 }

@@ -2,6 +2,7 @@
 
 mod flags;
 pub(crate) mod policies;
+mod report;
 
 #[cfg(test)]
 mod tests;
