@@ -154,7 +154,7 @@
 //! | `kubelet` | the builder and the handle |
 //!
 //! # Not implemented
-//! Devices, CSI, the CPU, memory and topology managers, and `/metrics/cadvisor`.
+//! Devices, CSI, the CPU, memory and topology managers, `/metrics/cadvisor` and `/metrics/probes`.
 
 mod admission;
 mod agent;
