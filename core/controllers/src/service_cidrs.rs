@@ -1,8 +1,7 @@
-//! The ServiceCIDR controller: a deleted ServiceCIDR stays while Services have addresses in it.
+//! The ServiceCIDR controller: it marks a ServiceCIDR Ready, and keeps a deleted one while Services
+//! have addresses in it (`pkg/controller/servicecidrs` of Kubernetes).
 //!
-//! This controller only ever sets the `Ready` condition to false. kube-apiserver allocates from any
-//! range whose condition is not false. Luthier's API server allocates only from the default range,
-//! and sets that range's condition itself.
+//! The API server creates the default range, and marks it Ready itself.
 
 use crate::{
     error::{Error, Result},
@@ -30,6 +29,25 @@ const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipalloc
 const DELETION_GRACE_SECONDS: i64 = 10;
 /// The interval at which addresses are listed while a range is terminating. They are not watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A value of the condition `Ready`.
+struct Readiness {
+    status: &'static str,
+    reason: &'static str,
+    message: &'static str,
+}
+
+const READY: Readiness = Readiness {
+    status: "True",
+    reason: "",
+    message: "Kubernetes Service CIDR is ready",
+};
+const TERMINATING: Readiness = Readiness {
+    status: "False",
+    reason: "Terminating",
+    message: "There are still IPAddresses referencing the ServiceCIDR, please remove them or \
+              create a new ServiceCIDR",
+};
 
 #[derive(Debug)]
 pub(crate) struct ServiceCidrController {
@@ -63,15 +81,21 @@ impl ControlLoop for ServiceCidrController {
         let Some(cidr) = self.cidrs.get(key) else {
             return Ok(Next::Done);
         };
-        if key.name != DEFAULT_NAME {
-            protect(&self.writer, &*cidr, FINALIZER).await?;
-        }
         let deleted = cidr.metadata.deletion_timestamp.as_ref();
+        if deleted.is_none() && key.name != DEFAULT_NAME {
+            // The finalizer comes first, and its write brings the range here again.
+            if cidr.finalizers().iter().any(|name| name == FINALIZER) {
+                self.set_readiness(cx, &cidr, &READY).await?;
+            } else {
+                protect(&self.writer, &*cidr, FINALIZER).await?;
+            }
+        }
+
         let Some(deleted) = deleted.filter(|_| is_waiting_for(&*cidr, FINALIZER)) else {
             return Ok(Next::Done);
         };
         if self.is_in_use(&cidr).await? {
-            self.mark_terminating(cx, &cidr).await?;
+            self.set_readiness(cx, &cidr, &TERMINATING).await?;
             return Ok(Next::After(RECHECK_INTERVAL));
         }
         if let Some(wait) = until(add_seconds(deleted.0, DELETION_GRACE_SECONDS), now(&cx.env)) {
@@ -103,9 +127,11 @@ impl ServiceCidrController {
             .is_empty())
     }
 
-    async fn mark_terminating(&self, cx: &Ctx, cidr: &ServiceCIDR) -> Result<()> {
+    async fn set_readiness(&self, cx: &Ctx, cidr: &ServiceCIDR, wanted: &Readiness) -> Result<()> {
         let conditions = cidr.status.as_ref().and_then(|s| s.conditions.as_deref());
-        let is_mark = |c: &Condition| c.type_ == "Ready" && c.reason == "Terminating";
+        let is_mark = |c: &Condition| {
+            c.type_ == "Ready" && c.status == wanted.status && c.reason == wanted.reason
+        };
         if conditions.unwrap_or_default().iter().any(is_mark) {
             return Ok(());
         }
@@ -118,11 +144,9 @@ impl ServiceCidrController {
             all.retain(|c| c.type_ != "Ready");
             all.push(Condition {
                 type_: "Ready".into(),
-                status: "False".into(),
-                reason: "Terminating".into(),
-                message: "There are still IPAddresses referencing the ServiceCIDR, please remove \
-                          them or create a new ServiceCIDR"
-                    .into(),
+                status: wanted.status.into(),
+                reason: wanted.reason.into(),
+                message: wanted.message.into(),
                 last_transition_time: api_time(now(&cx.env)),
                 observed_generation: None,
             });

@@ -207,3 +207,96 @@ async fn racing_servers_store_one_service_and_leak_no_address() {
     assert_eq!(codes, [201, 422]);
     assert_eq!(allocated(&a).await, 2);
 }
+
+async fn add_cidr(api: &ApiServer, name: &str, cidrs: &[&str]) {
+    let metadata = json!({"name": name, "finalizers": ["example.com/held"]});
+    let cidr = json!({"metadata": metadata, "spec": {"cidrs": cidrs}});
+    write(api, &format!("POST {NETWORKING}/servicecidrs"), cidr).await;
+}
+
+/// Creates a Service, and returns its first cluster IP or else the error's message.
+async fn allocate(api: &ApiServer, name: &str, spec: Value) -> String {
+    let body = service(name, spec).to_string();
+    let reply = json_of(&send(api, &format!("POST {SERVICES}"), &[], body).await);
+    let address = reply["spec"]["clusterIP"].as_str();
+    address.or(reply["message"].as_str()).unwrap().to_owned()
+}
+
+#[tokio::test(start_paused = true)]
+async fn further_ranges_give_out_each_address_once_across_overlaps_and_servers() {
+    let env = Env::simulated(1);
+    let store = Arc::new(MemoryStore::new(&env));
+    let own = ["10.43.0.0/30"];
+    let first = start(&env, &store, &own).await.unwrap();
+    add_cidr(&first, "narrow", &["10.44.0.0/30"]).await;
+    add_cidr(&first, "wide", &["10.44.0.0/29"]).await;
+    let second = start(&env, &store, &own).await.unwrap();
+    assert_eq!(allocate(&first, "own", json!({})).await, "10.43.0.2");
+
+    let names = ["a", "b", "c", "d", "e", "f"].into_iter();
+    let racing = names.zip([&first, &second].into_iter().cycle());
+    let racing = racing.map(|(name, api)| allocate(api, name, json!({})));
+    let mut addresses = futures::future::join_all(racing).await;
+
+    addresses.sort();
+    assert_eq!(
+        addresses,
+        [1, 2, 3, 4, 5, 6].map(|n| format!("10.44.0.{n}"))
+    );
+    let message = allocate(&second, "last", json!({})).await;
+    assert!(message.contains("range is full"), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn further_range_gives_out_requested_addresses_until_it_is_unready_or_deleted() {
+    let api = server(&[V4, V6]).await.unwrap();
+    add_cidr(&api, "more", &["10.44.0.0/24", "fd44::/112"]).await;
+    add_cidr(&api, "unready", &["10.45.0.0/24"]).await;
+    let line = format!("{NETWORKING}/servicecidrs/unready");
+    let mut unready = get(&api, &line).await;
+    unready["status"] = json!({"conditions": [{
+        "type": "Ready", "status": "False", "reason": "Held", "message": "",
+        "lastTransitionTime": "2026-01-01T00:00:00Z",
+    }]});
+    write(&api, &format!("PUT {line}/status"), unready).await;
+    let request = async |name, ip: &str| allocate(&api, name, json!({"clusterIP": ip})).await;
+
+    assert_eq!(request("v4", "10.44.0.9").await, "10.44.0.9");
+    assert_eq!(request("v6", "fd44::9").await, "fd44::9");
+    for ip in ["10.44.0.0", "10.44.0.255", "10.45.0.9", "10.46.0.9"] {
+        let message = request("refused", ip).await;
+        assert!(
+            message.ends_with("is 10.43.0.0/16, 10.44.0.0/24"),
+            "{message}"
+        );
+    }
+
+    write(
+        &api,
+        &format!("DELETE {NETWORKING}/servicecidrs/more"),
+        json!({}),
+    )
+    .await;
+    let message = request("late", "10.44.0.8").await;
+    assert!(message.ends_with("is 10.43.0.0/16"), "{message}");
+    let kept = get(&api, &format!("{SERVICES}/v4")).await;
+    write(&api, &format!("PUT {SERVICES}/v4"), kept).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_ipaddress_of_a_service_is_restored() {
+    let api = server(&[V4]).await.unwrap();
+    let address = allocate(&api, "web", json!({})).await;
+    let path = format!("{NETWORKING}/ipaddresses/{address}");
+    let before = get(&api, &path).await;
+
+    write(&api, &format!("DELETE {path}"), json!({})).await;
+    api.server()
+        .env
+        .sleep(std::time::Duration::from_secs(61))
+        .await;
+
+    let after = get(&api, &path).await;
+    assert_eq!(after["spec"], before["spec"]);
+    assert_eq!(after["metadata"]["labels"], before["metadata"]["labels"]);
+}

@@ -251,6 +251,8 @@ async fn deleted_service_cidr_stays_while_an_address_depends_on_it() {
     let address = json!({ "metadata": { "name": "10.200.0.5", "labels": labels }, "spec": { "parentRef": parent } });
     cluster.create(ADDRESSES, address).await;
     cluster.sleep(1).await;
+    let ready = &cluster.get(CIDRS, "more").await["status"]["conditions"][0];
+    assert_eq!([&ready["type"], &ready["status"]], ["Ready", "True"]);
     cluster.delete(CIDRS, "more").await;
     cluster.sleep(30).await;
     assert_eq!(

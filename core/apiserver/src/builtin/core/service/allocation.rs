@@ -5,6 +5,8 @@
 mod addresses;
 mod node_ports;
 
+pub(super) use addresses::address_object;
+
 use crate::{
     builtin::core::Settings,
     extend::{Context, restore},

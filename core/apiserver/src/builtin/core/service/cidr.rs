@@ -1,4 +1,5 @@
-//! The ServiceCIDR `kubernetes`, which shows the ranges that services get their addresses from.
+//! The ranges that Services get their addresses from: the server's own, which the ServiceCIDR
+//! `kubernetes` shows, and those of further ServiceCIDRs.
 
 use crate::{
     builtin::{
@@ -7,7 +8,9 @@ use crate::{
     },
     extend::Context,
     registry::{Call, Given},
+    validation::{Field, address},
 };
+use ipnet::IpNet;
 use luthier_object::{
     status::Result,
     tree::{Tree, Value},
@@ -17,6 +20,35 @@ use std::sync::Arc;
 
 const RESOURCE: (&str, &str, &str) = ("networking.k8s.io", "v1", "servicecidrs");
 const NAME: &str = "kubernetes";
+
+/// Returns the ranges that give out addresses: the server's own, then the others by name.
+///
+/// The server's own do not depend on their object, so that the Service `kubernetes` can always be
+/// created.
+pub(super) fn open_ranges(cx: &Context, settings: &Settings) -> Vec<IpNet> {
+    let (group, _, resource) = RESOURCE;
+    let view = cx.view();
+    let mut ranges = Vec::from_iter(settings.service_ranges());
+    let further = view.resource(group, resource).iter();
+    for object in further.filter(|object| object.name() != NAME) {
+        let tree = object.tree();
+        let cidr = Field::root(&tree);
+        if is_open(&cidr) {
+            let listed = cidr.peek("spec.cidrs").each();
+            ranges.extend(listed.filter_map(|range| address::parse_range(&range.text())));
+        }
+    }
+    ranges
+}
+
+/// Returns whether a ServiceCIDR gives out addresses. One without the condition `Ready` does, so
+/// that allocation needs no controller (`ipallocator/cidrallocator.go` of Kubernetes).
+fn is_open(cidr: &Field<'_>) -> bool {
+    let mut conditions = cidr.peek("status.conditions").each();
+    let ready = conditions.find(|condition| condition.peek("type").is("Ready"));
+    !cidr.peek("metadata.deletionTimestamp").exists()
+        && ready.is_none_or(|ready| ready.peek("status").is("True"))
+}
 
 /// Creates the object again if it was deleted.
 pub(crate) async fn restore(cx: &Arc<Context>, settings: &Settings) -> Result<()> {

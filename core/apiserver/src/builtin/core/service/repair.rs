@@ -1,13 +1,14 @@
-//! Deletes the IPAddresses that were reserved for a Service which was never stored.
+//! Deletes the IPAddresses that were reserved for a Service which was never stored, and restores
+//! those of Services that have lost theirs (`ipallocator/controller/repairip.go` of Kubernetes).
 
-use super::allocation::ADDRESSES;
+use super::allocation::{ADDRESSES, address_object};
 use crate::{
     extend::Context,
     storage::{Object, Scope, View, key_of, store_failed, store_key},
     validation::{Field, address},
 };
 use luthier_object::status::{Result, Status};
-use luthier_store::{Compare, Delete, KeyRange, Revision, Txn};
+use luthier_store::{Compare, Delete, KeyRange, Put, Revision, Txn};
 use std::{sync::Arc, time::Duration};
 
 const SERVICES: &str = "/services";
@@ -21,13 +22,14 @@ pub(crate) async fn run(cx: Arc<Context>) {
     loop {
         let newest = cx.view().revision();
         cx.env.sleep(GRACE_PERIOD).await;
-        match collect(&cx, checked, newest).await {
+        let collected = collect(&cx, checked, newest).await;
+        match collected.and(restore(&cx).await) {
             Ok(()) => {
                 checked = newest;
                 changes.wait().await;
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot delete the IPAddresses that no Service holds");
+                tracing::warn!(%error, "cannot repair the IPAddresses of Services");
             }
         }
     }
@@ -64,6 +66,47 @@ async fn collect(cx: &Context, checked: u64, newest: u64) -> Result<()> {
                 "it or its Service has just changed",
             ));
         }
+    }
+    Ok(())
+}
+
+/// Creates the IPAddress of each cluster IP that has none, which could be allocated again.
+async fn restore(cx: &Context) -> Result<()> {
+    let view = cx.view();
+    let addresses = view.collection(ADDRESSES);
+    let mut missing = Vec::new();
+    for service in view.collection(SERVICES).iter() {
+        let tree = service.tree();
+        let listed = Field::root(&tree).peek("spec.clusterIPs").each();
+        let ips = listed.filter_map(|ip| address::parse(&ip.text()));
+        let lost = ips.filter(|ip| addresses.get("", &ip.to_string()).is_none());
+        missing.extend(lost.map(|ip| (service.clone(), ip)));
+    }
+
+    for (service, ip) in missing {
+        let key = store_key(ADDRESSES, &ip.to_string());
+        let object = address_object(cx, service.namespace(), service.name(), ip);
+        let txn = Txn::new()
+            .when(Compare::modified(key.clone(), Revision(0)))
+            .when(Compare::modified(
+                store_key(SERVICES, service.key()),
+                Revision(service.revision()),
+            ))
+            .then(Put::new(key, object));
+        let outcome = cx.storage.store.txn(txn).await.map_err(store_failed)?;
+        if !outcome.succeeded {
+            let why = "it or its Service has just changed";
+            return Err(Status::conflict(
+                "networking.k8s.io",
+                "ipaddresses",
+                &ip.to_string(),
+                why,
+            ));
+        }
+        tracing::warn!(
+            "restored the IPAddress {ip} of the Service {}",
+            service.key()
+        );
     }
     Ok(())
 }

@@ -2,7 +2,10 @@
 
 use super::{ADDRESSES, Allocator, list, texts};
 use crate::{
-    builtin::core::service::{cluster_dns, repair::missing_owner, validation::cluster_addresses},
+    builtin::core::service::{
+        cidr, cluster_dns, repair::missing_owner, validation::cluster_addresses,
+    },
+    extend::Context,
     registry::text,
     storage::{Claims, Reservation, key_of, store_key},
     validation::{Errors, Field},
@@ -139,7 +142,7 @@ pub(super) fn families(
     Ok(())
 }
 
-/// Returns the range of an IP family, if the cluster has one.
+/// Returns the server's own range of an IP family. A further ServiceCIDR adds no family.
 fn range_of(allocator: &Allocator<'_>, family: &str) -> Option<IpNet> {
     let mut ranges = allocator.settings.service_ranges();
     ranges.find(|range| family_of(range.addr()) == family)
@@ -198,13 +201,15 @@ fn choose_address(
     family: &str,
     wanted: Option<IpAddr>,
 ) -> std::result::Result<IpAddr, String> {
-    let range = range_of(allocator, family);
-    let range = range.ok_or_else(|| format!("{family} is not configured on this cluster"))?;
+    let own = range_of(allocator, family);
+    let own = own.ok_or_else(|| format!("{family} is not configured on this cluster"))?;
+    let mut ranges = cidr::open_ranges(allocator.cx, allocator.settings);
+    ranges.retain(|range| family_of(range.addr()) == family);
+
     let view = allocator.cx.view();
     let taken = view.collection(ADDRESSES);
     let is_dns = |ip: IpAddr| allocator.settings.dns.contains(&ip);
     let is_taken = |ip: IpAddr| is_dns(ip) || taken.get("", &ip.to_string()).is_some();
-    let is_reserved = |ip: IpAddr| ip == range.network() || ip.is_ipv4() && ip == range.broadcast();
     match wanted {
         // The address of the cluster DNS need not be in the range.
         Some(ip) if is_dns(ip) && cluster_dns::is_entitled(allocator.write) => Ok(ip),
@@ -212,16 +217,25 @@ fn choose_address(
             "failed to allocate IP {ip}: provided IP is already allocated: it is {}",
             cluster_dns::RESERVED
         )),
-        Some(ip) if !range.contains(&ip) || is_reserved(ip) => Err(format!(
-            "failed to allocate IP {ip}: the provided IP ({ip}) is not in the valid range. The range of valid IPs is {range}"
+        Some(ip) if !ranges.iter().any(|range| is_host_of(range, ip)) => Err(format!(
+            "failed to allocate IP {ip}: the provided IP ({ip}) is not in the valid range. The range of valid IPs is {}",
+            Vec::from_iter(ranges.iter().map(IpNet::to_string)).join(", ")
         )),
         Some(ip) if is_taken(ip) && unfinished(allocator, ip).is_none() => Err(format!(
             "failed to allocate IP {ip}: provided IP is already allocated"
         )),
         Some(ip) => Ok(ip),
-        None if allocator.write.request.dry_run() => Ok(range.network()),
-        None => free_address(allocator, range, is_taken).ok_or_else(|| "range is full".to_owned()),
+        None if allocator.write.request.dry_run() => Ok(own.network()),
+        None => (ranges.iter())
+            .find_map(|range| free_address(allocator, *range, is_taken))
+            .ok_or_else(|| "range is full".to_owned()),
     }
+}
+
+/// Returns whether `address` is in `range`, and is not its network or IPv4 broadcast address.
+fn is_host_of(range: &IpNet, address: IpAddr) -> bool {
+    let is_broadcast = address.is_ipv4() && address == range.broadcast();
+    range.contains(&address) && address != range.network() && !is_broadcast
 }
 
 /// Returns whether a Service has had this address since before it was reserved for the cluster DNS.
@@ -237,20 +251,29 @@ fn is_shared_dns_address(allocator: &Allocator<'_>, address: IpAddr) -> bool {
 
 /// Claims the IPAddress object of a cluster IP for the Service `name`.
 fn take_address(allocator: &Allocator<'_>, name: &str, address: IpAddr, claims: &mut Claims) {
-    let (chosen, family) = (address.to_string(), family_of(address));
-    let (uid, time) = (allocator.cx.uid(), allocator.cx.time());
-    let mut parent = Vec::new();
-    quote(name, &mut parent);
-    let parent = String::from_utf8_lossy(&parent).into_owned();
-    let object = format!(
-        r#"{{"kind":"IPAddress","apiVersion":"networking.k8s.io/v1","metadata":{{"name":"{chosen}","uid":"{uid}","creationTimestamp":"{time}","labels":{{"ipaddress.kubernetes.io/ip-family":"{family}","ipaddress.kubernetes.io/managed-by":"ipallocator.k8s.io"}}}},"spec":{{"parentRef":{{"resource":"services","namespace":"{}","name":{parent}}}}}}}"#,
-        allocator.write.namespace,
-    );
+    let object = address_object(allocator.cx, allocator.write.namespace, name, address);
     claims.reserve.push(Reservation {
-        key: store_key(ADDRESSES, &chosen),
+        key: store_key(ADDRESSES, &address.to_string()),
         value: object.into(),
         replaces: unfinished(allocator, address).unwrap_or(0),
     });
+}
+
+/// Returns the IPAddress object of a cluster IP of a Service, as it is stored.
+pub(in crate::builtin::core::service) fn address_object(
+    cx: &Context,
+    namespace: &str,
+    name: &str,
+    chosen: IpAddr,
+) -> String {
+    let family = family_of(chosen);
+    let (uid, time) = (cx.uid(), cx.time());
+    let mut parent = Vec::new();
+    quote(name, &mut parent);
+    let parent = String::from_utf8_lossy(&parent).into_owned();
+    format!(
+        r#"{{"kind":"IPAddress","apiVersion":"networking.k8s.io/v1","metadata":{{"name":"{chosen}","uid":"{uid}","creationTimestamp":"{time}","labels":{{"ipaddress.kubernetes.io/ip-family":"{family}","ipaddress.kubernetes.io/managed-by":"ipallocator.k8s.io"}}}},"spec":{{"parentRef":{{"resource":"services","namespace":"{namespace}","name":{parent}}}}}}}"#,
+    )
 }
 
 /// Returns the revision of a reservation that another write of this Service has not completed.
