@@ -148,8 +148,14 @@ impl PodNetwork {
     }
 
     /// Returns the ranges in force: the saved ones at first, then those of the last `configure`.
+    ///
+    /// A service range that the options do not name is left out while the machine uses its
+    /// addresses otherwise. That is logged, and is no error.
     pub fn ranges(&self) -> NodeRanges {
-        self.0.view().saved.ranges.clone()
+        let view = self.0.view();
+        let mut ranges = view.saved.ranges.clone();
+        (ranges.services).retain(|range| !view.taken_services.contains(range));
+        ranges
     }
 
     /// Removes the interfaces, routes (those of its [`HostGateway`](crate::HostGateway) too), table

@@ -317,13 +317,13 @@ fn checks_of_a_plain_machine_pass_and_change_nothing() {
 }
 
 #[test]
-fn conntrack_has_the_timeouts_of_kube_proxy_until_the_teardown() {
+fn conntrack_has_at_least_the_timeouts_of_kube_proxy_until_the_teardown() {
     isolated(async || {
         let directory = tempfile::tempdir().unwrap();
         let files = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout";
         let timeouts = || sh(&format!("cat {files}_established {files}_close_wait"));
         let network = node(directory.path()).await;
-        assert_eq!(timeouts(), "86400\n3600\n");
+        assert_eq!(timeouts(), "432000\n3600\n");
 
         sh(&format!("echo 7200 >{files}_established"));
         network.configure(&ranges("10.42.0.0/24")).await.unwrap();

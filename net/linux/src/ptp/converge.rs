@@ -2,7 +2,7 @@
 
 use super::{
     Mode,
-    device::{self, Device},
+    device::{self, Device, Record},
     macvlan,
     node::{Node, Shared},
     port::{HostSide, Port},
@@ -23,6 +23,15 @@ use std::{
 };
 
 const MIN_IPV6_MTU_BYTES: u32 = 1280;
+
+/// The outcome of converging the device.
+struct Ensured {
+    sysctls: Record,
+    neighbours: Vec<IpAddr>,
+    /// The further service ranges that were left out, each with the reason.
+    taken: Vec<(IpNet, ErrorKind)>,
+    warnings: Vec<String>,
+}
 
 impl Node {
     pub(super) async fn converge(&self, shared: &mut Shared) -> Result<()> {
@@ -56,7 +65,13 @@ impl Node {
             );
             return Err(Error::new(ErrorKind::Unsupported(why), "set up", name));
         }
+
+        // Anyone who may create a ServiceCIDR adds a range, so its conflict must not stop the node.
         let mut services = saved.ranges.services;
+        let is_further =
+            |range: &mut IpNet| !options.services.is_empty() && !options.services.contains(range);
+        let mut further = Vec::from_iter(services.extract_if(.., is_further));
+        further.retain(|range| ipv6 || range.addr().is_ipv4());
         for dns in &options.dns_addresses {
             if !ranges::covers(&services, *dns) {
                 services.push((*dns).into());
@@ -64,7 +79,7 @@ impl Node {
         }
         services.retain(|range| ipv6 || range.addr().is_ipv4());
         let (addresses, gateways) = self.own_addresses(&ranges, ipv6);
-        let device = Device {
+        let mut device = Device {
             id: options.id,
             mode: options.mode,
             cluster: options.cluster,
@@ -87,11 +102,30 @@ impl Node {
             if let Some(conflict) = device.conflict(netlink)? {
                 return Ok(Err(conflict));
             }
-            device.ensure(netlink, &mut sysctls)?;
-            Ok(Ok((sysctls, neighbours(netlink, &saved.ranges.peers)?)))
+            let taken = device.add_services(netlink, &further)?;
+            let warnings = device.ensure(netlink, &mut sysctls)?;
+            let neighbours = neighbours(netlink, &saved.ranges.peers)?;
+            Ok(Ok(Ensured {
+                sysctls,
+                neighbours,
+                taken,
+                warnings,
+            }))
         });
         let ensured = ensured.await?;
-        (shared.sysctls, shared.neighbours) = ensured.map_err(|k| Error::new(k, "set up", name))?;
+        let ensured = ensured.map_err(|kind| Error::new(kind, "set up", name))?;
+        shared.sysctls = ensured.sysctls;
+        shared.neighbours = ensured.neighbours;
+        self.view().taken_services = ensured.taken.iter().map(|(range, _)| *range).collect();
+
+        let mut warnings = ensured.warnings;
+        warnings.extend(ensured.taken.iter().map(|(range, why)| {
+            format!("the ServiceCIDR with {range} is not routed on this node: {why}")
+        }));
+        for warning in warnings.iter().filter(|w| !shared.warnings.contains(w)) {
+            tracing::warn!("{warning}");
+        }
+        shared.warnings = warnings;
         Ok((ranges, gateways))
     }
 

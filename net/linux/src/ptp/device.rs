@@ -119,6 +119,35 @@ impl Device {
         Ok(())
     }
 
+    /// Adds those of the `further` service ranges that this namespace does not use otherwise.
+    /// Returns the others, each with the reason.
+    pub(super) fn add_services(
+        &mut self,
+        netlink: &Netlink,
+        further: &[IpNet],
+    ) -> io::Result<Vec<(IpNet, ErrorKind)>> {
+        let conflict = |services: &[IpNet]| {
+            let alone = Self {
+                ranges: vec![],
+                services: services.to_vec(),
+                ..self.clone()
+            };
+            alone.conflict(netlink)
+        };
+
+        // Each check lists the links and routes, so the ranges are checked together first.
+        let mut taken = Vec::new();
+        if !further.is_empty() && conflict(further)?.is_some() {
+            for range in further {
+                taken.extend(conflict(&[*range])?.map(|why| (*range, why)));
+            }
+        }
+
+        let is_free = |range: &&IpNet| taken.iter().all(|(other, _)| other != *range);
+        self.services.extend(further.iter().filter(is_free));
+        Ok(taken)
+    }
+
     /// Returns the reason why the ranges cannot be used in this namespace, if there is one.
     pub(super) fn conflict(&self, netlink: &Netlink) -> io::Result<Option<ErrorKind>> {
         let links = netlink.links()?;
@@ -169,8 +198,8 @@ impl Device {
     }
 
     /// Creates or repairs the device and enables forwarding. `record` keeps a copy of the sysctl
-    /// record in case someone deletes the device.
-    pub(super) fn ensure(&self, netlink: &Netlink, record: &mut Record) -> io::Result<()> {
+    /// record in case someone deletes the device. Returns warnings about optional sysctls.
+    pub(super) fn ensure(&self, netlink: &Netlink, record: &mut Record) -> io::Result<Vec<String>> {
         let (links, addresses) = (netlink.links()?, netlink.addresses()?);
         let recorded = links.iter().filter_map(alias).map(|alias| alias.record);
         *record = recorded
@@ -202,7 +231,7 @@ impl Device {
             record: record.clone(),
         };
         set_alias(netlink, &device, &wanted)?;
-        record.ct.iter().for_each(BeforeTracking::adjust);
+        let warnings = Vec::from_iter(record.ct.iter().flat_map(BeforeTracking::adjust));
         if !forwarding {
             sysctl::enable_forwarding()?;
         }
@@ -221,7 +250,8 @@ impl Device {
         let mut stale = present.difference(&wanted);
         stale.try_for_each(|route| netlink.delete_route(route))?;
         let mut missing = wanted.difference(&present);
-        missing.try_for_each(|route| netlink.add_route(route))
+        missing.try_for_each(|route| netlink.add_route(route))?;
+        Ok(warnings)
     }
 
     /// Returns the index of the link that has the node's first address.
@@ -331,8 +361,10 @@ pub(super) fn link_mtu(netlink: &Netlink, address: Option<IpAddr>) -> io::Result
 fn default_routes(netlink: &Netlink) -> io::Result<Vec<Route>> {
     // Addresses for documentation, which only a default route covers. Nothing is sent.
     let ipv4 = netlink.route_to(Ipv4Addr::new(203, 0, 113, 1).into())?;
+    // Kubernetes' own examples take that network for a further ServiceCIDR.
+    let spare = netlink.route_to(Ipv4Addr::new(198, 51, 100, 1).into())?;
     let ipv6 = netlink.route_to(Ipv6Addr::new(0x3fff, 0xfff, 0, 0, 0, 0, 0, 1).into())?;
-    Ok(ipv4.into_iter().chain(ipv6).collect())
+    Ok(ipv4.into_iter().chain(spare).chain(ipv6).collect())
 }
 
 /// Names an element of [`Device::services`].

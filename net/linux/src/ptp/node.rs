@@ -62,6 +62,8 @@ pub(super) struct Shared {
     /// The settings that every veth has.
     pub(super) side: Option<HostSide>,
     pub(super) dns_servers: Vec<SocketAddr>,
+    /// The warnings of the last convergence, which have been logged.
+    pub(super) warnings: Vec<String>,
 }
 
 /// The state that operations read without waiting. It changes only under [`Node::shared`].
@@ -75,6 +77,8 @@ pub(super) struct View {
     pub(super) ranges: Vec<IpNet>,
     /// The addresses at which pods reach the node, one for each family.
     pub(super) gateways: Vec<IpAddr>,
+    /// The further service ranges that are not routed, because the machine uses them otherwise.
+    pub(super) taken_services: Vec<IpNet>,
     /// Whether the tables were loaded.
     pub(super) guarded: bool,
     /// The reason why the last convergence failed.

@@ -1,5 +1,7 @@
 //! The sysctls of connection tracking, with the defaults of kube-proxy
 //! (`pkg/proxy/conntrack/sysctls.go` and `pkg/proxy/apis/config/v1alpha1/defaults.go`).
+//!
+//! Unlike kube-proxy, a node only raises them: the machine's other programs share them.
 
 use super::sysctl;
 use serde::{Deserialize, Serialize};
@@ -25,17 +27,25 @@ pub(super) struct BeforeTracking([Option<i32>; 4]);
 struct Setting {
     name: &'static str,
     value: i32,
-    /// A size is shared by all network namespaces, and is only ever raised.
+    /// A size is shared by all network namespaces.
     is_size: bool,
 }
 
 impl Setting {
+    fn risk(&self) -> &'static str {
+        if self.is_size {
+            "a busy node can run out of conntrack entries and drop new connections"
+        } else {
+            "a silent connection through a Service can lose its translation"
+        }
+    }
+
     fn replaces(&self, current: i32, is_initial_namespace: bool) -> bool {
         if self.is_size {
             // 0 is no limit.
             is_initial_namespace && (1..self.value).contains(&current)
         } else {
-            current != self.value
+            current < self.value
         }
     }
 }
@@ -89,14 +99,24 @@ impl BeforeTracking {
     }
 
     /// Sets the sysctls that still have their old values, so an administrator's later change stays.
-    pub(super) fn adjust(&self) {
+    ///
+    /// Returns a warning for each that cannot be set.
+    pub(super) fn adjust(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
         for (setting, before) in machine_settings().iter().zip(self.0) {
+            // The record of an earlier release can ask for a lower value.
+            let before = before.filter(|before| *before < setting.value);
             let is_unchanged = before.is_some() && sysctl::read(setting.name).ok() == before;
             // In a container they can be read-only, and the network works without them.
             if is_unchanged && let Err(error) = sysctl::write(setting.name, setting.value) {
-                tracing::debug!("{error}");
+                warnings.push(format!(
+                    "{error}; until it is at least {}, {}",
+                    setting.value,
+                    setting.risk()
+                ));
             }
         }
+        warnings
     }
 
     pub(super) fn restore(&self) -> io::Result<()> {
@@ -128,5 +148,14 @@ mod tests {
         assert!(!entries.replaces(65_536, false));
         assert!(!entries.replaces(262_144, true));
         assert!(!entries.replaces(0, true));
+    }
+
+    #[test]
+    fn timeouts_are_only_raised_and_in_any_namespace() {
+        let [.., established, close_wait] = settings(1);
+        assert!(close_wait.replaces(60, false));
+        assert!(!close_wait.replaces(7200, false));
+        assert!(established.replaces(600, false));
+        assert!(!established.replaces(432_000, true));
     }
 }

@@ -255,8 +255,30 @@ fn saved_ranges_that_are_taken_are_forgotten_unless_a_pod_is_attached() {
         let services = vec![net("10.96.0.0/16")];
         let moved = options(1, dir.path()).with_service_ranges(services.clone());
         Ptp::purge(&env, &moved).await.unwrap();
+        sh("ip address add 10.42.0.9/24 dev hotspot");
         let ptp = Ptp::open(&env, moved).await.unwrap();
         assert_eq!(ptp.ranges(), NodeRanges::default().with_services(services));
+    });
+}
+
+#[test]
+fn further_service_range_is_routed_unless_the_machine_uses_it() {
+    isolated(async || {
+        let (dir, env, _router) = (tempfile::tempdir().unwrap(), Env::real(), Host::neighbour());
+        let [own, free, taken] = ["10.43.0.0/16", "10.44.0.0/24", "192.0.2.0/25"].map(net);
+        let options = || options(1, dir.path()).with_service_ranges(vec![own]);
+        let ptp = Ptp::open(&env, options()).await.unwrap();
+
+        let all = ranges("10.42.0.0/24").with_services(vec![own, free, taken]);
+        ptp.configure(&all).await.unwrap();
+        let _pod = Host::pod(&ptp, "a", &[]).await;
+        drop(ptp);
+        let ptp = Ptp::open(&env, options()).await.unwrap();
+
+        ptp.status().await.unwrap();
+        assert_eq!(ptp.ranges().services, [own, free]);
+        assert_ne!(sh("ip route show 10.44.0.0/24"), "");
+        assert_eq!(sh("ip route show 192.0.2.0/25"), "");
     });
 }
 
