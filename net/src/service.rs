@@ -194,8 +194,8 @@ pub struct Service {
     pub keep_client_address: bool,
     /// The role of the frontend.
     pub kind: FrontendKind,
-    /// The endpoints for pods and the node itself, where they differ from those for clients
-    /// outside the cluster (`externalTrafficPolicy: Local`).
+    /// The endpoints for the node itself and its pods, where they differ from those for other
+    /// clients (`externalTrafficPolicy: Local`).
     pub internal_endpoints: Option<Vec<Endpoint>>,
     /// Endpoints that take no new connections here but still serve: their UDP flows are kept.
     pub draining_endpoints: Vec<Endpoint>,

@@ -1,6 +1,6 @@
 use crate::{
-    Error, ErrorKind, Frontend, FrontendKind, IpFamily, NodeAddresses, Protocol, Result, Service,
-    ServiceDataplane, ServiceDelta, ServiceState,
+    Endpoint, Error, ErrorKind, Frontend, FrontendKind, IpFamily, NodeAddresses, NodeRanges,
+    Protocol, Result, Service, ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
 use balancer::Balancer;
@@ -29,6 +29,9 @@ mod udp;
 /// one side closes it. A UDP flow lasts until its endpoint is removed or it is idle for two
 /// minutes. A port without endpoints is closed, so that clients are refused immediately.
 ///
+/// The node and its [pods](Self::set_node_ranges) get a service's
+/// [internal endpoints](Service::internal_endpoints). If only those exist, other clients are reset.
+///
 /// The proxy never connects to one of its own listeners. If an endpoint has the address and port of
 /// its frontend, the port is left to that endpoint. Source ranges are enforced.
 ///
@@ -43,7 +46,6 @@ mod udp;
 #[derive(Debug)]
 pub struct UserspaceProxy {
     env: Env,
-    local_ranges: Vec<IpNet>,
     /// Serializes changes. New connections do not take this lock.
     inner: tokio::sync::Mutex<Inner>,
     connections: Arc<tokio::sync::Semaphore>,
@@ -52,10 +54,28 @@ pub struct UserspaceProxy {
 #[derive(Debug, Default)]
 struct Inner {
     addresses: NodeAddresses,
+    local_ranges: Vec<IpNet>,
+    /// The ranges of this node's pods.
+    pods: Vec<IpNet>,
     state: ServiceState,
     ports: BTreeMap<(Protocol, SocketAddr), Port>,
     /// The optional ports that could not be opened, which has been logged.
     blocked: BTreeSet<(Protocol, SocketAddr)>,
+}
+
+impl Inner {
+    /// Returns the clients that `externalTrafficPolicy: Local` spares: the node and its pods.
+    fn internal_clients(&self) -> Arc<[IpNet]> {
+        let addresses = &self.addresses;
+        let own = addresses
+            .primary
+            .iter()
+            .chain(&addresses.node_ports)
+            .copied();
+        let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let own = own.chain(loopback).map(IpNet::from);
+        own.chain(self.pods.iter().copied()).collect()
+    }
 }
 
 /// A listening port. Dropping it closes the listener but not the established TCP connections.
@@ -82,7 +102,6 @@ impl UserspaceProxy {
     pub fn new(env: &Env, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         Self {
             env: env.clone(),
-            local_ranges: vec![],
             inner: tokio::sync::Mutex::new(Inner {
                 addresses: NodeAddresses::new(addresses),
                 ..Inner::default()
@@ -96,14 +115,32 @@ impl UserspaceProxy {
     /// The ranges must be local to the machine, as after `ip route add local RANGE dev lo`. A
     /// program that listens on the wildcard address makes its port unavailable to these services.
     pub fn with_local_ranges(mut self, ranges: impl IntoIterator<Item = IpNet>) -> Self {
-        self.local_ranges = ranges.into_iter().collect();
+        self.inner.get_mut().local_ranges = ranges.into_iter().collect();
         self
     }
 
+    /// Sets the ranges of this node's pods and, unless `ranges` has none, replaces the
+    /// [local ranges](Self::with_local_ranges) with its service ranges.
+    ///
+    /// # Errors
+    /// Those of [`resync`](ServiceDataplane::resync). The ranges are kept.
+    pub async fn set_node_ranges(&self, ranges: &NodeRanges) -> Result<()> {
+        let mut inner = self.inner.lock().await;
+        let services = Some(&ranges.services).filter(|services| !services.is_empty());
+        let services = services.unwrap_or(&inner.local_ranges).clone();
+        if inner.pods == ranges.pods && inner.local_ranges == services {
+            return Ok(());
+        }
+
+        inner.pods.clone_from(&ranges.pods);
+        inner.local_ranges = services;
+        self.sync_ports(&mut inner, "set the ranges of").await
+    }
+
     /// Returns the addresses that a frontend listens on.
-    fn listeners(&self, inner: &Inner, frontend: &Frontend, kind: FrontendKind) -> Vec<SocketAddr> {
+    fn listeners(inner: &Inner, frontend: &Frontend, kind: FrontendKind) -> Vec<SocketAddr> {
         let node = &inner.addresses;
-        let in_range = |address: &IpAddr| self.local_ranges.iter().any(|r| r.contains(address));
+        let in_range = |address: &IpAddr| inner.local_ranges.iter().any(|r| r.contains(address));
         let of_family = |address: &IpAddr| {
             let family = frontend.family;
             family.is_none_or(|family| family == IpFamily::of(*address))
@@ -127,33 +164,37 @@ impl UserspaceProxy {
     }
 
     /// Returns the sockets that the state needs, each with the endpoints that it may connect to.
-    fn wanted(&self, inner: &Inner) -> BTreeMap<(Protocol, SocketAddr), Service> {
+    fn wanted(inner: &Inner) -> BTreeMap<(Protocol, SocketAddr), Service> {
         let mut wanted = BTreeMap::new();
         for (frontend, service) in &inner.state.services {
-            let listeners = self.listeners(inner, frontend, service.kind);
+            let listeners = Self::listeners(inner, frontend, service.kind);
             // Forwarding to the other endpoints instead could loop between two nodes' proxies.
             let mut endpoints = service.endpoints.iter();
             let self_served = endpoints.any(|e| listeners.contains(&dialed(e.address)));
             let left_to_pods = service.kind == FrontendKind::LoadBalancer
-                && self.local_ranges.is_empty()
+                && inner.local_ranges.is_empty()
                 && (service.serving_endpoints()).any(|e| e.address.port() == frontend.port);
-            if !self_served && !left_to_pods && !service.endpoints.is_empty() {
+            if !self_served && !left_to_pods && has_endpoints(service) {
                 let entry = |address| ((frontend.protocol, address), service.clone());
                 wanted.extend(listeners.into_iter().map(entry));
             }
         }
         let own: BTreeSet<_> = wanted.keys().copied().collect();
         wanted.retain(|(protocol, _), service| {
-            let endpoints = &mut service.endpoints;
-            endpoints.retain(|e| !own.contains(&(*protocol, dialed(e.address))));
-            !endpoints.is_empty()
+            let is_elsewhere = |e: &Endpoint| !own.contains(&(*protocol, dialed(e.address)));
+            service.endpoints.retain(is_elsewhere);
+            if let Some(internal) = &mut service.internal_endpoints {
+                internal.retain(is_elsewhere);
+            }
+            has_endpoints(service)
         });
         wanted
     }
 
     /// Opens and closes ports to match `inner.state`, and reports those that cannot be opened.
     async fn sync_ports(&self, inner: &mut Inner, op: &'static str) -> Result<()> {
-        let wanted = self.wanted(inner);
+        let wanted = Self::wanted(inner);
+        let internal_clients = inner.internal_clients();
         let closing = inner
             .ports
             .extract_if(.., |socket, _| !wanted.contains_key(socket));
@@ -165,10 +206,10 @@ impl UserspaceProxy {
         let logged = std::mem::take(&mut inner.blocked);
         for ((protocol, address), service) in wanted {
             if let Some(port) = inner.ports.get(&(protocol, address)) {
-                port.balancer.set(&service);
+                port.balancer.set(&service, &internal_clients);
                 continue;
             }
-            let balancer = Arc::new(Balancer::new(&self.env, &service));
+            let balancer = Arc::new(Balancer::new(&self.env, &service, &internal_clients));
             let is_optional = service.kind == FrontendKind::LoadBalancer
                 || inner.addresses.is_secondary(address.ip());
             match self.open(protocol, address, &balancer) {
@@ -176,7 +217,8 @@ impl UserspaceProxy {
                     let port = Port { balancer, task };
                     inner.ports.insert((protocol, address), port);
                 }
-                Err(e) if is_optional => {
+                // The route that makes a further range local can come later, or be refused.
+                Err(e) if is_optional || is_unrouted(inner, address, &e) => {
                     if !logged.contains(&(protocol, address)) {
                         let name = &service.name;
                         tracing::warn!("cannot serve the Service {name} at {address}: {e}");
@@ -222,6 +264,18 @@ impl UserspaceProxy {
             Protocol::Sctp => return Err(std::io::ErrorKind::Unsupported.into()),
         })
     }
+}
+
+fn has_endpoints(service: &Service) -> bool {
+    let mut internal = service.internal_endpoints.iter().flatten();
+    !service.endpoints.is_empty() || internal.next().is_some()
+}
+
+/// Returns whether a port failed to open because its service range is not local to the machine.
+fn is_unrouted(inner: &Inner, address: SocketAddr, error: &std::io::Error) -> bool {
+    let mut ranges = inner.local_ranges.iter();
+    error.kind() == std::io::ErrorKind::AddrNotAvailable
+        && ranges.any(|range| range.contains(&address.ip()))
 }
 
 /// Returns the address that a connection to `endpoint` arrives at.

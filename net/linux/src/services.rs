@@ -2,6 +2,7 @@
 
 mod affinity;
 mod elements;
+mod ranges;
 mod rules;
 mod table;
 #[cfg(test)]
@@ -17,7 +18,10 @@ use async_trait::async_trait;
 use elements::NodeAddresses;
 use ipnet::IpNet;
 use luthier_env::Env;
-use luthier_net::{Error, ErrorKind, Result, ServiceDataplane, ServiceDelta, ServiceState};
+use luthier_net::{
+    Error, ErrorKind, NodeRanges, Result, ServiceDataplane, ServiceDelta, ServiceState,
+};
+use ranges::Ranges;
 use std::{
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
@@ -32,9 +36,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 /// thousand.
 ///
 /// # Expected flow
-/// [`open`](Self::open), [`set_ranges`](Self::set_ranges) now and whenever the ranges change, then
-/// the flow of the trait. Dropping it leaves the table in force; [`purge`](Self::purge) or
-/// [`clear`](ServiceDataplane::clear) removes it.
+/// [`open`](Self::open), [`set_node_ranges`](Self::set_node_ranges) now and whenever the ranges
+/// change, then the flow of the trait. Dropping it leaves the table in force;
+/// [`purge`](Self::purge) or [`clear`](ServiceDataplane::clear) removes it.
 ///
 /// # Guarantees
 /// - A change or a resync is one transaction. Neither it nor a restart of the process interrupts
@@ -106,14 +110,40 @@ impl NftServices {
         pods: impl IntoIterator<Item = IpNet>,
         services: impl IntoIterator<Item = IpNet>,
     ) -> Result<()> {
-        let (pods, mut services) = (Vec::from_iter(pods), Vec::from_iter(services));
+        let ranges = Ranges {
+            pods: pods.into_iter().collect(),
+            services: services.into_iter().collect(),
+            ..Ranges::default()
+        };
+        self.replace_ranges(ranges).await
+    }
+
+    /// As [`set_ranges`](Self::set_ranges), and tells this node's pods from those of other nodes.
+    ///
+    /// That matters to a node port that keeps client addresses. As with kube-proxy, this node's
+    /// pods get all endpoints and keep their address, and other nodes' pods count as outside.
+    ///
+    /// # Errors
+    /// If the table cannot be written. The ranges are kept, and the next resync writes them.
+    pub async fn set_node_ranges(&self, ranges: &NodeRanges) -> Result<()> {
+        let of_peers = ranges.peers.iter().flat_map(|peer| &peer.pods);
+        let ranges = Ranges {
+            pods: of_peers.clone().chain(&ranges.pods).copied().collect(),
+            own_pods: ranges.pods.clone(),
+            remote_pods: of_peers.copied().collect(),
+            services: ranges.services.clone(),
+        };
+        self.replace_ranges(ranges).await
+    }
+
+    async fn replace_ranges(&self, mut ranges: Ranges) -> Result<()> {
         let error = |source| Error::io("list", "addresses", source);
         // Opened here, because a pool thread may be in another network namespace.
         let netlink = Netlink::open().map_err(error)?;
         self.locked(move |table| {
             let own = netlink.addresses().map_err(error)?;
-            services.retain(|range| !own.iter().any(|(_, a)| range.contains(&a.addr())));
-            table.set_ranges(&pods, &services)
+            (ranges.services).retain(|range| !own.iter().any(|(_, a)| range.contains(&a.addr())));
+            table.set_ranges(&ranges)
         })
         .await
     }

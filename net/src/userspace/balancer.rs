@@ -1,9 +1,10 @@
 use crate::{Service, sync::lock};
+use ipnet::IpNet;
 use luthier_env::{Env, MonotonicTime};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// The load balancer of one port. Each change replaces its whole service.
@@ -13,6 +14,8 @@ pub(super) struct Balancer(Mutex<State>);
 #[derive(Debug)]
 struct State {
     service: Service,
+    /// The clients that get the service's internal endpoints.
+    internal_clients: Arc<[IpNet]>,
     next_index: usize,
     /// The session affinity table: each client's endpoint and the time of its last use.
     clients: BTreeMap<IpAddr, (SocketAddr, MonotonicTime)>,
@@ -22,11 +25,12 @@ struct State {
 const MAX_AFFINITY_CLIENTS: usize = 65_536;
 
 impl Balancer {
-    pub(super) fn new(env: &Env, service: &Service) -> Self {
+    pub(super) fn new(env: &Env, service: &Service, internal_clients: &Arc<[IpNet]>) -> Self {
         // A random offset keeps all ports from starting with the same endpoint.
         let next_index = env.rng(&service.name).below(1 << 16) as usize;
         Self(Mutex::new(State {
             service: service.clone(),
+            internal_clients: internal_clients.clone(),
             next_index,
             clients: BTreeMap::new(),
         }))
@@ -36,8 +40,9 @@ impl Balancer {
         lock(&self.0)
     }
 
-    pub(super) fn set(&self, service: &Service) {
+    pub(super) fn set(&self, service: &Service, internal_clients: &Arc<[IpNet]>) {
         let mut state = self.lock();
+        state.internal_clients = internal_clients.clone();
         if state.service != *service {
             state.service = service.clone();
         }
@@ -46,7 +51,10 @@ impl Balancer {
     /// Returns the endpoints to try for a new connection, in order.
     pub(super) fn choose(&self, client: IpAddr, now: MonotonicTime) -> Vec<SocketAddr> {
         let state = &mut *self.lock();
-        let all = &state.service.endpoints;
+        let is_internal = || state.internal_clients.iter().any(|r| r.contains(&client));
+        let internal = state.service.internal_endpoints.as_ref();
+        let all = internal.filter(|_| is_internal());
+        let all = all.unwrap_or(&state.service.endpoints);
         let mut order: Vec<_> = all.iter().map(|e| e.address).collect();
         if order.is_empty() || !state.service.admits(client) {
             return vec![];

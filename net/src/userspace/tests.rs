@@ -133,6 +133,53 @@ async fn tcp_connection_survives_removal_of_its_endpoint_and_service() {
     );
 }
 
+/// Returns the endpoint that `client` reaches, or `None` if the connection is refused or reset.
+async fn reached_from(client: IpAddr, server: SocketAddr) -> Option<SocketAddr> {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind((client, 0).into()).unwrap();
+    let mut stream = socket.connect(server).await.ok()?;
+    Some(read_line(&mut stream).await?.parse().unwrap())
+}
+
+#[tokio::test]
+async fn local_policy_spares_only_the_node_and_its_pods() {
+    let fixture = SocketFixture::new().await;
+    let [local, remote, _] = fixture.endpoints;
+    let [pod, outside] = [own_address(), own_address()];
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
+    let ranges = NodeRanges::new(vec![pod.into()]);
+    proxy.set_node_ranges(&ranges).await.unwrap();
+    let server = SocketAddr::new(fixture.address, 30080);
+
+    for local in [Some(local), None] {
+        let mut service = Service::new("test", local).with_client_address();
+        service.internal_endpoints = Some(vec![Endpoint::new(remote)]);
+        let state = ServiceState::new(1, [(Frontend::node_port(Protocol::Tcp, 30080), service)]);
+        proxy.resync(&state).await.unwrap();
+
+        assert_eq!(reached_from(outside, server).await, local);
+        assert_eq!(reached_from(pod, server).await, Some(remote));
+        assert_eq!(reached_from(fixture.address, server).await, Some(remote));
+    }
+}
+
+#[tokio::test]
+async fn cluster_ip_is_served_once_its_range_is_added() {
+    let fixture = SocketFixture::new().await;
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
+    let server = SocketAddr::new(own_address(), 30080);
+    let web = Frontend::address(server.ip(), Protocol::Tcp, server.port());
+    let state = single_service(web, &fixture.endpoints[..1], 1);
+    proxy.resync(&state).await.unwrap();
+    assert_eq!(reached_from(fixture.address, server).await, None);
+
+    let ranges = NodeRanges::default().with_services(vec![server.ip().into()]);
+    proxy.set_node_ranges(&ranges).await.unwrap();
+
+    let reached = reached_from(fixture.address, server).await;
+    assert_eq!(reached, Some(fixture.endpoints[0]));
+}
+
 #[tokio::test]
 async fn unreachable_endpoint_is_skipped() {
     let fixture = SocketFixture::new().await;

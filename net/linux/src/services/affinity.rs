@@ -5,6 +5,7 @@
 
 use super::{
     elements::{Element, NodeAddresses, Set, Target, Value, address_bytes, endpoint_data},
+    ranges::Ranges,
     transaction::{NFTA_DATA_VALUE, NFTA_LIST_ELEM},
 };
 use crate::nfnetlink::{Messages, address};
@@ -95,13 +96,17 @@ pub(super) fn is_current(
     entry: &Element,
     state: &ServiceState,
     node: &NodeAddresses,
-    pod_ranges: &[IpNet],
+    ranges: &Ranges,
 ) -> bool {
     let current = || {
         let (target, client) = Target::decode(entry.family, &entry.key)?;
         let (route, client) = (node.resolve(state, target)?, address(client)?);
         route.affinity_seconds()?;
-        let inside = node.contains(client) || pod_ranges.iter().any(|r| r.contains(&client));
+        let is_in = |ranges: &[IpNet]| ranges.iter().any(|range| range.contains(&client));
+        let mut own_addresses = node.routable(entry.family);
+        let is_remote =
+            is_in(&ranges.remote_pods) && own_addresses.any(|own| own == target.address.ip());
+        let inside = node.contains(client) || (is_in(&ranges.pods) && !is_remote);
         let mut endpoints = route.endpoints(inside);
         endpoints.find(|endpoint| entry.value == Value::Data(endpoint_data(endpoint.address)))
     };

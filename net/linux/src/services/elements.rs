@@ -41,6 +41,10 @@ pub(super) enum Set {
     /// The address of each local endpoint, twice: nftables cannot compare two fields.
     Hairpin,
     PodRanges,
+    /// The pod ranges that are known to be this node's.
+    OwnPods,
+    /// The pod ranges that are known to be other nodes'.
+    RemotePods,
     ServiceRanges,
     AffinityTimeouts,
     /// Written by the packet path: the endpoint of each frontend and client.
@@ -51,7 +55,7 @@ pub(super) enum Set {
 
 impl Set {
     /// Every set whose elements follow from the state.
-    pub(super) const DERIVED: [Self; 14] = [
+    pub(super) const DERIVED: [Self; 16] = [
         Self::Frontends,
         Self::Refused,
         Self::External,
@@ -63,6 +67,8 @@ impl Set {
         Self::ClusterIps,
         Self::Hairpin,
         Self::PodRanges,
+        Self::OwnPods,
+        Self::RemotePods,
         Self::ServiceRanges,
         Self::AffinityTimeouts,
         Self::Stamp,
@@ -81,6 +87,8 @@ impl Set {
             Self::ClusterIps => "cluster-ips",
             Self::Hairpin => "hairpin",
             Self::PodRanges => "pod-ranges",
+            Self::OwnPods => "own-pods",
+            Self::RemotePods => "remote-pods",
             Self::ServiceRanges => "service-ranges",
             Self::AffinityTimeouts => "affinity-timeouts",
             Self::Affinity => "affinity",

@@ -23,7 +23,7 @@ pub(super) fn script(name: &str, node: &NodeAddresses, rewrite_loopback: bool) -
     for family in FAMILIES {
         let words = Words::of(family);
         body += &words.sets();
-        body += &words.destination_chains();
+        body += &words.destination_chains(node);
         body += &words.source_chains(node);
     }
     body += &base_chains();
@@ -83,7 +83,7 @@ impl Words {
                 ),
                 Set::ClusterIps => ("set", format!("type {address}")),
                 Set::Hairpin => ("set", format!("type {address} . {address}")),
-                Set::PodRanges | Set::ServiceRanges => {
+                Set::PodRanges | Set::OwnPods | Set::RemotePods | Set::ServiceRanges => {
                     ("set", format!("type {address}; flags interval"))
                 }
                 Set::AffinityTimeouts => ("map", format!("type {frontend} : verdict")),
@@ -102,7 +102,7 @@ impl Words {
         all.map(declare).collect()
     }
 
-    fn destination_chains(&self) -> String {
+    fn destination_chains(&self, node: &NodeAddresses) -> String {
         let Self { v, ip, target, .. } = self;
         let frontend = [
             // For `meta l4proto` in a key of an interval set, nft 1.0.6 emits a byte swap of one
@@ -118,6 +118,14 @@ impl Words {
                  fib saddr type != local goto outside{v}"
             ),
         ];
+        // A node port is external to the pods of other nodes. Upstream they arrive masqueraded;
+        // here they can keep their address. All other frontends are translated on the pod's node.
+        let remote_pods = node.routable(self.family).map(|address| {
+            format!(
+                "{ip} daddr {address} {target} @local-policy{v} {ip} saddr @remote-pods{v} \
+                 goto outside{v}"
+            )
+        });
         // A commit can move the endpoints to a class that the packet has passed, hence twice.
         // Should that fail too, a drop makes the client retransmit.
         let pick = |chain: &str| {
@@ -130,7 +138,7 @@ impl Words {
             chain(&format!("outside{v}"), pick("pick-local")),
             chain(
                 &format!("frontend{v}"),
-                frontend.into_iter().chain(pick("pick")),
+                frontend.into_iter().chain(remote_pods).chain(pick("pick")),
             ),
         ]
         .concat()
@@ -163,11 +171,11 @@ impl Words {
             v, ip, original, ..
         } = self;
         let masquerade = "masquerade fully-random";
-        // A pod on another node may have come to this node port, and must get its reply from here.
+        // A pod that may be on another node must get its reply from here.
         let remote_endpoint = |address| {
             format!(
                 "ct original {ip} daddr {address} {ip} saddr @pod-ranges{v} \
-                 {ip} daddr . {ip} daddr != @hairpin{v} {masquerade}"
+                 {ip} saddr != @own-pods{v} {ip} daddr . {ip} daddr != @hairpin{v} {masquerade}"
             )
         };
         let keep_source = node.routable(self.family).map(remote_endpoint);

@@ -4,13 +4,13 @@ use super::{
     affinity,
     elements::{
         AFFINITY_CHAIN_PREFIX, Element, FAMILIES, NodeAddresses, Route, Set, Target, Value,
-        affinity_chain, range_elements,
+        affinity_chain,
     },
+    ranges::Ranges,
     rules,
     transaction::{Connection, Transaction},
 };
 use crate::conntrack::{Flow, delete_udp_flows_on};
-use ipnet::IpNet;
 use luthier_env::HashMap;
 use luthier_net::{Error, ErrorKind, IpFamily, Protocol, Result, ServiceDelta, ServiceState};
 use std::{
@@ -25,8 +25,7 @@ pub(super) struct Table {
     connection: Connection,
     node: NodeAddresses,
     script: String,
-    pod_ranges: Vec<IpNet>,
-    service_ranges: Vec<IpNet>,
+    ranges: Ranges,
     state: ServiceState,
     /// Whether `state` was written to the kernel. Only a resync sets it.
     loaded: bool,
@@ -60,8 +59,7 @@ impl Table {
             connection,
             script: rules::script(name, &node, true),
             node,
-            pod_ranges: vec![],
-            service_ranges: vec![],
+            ranges: Ranges::default(),
             state: ServiceState::default(),
             loaded: false,
             shared: HashMap::default(),
@@ -191,19 +189,19 @@ impl Table {
         Ok(())
     }
 
-    pub(super) fn set_ranges(&mut self, pods: &[IpNet], services: &[IpNet]) -> Result<()> {
-        let [pods, services] = [pods, services].map(|ranges| IpNet::aggregate(&ranges.to_vec()));
-        let changed = (&pods, &services) != (&self.pod_ranges, &self.service_ranges);
-        (self.pod_ranges, self.service_ranges) = (pods, services);
-        if !(changed && self.loaded) {
+    pub(super) fn set_ranges(&mut self, ranges: &Ranges) -> Result<()> {
+        let before = std::mem::replace(&mut self.ranges, ranges.aggregated());
+        if before == self.ranges || !self.loaded {
             return Ok(());
         }
+
         let mut transaction = self.connection.begin();
-        for family in FAMILIES {
-            transaction.flush(Set::PodRanges, family);
-            transaction.flush(Set::ServiceRanges, family);
+        for (set, _) in self.ranges.sets() {
+            for family in FAMILIES {
+                transaction.flush(set, family);
+            }
         }
-        transaction.add(&self.range_elements());
+        transaction.add(&self.ranges.elements());
         self.commit_or_forget("set the ranges of", &transaction)
     }
 
@@ -312,20 +310,11 @@ impl Table {
         endpoints.map(|endpoint| endpoint.address).collect()
     }
 
-    fn range_elements(&self) -> Vec<Element> {
-        let pods = range_elements(Set::PodRanges, &self.pod_ranges);
-        [
-            pods,
-            range_elements(Set::ServiceRanges, &self.service_ranges),
-        ]
-        .concat()
-    }
-
     /// Returns the elements grouped by set; a shared one once for each target that needs it.
     fn all_elements(&self) -> Vec<Element> {
         let routes = self.targets().into_iter().filter_map(|t| self.route(t));
         let mut elements = Vec::from_iter(routes.flat_map(Route::elements));
-        elements.extend(self.range_elements());
+        elements.extend(self.ranges.elements());
         elements.push(stamp_element(self.stamp));
         elements.sort_by_key(|element| (element.set, element.family));
         elements
@@ -390,9 +379,7 @@ impl Table {
             let mut transaction = self.connection.begin();
             for family in FAMILIES {
                 let mut entries = self.connection.elements(Set::Affinity, family)?;
-                entries.retain(|e| {
-                    !affinity::is_current(e, &self.state, &self.node, &self.pod_ranges)
-                });
+                entries.retain(|e| !affinity::is_current(e, &self.state, &self.node, &self.ranges));
                 entries.sort_unstable();
                 entries.dedup();
                 // Added first, because deleting an entry that has just expired would fail.

@@ -3,7 +3,7 @@
 use super::lab::*;
 use async_trait::async_trait;
 use luthier_net::{
-    Frontend, FrontendKind,
+    Frontend, FrontendKind, NodeRanges, NodeRoute,
     Protocol::{Sctp, Tcp, Udp},
     Service, ServiceDataplane, testing,
 };
@@ -208,6 +208,24 @@ async fn external_policy_local_keeps_the_client_and_spares_the_cluster() {
     for from in [PODS[1], NODE, REMOTE_POD] {
         assert_eq!(lab.tcp(from, to).await.0, server(REMOTE_POD));
     }
+
+    // Once the node knows whose pods are whose, only its own are spared.
+    let [own, remote] = ["10.42.0.0/24", "10.42.1.0/24"].map(|r| vec![r.parse().unwrap()]);
+    let peer = NodeRoute::new("peer", remote, vec![ip(OUTSIDE)]);
+    let ranges = NodeRanges::new(own).with_peers(vec![peer]);
+    lab.plane().set_node_ranges(&ranges).await.unwrap();
+    lab.plane().verify().await.unwrap();
+    assert!(lab.is_dropped(REMOTE_POD, to).await);
+    assert_eq!(
+        lab.tcp(PODS[1], to).await,
+        (server(REMOTE_POD), ip(PODS[1]))
+    );
+    assert_eq!(lab.tcp(NODE, to).await.0, server(REMOTE_POD));
+    lab.set(node_port, with_local(&[PODS[0]])).await;
+    assert_eq!(
+        lab.tcp(REMOTE_POD, to).await,
+        (server(PODS[0]), ip(REMOTE_POD))
+    );
 }
 
 #[tokio::test]
