@@ -24,8 +24,14 @@ pub(crate) fn protocol(name: Option<&str>) -> Protocol {
 }
 
 /// Returns the key of the Service that owns a slice, and the slice's name.
+///
+/// Returns `None` for a slice that is labelled as headless, which kube-proxy does not watch
+/// (`cmd/kube-proxy/app/server.go`).
 pub(crate) fn slice_key(slice: &EndpointSlice) -> Option<(ObjectKey, String)> {
     let labels = slice.metadata.labels.as_ref()?;
+    if labels.contains_key("service.kubernetes.io/headless") {
+        return None;
+    }
     let service = labels.get("kubernetes.io/service-name")?;
     let key = key_of(slice);
     Some((ObjectKey::new(key.namespace, service), key.name))
