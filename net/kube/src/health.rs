@@ -1,28 +1,27 @@
-//! The `healthCheckNodePort` of Services with `externalTrafficPolicy: Local`, by which a load
-//! balancer outside the cluster finds the nodes that have endpoints.
+//! The health checks by which a load balancer outside the cluster chooses nodes: that of the proxy
+//! itself, and the `healthCheckNodePort` of Services with `externalTrafficPolicy: Local`.
+//!
+//! The rules are those of `pkg/proxy/healthcheck` in Kubernetes.
+
+mod listeners;
+mod state;
 
 use crate::sync::lock;
-use futures::{StreamExt, stream};
-use luthier_env::{Env, Task};
-use luthier_kube::ObjectKey;
+use k8s_openapi::api::core::v1::Node;
+use listeners::Listeners;
+use luthier_env::Env;
+use luthier_kube::{ObjectKey, Objects};
+use state::{Proxy, State};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{Arc, Mutex},
-    time::Duration,
-};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpSocket, TcpStream},
 };
 
-/// Maximum concurrent connections per listener. Further connections wait in the kernel's accept
-/// queue.
-const MAX_CONNECTIONS: usize = 32;
-const MAX_REQUEST_BYTES: usize = 8192;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
+/// The TCP port of the Service proxy's `/healthz` and `/livez`, which is kube-proxy's.
+pub const PROXY_HEALTH_PORT: u16 = 10256;
+/// The port of `/proxyMode`, on loopback only.
+const PROXY_STATUS_PORT: u16 = 10249;
 
 /// The health check of one Service on this node.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -32,127 +31,76 @@ pub(crate) struct HealthCheck {
     pub(crate) local_endpoints: usize,
 }
 
-/// The listeners of all health check node ports. Dropping it closes them.
+/// The server of all health checks. Dropping it closes their ports.
 #[derive(Debug, Default)]
 pub(crate) struct HealthServer {
-    /// `None` for an address that could not be bound, which has been logged.
-    listeners: BTreeMap<SocketAddr, Option<Listener>>,
-    responses: Arc<Mutex<BTreeMap<u16, String>>>,
-}
-
-#[derive(Debug)]
-struct Listener(Task<()>);
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    listeners: Listeners,
+    state: Arc<Mutex<State>>,
 }
 
 impl HealthServer {
+    /// Also serves the ports of the proxy itself, which runs on the Node `name`.
+    pub(crate) fn serve_proxy(&self, nodes: Objects<Node>, name: &str, mode: &'static str) {
+        lock(&self.state).proxy = Some(Proxy {
+            nodes,
+            node: ObjectKey::new("", name),
+            mode,
+        });
+    }
+
+    /// Records that a sync has begun. The proxy turns unhealthy unless one succeeds in time.
+    pub(crate) fn begin_sync(&self, env: &Env) {
+        lock(&self.state).pending_since.get_or_insert(env.now());
+    }
+
+    /// Records that the dataplane has every change.
+    pub(crate) fn finish_sync(&self, env: &Env) {
+        let mut state = lock(&self.state);
+        state.pending_since = None;
+        state.updated_at = Some(env.wall());
+    }
+
     /// Serves exactly `checks` on `addresses`. A port that is in use is tried again by each call.
     pub(crate) fn sync(
         &mut self,
         env: &Env,
         addresses: &BTreeSet<IpAddr>,
         checks: &BTreeMap<ObjectKey, HealthCheck>,
-        proxy_healthy: bool,
     ) {
-        let (mut responses, mut wanted) = (BTreeMap::new(), BTreeMap::new());
-        for (service, check) in checks {
-            responses.insert(check.port, response(service, *check, proxy_healthy));
-            let sockets = addresses.iter().map(|ip| SocketAddr::new(*ip, check.port));
-            wanted.extend(sockets.map(|socket| (socket, service)));
+        let by_port = checks.iter().map(|(key, c)| (c.port, (key.clone(), *c)));
+        let mut state = lock(&self.state);
+        state.services = by_port.collect();
+
+        let mut ports = Vec::from_iter(state.services.keys().copied());
+        let mut wanted = Vec::new();
+        if state.proxy.is_some() {
+            ports.push(PROXY_HEALTH_PORT);
+            let on_loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            wanted.extend([PROXY_HEALTH_PORT, PROXY_STATUS_PORT].map(on_loopback));
         }
-        *lock(&self.responses) = responses;
-        (self.listeners).retain(|address, _| wanted.contains_key(address));
-        for (address, service) in wanted {
-            let known = self.listeners.get(&address);
-            if known.is_some_and(Option::is_some) {
-                continue;
-            }
-            let bound = listen(address);
-            if let (Err(error), None) = (&bound, known) {
-                tracing::warn!(
+        for port in ports {
+            wanted.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, port)));
+        }
+
+        let handler = {
+            let env = env.clone();
+            let state = self.state.clone();
+            move |port, path: &str| lock(&state).respond(&env, port, path)
+        };
+        for (address, error) in self.listeners.sync(env, wanted, &handler) {
+            match state.services.get(&address.port()) {
+                Some((service, _)) => tracing::warn!(
                     "cannot serve the health check of Service {service} at {address}: {error}"
-                );
+                ),
+                // Several nodes on one machine are normal, and no load balancer asks there.
+                None if address.ip().is_loopback() => {
+                    tracing::debug!("cannot serve the proxy's status at {address}: {error}");
+                }
+                None => tracing::warn!(
+                    "cannot serve the proxy's health check at {address}: {error}; if kube-proxy \
+                     runs on this node, start the node with --disable-kube-proxy"
+                ),
             }
-            let listener = bound.ok().map(|socket| {
-                let serve = serve(env.clone(), socket, address.port(), self.responses.clone());
-                Listener(env.spawn(format!("health check {address}"), serve))
-            });
-            self.listeners.insert(address, listener);
         }
     }
-}
-
-/// Returns the HTTP response, with the body and the weight header of kube-proxy.
-fn response(service: &ObjectKey, check: HealthCheck, proxy_healthy: bool) -> String {
-    let (namespace, name, count) = (&service.namespace, &service.name, check.local_endpoints);
-    let status = match count > 0 && proxy_healthy {
-        true => "200 OK",
-        false => "503 Service Unavailable",
-    };
-    // Both names are DNS labels, which need no escaping.
-    let body = format!(
-        "{{\"service\":{{\"namespace\":\"{namespace}\",\"name\":\"{name}\"}},\
-         \"localEndpoints\":{count},\"serviceProxyHealthy\":{proxy_healthy}}}\n"
-    );
-    format!(
-        "HTTP/1.1 {status}\r\nContent-Type: application/json\r\n\
-         X-Content-Type-Options: nosniff\r\nX-Load-Balancing-Endpoint-Weight: {count}\r\n\
-         Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
-        body.len()
-    )
-}
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(128)
-}
-
-async fn serve(
-    env: Env,
-    listener: TcpListener,
-    port: u16,
-    responses: Arc<Mutex<BTreeMap<u16, String>>>,
-) {
-    let accepted = stream::poll_fn(|cx| listener.poll_accept(cx).map(Some));
-    let (env, responses) = (&env, &*responses);
-    let handle = |accepted: io::Result<(TcpStream, SocketAddr)>| async move {
-        match accepted {
-            // A slow or disconnected client is not an error of the listener.
-            Ok((stream, _)) => {
-                let respond = respond(stream, port, responses);
-                drop(env.timeout(REQUEST_TIMEOUT, respond).await);
-            }
-            Err(_) => env.sleep(ACCEPT_ERROR_PAUSE).await,
-        }
-    };
-    accepted.for_each_concurrent(MAX_CONNECTIONS, handle).await;
-}
-
-async fn respond(
-    mut stream: TcpStream,
-    port: u16,
-    responses: &Mutex<BTreeMap<u16, String>>,
-) -> io::Result<()> {
-    let mut request = Vec::with_capacity(1024);
-    while !request.windows(3).any(|end| end == b"\n\r\n") && !request.ends_with(b"\n\n") {
-        if request.len() >= MAX_REQUEST_BYTES || stream.read_buf(&mut request).await? == 0 {
-            return Ok(());
-        }
-    }
-    let mut response = lock(responses).get(&port).cloned().unwrap_or_default();
-    if let Some(end) = response.find("\r\n\r\n")
-        && request.starts_with(b"HEAD ")
-    {
-        response.truncate(end + 4);
-    }
-    stream.write_all(response.as_bytes()).await
 }

@@ -1,6 +1,6 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
-use crate::sync::lock;
+use crate::{occupied, sync::lock};
 use async_trait::async_trait;
 use futures::{
     FutureExt, StreamExt,
@@ -8,7 +8,7 @@ use futures::{
 };
 use ipnet::IpNet;
 use k8s_openapi::{
-    api::{core::v1::Node, networking::v1::ServiceCIDR},
+    api::{core::v1::Node, discovery::v1::EndpointSlice, networking::v1::ServiceCIDR},
     serde_json::json,
 };
 use kube::{
@@ -36,12 +36,16 @@ const UNREACHABLE_TAINT: &str = "node.kubernetes.io/unreachable";
 /// A control loop that configures a [`NetworkPlugin`] with the node's podCIDRs, the service CIDRs,
 /// and the podCIDRs and addresses of the other nodes.
 ///
-/// It does nothing while the node's own Node object is missing.
+/// It does nothing while the node's own Node object is missing. A ServiceCIDR other than
+/// `kubernetes` is left out, with a warning, where it overlaps a node's addresses or pod ranges.
 #[derive(Debug)]
 pub struct Ranges {
     node: String,
     nodes: Objects<Node>,
     service_cidrs: Objects<ServiceCIDR>,
+    slices: Option<Objects<EndpointSlice>>,
+    /// The service ranges that were last left out, which has been logged.
+    left_out: Mutex<Vec<IpNet>>,
     plugin: Arc<dyn NetworkPlugin>,
     consumers: Vec<Consumer>,
     /// The last `Unsupported` error that was logged, to avoid repeating it.
@@ -82,6 +86,8 @@ impl Ranges {
             node: node.into(),
             nodes,
             service_cidrs,
+            slices: None,
+            left_out: Mutex::default(),
             plugin,
             consumers: vec![],
             last_warning: Mutex::default(),
@@ -101,6 +107,49 @@ impl Ranges {
         let boxed = Box::new(move |ranges| consumer(ranges).boxed());
         self.consumers.push(Consumer(boxed));
         self
+    }
+
+    /// Also leaves out a further ServiceCIDR that contains the address of an API server, as listed
+    /// in the EndpointSlice `default/kubernetes`.
+    pub fn with_api_servers(mut self, slices: Objects<EndpointSlice>) -> Self {
+        self.slices = Some(slices);
+        self
+    }
+
+    /// Returns the service ranges, without the further ones that would cut a node off.
+    fn usable_services(&self, own: &NodeRoute, peers: &[NodeRoute]) -> Vec<IpNet> {
+        let mut taken = Vec::from_iter(peers.iter().chain([own]).flat_map(occupied::of_node));
+        let slices = self.slices.as_ref();
+        let servers = slices.and_then(|slices| slices.get(&occupied::api_servers_key()));
+        taken.extend(
+            servers
+                .and_then(|s| occupied::of_api_servers(&s))
+                .unwrap_or_default(),
+        );
+
+        let (default, further): (Vec<_>, Vec<_>) = (self.service_cidrs.list().into_iter())
+            .partition(|cidr| cidr.metadata.name.as_deref() == Some(DEFAULT_SERVICE_CIDR));
+        let mut usable = Self::of_services(&default);
+        let mut left_out = lock(&self.left_out);
+        let logged = std::mem::take(&mut *left_out);
+        for range in Self::of_services(&further) {
+            if usable.contains(&range) {
+                continue;
+            }
+            let overlaps = |other: &&IpNet| range.contains(*other) || other.contains(&range);
+            let Some(other) = taken.iter().find(overlaps) else {
+                usable.push(range);
+                continue;
+            };
+            if !logged.contains(&range) {
+                tracing::warn!(
+                    "the ServiceCIDR with {range} is not routed, because it overlaps {other} of a \
+                     node, its pods or an API server: replace it with an unused range"
+                );
+            }
+            left_out.push(range);
+        }
+        usable
     }
 
     /// Returns the ranges of these ServiceCIDRs, those of the default one first.
@@ -139,14 +188,20 @@ impl ControlLoop for Ranges {
     fn sources(&self, sources: &mut Sources<()>) {
         watch_nodes(sources, &self.nodes, route);
         sources.watch(&*self.service_cidrs, |_| vec![()]);
+        if let Some(slices) = &self.slices {
+            sources.watch(&**slices, |slice: &EndpointSlice| {
+                Vec::from_iter(occupied::of_api_servers(slice).map(drop))
+            });
+        }
     }
 
     async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next, Error> {
         let (Some(own), peers) = split(&self.nodes, &self.node) else {
             return Ok(Next::Done);
         };
+        let services = self.usable_services(&own, &peers);
         let ranges = NodeRanges::new(own.pods)
-            .with_services(Self::of_services(&self.service_cidrs.list()))
+            .with_services(services)
             .with_peers(peers);
         let mut consumed = Ok(Next::Done);
         for Consumer(consumer) in &self.consumers {

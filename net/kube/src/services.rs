@@ -3,11 +3,13 @@ mod addresses;
 pub use addresses::NodePortAddresses;
 
 use crate::{
-    endpoints::LocalNode, health::HealthServer, nodes::route, sync::lock, tracker::ChangeTracker,
+    endpoints::LocalNode, health::HealthServer, nodes::route, occupied::Occupied, sync::lock,
+    tracker::ChangeTracker,
 };
 use addresses::Follower;
 use async_trait::async_trait;
 use futures::StreamExt;
+use ipnet::IpNet;
 use k8s_openapi::api::{
     core::v1::{Node, Service},
     discovery::v1::EndpointSlice,
@@ -34,7 +36,8 @@ pub struct SyncKey;
 /// ClusterIPs, externalIPs, load balancer addresses and node ports.
 ///
 /// It honours the `Local` traffic policies, session affinity and the topology hints of
-/// EndpointSlices. It ignores Services with the label `service.kubernetes.io/service-proxy-name`.
+/// EndpointSlices. It ignores Services with the label `service.kubernetes.io/service-proxy-name`,
+/// and EndpointSlices with the label `service.kubernetes.io/headless`.
 ///
 /// # Guarantees
 /// A change recomputes only the affected Service. Every 3 seconds the loop calls
@@ -68,6 +71,8 @@ pub struct Services {
     /// `None` until the dataplane is known to have the table's state.
     sync_times: Mutex<Option<SyncTimes>>,
     nodes: Option<Objects<Node>>,
+    /// The Nodes whose addresses and pod ranges are not served as ClusterIPs.
+    occupants: Option<Objects<Node>>,
     follower: Option<Arc<Follower>>,
     /// The addresses that the dataplane was last given.
     addresses: Mutex<Option<NodeAddresses>>,
@@ -114,6 +119,7 @@ impl Services {
             tracker: Arc::new(Mutex::new(ChangeTracker::new(local_node))),
             sync_times: Mutex::default(),
             nodes: None,
+            occupants: None,
             follower: None,
             addresses: Mutex::default(),
             health: None,
@@ -152,6 +158,15 @@ impl Services {
         self
     }
 
+    /// Does not serve a ClusterIP that is the address of a Node or an API server, or is in a Node's
+    /// pod range, unless it is in the cluster's `own_ranges`. A further ServiceCIDR can overlap
+    /// those addresses, and serving one would cut this node off from it.
+    pub fn with_overlap_guard(mut self, nodes: Objects<Node>, own_ranges: Vec<IpNet>) -> Self {
+        lock(&self.tracker).occupied = Some(Occupied::new(own_ranges));
+        self.occupants = Some(nodes);
+        self
+    }
+
     /// Serves node ports and health checks on the addresses of this machine that `choice` selects,
     /// which are read every 3 seconds. The node's own addresses then follow the InternalIPs of the
     /// Node `name`. Call it after [`on_node`](Self::on_node).
@@ -171,9 +186,27 @@ impl Services {
     }
 
     /// Serves each `healthCheckNodePort` over HTTP on the node's addresses: status 200 while the
-    /// Service has a ready endpoint on this node and the dataplane is in sync, otherwise 503.
+    /// Service has a ready endpoint on this node, otherwise 503. It is also 503 once the dataplane
+    /// has been out of sync for a minute.
     pub fn with_health_checks(mut self) -> Self {
-        self.health = Some(Mutex::default());
+        self.health.get_or_insert_default();
+        self
+    }
+
+    /// As [`with_health_checks`](Self::with_health_checks), and also serves kube-proxy's own ports.
+    /// One that is in use is tried again every 3 seconds.
+    ///
+    /// - `/livez` on port 10256 fails once the dataplane has been out of sync for a minute.
+    /// - `/healthz` there also fails while the Node `name` is missing, is being deleted, or has the
+    ///   taint `ToBeDeletedByClusterAutoscaler`.
+    /// - `/proxyMode` on 127.0.0.1:10249 returns `mode`.
+    pub fn with_proxy_health(
+        mut self,
+        nodes: Objects<Node>,
+        name: &str,
+        mode: &'static str,
+    ) -> Self {
+        lock(self.health.get_or_insert_default()).serve_proxy(nodes, name, mode);
         self
     }
 }
@@ -203,6 +236,11 @@ impl ControlLoop for Services {
             let changed = move |delta| lock(&tracker).node(delta).then_some(SyncKey);
             sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
         }
+        if let Some(nodes) = &self.occupants {
+            let tracker = self.tracker.clone();
+            let changed = move |delta| lock(&tracker).occupant(delta).then_some(SyncKey);
+            sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
+        }
         if let Some(follower) = self.follower.clone() {
             let nodes = follower.nodes.subscribe();
             sources.stream(nodes.map(move |delta| match delta {
@@ -224,8 +262,14 @@ impl ControlLoop for Services {
     }
 
     async fn reconcile(&self, cx: &Ctx, _: &SyncKey) -> Result<Next, Error> {
+        if let Some(health) = &self.health {
+            lock(health).begin_sync(&cx.env);
+        }
         let synced = self.sync(cx).await;
         if let Some(health) = &self.health {
+            if synced.is_ok() {
+                lock(health).finish_sync(&cx.env);
+            }
             let tracker = lock(&self.tracker);
             let followed = lock(&self.addresses);
             let addresses = match &*followed {
@@ -233,7 +277,7 @@ impl ControlLoop for Services {
                 None if self.follower.is_some() => return synced,
                 None => &tracker.local_node.addresses,
             };
-            lock(health).sync(&cx.env, addresses, &tracker.health_checks, synced.is_ok());
+            lock(health).sync(&cx.env, addresses, &tracker.health_checks);
         }
         synced
     }

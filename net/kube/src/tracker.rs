@@ -1,15 +1,20 @@
 use crate::{
     endpoints::{LocalNode, frontends, health_check},
     health::HealthCheck,
+    nodes::route,
+    occupied::{self, Occupant, Occupied},
     service::slice_key,
 };
+use ipnet::IpNet;
 use k8s_openapi::api::{
     core::v1::{Node, Service},
     discovery::v1::EndpointSlice,
 };
 use luthier_core::Delta;
 use luthier_kube::{ObjectKey, key_of};
-use luthier_net::{Frontend, FrontendKind, Service as Target, ServiceDelta, ServiceState};
+use luthier_net::{
+    Frontend, FrontendKind, Protocol, Service as Target, ServiceDelta, ServiceState,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -27,6 +32,9 @@ pub(crate) struct ChangeTracker {
     pub(crate) local_node: LocalNode,
     /// The addresses at which the node itself serves the cluster DNS.
     pub(crate) cluster_dns: Vec<IpAddr>,
+    /// The addresses that are not served as ClusterIPs. If set, the Nodes must sync too.
+    pub(crate) occupied: Option<Occupied>,
+    nodes_synced: bool,
     services: BTreeMap<ObjectKey, Arc<Service>>,
     /// Keyed by Service, then by slice name.
     slices: BTreeMap<ObjectKey, BTreeMap<String, Arc<EndpointSlice>>>,
@@ -73,6 +81,9 @@ impl ChangeTracker {
             Delta::Synced => return self.slices_synced = true,
             _ => return,
         };
+        if let Some(servers) = new.as_deref().and_then(occupied::of_api_servers) {
+            self.occupy(Occupant::ApiServers, servers);
+        }
         if let Some((service, name)) = old.as_deref().and_then(slice_key) {
             if let Some(slices) = self.slices.get_mut(&service) {
                 slices.remove(&name);
@@ -104,6 +115,34 @@ impl ChangeTracker {
         true
     }
 
+    /// Follows the addresses and pod ranges of all Nodes. Returns whether a sync is due.
+    pub(crate) fn occupant(&mut self, delta: Delta<Node>) -> bool {
+        match delta {
+            Delta::Upsert { new, .. } => {
+                let ranges = occupied::of_node(&route(&new));
+                self.occupy(Occupant::Node(key_of(&*new).name), ranges)
+            }
+            Delta::Delete(old) => self.occupy(Occupant::Node(key_of(&*old).name), vec![]),
+            Delta::Synced => !std::mem::replace(&mut self.nodes_synced, true),
+            _ => false,
+        }
+    }
+
+    /// Replaces the ranges of an occupant. Returns whether any Service is to be recomputed.
+    fn occupy(&mut self, occupant: Occupant, ranges: Vec<IpNet>) -> bool {
+        let Some(occupied) = &mut self.occupied else {
+            return false;
+        };
+        for range in occupied.set(occupant, ranges) {
+            let first = Frontend::address(range.network(), Protocol::Tcp, 0);
+            let is_inside = |f: &Frontend| f.address.is_some_and(|a| range.contains(&a));
+            let inside = self.claims.range(first..).take_while(|(f, _)| is_inside(f));
+            let services = inside.flat_map(|(_, claims)| claims.keys());
+            self.changed.extend(services.cloned());
+        }
+        !self.changed.is_empty()
+    }
+
     /// Replaces the addresses at which an endpoint without a node name is local.
     pub(crate) fn set_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != self.local_node.addresses {
@@ -115,7 +154,8 @@ impl ChangeTracker {
     /// Applies the pending changes to the desired state, and returns their delta. Returns `None` if
     /// nothing changed or the caches have not synced.
     pub(crate) fn take_delta(&mut self) -> Option<ServiceDelta> {
-        if !(self.services_synced && self.slices_synced) {
+        let awaits_nodes = self.occupied.is_some() && !self.nodes_synced;
+        if !(self.services_synced && self.slices_synced) || awaits_nodes {
             return None;
         }
         let mut touched = BTreeSet::new();
@@ -150,8 +190,7 @@ impl ChangeTracker {
                 claims.insert(key.clone(), target);
             }
         }
-        let winner = |f: &Frontend| self.claims.get(f)?.values().min_by_key(|claim| claim.kind);
-        let changes = touched.into_iter().map(|f| (f, winner(&f).cloned()));
+        let changes = touched.into_iter().map(|f| (f, self.winner(&f).cloned()));
         let changes = changes.filter(|(f, target)| self.desired.services.get(f) != target.as_ref());
         let (from, set) = (self.desired.generation, changes.collect::<Vec<_>>());
         if set.is_empty() && from > 0 {
@@ -162,6 +201,24 @@ impl ChangeTracker {
             .apply(&delta)
             .expect("the delta starts at the current generation");
         Some(delta)
+    }
+
+    /// Returns the claim to a frontend that is served.
+    fn winner(&self, frontend: &Frontend) -> Option<&Target> {
+        let is_occupied = |address| self.occupied.as_ref().is_some_and(|o| o.contains(address));
+        let is_servable = |claim: &&Target| {
+            if claim.kind != FrontendKind::ClusterIp || !frontend.address.is_some_and(is_occupied) {
+                return true;
+            }
+            tracing::warn!(
+                "Service {} is not served at {frontend}, which is the address of a node, a pod or \
+                 an API server: recreate it with another ClusterIP",
+                claim.name
+            );
+            false
+        };
+        let claims = self.claims.get(frontend)?.values();
+        claims.filter(is_servable).min_by_key(|claim| claim.kind)
     }
 
     /// Returns whether a Service may have a frontend, which is so for all but the cluster DNS's.

@@ -28,6 +28,7 @@ use super::{
     settings::{Choice, Settings, invalid},
 };
 use crate::{Error, ErrorKind, error::Wording};
+use ipnet::IpNet;
 use luthier_core::{Options, Runner};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
 use luthier_net_kube::{Announcements, NodeConditions, Ranges, Services, UnenforcedPolicies};
@@ -67,6 +68,10 @@ struct PodNetwork {
     plugin: Arc<dyn NetworkPlugin>,
     /// The dataplane that comes with the plugin and serves its ClusterIPs.
     dataplane: Option<Arc<dyn ServiceDataplane>>,
+    /// Whether that dataplane is in nftables.
+    has_nftables: bool,
+    /// The cluster's own service ranges, as opposed to further ServiceCIDRs.
+    own_services: Vec<IpNet>,
     /// The name servers of pods.
     dns: Vec<IpAddr>,
     /// The addresses at which the node itself serves DNS.
@@ -202,6 +207,17 @@ fn kind_error(network: NetworkKind, kind: ErrorKind, why: &dyn std::fmt::Display
     Error::worded(kind, |w| format!("{}: {why}", network.option(w)))
 }
 
+/// Returns the name of the Service dataplane, as `/proxyMode` reports it.
+fn proxy_mode(settings: &Settings, pods: Option<&PodNetwork>) -> &'static str {
+    if settings.dataplane.is_some() {
+        "custom"
+    } else if pods.is_some_and(|pods| pods.has_nftables) {
+        "nftables"
+    } else {
+        "userspace"
+    }
+}
+
 impl Network {
     /// Sets up the network and starts its controllers. Call it before starting the runtime and the
     /// kubelet.
@@ -225,6 +241,8 @@ impl Network {
                 Some(PodNetwork {
                     plugin: plugin.clone(),
                     dataplane: None,
+                    has_nftables: false,
+                    own_services: cx.access.ranges.services.clone(),
                     dns: cx.network.dns.clone(),
                     served_dns: Vec::new(),
                     unenforced: Some("a custom plugin attaches its pods, and may enforce them"),
@@ -279,11 +297,14 @@ impl Network {
                 services = services
                     .on_node(&cx.name, addresses)
                     .with_topology(cx.informers.all())
+                    .with_overlap_guard(cx.informers.all(), pods.own_services.clone())
                     .with_cluster_dns(pods.served_dns.clone());
             }
             let choice = settings.node_port_addresses.clone().unwrap_or_default();
             let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);
-            runner.add(services.with_health_checks(), Options::default());
+            let mode = proxy_mode(settings, pods.as_ref());
+            let services = services.with_proxy_health(cx.informers.all(), &cx.name, mode);
+            runner.add(services, Options::default());
         }
         if cx.network.no_load_balancers || !pods.as_ref().is_some_and(|pods| pods.is_built_in) {
             let silent = Announcements::disabled(&cx.informers, &cx.name);

@@ -174,7 +174,7 @@ async fn ports_of_the_nodes_are_refused_and_not_served_before_the_refusal() {
     let harness = Harness::new("");
     let ports = json!([{ "port": 80, "nodePort": 30080 }]);
     harness.service("other", json!({ "type": "NodePort", "ports": ports }));
-    for port in [22, 2379, 6444, 6443, 10250, 30080] {
+    for port in [22, 2379, 6444, 6443, 10250, 10256, 30080] {
         harness.service("web", json!({}));
         assert_eq!(harness.outcome("web"), ALL_NODES);
         let ports = json!([{ "port": 80 }, { "port": port }]);

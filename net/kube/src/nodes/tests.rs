@@ -189,3 +189,39 @@ fn only_annotations_that_differ_are_patched() {
     let want = json!({ "changed": "2", "removed": null, "new": "1" });
     assert_eq!(json!(changes), want);
 }
+
+#[test]
+fn further_service_range_is_left_out_where_it_overlaps_nodes_pods_or_api_servers() {
+    let cidrs = Arc::new(MemoryCache::<ObjectKey, ServiceCIDR>::synced());
+    for (name, range) in [
+        ("kubernetes", "10.43.0.0/16"),
+        ("again", "10.43.0.0/16"),
+        ("free", "10.44.0.0/16"),
+        ("everything", "0.0.0.0/0"),
+        ("own-address", "192.0.2.0/30"),
+        ("pods-of-peer", "10.42.1.128/25"),
+        ("servers", "198.51.100.0/24"),
+    ] {
+        let cidr = json!({ "metadata": { "name": name }, "spec": { "cidrs": [range] } });
+        let cidr: ServiceCIDR = serde_json::from_value(cidr).unwrap();
+        cidrs.put(key_of(&cidr), cidr);
+    }
+    let slices = Arc::new(MemoryCache::<ObjectKey, EndpointSlice>::synced());
+    let servers = json!({
+        "metadata": { "namespace": "default", "name": "kubernetes" },
+        "addressType": "IPv4",
+        "endpoints": [{ "addresses": ["198.51.100.7"] }],
+    });
+    let servers: EndpointSlice = serde_json::from_value(servers).unwrap();
+    slices.put(key_of(&servers), servers);
+    let nodes = Arc::new(MemoryCache::<ObjectKey, Node>::synced());
+    let ranges = Ranges::over(nodes, cidrs, "a", Arc::<Recorder>::default());
+    let own = NodeRoute::new("a", vec![], vec![[192, 0, 2, 1].into()]);
+    let peer = NodeRoute::new("b", vec!["10.42.1.0/24".parse().unwrap()], vec![]);
+
+    let usable = ranges
+        .with_api_servers(slices)
+        .usable_services(&own, &[peer]);
+
+    assert_eq!(format!("{usable:?}"), "[10.43.0.0/16, 10.44.0.0/16]");
+}

@@ -390,3 +390,57 @@ async fn dns_port_is_served_only_for_a_cluster_ip_in_kube_system_with_endpoints(
         assert!(has_port(80), "{namespace} {field}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn slice_is_ignored_while_it_is_labelled_as_headless() {
+    let harness = Harness::start(|dataplane| dataplane);
+    harness.service(spec());
+    let key = ObjectKey::new("a", "web-1");
+    for _ in 0..2 {
+        harness.slice("web-1", 80, &[("192.0.2.2", true)]);
+        assert_eq!(harness.reached().await, set(["192.0.2.2:80"]));
+
+        let slices: Objects<EndpointSlice> = harness.slices.clone();
+        let mut slice = (*slices.get(&key).unwrap()).clone();
+        let labels = slice.metadata.labels.get_or_insert_default();
+        labels.insert("service.kubernetes.io/headless".into(), String::new());
+        harness.slices.put(key.clone(), slice);
+        assert_eq!(harness.reached().await, set([]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_ip_of_a_further_range_is_not_served_while_a_node_or_its_pods_have_it() {
+    for (address, is_spared) in [
+        ("192.0.2.2", true),
+        ("10.42.1.7", true),
+        ("10.44.0.7", false),
+        ("10.43.0.5", false),
+    ] {
+        let nodes = Arc::new(MemoryCache::<ObjectKey, Node>::synced());
+        let own_ranges = vec!["10.43.0.0/16".parse().unwrap()];
+        let guard = |services: Services| services.with_overlap_guard(nodes.clone(), own_ranges);
+        let harness = Harness::start_with(Env::simulated(1), |dataplane| dataplane, guard);
+        let frontend = Frontend::address(address.parse().unwrap(), Protocol::Tcp, 80);
+        let is_served = async || {
+            harness.env.sleep(Duration::from_millis(10)).await;
+            harness.dataplane.state().services.contains_key(&frontend)
+        };
+        harness.service(json!({ "clusterIPs": [address], "ports": [{ "port": 80 }] }));
+        assert!(is_served().await, "{address}");
+
+        let internal = |address| json!({ "type": "InternalIP", "address": address });
+        let node = json!({
+            "metadata": { "name": "there" },
+            "spec": { "podCIDR": "10.42.1.0/24" },
+            "status": { "addresses": [internal("192.0.2.2"), internal("10.43.0.5")] },
+        });
+        let node: Node = serde_json::from_value(node).unwrap();
+        let key = key_of(&node);
+        nodes.put(key.clone(), node);
+        assert_eq!(is_served().await, !is_spared, "{address}");
+
+        nodes.remove(&key);
+        assert!(is_served().await, "{address}");
+    }
+}

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
 use luthier_env::Env;
-use luthier_net::{NetworkPlugin, NodeRanges, ServiceDataplane, UserspaceProxy};
+use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
 use luthier_net_dns::Zone;
 use luthier_net_kube::{Announcements, NodeConditions, Policies, Ranges};
 use luthier_net_linux::{
@@ -19,6 +19,7 @@ use luthier_net_linux::{
     PodNetworkOptions, Vxlan,
 };
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -36,6 +37,8 @@ pub(super) struct Opened {
     pub(super) dns: dns::Addresses,
     id: NodeId,
     mode: Mode,
+    /// The cluster's own service ranges.
+    services: Vec<IpNet>,
     /// The features that pods lack if `nft` is missing, and the cause.
     without_nft: Option<String>,
     overlay: overlay::Chosen,
@@ -109,7 +112,7 @@ async fn add_loops(
         NetworkKind::Cni => cni::open(cx, engine).await?,
         _ => cni::purge(env, &cx.data).await.map(|()| engine)?,
     };
-    let mut ranges = Ranges::new(informers, name, plugin.clone());
+    let mut ranges = Ranges::new(informers, name, plugin.clone()).with_api_servers(informers.all());
 
     let mut dataplanes = Dataplanes {
         without_nft: opened.without_nft.clone(),
@@ -128,15 +131,23 @@ async fn add_loops(
                 cx.settings.note(faults::services_fault(&error));
             }
             dataplanes.services = Some(kernel.clone());
-            set_ranges(kernel.clone(), opened.engine.ranges()).await?;
+            kernel.set_node_ranges(&opened.engine.ranges()).await?;
             let consumer = kernel.clone();
-            ranges = ranges.with_consumer(move |ranges| set_ranges(consumer.clone(), ranges));
+            ranges = ranges.with_consumer(move |ranges| {
+                let kernel = consumer.clone();
+                async move { kernel.set_node_ranges(&ranges).await }
+            });
             Some(kernel)
         }
         None => {
-            let proxy = UserspaceProxy::new(env, addresses.to_vec());
-            let services = opened.engine.ranges().services;
-            Some(Arc::new(proxy.with_local_ranges(services)))
+            let proxy = Arc::new(UserspaceProxy::new(env, addresses.to_vec()));
+            proxy.set_node_ranges(&opened.engine.ranges()).await?;
+            let consumer = proxy.clone();
+            ranges = ranges.with_consumer(move |ranges| {
+                let proxy = consumer.clone();
+                async move { proxy.set_node_ranges(&ranges).await }
+            });
+            Some(proxy)
         }
     };
     runner.add(ranges, Options::default());
@@ -192,18 +203,14 @@ async fn add_loops(
     Ok(PodNetwork {
         plugin,
         dataplane,
+        has_nftables: opened.nft.is_some(),
+        own_services: opened.services.clone(),
         dns: opened.dns.of_pods.clone(),
         served_dns: opened.dns.served.clone(),
         unenforced,
         is_built_in: true,
         is_new: false,
     })
-}
-
-async fn set_ranges(dataplane: Arc<NftServices>, ranges: NodeRanges) -> luthier_net::Result<()> {
-    let of_peers = ranges.peers.into_iter().flat_map(|peer| peer.pods);
-    let pods = Vec::from_iter(of_peers.chain(ranges.pods));
-    dataplane.set_ranges(pods, ranges.services).await
 }
 
 async fn open(
@@ -233,7 +240,7 @@ async fn open(
         .with_mode(mode)
         .with_cluster(cx.access.authority_pem.trim().as_bytes())
         .with_node_addresses(cx.addresses.clone())
-        .with_service_ranges(services)
+        .with_service_ranges(services.clone())
         .with_dns_addresses(dns.served.clone())
         .with_dns_servers(dns_servers);
     let engine = Engine::open(&cx.env, options).await?;
@@ -250,6 +257,7 @@ async fn open(
         dns,
         id,
         mode,
+        services,
         without_nft,
         overlay,
     })
@@ -269,6 +277,10 @@ async fn service_ranges(
         let _ = cx.env.timeout(SERVICE_CIDR_TIMEOUT, cidrs.ready()).await;
         services = Ranges::of_services(&cidrs.list());
     }
+
+    // The first of each family is the cluster's own. The others are further ServiceCIDRs.
+    let mut families = BTreeSet::new();
+    services.retain(|range| families.insert(range.addr().is_ipv4()));
     Ok(services)
 }
 

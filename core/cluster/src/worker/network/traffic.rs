@@ -13,6 +13,7 @@ use k8s_openapi::api::{
 };
 use luthier_kube::{ObjectKey, Objects};
 use luthier_net::{NodeRanges, Protocol};
+use luthier_net_kube::PROXY_HEALTH_PORT;
 use luthier_net_linux::{ClusterTraffic, Mode};
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -146,6 +147,10 @@ fn add_service(traffic: &mut ClusterTraffic, service: &Service) {
     traffic
         .public_ports
         .extend(port(None, spec.health_check_node_port));
+    // A load balancer outside the cluster checks the nodes there.
+    if spec.type_.as_deref() == Some("LoadBalancer") {
+        (traffic.public_ports).insert((Protocol::Tcp, PROXY_HEALTH_PORT));
+    }
     if !traffic.has_userspace_proxy {
         return;
     }
@@ -210,11 +215,12 @@ mod tests {
         let mut traffic = empty();
 
         add_service(&mut traffic, &service);
-        assert_eq!(traffic.public_ports, [(Protocol::Tcp, 31000)].into());
+        let checks = [(Protocol::Tcp, 10256), (Protocol::Tcp, 31000)];
+        assert_eq!(traffic.public_ports, checks.into());
 
         traffic.has_userspace_proxy = true;
         add_service(&mut traffic, &service);
-        let all = [(Protocol::Tcp, 31000), (Protocol::Udp, 30053)];
+        let all = [checks[0], checks[1], (Protocol::Udp, 30053)];
         assert_eq!(traffic.public_ports, all.into());
     }
 

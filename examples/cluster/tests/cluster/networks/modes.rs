@@ -150,7 +150,9 @@ fn run(case: Case) {
     let service = Service::create(&testbed, "web", json!({ "type": "LoadBalancer" }));
     cluster_ips_span_all_hosts(&testbed, &service, &pods);
     outside_reaches_node_ports_and_load_balancer(&testbed, &case, &service, &pods);
-    local_traffic_policy_keeps_the_client_address(&testbed, &case);
+    local_traffic_policy_keeps_the_client_address(&testbed, &case, &pods);
+    proxies_report_their_health(&testbed);
+    further_service_cidr_is_served_and_cuts_no_node_off(&testbed, &case, &pods);
     source_ranges_admit_only_their_clients(&testbed, &case);
     unenforced_policy_is_reported(&testbed, &case);
 
@@ -294,7 +296,7 @@ fn outside_reaches_node_ports_and_load_balancer(
     }
 }
 
-fn local_traffic_policy_keeps_the_client_address(testbed: &Testbed, case: &Case) {
+fn local_traffic_policy_keeps_the_client_address(testbed: &Testbed, case: &Case, pods: &[Pod]) {
     let spec = json!({
         "type": "LoadBalancer",
         "externalTrafficPolicy": "Local",
@@ -323,6 +325,62 @@ fn local_traffic_policy_keeps_the_client_address(testbed: &Testbed, case: &Case)
                 }
             });
         }
+    }
+
+    // Each drop takes a second to observe.
+    if case.families == Families::Dual {
+        let node_port = |host| (testbed.cluster.addresses(host)[0], service.node_port());
+        assert_eq!(pods[0].reach(node_port(0)).source, pods[0].addresses[0]);
+        assert_eq!(pods[0].reach(node_port(1)).pod, "web-1");
+        pods[0].lose(node_port(2));
+    }
+}
+
+fn proxies_report_their_health(testbed: &Testbed) {
+    for host in HOSTS {
+        let address = testbed.cluster.addresses(host)[0];
+        let stream = Client::outside(testbed).connect((address, 10256));
+        let (status, body) = get(stream.unwrap(), "/healthz").unwrap();
+        assert!(status == 200 && body.contains("lastUpdated"), "{body}");
+
+        let stream = Client::node(testbed, host).connect(([127, 0, 0, 1], 10249));
+        let mode = get(stream.unwrap(), "/proxyMode").unwrap();
+        assert_eq!(mode, (200, "nftables".to_owned()));
+    }
+}
+
+fn further_service_cidr_is_served_and_cuts_no_node_off(
+    testbed: &Testbed,
+    case: &Case,
+    pods: &[Pod],
+) {
+    if case.families != Families::Dual {
+        return;
+    }
+    let server = testbed.cluster.addresses(0)[0];
+    let around_server = ipnet::IpNet::new(server, 24).unwrap().trunc().to_string();
+    let cidr = |name: &str, cidrs: &[&str]| {
+        json!({
+            "apiVersion": "networking.k8s.io/v1",
+            "kind": "ServiceCIDR",
+            "metadata": { "name": name },
+            "spec": { "cidrs": cidrs },
+        })
+    };
+    let more = cidr("more", &["203.0.113.0/24", "fd44::/112"]);
+    web::apply(testbed, &[cidr("overlap", &[&around_server]), more]);
+    testbed.sh("kubectl wait --for=condition=Ready servicecidr/more");
+
+    Service::create(testbed, "overlap", json!({ "clusterIP": server }));
+    let spec = json!({ "clusterIP": "203.0.113.10", "clusterIPs": ["203.0.113.10", "fd44::a"] });
+    for cluster_ip in Service::create(testbed, "further", spec).cluster_ips() {
+        for host in HOSTS {
+            assert_spans(&pods[host], cluster_ip, pods, None);
+            Client::node(testbed, host).reach(cluster_ip);
+        }
+    }
+    for host in HOSTS {
+        Client::node(testbed, host).connect((server, 6443)).unwrap();
     }
 }
 
