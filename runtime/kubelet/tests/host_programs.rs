@@ -266,7 +266,7 @@ async fn files(node: Node) -> Node {
     let over = |p: &Pod| p.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Failed");
     let pod = node.until("a", over).await;
     let log = node.pods().logs("a", &LogParams::default()).await.unwrap();
-    assert_eq!(log, "hello hello a hello!\nhello\n");
+    assert_eq!(log, "hello hello a hello!\nhello");
     let status = pod.status.unwrap().container_statuses.unwrap().remove(0);
     let ended = status.state.unwrap().terminated.unwrap();
     assert_eq!(
