@@ -119,7 +119,8 @@ pub use shim::Shim;
 #[cfg(feature = "simulated")]
 pub use simulated::{Program, Simulated};
 pub use status::{
-    ContainerStats, ContainerStatus, Exit, Hint, PodStats, PodStatus, SandboxStatus, State,
+    ContainerStats, ContainerStatus, ContainerUser, Exit, Hint, PodStats, PodStatus, SandboxStatus,
+    State,
 };
 pub use stream::{Command, Input, Output, Outputs, Session, SessionPeer, StreamRequest};
 #[doc(hidden)]

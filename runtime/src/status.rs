@@ -2,7 +2,10 @@
 
 use crate::{ContainerId, SandboxId, SandboxNetwork};
 use luthier_env::WallTime;
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 /// A snapshot of a pod's sandboxes and containers. It is empty for an unknown pod.
 ///
@@ -129,6 +132,8 @@ pub struct ContainerStatus {
     /// Whether the runtime knows that the container is not ready, so that no probe is needed. Only
     /// a simulated runtime can know that.
     pub unready: bool,
+    /// The identity with which its first process starts, if the runtime knows it.
+    pub user: Option<ContainerUser>,
 }
 
 impl ContainerStatus {
@@ -153,8 +158,40 @@ impl ContainerStatus {
             writable_layer: None,
             anonymous_volumes: None,
             unready: false,
+            user: None,
             labels: BTreeMap::new(),
             annotations: BTreeMap::new(),
+        }
+    }
+}
+
+/// The user and groups of a process, as they are numbered in its container.
+///
+/// ```
+/// let user = luthier_runtime::ContainerUser::new(1000, 2000, [3000, 2000, 3000]);
+/// assert_eq!(user.supplemental_groups, [2000, 3000]);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+// The records of runtimes store it, so the fields must keep their names.
+#[cfg_attr(feature = "process", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct ContainerUser {
+    /// The user ID.
+    pub uid: u32,
+    /// The primary group ID.
+    pub gid: u32,
+    /// The supplemental group IDs in ascending order, with those from the image's `/etc/group`.
+    pub supplemental_groups: Vec<u32>,
+}
+
+impl ContainerUser {
+    /// Creates an identity. The groups can be in any order, and can repeat.
+    pub fn new(uid: u32, gid: u32, supplemental_groups: impl IntoIterator<Item = u32>) -> Self {
+        let groups = BTreeSet::from_iter(supplemental_groups);
+        Self {
+            uid,
+            gid,
+            supplemental_groups: groups.into_iter().collect(),
         }
     }
 }

@@ -321,6 +321,15 @@ messages! {
         7 exit_code: i32 [int32],
         10 reason: String [string],
         11 message: String [string],
+        18 user: Option<ContainerUser> [message, optional],
+    }
+    ContainerUser {
+        1 linux: Option<LinuxContainerUser> [message, optional],
+    }
+    LinuxContainerUser {
+        1 uid: i64 [int64],
+        2 gid: i64 [int64],
+        3 supplemental_groups: Vec<i64> [int64, repeated],
     }
 }
 

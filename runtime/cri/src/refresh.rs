@@ -12,7 +12,8 @@ use crate::{
 use futures::{StreamExt, future::try_join, stream};
 use luthier_env::WallTime;
 use luthier_runtime::{
-    ContainerId, ContainerStatus, Exit, Result, SandboxId, SandboxNetwork, SandboxStatus, State,
+    ContainerId, ContainerStatus, ContainerUser, Exit, Result, SandboxId, SandboxNetwork,
+    SandboxStatus, State,
 };
 use serde_json::Value;
 use std::{collections::BTreeSet, path::PathBuf};
@@ -176,6 +177,7 @@ impl Node {
         let reported = response.value.unwrap_or_default();
         container.reported = reported.state;
         let status = &mut container.status;
+        status.user = user(&reported).or(status.user.take());
         let started = (reported.started > 0).then(|| time(reported.started));
         match (&status.state, reported.state) {
             (State::Exited(_), _) | (_, api::CONTAINER_CREATED) => {}
@@ -208,6 +210,14 @@ fn created_container(mut listed: api::Container) -> Container {
         record,
         reported: api::CONTAINER_CREATED,
     }
+}
+
+/// Returns the identity of the first process. Daemons without `StrictGroups` report none.
+fn user(reported: &api::ContainerStatus) -> Option<ContainerUser> {
+    let user = reported.user.as_ref()?.linux.as_ref()?;
+    let id = |id: &i64| u32::try_from(*id).ok();
+    let groups: Option<Vec<_>> = user.supplemental_groups.iter().map(id).collect();
+    Some(ContainerUser::new(id(&user.uid)?, id(&user.gid)?, groups?))
 }
 
 fn exit(reported: api::ContainerStatus, started: Option<WallTime>) -> Exit {

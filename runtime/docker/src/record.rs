@@ -13,7 +13,7 @@
 //! Only the first two are synced, because a power cut ends all containers anyway.
 
 use luthier_env::WallTime;
-use luthier_runtime::{Exit, State};
+use luthier_runtime::{ContainerUser, Exit, State};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
@@ -83,6 +83,8 @@ pub(crate) struct ContainerRecord {
     pub(crate) oom_group: bool,
     pub(crate) swap_limit: Option<u64>,
     pub(crate) notices: Vec<String>,
+    #[serde(default)]
+    pub(crate) user: Option<ContainerUser>,
 }
 
 /// The progress of a container through its life. Times are in Unix nanoseconds.

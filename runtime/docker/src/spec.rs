@@ -7,7 +7,8 @@ use bollard::models::{
     MountBindOptionsPropagationEnum as DockerPropagation, MountType,
 };
 use luthier_runtime::{
-    AppArmor, ContainerConfig, Mount, Propagation, Resources, SandboxConfig, Seccomp, User,
+    AppArmor, ContainerConfig, ContainerUser, Mount, Propagation, Resources, SandboxConfig,
+    Seccomp, User,
     confine::{CapabilitySet, MASKED_PATHS, READ_ONLY_PATHS},
 };
 use std::{
@@ -222,6 +223,16 @@ fn user(user: &User, of_image: &str) -> Option<String> {
     }
 }
 
+/// Returns the identity that Docker gives a container whose user and group are both numbers. For
+/// any other, Docker consults the image's files and does not report the result.
+pub(crate) fn known_user(wanted: &User, of_image: &str) -> Option<ContainerUser> {
+    let text = user(wanted, of_image).unwrap_or_else(|| of_image.to_owned());
+    let (uid, gid) = text.split_once(':')?;
+    let gid = gid.parse().ok()?;
+    let groups = wanted.supplemental_groups.iter().copied().chain([gid]);
+    Some(ContainerUser::new(uid.parse().ok()?, gid, groups))
+}
+
 fn mounts(c: &ContainerConfig, cx: &Context<'_>) -> Result<Vec<DockerMount>, String> {
     let resolv_conf =
         Mount::new(&cx.resolv_conf, "/etc/resolv.conf").with_read_only(c.read_only_root);
@@ -315,6 +326,15 @@ mod tests {
         assert_eq!(user(&group, "web:web").unwrap(), "web:5");
         assert_eq!(user(&group, "").unwrap(), "0:5");
         assert_eq!(user(&User::default(), "web"), None);
+    }
+
+    #[test]
+    fn user_is_known_only_if_user_and_group_are_numbers() {
+        let known = |image| known_user(&User::default(), image);
+        assert_eq!(known("7:8"), Some(ContainerUser::new(7, 8, [8])));
+        for image in ["", "7", "web:8", "7:web"] {
+            assert_eq!(known(image), None, "{image}");
+        }
     }
 
     #[test]

@@ -120,6 +120,7 @@ impl Entry {
                 status.image_id = container.image_id.clone();
                 status.state = progress.state();
                 status.notices = container.notices.clone();
+                status.user = container.user.clone();
                 status.writable_layer = progress.writable_layer;
                 status.labels = record.labels.clone();
                 status.annotations = record.annotations.clone();

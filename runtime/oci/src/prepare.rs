@@ -13,7 +13,8 @@ use crate::{
 };
 use luthier_env::AtomicFile;
 use luthier_runtime::{
-    Error, ErrorKind, Feature, Mount, PrepareContext, PreparedContainer, Propagation, Result,
+    ContainerUser, Error, ErrorKind, Feature, Mount, PrepareContext, PreparedContainer,
+    Propagation, Result,
     confine::{CapabilitySet, SeccompFilter},
 };
 use std::{
@@ -151,6 +152,7 @@ pub(crate) fn container(
 
     let devices = devices::of(c).map_err(io_error)?;
     let working_dir = working_dir(c, &execution);
+    let user = ContainerUser::new(identity.uid, identity.gid, identity.groups.iter().copied());
     let inputs = SpecInputs {
         image: execution.clone(),
         identity,
@@ -193,6 +195,7 @@ pub(crate) fn container(
     } else {
         1
     };
+    prepared.user = Some(user);
     prepared.writable_layer = writable_layer;
     prepared.anonymous_volumes = (!copies.volumes.is_empty()).then_some(volume_dir);
     Ok((prepared, copies))

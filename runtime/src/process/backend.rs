@@ -1,8 +1,8 @@
 //! The agent-side extension point for other types of containers, such as OCI images.
 
 use crate::{
-    ContainerConfig, Error, ErrorKind, Feature, FsUsage, Image, ImageFailure, ImageService,
-    PullRequest, Result, SandboxConfig,
+    ContainerConfig, ContainerUser, Error, ErrorKind, Feature, FsUsage, Image, ImageFailure,
+    ImageService, PullRequest, Result, SandboxConfig,
 };
 use async_trait::async_trait;
 use std::{
@@ -86,6 +86,8 @@ pub struct PreparedContainer {
     pub writable_layer: Option<PathBuf>,
     /// See [`ContainerStatus::anonymous_volumes`](crate::ContainerStatus::anonymous_volumes).
     pub anonymous_volumes: Option<PathBuf>,
+    /// See [`ContainerStatus::user`](crate::ContainerStatus::user).
+    pub user: Option<ContainerUser>,
 }
 
 impl PreparedContainer {

@@ -2,8 +2,8 @@
 
 use super::backend::{ContainerBackend, PrepareContext, PreparedContainer};
 use crate::{
-    ContainerConfig, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, Mount,
-    PullRequest, Result,
+    ContainerConfig, ContainerUser, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService,
+    Mount, PullRequest, Result,
     confine::{CapabilitySet, SeccompFilter},
     marker::MARKER_VARIABLE,
     shim::{HostMount, HostSpec},
@@ -87,9 +87,11 @@ impl ContainerBackend for HostPrograms {
         let is_restricted = spec.capabilities.is_some()
             || spec.seccomp.is_some()
             || spec.mounts.iter().any(|m| m.recursive_read_only);
+        let user = user_of(&spec).map_err(|e| Error::failed("find the user of", &c.name, e))?;
         let spec = serde_json::to_string(&spec).expect("a host spec serializes to JSON");
         let mut prepared = PreparedContainer::new("host", spec, &c.image);
         prepared.min_shim_version = if is_restricted { 3 } else { 1 };
+        prepared.user = Some(user);
         Ok(prepared)
     }
 
@@ -177,6 +179,24 @@ fn restrictions(
     // The default profile allows as much as in a container, although the program starts with more
     let usual = CapabilitySet::container_default().changed_by(c, ours)?;
     Ok((is_changed.then_some(kept), SeccompFilter::of(c, usual)?))
+}
+
+/// Returns the identity that the shim gives a program. It is the agent's, unless the agent is root
+/// and the spec names any user or group.
+fn user_of(spec: &HostSpec) -> io::Result<ContainerUser> {
+    let names_any = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
+    if names_any && geteuid().is_root() {
+        let uid = spec.uid.unwrap_or(0);
+        let gid = spec.gid.unwrap_or(0);
+        return Ok(ContainerUser::new(uid, gid, spec.groups.iter().copied()));
+    }
+
+    let groups = getgroups()?.into_iter().map(Gid::as_raw);
+    Ok(ContainerUser::new(
+        geteuid().as_raw(),
+        getegid().as_raw(),
+        groups,
+    ))
 }
 
 /// Rejects a user or group that an agent without root cannot switch to.

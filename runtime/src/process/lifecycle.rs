@@ -313,6 +313,7 @@ impl ProcessRuntime {
         record.notices = prepared.notices;
         record.writable_layer = prepared.writable_layer;
         record.anonymous_volumes = prepared.anonymous_volumes;
+        record.user = prepared.user;
         let written = (|| {
             if let Some(parent) = launch.log.parent().filter(|p| !p.as_os_str().is_empty()) {
                 std::fs::create_dir_all(parent)?;

@@ -1,7 +1,7 @@
 //! The on-disk records from which a restarted agent adopts its pods: `sandbox.json`, and a
 //! directory with `record.json` for each container. Fields may be added but never removed.
 
-use crate::{ContainerConfig, Dns, IdRange, SandboxConfig};
+use crate::{ContainerConfig, ContainerUser, Dns, IdRange, SandboxConfig};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
@@ -119,6 +119,7 @@ pub(super) struct ContainerRecord {
     pub(super) notices: Vec<String>,
     pub(super) writable_layer: Option<PathBuf>,
     pub(super) anonymous_volumes: Option<PathBuf>,
+    pub(super) user: Option<ContainerUser>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) annotations: BTreeMap<String, String>,
 }
@@ -205,6 +206,7 @@ mod tests {
         let record: ContainerRecord = serde_json::from_str(RECORD_V4).unwrap();
         assert_eq!(record.writable_layer, Some("/data/upper".into()));
         assert_eq!(record.anonymous_volumes, None);
+        assert_eq!(record.user, None);
 
         let launch: Launch = serde_json::from_str(LAUNCH_V4).unwrap();
         assert_eq!(launch.limits.cpu_shares, Some(2));

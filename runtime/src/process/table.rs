@@ -177,6 +177,7 @@ fn container_view(
     view.state = status.state();
     view.writable_layer.clone_from(&record.writable_layer);
     view.anonymous_volumes.clone_from(&record.anonymous_volumes);
+    view.user.clone_from(&record.user);
     view.notices.clone_from(&record.notices);
     view.notices.extend(status.notices);
     view

@@ -6,9 +6,10 @@ use super::{
 };
 use crate::{
     Capabilities, Command, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats,
-    ContainerStatus, Error, ErrorKind, ExecOutput, Exit, Hint, ImageService, MemoryDisk,
-    NetworkOwner, Output, PodStats, PodStatus, Resources, Result, RuntimeStatus, Sandbox,
-    SandboxConfig, SandboxId, SandboxNetwork, SandboxStatus, Session, State, StreamRequest,
+    ContainerStatus, ContainerUser, Error, ErrorKind, ExecOutput, Exit, Hint, ImageService,
+    MemoryDisk, NetworkOwner, Output, PodStats, PodStatus, Resources, Result, RuntimeStatus,
+    Sandbox, SandboxConfig, SandboxId, SandboxNetwork, SandboxStatus, Session, State,
+    StreamRequest,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -171,6 +172,16 @@ impl ContainerRuntime for Simulated {
         view.image_id.clone_from(&config.image);
         view.labels.clone_from(&config.labels);
         view.annotations.clone_from(&config.annotations);
+
+        // A simulated image names no user and has no groups
+        let gid = config.user.gid.unwrap_or(0);
+        let groups = config.user.supplemental_groups.iter().copied().chain([gid]);
+        view.user = Some(ContainerUser::new(
+            config.user.uid.unwrap_or(0),
+            gid,
+            groups,
+        ));
+
         pod.containers.push(view);
         pods.changes += 1;
         pod.generation = pods.changes;

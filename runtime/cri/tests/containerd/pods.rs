@@ -2,7 +2,8 @@
 
 use crate::node::{MINUTE, TestNode, container, exec, run, sh};
 use luthier_runtime::{
-    ContainerRuntime, ErrorKind, Output, Resources, SandboxConfig, SandboxNetwork, StreamRequest,
+    ContainerRuntime, ContainerUser, ErrorKind, Feature, Output, Resources, SandboxConfig,
+    SandboxNetwork, StreamRequest,
 };
 
 #[tokio::test]
@@ -129,6 +130,11 @@ async fn pod_keeps_its_settings_across_a_restart_and_is_hidden_from_another_owne
     let (_, id) = run(&runtime, main).await;
     let script = "echo $HOSTNAME $(id -u) $(id -G) $(wc -c </proc/interrupts)";
     assert_eq!(exec(&runtime, &id, script).await, "web 0 20 30 0\n");
+    let reports_users = runtime.capabilities().supports("", Feature::StrictGroups);
+    assert_eq!(
+        runtime.view("p").await.unwrap().by_id(&id).unwrap().user,
+        reports_users.then(|| ContainerUser::new(0, 20, [20, 30]))
+    );
     let mut larger = Resources::default();
     larger.memory_limit = Some(64 << 20);
     runtime.update(&id, &larger).await.unwrap();

@@ -179,6 +179,7 @@ impl Engine {
         };
         let mut body = spec::container(c, &context).map_err(invalid)?;
         body.image = image.id;
+        let user = spec::known_user(&c.user, context.image_user);
         let mut signals = [c.stop_signal.clone()]
             .into_iter()
             .chain(defaults.stop_signal);
@@ -206,6 +207,7 @@ impl Engine {
                 oom_group: c.resources.oom_group,
                 swap_limit: c.resources.swap_limit,
                 notices: Vec::from_iter(notice),
+                user,
             }),
         };
         let names = [&*c.name, &sandbox.record.name, &pod.namespace];

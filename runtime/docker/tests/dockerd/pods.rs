@@ -1,7 +1,7 @@
 //! Namespaces, streams, and living beside the machine's own containers.
 
 use crate::test_node::{IMAGE, SERVE, TIMEOUT, TestNode, container, exec, run, sh};
-use luthier_runtime::{ContainerRuntime, Dns, ErrorKind, StreamRequest, User};
+use luthier_runtime::{ContainerRuntime, ContainerUser, Dns, ErrorKind, StreamRequest, User};
 use luthier_runtime_docker::DockerRuntime;
 use std::process::Command;
 
@@ -51,6 +51,9 @@ async fn containers_of_a_pod_share_its_settings_and_serve_streams() {
         net/ipv6/conf/default/disable_ipv6; ps | grep -q '[n]c -ll' && tr '\\0' '\\n' </proc/$$/environ | grep a-b";
     let expected = "web\n7\n8 9\nnameserver 10.43.0.10\nshm\n77\n0\na-b=2\n";
     assert_eq!(exec(&runtime, &id, script).await, expected);
+    let views = runtime.views().await.unwrap();
+    let reported = &views[0].by_id(&id).unwrap().user;
+    assert_eq!(*reported, Some(ContainerUser::new(7, 8, [8, 9])));
     assert_eq!(
         node.docker(&format!("inspect -f {{{{.HostConfig.Runtime}}}} {id}")),
         "second"

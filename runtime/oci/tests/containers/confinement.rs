@@ -6,7 +6,7 @@ use super::{
     shims,
 };
 use luthier_runtime::{
-    ContainerConfig, ContainerRuntime, Device, IdRange, Mount, Propagation, Seccomp,
+    ContainerConfig, ContainerRuntime, ContainerUser, Device, IdRange, Mount, Propagation, Seccomp,
 };
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -222,6 +222,12 @@ async fn strict_groups_leave_out_those_of_the_image() {
     config.user.supplemental_groups = vec![7];
     assert_output(&pod, config.clone(), "id -G", "34 7 50").await;
     assert_output(&pod, config.with_strict_groups(true), "id -G", "34 7").await;
+
+    let view = pod.runtime.view("p").await.unwrap();
+    let reported = |at: usize| view.containers[at].user.clone().unwrap();
+    assert_eq!(reported(0), ContainerUser::new(33, 34, [7, 34, 50]));
+    let last = view.containers.len() - 1;
+    assert_eq!(reported(last), ContainerUser::new(33, 34, [7, 34]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
