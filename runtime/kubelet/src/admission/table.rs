@@ -169,7 +169,10 @@ pub(super) const TABLE: &[Section] = &[
     Section { types: "EnvVarSource", rows: &[
         Row("configMapKeyRef", Set, Fields("ConfigMapKeySelector"), ""),
         Row("secretKeyRef", Set, Fields("SecretKeySelector"), ""),
-        Row("fileKeyRef", Set, Refused, "this node does not read variables from files"),
+        Row("fileKeyRef", Set, Fields("FileKeySelector"), ""),
+    ] },
+    Section { types: "FileKeySelector", rows: &[
+        Row("volumeName path key optional", Set, Implemented, ""),
     ] },
     Section { types: "EnvVarSource DownwardAPIVolumeFile", rows: &[
         Row("fieldRef", Set, Fields("ObjectFieldSelector"), ""),

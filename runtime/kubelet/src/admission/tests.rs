@@ -43,7 +43,6 @@ async fn unsupported_or_unfitting_pod_fails_with_reason_field_and_event() {
     let limits = |limits: Value| json!({"resources": {"limits": limits}});
     let (none, unsupported) = (|| json!({}), super::UNSUPPORTED);
     let default = json!({"type": "RuntimeDefault"});
-    let env_file = json!({"fileKeyRef": {"volumeName": "v", "path": "p", "key": "k"}});
     #[rustfmt::skip]
     let cases = [
         (json!({"os": {"name": "windows"}}), none(), "PodOSNotSupported", "spec.os.name"),
@@ -64,7 +63,6 @@ async fn unsupported_or_unfitting_pod_fails_with_reason_field_and_event() {
         (none(), context(json!({"procMount": "Unmasked"})), unsupported, "procMount"),
         (none(), limits(json!({"cpu": "1"})), unsupported, "limits.cpu"),
         (none(), json!({"volumeDevices": [{"name": "v", "devicePath": "/d"}]}), unsupported, "volumeDevices"),
-        (none(), json!({"env": [{"name": "A", "valueFrom": env_file}]}), unsupported, "env[A].valueFrom.fileKeyRef"),
     ];
     for (spec, container, reason, names) in cases {
         let node = test_node();

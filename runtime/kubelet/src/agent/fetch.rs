@@ -6,8 +6,9 @@ use crate::{
     spec::{
         claim_name,
         containers::pod_containers,
-        environment::namespace,
+        environment::{file_selectors, namespace},
         fetched::{Fetched, Token},
+        resources::containers,
         volumes,
     },
 };
@@ -107,7 +108,7 @@ fn projections(
     sources.flatten()
 }
 
-/// Returns whether the pod has pull secrets, or variables from Secrets.
+/// Returns whether the pod has pull secrets, or variables from Secrets or files.
 pub(crate) fn has_secrets_outside_volumes(pod: &Pod) -> bool {
     let mut names = Names::default();
     names.of_environment(pod);
@@ -115,7 +116,10 @@ pub(crate) fn has_secrets_outside_volumes(pod: &Pod) -> bool {
         .spec
         .as_ref()
         .and_then(|s| s.image_pull_secrets.as_ref());
-    !names.secrets.is_empty() || pull_secrets.is_some_and(|all| !all.is_empty())
+
+    // An init container can fetch secrets into a volume in memory, which must not reach the disk.
+    let has_env_files = containers(pod).any(|c| file_selectors(c).next().is_some());
+    !names.secrets.is_empty() || has_env_files || pull_secrets.is_some_and(|all| !all.is_empty())
 }
 
 /// Returns the ConfigMaps and Secrets that the pod's volumes mount.

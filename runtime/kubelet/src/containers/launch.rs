@@ -1,5 +1,6 @@
 //! Starts one container: pulls its image, builds its configuration, records it and starts it.
 
+mod env_files;
 pub(crate) mod image_volumes;
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
     spec::{
         self,
         containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
-        environment::{Budget, ConfigError, References, environment, namespace},
+        environment::{Budget, ConfigError, References, environment_with_files, namespace},
         security,
     },
     volumes,
@@ -209,7 +210,10 @@ impl SandboxContext<'_> {
             let why = "the API server is unreachable, and the container has no saved environment";
             return saved.ok_or_else(|| ConfigError(why.to_owned()));
         }
-        let env = environment(self.pod, &pod_container.container, self.refs)?;
+
+        let container = &pod_container.container;
+        let files = env_files::read(self.agent, self.pod, container).await?;
+        let env = environment_with_files(self.pod, container, self.refs, &files)?;
         if pod_container.role != ContainerRole::Ephemeral {
             checkpoint::save(self.agent, self.pod, item, || json!(env)).await;
         }

@@ -2,10 +2,12 @@
 
 mod expand;
 mod fields;
+mod files;
 mod services;
 
 pub(crate) use expand::Budget;
 pub(crate) use fields::{field, resource};
+pub(crate) use files::{EnvFiles, file_selectors};
 
 use crate::spec::quantity::ResourceList;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secret, Service};
@@ -59,7 +61,8 @@ impl ConfigError {
 /// `envFrom` in order, then `env`, where `$(NAME)` expands to an earlier definition.
 ///
 /// # Errors
-/// A required object or key is missing, or the variables exceed 6 MiB.
+/// A required object or key is missing, or the variables exceed 6 MiB. A variable has a
+/// `fileKeyRef`, which only a kubelet with the pod's volumes can resolve.
 ///
 /// # Examples
 /// ```
@@ -78,6 +81,16 @@ pub fn environment(
     pod: &Pod,
     container: &Container,
     refs: &References,
+) -> Result<Vec<(String, String)>, ConfigError> {
+    environment_with_files(pod, container, refs, &EnvFiles::default())
+}
+
+/// Does the work of [`environment`], with the files that the container's variables name.
+pub(crate) fn environment_with_files(
+    pod: &Pod,
+    container: &Container,
+    refs: &References,
+    files: &EnvFiles,
 ) -> Result<Vec<(String, String)>, ConfigError> {
     let services = services::variables(pod, &refs.services);
     let mut own = Variables::default();
@@ -106,7 +119,7 @@ pub fn environment(
                 own.get(name)
                     .or_else(|| services.get(name).map(String::as_str))
             })?),
-            None => value_from(pod, container, var, refs)?,
+            None => value_from(pod, container, var, refs, files)?,
         };
         if let Some(value) = value {
             own.set(var.name.clone(), value)?;
@@ -162,6 +175,7 @@ fn value_from(
     container: &Container,
     var: &EnvVar,
     refs: &References,
+    files: &EnvFiles,
 ) -> Result<Option<String>, ConfigError> {
     let Some(from) = &var.value_from else {
         return Ok(Some(String::new()));
@@ -176,13 +190,16 @@ fn value_from(
         return field(pod, &at.field_path, refs).map(Some);
     }
     if let Some(at) = &from.resource_field_ref {
-        let of = match &at.container_name {
+        let of = match at.container_name.as_deref().filter(|name| !name.is_empty()) {
             Some(name) => crate::spec::containers::pod_container(pod, name)
                 .map(|m| m.container.into_owned())
                 .ok_or_else(|| ConfigError(format!("no container {name:?} in the pod")))?,
             None => container.clone(),
         };
         return resource(&of, &at.resource, at.divisor.as_ref(), &refs.allocatable).map(Some);
+    }
+    if let Some(at) = &from.file_key_ref {
+        return files.value(at);
     }
     if let Some(at) = &from.config_map_key_ref {
         let map = config_map(refs, &at.name, at.optional)?;

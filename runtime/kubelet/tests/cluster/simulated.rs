@@ -183,3 +183,32 @@ async fn program_chosen_by_pod_annotation_delays_readiness_without_a_probe() {
     let views = runtime.views().await.unwrap();
     assert_eq!(views[0].sandboxes[0].annotations["ready-after"], "10");
 }
+
+#[tokio::test(start_paused = true)]
+async fn variable_comes_from_the_file_that_an_init_container_wrote() {
+    let c = Cluster::new().await;
+    let (_, kubelet) = shell_node(&c).await;
+    let write = json!(["sh", "-c", "echo \"COLOUR='green'\" > /v/env"]);
+    let mounts = json!([{"name": "v", "mountPath": "/v"}]);
+    let spec = json!({
+        "restartPolicy": "Never",
+        "volumes": [{"name": "v", "emptyDir": {}}],
+        "initContainers": [{"name": "w", "image": "i", "command": write, "volumeMounts": mounts}],
+    });
+    for (pod, key) in [("found", "COLOUR"), ("missing", "SHAPE")] {
+        let from = json!({"fileKeyRef": {"volumeName": "v", "path": "env", "key": key}});
+        let env = json!([{"name": "A", "valueFrom": from}, {"name": "B", "value": "$(A)ish"}]);
+        let container = json!({"command": ["sh", "-c", "echo $A $B"], "env": env});
+        c.start_pod(pod, spec.clone(), container).await;
+    }
+    c.after(5).await;
+
+    assert_eq!(logs(&kubelet, "found", "").await, "green greenish\n");
+    let status = c.pod_status("missing").await;
+    let waiting = &status["containerStatuses"][0]["state"]["waiting"];
+    assert_eq!(waiting["reason"], "CreateContainerConfigError");
+    assert_eq!(
+        waiting["message"],
+        r#"environment variable key "SHAPE" not found in file "env" of volume "v""#
+    );
+}

@@ -1,7 +1,7 @@
 //! The downward API: `fieldRef` and `resourceFieldRef`.
 
 use super::{ConfigError, References};
-use crate::spec::quantity::{ResourceList, divided};
+use crate::spec::quantity::{ResourceList, divided, milli};
 use k8s_openapi::{
     api::core::v1::{Container, Pod},
     apimachinery::pkg::api::resource::Quantity,
@@ -68,8 +68,14 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
+/// Returns an entry that is not zero. A limit of zero is no limit.
+fn limit<'a>(limits: &'a ResourceList, name: &str) -> Option<&'a Quantity> {
+    limits.get(name).filter(|amount| milli(amount) != Some(0))
+}
+
 /// Returns a container's request or limit, such as `limits.cpu`, in units of `divisor`, rounded up.
-/// An unset limit defaults to the node's allocatable amount.
+/// An unset limit defaults to the allocatable amount, except for huge pages, of which a container
+/// gets only those that it asks for (`MergeContainerResourceLimits` in pkg/api/v1/resource).
 pub(crate) fn resource(
     container: &Container,
     name: &str,
@@ -80,9 +86,11 @@ pub(crate) fn resource(
     let unsupported = || ConfigError(format!("unsupported container resource: {name}"));
     let (which, what) = name.split_once('.').ok_or_else(unsupported)?;
     let amount = match which {
-        "limits" => r
-            .and_then(|r| r.limits.as_ref()?.get(what))
-            .or_else(|| allocatable.get(what)),
+        "limits" => r.and_then(|r| limit(r.limits.as_ref()?, what)).or_else(|| {
+            allocatable
+                .get(what)
+                .filter(|_| !what.starts_with("hugepages-"))
+        }),
         "requests" => r.and_then(|r| {
             r.requests
                 .as_ref()

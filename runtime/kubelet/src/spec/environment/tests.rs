@@ -152,3 +152,21 @@ fn variables_that_double_each_other_are_refused_at_the_size_limit() {
     let error = run(json!({"env": vec![doubled; 60]}), false).unwrap_err();
     assert!(error.contains("exceed 6 MiB"), "{error}");
 }
+
+#[test]
+fn unset_or_zero_limit_is_the_allocatable_amount_except_for_huge_pages() {
+    let variables = ["limits.cpu", "limits.memory", "limits.hugepages-2Mi"].map(|resource| {
+        let from = json!({"resourceFieldRef": {"containerName": "", "resource": resource}});
+        json!({"name": resource, "valueFrom": from})
+    });
+    let container = json!({"name": "c", "env": variables, "resources": {"limits": {"cpu": "0"}}});
+    let allocatable = json!({"cpu": "4", "memory": "1Ki", "hugepages-2Mi": "8Mi"});
+    let refs = References {
+        allocatable: from_value(allocatable).unwrap(),
+        ..References::default()
+    };
+
+    let env = environment(&Pod::default(), &from_value(container).unwrap(), &refs).unwrap();
+    let values: Vec<_> = env.iter().map(|(_, value)| value).collect();
+    assert_eq!(values, ["4", "1024", "0"]);
+}
