@@ -107,7 +107,13 @@ pub(super) fn from_history(
         let all = pod_containers(pod)
             .into_iter()
             .filter(|m| roles.contains(&m.role));
-        let all: Vec<_> = all.map(|m| builder.container(&m)).collect();
+        let mut all: Vec<_> = all.map(|m| builder.container(&m)).collect();
+
+        // Only init containers keep the order of the spec (`normalizeStatus` in
+        // pkg/kubelet/status/status_manager.go).
+        if !roles.contains(&ContainerRole::Init) {
+            all.sort_by(|a, b| a.name.cmp(&b.name));
+        }
         (!all.is_empty()).then_some(all)
     };
     let mut status = PodStatus {

@@ -5,6 +5,7 @@
 //! and the status reports those in force.
 
 mod actuate;
+mod totals;
 
 pub(super) use actuate::{Changes, apply, changes};
 
@@ -24,7 +25,6 @@ use crate::{
     locks::lock,
     spec::{
         containers::{ContainerRole, pod_containers},
-        quantity,
         rejection::Rejection,
         resources::containers,
         uid_of,
@@ -126,9 +126,8 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
     let of_pod = reported
         .map_or(pod_requirements(pod), |s| &s.resources)
         .clone();
-    let of_status = |c: &Container| api_status(pod, &c.name)?.resources.clone();
     let allocated = with_requirements(pod, of_pod, |c| {
-        of_status(c).or_else(|| c.resources.clone())
+        reported_requirements(pod, c).or_else(|| c.resources.clone())
     });
     lock(&agent.tracker).set_requests(uid_of(pod), capacity::requests(&allocated));
     agent.pods.requests_changed.notify_one();
@@ -136,6 +135,17 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
     resize.record_sandbox(agent, &allocated);
     resize.sandbox.is_certain = !may_be_resized(agent, pod);
     Arc::new(allocated)
+}
+
+/// Returns the resources in a container's status. One that has not started reports only requests.
+fn reported_requirements(pod: &Pod, container: &Container) -> Requirements {
+    let status = api_status(pod, &container.name)?;
+    status.resources.clone().or_else(|| {
+        Some(ResourceRequirements {
+            requests: Some(status.allocated_resources.clone()?),
+            ..container.resources.clone().unwrap_or_default()
+        })
+    })
 }
 
 /// Returns whether an earlier agent may have left a resize half done.
@@ -187,20 +197,26 @@ pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, 
         {
             status.resources.clone_from(&in_force.requirements);
         }
+
+        // Clients take `resources` as the sign that the container exists. During a pending resize,
+        // the scheduler and the next agent need them all the same.
+        if status.container_id.is_none() && resize.pending.is_none() {
+            status.resources = None;
+        }
     }
+
     if pod_sync.view.sandbox().is_some() {
         status.resources.clone_from(&resize.sandbox.requirements);
     }
-    for (name, units) in capacity::requests(pod)
-        .into_iter()
-        .filter(|(name, _)| name != "pods")
-    {
-        let amount = quantity::from_units(&name, units);
-        status
-            .allocated_resources
-            .get_or_insert_default()
-            .insert(name, amount);
+    if status.resources.is_none() {
+        // The totals that were last reported stay in force until a resize is complete.
+        let old = pod.status.as_ref().filter(|_| resize.started.is_some());
+        let is_running = status.phase.as_deref() == Some("Running");
+        let in_force = old.and_then(|old| old.resources.clone());
+        status.resources = in_force.or_else(|| Some(totals::of_containers(pod, is_running)));
     }
+    status.allocated_resources = totals::allocated(pod);
+
     let mut add = |type_: &str, generation, reason: Option<&str>, message: Option<&String>| {
         status
             .conditions

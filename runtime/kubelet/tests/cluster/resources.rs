@@ -74,6 +74,42 @@ async fn pod_level_resize_reaches_the_pod_and_containers_and_waits_for_memory_us
 }
 
 #[tokio::test(start_paused = true)]
+async fn running_init_container_is_resized_and_only_it_reports_resources_and_user() {
+    let c = Cluster::new().await;
+    let runtime = Simulated::new(c.env.node("runtime", None)).with_programs(|_| Program::new());
+    let _kubelet = c.node_with("n1", runtime.clone()).start().await.unwrap();
+    let resources = |cpu| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
+    let init = |cpu| json!([{"name": "init", "image": "i", "resources": resources(cpu)}]);
+    let main = ["z", "a"].map(|name| json!({"name": name, "image": "i"}));
+    let pod = json!({"metadata": {"name": "a"}, "spec": {
+        "nodeName": "n1",
+        "automountServiceAccountToken": false,
+        "securityContext": {"runAsUser": 1, "runAsGroup": 2, "fsGroup": 3},
+        "initContainers": init("1"),
+        "containers": main,
+    }});
+    let uid = c.create(c.pods(), pod).await.metadata.uid.unwrap();
+    c.after(2).await;
+    resize(&c, "a", json!({"initContainers": init("2")})).await;
+
+    let view = runtime.view(&uid).await.unwrap();
+    let in_force = runtime.resources(&view.containers[0].id).unwrap();
+    assert_eq!(in_force.cpu_quota, Some(200_000));
+
+    let status = c.pod_status("a").await;
+    assert_eq!(status["resources"], resources("2"));
+    let init = &status["initContainerStatuses"][0];
+    assert_eq!(init["resources"], resources("2"));
+    assert_eq!(
+        init["user"]["linux"],
+        json!({"uid": 1, "gid": 2, "supplementalGroups": [2, 3]})
+    );
+    let first = &status["containerStatuses"][0];
+    assert_eq!(first["name"], "a");
+    assert!(first["resources"].is_null() && first["user"].is_null());
+}
+
+#[tokio::test(start_paused = true)]
 async fn deferred_resize_of_the_highest_priority_goes_first_and_qos_weights_follow() {
     let c = Cluster::new().await;
     let (runtime, _kubelet) = start(&c).await;

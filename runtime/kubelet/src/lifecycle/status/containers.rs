@@ -12,7 +12,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
-    ContainerStatus, Pod, VolumeMountStatus,
+    ContainerStatus, ContainerUser, LinuxContainerUser, Pod, VolumeMountStatus,
 };
 use luthier_runtime::{ContainerStatus as RuntimeContainerStatus, State};
 
@@ -108,6 +108,10 @@ impl StatusBuilder<'_> {
             }
             status.container_id = Some(self.id(newest));
             status.image_id.clone_from(&newest.image_id);
+
+            // Only the API knows the user of a container that the runtime has lost.
+            let same = old.filter(|old| old.container_id == status.container_id);
+            status.user = user(newest).or_else(|| same?.user.clone());
         }
         status.restart_count = newest.attempt as i32;
         let before = self
@@ -209,6 +213,19 @@ impl StatusBuilder<'_> {
     fn id(&self, c: &RuntimeContainerStatus) -> String {
         format!("{}://{}", self.context.runtime, c.id)
     }
+}
+
+fn user(container: &RuntimeContainerStatus) -> Option<ContainerUser> {
+    let user = container.user.as_ref()?;
+    let groups = user.supplemental_groups.iter().copied().map(i64::from);
+    let groups: Vec<_> = groups.collect();
+    Some(ContainerUser {
+        linux: Some(LinuxContainerUser {
+            uid: user.uid.into(),
+            gid: user.gid.into(),
+            supplemental_groups: (!groups.is_empty()).then_some(groups),
+        }),
+    })
 }
 
 fn exit_code(status: &ContainerStatus) -> Option<i32> {

@@ -12,7 +12,11 @@ macro_rules! fields {
         fn changed_fields(old: &PodStatus, new: &PodStatus) -> Map<String, Value> {
             let mut patch = Map::new();
             $(if old.$field != new.$field {
-                patch.insert($name.to_owned(), json!(new.$field));
+                let mut value = json!(new.$field);
+                if value.is_object() {
+                    clear_removed_keys(&json!(old.$field), &mut value);
+                }
+                patch.insert($name.to_owned(), value);
             })*
             patch
         }
@@ -26,6 +30,15 @@ fields!(
     init_container_statuses "initContainerStatuses",
     ephemeral_container_statuses "ephemeralContainerStatuses"
 );
+
+/// Adds a null for each key that only `old` has, because a patch merges maps.
+fn clear_removed_keys(old: &Value, new: &mut Value) {
+    if let (Value::Object(old), Value::Object(new)) = (old, new) {
+        for (key, old) in old {
+            clear_removed_keys(old, new.entry(key).or_insert(Value::Null));
+        }
+    }
+}
 
 /// Returns whether `old` matches `new` in all fields and conditions that the kubelet owns.
 pub(crate) fn has_status(old: Option<&PodStatus>, new: &PodStatus) -> bool {
@@ -105,6 +118,17 @@ mod tests {
 
     fn status(value: Value) -> PodStatus {
         serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn status_patch_removes_resources_that_are_gone() {
+        let resources = json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1", "memory": "1"}});
+        let old = status(json!({"resources": resources}));
+        let new = status(json!({"resources": {"requests": {"cpu": "1"}}}));
+        assert_eq!(
+            status_patch(Some(&old), &new),
+            json!({"resources": {"limits": null, "requests": {"cpu": "1", "memory": null}}})
+        );
     }
 
     #[test]
