@@ -7,6 +7,7 @@ use luthier_sched::{
     Attempt, ClaimBinding, NodeId, PodInfo, PreemptionCandidate, Rejection, Snapshot,
 };
 use std::sync::Arc;
+use tracing::Span;
 
 #[derive(Debug)]
 pub(crate) enum Action {
@@ -98,7 +99,60 @@ impl SchedulingFailure {
     }
 }
 
+/// Creates the span in which a pod's node is chosen, and in which the resulting calls run.
+pub(crate) fn pod_span(pod: &PodInfo) -> Span {
+    tracing::debug_span!("schedule", pod = format!("{}/{}", pod.namespace, pod.name))
+}
+
 impl Action {
+    /// Creates the span of the pod that the action is for, if it is for a pod.
+    pub(crate) fn span(&self) -> Span {
+        match self {
+            Self::Bind(assignment) => pod_span(&assignment.attempt.pod),
+            Self::ReportFailure(failure) => pod_span(&failure.pod),
+            Self::Preempt(all) => pod_span(&all[0].pod),
+            Self::Deallocate { pod, .. } => pod_span(pod),
+            Self::CallExtenders(request) => pod_span(&request.pod),
+            Self::ReportGangResult(..) => Span::none(),
+        }
+    }
+
+    /// Logs the action and its reason at `debug`.
+    pub(crate) fn log(&self) {
+        match self {
+            Self::Bind(BindRequest { node, .. }) => {
+                tracing::debug!(node, reason = "the node fits best", "binding the pod");
+            }
+            Self::ReportFailure(failure) => {
+                tracing::debug!(reason = failure.message, "leaving the pod pending");
+            }
+            Self::Preempt(all) => {
+                for Preemption {
+                    node, victims, why, ..
+                } in all
+                {
+                    tracing::debug!(
+                        node = &**node,
+                        victims = victims.len(),
+                        reason = %why,
+                        "preempting"
+                    );
+                }
+            }
+            Self::Deallocate { claim, .. } => {
+                tracing::debug!(
+                    claim = ?key_of(&*claim.claim),
+                    reason = "its allocation keeps the pod from fitting",
+                    "deallocating a claim"
+                );
+            }
+            Self::CallExtenders(_) => tracing::debug!("calling the extenders"),
+            Self::ReportGangResult(group, result) => {
+                tracing::debug!(?group, ?result, "reporting the result of a gang");
+            }
+        }
+    }
+
     /// Returns the key that serializes actions: those with one subject run in sequence.
     pub(crate) fn subject(&self) -> String {
         let pod = match self {

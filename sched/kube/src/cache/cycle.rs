@@ -2,7 +2,7 @@
 //! a result for each pod.
 
 use super::SchedulerCache;
-use crate::action::{Action, Candidates, ExtenderRequest, SchedulingFailure};
+use crate::action::{Action, Candidates, ExtenderRequest, SchedulingFailure, pod_span};
 use luthier_env::MonotonicTime;
 use luthier_kube::ObjectKey;
 use luthier_sched::{
@@ -170,6 +170,9 @@ impl SchedulerCache {
             self.end_trial(&mut cycle);
             return self.conclude(now, cycle);
         };
+        let _span = pod_span(pod).entered();
+        tracing::debug!("choosing a node");
+
         let cluster = cycle.trial.as_ref().unwrap_or(&self.cluster);
         let decision = self.scheduler.schedule(std::slice::from_ref(pod), cluster);
         self.record_decision(&mut cycle, decision);

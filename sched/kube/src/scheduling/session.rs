@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::Notify;
+use tracing::Instrument;
 
 /// An update of the scheduler cache, which is called with the current time.
 pub(super) type CacheUpdate = Box<dyn FnOnce(&mut SchedulerCache, MonotonicTime) + Send>;
@@ -166,9 +167,11 @@ impl Session {
             _ => in_flight.count(),
         }
         async move {
+            let span = action.span();
+            span.in_scope(|| action.log());
             luthier_env::select! {
                 () = shutdown.cancelled() => {}
-                update = Box::pin(executor.execute(action, &mut in_flight)) => {
+                update = Box::pin(executor.execute(action, &mut in_flight).instrument(span)) => {
                     lock(&results).extend(update);
                 }
             }
