@@ -18,6 +18,7 @@ pub(crate) mod render;
 mod route;
 mod router;
 mod serve;
+mod span;
 mod warnings;
 mod yielding;
 

@@ -36,6 +36,7 @@ use std::{
     task::{self, Poll},
 };
 use tokio::sync::oneshot;
+use tracing::Instrument;
 
 /// An authenticated and classified request on its way to a response.
 pub(super) struct Exchange<'a> {
@@ -488,6 +489,7 @@ impl Unfinished<'_> {
     fn spawn(&mut self) -> impl Future<Output = Result<Reply>> + Unpin + use<> {
         let (env, longest) = (self.env.clone(), Deadline::longest(self.deadline.start));
         let work = self.work.take().expect("a write is spawned before it ends");
+        let work = work.in_current_span();
         let task = self.env.spawn("apiserver/write", async move {
             catch_panic(longest.run(&env, work))
                 .await?

@@ -8,7 +8,7 @@ use super::{
     flow::{Account, Charge},
     metrics::InFlight,
     position::Seen,
-    receive, render, warnings,
+    receive, render, span, warnings,
 };
 use crate::{
     plugins::{
@@ -27,6 +27,7 @@ use luthier_env::Cancel;
 use luthier_object::status::{Result, Status};
 use rustls::pki_types::CertificateDer;
 use std::{net::IpAddr, pin::pin, sync::Arc};
+use tracing::Instrument;
 
 /// The maximum number of bytes in the names and values of a request's headers.
 pub(super) const MAX_HEADER_BYTES: usize = 64 << 10;
@@ -80,7 +81,9 @@ impl Peer {
         B: http_body::Body<Data = Bytes, Error: Into<tower::BoxError>> + Send + 'static,
     {
         let (head, body) = request.into_parts();
+        let span = span::of_request(&head);
         self.respond(head, (!body.is_end_stream()).then(|| erase(body)))
+            .instrument(span)
             .boxed()
     }
 
@@ -100,6 +103,7 @@ impl Peer {
         if head.method == Method::HEAD {
             *response.body_mut() = Body::full(Bytes::new());
         }
+        tracing::debug!(code = response.status().as_u16(), "responding");
         (response, account)
     }
 
