@@ -177,7 +177,7 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
 async fn forward<S: AsyncRead + AsyncWrite>(
     target: &Target,
     port: u16,
-    mut from: mpsc::Receiver<Bytes>,
+    from: mpsc::Receiver<Bytes>,
     writer: &spdy::Writer<S>,
     id: StreamId,
     error: Option<StreamId>,
@@ -185,48 +185,9 @@ async fn forward<S: AsyncRead + AsyncWrite>(
 ) {
     let failure = match target.open(port).await {
         Err(e) => Some(e),
-        Ok(Session { input, output }) => {
-            let up = async {
-                while let Some(data) = from.recv().await {
-                    if !input.send(data).await {
-                        break;
-                    }
-                }
-                input.close().await;
-
-                // The client's close is only a half-close.
-                abandoned.cancelled().await;
-                input.flush().await;
-            };
-            let overdue = async {
-                abandoned.cancelled().await;
-                target.env.sleep(ABANDONED_TIMEOUT).await;
-            };
-            // Only the wait for output is interrupted. A write must not be: the streams share the
-            // connection, and half a frame would break them all.
-            let stop = Cancel::new();
-            let up = async {
-                luthier_env::select! { () = up => {}, () = overdue => {} }
-                stop.cancel();
-            };
-            let down = async {
-                let mut output = std::pin::pin!(output.take_until(stop.cancelled()));
-                while let Some(chunk) = output.next().await {
-                    match chunk {
-                        Output::Stdout(data) if writer.send(id, &data).await.is_err() => break,
-                        Output::End(Err(e)) => return Some(e.to_string()),
-                        Output::End(_) => break,
-                        _ => {}
-                    }
-                }
-                None
-            };
-            // The connection ends when the pod's side closes.
-            let down = std::pin::pin!(down);
-            match futures::future::select(std::pin::pin!(up), down).await {
-                futures::future::Either::Left(((), down)) => down.await,
-                futures::future::Either::Right((failure, _)) => failure,
-            }
+        Ok(session) => {
+            let send = |data: Bytes| async move { writer.send(id, &data).await.is_ok() };
+            copy_connection(&target.env, session, from, send, abandoned).await
         }
     };
     if let (Some(text), Some(error)) = (failure, error) {
@@ -235,6 +196,60 @@ async fn forward<S: AsyncRead + AsyncWrite>(
     let _ = writer.finish(id).await;
     if let Some(error) = error {
         let _ = writer.finish(error).await;
+    }
+}
+
+/// Copies one connection until the pod's side closes or the client has abandoned it, and returns
+/// the text for the error stream. `send` returns whether the client is still connected.
+async fn copy_connection<F: Future<Output = bool>>(
+    env: &Env,
+    Session { input, output }: Session,
+    mut from: mpsc::Receiver<Bytes>,
+    send: impl Fn(Bytes) -> F,
+    abandoned: &Cancel,
+) -> Option<String> {
+    let deliver = async {
+        while let Some(data) = from.recv().await {
+            if !input.send(data).await {
+                break;
+            }
+        }
+        // More data for a pod that no longer reads must not block the client's other connections.
+        from.close();
+        input.close().await;
+
+        // The client's close is only a half-close.
+        abandoned.cancelled().await;
+        input.flush().await;
+    };
+    let overdue = async {
+        abandoned.cancelled().await;
+        env.sleep(ABANDONED_TIMEOUT).await;
+    };
+
+    // Only the wait for output is interrupted. A write must not be: the streams share the
+    // connection, and half a frame would break them all.
+    let stop = Cancel::new();
+    let up = async {
+        luthier_env::select! { () = deliver => {}, () = overdue => {} }
+        stop.cancel();
+        std::future::pending().await
+    };
+    let down = async {
+        let mut output = std::pin::pin!(output.take_until(stop.cancelled()));
+        while let Some(chunk) = output.next().await {
+            match chunk {
+                Output::Stdout(data) if !send(data.clone()).await => break,
+                Output::End(Err(e)) => return Some(e.to_string()),
+                Output::End(_) => break,
+                _ => {}
+            }
+        }
+        None
+    };
+    luthier_env::select! {
+        failure = down => failure,
+        never = up => never,
     }
 }
 
@@ -316,4 +331,60 @@ fn framed(channel: u8, data: &[u8]) -> Bytes {
     out.extend_from_slice(&[channel]);
     out.extend_from_slice(data);
     out.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_runtime::Command;
+    use std::future::ready;
+
+    #[tokio::test(start_paused = true)]
+    async fn abandoned_connection_ends_once_the_pod_has_read_it_or_after_a_timeout() {
+        let pause = Duration::from_secs(1);
+        for (pod_reads, lasts) in [(true, pause), (false, ABANDONED_TIMEOUT)] {
+            let env = Env::simulated(1);
+            let (session, mut pod) = Session::new();
+            let (to, from) = mpsc::channel(1);
+            to.send(Bytes::from("last")).await.unwrap();
+            drop(to);
+            let abandoned = Cancel::new();
+            abandoned.cancel();
+
+            let start = env.now();
+            let copy = copy_connection(&env, session, from, |_| ready(true), &abandoned);
+            let read = async {
+                if pod_reads {
+                    env.sleep(pause).await;
+                    assert_eq!(pod.input.recv().await, Some(Command::Data("last".into())));
+                    assert_eq!(pod.input.recv().await, Some(Command::Close));
+                }
+            };
+            assert_eq!(futures::join!(copy, read).0, None);
+            assert_eq!((env.now() - start).as_secs(), lasts.as_secs());
+            assert!(pod.output.is_closed());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn data_for_a_pod_that_no_longer_reads_is_rejected_and_its_response_arrives() {
+        let env = Env::simulated(1);
+        let (session, mut pod) = Session::new();
+        pod.input.close();
+        let (to, from) = mpsc::channel(1);
+        let (responses, mut received) = mpsc::channel(1);
+        let send = |data: Bytes| ready(responses.try_send(data).is_ok());
+        let abandoned = Cancel::new();
+
+        let copy = copy_connection(&env, session, from, send, &abandoned);
+        let exchange = async {
+            while to.send(Bytes::from("more")).await.is_ok() {}
+            for output in [Output::Stdout("enough".into()), Output::End(Ok(0))] {
+                pod.output.send(output).await.unwrap();
+            }
+        };
+        let ended = env.timeout(ABANDONED_TIMEOUT, futures::future::join(copy, exchange));
+        assert_eq!(ended.await.ok(), Some((None, ())));
+        assert_eq!(received.try_recv().unwrap(), "enough");
+    }
 }
