@@ -288,3 +288,23 @@ async fn upgrade(env: &Env, url: &str, protocol: &str) -> io::Result<TokioIo<Upg
         .map(TokioIo::new)
         .map_err(io::Error::other)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn input_of_a_dropped_session_reaches_a_container_that_echoes_it() {
+        let (ours, theirs) = tokio::io::duplex(16);
+        let (mut reader, mut writer) = tokio::io::split(ours);
+        let echo = async move {
+            let (mut from, mut to) = tokio::io::split(theirs);
+            tokio::io::copy(&mut from, &mut to).await.unwrap()
+        };
+        let deliver = deliver_input(&[0; 1000], &mut reader, &mut writer);
+
+        let env = Env::simulated(1);
+        let both = env.timeout(DELIVERY_TIMEOUT, futures::future::join(deliver, echo));
+        assert_eq!(both.await.ok(), Some(((), 1000)));
+    }
+}

@@ -20,6 +20,16 @@ spec:
         env: [{ name: VERSION, value: one }]
 ";
 
+/// A pod that copies its input to its log, and keeps the input open for the next client.
+const ECHO: &str = "
+apiVersion: v1
+kind: Pod
+metadata: { name: echo }
+spec:
+  terminationGracePeriodSeconds: 1
+  containers: [{ name: main, image: 'IMAGE', command: [/bin/sh, -c, cat], stdin: true }]
+";
+
 /// Returns three HTTP servers behind one Service. Each has its own port under the same port name,
 /// because the pods share the host network.
 fn servers(sandbox: &Sandbox) -> String {
@@ -116,6 +126,7 @@ pub(crate) fn drive(sandbox: &Sandbox, kubectl: &str, image: &str) {
     sandbox.use_kubectl(kubectl);
     sandbox.file("web.yaml", WEB.replace("IMAGE", image));
     sandbox.file("servers.yaml", servers(sandbox).replace("IMAGE", image));
+    sandbox.file("echo.yaml", ECHO.replace("IMAGE", image));
     let _up = sandbox.up(&[]);
 
     sandbox.sh("kubectl apply -f web.yaml -f servers.yaml");
@@ -127,6 +138,7 @@ pub(crate) fn drive(sandbox: &Sandbox, kubectl: &str, image: &str) {
     check_node_port(sandbox);
     check_output(sandbox);
     check_streams(sandbox);
+    check_piped_attach(sandbox);
     check_rollouts(sandbox);
     check_drain_and_delete(sandbox);
 }
@@ -209,6 +221,26 @@ fn check_streams(sandbox: &Sandbox) {
         ));
         assert_eq!(answer, "server 1\n");
     }
+}
+
+/// Checks that attach returns at the end of its input, and that a long line of it is logged whole.
+fn check_piped_attach(sandbox: &Sandbox) {
+    const LINE_BYTES: usize = 500_000;
+    let line = "x".repeat(LINE_BYTES) + "\n";
+    sandbox.file("line", &line);
+    sandbox.sh("kubectl create -f echo.yaml");
+    sandbox.sh("kubectl wait -f echo.yaml --for=condition=Ready --timeout 120s");
+    for websockets in ["true", "false"] {
+        sandbox.sh(&format!(
+            "KUBECTL_REMOTE_COMMAND_WEBSOCKETS={websockets} kubectl attach -qi echo < line > /dev/null"
+        ));
+    }
+
+    sandbox.sh("until [ $(kubectl logs echo | wc -l) = 2 ]; do sleep 0.1; done");
+    let last = sandbox.sh("kubectl logs echo --timestamps --tail 1");
+    let (_, text) = last.split_once(' ').unwrap();
+    assert!(text == line, "{} bytes after the timestamp", text.len());
+    sandbox.sh("kubectl delete -f echo.yaml");
 }
 
 /// Checks scaling, rollout, rollback and edits.

@@ -222,6 +222,8 @@ fn check_access_by_token(sandbox: &Sandbox) {
     for (token, path, error) in [
         (&*token, "/stats/summary", "subresource(s)=[stats]"),
         (&token, "/pods", "subresource(s)=[pods proxy]"),
+        (&token, "/healthz", "subresource(s)=[healthz proxy]"),
+        (&token, "/logs/", "subresource(s)=[log]"),
         (
             &token,
             "/containerLogs/default/memory-within/main",

@@ -43,14 +43,11 @@ async fn send_get(
         false => Peer::Anonymous,
     };
     let (near, far) = tokio::io::duplex(64 << 10);
-    node.env
-        .spawn("server", api.clone().serve(far, peer))
-        .detach();
+    let env = &node.agent.env;
+    env.spawn("server", api.clone().serve(far, peer)).detach();
     let io = TokioIo::new(near);
     let (mut send, connection) = hyper::client::conn::http1::handshake(io).await.unwrap();
-    node.env
-        .spawn("client", connection.with_upgrades())
-        .detach();
+    env.spawn("client", connection.with_upgrades()).detach();
     let (method, path) = path.split_once(' ').unwrap_or(("GET", path));
     let mut request = Request::builder()
         .method(method)
@@ -366,25 +363,29 @@ async fn starts_failures_and_terminations_are_counted_once() {
         "containers": [{"name": "c", "image": "x"}]}}),
     );
     node.after(60.0).await;
-    node.restart_agent();
-    node.after(60.0).await;
 
-    let (_, body) = text(send_get(&node, &api, true, "/metrics", &[]).await).await;
-    let value = |name: &str| {
+    let terminated = "kubelet_terminated_containers_total{container_type=\"container\",exit_code=";
+    let check = |body: &str, name: &str, expected: &str| {
         let line = body.lines().find(|line| line.starts_with(name));
-        line.and_then(|line| line.rsplit(' ').next())
+        let value = line.and_then(|line| line.rsplit(' ').next());
+        assert_eq!(value, Some(expected), "{name} in {body}");
     };
+    let (_, body) = text(send_get(&node, &api, true, "/metrics", &[]).await).await;
     for (name, expected) in [
         ("kubelet_started_pods_total", "3"),
         ("kubelet_started_user_namespaced_pods_total", "1"),
         ("kubelet_started_user_namespaced_pods_errors_total", "1"),
-        (
-            "kubelet_terminated_containers_total{container_type=\"container\",exit_code=",
-            "1",
-        ),
+        (terminated, "1"),
     ] {
-        assert_eq!(value(name), Some(expected), "{name} in {body}");
+        check(&body, name, expected);
     }
+
+    // The test node keeps its counters across a restart, so a second count would show.
+    node.restart_agent();
+    node.after(60.0).await;
+    let api = KubeletServer::new(node.agent.clone());
+    let (_, body) = text(send_get(&node, &api, true, "/metrics", &[]).await).await;
+    check(&body, terminated, "1");
 }
 
 #[tokio::test(start_paused = true)]
