@@ -197,6 +197,15 @@ async fn removal_and_purge_leave_no_mount_or_process_even_after_the_shim_was_kil
         let pod = Pod::new(&node, |c| with_users(c).with_share_pids(true)).await;
         pod.start(idle()).await.unwrap();
         if killed {
+            // As with runc, a start is reported just before the exec. Until then the container's
+            // process has the shim's command line.
+            let executed = async {
+                while shims(&node).len() > 2 {
+                    tokio::task::yield_now().await;
+                }
+            };
+            node.env.timeout(MINUTE, executed).await.unwrap();
+
             assert_eq!(kill_shims(&node), 2);
             let stopped = pod
                 .runtime
