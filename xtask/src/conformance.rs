@@ -1,14 +1,17 @@
-//! `cargo xtask conformance`: runs Kubernetes' conformance suite against two nodes.
+//! `cargo xtask conformance`: runs Kubernetes' e2e suite against two nodes.
 //!
 //! The run has network, mount and PID namespaces of its own, so no process, mount or interface
 //! outlives the command. A run that is killed leaves empty cgroups behind.
 
 mod report;
+mod selection;
 
 use crate::{Outcome, process::root, tools};
 use luthier_lab::{Cluster, Runtime, find_program, output};
 use report::Report;
+use selection::Selection;
 use std::{
+    collections::HashMap,
     env, fs,
     path::{self, Path, PathBuf},
     process::{Command, Stdio},
@@ -18,24 +21,28 @@ const USAGE: &str = "usage: cargo xtask conformance --suite FILE --images DIR [O
 
   --suite FILE     e2e.test of Kubernetes 1.36; with ginkgo beside it or on the path, tests run in parallel
   --images DIR     the suite's images, as *.tar archives in the OCI layout
-  --labels FILTER  Ginkgo's filter for the tests to run, such as Feature:NetworkPolicy [Conformance]
+  --select NAME    conformance, or wide: every test that two nodes on one machine can run [conformance]
+  --labels FILTER  Ginkgo's filter, such as Feature:NetworkPolicy; without --select, of the whole suite
   --focus REGEX    only the tests that match
   --skip REGEX     not those that match
   --runtime NAME   oci, containerd or docker [oci]
   --procs N        tests at once [16]
-  --timeout TIME   limit for the parallel tests, and again for the serial ones [30m]
+  --timeout TIME   limit for the parallel tests, and again for the serial ones [30m; wide: 4h]
   --luthier FILE   the binary to test [a release build]
   --output DIR     logs and reports [target/conformance]";
 
 /// Environment variable with the binary under test. It is set only inside the namespaces.
 const BINARY_ENV_VAR: &str = "LUTHIER_CONFORMANCE_BINARY";
 const NODES: usize = 2;
+/// The label filter for the tests that must have the cluster to themselves.
+const SERIAL: &str = "(Serial || Disruptive)";
 
 #[derive(Debug)]
 pub(crate) struct Args {
     suite: PathBuf,
     images: PathBuf,
-    labels: String,
+    selection: Option<Selection>,
+    labels: Option<String>,
     focus: Option<String>,
     skip: Option<String>,
     runtime: Runtime,
@@ -43,6 +50,13 @@ pub(crate) struct Args {
     timeout: String,
     luthier: Option<PathBuf>,
     output: PathBuf,
+}
+
+/// A part of a run. The suite is started once for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Parallel,
+    Serial,
 }
 
 pub(crate) fn run(words: &[String]) -> Outcome {
@@ -56,54 +70,87 @@ pub(crate) fn run(words: &[String]) -> Outcome {
 
 impl Args {
     pub(crate) fn parse(words: &[String]) -> Result<Self, String> {
-        let (mut suite, mut images, mut luthier, mut output) = (None, None, None, None);
-        let (mut focus, mut skip, mut procs, mut timeout) = (None, None, None, None);
-        let (mut labels, mut runtime) = (None, None);
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            let inline = word.split_once('=');
-            let flag = inline.map_or(word.as_str(), |(flag, _)| flag);
-            let slot = match flag {
-                "--suite" => &mut suite,
-                "--images" => &mut images,
-                "--labels" => &mut labels,
-                "--focus" => &mut focus,
-                "--skip" => &mut skip,
-                "--runtime" => &mut runtime,
-                "--procs" => &mut procs,
-                "--timeout" => &mut timeout,
-                "--luthier" => &mut luthier,
-                "--output" => &mut output,
-                _ => return Err(format!("unknown argument {flag}\n{USAGE}")),
-            };
-            let value = inline.map(|(_, value)| value.to_owned());
-            let value = value.or_else(|| words.next().cloned());
-            *slot = Some(value.ok_or(format!("{flag} needs a value"))?);
-        }
+        let mut flags = read_flags(words)?;
+        let mut take = |flag: &str| flags.remove(flag);
         let existing = |flag: &str, path: Option<String>| {
             let path = path.ok_or(format!("{flag} is required\n{USAGE}"))?;
             fs::canonicalize(&path).map_err(|e| format!("{flag} {path}: {e}"))
         };
-        let output = output.map_or_else(|| root().join("target/conformance"), PathBuf::from);
+
+        let labels = take("--labels");
+        let selection = match take("--select") {
+            Some(name) => {
+                Some(Selection::parse(&name).ok_or(format!("unknown selection {name}\n{USAGE}"))?)
+            }
+            None => labels.is_none().then_some(Selection::Conformance),
+        };
+        let runtime = match take("--runtime").as_deref() {
+            None | Some("oci") => Runtime::Oci,
+            Some("containerd") => Runtime::Containerd,
+            Some("docker") => Runtime::Docker,
+            Some(other) => return Err(format!("unknown runtime {other}\n{USAGE}")),
+        };
+        let luthier = take("--luthier").map(|path| existing("--luthier", Some(path)));
+        let output = take("--output").map_or(root().join("target/conformance"), PathBuf::from);
+
         Ok(Self {
-            suite: existing("--suite", suite)?,
-            images: existing("--images", images)?,
-            labels: labels.unwrap_or_else(|| "Conformance".to_owned()),
-            focus,
-            skip,
-            runtime: match runtime.as_deref() {
-                None | Some("oci") => Runtime::Oci,
-                Some("containerd") => Runtime::Containerd,
-                Some("docker") => Runtime::Docker,
-                Some(other) => return Err(format!("unknown runtime {other}\n{USAGE}")),
-            },
-            procs: procs.unwrap_or_else(|| "16".to_owned()),
-            timeout: timeout.unwrap_or_else(|| "30m".to_owned()),
-            luthier: luthier
-                .map(|p| existing("--luthier", Some(p)))
-                .transpose()?,
+            suite: existing("--suite", take("--suite"))?,
+            images: existing("--images", take("--images"))?,
+            selection,
+            labels,
+            focus: take("--focus"),
+            skip: take("--skip"),
+            runtime,
+            procs: take("--procs").unwrap_or_else(|| "16".to_owned()),
+            timeout: take("--timeout").unwrap_or_else(|| default_timeout(selection).to_owned()),
+            luthier: luthier.transpose()?,
             output: path::absolute(output).map_err(|e| format!("--output: {e}"))?,
         })
+    }
+
+    /// Returns the flags by which Ginkgo picks the tests of one phase, without their dashes.
+    fn filter_flags(&self, phase: Phase) -> Vec<String> {
+        let selected = self.selection.map(Selection::label_filter);
+        let filters = selected.iter().chain(&self.labels);
+        let mut filters: Vec<String> = filters.map(|filter| format!("({filter})")).collect();
+        filters.push(match phase {
+            Phase::Parallel => format!("!{SERIAL}"),
+            Phase::Serial => SERIAL.to_owned(),
+        });
+
+        let mut skipped = self.selection.map_or(Vec::new(), Selection::skipped_names);
+        skipped.extend(self.skip.as_deref());
+
+        let mut flags = vec![format!("label-filter={}", filters.join(" && "))];
+        flags.extend(self.focus.iter().map(|regex| format!("focus={regex}")));
+        flags.extend(skipped.iter().map(|regex| format!("skip={regex}")));
+        flags
+    }
+}
+
+/// Reads `--flag VALUE` and `--flag=VALUE`, for the flags of the usage text.
+fn read_flags(words: &[String]) -> Result<HashMap<&str, String>, String> {
+    let mut flags = HashMap::new();
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        let inline = word.split_once('=');
+        let flag = inline.map_or(word.as_str(), |(flag, _)| flag);
+        let mut known = USAGE.lines().filter_map(|l| l.split_whitespace().next());
+        if !flag.starts_with("--") || !known.any(|known| known == flag) {
+            return Err(format!("unknown argument {flag}\n{USAGE}"));
+        }
+
+        let value = inline.map(|(_, value)| value.to_owned());
+        let value = value.or_else(|| words.next().cloned());
+        flags.insert(flag, value.ok_or(format!("{flag} needs a value"))?);
+    }
+    Ok(flags)
+}
+
+fn default_timeout(selection: Option<Selection>) -> &'static str {
+    match selection {
+        Some(Selection::Wide) => "4h",
+        Some(Selection::Conformance) | None => "30m",
     }
 }
 
@@ -167,16 +214,23 @@ fn run_suite(args: &Args, luthier: &Path) -> luthier_lab::Outcome {
     }
     cluster.set_runtime(args.runtime)?;
     cluster.start_all(&[])?;
-    let mut report = Report::default();
-    for (phase, labels) in [("parallel", "!Serial"), ("serial", "Serial")] {
-        let log = args.output.join(format!("{phase}.log"));
-        let json = args.output.join(format!("{phase}.json"));
+
+    let is_wide = args.selection == Some(Selection::Wide);
+    if is_wide {
+        let needs = Selection::Wide.unmet_needs().join(", ");
+        println!("left out are the tests that need {needs}");
+    }
+
+    let mut report = Report::new(is_wide);
+    for (phase, name) in [(Phase::Parallel, "parallel"), (Phase::Serial, "serial")] {
+        let log = args.output.join(format!("{name}.log"));
+        let json = args.output.join(format!("{name}.json"));
         println!(
-            "running the {phase} tests; their output is in {}",
+            "running the {name} tests; their output is in {}",
             log.display()
         );
         let _ = fs::remove_file(&json);
-        let mut suite = suite_command(args, labels, &json, &cluster.kubeconfig())?;
+        let mut suite = suite_command(args, phase, &json, &cluster.kubeconfig())?;
         let file = fs::File::create(&log)?;
         // Its exit status only repeats the report.
         suite.stdout(file.try_clone()?).stderr(file).status()?;
@@ -189,22 +243,21 @@ fn run_suite(args: &Args, luthier: &Path) -> luthier_lab::Outcome {
 
 fn suite_command(
     args: &Args,
-    labels: &str,
+    phase: Phase,
     report: &Path,
     kubeconfig: &Path,
 ) -> luthier_lab::Outcome<Command> {
-    let mut flags = vec![
-        format!("label-filter=({}) && {labels}", args.labels),
+    let mut flags = args.filter_flags(phase);
+    flags.extend([
         format!("timeout={}", args.timeout),
         format!("json-report={}", report.display()),
         "no-color".to_owned(),
         "silence-skips".to_owned(),
-    ];
-    flags.extend(args.focus.iter().map(|regex| format!("focus={regex}")));
-    flags.extend(args.skip.iter().map(|regex| format!("skip={regex}")));
+    ]);
+
     let beside = Some(args.suite.with_file_name("ginkgo")).filter(|p| p.is_file());
     let mut command = match beside.or_else(|| find_program("ginkgo")) {
-        Some(ginkgo) if labels != "Serial" => {
+        Some(ginkgo) if phase == Phase::Parallel => {
             let mut command = Command::new(ginkgo);
             command.arg(format!("--procs={}", args.procs));
             command.args(flags.iter().map(|flag| format!("--{flag}")));
@@ -223,4 +276,51 @@ fn suite_command(
     command.arg("--kubectl-path").arg(kubectl);
     command.current_dir(&args.output).env("HOME", &args.output);
     Ok(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parallel_flags(options: &str) -> Result<Vec<String>, String> {
+        let words = format!("--suite / --images / {options}");
+        let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
+        Ok(Args::parse(&words)?.filter_flags(Phase::Parallel))
+    }
+
+    #[test]
+    fn labels_narrow_a_named_selection_and_replace_the_default_one() {
+        let filter = |options| parallel_flags(options).unwrap().remove(0);
+        let not_serial = "!(Serial || Disruptive)";
+
+        assert_eq!(
+            filter(""),
+            format!("label-filter=(Conformance) && {not_serial}")
+        );
+        assert_eq!(
+            filter("--labels sig-node"),
+            format!("label-filter=(sig-node) && {not_serial}")
+        );
+        assert_eq!(
+            filter("--select conformance --labels=sig-node"),
+            format!("label-filter=(Conformance) && (sig-node) && {not_serial}")
+        );
+    }
+
+    #[test]
+    fn wide_selection_skips_its_own_names_and_the_given_ones() {
+        let flags = parallel_flags("--select wide --skip Netpol").unwrap();
+
+        assert!(flags[0].starts_with("label-filter=(!(Feature:OffByDefault || "));
+        assert!(flags.contains(&"skip=Multi-AZ Clusters".to_owned()));
+        assert!(flags.contains(&"skip=Netpol".to_owned()));
+    }
+
+    #[test]
+    fn unknown_flag_or_selection_is_named() {
+        let error = |options| parallel_flags(options).unwrap_err();
+
+        assert!(error("--select all").starts_with("unknown selection all"));
+        assert!(error("--selection wide").starts_with("unknown argument --selection"));
+    }
 }

@@ -11,9 +11,21 @@ pub(super) struct Report {
     failures: BTreeMap<String, String>,
     /// Tests that were selected and never started, because the suite ended early.
     not_run: usize,
+    /// Whether a test outside conformance may skip itself. The storage tests are a product of
+    /// drivers and patterns, and most combinations do.
+    allows_skips: bool,
+    /// The number of tests that skipped themselves, by their reason.
+    skips: BTreeMap<String, usize>,
 }
 
 impl Report {
+    pub(super) fn new(allows_skips: bool) -> Self {
+        Self {
+            allows_skips,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn add(&mut self, suites: &Value) {
         for suite in items(suites) {
             let selected = suite["PreRunStats"]["SpecsThatWillRun"].as_u64();
@@ -29,8 +41,17 @@ impl Report {
                 let texts = items(&spec["ContainerHierarchyTexts"]).chain([&spec["LeafNodeText"]]);
                 let texts: Vec<&str> = texts.filter_map(Value::as_str).collect();
                 let mut name = texts.join(" ");
+                let reason = reason.and_then(|r| r.lines().next()).unwrap_or("");
+                let reason: String = reason.chars().take(200).collect();
+
                 if is_test {
                     not_run = not_run.saturating_sub(1);
+                    let may_skip = self.allows_skips && !name.contains("[Conformance]");
+                    if may_skip && spec["State"] == "skipped" {
+                        *self.skips.entry(reason).or_default() += 1;
+                        continue;
+                    }
+
                     let sig = name
                         .split_once("[sig-")
                         .and_then(|(_, s)| s.split_once(']'));
@@ -41,9 +62,7 @@ impl Report {
                     name = spec["LeafNodeType"].as_str().unwrap_or("set-up").to_owned();
                 }
                 if !passed {
-                    let reason = reason.and_then(|r| r.lines().next()).unwrap_or("");
-                    self.failures
-                        .insert(name, reason.chars().take(200).collect());
+                    self.failures.insert(name, reason);
                 }
             }
             self.not_run += not_run;
@@ -70,6 +89,9 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (reason, count) in &self.skips {
+            writeln!(f, "SKIPPED {count:3}: {reason}")?;
+        }
         for (name, reason) in &self.failures {
             writeln!(f, "FAILED {name}\n       {reason}")?;
         }
@@ -90,14 +112,29 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn spec(name: &str, state: &str, reason: Option<&str>) -> Value {
+        json!({
+            "ContainerHierarchyTexts": ["[sig-apps] Job"], "LeafNodeText": name,
+            "LeafNodeType": "It", "State": state, "Failure": { "Message": reason },
+        })
+    }
+
+    #[test]
+    fn only_a_test_outside_conformance_may_skip_itself_in_the_wide_selection() {
+        let specs = [
+            spec("a", "passed", None),
+            spec("b", "skipped", Some("needs three nodes")),
+            spec("c [Conformance]", "skipped", Some("needs three nodes")),
+        ];
+        let mut report = Report::new(true);
+        report.add(&json!([{ "PreRunStats": { "SpecsThatWillRun": 3 }, "SpecReports": specs }]));
+
+        assert_eq!(report.skips["needs three nodes"], 1);
+        assert_eq!(report.verdict().unwrap_err(), "1 of 2 tests did not pass");
+    }
+
     #[test]
     fn failed_skipped_and_unstarted_tests_count_as_not_passed() {
-        let spec = |name: &str, state: &str, reason: Option<&str>| {
-            json!({
-                "ContainerHierarchyTexts": ["[sig-apps] Job"], "LeafNodeText": name,
-                "LeafNodeType": "It", "State": state, "Failure": { "Message": reason },
-            })
-        };
         let specs = [
             spec("a", "passed", None),
             spec("b", "failed", Some("timed out\nmore")),

@@ -1,0 +1,168 @@
+//! The named selections of the suite's tests, and the groups that the wide one leaves out.
+
+/// A set of tests, named by `--select`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Selection {
+    /// The tests marked `[Conformance]`.
+    Conformance,
+    /// Every test but those of [`LEFT_OUT`].
+    Wide,
+}
+
+/// Tests that cannot say anything about two nodes on one machine without a way out.
+struct Group {
+    /// What the tests need. `docs/conformance.md` has a row for each.
+    needs: &'static str,
+    /// Ginkgo's labels. A test with any of them is in the group.
+    labels: &'static [&'static str],
+    /// Regular expressions for the names of the tests that have no label of their own.
+    names: &'static [&'static str],
+}
+
+const LEFT_OUT: &[Group] = &[
+    Group {
+        needs: "a feature gate that is off by default",
+        labels: &[
+            "Feature:OffByDefault",
+            "Feature:CBOR",
+            "Feature:StorageVersionAPI",
+        ],
+        names: &[],
+    },
+    Group {
+        needs: "Windows",
+        labels: &["sig-windows", "Feature:Windows"],
+        names: &[],
+    },
+    Group {
+        needs: "a cloud",
+        labels: &[
+            "sig-cloud-provider",
+            "sig-cloud-provider-gcp",
+            "Feature:BoundServiceAccountTokenVolume",
+            "Feature:ClusterScaleUpBypassScheduler",
+            "Feature:ClusterSizeAutoscalingScaleDown",
+            "Feature:ClusterSizeAutoscalingScaleUp",
+            "Feature:KubeletCredentialProviders",
+            "Feature:KubeProxyDaemonSetMigration",
+            "Feature:LoadBalancer",
+            "Feature:StatefulUpgrade",
+            "Feature:StorageProvider",
+        ],
+        names: &[
+            r"\[Driver: (aws|azure-disk|azure-file|cinder|vsphere)\]",
+            "gce-localssd",
+            "Multi-AZ Clusters",
+            "NonGracefulNodeShutdown",
+        ],
+    },
+    Group {
+        needs: "SSH",
+        labels: &["Feature:APIServerIdentity", "Feature:Kind"],
+        names: &[
+            r"\[sig-node\] (SSH|crictl) ",
+            "DaemonRestart|Etcd failure",
+            "should work after restarting (apiserver|kube-proxy)",
+            "should recreate its iptables rules",
+            "kubelet (is down|restart)",
+        ],
+    },
+    Group {
+        needs: "the internet",
+        labels: &[
+            "Feature:Networking-DNS",
+            "Feature:Networking-IPv4",
+            "Feature:Networking-IPv6",
+            "Feature:StatefulSet",
+        ],
+        names: &[],
+    },
+    Group {
+        needs: "a driver",
+        labels: &[
+            "Feature:DynamicResourceAllocation",
+            "Feature:GPUDevicePlugin",
+        ],
+        names: &[
+            r"\[sig-storage\] (CSI Volumes|CSI Mock|MutableCSINodeAllocatableCount) ",
+            r"\[Driver: (iscsi|nfs|nfs3)\]",
+            r"block volmode|(LocalVolumeType|Volume type): (block|blockfswith(out)?format)\]",
+            "local block volume",
+            "NFS|Flexvolumes|Volume metrics|Dynamic Provisioning",
+        ],
+    },
+    Group {
+        needs: "an add-on",
+        labels: &["Feature:KubeDNSAutoscaler", "Feature:NodeProblemDetector"],
+        names: &["DNS configMap nameserver"],
+    },
+    Group {
+        needs: "another machine or cluster",
+        labels: &[
+            "Feature:DownwardAPIHugePages",
+            "Feature:IPv6DualStack",
+            "Feature:RuntimeHandler",
+            "Feature:SCTPConnectivity",
+            "Feature:SELinux",
+        ],
+        names: &[r"\[sig-node\] AppArmor "],
+    },
+    Group {
+        needs: "a repair upstream",
+        labels: &["Flaky"],
+        names: &[],
+    },
+];
+
+impl Selection {
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        match name {
+            "conformance" => Some(Self::Conformance),
+            "wide" => Some(Self::Wide),
+            _ => None,
+        }
+    }
+
+    /// Returns Ginkgo's label filter.
+    pub(super) fn label_filter(self) -> String {
+        match self {
+            Self::Conformance => "Conformance".to_owned(),
+            Self::Wide => {
+                let labels = LEFT_OUT.iter().flat_map(|group| group.labels);
+                let labels: Vec<&str> = labels.copied().collect();
+                format!("!({})", labels.join(" || "))
+            }
+        }
+    }
+
+    /// Returns the regular expressions for the names of the tests to skip.
+    pub(super) fn skipped_names(self) -> Vec<&'static str> {
+        let names = self.left_out().iter().flat_map(|group| group.names);
+        names.copied().collect()
+    }
+
+    /// Returns what the tests need that are left out.
+    pub(super) fn unmet_needs(self) -> Vec<&'static str> {
+        self.left_out().iter().map(|group| group.needs).collect()
+    }
+
+    fn left_out(self) -> &'static [Group] {
+        match self {
+            Self::Conformance => &[],
+            Self::Wide => LEFT_OUT,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manual_has_the_reason_for_each_group_that_is_left_out() {
+        let manual = include_str!("../../../docs/conformance.md");
+        for needs in Selection::Wide.unmet_needs() {
+            assert!(manual.contains(&format!("\n| {needs} | ")), "{needs}");
+        }
+    }
+}
