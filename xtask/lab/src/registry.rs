@@ -48,10 +48,16 @@ impl Registry {
         self.address
     }
 
-    /// Returns a `registries.yaml` that names this registry as the mirror of all.
+    /// Returns a `registries.yaml` that names this registry as the mirror of all, except
+    /// `localhost:5000`, where Kubernetes' e2e tests run a private registry of their own.
     pub fn mirror_config(&self) -> String {
-        let address = self.address;
-        format!("mirrors:\n  \"*\":\n    endpoint: [\"http://{address}\"]\n")
+        let entry = |name: &str, endpoint: &str| {
+            format!("  \"{name}\":\n    endpoint: [\"http://{endpoint}\"]\n")
+        };
+
+        let own = entry("localhost:5000", "localhost:5000");
+        let others = entry("*", &self.address.to_string());
+        format!("mirrors:\n{own}{others}")
     }
 
     /// Pushes the images of an archive in the OCI layout, each under its name without the host.
