@@ -78,9 +78,9 @@
 //! With a runtime that leaves the network to the agent, each pod is attached through the
 //! [plugin](Builder::network) before its first container starts, and detached when it is terminal.
 //! Pods with `hostNetwork` or a `host:` program stay on the node's network and have its addresses.
-//! Probes and HTTP hooks connect from inside the pod. The annotations
-//! `kubernetes.io/ingress-bandwidth` and `kubernetes.io/egress-bandwidth` become the attachment's
-//! limits; a pod whose limits the plugin cannot enforce is rejected.
+//! Probes and HTTP hooks connect from the node, or from inside the pod to any other `host`.
+//! The annotations `kubernetes.io/ingress-bandwidth` and `kubernetes.io/egress-bandwidth` become
+//! the attachment's limits; a pod whose limits the plugin cannot enforce is rejected.
 //!
 //! # Simulated containers
 //! With a simulated runtime, probes and hooks open no socket, also in real time, and a pod waits

@@ -52,6 +52,16 @@ pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<Ip
     entry.attachment.as_ref().map(|made| ips(agent, made))
 }
 
+/// Returns the addresses of a sandbox even while its attachment awaits repair, during which its
+/// probes must go on failing.
+pub(crate) fn last_addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<IpAddr>> {
+    addresses(agent, sandbox).or_else(|| {
+        let entries = lock(&agent.network.entries);
+        let attachment = entries.get(&sandbox.id)?.attachment.as_ref()?;
+        Some(ips(agent, attachment))
+    })
+}
+
 /// Returns the addresses in a pod's status.
 pub(crate) fn reported_addresses(pod: &Pod) -> Vec<IpAddr> {
     let all = pod.status.iter().flat_map(|s| s.pod_ips.iter().flatten());

@@ -7,7 +7,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     io::{self, Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::{IpAddr, SocketAddr, TcpStream},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
@@ -42,9 +42,11 @@ fn testbed() -> Option<Testbed> {
     let mut testbed = Testbed::new(2, &[])?;
     for version in ["one", "two"] {
         let peer = "#!/bin/sh\nprintf 'Content-Type: text/plain\\n\\n%s' $REMOTE_ADDR";
+        let note = "#!/bin/sh\necho $REMOTE_ADDR >> /www/sources; printf 'Content-Type: a/b\\n\\n'";
         let image = (Image::busybox().unwrap())
             .with_file("/www/index.html", version)
             .with_file("/www/cgi-bin/peer", peer)
+            .with_file("/www/cgi-bin/note", note)
             .with_command(&["httpd", "-f", "-p", "0.0.0.0:80", "-h", "/www"]);
         testbed.push(&format!("web:{version}"), &image);
     }
@@ -126,6 +128,31 @@ fn pods_on_two_nodes_have_own_addresses_and_reach_each_other_without_nat() {
             });
         });
     }
+    assert_probes_come_from_the_node_unless_they_name_a_host(&testbed);
+}
+
+fn assert_probes_come_from_the_node_unless_they_name_a_host(testbed: &Testbed) {
+    testbed.apply(
+        "
+apiVersion: v1
+kind: Pod
+metadata: { name: probed }
+spec:
+  containers:
+  - name: web
+    image: web:one
+    startupProbe: { tcpSocket: { host: 127.0.0.1, port: 80 }, periodSeconds: 1, failureThreshold: 60 }
+    readinessProbe: { httpGet: { path: /cgi-bin/note, port: 80 }, periodSeconds: 1 }",
+    );
+    testbed.sh("kubectl wait --for=condition=Ready pod/probed --timeout 2m");
+
+    let own = testbed.sh("kubectl get pod probed -o jsonpath={.status.podIP}");
+    let source = testbed.sh("kubectl exec probed -- head -n 1 /www/sources");
+    let source: IpAddr = source.trim().parse().unwrap();
+    assert!(
+        !source.is_loopback() && source.to_string() != own,
+        "{source}"
+    );
 }
 
 /// Opens connections at a fixed rate until `stop`, and returns each response or error.

@@ -2,7 +2,7 @@
 
 use crate::{
     agent::Agent,
-    containers::check::{self, Origin, Purpose},
+    containers::check::{self, CheckError, Origin, Purpose, check_error, excerpt},
     lifecycle::record::PostStart,
     spec::{
         containers::{PodContainer, pod_container},
@@ -54,7 +54,7 @@ pub(crate) async fn pre_stop(
         let running = run(agent, pod, &spec, &container.id, hook, timeout);
         match agent.env.timeout(timeout, running).await {
             Ok(Ok(())) => {}
-            Ok(Err(why)) => report_pre_stop_failure(agent, pod, &spec, &why),
+            Ok(Err(why)) => report_pre_stop_failure(agent, pod, &spec, &why.0),
             Err(_) => report_pre_stop_timeout(agent, pod, container),
         }
     }
@@ -91,41 +91,39 @@ async fn run(
     id: &ContainerId,
     hook: &LifecycleHandler,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), CheckError> {
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
-        let out = agent
-            .runtime
-            .exec_sync(id, &command, timeout)
-            .await
-            .map_err(|e| e.to_string())?;
-        return match out.code {
-            0 => Ok(()),
-            code => {
-                let output = [out.stdout, out.stderr].concat();
-                let output =
-                    String::from_utf8_lossy(&output[..output.len().min(1024)]).into_owned();
-                Err(format!("command exited with {code}: {output}"))
-            }
-        };
+        let out = agent.runtime.exec_sync(id, &command, timeout).await;
+        let out = out.map_err(check_error)?;
+        if out.code == 0 {
+            return Ok(());
+        }
+
+        let output = excerpt(&[out.stdout, out.stderr].concat());
+        return Err(check_error(format!(
+            "command exited with {}: {output}",
+            out.code
+        )));
     }
     if let Some(get) = &hook.http_get {
-        let origin = Origin::of(agent, pod).await.map_err(|e| e.0)?;
-        let status = check::http(
-            &origin,
-            &pod_container.container,
-            get,
-            Purpose::Hook,
-            timeout,
-        )
-        .await;
-        // As in Kubernetes, a hook counts as delivered regardless of the response status.
-        return status.map(drop).map_err(|e| e.0);
+        let port = check::port(&pod_container.container, &get.port)?;
+        let origin = Origin::of(agent, pod).await?;
+        let response = check::http(&origin, get, port, Purpose::Hook, timeout).await?;
+        if let Some(address) = response.fallback {
+            let note = format!(
+                "request to HTTPS lifecycle hook {address} got HTTP response, \
+                 retry with HTTP succeeded"
+            );
+            agent.record_event(pod, true, "LifecycleHTTPFallback", note);
+        }
+        // A hook counts as delivered whatever the status (pkg/kubelet/lifecycle/handlers.go).
+        return Ok(());
     }
     if let Some(sleep) = &hook.sleep {
         let time = crate::spec::grace_period(sleep.seconds);
         agent.env.sleep(time).await;
         return Ok(());
     }
-    Err("lifecycle hook has no supported handler".to_owned())
+    Err(check_error("lifecycle hook has no supported handler"))
 }

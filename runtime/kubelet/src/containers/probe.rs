@@ -3,70 +3,133 @@
 
 use crate::{
     agent::Agent,
-    containers::check::{self, CheckError, check_error},
-    lifecycle::probes::seconds,
-    spec::{
-        containers::PodContainer,
-        environment::{Budget, ConfigError},
-    },
+    containers::check::{self, CheckError, Origin, Purpose, excerpt},
+    lifecycle::probes::{ProbeType, seconds},
+    spec::environment::{Budget, ConfigError},
 };
-use k8s_openapi::api::core::v1::{Container, ExecAction, Pod, Probe};
-use luthier_runtime::{ContainerId, ErrorKind};
+use k8s_openapi::{
+    api::core::v1::{Container, ExecAction, Pod, Probe},
+    apimachinery::pkg::util::intstr::IntOrString,
+};
+use luthier_runtime::{ContainerId, ContainerRuntime, ErrorKind};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Runs a probe once. Returns `None` if it could not be run, which counts as neither success nor
-/// failure.
+/// The outcome of one run of a probe.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Success,
+    /// A success that is reported.
+    Warning(String),
+    Failure(String),
+    /// The probe cannot run as it is written. It has no result.
+    Invalid(String),
+    /// The node cannot run the probe at present. It has no result.
+    Skipped,
+}
+
+impl Outcome {
+    /// Returns whether the probe has succeeded, if it has a result.
+    pub(crate) fn result(&self) -> Option<bool> {
+        match self {
+            Self::Success | Self::Warning(_) => Some(true),
+            Self::Failure(_) => Some(false),
+            Self::Invalid(_) | Self::Skipped => None,
+        }
+    }
+
+    /// Returns the reason and message of the Warning event (`probe` in prober.go).
+    pub(crate) fn event(&self, probe_type: ProbeType) -> Option<(&'static str, String)> {
+        let (reason, verdict, text) = match self {
+            Self::Success | Self::Skipped => return None,
+            Self::Warning(text) => ("ProbeWarning", "warning", text),
+            Self::Failure(text) => ("Unhealthy", "failed", text),
+            Self::Invalid(text) => ("Unhealthy", "errored and resulted in unknown state", text),
+        };
+        Some((reason, format!("{probe_type} probe {verdict}: {text}")))
+    }
+
+    /// Judges an HTTP response (`DoHTTPProbe` in pkg/probe/http).
+    fn of_response(status: u16, body: &[u8]) -> Self {
+        match status {
+            200..300 => Self::Success,
+            300..400 => Self::Warning(format!(
+                "Probe terminated redirects, Response body: {}",
+                excerpt(body)
+            )),
+            _ => Self::Failure(format!("HTTP probe failed with statuscode: {status}")),
+        }
+    }
+}
+
+/// Runs a probe once.
 pub(crate) async fn run_once(
     agent: &Agent,
     pod: &Pod,
-    pod_container: &PodContainer<'_>,
+    container: &Container,
     id: &ContainerId,
     probe: &Probe,
-) -> Option<Result<(), CheckError>> {
+) -> Outcome {
     let timeout = seconds(probe.timeout_seconds, 1).max(Duration::from_secs(1));
     if let Some(exec) = &probe.exec {
-        let command = match exec_command(exec, &pod_container.container) {
-            Ok(command) => command,
-            Err(e) => return Some(Err(check_error(e))),
-        };
-        return match agent.runtime.exec_sync(id, &command, timeout).await {
-            Ok(out) if out.code == 0 => Some(Ok(())),
-            Ok(out) => {
-                let output = [out.stdout, out.stderr].concat();
-                let output =
-                    String::from_utf8_lossy(&output[..output.len().min(1024)]).into_owned();
-                Some(Err(check_error(output)))
-            }
-            Err(e) if e.kind == ErrorKind::Timeout => Some(Err(check_error(format!(
-                "command timed out after {timeout:?}"
-            )))),
-            Err(e) if matches!(e.kind, ErrorKind::CannotRun(_)) => Some(Err(check_error(e))),
-            Err(_) => None,
+        return match exec_command(exec, container) {
+            Ok(command) => run_command(&*agent.runtime, id, &command, timeout).await,
+            Err(e) => Outcome::Failure(e.to_string()),
         };
     }
-    let c = &pod_container.container;
-    let origin = check::Origin::of(agent, pod).await.ok()?;
+
+    let port = match port_of(probe).map(|port| check::port(container, &port)) {
+        Some(Ok(port)) => port,
+        Some(Err(e)) => return Outcome::Invalid(e.0),
+        None => return Outcome::Invalid("the probe has no handler".to_owned()),
+    };
+    let Ok(origin) = Origin::of(agent, pod).await else {
+        return Outcome::Skipped;
+    };
+    let checked = connect(&origin, probe, port, timeout).await;
+    checked.unwrap_or_else(|e| Outcome::Failure(e.0))
+}
+
+async fn run_command(
+    runtime: &dyn ContainerRuntime,
+    id: &ContainerId,
+    command: &[String],
+    timeout: Duration,
+) -> Outcome {
+    match runtime.exec_sync(id, command, timeout).await {
+        Ok(out) if out.code == 0 => Outcome::Success,
+        Ok(out) => Outcome::Failure(excerpt(&[out.stdout, out.stderr].concat())),
+        Err(e) if e.kind == ErrorKind::Timeout => Outcome::Failure(format!(
+            "command timed out: {:?} timed out after {timeout:?}",
+            command.join(" ")
+        )),
+        Err(e) if matches!(e.kind, ErrorKind::CannotRun(_)) => Outcome::Failure(e.to_string()),
+        Err(_) => Outcome::Skipped,
+    }
+}
+
+fn port_of(probe: &Probe) -> Option<IntOrString> {
+    let http = probe.http_get.as_ref().map(|get| get.port.clone());
+    let tcp = probe.tcp_socket.as_ref().map(|at| at.port.clone());
+    let grpc = probe.grpc.as_ref().map(|at| IntOrString::Int(at.port));
+    http.or(tcp).or(grpc)
+}
+
+async fn connect(
+    origin: &Origin<'_>,
+    probe: &Probe,
+    port: u16,
+    timeout: Duration,
+) -> Result<Outcome, CheckError> {
     if let Some(get) = &probe.http_get {
-        let status = check::http(&origin, c, get, check::Purpose::Probe, timeout).await;
-        return Some(status.and_then(|status| match status {
-            200..300 => Ok(()),
-            300..400 => {
-                let note = format!("Probe terminated redirects with statuscode: {status}");
-                agent.record_container_event(pod, pod_container, true, "ProbeWarning", note);
-                Ok(())
-            }
-            _ => Err(check_error(format!(
-                "HTTP probe failed with statuscode: {status}"
-            ))),
-        }));
+        let response = check::http(origin, get, port, Purpose::Probe, timeout).await?;
+        return Ok(Outcome::of_response(response.status, &response.body));
     }
     if let Some(at) = &probe.tcp_socket {
-        return Some(check::tcp(&origin, c, at, timeout).await);
+        check::tcp(origin, at.host.as_deref(), port, timeout).await?;
+    } else if let Some(at) = &probe.grpc {
+        check::grpc(origin, at, port, timeout).await?;
     }
-    if let Some(at) = &probe.grpc {
-        return Some(check::grpc(&origin, at, timeout).await);
-    }
-    None
+    Ok(Outcome::Success)
 }
 
 /// Expands `$(NAME)` in a probe's command to the literal values of the container's `env`. A
@@ -87,13 +150,23 @@ fn exec_command(exec: &ExecAction, c: &Container) -> Result<Vec<String>, ConfigE
 mod tests {
     use super::*;
     use crate::lifecycle::actions::ProbeResults;
-    use crate::lifecycle::probes::ProbeType;
     use crate::lifecycle::probes::ProbeWorker;
     use luthier_env::MonotonicTime;
     use serde_json::{from_value, json};
 
     fn at(s: u64) -> MonotonicTime {
         MonotonicTime(Duration::from_secs(s))
+    }
+
+    #[test]
+    fn redirect_that_is_not_followed_succeeds_with_its_body_in_an_event() {
+        let outcome = Outcome::of_response(302, b"Found");
+        let note = "Liveness probe warning: Probe terminated redirects, Response body: Found";
+        assert_eq!(outcome.result(), Some(true));
+        assert_eq!(
+            outcome.event(ProbeType::Liveness),
+            Some(("ProbeWarning", note.to_owned()))
+        );
     }
 
     #[test]

@@ -105,15 +105,15 @@ impl ProbeWorker {
         }
     }
 
-    /// Records a result and schedules the next run. Returns the result once it has reached the
-    /// success or failure threshold.
+    /// Records the result of the run that began at `started`, and schedules the next. Returns the
+    /// result once it has reached the success or failure threshold.
     pub(crate) fn record_result(
         &mut self,
         probe: &Probe,
         ok: bool,
-        now: MonotonicTime,
+        started: MonotonicTime,
     ) -> Option<bool> {
-        self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
+        self.next = started + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
         self.streak = match self.streak {
             (same, n) if same == ok => (ok, n.saturating_add(1)),
             _ => (ok, 1),
@@ -127,8 +127,8 @@ impl ProbeWorker {
     }
 
     /// Schedules the next run after one that had no result.
-    pub(crate) fn skip(&mut self, probe: &Probe, now: MonotonicTime) {
-        self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
+    pub(crate) fn skip(&mut self, probe: &Probe, started: MonotonicTime) {
+        self.next = started + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
     }
 }
 

@@ -3,7 +3,7 @@
 use super::pod_sync::PodSync;
 use crate::{
     agent::{Agent, runtime_calls, worker_state::PodWorkerState},
-    containers::probe::run_once,
+    containers::probe::{Outcome, run_once},
     lifecycle::probes::{ProbeType, ProbeWorker},
     locks::lock,
     spec::containers::pod_container,
@@ -83,27 +83,29 @@ async fn run(
             return;
         };
         agent.env.sleep_until(next).await;
-        let mut outcome = run_once(agent, pod, &pod_container, id, probe).await;
+
+        // The period counts from the start of a run, like the ticker in prober/worker.go.
+        let started = agent.env.now();
+        let mut outcome = run_once(agent, pod, &pod_container.container, id, probe).await;
         // Probes pass through the runtime, whose outage must not get a healthy container killed.
-        if matches!(outcome, Some(Err(_)))
+        if matches!(outcome, Outcome::Failure(_))
             && !runtime_calls::is_responsive(&agent.env, &*agent.runtime).await
         {
-            outcome = None;
+            outcome = Outcome::Skipped;
         }
-        if let Some(Err(why)) = &outcome {
-            let note = format!("{probe_type} probe failed: {why}");
-            agent.record_container_event(pod, &pod_container, true, "Unhealthy", note);
+        if let Some((reason, note)) = outcome.event(probe_type) {
+            agent.record_container_event(pod, &pod_container, true, reason, note);
         }
-        let now = agent.env.now();
+
         let mut state = lock(state);
         let Some(worker) = state.probe_workers.get_mut(&key) else {
             return; // the container is gone
         };
-        let Some(outcome) = outcome else {
-            worker.skip(probe, now);
+        let Some(has_succeeded) = outcome.result() else {
+            worker.skip(probe, started);
             continue;
         };
-        let result = worker.record_result(probe, outcome.is_ok(), now);
+        let result = worker.record_result(probe, has_succeeded, started);
         let results = state.sync_state.probes.entry(id.clone()).or_default();
         let before = probe_type.result_mut(results);
         if result.is_some() && *before != result {

@@ -1,6 +1,6 @@
 //! gRPC health probes.
 
-use super::{CheckError, Origin, check_error};
+use super::{CheckError, Origin, authority, check_error};
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, rt::Executor};
@@ -15,11 +15,22 @@ const MAX_RESPONSE_BYTES: usize = 64 << 10;
 pub(crate) async fn grpc(
     origin: &Origin<'_>,
     at: &GRPCAction,
+    port: u16,
     timeout: Duration,
 ) -> Result<(), CheckError> {
-    let port = u16::try_from(at.port).map_err(check_error)?;
+    let host = origin.host(None);
+    let address = authority(&host, port);
+    let deadline = origin.env.now() + timeout;
+    let stream = origin
+        .dial_within(&host, port, timeout)
+        .await
+        .map_err(|e| {
+            let failure =
+                format!("timeout: failed to connect service {address:?} within {timeout:?}");
+            check_error(format!("{failure}: {e}"))
+        })?;
+
     let call = async {
-        let stream = origin.dial(&origin.host(None), port).await?;
         if origin.is_simulated {
             return Ok(()); // simulated servers have no HTTP/2, so connecting counts as success
         }
@@ -27,54 +38,75 @@ pub(crate) async fn grpc(
         let (mut send, connection) =
             hyper::client::conn::http2::handshake(spawn, TokioIo::new(stream))
                 .await
-                .map_err(check_error)?;
+                .map_err(rpc_error)?;
         let drive = async {
             let _ = connection.await; // the request reports any error
             std::future::pending().await
         };
         luthier_env::select! {
-            response = check(&mut send, at, port) => response,
+            response = check(&mut send, at, &address) => response,
             never = drive => never,
         }
     };
-    origin
-        .env
-        .timeout(timeout, call)
-        .await
-        .map_err(check_error)?
+    let responded = origin.env.timeout(deadline - origin.env.now(), call).await;
+    responded.map_err(|_| {
+        check_error(format!(
+            "timeout: health rpc did not complete within {timeout:?}"
+        ))
+    })?
+}
+
+fn rpc_error(why: impl std::fmt::Display) -> CheckError {
+    check_error(format!("error: health rpc probe failed: {why}"))
 }
 
 async fn check(
     send: &mut hyper::client::conn::http2::SendRequest<Full<Bytes>>,
     at: &GRPCAction,
-    port: u16,
+    address: &str,
 ) -> Result<(), CheckError> {
     let service = at.service.as_deref().unwrap_or_default();
-    let request = Request::post(format!(
-        "http://localhost:{port}/grpc.health.v1.Health/Check"
-    ))
-    .header("content-type", "application/grpc")
-    .header("te", "trailers")
-    .header("user-agent", "kube-probe/1.36")
-    .body(Full::new(encode_request(service)))
-    .map_err(check_error)?;
-    let response = send.send_request(request).await.map_err(check_error)?;
+    let request = Request::post(format!("http://{address}/grpc.health.v1.Health/Check"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .header("user-agent", "kube-probe/1.36")
+        .body(Full::new(encode_request(service)))
+        .map_err(check_error)?;
+    let response = send.send_request(request).await.map_err(rpc_error)?;
     let (head, body) = response.into_parts();
     let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-    let body = body.map_err(check_error)?;
+    let body = body.map_err(rpc_error)?;
+
     // A response without a message has its status in the headers.
-    let code = body.trailers().unwrap_or(&head.headers).get("grpc-status");
-    let code = code.and_then(|code| code.to_str().ok()?.parse::<u32>().ok());
-    let data = body.to_bytes();
-    // After the 5-byte frame header comes field 1 (status) as a varint: 1 is SERVING.
-    match (code.unwrap_or(0), data.get(5..7)) {
-        (0, Some([0x08, 1])) => Ok(()),
-        (0, _) => Err(check_error("service unhealthy")),
-        (12, _) => Err(check_error(
-            "this server does not implement the grpc health protocol",
-        )),
-        (code, _) => Err(check_error(format!("grpc status {code}"))),
+    let trailers = body.trailers().unwrap_or(&head.headers).clone();
+    let text = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok());
+    let message = text("grpc-message").unwrap_or_default();
+    match text("grpc-status") {
+        Some("0") => serving_status(&body.to_bytes()),
+        Some("12") => Err(check_error(format!(
+            "error: this server does not implement the grpc health protocol \
+             (grpc.health.v1.Health): {message}"
+        ))),
+        Some(code) => Err(rpc_error(format!("code = {code} desc = {message}"))),
+        None => Err(rpc_error(format!(
+            "HTTP status {} without a gRPC status",
+            head.status
+        ))),
     }
+}
+
+/// Succeeds if a frame has a `HealthCheckResponse` with the status `SERVING`.
+fn serving_status(frame: &[u8]) -> Result<(), CheckError> {
+    // After the 5-byte frame header comes field 1 (status) as a varint, unless it is 0.
+    let status = match frame.get(5..7) {
+        Some([0x08, 1]) => return Ok(()),
+        Some([0x08, 2]) => "NOT_SERVING",
+        Some([0x08, 3]) => "SERVICE_UNKNOWN",
+        _ => "UNKNOWN",
+    };
+    Err(check_error(format!(
+        "service unhealthy (responded with {status:?})"
+    )))
 }
 
 /// Encodes a gRPC frame with a `HealthCheckRequest`, whose field 1 is the service name.
@@ -104,5 +136,22 @@ struct EnvExecutor(Env);
 impl<F: Future<Output: Send + 'static> + Send + 'static> Executor<F> for EnvExecutor {
     fn execute(&self, work: F) {
         self.0.spawn("gRPC probe", work).detach();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_status_serving_succeeds() {
+        assert_eq!(serving_status(&[0, 0, 0, 0, 2, 0x08, 1]), Ok(()));
+        for (frame, status) in [
+            (&[0, 0, 0, 0, 2, 0x08, 2][..], "NOT_SERVING"),
+            (&[0; 5], "UNKNOWN"),
+        ] {
+            let expected = format!("service unhealthy (responded with \"{status}\")");
+            assert_eq!(serving_status(frame), Err(CheckError(expected)));
+        }
     }
 }

@@ -4,17 +4,17 @@
 //! rejects, such as a shell loop that responds before it has read the request.
 
 use super::{
-    CheckError, Duplex, Origin, check_error, port, tls,
+    CheckError, Duplex, Origin, check_error, tls,
     url::{Url, is_absolute},
 };
-use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader};
+use k8s_openapi::api::core::v1::{HTTPGetAction, HTTPHeader};
 use std::{fmt::Write, time::Duration};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 /// The maximum number of requests in one check, redirects included.
 const MAX_REQUESTS: usize = 10;
 const MAX_HEAD_BYTES: u64 = 64 << 10;
-/// The maximum number of body bytes that are drained, so that the server's write does not fail.
+/// The maximum number of body bytes that are read.
 const MAX_BODY_BYTES: u64 = 10 << 10;
 
 /// The reason for a request.
@@ -25,29 +25,40 @@ pub(crate) enum Purpose {
     Hook,
 }
 
-/// Sends a GET and returns the last status. Redirects to the same host are followed; one to
+/// The last response of a check.
+#[derive(Debug)]
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    pub(crate) body: Vec<u8>,
+    /// The host and port that got an HTTPS hook over HTTP.
+    pub(crate) fallback: Option<String>,
+}
+
+/// Sends a GET and returns the last response. Redirects to the same host are followed; one to
 /// another host is the last response. The server's certificate is not verified.
 pub(crate) async fn http(
     origin: &Origin<'_>,
-    container: &Container,
     get: &HTTPGetAction,
+    port: u16,
     purpose: Purpose,
     timeout: Duration,
-) -> Result<u16, CheckError> {
+) -> Result<Response, CheckError> {
     let env = origin.env;
     let url = Url::new(
         get.scheme.as_deref() == Some("HTTPS") && !origin.is_simulated,
         origin.host(get.host.as_deref()),
-        port(container, &get.port)?,
+        port,
         get.path.as_deref().unwrap_or_default(),
     );
     let headers = get.http_headers.clone().unwrap_or_default();
     let dial = |host: String, port| async move { origin.dial(&host, port).await };
     let exchange = follow(dial, url.clone(), headers, purpose);
-    let status = env.timeout(timeout, exchange).await.map_err(check_error);
-    status
-        .and_then(|status| status)
-        .map_err(|e| check_error(format!("Get \"{url}\": {e}")))
+    let timed_out = |_| Err(check_error("context deadline exceeded"));
+    let response = env
+        .timeout(timeout, exchange)
+        .await
+        .unwrap_or_else(timed_out);
+    response.map_err(|e| check_error(format!("Get \"{url}\": {e}")))
 }
 
 async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
@@ -55,7 +66,8 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
     mut url: Url,
     mut headers: Vec<HTTPHeader>,
     purpose: Purpose,
-) -> Result<u16, CheckError> {
+) -> Result<Response, CheckError> {
+    let mut fallback = None;
     for _ in 0..MAX_REQUESTS {
         let mut stream = dial(url.host.clone(), url.port).await?;
         if url.https {
@@ -63,6 +75,7 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
                 Ok(stream) => stream,
                 Err(e) if purpose == Purpose::Hook && tls::peer_is_plain(&e) => {
                     url.https = false;
+                    fallback = Some(url.authority());
                     headers.retain(|h| !h.name.eq_ignore_ascii_case("authorization"));
                     continue;
                 }
@@ -72,14 +85,20 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
         let request = request(&url, &headers, purpose);
         let sent = stream.write_all(request.as_bytes()).await;
         sent.and(stream.flush().await).map_err(check_error)?;
-        let head = receive(&mut BufReader::new(stream)).await?;
+        let (head, body) = receive(&mut BufReader::new(stream)).await?;
+        let response = Response {
+            status: head.status,
+            body,
+            fallback: fallback.clone(),
+        };
+
         let redirects = matches!(head.status, 301 | 302 | 303 | 307 | 308);
         let Some(location) = head.location.filter(|l| redirects && !l.is_empty()) else {
-            return Ok(head.status);
+            return Ok(response);
         };
         let next = url.join(&location)?;
         if next.host != url.host {
-            return Ok(head.status);
+            return Ok(response);
         }
         if is_absolute(&location) {
             headers.retain(|h| !h.name.eq_ignore_ascii_case("host"));
@@ -131,7 +150,7 @@ struct Head {
 }
 
 /// Reads the final response. A truncated body does not affect its status.
-async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, CheckError> {
+async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<(Head, Vec<u8>), CheckError> {
     let mut limited = (&mut *stream).take(MAX_HEAD_BYTES);
     let head = loop {
         let head = read_head(&mut limited).await?;
@@ -143,15 +162,32 @@ async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Check
         101 | 204 | 304 => 0,
         _ => head.length.unwrap_or(u64::MAX),
     };
-    let mut body = stream.take(length.min(MAX_BODY_BYTES));
-    let mut line = Vec::new();
-    while let Ok(1..) = body.read_until(b'\n', &mut line).await {
-        if head.chunked && line == b"0\r\n" {
-            break;
+    let mut limited = stream.take(length.min(MAX_BODY_BYTES));
+    let mut body = Vec::new();
+    if head.chunked {
+        read_chunks(&mut limited, &mut body).await;
+    } else {
+        let _ = limited.read_to_end(&mut body).await;
+    }
+    Ok((head, body))
+}
+
+/// Appends the data of a chunked body, up to its last chunk or its first fault.
+async fn read_chunks(stream: &mut (impl AsyncBufRead + Unpin), body: &mut Vec<u8>) {
+    let mut line = String::new();
+    while let Ok(1..) = stream.read_line(&mut line).await {
+        // An empty line ends the data of the chunk before.
+        let size = line.split(';').next().unwrap_or_default().trim();
+        if !size.is_empty() {
+            let Ok(size @ 1..) = u64::from_str_radix(size, 16) else {
+                return;
+            };
+            if (&mut *stream).take(size).read_to_end(body).await.is_err() {
+                return;
+            }
         }
         line.clear();
     }
-    Ok(head)
 }
 
 async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, CheckError> {
@@ -217,7 +253,7 @@ mod tests {
             server.read_to_end(&mut bytes).await.unwrap();
             requests.push(String::from_utf8_lossy(&bytes).into_owned());
         }
-        (result, requests)
+        (result.map(|response| response.status), requests)
     }
 
     fn url(https: bool) -> Url {
@@ -257,6 +293,24 @@ mod tests {
         let responses = [&redirect("http://other.test/"), MISSING];
         let (status, requests) = run(url(false), &[], Purpose::Probe, &responses).await;
         assert_eq!((status, requests.len()), (Ok(302), 1));
+    }
+
+    #[tokio::test]
+    async fn body_is_returned_without_its_framing_and_up_to_its_limit() {
+        let long = format!("\r\n{}", "x".repeat(20_000));
+        for (rest, expected) in [
+            ("Content-Length: 5\r\n\r\nFound and more", "Found"),
+            (
+                "Transfer-Encoding: chunked\r\n\r\n2;x\r\nFo\r\n3\r\nund\r\n0\r\n\r\n",
+                "Found",
+            ),
+            ("Transfer-Encoding: chunked\r\n\r\nffffffffff\r\nFo", "Fo"),
+            (&long, &long[2..2 + (10 << 10)]),
+        ] {
+            let response = format!("HTTP/1.1 302 Found\r\n{rest}");
+            let (_, body) = receive(&mut response.as_bytes()).await.unwrap();
+            assert_eq!(body, expected.as_bytes());
+        }
     }
 
     #[tokio::test]

@@ -34,10 +34,7 @@ impl Url {
 
     /// Returns the host and port in the format of the `Host` header.
     pub(super) fn authority(&self) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{}", self.host, self.port),
-            false => format!("{}:{}", self.host, self.port),
-        }
+        super::authority(&self.host, self.port)
     }
 
     /// Resolves the value of a `Location` header against this URL.

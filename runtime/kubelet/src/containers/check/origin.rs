@@ -1,0 +1,198 @@
+//! The place from which a check connects.
+//!
+//! As in Kubernetes (pkg/kubelet/prober/prober.go), the node connects to the pod's address. Unlike
+//! there, a check that names another `host` connects from the pod's network namespace, so that it
+//! reaches nothing that the pod could not.
+
+use super::{CheckError, Duplex, check_error};
+use crate::{
+    agent::Agent,
+    containers::checkpoint::{self, Item},
+    network,
+    spec::uid_of,
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
+use luthier_runtime::{
+    ContainerRuntime, ErrorKind, Output, SandboxNetwork, SandboxStatus, Session, StreamRequest,
+};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
+    net::{TcpStream, lookup_host},
+};
+
+/// The source of the connections of one probe or hook.
+#[derive(Debug)]
+pub(crate) struct Origin<'a> {
+    pub(super) env: &'a Env,
+    runtime: &'a dyn ContainerRuntime,
+    /// Whether there are no sockets to containers.
+    pub(super) is_simulated: bool,
+    sandbox: SandboxStatus,
+    pod_ip: IpAddr,
+}
+
+impl<'a> Origin<'a> {
+    /// Finds the pod's sandbox and primary address. The address never comes from the pod's status,
+    /// through which others could direct the node's connections.
+    ///
+    /// # Errors
+    /// The sandbox or the address is unknown. This is not a failure of the pod's containers.
+    pub(crate) async fn of(agent: &'a Agent, pod: &Pod) -> Result<Self, CheckError> {
+        let view = agent.runtime.view(uid_of(pod)).await.map_err(check_error)?;
+        let sandbox = view.sandbox().filter(|sandbox| sandbox.ready).cloned();
+        let sandbox = sandbox.ok_or_else(|| check_error("the pod has no sandbox"))?;
+
+        let addresses = match network::last_addresses(agent, &sandbox) {
+            Some(addresses) => addresses,
+            // A simulated connection uses no address.
+            None if agent.is_simulated() => network::reported_addresses(pod),
+            // A restarted agent has not attached the sandbox yet.
+            None => checkpoint::load::<(Pod, Vec<IpAddr>)>(agent, uid_of(pod), Item::Pod)
+                .await
+                .map(|(_, addresses)| addresses)
+                .unwrap_or_default(),
+        };
+
+        let pod_ip = addresses.first().copied();
+        Ok(Self {
+            env: &agent.env,
+            runtime: &*agent.runtime,
+            is_simulated: agent.is_simulated(),
+            sandbox,
+            pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
+        })
+    }
+
+    /// Returns the host that a check names, or else the pod's address.
+    pub(super) fn host(&self, given: Option<&str>) -> String {
+        let given = given.filter(|host| !host.is_empty());
+        given.map_or_else(|| self.pod_ip.to_string(), str::to_owned)
+    }
+
+    /// Connects to an address, or to a name, which the node resolves.
+    pub(super) async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
+        if self.is_simulated {
+            return self.forward(port).await;
+        }
+
+        let addresses = lookup_host((host, port)).await;
+        let addresses = addresses.map_err(|e| check_error(format!("lookup {host}: {e}")))?;
+        let mut failure = format!("lookup {host}: no address");
+        for address in addresses {
+            match self.connect(address).await {
+                Ok(stream) => return Ok(Box::new(stream)),
+                Err(e) => failure = format!("dial tcp {address}: {e}"),
+            }
+        }
+        Err(CheckError(failure))
+    }
+
+    /// Connects within `timeout`.
+    pub(super) async fn dial_within(
+        &self,
+        host: &str,
+        port: u16,
+        timeout: Duration,
+    ) -> Result<Box<dyn Duplex>, CheckError> {
+        let connected = self.env.timeout(timeout, self.dial(host, port)).await;
+        connected.unwrap_or_else(|_| {
+            let address = super::authority(host, port);
+            Err(check_error(format!("dial tcp {address}: i/o timeout")))
+        })
+    }
+
+    async fn connect(&self, address: SocketAddr) -> Result<TcpStream, CheckError> {
+        if starts_in_pod(&self.sandbox.network, self.pod_ip, address.ip()) {
+            match self.runtime.dial(&self.sandbox.id, address).await {
+                Ok(stream) => return TcpStream::from_std(stream).map_err(check_error),
+                // The node cannot enter the network of a pod with its own kernel.
+                Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => {}
+                Err(e) => return Err(connect_error(e.kind)),
+            }
+        }
+        TcpStream::connect(address).await.map_err(connect_error)
+    }
+
+    async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
+        let sandbox = self.sandbox.id.clone();
+        let request = StreamRequest::PortForward { sandbox, port };
+        let session = self.runtime.open(request).await.map_err(check_error)?;
+        let (near, far) = tokio::io::duplex(16 << 10);
+        let env = self.env;
+        env.spawn("simulated connection", copy_session(session, far))
+            .detach();
+        Ok(Box::new(near))
+    }
+}
+
+/// Returns whether a connection to `target` starts in the pod's network namespace, not the node's.
+fn starts_in_pod(network: &SandboxNetwork, pod_ip: IpAddr, target: IpAddr) -> bool {
+    *network != SandboxNetwork::Host && target != pod_ip
+}
+
+/// Words a system error as Go does, because people search for `connect: connection refused`.
+fn connect_error(error: impl fmt::Display) -> CheckError {
+    let text = error.to_string();
+    match text.split_once(" (os error ") {
+        Some((cause, _)) => check_error(format!("connect: {}", cause.to_lowercase())),
+        None => CheckError(text),
+    }
+}
+
+/// Copies bytes between a session and a pipe until either side closes.
+async fn copy_session(session: Session, far: DuplexStream) {
+    let Session { input, mut output } = session;
+    let (mut read, mut write) = tokio::io::split(far);
+    let up = async {
+        let mut buffer = vec![0; 4096];
+        while let Ok(n) = read.read(&mut buffer).await {
+            if n == 0 || !input.send(buffer[..n].to_vec()).await {
+                break;
+            }
+        }
+        input.close().await;
+        std::future::pending::<()>().await;
+    };
+    let down = async {
+        while let Some(Output::Stdout(chunk)) = output.next().await {
+            if write.write_all(&chunk).await.is_err() {
+                break;
+            }
+        }
+        let _ = write.shutdown().await;
+    };
+    luthier_env::select! { () = down => {}, () = up => {} }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_connects_to_the_pod_and_only_the_pod_connects_to_other_hosts() {
+        let pod = IpAddr::from([10, 42, 0, 7]);
+        let others = [[127, 0, 0, 1], [10, 42, 0, 8]].map(IpAddr::from);
+        let by_agent = SandboxNetwork::AttachTo("/run/netns/a".into());
+        let by_runtime = SandboxNetwork::Done(vec![pod]);
+
+        for other in others {
+            for network in [&by_agent, &by_runtime] {
+                assert!(!starts_in_pod(network, pod, pod));
+                assert!(starts_in_pod(network, pod, other));
+            }
+            assert!(!starts_in_pod(&SandboxNetwork::Host, pod, other));
+        }
+    }
+
+    #[test]
+    fn refused_connection_is_worded_as_in_kubernetes() {
+        let error = std::io::Error::from(nix::errno::Errno::ECONNREFUSED);
+        assert_eq!(connect_error(error).0, "connect: connection refused");
+    }
+}
