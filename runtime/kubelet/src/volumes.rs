@@ -25,6 +25,7 @@ mod plugin;
 pub(crate) mod pod_file;
 mod propagation;
 pub(crate) mod record;
+mod sharing;
 pub(crate) mod simulated;
 mod sub_path;
 mod tmpfs;

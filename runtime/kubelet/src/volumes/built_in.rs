@@ -1,6 +1,8 @@
 //! The plugin for the kinds of volume that need no driver.
 
-use super::{atomic, host_path, may_mount, ownership::FsGroup, payload, propagation, tmpfs::Tmpfs};
+use super::{
+    atomic, host_path, may_mount, ownership::FsGroup, payload, propagation, sharing, tmpfs::Tmpfs,
+};
 use crate::{
     agent::{
         capacity, qos,
@@ -53,14 +55,33 @@ impl VolumePlugin for BuiltIn {
             refs,
             &mut lock(context.pod_bytes),
         );
+
+        let mut fs_group = fs_group(pod);
+        let mut volume_lock = None;
+        if let Ok(Plan::Link {
+            source,
+            apply_fs_group: true,
+        }) = &plan
+        {
+            let target = Path::new(&source.path);
+            volume_lock = Some(sharing::lock_volume(directory.agent, target).await);
+            if let Some(group) = fs_group {
+                fs_group = sharing::group_to_apply(context, target, group).await?;
+            }
+        }
+
         let setup = Setup {
             base: directory.path.join("volumes"),
-            fs_group: fs_group(pod),
+            fs_group,
             may_mount: may_mount(directory.agent, pod),
         };
         let must_share = setup.may_mount && propagation::is_needed(pod, source.volume);
         let name = source.volume.name.clone();
-        let warning = directory.run(move |_| setup.apply(&name, plan)).await?;
+        let apply = move |_: &Path| {
+            let _volume_lock = volume_lock;
+            setup.apply(&name, plan)
+        };
+        let warning = directory.run(apply).await?;
         lock(context.warnings).extend(warning);
         if must_share {
             let path = context.path.to_owned();
@@ -304,8 +325,8 @@ impl Setup {
         fs::rename(new, at).map(|()| true)
     }
 
-    /// Links the volume to its host path. The link is created last, so `fsGroup` is applied once
-    /// for each pod, and completely.
+    /// Links the volume to its host path. The link is created last, so `fsGroup` is applied at
+    /// most once for each pod, and completely.
     fn link(
         &self,
         at: &Path,

@@ -2,7 +2,7 @@
 
 use super::*;
 use luthier_kubelet::{VolumeContext, VolumePlugin, VolumeSource};
-use std::{io, path::Path};
+use std::{io, os::unix::fs::MetadataExt, path::Path};
 
 /// A plugin for `nfs` volumes that writes one file, and tracks the exports in use.
 #[derive(Debug, Default)]
@@ -134,4 +134,60 @@ async fn image_volume_follows_its_pull_policy_and_its_failure_shows_on_the_conta
         assert_eq!(state["waiting"]["reason"].as_str(), reason, "{name}");
     }
     assert_eq!(c.ready_pods().await, ["c", "d"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fs_group_is_applied_to_a_local_volume_only_while_no_other_pod_uses_it() {
+    let c = Cluster::new().await;
+    let root = tempfile::tempdir().unwrap();
+    let disk = tempfile::tempdir().unwrap();
+    let runtime = Simulated::new(c.env.node("runtime", None));
+    let agent = || c.node_with("n1", runtime.clone()).root_dir(root.path());
+    let first = agent().start().await.unwrap();
+
+    let claim = json!({"metadata": {"name": "claim"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "volumeName": "pv",
+        "resources": {"requests": {"storage": "1Gi"}}
+    }});
+    let claims = Api::<PersistentVolumeClaim>::namespaced(c.admin.clone(), "ns");
+    let claim = c.create(claims, claim).await;
+    let on_node = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n1"]});
+    let volume = json!({"metadata": {"name": "pv"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+        "local": {"path": disk.path()},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+        "claimRef": {"namespace": "ns", "name": "claim", "uid": claim.metadata.uid}
+    }});
+    c.create(Api::<PersistentVolume>::all(c.admin.clone()), volume)
+        .await;
+
+    let key = disk.path().join("key");
+    fs::write(&key, "").unwrap();
+    let group = fs::metadata(&key).unwrap().gid();
+    // Starts a pod, and returns what it makes of the mode 600.
+    let mode_after_start = async |name: &str, group: u32| {
+        fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+        let spec = json!({
+            "activeDeadlineSeconds": 30,
+            "securityContext": {"fsGroup": group},
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "claim"}}]
+        });
+        let container = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        c.start_pod(name, spec, container).await;
+        c.after(2).await;
+        assert!(c.ready_pods().await.contains(&name.to_owned()), "{name}");
+        fs::metadata(&key).unwrap().mode() & 0o777
+    };
+    assert_eq!(mode_after_start("database", group).await, 0o660);
+    assert_eq!(mode_after_start("backup", group).await, 0o600);
+    assert!(!c.events().await.contains("may not be shareable"));
+
+    first.stop().await;
+    let _kubelet = agent().start().await.unwrap();
+    assert_eq!(mode_after_start("stranger", group + 1).await, 0o600);
+    assert!(c.events().await.contains("may not be shareable"));
+
+    // Pods that have ended keep their links.
+    c.after(70).await;
+    assert_eq!(mode_after_start("successor", group).await, 0o660);
 }

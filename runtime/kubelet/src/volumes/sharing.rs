@@ -1,0 +1,109 @@
+//! `fsGroup` on a local volume that several pods use.
+//!
+//! Only a pod that is alone on the volume applies it, so that the modes of files do not change under
+//! a running pod (`SetUpAt` in Kubernetes' pkg/volume/local/local.go). Kubernetes counts mounts. A
+//! link outlives its pod's end and a reboot, so it counts only while the pod's sandbox is ready.
+
+use super::ownership::FsGroup;
+use crate::{
+    agent::{Agent, runtime_calls, volume_plugin::VolumeContext},
+    lifecycle::record::Life,
+    locks::lock,
+};
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+use tokio::sync::OwnedMutexGuard;
+
+/// Waits for the lock of the volume at `target`. It is taken after the lock of a pod's directory,
+/// and held until the link exists, so that no pod starts while another changes the files.
+pub(super) async fn lock_volume(agent: &Agent, target: &Path) -> OwnedMutexGuard<()> {
+    // No pod's UID has a slash.
+    let key = format!("volume/{}", PathBuf::from_iter(target).display());
+    agent.pod_directory_locks.acquire(&key).await
+}
+
+/// Returns `group`, unless the pod has the volume already or another pod uses it. In that last case
+/// a volume with a different group gets a warning.
+pub(super) async fn group_to_apply(
+    context: &VolumeContext<'_>,
+    target: &Path,
+    group: FsGroup,
+) -> io::Result<Option<FsGroup>> {
+    let directory = context.directory;
+    let link = context.path.to_owned();
+    let volume = target.to_owned();
+    let find_others = move |pod_dir: &Path| {
+        if links_to(&link, &volume) {
+            return Ok(None);
+        }
+        other_pods_with_link(pod_dir, &volume).map(Some)
+    };
+    let Some(others) = directory.run(find_others).await? else {
+        return Ok(None);
+    };
+    if !is_any_live(directory.agent, &others).await? {
+        return Ok(Some(group));
+    }
+
+    let volume = target.to_owned();
+    let present = directory.run(move |_| fs::metadata(volume)).await?.gid();
+    if present != group.id {
+        let note = format!(
+            "The requested fsGroup is {}, but the volume {} has GID {present}. \
+             The volume may not be shareable.",
+            group.id, context.source.volume.name
+        );
+        lock(context.warnings).push(("AlreadyMountedVolume", note));
+    }
+    Ok(None)
+}
+
+/// Returns whether one of the pods runs containers, or is about to.
+async fn is_any_live(agent: &Agent, uids: &[String]) -> io::Result<bool> {
+    for uid in uids {
+        // A pod's successor can arrive before the teardown has stopped the sandbox.
+        if matches!(agent.records.get(uid).life, Life::Terminated(_)) {
+            continue;
+        }
+        let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await;
+        let view = view.map_err(io::Error::other)?;
+        if view.sandboxes.iter().any(|sandbox| sandbox.ready) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the UIDs of the pods beside `pod_dir` that have a volume which links to `target`.
+fn other_pods_with_link(pod_dir: &Path, target: &Path) -> io::Result<Vec<String>> {
+    let mut uids = Vec::new();
+    for pod in entries(pod_dir.parent().unwrap_or(pod_dir))? {
+        let volumes = entries(&pod.join("volumes"))?;
+        if pod != pod_dir && volumes.iter().any(|volume| links_to(volume, target)) {
+            uids.extend(
+                pod.file_name()
+                    .map(|uid| uid.to_string_lossy().into_owned()),
+            );
+        }
+    }
+    Ok(uids)
+}
+
+fn links_to(link: &Path, target: &Path) -> bool {
+    fs::read_link(link).is_ok_and(|there| there == target)
+}
+
+/// Lists a directory, which its pod's removal may take away at any time.
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    use io::ErrorKind::{NotADirectory, NotFound};
+
+    let listed: io::Result<Vec<_>> =
+        fs::read_dir(directory).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+    match listed {
+        Err(e) if matches!(e.kind(), NotFound | NotADirectory) => Ok(Vec::new()),
+        other => other,
+    }
+}
