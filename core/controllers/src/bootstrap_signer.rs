@@ -104,7 +104,11 @@ impl ControlLoop for BootstrapSigner {
         }
         if map.data.as_ref() != Some(&data) {
             let replace = |m: &mut ConfigMap| m.data.replace(data.clone()) == map.data;
-            ignore_obsolete(self.writer.update(&*map, replace).await)?;
+            ignore_obsolete(
+                self.writer
+                    .update(&*map, "the signatures do not match the tokens", replace)
+                    .await,
+            )?;
         }
         let expiry = tokens
             .iter()

@@ -138,7 +138,14 @@ pub(crate) async fn adopt_and_release<P: Kind, C: Kind>(
             }
             controlled
         };
-        match writer.update(&**child, release).await {
+        match writer
+            .update(
+                &**child,
+                "it no longer matches its controller's selector",
+                release,
+            )
+            .await
+        {
             // Its labels were restored in the meantime.
             Ok(c) if controller_of(&c).is_some() => claimed.push(Arc::new(c)),
             Ok(_) => {}
@@ -154,7 +161,10 @@ pub(crate) async fn adopt_and_release<P: Kind, C: Kind>(
     }
     for child in children.adopt {
         let adopt = |c: &mut C| matches(selector, c) && adopt(c, &owner, finalizer);
-        match writer.update(&*child, adopt).await {
+        match writer
+            .update(&*child, "it is an orphan that matches the selector", adopt)
+            .await
+        {
             Ok(c) => claimed.push(Arc::new(c)),
             Err(e) => ignore_unclaimable(e)?,
         }

@@ -85,7 +85,8 @@ impl ControlLoop for CronJobController {
         // Trim only after the status update: until the status records a run, only its Job prevents
         // a second run.
         for job in &plan.trim {
-            self.delete(key, &cron, job).await?;
+            self.delete(key, &cron, job, "it exceeds the history limit")
+                .await?;
         }
         started?;
         Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
@@ -124,12 +125,13 @@ impl CronJobController {
         status: &mut CronJobStatus,
     ) -> Result<()> {
         for old in replace {
-            self.delete(key, cron, old).await?;
+            self.delete(key, cron, old, "concurrencyPolicy is Replace")
+                .await?;
             if let Some(active) = &mut status.active {
                 active.retain(|a| a.uid != old.metadata.uid);
             }
         }
-        let created = match self.writer.create(job).await {
+        let created = match self.writer.create(job, "a scheduled run is due").await {
             Ok(created) => {
                 let note = format!("Created job {}", created.name_any());
                 self.recorder.normal(cron, "SuccessfulCreate", note);
@@ -157,10 +159,10 @@ impl CronJobController {
         Ok(())
     }
 
-    async fn delete(&self, key: &ObjectKey, cron: &CronJob, job: &Job) -> Result<()> {
+    async fn delete(&self, key: &ObjectKey, cron: &CronJob, job: &Job, reason: &str) -> Result<()> {
         let options = DeleteOptions {
             propagation_policy: Some(PropagationPolicy::Background),
-            ..Default::default()
+            ..DeleteOptions::because(reason)
         };
         let version = self.writer.delete(job, options).await.inspect_err(|e| {
             self.recorder.warning(

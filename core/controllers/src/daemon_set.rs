@@ -224,7 +224,8 @@ impl ControlLoop for DaemonSetController {
                     key_of(&*pod)
                 );
                 self.recorder.normal(&*set, "SucceededDaemonPod", note);
-                plan.delete.push(pod);
+                plan.delete
+                    .push(crate::pod_control::condemn(&pod, "it has ended"));
                 continue;
             }
             match self.check_backoff(&set, &node, at) {
@@ -234,7 +235,8 @@ impl ControlLoop for DaemonSetController {
                         key_of(&*pod)
                     );
                     self.recorder.warning(&*set, "FailedDaemonPod", note);
-                    plan.delete.push(pod);
+                    plan.delete
+                        .push(crate::pod_control::condemn(&pod, "it has ended"));
                 }
                 Err(later) => {
                     plan.requeue_at = Some(plan.requeue_at.map_or(later, |t| t.min(later)));
@@ -247,7 +249,10 @@ impl ControlLoop for DaemonSetController {
             let pod_spec = spec.template.spec.clone().unwrap_or_default();
             self.confirm_ineligible(pod_spec, &plan.delete).await?;
         }
-        let deleted = self.pods.delete(&parent, &plan.delete).await;
+        let deleted = self
+            .pods
+            .delete(&parent, &plan.delete, "the plan has chosen it")
+            .await;
         let nodes = plan.create.iter().take(BURST_REPLICAS);
         let new = nodes.map(|n| pod(&set, n, hash, &parent)).collect();
         let (_, created) = self.pods.create(&cx.env, &parent, new).await;

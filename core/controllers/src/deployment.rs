@@ -153,7 +153,11 @@ impl DeploymentController {
             self.writer.confirm(d).await?;
         }
         if let Some(set) = &plan.create {
-            match self.writer.create(set).await {
+            match self
+                .writer
+                .create(set, "no ReplicaSet has the current template")
+                .await
+            {
                 Ok(created) => {
                     self.expectations.0.record_write(key, version_of(&created));
                     if size(&created) > 0 {
@@ -168,7 +172,10 @@ impl DeploymentController {
         }
         for set in &plan.remove {
             self.writer
-                .delete_unchanged(&**set, DeleteOptions::default())
+                .delete_unchanged(
+                    &**set,
+                    DeleteOptions::because("it exceeds revisionHistoryLimit"),
+                )
                 .await?;
         }
         let revision = plan.revision.map(|n| n.to_string());
@@ -198,21 +205,25 @@ impl DeploymentController {
         let was = size(&change.set);
         let changed = self
             .writer
-            .update(&*change.set, |s| {
-                let cached = &change.set.metadata;
-                if size(s) != was
-                    || s.metadata.annotations != cached.annotations
-                    || s.metadata.owner_references != cached.owner_references
-                {
-                    return false; // The plan was computed for an older version.
-                }
-                s.metadata.annotations = Some(change.annotations.clone());
-                if let Some(spec) = s.spec.optional_mut() {
-                    spec.replicas = Some(change.replicas);
-                    spec.min_ready_seconds = change.min_ready_seconds;
-                }
-                true
-            })
+            .update(
+                &*change.set,
+                "the rollout needs another size or revision",
+                |s| {
+                    let cached = &change.set.metadata;
+                    if size(s) != was
+                        || s.metadata.annotations != cached.annotations
+                        || s.metadata.owner_references != cached.owner_references
+                    {
+                        return false; // The plan was computed for an older version.
+                    }
+                    s.metadata.annotations = Some(change.annotations.clone());
+                    if let Some(spec) = s.spec.optional_mut() {
+                        spec.replicas = Some(change.replicas);
+                        spec.min_ready_seconds = change.min_ready_seconds;
+                    }
+                    true
+                },
+            )
             .await?;
         self.expectations.0.record_write(key, version_of(&changed));
         if change.replicas != was {

@@ -21,7 +21,7 @@ pub(crate) async fn protect<K: Kind>(writer: &Writer, object: &K, finalizer: &st
     if !lacks(object) {
         return Ok(());
     }
-    let added = writer.update(object, |o| {
+    let added = writer.update(object, "it lacks its protection", |o| {
         let lacked = lacks(o);
         o.finalizers_mut().push(finalizer.to_owned());
         lacked
@@ -36,7 +36,7 @@ pub(crate) async fn release<K: Kind>(
     finalizer: &str,
     unused: impl Fn(&K) -> bool,
 ) -> Result<()> {
-    let released = writer.update(object, |o| {
+    let released = writer.update(object, "it is no longer in use", |o| {
         o.finalizers_mut().retain(|f| f != finalizer);
         unused(o)
     });

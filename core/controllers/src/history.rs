@@ -160,10 +160,12 @@ impl History {
             Some(r) if number(&r) == highest => r,
             Some(r) => {
                 let next = highest + 1;
-                let renumbered = self.writer.update(&*r, |r| {
-                    r.revision = VersionedField::present(next);
-                    true
-                });
+                let renumbered =
+                    self.writer
+                        .update(&*r, "the template has returned to this revision", |r| {
+                            r.revision = VersionedField::present(next);
+                            true
+                        });
                 Arc::new(renumbered.await?)
             }
             None => Arc::new(
@@ -207,7 +209,11 @@ impl History {
             data: VersionedField::present(RawExtension(data)),
             revision: VersionedField::present(revision),
         };
-        let taken = match self.writer.create(&new).await {
+        let taken = match self
+            .writer
+            .create(&new, "no revision has the current template")
+            .await
+        {
             Err(e) if e.has_code(409) => e,
             result => return result,
         };
@@ -254,7 +260,10 @@ impl History {
         };
         for revision in old.into_iter().take(counted.saturating_sub(limit)) {
             self.writer
-                .delete_unchanged(&**revision, DeleteOptions::default())
+                .delete_unchanged(
+                    &**revision,
+                    DeleteOptions::because("it exceeds revisionHistoryLimit"),
+                )
                 .await?;
         }
         Ok(())

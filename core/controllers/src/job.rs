@@ -207,8 +207,13 @@ impl JobController {
             }
         }
         self.remove_finalizers(key, &plan.discard).await?;
+        let reason = if plan.delete.is_empty() {
+            "the Job is suspended or has too many pods"
+        } else {
+            "the Job is finishing"
+        };
         let ended = [plan.discard, plan.delete].concat();
-        self.pods.delete(&parent, &ended).await?;
+        self.pods.delete(&parent, &ended, reason).await?;
         let requests = plan.create.iter();
         let new = requests
             .map(|p| pods::pod(&job, *p, parent.owner.clone()))
@@ -241,7 +246,11 @@ impl JobController {
     /// Removes the tracking finalizer from pods that have been counted or must not count.
     async fn remove_finalizers(&self, job: &ObjectKey, pods: &[Arc<Pod>]) -> Result<()> {
         let tracked = pods.iter().filter(|p| is_tracked(p));
-        let responses = join_all(tracked.map(|p| self.writer.update(&**p, release))).await;
+        let responses = join_all(tracked.map(|p| {
+            self.writer
+                .update(&**p, "the Job no longer tracks it", release)
+        }))
+        .await;
         let mut result = Ok(());
         for response in responses {
             match response {
@@ -275,7 +284,11 @@ impl JobController {
             return Ok(Next::After(ORPHAN_CHECK_INTERVAL));
         }
         let unchanged = |now: &mut Pod| controller_of(now) == controller_of(&*pod) && release(now);
-        match self.writer.update(&*pod, unchanged).await {
+        match self
+            .writer
+            .update(&*pod, "no running Job tracks it", unchanged)
+            .await
+        {
             Err(e) if !e.has_code(404) && !e.is_obsolete() => Err(e),
             _ => Ok(Next::Done),
         }

@@ -110,11 +110,16 @@ impl ControlLoop for NamespaceController {
         let mut status = namespace.status.clone().unwrap_or_default();
         found.write_conditions(&mut status, &at);
         if found.is_clear() {
-            let finalized = self.writer.update_subresource(&namespace, "finalize", |n| {
-                if let Some(all) = n.spec.as_mut().and_then(|s| s.finalizers.as_mut()) {
-                    all.retain(|f| f != FINALIZER);
-                }
-            });
+            let finalized = self.writer.update_subresource(
+                &namespace,
+                "finalize",
+                "its content is deleted",
+                |n| {
+                    if let Some(all) = n.spec.as_mut().and_then(|s| s.finalizers.as_mut()) {
+                        all.retain(|f| f != FINALIZER);
+                    }
+                },
+            );
             return ignore_obsolete(finalized.await).map(|()| Next::Done);
         }
         if namespace.status.as_ref() != Some(&status) {
@@ -174,6 +179,11 @@ impl NamespaceController {
         {
             return Ok(Remaining::default());
         }
+        tracing::debug!(
+            resource = kind.resource.plural,
+            reason = "the namespace is terminating",
+            "deleting all"
+        );
         if kind.supports(&["deletecollection"]) {
             api.delete_collection(&params, &all).await?;
         } else {

@@ -276,7 +276,11 @@ impl PodControl {
 
     /// Creates a pod and returns its resourceVersion. An earlier attempt may have created it.
     async fn create_one<P: Kind>(&self, parent: &Parent<'_, P>, pod: &Pod) -> Result<u64> {
-        let conflict = match self.writer.create_returning_metadata(pod).await {
+        let conflict = match self
+            .writer
+            .create_returning_metadata(pod, "its controller lacks a pod")
+            .await
+        {
             Ok(created) => return Ok(version_of(&created)),
             Err(e) if e.has_code(409) => e,
             Err(e) => return Err(e),
@@ -296,6 +300,7 @@ impl PodControl {
         &self,
         parent: &Parent<'_, P>,
         pods: &[Arc<Pod>],
+        reason: &str,
     ) -> Result<()> {
         if pods.is_empty() {
             return Ok(());
@@ -303,7 +308,7 @@ impl PodControl {
         let (mut highest, mut certain) = (0, self.expectations.begin(parent.key));
         let results = join_all(
             pods.iter()
-                .map(|p| self.writer.delete(&**p, DeleteOptions::default())),
+                .map(|p| self.writer.delete(&**p, DeleteOptions::because(reason))),
         )
         .await;
         let mut first_error = Ok(());
@@ -342,4 +347,10 @@ impl PodControl {
 
 fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or("")
+}
+
+/// Logs why a plan deletes a pod, and returns the pod.
+pub(crate) fn condemn(pod: &Arc<Pod>, reason: &str) -> Arc<Pod> {
+    tracing::debug!(pod = ?luthier_kube::key_of(&**pod), reason, "choosing a pod to delete");
+    pod.clone()
 }

@@ -169,7 +169,9 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
                 let surplus = (active.len() - want).min(BURST_REPLICAS);
                 let out =
                     ranking::pods_to_delete(&active, &self.related(&set), surplus, now(&cx.env));
-                self.pods.delete(&parent, &out).await
+                self.pods
+                    .delete(&parent, &out, "more pods are active than replicas")
+                    .await
             } else {
                 Ok(())
             };

@@ -253,7 +253,11 @@ impl ResourceClaimController {
         for collisions in 0..MAX_NAME_ATTEMPTS {
             let claim = from_template(&template, pod, entry, collisions);
             let (namespace, name) = (claim.namespace(), claim.name_any());
-            let existing = match self.writer.create(&claim).await {
+            let existing = match self
+                .writer
+                .create(&claim, "a pod needs a claim from its template")
+                .await
+            {
                 Err(e) if e.has_code(409) => self.writer.get(namespace.as_deref(), &name).await?,
                 created => Some(created?),
             };
@@ -316,7 +320,11 @@ impl ResourceClaimController {
                     claim.finalizers_mut().retain(|f| f != FINALIZER);
                     !is_allocated(claim)
                 };
-                claim = self.writer.update(&*claim, unprotect).await?.into();
+                claim = self
+                    .writer
+                    .update(&*claim, "it is no longer allocated", unprotect)
+                    .await?
+                    .into();
             }
         }
         // If the owner is gone, the garbage collector deletes the claim.
@@ -324,7 +332,7 @@ impl ResourceClaimController {
         let done = owner.is_some_and(|pod| is_owner(&pod, &claim) && is_done(&pod));
         if done && !terminating && consumers(&claim).is_empty() {
             self.writer
-                .delete(&*claim, DeleteOptions::default())
+                .delete(&*claim, DeleteOptions::because("its pod has ended"))
                 .await?;
         }
         Ok(())

@@ -49,10 +49,12 @@ impl ControlLoop for ClusterRoleAggregationController {
         };
         let rules = aggregated_rules(&role, &self.roles.list());
         if role.rules.as_deref().unwrap_or(&[]) != rules {
-            let changed = self.writer.update(&*role, |r| {
-                r.rules = Some(rules.clone());
-                r.aggregation_rule == role.aggregation_rule
-            });
+            let changed =
+                self.writer
+                    .update(&*role, "the roles that it aggregates have changed", |r| {
+                        r.rules = Some(rules.clone());
+                        r.aggregation_rule == role.aggregation_rule
+                    });
             changed.await?;
         }
         Ok(Next::Done)

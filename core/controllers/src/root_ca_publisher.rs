@@ -67,11 +67,15 @@ impl ControlLoop for RootCaPublisher {
                 data: Some(data),
                 ..Default::default()
             };
-            return ignore_create_race(self.writer.create(&map).await);
+            return ignore_create_race(
+                self.writer
+                    .create(&map, "the namespace lacks the CA bundle")
+                    .await,
+            );
         };
         if map.data.as_ref() != Some(&data) || !map.annotations().contains_key(DESCRIPTION.0) {
             self.writer
-                .update(&*map, |m| {
+                .update(&*map, "it differs from the CA bundle", |m| {
                     m.data = Some(data.clone());
                     m.annotations_mut()
                         .insert(DESCRIPTION.0.into(), DESCRIPTION.1.into());

@@ -61,6 +61,10 @@ impl ControlLoop for ServiceAccountController {
             },
             ..Default::default()
         };
-        ignore_create_race(self.writer.create(&account).await)
+        ignore_create_race(
+            self.writer
+                .create(&account, "the namespace lacks its default account")
+                .await,
+        )
     }
 }

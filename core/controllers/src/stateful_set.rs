@@ -202,7 +202,10 @@ impl StatefulSetController {
                 self.claims.before_delete(set, ordinal, pod).await?;
             }
         }
-        let mut result = self.pods.delete(parent, &plan.delete).await;
+        let mut result = self
+            .pods
+            .delete(parent, &plan.delete, "the plan has chosen it")
+            .await;
         // Use slow-start batches, so that a set whose pods are rejected does not get all its
         // claims.
         let (mut rest, mut size) = (&plan.create[..], 1);
@@ -231,7 +234,11 @@ impl StatefulSetController {
                 set_identity(pod, *ordinal);
                 true
             };
-            match self.writer.update(*pod, label).await {
+            match self
+                .writer
+                .update(*pod, "its labels do not match its ordinal", label)
+                .await
+            {
                 Ok(written) => self.pods.record_write(key, version_of(&written)),
                 Err(e) if e.has_code(404) || e.is_obsolete() => {}
                 Err(e) => return Err(e),

@@ -57,7 +57,7 @@ impl ControlLoop for TokenCleaner {
             return Ok(Next::After(wait));
         }
         self.writer
-            .delete_unchanged(&*token, DeleteOptions::default())
+            .delete_unchanged(&*token, DeleteOptions::because("the token has expired"))
             .await?;
         Ok(Next::Done)
     }

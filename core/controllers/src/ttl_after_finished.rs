@@ -65,7 +65,7 @@ impl ControlLoop for TtlAfterFinishedController {
         {
             let options = DeleteOptions {
                 propagation_policy: Some(PropagationPolicy::Foreground),
-                ..Default::default()
+                ..DeleteOptions::because("ttlSecondsAfterFinished has passed")
             };
             self.writer.delete_unchanged(&job, options).await?;
         }

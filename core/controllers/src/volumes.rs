@@ -211,11 +211,13 @@ impl PersistentVolumeBinder {
         if has_no_class(claim)
             && let Some(default) = self.default_class()
         {
-            let assigned = self.writer.update(claim, |c| {
-                let unset = has_no_class(c);
-                c.spec.get_or_insert_default().storage_class_name = Some(default.clone());
-                unset
-            });
+            let assigned = self
+                .writer
+                .update(claim, "it has no class and a default exists", |c| {
+                    let unset = has_no_class(c);
+                    c.spec.get_or_insert_default().storage_class_name = Some(default.clone());
+                    unset
+                });
             return assigned.await.map(drop);
         }
         match class.filter(|c| c.provisioner != "kubernetes.io/no-provisioner") {
@@ -228,7 +230,7 @@ impl PersistentVolumeBinder {
                     .iter()
                     .any(|p| claim.annotations().get(*p) != Some(&class.provisioner))
                 {
-                    let annotated = self.writer.update(claim, |c| {
+                    let annotated = self.writer.update(claim, "it needs a provisioner", |c| {
                         for name in PROVISIONER {
                             c.annotations_mut()
                                 .insert(name.into(), class.provisioner.clone());
@@ -284,24 +286,26 @@ impl PersistentVolumeBinder {
             }
             let matched = volume.spec.clone();
             let bound_by_controller = claim_of(&volume).is_none();
-            let taken = self.writer.update(&volume, |v| {
-                let free = v.spec == matched
-                    && v.metadata.deletion_timestamp == volume.metadata.deletion_timestamp;
-                if bound_by_controller {
-                    v.annotations_mut()
-                        .insert(BOUND_BY_CONTROLLER.into(), "yes".into());
-                }
-                v.spec.get_or_insert_default().claim_ref = Some(ObjectReference {
-                    api_version: Some("v1".into()),
-                    kind: Some("PersistentVolumeClaim".into()),
-                    name: claim.metadata.name.clone(),
-                    namespace: claim.metadata.namespace.clone(),
-                    uid: uid.clone(),
-                    resource_version: claim.metadata.resource_version.clone(),
-                    field_path: None,
+            let taken = self
+                .writer
+                .update(&volume, "it is being bound to a claim", |v| {
+                    let free = v.spec == matched
+                        && v.metadata.deletion_timestamp == volume.metadata.deletion_timestamp;
+                    if bound_by_controller {
+                        v.annotations_mut()
+                            .insert(BOUND_BY_CONTROLLER.into(), "yes".into());
+                    }
+                    v.spec.get_or_insert_default().claim_ref = Some(ObjectReference {
+                        api_version: Some("v1".into()),
+                        kind: Some("PersistentVolumeClaim".into()),
+                        name: claim.metadata.name.clone(),
+                        namespace: claim.metadata.namespace.clone(),
+                        uid: uid.clone(),
+                        resource_version: claim.metadata.resource_version.clone(),
+                        field_path: None,
+                    });
+                    free
                 });
-                free
-            });
             volume = taken.await?;
             self.volumes.observed(version_of(&volume)).await;
         }
@@ -314,17 +318,19 @@ impl PersistentVolumeBinder {
         let mut claim = claim.clone();
         let has = volume_named_by(&claim).map(ToOwned::to_owned);
         if has != name || !claim.annotations().contains_key(BIND_COMPLETED) {
-            let update = self.writer.update(&claim, |c| {
-                let still_unbound =
-                    volume_named_by(c).is_none() || volume_named_by(c) == name.as_deref();
-                c.spec.get_or_insert_default().volume_name.clone_from(&name);
-                let annotations = c.annotations_mut();
-                annotations.insert(BIND_COMPLETED.into(), "yes".into());
-                if has.is_none() {
-                    annotations.insert(BOUND_BY_CONTROLLER.into(), "yes".into());
-                }
-                still_unbound
-            });
+            let update = self
+                .writer
+                .update(&claim, "it is being bound to a volume", |c| {
+                    let still_unbound =
+                        volume_named_by(c).is_none() || volume_named_by(c) == name.as_deref();
+                    c.spec.get_or_insert_default().volume_name.clone_from(&name);
+                    let annotations = c.annotations_mut();
+                    annotations.insert(BIND_COMPLETED.into(), "yes".into());
+                    if has.is_none() {
+                        annotations.insert(BOUND_BY_CONTROLLER.into(), "yes".into());
+                    }
+                    still_unbound
+                });
             claim = update.await?;
         }
         if claim.status != Some(bound_status(&claim, &volume)) {

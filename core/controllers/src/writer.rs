@@ -1,5 +1,7 @@
-//! Typed requests to the API server, with retries on conflict.
+//! Typed requests to the API server, with retries on conflict. Each write is logged at `debug`
+//! with its reason.
 
+mod changes;
 mod merge_patch;
 
 use crate::{
@@ -43,6 +45,9 @@ pub(crate) const FIELD_MANAGER: &str = "kube-controller-manager";
 /// applies.
 const MAX_UPDATE_ATTEMPTS: usize = 4;
 
+/// The logged reason of a status update.
+const STALE_STATUS: &str = "the status differs from what was observed";
+
 /// A client for writes and for reads that bypass the caches.
 #[derive(Clone)]
 pub(crate) struct Writer {
@@ -82,20 +87,23 @@ impl Writer {
     }
 
     /// Creates `object` in the namespace that its metadata names.
-    pub(crate) async fn create<K: Kind>(&self, object: &K) -> Result<K> {
-        self.post(object).await
+    pub(crate) async fn create<K: Kind>(&self, object: &K, reason: &str) -> Result<K> {
+        self.post(object, reason).await
     }
 
     /// Like [`create`](Self::create), but decodes only the metadata of the response.
     pub(crate) async fn create_returning_metadata<K: Kind>(
         &self,
         object: &K,
+        reason: &str,
     ) -> Result<PartialObjectMeta> {
-        self.post(object).await
+        self.post(object, reason).await
     }
 
-    async fn post<K: Kind, T: DeserializeOwned>(&self, object: &K) -> Result<T> {
+    async fn post<K: Kind, T: DeserializeOwned>(&self, object: &K, reason: &str) -> Result<T> {
         let name = || subject(object);
+        tracing::debug!(object = name(), reason, "creating");
+
         let body = serde_json::to_vec(object).expect("API objects always serialize to JSON");
         let request = requests::<K>(object.namespace().as_deref())
             .create(&post_params(), body)
@@ -174,9 +182,10 @@ impl Writer {
     pub(crate) async fn update<K: Kind>(
         &self,
         cached: &K,
+        reason: &str,
         change: impl Fn(&mut K) -> bool,
     ) -> Result<K> {
-        self.put(cached, Target::Object, change).await
+        self.put(cached, Target::Object, reason, change).await
     }
 
     /// Updates an object through its `status` subresource, with the retries of
@@ -186,7 +195,8 @@ impl Writer {
         cached: &K,
         change: impl Fn(&mut K),
     ) -> Result<K> {
-        self.update_subresource(cached, "status", change).await
+        self.update_subresource(cached, "status", STALE_STATUS, change)
+            .await
     }
 
     /// Updates the status, provided that `change` returns `true`.
@@ -195,7 +205,7 @@ impl Writer {
         cached: &K,
         change: impl Fn(&mut K) -> bool,
     ) -> Result<K> {
-        self.put(cached, Target::Subresource("status"), change)
+        self.put(cached, Target::Subresource("status"), STALE_STATUS, change)
             .await
     }
 
@@ -204,9 +214,10 @@ impl Writer {
         &self,
         cached: &K,
         target: &'static str,
+        reason: &str,
         change: impl Fn(&mut K),
     ) -> Result<K> {
-        self.put(cached, Target::Subresource(target), |k| {
+        self.put(cached, Target::Subresource(target), reason, |k| {
             change(k);
             true
         })
@@ -217,15 +228,22 @@ impl Writer {
         &self,
         cached: &K,
         target: Target,
+        reason: &str,
         change: impl Fn(&mut K) -> bool,
     ) -> Result<K> {
         let must_patch = self.missing.update.contains(&&*K::plural(&()));
         let mut copy = cached.clone();
         for left in (0..MAX_UPDATE_ATTEMPTS).rev() {
             let base = must_patch.then(|| json!(copy));
+            let logged = tracing::enabled!(tracing::Level::DEBUG).then(|| json!(copy));
             if !change(&mut copy) {
                 return Err(Error::conflict("update", subject(cached)));
             }
+            if let Some(old) = logged {
+                let fields = changes::changed_fields(&old, &json!(copy));
+                tracing::debug!(object = subject(cached), reason, fields, "updating");
+            }
+
             match self.put_once(&copy, base, target).await {
                 Err(e) if e.has_code(409) && left > 0 => match self.get_live(cached).await? {
                     Some(k) => copy = k,
@@ -271,7 +289,11 @@ impl Writer {
     ///
     /// Returns the resourceVersion of the terminating object, or 0 if the response has none because
     /// the object is gone.
-    pub(crate) async fn delete<K: Kind>(&self, object: &K, options: DeleteOptions) -> Result<u64> {
+    pub(crate) async fn delete<K: Kind>(
+        &self,
+        object: &K,
+        options: DeleteOptions<'_>,
+    ) -> Result<u64> {
         self.delete_at(object, None, options).await
     }
 
@@ -279,7 +301,7 @@ impl Writer {
     pub(crate) async fn delete_unchanged<K: Kind>(
         &self,
         object: &K,
-        options: DeleteOptions,
+        options: DeleteOptions<'_>,
     ) -> Result<u64> {
         self.delete_at(object, object.resource_version(), options)
             .await
@@ -289,8 +311,13 @@ impl Writer {
         &self,
         object: &K,
         resource_version: Option<String>,
-        options: DeleteOptions,
+        options: DeleteOptions<'_>,
     ) -> Result<u64> {
+        tracing::debug!(
+            object = subject(object),
+            reason = options.reason,
+            "deleting"
+        );
         let params = DeleteParams {
             grace_period_seconds: options.grace_period_seconds,
             propagation_policy: options.propagation_policy,
@@ -320,12 +347,24 @@ impl Writer {
 }
 
 /// The options of a deletion. Unset fields take the kind's defaults.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct DeleteOptions {
+#[derive(Clone, Debug)]
+pub(crate) struct DeleteOptions<'a> {
+    /// The reason for the log.
+    pub(crate) reason: &'a str,
     /// The grace period of a pod, in seconds.
     pub(crate) grace_period_seconds: Option<u32>,
     /// The propagation policy for the object's dependents.
     pub(crate) propagation_policy: Option<PropagationPolicy>,
+}
+
+impl<'a> DeleteOptions<'a> {
+    pub(crate) fn because(reason: &'a str) -> Self {
+        Self {
+            reason,
+            grace_period_seconds: None,
+            propagation_policy: None,
+        }
+    }
 }
 
 pub(crate) fn post_params() -> PostParams {

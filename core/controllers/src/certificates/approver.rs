@@ -154,7 +154,12 @@ impl CsrApprover {
                         r.annotations_mut().insert(REGISTERED.into(), "true".into());
                     };
                     self.writer
-                        .update_subresource(&request, "approval", release)
+                        .update_subresource(
+                            &request,
+                            "approval",
+                            "its node has registered",
+                            release,
+                        )
                         .await?;
                 }
                 Some(request) if holds_name(&request) => holders.push((request, claim)),
@@ -226,7 +231,7 @@ impl CsrApprover {
             &self.writer
         };
         writer
-            .update_subresource(request, "approval", add)
+            .update_subresource(request, "approval", "the request is decided", add)
             .await
             .map(drop)
     }
@@ -256,7 +261,10 @@ impl CsrApprover {
             },
             ..Default::default()
         };
-        let response = self.writer.create(&review).await?;
+        let response = self
+            .writer
+            .create(&review, "approval depends on the requester's rights")
+            .await?;
         Ok(response.status.is_some_and(|s| s.allowed))
     }
 

@@ -66,7 +66,7 @@ impl ControlLoop for CsrCleaner {
             return Ok(Next::After(wait));
         }
         self.writer
-            .delete(&*request, DeleteOptions::default())
+            .delete(&*request, DeleteOptions::because("it has expired"))
             .await?;
         Ok(Next::Done)
     }

@@ -3,6 +3,7 @@
 use super::placement::{Eligibility, add_daemon_tolerations, eligibility, target_node};
 use crate::{
     int_or_percent::{Round, scaled_value},
+    pod_control::condemn,
     pod_status::{available_at, is_available, is_ready, is_terminal, node},
     stateful_set::REVISION,
 };
@@ -17,6 +18,8 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_kube::VersionedField;
 use std::{collections::BTreeMap, sync::Arc};
+
+const OUTDATED: &str = "it has an old template";
 
 /// The actions of one reconcile.
 #[derive(Debug, Default)]
@@ -120,7 +123,7 @@ pub(crate) fn plan(
             if pod.metadata.deletion_timestamp.is_some() {
                 on_node.terminating += 1;
             } else if on_node.eligibility == Eligibility::Ineligible {
-                out.delete.push((*pod).clone());
+                out.delete.push(condemn(pod, "its node is not eligible"));
             } else if is_terminal(pod) {
                 out.terminal.push((name.to_owned(), (*pod).clone()));
                 on_node.terminating += 1;
@@ -145,7 +148,7 @@ pub(crate) fn plan(
     out.delete.extend(
         unplaced
             .filter(|p| node(p).is_none() && p.metadata.deletion_timestamp.is_none())
-            .cloned(),
+            .map(|p| condemn(p, "its node is gone")),
     );
 
     let desired = usize::try_from(out.status.desired_number_scheduled).unwrap_or(0);
@@ -154,7 +157,10 @@ pub(crate) fn plan(
     for on_node in &mut all {
         // Keep one pod per node, or two during a surge.
         for pods in [&mut on_node.new, &mut on_node.old] {
-            out.delete.extend(pods.drain(pods.len().min(1)..).cloned());
+            out.delete.extend(
+                pods.drain(pods.len().min(1)..)
+                    .map(|p| condemn(p, "its node has another")),
+            );
         }
         let has_both = !on_node.new.is_empty() && !on_node.old.is_empty();
         if has_both && !surges {
@@ -162,9 +168,11 @@ pub(crate) fn plan(
                 true => &mut on_node.old,
                 false => &mut on_node.new,
             };
-            out.delete.extend(redundant.pop().cloned());
+            out.delete
+                .extend(redundant.pop().map(|p| condemn(p, "its node has another")));
         } else if has_both && (!is_ready(on_node.old[0]) || available(on_node.new[0])) {
-            out.delete.push(on_node.old[0].clone());
+            out.delete
+                .push(condemn(on_node.old[0], "a surge pod replaces it"));
         }
         let empty = on_node.new.is_empty() && on_node.old.is_empty();
         if on_node.eligibility == Eligibility::Eligible
@@ -260,7 +268,7 @@ fn rolling_update(
             if replaced {
                 out.create.push(on_node.name.to_owned());
             } else {
-                out.delete.push(on_node.old[0].clone());
+                out.delete.push(condemn(on_node.old[0], OUTDATED));
             }
         }
         return;
@@ -275,10 +283,10 @@ fn rolling_update(
     let mut allowance = limits.unavailable.saturating_sub(unavailable_nodes.count());
     for pod in wanted().filter_map(|h| h.old.first()) {
         if !available(pod) {
-            out.delete.push((*pod).clone());
+            out.delete.push(condemn(pod, OUTDATED));
         } else if allowance > 0 {
             allowance -= 1;
-            out.delete.push((*pod).clone());
+            out.delete.push(condemn(pod, OUTDATED));
         }
     }
 }

@@ -77,7 +77,9 @@ impl ControlLoop for EndpointsController {
                 if live.await?.is_some() {
                     return Ok(Next::After(STALE_CACHE_WAIT));
                 }
-                self.writer.delete(&*e, DeleteOptions::default()).await?;
+                self.writer
+                    .delete(&*e, DeleteOptions::because("its Service is gone"))
+                    .await?;
             }
             return Ok(Next::Done);
         };
@@ -106,7 +108,11 @@ impl ControlLoop for EndpointsController {
                 },
                 subsets,
             };
-            return match self.writer.create(&new).await {
+            return match self
+                .writer
+                .create(&new, "the Service has no Endpoints")
+                .await
+            {
                 Ok(created) => self.observe(&created).await,
                 // Another client created it, and only this controller's own objects enqueue the
                 // key.
@@ -119,16 +125,18 @@ impl ControlLoop for EndpointsController {
             || old.metadata.labels.as_ref() != Some(&labels)
             || marked_truncated != truncated
         {
-            let put = self.writer.update(&*old, |e| {
-                e.subsets.clone_from(&subsets);
-                e.metadata.labels = Some(labels.clone());
-                let annotations = e.annotations_mut();
-                annotations.remove(OVER_CAPACITY);
-                if truncated {
-                    annotations.insert(OVER_CAPACITY.into(), "truncated".into());
-                }
-                true
-            });
+            let put = self
+                .writer
+                .update(&*old, "the Service or its pods have changed", |e| {
+                    e.subsets.clone_from(&subsets);
+                    e.metadata.labels = Some(labels.clone());
+                    let annotations = e.annotations_mut();
+                    annotations.remove(OVER_CAPACITY);
+                    if truncated {
+                        annotations.insert(OVER_CAPACITY.into(), "truncated".into());
+                    }
+                    true
+                });
             let written = put.await?;
             // Wait after the write, so that a single change is published at once and the rest of a
             // burst is batched.

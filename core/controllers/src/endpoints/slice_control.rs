@@ -98,7 +98,7 @@ impl SliceControl {
     ) -> Result<()> {
         for slice in slices {
             self.writer
-                .delete(&*slice, DeleteOptions::default())
+                .delete(&*slice, DeleteOptions::because("no endpoint needs it"))
                 .await?;
             self.expectations
                 .deleted(key, slice.metadata.uid.as_deref().unwrap_or(""));
@@ -116,7 +116,11 @@ impl SliceControl {
     ) -> Result<()> {
         let terminating = owner.meta().deletion_timestamp.is_some();
         for slice in changes.create.iter().filter(|_| !terminating) {
-            match self.writer.create(slice).await {
+            match self
+                .writer
+                .create(slice, "no existing slice can hold the endpoints")
+                .await
+            {
                 Ok(created) => {
                     remember(&self.names, key, &created);
                     self.expectations.record_write(key, version_of(&created));
@@ -127,14 +131,16 @@ impl SliceControl {
         }
         for (old, new) in &changes.update {
             let version = old.metadata.resource_version.clone();
-            let written = self.writer.update(&**old, |s| {
-                let unchanged = s.metadata.resource_version == version;
-                s.endpoints.clone_from(&new.endpoints);
-                s.ports.clone_from(&new.ports);
-                s.metadata.labels.clone_from(&new.metadata.labels);
-                s.metadata.annotations.clone_from(&new.metadata.annotations);
-                unchanged
-            });
+            let written =
+                self.writer
+                    .update(&**old, "its endpoints, ports or labels have changed", |s| {
+                        let unchanged = s.metadata.resource_version == version;
+                        s.endpoints.clone_from(&new.endpoints);
+                        s.ports.clone_from(&new.ports);
+                        s.metadata.labels.clone_from(&new.metadata.labels);
+                        s.metadata.annotations.clone_from(&new.metadata.annotations);
+                        unchanged
+                    });
             self.expectations
                 .record_write(key, version_of(&written.await?));
         }

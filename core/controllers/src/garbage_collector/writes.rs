@@ -35,6 +35,14 @@ impl GarbageCollector {
     pub(super) async fn delete(&self, object: &Object, policy: PropagationPolicy) -> Result<()> {
         let key = object.key();
         let api = self.api(&object.served, &key);
+        tracing::debug!(
+            kind = %object.served.name(),
+            object = ?key,
+            ?policy,
+            reason = "its owners are gone or wait for it",
+            "deleting"
+        );
+
         let mut version = object.meta().resource_version.clone();
         for _ in 0..=MAX_CONFLICT_RETRIES {
             let params = DeleteParams {
@@ -69,7 +77,8 @@ impl GarbageCollector {
             let unchanged = meta.owner_references == object.meta().owner_references;
             unchanged.then(|| json!({ "ownerReferences": owners }))
         };
-        self.patch(object, change).await
+        self.patch(object, "some of its owners are gone", change)
+            .await
     }
 
     pub(super) async fn remove_owner(&self, object: &Object, uid: &str) -> Result<()> {
@@ -78,7 +87,7 @@ impl GarbageCollector {
             let left: Vec<_> = all.iter().filter(|r| r.uid != uid).collect();
             (left.len() < all.len()).then(|| json!({ "ownerReferences": left }))
         };
-        self.patch(object, change).await
+        self.patch(object, "its owner orphans it", change).await
     }
 
     pub(super) async fn remove_finalizer(&self, object: &Object, name: &str) -> Result<()> {
@@ -87,7 +96,8 @@ impl GarbageCollector {
             let left: Vec<_> = all.filter(|f| *f != name).collect();
             has_finalizer(meta, name).then(|| json!({ "finalizers": left }))
         };
-        self.patch(object, change).await
+        self.patch(object, "its dependents are deleted or orphaned", change)
+            .await
     }
 
     /// Merges the result of `change` into an object's metadata. If it is `None`, nothing is
@@ -95,6 +105,7 @@ impl GarbageCollector {
     async fn patch(
         &self,
         object: &Object,
+        reason: &str,
         change: impl Fn(&ObjectMeta) -> Option<Value>,
     ) -> Result<()> {
         let key = object.key();
@@ -104,6 +115,13 @@ impl GarbageCollector {
             let Some(mut fields) = change(&meta) else {
                 return Ok(());
             };
+            tracing::debug!(
+                kind = %object.served.name(),
+                object = ?key,
+                reason,
+                %fields,
+                "updating"
+            );
             fields["uid"] = json!(meta.uid);
             fields["resourceVersion"] = json!(meta.resource_version);
             let patch = Patch::Merge(json!({ "metadata": fields }));

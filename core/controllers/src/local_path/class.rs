@@ -75,7 +75,11 @@ impl ControlLoop for StorageClassInstaller {
 
 impl StorageClassInstaller {
     async fn create(&self, object: &impl Kind) -> Result<()> {
-        match self.writer.create_returning_metadata(object).await {
+        match self
+            .writer
+            .create_returning_metadata(object, "the default StorageClass is being installed")
+            .await
+        {
             Err(error) if !error.has_code(409) => Err(error),
             _ => Ok(()),
         }

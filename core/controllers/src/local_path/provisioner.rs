@@ -153,7 +153,11 @@ impl Provisioner {
     }
 
     async fn create(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<()> {
-        match self.writer.create(volume).await {
+        match self
+            .writer
+            .create(volume, "a claim's directory is ready")
+            .await
+        {
             Ok(created) => {
                 let note = format!("Successfully provisioned volume {}", created.name_any());
                 self.recorder.normal(claim, "ProvisioningSucceeded", note);
@@ -173,7 +177,10 @@ impl Provisioner {
         let deselect = |claim: &mut PersistentVolumeClaim| {
             claim.annotations_mut().remove(SELECTED_NODE).as_deref() == Some(node)
         };
-        self.writer.update(claim, deselect).await.map(drop)
+        self.writer
+            .update(claim, "the selected node cannot provision it", deselect)
+            .await
+            .map(drop)
     }
 
     /// Takes the next step in deleting a volume. Returns the node whose task is still needed.
@@ -213,7 +220,12 @@ impl Provisioner {
                 Some(Outcome::Failed(cause)) => fail(&cause),
                 Some(Outcome::Done(_)) if terminating => self.unblock(volume).await?,
                 Some(Outcome::Done(_)) => {
-                    self.writer.delete(volume, DeleteOptions::default()).await?;
+                    self.writer
+                        .delete(
+                            volume,
+                            DeleteOptions::because("it is released and its directory is removed"),
+                        )
+                        .await?;
                 }
             },
         }

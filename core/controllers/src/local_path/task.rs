@@ -77,7 +77,7 @@ pub(super) async fn replace(
     }
     let text =
         new.map(|task| serde_json::to_string(&task).expect("a task always serializes to JSON"));
-    let written = writer.update(node, |node| {
+    let written = writer.update(node, "a volume's task on the node has changed", |node| {
         let unchanged = Task::of(node, volume) == old;
         let key = format!("{PREFIX}{volume}");
         match &text {

@@ -143,7 +143,7 @@ pub(crate) async fn evict(
     });
     match marked.await {
         Ok(_) => writer
-            .delete(pod, DeleteOptions::default())
+            .delete(pod, DeleteOptions::because(message))
             .await
             .map(|_| true),
         Err(e) if e.has_code(404) || e.is_obsolete() => Ok(false),

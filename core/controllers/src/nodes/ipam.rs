@@ -108,7 +108,7 @@ impl ControlLoop for NodeIpamController {
             };
             lock(&self.unconfirmed).insert(uid.clone(), subnets.clone());
             let text: Vec<String> = subnets.iter().map(ToString::to_string).collect();
-            let update = self.writer.update(node, |n| {
+            let update = self.writer.update(node, "it has no pod range", |n| {
                 let unassigned = pod_cidrs(n).is_empty();
                 let spec = n.spec.get_or_insert_default();
                 spec.pod_cidr = text.first().cloned();

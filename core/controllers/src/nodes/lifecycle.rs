@@ -218,6 +218,11 @@ impl NodeLifecycleController {
     }
 
     async fn mark_unknown(&self, node: &Node, at: Timestamp) -> Result<Node> {
+        tracing::debug!(
+            node = node.name_any(),
+            reason = "no heartbeat within the grace period",
+            "marking a node Unknown"
+        );
         let written = self.writer.update_status_if(node, |n| {
             let still_silent = heartbeat(n) == heartbeat(node);
             let status = n.status.get_or_insert_default();
@@ -245,13 +250,15 @@ impl NodeLifecycleController {
         if change(node).is_none() {
             return Ok(());
         }
-        let written = self.writer.update(node, |node| {
-            let Some(new) = change(node) else {
-                return false;
-            };
-            node.spec.get_or_insert_default().taints = (!new.is_empty()).then_some(new);
-            true
-        });
+        let written = self
+            .writer
+            .update(node, "its taints do not match its conditions", |node| {
+                let Some(new) = change(node) else {
+                    return false;
+                };
+                node.spec.get_or_insert_default().taints = (!new.is_empty()).then_some(new);
+                true
+            });
         ignore_obsolete(written.await)
     }
 
@@ -349,7 +356,11 @@ impl NodeLifecycleController {
             lease.spec.get_or_insert_default().lease_duration_seconds = Some(max_seconds);
             true
         };
-        ignore_obsolete(self.lease_writer.update(&*lease, shorten).await)
+        ignore_obsolete(
+            self.lease_writer
+                .update(&*lease, "it outlasts the node's grace period", shorten)
+                .await,
+        )
     }
 
     async fn mark_pods_unready(&self, node: &str, at: Timestamp) -> Result<()> {
@@ -360,6 +371,11 @@ impl NodeLifecycleController {
     }
 
     async fn mark_pod_unready(&self, pod: &Pod, at: Timestamp) -> Result<()> {
+        tracing::debug!(
+            pod = ?luthier_kube::key_of(pod),
+            reason = "its node is not ready",
+            "marking a pod not ready"
+        );
         let written = self.writer.update_status_if(pod, |pod| {
             let was_ready = is_ready(pod);
             let all = pod

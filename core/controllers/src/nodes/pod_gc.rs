@@ -99,7 +99,10 @@ impl ControlLoop for PodGcController {
             lock(&self.missing).retain(|name, _| !self.pods.by_index("node", name).is_empty());
             if self.terminated_threshold > 0 {
                 let out = excess_terminal_pods(self.pods.list(), self.terminated_threshold);
-                let deletions = Vec::from_iter(out.iter().map(|p| self.force_delete(p, None, at)));
+                let deletions = Vec::from_iter(
+                    out.iter()
+                        .map(|p| self.force_delete(p, "too many pods have ended", None, at)),
+                );
                 for done in concurrently(deletions).await {
                     done?;
                 }
@@ -112,7 +115,8 @@ impl ControlLoop for PodGcController {
         let terminating = pod.metadata.deletion_timestamp.is_some();
         let Some(name) = node(&pod) else {
             return if terminating {
-                self.force_delete(&pod, None, at).await
+                self.force_delete(&pod, "it is terminating without a node", None, at)
+                    .await
             } else {
                 Ok(Next::Done)
             };
@@ -120,7 +124,10 @@ impl ControlLoop for PodGcController {
         match self.nodes.get(&ObjectKey::new("", name)) {
             Some(n) if terminating && is_out_of_service(&n) => {
                 match self.writer.get_live(&*n).await? {
-                    Some(n) if is_out_of_service(&n) => self.force_delete(&pod, None, at).await,
+                    Some(n) if is_out_of_service(&n) => {
+                        self.force_delete(&pod, "its node is out of service", None, at)
+                            .await
+                    }
                     _ => Ok(Next::After(CACHE_RETRY_DELAY)),
                 }
             }
@@ -137,7 +144,8 @@ impl ControlLoop for PodGcController {
                     return Ok(Next::After(CACHE_RETRY_DELAY));
                 }
                 let disruption = Some(("DeletionByPodGC", "PodGC: node no longer exists"));
-                self.force_delete(&pod, disruption, at).await
+                self.force_delete(&pod, "its node is gone", disruption, at)
+                    .await
             }
         }
     }
@@ -148,6 +156,7 @@ impl PodGcController {
     async fn force_delete(
         &self,
         pod: &Pod,
+        why: &str,
         disruption: Option<(&str, &str)>,
         at: Timestamp,
     ) -> Result<Next> {
@@ -164,7 +173,7 @@ impl PodGcController {
         }
         let now = DeleteOptions {
             grace_period_seconds: Some(0),
-            ..Default::default()
+            ..DeleteOptions::because(why)
         };
         self.writer.delete(pod, now).await?;
         Ok(Next::Done)

@@ -80,7 +80,15 @@ impl ControlLoop for TtlController {
             Api::<Node>::all(self.writer.client().clone()),
             patch_params(),
         );
-        let writes = Vec::from_iter(names.iter().map(|name| api.patch(name, &params, &patch)));
+        let writes = Vec::from_iter(names.iter().map(|name| {
+            tracing::debug!(
+                node = name,
+                seconds,
+                reason = "it follows the number of nodes",
+                "setting a TTL"
+            );
+            api.patch(name, &params, &patch)
+        }));
         let mut written = 0;
         for (name, result) in names.iter().zip(concurrently(writes).await) {
             match result {

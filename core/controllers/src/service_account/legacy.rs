@@ -74,7 +74,10 @@ impl ControlLoop for LegacyTokenCleaner {
                 None => self.invalidate(&secret, now).await?,
                 Some(day) if is_before(day, limit) => {
                     self.writer
-                        .delete_unchanged(&*secret, DeleteOptions::default())
+                        .delete_unchanged(
+                            &*secret,
+                            DeleteOptions::because("it has stayed unused since it was invalidated"),
+                        )
                         .await?;
                 }
                 Some(_) => {}
@@ -119,7 +122,7 @@ impl LegacyTokenCleaner {
     }
 
     async fn invalidate(&self, secret: &Secret, now: Timestamp) -> Result<()> {
-        let written = self.writer.update(secret, |s| {
+        let written = self.writer.update(secret, "the token is unused", |s| {
             s.labels_mut()
                 .insert(INVALID_SINCE.into(), date(now).to_string());
             s.resource_version() == secret.resource_version()

@@ -129,7 +129,10 @@ impl ControlLoop for TokensController {
         }
         let Some(account) = account.filter(|a| is_for(&secret, a.metadata.uid.as_ref())) else {
             self.writer
-                .delete(&secret, DeleteOptions::default())
+                .delete(
+                    &secret,
+                    DeleteOptions::because("its ServiceAccount is gone"),
+                )
                 .await?;
             return Ok(Next::Done);
         };
@@ -166,7 +169,11 @@ impl TokensController {
         new.annotations_mut()
             .insert(ACCOUNT_UID.into(), account.uid().unwrap_or_default());
         let unchanged = |s: &mut Secret| s.resource_version() == secret.resource_version();
-        ignore_obsolete(self.writer.update(&new, unchanged).await)
+        ignore_obsolete(
+            self.writer
+                .update(&new, "it lacks a token, the namespace or the CA", unchanged)
+                .await,
+        )
     }
 
     async fn request_token(&self, secret: &Secret, account: &ServiceAccount) -> Result<String> {
@@ -193,12 +200,14 @@ impl TokensController {
     }
 
     async fn unlist(&self, account: &ServiceAccount, secret: &str) -> Result<()> {
-        let written = self.writer.update(account, |account| {
-            let listed = lists(account, secret);
-            let references = account.secrets.get_or_insert_default();
-            references.retain(|r| r.name.as_deref() != Some(secret));
-            listed
-        });
+        let written = self
+            .writer
+            .update(account, "it lists a Secret that is gone", |account| {
+                let listed = lists(account, secret);
+                let references = account.secrets.get_or_insert_default();
+                references.retain(|r| r.name.as_deref() != Some(secret));
+                listed
+            });
         ignore_obsolete(written.await)
     }
 }

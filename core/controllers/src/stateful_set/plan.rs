@@ -2,7 +2,7 @@
 
 use crate::{
     int_or_percent::{Round, scaled_value},
-    pod_control::BURST_REPLICAS,
+    pod_control::{BURST_REPLICAS, condemn},
     pod_status::{available_at, is_available, is_ready, is_terminal, phase},
 };
 use jiff::Timestamp;
@@ -16,6 +16,9 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// The label that names a pod's revision.
 pub(crate) const REVISION: &str = "controller-revision-hash";
+
+const OUT_OF_RANGE: &str = "its ordinal is out of range";
+const OUTDATED: &str = "it has an old revision";
 
 /// Returns the ordinal in a pod's name, if the name belongs to `set`.
 pub(crate) fn ordinal(pod: &Pod, set: &str) -> Option<i32> {
@@ -121,7 +124,9 @@ pub(crate) fn plan(
                 ordinal,
                 updated: ordinal >= old_until,
             }),
-            Some(p) if is_terminal(p) && !terminating(p) => out.delete.push((*p).clone()),
+            Some(p) if is_terminal(p) && !terminating(p) => {
+                out.delete.push(condemn(p, "it has ended"));
+            }
             Some(p) if ordered && !healthy(p) => return out,
             Some(_) => continue,
         }
@@ -144,7 +149,7 @@ pub(crate) fn plan(
         if let Some((_, last)) = beyond.last() {
             let can_delete = healthy(last) || first_unhealthy.is_some_and(|p| Arc::ptr_eq(p, last));
             if !terminating(last) && can_delete {
-                out.delete.push((**last).clone());
+                out.delete.push(condemn(last, OUT_OF_RANGE));
             }
             return out;
         }
@@ -154,7 +159,8 @@ pub(crate) fn plan(
             .rev()
             .map(|(_, p)| **p)
             .filter(|p| !terminating(p));
-        out.delete.extend(condemned.cloned());
+        out.delete
+            .extend(condemned.map(|p| condemn(p, OUT_OF_RANGE)));
     }
     if !rolling {
         return out;
@@ -170,8 +176,11 @@ pub(crate) fn plan(
         None => {
             let mut pods = updatable.rev().map(|n| by_ordinal.get(&n));
             let next = pods.find(|p| p.is_none_or(|p| outdated(p) || !healthy(p)));
-            out.delete
-                .extend(next.flatten().filter(|p| outdated(p)).map(|p| (*p).clone()));
+            out.delete.extend(
+                next.flatten()
+                    .filter(|p| outdated(p))
+                    .map(|p| condemn(p, OUTDATED)),
+            );
         }
         Some(max_unavailable) => {
             let healthy_count = by_ordinal
@@ -187,7 +196,7 @@ pub(crate) fn plan(
             {
                 if !healthy(pod) || allowance > 0 {
                     allowance -= i32::from(healthy(pod));
-                    out.delete.push((*pod).clone());
+                    out.delete.push(condemn(pod, OUTDATED));
                 }
             }
         }

@@ -113,7 +113,11 @@ impl VolumeClaims {
             claim.metadata.owner_references = Some(owners);
         }
         let name = claim.name_any();
-        match self.writer.create_returning_metadata(&claim).await {
+        match self
+            .writer
+            .create_returning_metadata(&claim, "a pod of the set lacks its claim")
+            .await
+        {
             Ok(_) => {
                 self.recorder
                     .normal(set, "SuccessfulCreate", format!("Created claim: {name}"));
@@ -157,7 +161,15 @@ impl VolumeClaims {
             live.metadata.owner_references = Some(owners.clone());
             current
         };
-        match self.writer.update(claim, update).await {
+        match self
+            .writer
+            .update(
+                claim,
+                "its owners do not match the retention policy",
+                update,
+            )
+            .await
+        {
             Ok(written) => self.cache.observed(version_of(&written)).await,
             Err(e) if e.has_code(404) => {}
             Err(e) => return Err(e),

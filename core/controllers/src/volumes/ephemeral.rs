@@ -128,7 +128,11 @@ impl EphemeralVolumeController {
             spec: Some(template.spec.clone()),
             status: None,
         };
-        match self.writer.create_returning_metadata(&claim).await {
+        match self
+            .writer
+            .create_returning_metadata(&claim, "a pod's ephemeral volume lacks its claim")
+            .await
+        {
             // If the claim exists, its watch event enqueues the pod.
             Err(e) if !e.has_code(409) && !e.is_namespace_terminating() => Err(e),
             _ => Ok(()),

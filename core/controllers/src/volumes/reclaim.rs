@@ -107,16 +107,18 @@ impl PersistentVolumeBinder {
 
     /// Unbinds a volume. A `claimRef` that a user set is kept, without the claim's UID.
     async fn unbind(&self, volume: &PersistentVolume) -> Result<()> {
-        let written = self.writer.update(volume, |v| {
-            let unchanged = claim_of(v) == claim_of(volume);
-            let bound_by_controller = v.annotations_mut().remove(BOUND_BY_CONTROLLER).is_some();
-            let reference = &mut v.spec.get_or_insert_default().claim_ref;
-            match reference {
-                Some(reference) if !bound_by_controller => reference.uid = None,
-                _ => *reference = None,
-            }
-            unchanged
-        });
+        let written = self
+            .writer
+            .update(volume, "its claim does not use it", |v| {
+                let unchanged = claim_of(v) == claim_of(volume);
+                let bound_by_controller = v.annotations_mut().remove(BOUND_BY_CONTROLLER).is_some();
+                let reference = &mut v.spec.get_or_insert_default().claim_ref;
+                match reference {
+                    Some(reference) if !bound_by_controller => reference.uid = None,
+                    _ => *reference = None,
+                }
+                unchanged
+            });
         ignore_obsolete(written.await)
     }
 
