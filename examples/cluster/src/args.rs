@@ -336,7 +336,7 @@ pub(crate) struct ComponentOptions {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Explain {
-    /// Show for each node whether the pod fits, and what would make it fit
+    /// Show the step that a bound pod waits in, and for each node whether the pod fits
     Pod {
         /// Name of the pod
         name: String,

@@ -61,7 +61,7 @@ pub(crate) enum Command {
     Controllers(Controllers),
     /// Run only the scheduler, against any Kubernetes API server
     Scheduler(Scheduler),
-    /// Explain which nodes a pod fits on, and why the others reject it
+    /// Explain why a pod is not scheduled or not Ready
     #[command(subcommand)]
     Explain(Explain),
     /// Simulate a change, such as a node drain, without applying it

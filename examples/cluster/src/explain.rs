@@ -1,4 +1,7 @@
-//! `luthier explain` and `luthier simulate`: read-only scheduling queries against any cluster.
+//! `luthier explain` and `luthier simulate`: read-only queries against any cluster.
+
+mod bound_pod;
+mod waits;
 
 use crate::{
     Outcome,
@@ -7,9 +10,10 @@ use crate::{
     failure::Context,
     output::{print, remark},
 };
+use kube::Client;
 use luthier::{
     env::Env,
-    sched_kube::{ClusterSnapshot, DrainPlan, PodExplanation},
+    sched_kube::{ClusterSnapshot, DrainPlan, PodExplanation, Profiles},
 };
 
 const UNREADABLE: &str = "cannot read the cluster's state";
@@ -22,28 +26,50 @@ pub(crate) async fn explain(command: Explain) -> Outcome {
         query,
     } = command;
     let (_, profiles) = scheduler_config(query.config.as_deref())?;
-    let client = query.api.client(&Env::real())?;
+    let env = Env::real();
+    let client = query.api.client(&env)?;
+
+    let waits = bound_pod::describe(&env, &client, &namespace, &name).await;
+    if let Some(text) = &waits {
+        print(text)?;
+    }
+
+    let asks_server = query.config.is_none();
+    match placement(&client, &profiles, asks_server, &namespace, &name).await {
+        Ok(explanation) => print(&explanation.to_string())?,
+        // A tenant may not list the cluster, and a pod that has ended has no placement.
+        Err(failure) if waits.is_some() => {
+            remark(&format!("other nodes are not evaluated: {failure}"));
+        }
+        Err(failure) => return Err(failure),
+    }
+    Ok(())
+}
+
+/// Evaluates a pod on every node.
+async fn placement(
+    client: &Client,
+    profiles: &Profiles,
+    asks_server: bool,
+    namespace: &str,
+    name: &str,
+) -> Outcome<PodExplanation> {
     // Prefer the server's own scheduler, which has the real configuration. Otherwise read the
     // cluster's state and evaluate it locally.
-    let mut explanation = None;
-    if query.config.is_none() {
-        explanation = PodExplanation::get(&client, &namespace, &name)
-            .await
-            .unwrap_or_else(|e| {
-                remark(&format!(
-                    "cannot query the cluster's scheduler, using the default profile: {e}"
-                ));
-                None
-            });
+    if asks_server {
+        match PodExplanation::get(client, namespace, name).await {
+            Ok(Some(explanation)) => return Ok(explanation),
+            Ok(None) => {}
+            Err(e) => remark(&format!(
+                "cannot query the cluster's scheduler, using the default profile: {e}"
+            )),
+        }
     }
-    if explanation.is_none() {
-        let snapshot = ClusterSnapshot::take_for(&client, &namespace, &name).await;
-        let snapshot = snapshot.context(UNREADABLE)?;
-        explanation = snapshot.and_then(|p| PodExplanation::of(&p, &profiles, &namespace, &name));
-    }
-    let explanation = explanation.ok_or_else(|| format!("pod {namespace}/{name} not found"))?;
-    print(&explanation.to_string())?;
-    Ok(())
+
+    let snapshot = ClusterSnapshot::take_for(client, namespace, name).await;
+    let snapshot = snapshot.context(UNREADABLE)?;
+    let explanation = snapshot.and_then(|p| PodExplanation::of(&p, profiles, namespace, name));
+    Ok(explanation.ok_or_else(|| format!("pod {namespace}/{name} not found"))?)
 }
 
 /// Runs `luthier simulate drain`.

@@ -97,6 +97,16 @@ fn pods_are_scheduled_by_constraints_and_pending_pods_are_explained() {
     create(&sandbox, &pod("db", "100m", db));
     assert_eq!(node_of(&sandbox, "db"), "b1");
 
+    // No agent admits the bound pod.
+    let output = sandbox.sh("luthier explain pod db");
+    for text in [
+        "default/db is not ready on b1",
+        "step:  admission",
+        "is bound to b1",
+    ] {
+        assert!(output.contains(text), "no `{text}` in\n{output}");
+    }
+
     // Scheduling gates
     create(
         &sandbox,
