@@ -191,7 +191,7 @@ impl Starting {
                 .check_position(&state.guard, cluster.admin())
                 .await?;
         }
-        self.record(&cluster, &state).await?;
+        self.record(&cluster, &state, advertised).await?;
         let (raft, stop) = (self.resources.raft.get(), &self.resources.serving);
         if let (Some(port), Some(raft), Some(data)) = (state.peer_port.take(), raft, &self.data) {
             let account = super::components::account("luthier-member-list");
@@ -471,7 +471,12 @@ impl Starting {
     }
 
     /// Saves the datastore for the next start, and publishes the settings.
-    async fn record(&self, cluster: &ControlPlane, state: &State) -> Result<(), Error> {
+    async fn record(
+        &self,
+        cluster: &ControlPlane,
+        state: &State,
+        advertised: Option<SocketAddr>,
+    ) -> Result<(), Error> {
         if let Some(Err(why)) = self.data.as_ref().map(|data| state.choice.record(data)) {
             tracing::warn!("cannot save the datastore choice for the next start: {why}");
         }
@@ -481,6 +486,13 @@ impl Starting {
         }
         if let Err(error) = publish::publish(cluster.admin(), &state.settings).await {
             tracing::warn!("cannot publish the cluster's settings for agents: {error}");
+        }
+        let authority = state.pki.authority().certificate_pem();
+        if let Some(server) = advertised
+            && let Err(error) =
+                publish::publish_cluster_info(cluster.admin(), server, authority).await
+        {
+            tracing::warn!("cannot publish cluster-info: {error}");
         }
         if self.options.changes.contains(&Setting::ServiceCidr) {
             let retired = publish::retire_service_range(cluster.admin(), &state.settings).await;

@@ -26,6 +26,10 @@ fn restarted_master_adopts_refuses_and_changes_its_service_range() {
     let published = sandbox.sh(&format!("kubectl get {settings} -o yaml"));
     assert!(published.contains("10.77.0.0/24"), "{published}");
     sandbox.fails(&format!("kubectl auth can-i update {settings}"));
+    sandbox.sh(
+        "kubectl get configmap cluster-info -n kube-public -o jsonpath='{.data.kubeconfig}' > info
+         kubectl config view --kubeconfig info | grep 'server: https://'",
+    );
     let refusal = sandbox.fails("timeout 60 luthier controllers --cluster-cidr 10.1.0.0/16");
     assert!(refusal.contains("recorded 10.42.0.0/16"), "{refusal}");
     drop(server);

@@ -1,8 +1,9 @@
-//! Publishes the recorded settings as a ConfigMap for agents and standalone controllers. Servers
-//! write it and never read it.
+//! Publishes the recorded settings as a ConfigMap for agents and standalone controllers, and
+//! `cluster-info` for holders of a bootstrap token. Servers write them and never read them.
 
 use super::{Settings, first_address};
 use crate::published::{AUTHORITY, NAME, NAMESPACE};
+use k8s_openapi::ByteString;
 use k8s_openapi::api::{
     core::v1::{ConfigMap, Service},
     networking::v1::ServiceCIDR,
@@ -14,6 +15,7 @@ use kube::{
 };
 use luthier_kube::ApiError;
 use serde_json::json;
+use std::net::SocketAddr;
 
 /// Writes the ConfigMap, and lets every authenticated user read it.
 pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<()> {
@@ -40,6 +42,36 @@ pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<
     let bindings = Api::<RoleBinding>::namespaced(admin, NAMESPACE);
     bindings.patch(NAME, &apply, &Patch::Apply(binding)).await?;
     Ok(())
+}
+
+/// Writes the ConfigMap that the bootstrap signer signs: a kubeconfig with one unnamed cluster
+/// (cmd/kubeadm/app/phases/bootstraptoken/clusterinfo). One that somebody else has written stays.
+pub(crate) async fn publish_cluster_info(
+    admin: Client,
+    server: SocketAddr,
+    authority_pem: &str,
+) -> kube::Result<()> {
+    const NAME: &str = "cluster-info";
+    let cluster = json!({
+        "server": format!("https://{server}"),
+        "certificate-authority-data": ByteString(authority_pem.into()),
+    });
+    let kubeconfig = json!({
+        "apiVersion": "v1", "kind": "Config", "clusters": [{ "name": "", "cluster": cluster }],
+    });
+    let map = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": NAME },
+        "data": { "kubeconfig": kubeconfig.to_string() },
+    });
+
+    let maps = Api::<ConfigMap>::namespaced(admin, NAMESPACE);
+    match maps
+        .patch(NAME, &PatchParams::apply("luthier"), &Patch::Apply(map))
+        .await
+    {
+        Err(e) if !e.is_conflict() => Err(e),
+        _ => Ok(()),
+    }
 }
 
 /// Deletes the `kubernetes` ServiceCIDR and Service if they belong to a previous Service range. The
