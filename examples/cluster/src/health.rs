@@ -6,6 +6,9 @@ use kube::{Client, client::Body};
 use luthier::env::{Env, error_chain};
 use std::time::Duration;
 
+/// The names of kube-apiserver under which a server lists two of its checks a second time.
+const ALIASES: [&str; 2] = ["etcd-readiness", "informer-sync"];
+
 /// Time limit for one request. Without a quorum, a client would retry for a minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -22,7 +25,9 @@ impl Health {
         let list = get(env, client, "/healthz?verbose").await?;
         let names = |mark: &'static str| {
             let lines = list.lines().filter_map(move |line| line.strip_prefix(mark));
-            lines.filter_map(|line| line.split(' ').next())
+            lines
+                .filter_map(|line| line.split(' ').next())
+                .filter(|name| !ALIASES.contains(name))
         };
 
         // The list withholds the causes, because everybody may read it.

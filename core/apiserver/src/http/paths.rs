@@ -155,10 +155,13 @@ async fn health(
 ) -> ApiResponse {
     // `/livez` ignores the store, but its check can be requested by name, as in Kubernetes.
     let parts = match parts {
-        ["livez", "etcd"] | ["readyz", "etcd-readiness"] => &["readyz", "etcd"],
-        ["readyz", "informer-sync"] => &["readyz", "store-cache"],
+        ["livez", "etcd"] | ["healthz" | "readyz", "etcd-readiness"] => &["readyz", "etcd"],
         other => other,
     };
+    // Probes that were written for kube-apiserver request and exclude checks by its names.
+    cx.env.health().add_alias("etcd", "etcd-readiness");
+    cx.env.health().add_alias("store-cache", "informer-sync");
+
     let store = cx.env.check("etcd", "the store", Impact::Unready);
     let store = store.with_grace(Duration::ZERO);
     if matches!(

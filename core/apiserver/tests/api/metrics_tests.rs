@@ -241,4 +241,6 @@ async fn metrics_count_requests_watches_store_operations_and_probes() {
     assert_eq!(send(&api, "GET /livez/etcd", &[], "").await.status(), 200);
     let readiness = send(&api, "GET /readyz/etcd-readiness", &[], "").await;
     assert_eq!(readiness.status(), 200);
+    let informers = send(&api, "GET /readyz/informer-sync", &[], "").await;
+    assert_eq!(informers.status(), 200);
 }
