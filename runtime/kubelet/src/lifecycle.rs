@@ -39,7 +39,10 @@ mod test_scenario;
 #[cfg(test)]
 mod tests;
 
-use crate::spec::{containers::pod_containers, is_terminal};
+use crate::spec::{
+    containers::{MAX_BACK_OFF, pod_containers},
+    is_terminal,
+};
 use actions::{PodActions, PodSyncState, StatusReason};
 use history::History;
 use k8s_openapi::api::core::v1::{self as api, Pod};
@@ -73,6 +76,8 @@ pub(crate) struct Input<'a> {
     pub(crate) is_working: bool,
     /// Whether a sandbox still holds addresses.
     pub(crate) is_attached: bool,
+    /// The node's limit on the back-off of a container that exits.
+    pub(crate) max_back_off: Duration,
     /// The runtime's name and the addresses, for the status.
     pub(crate) context: StatusContext,
 }
@@ -94,6 +99,7 @@ impl<'a> Input<'a> {
             refusal: None,
             is_working: false,
             is_attached: false,
+            max_back_off: MAX_BACK_OFF,
             context: StatusContext::default(),
         }
     }

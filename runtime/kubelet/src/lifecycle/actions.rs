@@ -190,11 +190,8 @@ pub fn compute_pod_actions(
     sync_state: &PodSyncState,
     now: WallTime,
 ) -> PodActions {
-    let history = History::new(
-        PodRecord::default(),
-        &Input::new(pod, view, sync_state, now),
-    );
-    plan(pod, &history, now)
+    let input = Input::new(pod, view, sync_state, now);
+    plan(&input, &History::new(PodRecord::default(), &input))
 }
 
 /// Returns the container's status as stored in the API.

@@ -2,6 +2,7 @@
 //! `computeInitContainerActions` in pkg/kubelet/kuberuntime).
 
 use super::{
+    Input,
     actions::{
         ContainerToStart, ContainerToStop, PodActions, PodSyncState, StatusReason, StopReason,
         api_status, format_pod, remaining,
@@ -16,7 +17,8 @@ use luthier_runtime::{ContainerStatus as RuntimeContainerStatus, PodStatus, Sand
 use std::time::Duration;
 
 /// Computes the actions for an active pod.
-pub(super) fn plan(pod: &Pod, history: &History, now: WallTime) -> PodActions {
+pub(super) fn plan(input: &Input<'_>, history: &History) -> PodActions {
+    let pod = input.pod;
     let pod_containers = pod_containers(pod);
     let view = &history.view;
     let mut planner = Planner {
@@ -24,7 +26,8 @@ pub(super) fn plan(pod: &Pod, history: &History, now: WallTime) -> PodActions {
         history,
         view,
         sync_state: &history.results,
-        now,
+        now: input.now,
+        max_back_off: input.max_back_off,
         sandbox: view.sandbox().filter(|s| s.ready).map(|s| &s.id),
         actions: PodActions::default(),
     };
@@ -60,6 +63,7 @@ struct Planner<'a> {
     view: &'a PodStatus,
     sync_state: &'a PodSyncState,
     now: WallTime,
+    max_back_off: Duration,
     sandbox: Option<&'a SandboxId>,
     actions: PodActions,
 }
@@ -288,7 +292,7 @@ impl Planner<'_> {
             None => (self.attempt_from_api(&name), Duration::ZERO),
             Some((last, _)) if self.history.is_lost(last) => (last.attempt + 1, Duration::ZERO),
             Some((last, State::Exited(exit))) => {
-                let (wait, next) = back_off(last, exit);
+                let (wait, next) = back_off(last, exit, self.max_back_off);
                 if let Some(remaining) = remaining(exit.finished, wait, self.now) {
                     self.actions.requeue_after(remaining);
                     let message = format!(

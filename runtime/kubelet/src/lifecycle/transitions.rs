@@ -130,7 +130,7 @@ fn keep_running(history: &mut History, input: &Input<'_>) -> PodActions {
         }
         history.record.life = Life::Active;
     }
-    planner::plan(input.pod, history, input.now)
+    planner::plan(input, history)
 }
 
 /// Returns whether an exit matches a `RestartAllContainers` rule (`ShouldAllContainersRestart` in

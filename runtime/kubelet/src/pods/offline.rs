@@ -43,7 +43,10 @@ async fn sync_pod(agent: &Agent, uid: &str) {
     loop {
         let view = runtime_calls::view(&agent.env, &*agent.runtime, uid).await;
         runtime_class::adopt(agent, &pod, &view);
-        let input = Input::new(&pod, &view, &sync_state, agent.env.wall());
+        let input = Input {
+            max_back_off: agent.options.crash_loop.max_back_off,
+            ..Input::new(&pod, &view, &sync_state, agent.env.wall())
+        };
         let step = lifecycle::step(agent.records.get(uid), &input);
         if step.record.life != Life::Active || !view.sandbox().is_some_and(|s| s.ready) {
             return; // the pod's worker takes that step, with the pod from the API

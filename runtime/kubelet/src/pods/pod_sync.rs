@@ -100,6 +100,7 @@ impl PodSync<'_> {
         Input {
             is_working: self.is_working,
             is_attached: sandboxes.any(|s| self.agent.network.needs_detach(&s.id)),
+            max_back_off: self.agent.options.crash_loop.max_back_off,
             ..Input::new(pod, &self.view, results, self.agent.env.wall())
         }
     }

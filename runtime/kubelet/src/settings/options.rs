@@ -13,7 +13,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     settings::thresholds::{Amount, EvictionPolicy, Signal},
 };
-use policies::{ImageGcPolicy, LogPolicy, ShutdownPolicy, SwapBehavior};
+use policies::{CrashLoopPolicy, ImageGcPolicy, LogPolicy, ShutdownPolicy, SwapBehavior};
 use std::{
     collections::BTreeMap,
     io,
@@ -41,6 +41,7 @@ pub struct KubeletOptions {
     pub(crate) image_gc: ImageGcPolicy,
     pub(crate) shutdown: ShutdownPolicy,
     pub(crate) logs: LogPolicy,
+    pub(crate) crash_loop: CrashLoopPolicy,
     system_reserved: BTreeMap<String, u64>,
     kube_reserved: BTreeMap<String, u64>,
     pub(crate) static_pod_path: Option<PathBuf>,

@@ -198,20 +198,21 @@ impl PodContainer<'_> {
 pub const BACK_OFF_ANNOTATION: &str = "luthier/back-off";
 
 const INITIAL_BACK_OFF: Duration = Duration::from_secs(10);
-const MAX_BACK_OFF: Duration = Duration::from_secs(300);
+/// The default and the highest value of a node's limit on the back-off.
+pub(crate) const MAX_BACK_OFF: Duration = Duration::from_secs(300);
 const BACK_OFF_RESET_AFTER: Duration = Duration::from_secs(600);
 
 /// Returns the back-off after the exit of `last`, and the back-off to annotate the next attempt
 /// with.
 ///
-/// The first restart is immediate. The back-off then starts at 10 s and doubles up to 300 s. A run
-/// of 600 s resets it.
-pub(crate) fn back_off(last: &ContainerStatus, exit: &Exit) -> (Duration, Duration) {
+/// The first restart is immediate. The back-off then starts at 10 s and doubles. It never exceeds
+/// `max` (`newCrashLoopBackOff` in pkg/kubelet/kubelet.go). A run of 600 s resets it.
+pub(crate) fn back_off(last: &ContainerStatus, exit: &Exit, max: Duration) -> (Duration, Duration) {
     let annotated = last
         .annotations
         .get(BACK_OFF_ANNOTATION)
         .and_then(|s| s.parse().ok());
-    let wait = Duration::from_secs(annotated.unwrap_or(0));
+    let wait = Duration::from_secs(annotated.unwrap_or(0)).min(max);
     let ran = exit.finished.0.saturating_sub(last.created.0);
     if Duration::from_nanos(ran) >= BACK_OFF_RESET_AFTER {
         return (Duration::ZERO, INITIAL_BACK_OFF);

@@ -10,7 +10,10 @@ use luthier_runtime::{
     PullRequest, Result, RuntimeStatus, RuntimeWrapper, Simulated, Wrapped,
 };
 use serde_json::{Value, json};
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A runtime whose daemon can fail, and whose disk has room for ten images.
@@ -306,4 +309,28 @@ async fn first_summary_has_cpu_rates_and_the_node_total_survives_a_deleted_pod()
     let total = |summary: &Value| summary["node"]["cpu"]["usageCoreNanoSeconds"].as_u64();
     assert!(total(&last) >= total(&first));
     assert_eq!(last["node"]["runtime"]["imageFs"]["availableBytes"], 900);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_period_of_the_node_limits_the_back_off() {
+    // Each run takes 1 s. Without a limit, the restarts are at 1, 12, 33 and 74 s.
+    for (period, expected) in [("5m", 3..=3), ("15s", 4..=4), ("2s", 18..=21)] {
+        let c = Cluster::new().await;
+        let crash = |_: &_| Program::new().with_exit(Duration::from_secs(1), 1);
+        let runtime = Simulated::new(c.env.node("runtime", None)).with_programs(crash);
+        let options = KubeletOptions::default()
+            .with_flag("max-container-restart-period", period)
+            .unwrap();
+        let _kubelet = c
+            .node_with("n1", runtime)
+            .options(options)
+            .start()
+            .await
+            .unwrap();
+
+        c.start_pod("a", json!({}), json!({})).await;
+        c.after(55).await;
+        let count = c.pod_status("a").await["containerStatuses"][0]["restartCount"].as_u64();
+        assert!(expected.contains(&count.unwrap()), "{period}: {count:?}");
+    }
 }

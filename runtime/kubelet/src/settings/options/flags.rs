@@ -1,7 +1,10 @@
 //! The table of flags, and the parsers of their values.
 
 use super::{KubeletOptions, PROVIDER_BIN_DIR_FLAG, PROVIDER_CONFIG_FLAG};
-use crate::settings::thresholds::{Amount, Signal};
+use crate::{
+    settings::thresholds::{Amount, Signal},
+    spec::containers::MAX_BACK_OFF,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use luthier_kube::ParsedQuantity;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
@@ -173,6 +176,13 @@ pub(super) const ALL: &[KubeletFlag] = &[
         set: |o, text| file_count(text).map(|v| o.logs.max_files = v),
     },
     KubeletFlag {
+        name: "max-container-restart-period",
+        value_name: "DURATION",
+        default: "5m",
+        help: "Longest back-off before a container restarts, from 1s to 5m",
+        set: |o, text| restart_period(text).map(|v| o.crash_loop.max_back_off = v),
+    },
+    KubeletFlag {
         name: "swap-behavior",
         value_name: "BEHAVIOR",
         default: "NoSwap",
@@ -251,6 +261,13 @@ fn duration(text: &str) -> Parsed<Duration> {
     signed
         .and_then(|signed| Duration::try_from(signed).ok())
         .ok_or_else(|| format!("{text:?} is not a non-negative duration, such as 1m30s"))
+}
+
+/// The range is that of pkg/kubelet/apis/config/validation/validation.go.
+fn restart_period(text: &str) -> Parsed<Duration> {
+    Some(duration(text)?)
+        .filter(|period| (Duration::from_secs(1)..=MAX_BACK_OFF).contains(period))
+        .ok_or_else(|| format!("{text:?} is not between 1s and 5m"))
 }
 
 fn integer(text: &str) -> Parsed<i32> {

@@ -1,5 +1,6 @@
-//! The policies for image garbage collection, node shutdown and swap.
+//! The policies for image garbage collection, node shutdown, restarts and swap.
 
+use crate::spec::containers::MAX_BACK_OFF;
 use luthier_runtime::FsUsage;
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
@@ -64,6 +65,20 @@ impl ShutdownPolicy {
             false => (Duration::from_secs(20), Duration::from_secs(10)),
         };
         [(0, regular), (CRITICAL_PRIORITY, critical)].into()
+    }
+}
+
+/// The back-off of containers that exit (Kubernetes: `crashLoopBackOff`).
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct CrashLoopPolicy {
+    pub(crate) max_back_off: Duration,
+}
+
+impl Default for CrashLoopPolicy {
+    fn default() -> Self {
+        Self {
+            max_back_off: MAX_BACK_OFF,
+        }
     }
 }
 

@@ -25,6 +25,10 @@ impl KubeletOptions {
             "memorySwap",
             json!({"swapBehavior": self.swap_behavior.to_string()}),
         ));
+        fields.push((
+            "crashLoopBackOff",
+            json!({"maxContainerRestartPeriod": duration(self.crash_loop.max_back_off)}),
+        ));
         fields
     }
 
@@ -36,6 +40,10 @@ impl KubeletOptions {
         );
         let others = [
             ("shutdown-grace-period-by-pod-priority", periods),
+            (
+                "max-container-restart-period",
+                duration(self.crash_loop.max_back_off),
+            ),
             ("swap-behavior", json!(self.swap_behavior.to_string())),
             (PROVIDER_CONFIG_FLAG, path(&self.provider_config)),
             (PROVIDER_BIN_DIR_FLAG, path(&self.provider_bin_dir)),
@@ -218,6 +226,7 @@ mod tests {
             ("shutdown-grace-period-by-pod-priority", "-5=90s,7=1s"),
             ("pod-manifest-path", "/manifests"),
             ("pod-max-pids", "100"),
+            ("max-container-restart-period", "45s"),
             ("swap-behavior", "LimitedSwap"),
         ];
         let options = changed.into_iter().fold(KubeletOptions::default(), set);

@@ -47,6 +47,8 @@ fn invalid_flag_is_rejected_with_its_name_and_the_cause() {
         ("container-log-max-size", "0", "positive"),
         ("container-log-max-files", "1", "at least 2"),
         ("image-credential-provider-config", "a", "bin-dir too"),
+        ("max-container-restart-period", "999ms", "between 1s and 5m"),
+        ("max-container-restart-period", "301s", "between 1s and 5m"),
         ("swap-behavior", "UnlimitedSwap", "expected NoSwap"),
     ] {
         let options = KubeletOptions::default().with_flag(name, value);
