@@ -18,7 +18,13 @@ mod table_tests;
 mod tests;
 
 use crate::{
-    agent::{Agent, runtime_class},
+    agent::{
+        config::{ClusterDns, Policy},
+        directories::Directories,
+        pod_manager::PodManager,
+        pod_network::PodNetwork,
+        runtime_class::RuntimeHandlers,
+    },
     network::{bandwidth, hosts, mode},
     spec::{is, rejection::Rejection, runs_host_programs, uses_host_network},
 };
@@ -31,10 +37,22 @@ const UNSUPPORTED: &str = "PodFeatureUnsupported";
 /// The kernel's limit.
 const MAX_HOSTNAME_BYTES: usize = 64;
 
+/// The policy and the capabilities of the node that a pod's spec is checked against.
+#[derive(Copy, Clone)]
+pub(crate) struct PodChecks<'a> {
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) network: &'a PodNetwork,
+    pub(crate) directories: &'a Directories,
+    pub(crate) pods: &'a PodManager,
+    pub(crate) policy: &'a Policy,
+    pub(crate) dns: &'a ClusterDns,
+    pub(crate) is_simulated: bool,
+}
+
 /// Checks what depends only on the pod and on this node's settings. Ephemeral containers are left
 /// to [`fields::check_container`]. Returns warnings about fields that have no effect here.
-pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Rejection> {
-    let os = &agent.policy.os;
+pub(crate) fn check_spec(checks: PodChecks<'_>, pod: &Pod) -> Result<Vec<String>, Rejection> {
+    let os = &checks.policy.os;
     let label = pod.metadata.labels.as_ref().and_then(|l| l.get(OS_LABEL));
     if let Some(label) = label.filter(|label| *label != os) {
         let message = format!("the pod's label {OS_LABEL} is {label}, and this node runs {os}");
@@ -48,14 +66,18 @@ pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Reject
         let message = format!("spec.os.name is {}, and this node runs {os}", wanted.name);
         return Err(Rejection::new("PodOSNotSupported", message));
     }
-    runtime_class::check(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
-    let own_network = mode::has_own_network(runtime_class::capabilities(agent, pod), pod);
-    agent.policy.sysctls.check(pod, own_network)?;
-    if let Some(why) = sandbox_refusal(pod, &agent.dns.domain) {
+    checks
+        .handlers
+        .check(pod)
+        .map_err(|why| Rejection::new(UNSUPPORTED, why))?;
+    let own_network = mode::has_own_network(checks.handlers.capabilities(pod), pod);
+    checks.policy.sysctls.check(pod, own_network)?;
+    if let Some(why) = sandbox_refusal(pod, &checks.dns.domain) {
         return Err(Rejection::new(UNSUPPORTED, why));
     }
-    bandwidth::limits(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
-    fields::check_pod(agent, pod)
+    bandwidth::limits(checks.handlers, checks.network, checks.is_simulated, pod)
+        .map_err(|why| Rejection::new(UNSUPPORTED, why))?;
+    fields::check_pod(checks, pod)
 }
 
 /// Returns the reason if no node can create the pod's sandbox.

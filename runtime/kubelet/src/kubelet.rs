@@ -1,6 +1,7 @@
 //! [`Kubelet`], the handle of a running agent: stopping, draining and node shutdown.
 
 mod builder;
+mod parts;
 mod start;
 
 pub use builder::Builder;
@@ -70,7 +71,7 @@ impl Kubelet {
 
     /// Returns the node's name.
     pub fn node_name(&self) -> &str {
-        &self.agent.name
+        &self.agent.node.name
     }
 
     /// Returns the port of the kubelet's server, if it has one.
@@ -83,7 +84,7 @@ impl Kubelet {
     /// The connection uses HTTP/1.1 with upgrades. It has no TLS and is always authorized.
     pub fn connect(&self) -> DuplexStream {
         let (near, far) = tokio::io::duplex(64 << 10);
-        let api = KubeletServer::new(self.agent.clone());
+        let api = KubeletServer::new(Arc::new(self.agent.server_context()));
         let (cancel, env) = (self.stop.clone(), &self.agent.env);
         let work = async move {
             let serve = api.serve(far, Peer::Trusted);
@@ -111,7 +112,11 @@ impl Kubelet {
     /// [options](crate::KubeletOptions), or else 20 s and 10 s. Returns once their statuses are in
     /// the API, and at most 3 s after the last period.
     pub async fn shut_down_node(&self) {
-        shutdown::shut_down(&self.agent, &self.agent.options.shutdown.periods()).await;
+        shutdown::shut_down(
+            self.agent.node_shutdown(),
+            &self.agent.options.shutdown.periods(),
+        )
+        .await;
     }
 
     /// Stops the agent and then all containers.
@@ -144,13 +149,23 @@ async fn stop_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: Monoton
     // A container that the runtime fails to stop is killed with the sandbox.
     if let Ok(view) = agent.runtime.view(uid).await {
         let live = view.containers.iter().filter(|c| c.state.exit().is_none());
-        let stops = Vec::from_iter(live.map(|c| stop_in_turn(agent, pod, uid, c, deadline)));
+        let stops = Vec::from_iter(live.map(|c| {
+            stop_in_turn(
+                &agent.env,
+                &*agent.runtime,
+                agent.hook_runner(),
+                pod,
+                uid,
+                c,
+                deadline,
+            )
+        }));
         join_all(stops).await;
     }
 
     if let Ok(view) = agent.runtime.view(uid).await {
         for ready in view.sandboxes.iter().filter(|s| s.ready) {
-            if let Err(e) = network::detach(agent, ready).await {
+            if let Err(e) = network::detach(&agent.env, &agent.network, ready).await {
                 tracing::warn!(sandbox = %ready.id, "cannot detach the sandbox: {e}");
             }
             if let Err(e) = agent.runtime.stop_sandbox(&ready.id).await {
@@ -158,7 +173,7 @@ async fn stop_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: Monoton
             }
         }
     }
-    if let Err(e) = volumes::unmount(agent, uid).await {
+    if let Err(e) = volumes::unmount(&agent.directories, &agent.pods, uid).await {
         tracing::warn!(pod = uid, "cannot unmount the volumes: {e}");
     }
 }

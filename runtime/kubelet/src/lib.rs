@@ -137,14 +137,16 @@
 //! | directory depth for `fsGroup` | 32,768 | the volume is not mounted |
 //!
 //! # Source layout
-//! Each folder uses only those above it.
+//! Each folder uses only those above it. Only `kubelet` and the pod workers hold the `Agent`, which
+//! has all services. Any other function takes those that it uses, as arguments or in a context that
+//! `pods/parts.rs` or `kubelet/parts.rs` builds.
 //!
 //! | folder | subject |
 //! |---|---|
 //! | `spec` | facts that follow from a pod's object |
 //! | `lifecycle` | the state machine of a pod, without I/O |
 //! | `settings` | the machine, its addresses, options and registry credentials |
-//! | `agent` | shared state, and calls to the API and the runtime |
+//! | `agent` | shared services: events, directories, the Node, and calls to the API and the runtime |
 //! | `network`, `volumes` | a pod's network and files |
 //! | `admission` | the checks of a new pod |
 //! | `containers` | start, hooks, probes, logs and stop of one container |

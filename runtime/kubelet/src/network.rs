@@ -13,18 +13,21 @@ mod tests;
 
 use crate::{
     agent::{
-        Agent,
-        pod_network::{CALL_TIMEOUT, Entry, call},
+        events::Events,
+        pod_manager::PodManager,
+        pod_network::{CALL_TIMEOUT, Entry, PodNetwork, call},
         runtime_calls,
+        runtime_class::RuntimeHandlers,
     },
     locks::lock,
+    settings::addresses::NodeAddresses,
     spec::{environment::namespace, host_ports},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::Cancel;
+use luthier_env::{Cancel, Env};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, NetworkPlugin};
-use luthier_runtime::{SandboxId, SandboxNetwork, SandboxStatus};
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use luthier_runtime::{ContainerRuntime, SandboxId, SandboxNetwork, SandboxStatus};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 const NETWORK_NAME: &str = "pods";
 const INTERFACE_NAME: &str = "eth0";
@@ -39,26 +42,50 @@ const GC_PAUSE_FACTOR: u32 = 10;
 const MIN_STATUS_PERIOD: Duration = Duration::from_millis(2);
 const MAX_STATUS_PERIOD: Duration = Duration::from_secs(1);
 
+/// The services that attach pods to the network and maintain their attachments.
+#[derive(Copy, Clone)]
+pub(crate) struct Networking<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) network: &'a PodNetwork,
+    pub(crate) events: &'a Events,
+    pub(crate) addresses: &'a NodeAddresses,
+    pub(crate) pods: &'a PodManager,
+    pub(crate) is_simulated: bool,
+}
+
 /// Returns the addresses of a sandbox, or `None` if it has to be attached first.
-pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<IpAddr>> {
+pub(crate) fn addresses(
+    network: &PodNetwork,
+    node_addresses: &NodeAddresses,
+    sandbox: &SandboxStatus,
+) -> Option<Vec<IpAddr>> {
     if let SandboxNetwork::Done(addresses) = &sandbox.network {
         return Some(addresses.clone());
     }
     if target(sandbox).is_none() {
-        return Some(agent.addresses.get());
+        return Some(node_addresses.get());
     }
-    let entries = lock(&agent.network.entries);
+    let entries = lock(&network.entries);
     let entry = entries.get(&sandbox.id).filter(|entry| entry.intact)?;
-    entry.attachment.as_ref().map(|made| ips(agent, made))
+    entry
+        .attachment
+        .as_ref()
+        .map(|made| ips(node_addresses, made))
 }
 
 /// Returns the addresses of a sandbox even while its attachment awaits repair, during which its
 /// probes must go on failing.
-pub(crate) fn last_addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<IpAddr>> {
-    addresses(agent, sandbox).or_else(|| {
-        let entries = lock(&agent.network.entries);
+pub(crate) fn last_addresses(
+    network: &PodNetwork,
+    node_addresses: &NodeAddresses,
+    sandbox: &SandboxStatus,
+) -> Option<Vec<IpAddr>> {
+    addresses(network, node_addresses, sandbox).or_else(|| {
+        let entries = lock(&network.entries);
         let attachment = entries.get(&sandbox.id)?.attachment.as_ref()?;
-        Some(ips(agent, attachment))
+        Some(ips(node_addresses, attachment))
     })
 }
 
@@ -71,16 +98,16 @@ pub(crate) fn reported_addresses(pod: &Pod) -> Vec<IpAddr> {
 /// Attaches a sandbox unless it has its addresses already, and returns them. `is_in_use` is true if
 /// containers have run in it.
 pub(crate) async fn attach(
-    agent: &Agent,
+    networking: Networking<'_>,
     pod: &Pod,
     sandbox: &SandboxStatus,
     is_in_use: bool,
 ) -> Result<Vec<IpAddr>, String> {
-    let known = addresses(agent, sandbox);
+    let known = addresses(networking.network, networking.addresses, sandbox);
     let Some(target) = target(sandbox).filter(|_| known.is_none()) else {
         return Ok(known.unwrap_or_default());
     };
-    let network = &agent.network;
+    let network = networking.network;
     let plugin = network.plugin()?;
     let pod_uid = pod.metadata.uid.clone().unwrap_or_default();
     let request = AttachRequest::new(key(&sandbox.id), target)
@@ -89,10 +116,17 @@ pub(crate) async fn attach(
         .with_label("uid", &pod_uid);
     let ports = host_ports(pod).into_iter();
     let mut request = ports.fold(request, AttachRequest::with_host_port);
-    match bandwidth::limits(agent, pod) {
+    match bandwidth::limits(
+        networking.handlers,
+        networking.network,
+        networking.is_simulated,
+        pod,
+    ) {
         Ok(limits) => request.bandwidth = limits,
         // Annotations can change after admission, which must not break a running pod.
-        Err(why) if is_in_use => agent.record_event(pod, true, "BandwidthNotLimited", why),
+        Err(why) if is_in_use => networking
+            .events
+            .about_pod(pod, true, "BandwidthNotLimited", why),
         Err(why) => return Err(why),
     }
 
@@ -105,8 +139,8 @@ pub(crate) async fn attach(
             attachment: None,
             intact: false,
         });
-    let attachment = call(&agent.env, "attach", plugin.attach(&request)).await?;
-    let addresses = ips(agent, &attachment);
+    let attachment = call(networking.env, "attach", plugin.attach(&request)).await?;
+    let addresses = ips(networking.addresses, &attachment);
     if let Some(entry) = lock(&network.entries).get_mut(&sandbox.id) {
         (entry.attachment, entry.intact) = (Some(attachment), true);
     }
@@ -114,8 +148,11 @@ pub(crate) async fn attach(
 }
 
 /// Removes a sandbox's interface and frees its addresses, if the plugin made them. Idempotent.
-pub(crate) async fn detach(agent: &Agent, sandbox: &SandboxStatus) -> Result<(), String> {
-    let network = &agent.network;
+pub(crate) async fn detach(
+    env: &Env,
+    network: &PodNetwork,
+    sandbox: &SandboxStatus,
+) -> Result<(), String> {
     let (Some(target), Some(plugin)) = (target(sandbox), &network.plugin) else {
         return Ok(());
     };
@@ -126,32 +163,38 @@ pub(crate) async fn detach(agent: &Agent, sandbox: &SandboxStatus) -> Result<(),
         .and_then(|entry| entry.attachment.clone());
     let key = key(&sandbox.id);
     let detach = plugin.detach(&key, Some(&target), attachment.as_ref());
-    call(&agent.env, "detach", detach).await?;
+    call(env, "detach", detach).await?;
     lock(&network.entries).remove(&sandbox.id);
     Ok(())
 }
 
 /// Follows the plugin's status and runs `gc` and `check`, until cancelled.
-pub(crate) async fn maintain(agent: Arc<Agent>, cancel: Cancel) {
-    let Some(plugin) = agent.network.plugin.as_deref() else {
+pub(crate) async fn maintain(networking: Networking<'_>, cancel: Cancel) {
+    let Some(plugin) = networking.network.plugin.as_deref() else {
         return cancel.cancelled().await;
     };
     let collections = async {
         loop {
-            collect_until_done(&agent, plugin).await;
-            agent.env.sleep(MAINTENANCE_PERIOD).await;
+            collect_until_done(
+                networking.env,
+                networking.runtime,
+                networking.network,
+                plugin,
+            )
+            .await;
+            networking.env.sleep(MAINTENANCE_PERIOD).await;
         }
     };
     // Apart from `gc`, so that a leftover that cannot be removed does not stop the checks.
     let checks = async {
         loop {
-            agent.env.sleep(MAINTENANCE_PERIOD).await;
-            check_all(&agent, plugin).await;
+            networking.env.sleep(MAINTENANCE_PERIOD).await;
+            check_all(networking.env, networking.network, networking.pods, plugin).await;
         }
     };
     luthier_env::select! {
         () = cancel.cancelled() => {}
-        () = poll_status(&agent) => {}
+        () = poll_status(networking.env, networking.network) => {}
         () = collections => {}
         () = checks => {}
     }
@@ -159,8 +202,7 @@ pub(crate) async fn maintain(agent: Arc<Agent>, cancel: Cancel) {
 
 /// Polls the plugin's status, frequently at first, because a plugin that waits for the node's
 /// podCIDR is ready within milliseconds. The interval is a tenth of the time spent not ready.
-async fn poll_status(agent: &Agent) {
-    let Agent { env, network, .. } = agent;
+async fn poll_status(env: &Env, network: &PodNetwork) {
     let (mut last, mut last_ready) = (None, env.now());
     loop {
         let status = network.poll(env).await;
@@ -181,42 +223,51 @@ async fn poll_status(agent: &Agent) {
     }
 }
 
-async fn collect_until_done(agent: &Agent, plugin: &dyn NetworkPlugin) {
+async fn collect_until_done(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    network: &PodNetwork,
+    plugin: &dyn NetworkPlugin,
+) {
     let mut delay = MIN_GC_RETRY;
     loop {
-        agent.network.until_ready().await;
+        network.until_ready().await;
         // A queued writer would make every attach wait behind the slowest one.
-        let Ok(exclusive) = agent.network.gc_lock.try_write() else {
-            agent.env.sleep(MIN_GC_RETRY).await;
+        let Ok(exclusive) = network.gc_lock.try_write() else {
+            env.sleep(MIN_GC_RETRY).await;
             continue;
         };
-        let begun = agent.env.now();
-        let collected = collect(agent, plugin).await;
+        let begun = env.now();
+        let collected = collect(env, runtime, network, plugin).await;
         drop(exclusive);
         match collected {
             Ok(()) => return,
             Err(e) => tracing::warn!("cannot collect unused pod interfaces: {e}"),
         }
-        let pause = (agent.env.now() - begun) * GC_PAUSE_FACTOR;
-        agent.env.sleep(delay.max(pause)).await;
+        let pause = (env.now() - begun) * GC_PAUSE_FACTOR;
+        env.sleep(delay.max(pause)).await;
         delay = (delay * 2).min(MAX_GC_RETRY);
     }
 }
 
-async fn collect(agent: &Agent, plugin: &dyn NetworkPlugin) -> Result<(), String> {
-    let views = runtime_calls::read(&agent.env, agent.runtime.views()).await;
+async fn collect(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    network: &PodNetwork,
+    plugin: &dyn NetworkPlugin,
+) -> Result<(), String> {
+    let views = runtime_calls::read(env, runtime.views()).await;
     let views = views.map_err(|e| e.to_string())?;
     let sandboxes = views.iter().flat_map(|view| &view.sandboxes);
     let live: BTreeSet<_> = sandboxes.filter(|s| s.ready).map(|s| key(&s.id)).collect();
-    for key in call(&agent.env, "gc", plugin.gc(&live)).await? {
+    for key in call(env, "gc", plugin.gc(&live)).await? {
         tracing::info!(%key, "removed the interface of a sandbox that is gone");
     }
-    lock(&agent.network.entries).retain(|id, _| live.contains(&key(id)));
+    lock(&network.entries).retain(|id, _| live.contains(&key(id)));
     Ok(())
 }
 
-async fn check_all(agent: &Agent, plugin: &dyn NetworkPlugin) {
-    let network = &agent.network;
+async fn check_all(env: &Env, network: &PodNetwork, pods: &PodManager, plugin: &dyn NetworkPlugin) {
     let ids: Vec<_> = lock(&network.entries).keys().cloned().collect();
     for id in ids {
         let _sandbox = network.sandbox_locks.acquire(&id.0).await;
@@ -228,13 +279,13 @@ async fn check_all(agent: &Agent, plugin: &dyn NetworkPlugin) {
             continue;
         };
         let check = plugin.check(&attachment);
-        match agent.env.timeout(CALL_TIMEOUT, check).await {
+        match env.timeout(CALL_TIMEOUT, check).await {
             Ok(Ok(())) => {}
             Ok(Err(e)) if matches!(e.kind, ErrorKind::NotAttached(_)) => {
                 tracing::warn!(sandbox = %id, "attaching the pod again: {e}");
                 if let Some(entry) = lock(&network.entries).get_mut(&id) {
                     entry.intact = false;
-                    agent.pods.request_sync(&entry.pod_uid);
+                    pods.request_sync(&entry.pod_uid);
                 }
             }
             Ok(Err(e)) => tracing::warn!(sandbox = %id, "cannot check the pod's network: {e}"),
@@ -257,8 +308,8 @@ fn key(id: &SandboxId) -> AttachKey {
 
 /// Returns the addresses with the node's primary family first, so that `podIP` and `hostIP` are of
 /// one family whatever the plugin's order.
-fn ips(agent: &Agent, attachment: &Attachment) -> Vec<IpAddr> {
-    let prefers_ipv6 = agent.addresses.get().first().is_some_and(IpAddr::is_ipv6);
+fn ips(node_addresses: &NodeAddresses, attachment: &Attachment) -> Vec<IpAddr> {
+    let prefers_ipv6 = node_addresses.get().first().is_some_and(IpAddr::is_ipv6);
     let mut ips: Vec<_> = attachment.addresses.iter().map(|net| net.addr()).collect();
     ips.sort_by_key(|ip| ip.is_ipv6() != prefers_ipv6);
     ips

@@ -12,10 +12,15 @@ mod status;
 pub(crate) use status::{KUBELET_VERSION, find_condition};
 
 use crate::{
-    agent::Agent,
+    agent::{
+        api::ApiServer, events::Events, local_node::LocalNode, node_state::NodeState,
+        pod_network::PodNetwork,
+    },
     error::{Error, ErrorKind, describe},
     lifecycle::status::time,
-    locks::lock,
+    node::runtime_health::RuntimeMonitor,
+    settings::{addresses::NodeAddresses, machine::Machine},
+    spec::quantity::ResourceList,
 };
 use futures::FutureExt;
 use k8s_openapi::{
@@ -26,11 +31,12 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference},
 };
 use kube::{
-    Api,
+    Api, Client,
     api::{GetParams, Patch, PatchParams, PostParams},
 };
-use luthier_env::{Cancel, Check, Impact, MonotonicTime};
+use luthier_env::{Cancel, Check, Env, Impact, MonotonicTime};
 use luthier_kube::ApiError;
+use luthier_runtime::ContainerRuntime;
 use serde_json::json;
 use status::{ADDRESS_UNAVAILABLE, RUNTIME_LIMITED};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -53,10 +59,33 @@ const MAX_DENIED_TIME: Duration = Duration::from_secs(30);
 /// The annotation that holds the identity of the agent that owns the Node.
 const AGENT_ANNOTATION: &str = "luthier/agent";
 
+/// The sources of the Node's status, and the client that writes it.
+pub(crate) struct NodeContext {
+    pub(crate) env: Env,
+    pub(crate) client: Client,
+    pub(crate) runtime: Arc<dyn ContainerRuntime>,
+    pub(crate) network: Arc<PodNetwork>,
+    pub(crate) events: Events,
+    pub(crate) node: LocalNode,
+    pub(crate) addresses: NodeAddresses,
+    pub(crate) allocatable: ResourceList,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) node_state: Arc<NodeState>,
+    pub(crate) runtime_monitor: RuntimeMonitor,
+}
+
+impl NodeContext {
+    fn api(&self) -> ApiServer<'_> {
+        ApiServer {
+            env: &self.env,
+            client: &self.client,
+        }
+    }
+}
+
 /// The component that registers the Node and keeps its status and Lease current.
-#[derive(Debug)]
 pub(crate) struct NodeManager {
-    pub(crate) agent: Arc<Agent>,
+    pub(crate) context: Arc<NodeContext>,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) taints: Vec<Taint>,
     /// The identity that distinguishes this agent from another with the same node name.
@@ -80,7 +109,7 @@ impl NodeManager {
                 Ok(claimed) => return Ok(claimed),
                 Err(RegisterError::Permanent(e)) => return Err(e),
                 Err(RegisterError::Denied(e)) => {
-                    let now = self.agent.env.now();
+                    let now = self.context.env.now();
                     if now - *denied_since.get_or_insert(now) >= MAX_DENIED_TIME {
                         return Err(e);
                     }
@@ -91,19 +120,21 @@ impl NodeManager {
                     check.failed(describe(&e));
                 }
             }
-            self.agent.env.sleep(wait).await;
-            runtime_health::refresh(&self.agent).await;
+            self.context.env.sleep(wait).await;
+            runtime_health::refresh(&self.context.runtime_monitor).await;
             wait = (wait * 2).min(Duration::from_secs(5));
         }
     }
 
     fn check(&self, name: &'static str, impact: Impact) -> Check {
-        self.agent.env.check(name, &*self.agent.name, impact)
+        self.context
+            .env
+            .check(name, &*self.context.node.name, impact)
     }
 
     async fn claim(&self, takes_over: bool) -> Result<(Node, NodeStatus), RegisterError> {
-        let api = Api::<Node>::all(self.agent.client.clone());
-        let name = &self.agent.name;
+        let api = Api::<Node>::all(self.context.client.clone());
+        let name = &self.context.node.name;
         let fails = |e: kube::Error| {
             let error = Error::new(ErrorKind::Refused, "register", name).with_source(e);
             match error.api_status() {
@@ -111,8 +142,8 @@ impl NodeManager {
                 _ => RegisterError::Transient(error),
             }
         };
-        let agent = &self.agent;
-        let found = agent.api().call(api.get_opt(name)).await;
+        let context = &self.context;
+        let found = context.api().call(api.get_opt(name)).await;
         let found = found.map_err(|e| match fails(e) {
             RegisterError::Permanent(e) if matches!(e.api_status(), Some(401 | 403)) => {
                 RegisterError::Denied(e)
@@ -121,14 +152,14 @@ impl NodeManager {
         })?;
         let mut node = match found {
             Some(node) => node,
-            None => match agent
+            None => match context
                 .api()
                 .call(api.create(&PostParams::default(), &self.initial_node()))
                 .await
             {
                 Ok(node) => node,
                 Err(e) if e.is_already_exists() => {
-                    agent.api().call(api.get(name)).await.map_err(fails)?
+                    context.api().call(api.get(name)).await.map_err(fails)?
                 }
                 Err(e) => return Err(fails(e)),
             },
@@ -151,7 +182,7 @@ impl NodeManager {
                 "annotations": {AGENT_ANNOTATION: self.identity}, "labels": labels
             }});
             let (params, claim) = (PatchParams::default(), Patch::Merge(claim));
-            node = agent
+            node = context
                 .api()
                 .call(api.patch(name, &params, &claim))
                 .await
@@ -159,20 +190,20 @@ impl NodeManager {
         }
         // A moment of NotReady would take the running pods out of their Services.
         if find_condition(node.status.as_ref(), "Ready").is_some_and(|c| c.status == "True") {
-            agent.network.await_start(&agent.env).await;
+            context.network.await_start(&context.env).await;
         }
-        let status = status::compute(agent, self.port).await;
+        let status = status::compute(context, self.port).await;
         self.write(&status, node.status.as_ref())
             .await
             .map_err(fails)?;
-        *lock(&agent.last_node) = Arc::new(node.clone());
+        context.node.set_last_read(Arc::new(node.clone()));
         Ok((node, status))
     }
 
     pub(crate) fn initial_node(&self) -> Node {
         Node {
             metadata: ObjectMeta {
-                name: Some(self.agent.name.clone()),
+                name: Some(self.context.node.name.clone()),
                 labels: Some(self.all_labels()),
                 annotations: Some([(AGENT_ANNOTATION.to_owned(), self.identity.clone())].into()),
                 ..ObjectMeta::default()
@@ -186,9 +217,9 @@ impl NodeManager {
     }
 
     fn all_labels(&self) -> BTreeMap<String, String> {
-        let info = &self.agent.machine.info;
+        let info = &self.context.machine.info;
         let mut labels: BTreeMap<String, String> = [
-            ("kubernetes.io/hostname", &self.agent.name),
+            ("kubernetes.io/hostname", &self.context.node.name),
             ("kubernetes.io/os", &info.operating_system),
             ("kubernetes.io/arch", &info.architecture),
         ]
@@ -201,20 +232,20 @@ impl NodeManager {
     /// Renews the Lease every 10 s, or more often if the cluster shortened its duration. Writes the
     /// status when it changes, and at least every 5 minutes. Registers a deleted Node again.
     pub(crate) async fn run(self, node: Node, mut written: NodeStatus, cancel: Cancel) {
-        let mut at = self.agent.env.now();
+        let mut at = self.context.env.now();
         let heartbeat = self.check("heartbeat", Impact::Unhealthy);
         let reported = self.check("node-status", Impact::Unhealthy);
         let mut owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
-            name: self.agent.name.clone(),
+            name: self.context.node.name.clone(),
             uid: node.metadata.uid.clone().unwrap_or_default(),
             ..OwnerReference::default()
         };
         let rounds = async {
             let mut first = INITIAL_RENEW_PERIODS.into_iter();
             loop {
-                let begun = self.agent.env.now();
+                let begun = self.context.env.now();
                 let duration = self.renew(&owner, &heartbeat).await;
                 let period = duration.map(|duration| first.next().unwrap_or(duration / 4));
                 let next = begun + period.unwrap_or(RENEW_RETRY_DELAY);
@@ -224,9 +255,9 @@ impl NodeManager {
                         Err(cause) => reported.failed(cause),
                     }
                     luthier_env::select! {
-                        () = self.agent.env.sleep_until(next) => break,
-                        () = self.agent.network.status_changed() => {}
-                        () = self.agent.node_state.changed.notified() => {}
+                        () = self.context.env.sleep_until(next) => break,
+                        () = self.context.network.status_changed() => {}
+                        () = self.context.node_state.changed.notified() => {}
                     }
                 }
             }
@@ -240,26 +271,26 @@ impl NodeManager {
         at: &mut MonotonicTime,
         owner: &mut OwnerReference,
     ) -> Result<(), String> {
-        let agent = &self.agent;
-        let now = agent.env.now();
-        if !agent.monitors_runtime() {
-            runtime_health::refresh(agent).await;
+        let context = &self.context;
+        let now = context.env.now();
+        if !runtime_health::is_monitored(&*context.runtime) {
+            runtime_health::refresh(&context.runtime_monitor).await;
         }
         // The status below includes every change so far.
-        agent.node_state.changed.notified().now_or_never();
-        let status = status::compute(agent, self.port).await;
+        context.node_state.changed.notified().now_or_never();
+        let status = status::compute(context, self.port).await;
         // After missed heartbeats the node controller sets Ready to Unknown. Only a status write
         // resets it, so read the Node to detect that.
-        let api = Api::<Node>::all(agent.client.clone());
-        let node = match agent
+        let api = Api::<Node>::all(context.client.clone());
+        let node = match context
             .api()
-            .call(api.get_with(&agent.name, &GetParams::any()))
+            .call(api.get_with(&context.node.name, &GetParams::any()))
             .await
         {
             Ok(node) => Arc::new(node),
             Err(e) if e.is_not_found() => {
                 tracing::warn!(
-                    node = agent.name,
+                    node = context.node.name,
                     "the Node was deleted: registering it again"
                 );
                 let claimed = self.claim(false).await;
@@ -275,7 +306,7 @@ impl NodeManager {
             Err(e) => return Err(describe(&e)),
         };
         owner.uid = node.metadata.uid.clone().unwrap_or_default();
-        *lock(&agent.last_node) = node.clone();
+        context.node.set_last_read(node.clone());
         let existing = &node.status;
         let is_unknown = |s: &NodeStatus| {
             let mut all = s.conditions.iter().flatten();
@@ -290,22 +321,24 @@ impl NodeManager {
         let done = self
             .write(&status, existing.as_ref().or(Some(written)))
             .await;
-        *lock(&agent.last_node) = Arc::new(done.map_err(|e| describe(&e))?);
-        agent.node_state.written.notify_waiters();
-        status::record_transitions(agent, written, &status);
+        context
+            .node
+            .set_last_read(Arc::new(done.map_err(|e| describe(&e))?));
+        context.node_state.written.notify_waiters();
+        status::record_transitions(&context.events, &context.node, written, &status);
         (*written, *at) = (status, now);
         Ok(())
     }
 
     /// Renews or creates the Lease. Returns its duration, or `None` after a failure.
     async fn renew(&self, owner: &OwnerReference, check: &Check) -> Option<Duration> {
-        let api = Api::<Lease>::namespaced(self.agent.client.clone(), LEASE_NAMESPACE);
-        let name = &self.agent.name;
-        let now = MicroTime(luthier_kube::time(self.agent.env.wall()).0);
+        let api = Api::<Lease>::namespaced(self.context.client.clone(), LEASE_NAMESPACE);
+        let name = &self.context.node.name;
+        let now = MicroTime(luthier_kube::time(self.context.env.wall()).0);
         let renewed = json!({"spec": {"renewTime": now, "holderIdentity": name}});
         let (params, renewed) = (PatchParams::default(), Patch::Merge(renewed));
         let done = match self
-            .agent
+            .context
             .api()
             .call(api.patch(name, &params, &renewed))
             .await
@@ -325,7 +358,7 @@ impl NodeManager {
                         ..LeaseSpec::default()
                     }),
                 };
-                self.agent
+                self.context
                     .api()
                     .call(api.create(&PostParams::default(), &lease))
                     .await
@@ -348,7 +381,7 @@ impl NodeManager {
         status: &NodeStatus,
         before: Option<&NodeStatus>,
     ) -> Result<Node, kube::Error> {
-        let now = time(self.agent.env.wall());
+        let now = time(self.context.env.wall());
         let old = |type_: &str| Some(find_condition(before, type_)?.status.clone());
         let mut new = json!(status);
         for c in new["conditions"].as_array_mut().into_iter().flatten() {
@@ -376,11 +409,11 @@ impl NodeManager {
         if let Some(addresses) = new["addresses"].as_array_mut().filter(|_| existing) {
             addresses.insert(0, json!({"$patch": "replace"}));
         }
-        let api = Api::<Node>::all(self.agent.client.clone());
+        let api = Api::<Node>::all(self.context.client.clone());
         let patch = Patch::Strategic(json!({"status": new}));
-        let name = &self.agent.name;
+        let name = &self.context.node.name;
         let params = PatchParams::default();
-        self.agent
+        self.context
             .api()
             .call(api.patch_status(name, &params, &patch))
             .await

@@ -22,6 +22,7 @@
 mod admit;
 mod files;
 pub(crate) mod offline;
+mod parts;
 mod pod_sync;
 mod preemption;
 mod probing;
@@ -39,11 +40,11 @@ mod lifecycle_tests;
 mod tests;
 
 pub(crate) use files::node_references;
-pub(crate) use qos_groups::maintain_qos_groups;
+pub(crate) use qos_groups::{QosGroups, maintain_qos_groups};
 pub(crate) use static_pods::StaticPods;
 
 use crate::{
-    agent::{Agent, pod_manager::Source, runtime_calls},
+    agent::{Agent, pod_manager::Source, records::RecordStore, runtime_calls},
     lifecycle::record::EndCause,
     locks::lock,
     spec::{is_mirror, is_terminal, uid_of},
@@ -91,7 +92,7 @@ impl ControlLoop for PodWorkers {
 
     fn sources(&self, s: &mut Sources<String>) {
         let here = match self.source {
-            Source::Api => self.pods.subscribe_index("node", &self.agent.name),
+            Source::Api => self.pods.subscribe_index("node", &self.agent.node.name),
             Source::Static => self.pods.subscribe(),
         };
         let agent = self.agent.clone();
@@ -129,7 +130,12 @@ impl ControlLoop for PodWorkers {
         s.stream(self.agent.pods.clone().sync_requests(self.source));
         // Enqueue all pod directories, to clean up those left by an agent that was killed during
         // removal.
-        let directories = self.agent.root.as_ref().map(|root| root.join("pods"));
+        let directories = self
+            .agent
+            .directories
+            .root
+            .as_ref()
+            .map(|root| root.join("pods"));
         let left = directories.and_then(|f| std::fs::read_dir(f).ok());
         let names = left.into_iter().flatten().flatten();
         let uids: Vec<_> = names
@@ -163,7 +169,7 @@ impl ControlLoop for PodWorkers {
                 span.in_scope(|| report::delete(&pod_sync, &pod));
                 Next::Done
             }
-            Some(pod) if !is_undeleted(agent, &pod) => {
+            Some(pod) if !is_undeleted(&agent.records, &pod) => {
                 pod_sync.sync_pod(pod).instrument(span).await
             }
             undeleted => {
@@ -171,7 +177,7 @@ impl ControlLoop for PodWorkers {
                 let next = span.in_scope(|| pod_sync.clean_up());
                 if next.is_none() {
                     agent.records.forget(uid);
-                    lock(&pods.handlers).remove(uid);
+                    agent.handlers.forget(uid);
                     lock(&pods.entries).remove(uid);
                     if let Some(pod) = undeleted {
                         lock(&agent.tracker).observe(&pod);
@@ -196,8 +202,8 @@ impl ControlLoop for PodWorkers {
 /// Returns whether a restore of the store has brought back a pod that this node is deleting. The
 /// deletion finishes, and the pod then starts anew (`restartRequested` in
 /// pkg/kubelet/pod_workers.go).
-fn is_undeleted(agent: &Agent, pod: &Pod) -> bool {
+fn is_undeleted(records: &RecordStore, pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_none()
         && !is_terminal(pod)
-        && agent.records.get(uid_of(pod)).life.end_cause() == Some(&EndCause::Deleted)
+        && records.get(uid_of(pod)).life.end_cause() == Some(&EndCause::Deleted)
 }

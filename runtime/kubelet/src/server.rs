@@ -22,9 +22,18 @@ mod tests;
 pub(crate) use auth::{AccessPolicy, Peer};
 
 use crate::{
-    agent::Agent,
+    agent::{
+        api::ApiServer,
+        config::{ClusterDns, ResolvConf},
+        directories::Directories,
+        local_node::LocalNode,
+        node_state::NodeState,
+        pod_manager::PodManager,
+        records::RecordStore,
+    },
     containers::logs::LogThreads,
-    node::stats::{metrics, summary},
+    node::stats::{StatsCollector, metrics, summary},
+    settings::{machine::Machine, options::KubeletOptions},
 };
 use auth::Reviewer;
 use bytes::Bytes;
@@ -34,8 +43,10 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use introspection::Settings;
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::Cancel;
+use kube::Client;
+use luthier_env::{Cancel, Env, WallTime};
 use luthier_pki::{ServerTls, Subject};
+use luthier_runtime::ContainerRuntime;
 use nix::sys::socket::{setsockopt, sockopt};
 use query::Query;
 use rustls::ServerConfig;
@@ -49,6 +60,34 @@ use tokio_rustls::TlsAcceptor;
 /// A response body, which may be an endless stream.
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 type HandlerResult = Result<Response<Body>, HttpError>;
+
+/// The state and the services that the kubelet API exposes.
+pub(crate) struct ServerContext {
+    pub(crate) env: Env,
+    pub(crate) client: Client,
+    pub(crate) runtime: Arc<dyn ContainerRuntime>,
+    pub(crate) node: LocalNode,
+    pub(crate) directories: Directories,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) options: Arc<KubeletOptions>,
+    pub(crate) pods: Arc<PodManager>,
+    pub(crate) records: Arc<RecordStore>,
+    pub(crate) node_state: Arc<NodeState>,
+    pub(crate) dns: ClusterDns,
+    pub(crate) resolv_conf: ResolvConf,
+    pub(crate) started: WallTime,
+    pub(crate) is_simulated: bool,
+    pub(crate) stats_collector: StatsCollector,
+}
+
+impl ServerContext {
+    fn api(&self) -> ApiServer<'_> {
+        ApiServer {
+            env: &self.env,
+            client: &self.client,
+        }
+    }
+}
 
 /// An error response: a status code and plain text, which the API server passes on to its client.
 #[derive(Debug)]
@@ -83,9 +122,9 @@ fn full(content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
 }
 
 /// The server of the kubelet API. Clones share their state.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct KubeletServer {
-    agent: Arc<Agent>,
+    context: Arc<ServerContext>,
     reviewer: Arc<Reviewer>,
     log_threads: LogThreads,
 }
@@ -100,10 +139,10 @@ const NODE_LOG_DIRECTORY: &str = "/var/log";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl KubeletServer {
-    pub(crate) fn new(agent: Arc<Agent>) -> Self {
+    pub(crate) fn new(context: Arc<ServerContext>) -> Self {
         Self {
-            log_threads: LogThreads::new(&agent.env),
-            agent,
+            log_threads: LogThreads::new(&context.env),
+            context,
             reviewer: Arc::new(Reviewer::new()),
         }
     }
@@ -120,7 +159,7 @@ impl KubeletServer {
         config.alpn_protocols = vec![b"http/1.1".to_vec()]; // upgrades need HTTP/1.1
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let access = Arc::new(access);
-        let env = self.agent.env.clone();
+        let env = self.context.env.clone();
         loop {
             let accepted = luthier_env::select! {
                 accepted = listener.accept() => accepted,
@@ -183,7 +222,7 @@ impl KubeletServer {
         let (head, body) = request.into_parts();
         let access = self
             .reviewer
-            .check(self.agent.api(), &self.agent.name, peer, &head)
+            .check(self.context.api(), &self.context.node.name, peer, &head)
             .await;
         let response = match access {
             Ok(()) => self.route(Request::from_parts(head, body)).await,
@@ -206,14 +245,15 @@ impl KubeletServer {
         if has_credentials && head.uri.path().starts_with("/healthz") {
             return None;
         }
-        let results = &self.agent.node_state.counters;
-        health::respond(self.agent.env.health(), results, &head.uri, false)
+        let results = &self.context.node_state.counters;
+        health::respond(self.context.env.health(), results, &head.uri, false)
     }
 
     async fn route(&self, request: Request<Incoming>) -> HandlerResult {
-        let agent = &*self.agent;
-        let counters = &agent.node_state.counters;
-        if let Some(response) = health::respond(agent.env.health(), counters, request.uri(), true) {
+        let context = &*self.context;
+        let counters = &context.node_state.counters;
+        if let Some(response) = health::respond(context.env.health(), counters, request.uri(), true)
+        {
             return response;
         }
 
@@ -223,25 +263,29 @@ impl KubeletServer {
         let reads = request.method() == Method::GET;
         let creates = request.method() == Method::POST;
         match *parts.as_slice() {
-            ["metrics"] if reads => Ok(full(PROMETHEUS_TEXT, metrics::kubelet(agent).await)),
-            ["metrics", "resource"] if reads => {
-                Ok(full(PROMETHEUS_TEXT, metrics::resource(agent).await))
-            }
+            ["metrics"] if reads => Ok(full(
+                PROMETHEUS_TEXT,
+                metrics::kubelet(&context.stats_collector).await,
+            )),
+            ["metrics", "resource"] if reads => Ok(full(
+                PROMETHEUS_TEXT,
+                metrics::resource(&context.stats_collector).await,
+            )),
             ["metrics", "slis"] if reads => Ok(full(PROMETHEUS_TEXT, counters.slis().to_string())),
-            ["pods"] if reads => Ok(introspection::pods(&agent.pods)),
+            ["pods"] if reads => Ok(introspection::pods(&context.pods)),
             ["runningpods"] if reads => {
-                introspection::running_pods(&agent.env, &*agent.runtime).await
+                introspection::running_pods(&context.env, &*context.runtime).await
             }
             ["configz"] if reads => Ok(introspection::configz(&self.settings())),
             ["flagz"] if reads => Ok(introspection::flagz(&self.settings(), request.headers())),
             ["statusz"] if reads => Ok(introspection::statusz(
-                agent.started,
-                agent.env.wall(),
+                context.started,
+                context.env.wall(),
                 request.headers(),
             )),
             ["logs", ..] if reads => {
                 // A simulated node is not the machine that it runs on.
-                let root = (!agent.is_simulated()).then(|| Path::new(NODE_LOG_DIRECTORY));
+                let root = (!context.is_simulated).then(|| Path::new(NODE_LOG_DIRECTORY));
                 node_logs::handle(&self.log_threads, root, &path, request.headers()).await
             }
             ["debug", "pprof", ..] => Err(not_allowed("profiling endpoint is disabled.")),
@@ -264,7 +308,12 @@ impl KubeletServer {
                 Err(not_allowed("the method must be GET or POST"))
             }
             ["stats", "summary"] if reads => {
-                match summary::get(&self.agent, query.flag(&["only_cpu_and_memory"])).await {
+                match summary::get(
+                    &self.context.stats_collector,
+                    query.flag(&["only_cpu_and_memory"]),
+                )
+                .await
+                {
                     Ok(summary) => Ok(full("application/json", summary.to_string())),
                     Err(why) => Err(http_error(StatusCode::INTERNAL_SERVER_ERROR, why)),
                 }
@@ -302,26 +351,26 @@ impl KubeletServer {
     }
 
     fn settings(&self) -> Settings {
-        let agent = &self.agent;
-        let pods = &agent.pods.config;
-        let mut options = agent.options.clone();
+        let context = &self.context;
+        let pods = &context.pods.config;
+        let mut options = KubeletOptions::clone(&context.options);
         // The builder can set these too.
         options.static_pod_path.clone_from(&pods.static_pod_path);
         options.pod_max_pids = pods.pod_max_pids;
         options.swap_behavior = pods.swap_behavior;
         Settings {
             options,
-            node: agent.node(),
-            max_pods: agent.machine.pods,
-            dns: agent.dns.clone(),
-            resolv_conf: agent.resolv_conf.clone(),
-            root: agent.root.clone(),
+            node: context.node.get(),
+            max_pods: context.machine.pods,
+            dns: context.dns.clone(),
+            resolv_conf: context.resolv_conf.clone(),
+            root: context.directories.root.clone(),
         }
     }
 
     /// Returns a pod that is bound to this node, or a 404 error.
     fn pod(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<Arc<Pod>, HttpError> {
-        self.agent.pods.get(namespace, name, uid).ok_or_else(|| {
+        self.context.pods.get(namespace, name, uid).ok_or_else(|| {
             let why =
                 format!("pod {name:?} does not exist in namespace {namespace:?} on this node");
             http_error(StatusCode::NOT_FOUND, why)

@@ -5,9 +5,13 @@ use crate::{
     agent::{
         Agent,
         config::{ClusterDns, PodConfig, Policy, ResolvConf},
+        directories::Directories,
+        events::Events,
+        local_node::LocalNode,
         pod_manager::PodManager,
         pod_network::PodNetwork,
         records::RecordStore,
+        runtime_class::RuntimeHandlers,
     },
     network,
     pods::PodWorkers,
@@ -83,25 +87,28 @@ impl TestNode {
         let machine = Machine::simulated(4000, 16 << 30, 1000);
         let options = KubeletOptions::default();
         let disk = tempfile::tempdir().unwrap();
+        let local_node = LocalNode::new("node".into(), Arc::new(MemoryCache::synced()));
+        let recorder = Recorder::new(&env, client.clone(), "kubelet", "node");
         let agent = Arc::new(Agent {
             env: env.clone(),
-            client: client.clone(),
+            client,
             runtime: Arc::new(runtime.clone()),
+            handlers: RuntimeHandlers::new(Arc::new(runtime.clone())),
+            is_simulated: true,
             network: Arc::new(PodNetwork::new(plugin.clone())),
             resolv_conf: ResolvConf::Empty,
             id_ranges: Arc::default(),
             watches: Arc::default(),
-            pod_directory_locks: Arc::default(),
-            events: Some(Recorder::new(&env, client, "kubelet", "node")),
+            events: Events::new(Some(recorder), local_node.clone()),
             services,
-            name: "node".into(),
+            node: local_node,
             addresses: crate::NodeAddresses::new([[192, 0, 2, 1].into()]),
-            root: None,
+            directories: Directories::new(env.clone(), None),
             allocatable: machine.allocatable(&options, false).unwrap(),
             pods: pod_manager(pods.clone(), &machine),
-            machine,
+            machine: Arc::new(machine),
             credentials: Arc::new(ImageCredentials::new(env.clone(), &options).unwrap()),
-            options,
+            options: Arc::new(options),
             records: Arc::new(RecordStore::open(disk.path()).unwrap()),
             node_state: Arc::default(),
             stats: Arc::default(),
@@ -112,8 +119,6 @@ impl TestNode {
                 selinux: false,
             },
             tracker: Arc::default(),
-            nodes: Arc::new(MemoryCache::synced()),
-            last_node: Arc::default(),
             dns: ClusterDns::default(),
             api_address: None,
         });
@@ -135,9 +140,12 @@ impl TestNode {
     pub(crate) fn restart_agent(&mut self) {
         let old = self.agent.env.clone();
         old.kill();
+        let env = self.env.node("again", None);
         self.agent = Arc::new(Agent {
-            env: self.env.node("again", None),
-            events: None,
+            directories: Directories::new(env.clone(), None),
+            env,
+            handlers: RuntimeHandlers::new(self.agent.runtime.clone()),
+            events: Events::new(None, self.agent.node.clone()),
             records: Arc::new(RecordStore::open(self.disk.path()).unwrap()),
             pods: pod_manager(self.pods.clone(), &self.agent.machine),
             tracker: Arc::default(),
@@ -166,7 +174,9 @@ impl TestNode {
             Options::default(),
         );
         let agent = self.agent.clone();
-        runner.service("pod network", |_, cancel| network::maintain(agent, cancel));
+        runner.service("pod network", |_, cancel| async move {
+            network::maintain(agent.networking(), cancel).await;
+        });
         env.spawn("kubelet", runner.run(self.stop.clone())).detach();
     }
 

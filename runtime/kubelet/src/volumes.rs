@@ -40,12 +40,16 @@ pub(crate) use plugin::added_plugin;
 pub use unmount::unmount_volumes;
 
 use crate::{
-    agent::{Agent, runtime_class, volume_plugin::LockedDirectory},
+    agent::{
+        directories::Directories, events::Events, pod_manager::PodManager, records::RecordStore,
+        runtime_class::RuntimeHandlers,
+    },
     locks::lock,
     spec::{claim_name, environment::References, fetched::Fetched, is_projected, uid_of, volumes},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::error_chain;
+use luthier_env::{Env, error_chain};
+use luthier_runtime::ContainerRuntime;
 use nix::unistd::geteuid;
 use std::{
     fs, io,
@@ -55,22 +59,34 @@ use std::{
 };
 use tmpfs::Tmpfs;
 
+/// The services that set up a pod's volumes and mounts.
+#[derive(Copy, Clone)]
+pub(crate) struct Storage<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) events: &'a Events,
+    pub(crate) directories: &'a Directories,
+    pub(crate) pods: &'a PodManager,
+    pub(crate) records: &'a RecordStore,
+}
+
 /// Sets up or updates a pod's volumes: `all` of them, or only those with files from the API.
 /// Idempotent. A volume that cannot be updated keeps its files, and the cause is returned.
 ///
 /// # Errors
 /// The volumes that cannot be used, and why. All others were set up.
 pub(crate) async fn prepare(
-    agent: &Agent,
+    storage: Storage<'_>,
     pod: &Pod,
     fetched: &Fetched,
     refs: &References,
     all: bool,
 ) -> Result<Option<String>, String> {
-    if let Some(disk) = agent.runtime.memory_disk() {
-        return simulated::prepare(agent, disk, pod, (fetched, refs), all);
+    if let Some(disk) = storage.runtime.memory_disk() {
+        return simulated::prepare(storage.events, disk, pod, (fetched, refs), all);
     }
-    let Some(directory) = LockedDirectory::acquire(agent, uid_of(pod)).await else {
+    let Some(directory) = storage.directories.lock_pod(uid_of(pod)).await else {
         return Ok(None);
     };
     let (pod_bytes, warnings, mut errors) = (Mutex::default(), Mutex::default(), Vec::new());
@@ -81,7 +97,7 @@ pub(crate) async fn prepare(
         // Every `host:` pod has this volume. A link to `/` in the data directory would lead tools
         // that follow links over the whole machine.
         if host_path::is_root(volume)
-            && added_plugin(agent, VolumeSource::new(volume, None)).is_none()
+            && added_plugin(&storage.pods.config, VolumeSource::new(volume, None)).is_none()
         {
             continue;
         }
@@ -91,12 +107,15 @@ pub(crate) async fn prepare(
             source: VolumeSource::new(volume, bound),
             path: &directory.volume(&volume.name),
             directory: &directory,
+            runtime: storage.runtime,
+            records: storage.records,
+            may_mount: may_mount(storage.handlers, pod),
             fetched,
             refs,
             pod_bytes: &pod_bytes,
             warnings: &warnings,
         };
-        if let Err(e) = plugin::set_up(&context).await {
+        if let Err(e) = plugin::set_up(&storage.pods.config, &context).await {
             errors.push(format!("volume {:?}: {}", volume.name, error_chain(&e)));
         }
     }
@@ -104,7 +123,7 @@ pub(crate) async fn prepare(
     let stale = warnings.iter().find(|(reason, _)| *reason == "FailedMount");
     let stale = stale.map(|(_, note)| note.clone());
     for (reason, note) in warnings {
-        agent.record_event(pod, true, reason, note);
+        storage.events.about_pod(pod, true, reason, note);
     }
     match errors.is_empty() {
         true => Ok(stale),
@@ -114,8 +133,8 @@ pub(crate) async fn prepare(
 
 /// Returns whether the agent mounts volumes. Simulated containers use no files, so their nodes
 /// leave no mounts behind.
-pub(crate) fn may_mount(agent: &Agent, pod: &Pod) -> bool {
-    let runtime = runtime_class::capabilities(agent, pod);
+pub(crate) fn may_mount(handlers: &RuntimeHandlers, pod: &Pod) -> bool {
+    let runtime = handlers.capabilities(pod);
     geteuid().is_root() && !runtime.simulated && runtime.name != "simulated"
 }
 
@@ -144,16 +163,26 @@ pub(crate) fn private_directory(at: &Path, in_memory: bool) -> io::Result<()> {
 ///
 /// # Errors
 /// A plugin failed, or a mount could not be removed.
-pub(crate) async fn unmount(agent: &Agent, uid: &str) -> Result<(), String> {
-    after_teardown(agent, uid, |_| Ok(())).await
+pub(crate) async fn unmount(
+    directories: &Directories,
+    pods: &PodManager,
+    uid: &str,
+) -> Result<(), String> {
+    after_teardown(directories, pods, uid, |_| Ok(())).await
 }
 
 /// Removes the pod's directory and the logs at `logs`. Symlink targets are never removed.
 ///
 /// # Errors
 /// A plugin failed, or a mount could not be removed. Nothing is deleted in that case.
-pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> Result<(), String> {
-    if let Some(disk) = agent.runtime.memory_disk() {
+pub(crate) async fn remove(
+    runtime: &dyn ContainerRuntime,
+    directories: &Directories,
+    pods: &PodManager,
+    uid: &str,
+    logs: Option<PathBuf>,
+) -> Result<(), String> {
+    if let Some(disk) = runtime.memory_disk() {
         disk.remove(simulated::pod_dir(uid));
     }
     let work = move |directory: &Path| {
@@ -164,18 +193,19 @@ pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> R
         }
         Ok(())
     };
-    after_teardown(agent, uid, work).await
+    after_teardown(directories, pods, uid, work).await
 }
 
 async fn after_teardown(
-    agent: &Agent,
+    directories: &Directories,
+    pods: &PodManager,
     uid: &str,
     work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
 ) -> Result<(), String> {
-    let Some(directory) = LockedDirectory::acquire(agent, uid).await else {
+    let Some(directory) = directories.lock_pod(uid).await else {
         return Ok(());
     };
-    plugin::tear_down_all(&directory, uid)
+    plugin::tear_down_all(&pods.config, &directory, uid)
         .await
         .map_err(|e| e.to_string())?;
     let done = directory.run(|path| unmount::below(path).and_then(|()| work(path)));
@@ -184,11 +214,11 @@ async fn after_teardown(
 
 /// Runs blocking work on a pod's directory under its lock.
 pub(crate) async fn in_pod_directory(
-    agent: &Agent,
+    directories: &Directories,
     uid: &str,
     work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
 ) -> Result<(), String> {
-    match LockedDirectory::acquire(agent, uid).await {
+    match directories.lock_pod(uid).await {
         Some(directory) => directory.run(work).await.map_err(|e| e.to_string()),
         None => Ok(()),
     }

@@ -5,7 +5,8 @@ use super::{
     table::{Row, Support, TABLE, When},
 };
 use crate::{
-    agent::{Agent, qos, runtime_class, volume_plugin::VolumeSource},
+    admission::PodChecks,
+    agent::{directories::Directories, pod_manager::PodManager, qos, volume_plugin::VolumeSource},
     spec::{
         containers::{ContainerRole, PodContainer, pod_containers},
         is_host_program, is_projected,
@@ -46,14 +47,14 @@ const UNKNOWN: Row = Row(
 
 /// Checks the pod and all but its ephemeral containers. Returns warnings about fields that have no
 /// effect here.
-pub(super) fn check_pod(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Rejection> {
-    let found = findings(agent, pod);
+pub(super) fn check_pod(checks: PodChecks<'_>, pod: &Pod) -> Result<Vec<String>, Rejection> {
+    let found = findings(checks.directories, checks.pods, pod);
     let mut warnings = Vec::new();
     for pod_container in pod_containers(pod)
         .iter()
         .filter(|m| m.role != ContainerRole::Ephemeral)
     {
-        warnings.extend(check(agent, pod, pod_container, &found)?);
+        warnings.extend(check(checks, pod, pod_container, &found)?);
     }
     warnings.sort();
     warnings.dedup();
@@ -63,12 +64,21 @@ pub(super) fn check_pod(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Rejecti
 /// Checks one container and the pod's fields that apply to it. Containers are added and images
 /// change after admission, and pods outlive the settings of the agent that admitted them.
 pub(crate) fn check_container(
-    agent: &Agent,
+    checks: PodChecks<'_>,
     pod: &Pod,
     pod_container: &PodContainer<'_>,
 ) -> Result<(), Rejection> {
-    runtime_class::check(agent, pod).map_err(|why| Rejection::new(UNSUPPORTED, why))?;
-    check(agent, pod, pod_container, &findings(agent, pod)).map(drop)
+    checks
+        .handlers
+        .check(pod)
+        .map_err(|why| Rejection::new(UNSUPPORTED, why))?;
+    check(
+        checks,
+        pod,
+        pod_container,
+        &findings(checks.directories, checks.pods, pod),
+    )
+    .map(drop)
 }
 
 /// A field that is set and is not simply implemented.
@@ -81,13 +91,13 @@ struct Finding {
 }
 
 fn check(
-    agent: &Agent,
+    checks: PodChecks<'_>,
     pod: &Pod,
     pod_container: &PodContainer<'_>,
     found: &[Finding],
 ) -> Result<Vec<String>, Rejection> {
     let image = pod_container.container.image.as_deref().unwrap_or_default();
-    let handler = runtime_class::handler(agent, pod);
+    let handler = checks.handlers.get(pod);
     let runtime = |path: &str, feature: Option<Feature>| {
         let checked = handler.capabilities.check(image, feature);
         checked.map_err(|kind| {
@@ -105,14 +115,14 @@ fn check(
         })
     };
     runtime(&format!("container {}", pod_container.name()), None)?;
-    if agent.pods.config.pod_max_pids > Some(0) {
+    if checks.pods.config.pod_max_pids > Some(0) {
         runtime(
             "the node's limit on the processes of a pod",
             Some(Feature::PidsLimit),
         )?;
     }
     if let Some(volume) = volumes(pod).find(|volume| volume.image.is_some())
-        && agent.root.is_some()
+        && checks.directories.root.is_some()
         && !handler.images.is_some_and(|images| images.can_mount())
     {
         let message = format!(
@@ -132,7 +142,7 @@ fn check(
         match *support {
             Support::Refused => return Err(Rejection::new(UNSUPPORTED, format!("{path}: {note}"))),
             Support::Warned => warnings.push(format!("{path}: {note}")),
-            Support::Needs(Feature::SeLinux) if !agent.policy.selinux => {
+            Support::Needs(Feature::SeLinux) if !checks.policy.selinux => {
                 warnings.push(format!("{path}: the host has no SELinux"));
             }
             Support::Needs(feature) if is_needed(feature, pod, pod_container) => {
@@ -175,15 +185,15 @@ fn is_needed(feature: Feature, pod: &Pod, pod_container: &PodContainer<'_>) -> b
     }
 }
 
-fn findings(agent: &Agent, pod: &Pod) -> Vec<Finding> {
+fn findings(directories: &Directories, pods: &PodManager, pod: &Pod) -> Vec<Finding> {
     let mut walk = Walk {
-        has_volumes: agent.root.is_some(),
+        has_volumes: directories.root.is_some(),
         path: "spec".to_owned(),
         found: Vec::new(),
     };
     let mut spec = json!(pod.spec);
     for (index, volume) in volumes(pod).enumerate() {
-        if added_plugin(agent, VolumeSource::new(volume, None)).is_some() {
+        if added_plugin(&pods.config, VolumeSource::new(volume, None)).is_some() {
             spec["volumes"][index] = Value::Null;
         }
     }

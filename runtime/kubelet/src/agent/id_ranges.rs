@@ -3,7 +3,8 @@
 //! A pod's range is recorded in `pods/<uid>/userns` before its sandbox exists, and is removed with
 //! that directory.
 
-use crate::{agent::Agent, locks::lock};
+use crate::{agent::directories::Directories, locks::lock};
+use luthier_env::Env;
 use luthier_runtime::IdRange;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -70,21 +71,22 @@ impl IdRanges {
 }
 
 /// Returns the pod's range, allocating and recording one if it has none.
-pub(crate) async fn allocate(agent: &Agent, pod_uid: &str) -> Result<IdRange, String> {
-    let first = agent.id_ranges.reserve(pod_uid);
+pub(crate) async fn allocate(
+    env: &Env,
+    directories: &Directories,
+    id_ranges: &IdRanges,
+    pod_uid: &str,
+) -> Result<IdRange, String> {
+    let first = id_ranges.reserve(pod_uid);
     let first = first.ok_or_else(|| format!("all {RANGE_COUNT} user ID ranges are in use"))?;
-    if let Some(directory) = agent.pod_dir(pod_uid) {
-        let guard = agent.pod_directory_locks.acquire(pod_uid).await;
+    if let Some(directory) = directories.pod_dir(pod_uid) {
+        let guard = directories.lock(pod_uid).await;
         let write = move || {
             let _guard = guard;
             write_record(&directory, first)
                 .map_err(|e| format!("cannot record the ID range in {}: {e}", directory.display()))
         };
-        agent
-            .env
-            .blocking(write)
-            .await
-            .map_err(|e| e.to_string())??;
+        env.blocking(write).await.map_err(|e| e.to_string())??;
     }
     Ok(IdRange::new(first, IDS_PER_POD))
 }

@@ -57,8 +57,6 @@ pub(crate) struct PodManager {
     static_update: Mutex<()>,
     /// The entries, by pod UID.
     pub(crate) entries: Mutex<BTreeMap<String, Entry>>,
-    /// The runtime handlers of pods with a RuntimeClass, by pod UID.
-    pub(crate) handlers: Mutex<BTreeMap<String, String>>,
     gates: Mutex<Vec<Gate>>,
     sync_requests: [SyncRequests; 2],
     /// Notified after each sync.
@@ -92,7 +90,6 @@ impl PodManager {
             statics: Arc::default(),
             static_update: Mutex::default(),
             entries: Mutex::default(),
-            handlers: Mutex::default(),
             gates: Mutex::default(),
             sync_requests: Default::default(),
             synced: Notify::new(),

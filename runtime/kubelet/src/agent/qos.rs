@@ -1,8 +1,8 @@
 //! The cgroup settings and OOM scores of pods and containers.
 
 use crate::{
-    agent::{Agent, capacity, runtime_class},
-    settings::options::policies::SwapBehavior,
+    agent::{capacity, pod_manager::PodManager, runtime_class::RuntimeHandlers},
+    settings::{machine::Machine, options::policies::SwapBehavior},
     spec::{
         is_critical,
         quantity::{ResourceList, milli, whole},
@@ -19,6 +19,15 @@ use luthier_kube::{
 };
 use luthier_runtime::{Capabilities, Feature, Resources};
 
+/// The sources of the node's [`NodeLimits`] for each pod.
+#[derive(Copy, Clone)]
+pub(crate) struct Sizing<'a> {
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) allocatable: &'a ResourceList,
+    pub(crate) machine: &'a Machine,
+    pub(crate) pods: &'a PodManager,
+}
+
 /// The properties of the node and of a pod's runtime from which cgroup settings are computed.
 pub(crate) struct NodeLimits<'a> {
     runtime: &'a Capabilities,
@@ -30,15 +39,15 @@ pub(crate) struct NodeLimits<'a> {
 }
 
 impl<'a> NodeLimits<'a> {
-    pub(crate) fn of(agent: &'a Agent, pod: &Pod) -> Self {
-        let config = &agent.pods.config;
+    pub(crate) fn of(sizing: Sizing<'a>, pod: &Pod) -> Self {
+        let config = &sizing.pods.config;
         Self {
-            runtime: runtime_class::capabilities(agent, pod),
-            allocatable: &agent.allocatable,
-            memory_bytes: agent.pods.memory_capacity,
+            runtime: sizing.handlers.capabilities(pod),
+            allocatable: sizing.allocatable,
+            memory_bytes: sizing.pods.memory_capacity,
             swap_bytes: match config.swap_behavior {
                 SwapBehavior::NoSwap => 0,
-                SwapBehavior::LimitedSwap => agent.machine.swap,
+                SwapBehavior::LimitedSwap => sizing.machine.swap,
             },
             pod_pids: config.pod_max_pids.and_then(pids_limit),
         }

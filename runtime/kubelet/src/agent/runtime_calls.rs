@@ -1,7 +1,8 @@
 //! Time limits for calls to the runtime, whose daemon may hang or be away.
 
-use luthier_env::Env;
-use luthier_runtime::{ContainerRuntime, Error, ErrorKind, PodStatus, Result};
+use crate::agent::node_state::NodeState;
+use luthier_env::{Env, error_chain};
+use luthier_runtime::{ContainerRuntime, Error, ErrorKind, ImageService, PodStatus, Result};
 use std::time::Duration;
 
 /// The delay before a call that got no response is repeated.
@@ -56,6 +57,35 @@ pub(crate) async fn is_responsive(env: &Env, runtime: &dyn ContainerRuntime) -> 
 /// Returns whether a failed call may have taken effect.
 pub(crate) fn is_indefinite(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout)
+}
+
+/// Awaits a call within the caller's own time limit, and describes its failure.
+pub(crate) async fn within<T>(
+    env: &Env,
+    timeout: Duration,
+    call: impl Future<Output = Result<T>>,
+) -> std::result::Result<T, String> {
+    match env.timeout(timeout, call).await {
+        Ok(result) => result.map_err(|e| error_chain(&e)),
+        Err(_) => Err(format!("no response within {timeout:?}")),
+    }
+}
+
+/// Returns the distinct image services of all runtime handlers, the default's first.
+pub(crate) fn image_services<'a>(
+    runtime: &'a dyn ContainerRuntime,
+    node_state: &NodeState,
+) -> Vec<&'a dyn ImageService> {
+    let handlers = node_state.runtime().status.handlers;
+    let mut all: Vec<&dyn ImageService> = Vec::new();
+    for name in [""].into_iter().chain(handlers.iter().map(String::as_str)) {
+        if let Some(service) = runtime.handler(name).and_then(|h| h.images)
+            && !all.iter().any(|known| std::ptr::addr_eq(*known, service))
+        {
+            all.push(service);
+        }
+    }
+    all
 }
 
 fn timed_out() -> Error {

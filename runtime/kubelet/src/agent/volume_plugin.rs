@@ -1,19 +1,14 @@
 //! The [`VolumePlugin`] trait and the arguments of its calls.
 
 use crate::{
-    agent::Agent,
+    agent::{directories::LockedDirectory, records::RecordStore},
     spec::{environment::References, fetched::Fetched},
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
+use luthier_runtime::ContainerRuntime;
 use serde_json::{Value, json};
-use std::{
-    fmt::Debug,
-    io,
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex},
-};
-use tokio::sync::OwnedMutexGuard;
+use std::{fmt::Debug, io, path::Path, sync::Mutex};
 
 /// A driver that makes volumes available on the node, like CSI's `NodePublishVolume`. Add one with
 /// [`Builder::volume_plugin`](crate::Builder::volume_plugin).
@@ -106,45 +101,16 @@ pub struct VolumeContext<'a> {
     /// The path that containers get mounted. Its parent exists.
     pub path: &'a Path,
     pub(crate) directory: &'a LockedDirectory<'a>,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) records: &'a RecordStore,
+    /// Whether the agent may mount file systems for this pod.
+    pub(crate) may_mount: bool,
     pub(crate) fetched: &'a Fetched,
     pub(crate) refs: &'a References,
     /// The bytes that the pod's volumes have taken from the API.
     pub(crate) pod_bytes: &'a Mutex<usize>,
     /// The reasons and messages of Warning events.
     pub(crate) warnings: &'a Mutex<Vec<Warning>>,
-}
-
-/// A pod's directory, with the lock that every change to it holds.
-pub(crate) struct LockedDirectory<'a> {
-    pub(crate) agent: &'a Agent,
-    pub(crate) path: PathBuf,
-    pub(crate) guard: Arc<OwnedMutexGuard<()>>,
-}
-
-impl<'a> LockedDirectory<'a> {
-    /// Waits for the lock. Returns `None` for an agent without a root directory.
-    pub(crate) async fn acquire(agent: &'a Agent, uid: &str) -> Option<Self> {
-        let path = agent.pod_dir(uid)?;
-        let guard = Arc::new(agent.pod_directory_locks.acquire(uid).await);
-        Some(Self { agent, path, guard })
-    }
-
-    /// Runs blocking work, which keeps the lock even if the future is dropped.
-    pub(crate) async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let (path, guard) = (self.path.clone(), self.guard.clone());
-        let done = self.agent.env.blocking(move || {
-            let _guard = guard;
-            work(&path)
-        });
-        done.await.map_err(io::Error::other)?
-    }
-
-    pub(crate) fn volume(&self, name: &str) -> PathBuf {
-        self.path.join("volumes").join(name)
-    }
 }
 
 /// The reason and message of a Warning event.

@@ -11,7 +11,7 @@ mod url;
 
 pub(crate) use grpc::grpc;
 pub(crate) use http::{Purpose, http};
-pub(crate) use origin::Origin;
+pub(crate) use origin::{Dialer, Origin};
 
 use k8s_openapi::{api::core::v1::Container, apimachinery::pkg::util::intstr::IntOrString};
 use std::{fmt, time::Duration};

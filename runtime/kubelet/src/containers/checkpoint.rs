@@ -4,10 +4,11 @@
 //! Secrets, the directory is a tmpfs where the agent may mount one.
 
 use crate::{
-    agent::{Agent, fetch},
+    agent::{directories::Directories, fetch, runtime_class::RuntimeHandlers},
     volumes,
 };
 use k8s_openapi::{api::core::v1::Pod, serde::de::DeserializeOwned};
+use luthier_env::Env;
 use serde_json::{Value, json};
 use std::{fs, io, net::IpAddr, path::Path};
 
@@ -37,17 +38,31 @@ impl Item<'_> {
 }
 
 /// Saves the pod that containers restart from.
-pub(crate) async fn save_pod(agent: &Agent, pod: &Pod, addresses: &[IpAddr]) {
-    save(agent, pod, Item::Pod, || json!([pod, addresses])).await;
+pub(crate) async fn save_pod(
+    handlers: &RuntimeHandlers,
+    directories: &Directories,
+    pod: &Pod,
+    addresses: &[IpAddr],
+) {
+    save(handlers, directories, pod, Item::Pod, || {
+        json!([pod, addresses])
+    })
+    .await;
 }
 
 /// Saves an item. A failure is logged, and only prevents restarts while the API is unreachable.
-pub(crate) async fn save(agent: &Agent, pod: &Pod, item: Item<'_>, value: impl FnOnce() -> Value) {
-    if agent.root.is_none() {
+pub(crate) async fn save(
+    handlers: &RuntimeHandlers,
+    directories: &Directories,
+    pod: &Pod,
+    item: Item<'_>,
+    value: impl FnOnce() -> Value,
+) {
+    if directories.root.is_none() {
         return;
     }
     let (name, text) = (item.file_name(), format!("{HEADER}{}", value()));
-    let in_memory = volumes::may_mount(agent, pod) && fetch::has_secrets_outside_volumes(pod);
+    let in_memory = volumes::may_mount(handlers, pod) && fetch::has_secrets_outside_volumes(pod);
     let write = move |pod_dir: &Path| {
         let directory = pod_dir.join(DIRECTORY);
         fs::create_dir_all(pod_dir)?;
@@ -55,23 +70,23 @@ pub(crate) async fn save(agent: &Agent, pod: &Pod, item: Item<'_>, value: impl F
         luthier_env::replace_file_unsynced(&directory.join(name), text.as_bytes())
     };
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    if let Err(e) = volumes::in_pod_directory(agent, uid, write).await {
+    if let Err(e) = volumes::in_pod_directory(directories, uid, write).await {
         tracing::warn!(pod = uid, "cannot save the checkpoint {item:?}: {e}");
     }
 }
 
 /// Returns an item, unless it is missing, damaged or of a newer version.
 pub(crate) async fn load<T: DeserializeOwned>(
-    agent: &Agent,
+    env: &Env,
+    directories: &Directories,
     uid: &str,
     item: Item<'_>,
 ) -> Option<T> {
-    let path = agent.pod_dir(uid)?.join(DIRECTORY).join(item.file_name());
-    let text = agent
-        .env
-        .blocking(move || fs::read_to_string(path))
-        .await
-        .ok()?;
+    let path = directories
+        .pod_dir(uid)?
+        .join(DIRECTORY)
+        .join(item.file_name());
+    let text = env.blocking(move || fs::read_to_string(path)).await.ok()?;
     let parsed = text.and_then(|text| match text.strip_prefix(HEADER) {
         Some(json) => Ok(serde_json::from_str(json)?),
         None => Err(io::Error::other("it is damaged or of a newer version")),
@@ -88,11 +103,11 @@ pub(crate) async fn load<T: DeserializeOwned>(
 }
 
 /// Removes the saved pod, so that nothing of it restarts without the API.
-pub(crate) async fn remove_pod(agent: &Agent, uid: &str) {
+pub(crate) async fn remove_pod(directories: &Directories, uid: &str) {
     let remove = |pod_dir: &Path| {
         luthier_fstree::remove(pod_dir.join(DIRECTORY).join(Item::Pod.file_name()))
     };
-    if let Err(e) = volumes::in_pod_directory(agent, uid, remove).await {
+    if let Err(e) = volumes::in_pod_directory(directories, uid, remove).await {
         tracing::warn!(pod = uid, "cannot remove the checkpoint: {e}");
     }
 }

@@ -1,8 +1,8 @@
 //! The postStart and preStop lifecycle hooks.
 
 use crate::{
-    agent::Agent,
-    containers::check::{self, CheckError, Origin, Purpose, check_error, excerpt},
+    agent::{events::Events, records::RecordStore},
+    containers::check::{self, CheckError, Dialer, Origin, Purpose, check_error, excerpt},
     lifecycle::record::PostStart,
     spec::{
         containers::{PodContainer, pod_container},
@@ -10,16 +10,31 @@ use crate::{
     },
 };
 use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
-use luthier_runtime::{ContainerId, ContainerStatus};
+use luthier_env::Env;
+use luthier_runtime::{ContainerId, ContainerRuntime, ContainerStatus};
 use std::time::Duration;
 
 /// Effectively no limit: the hook ends when its container does.
 const POST_START_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
+/// The services that run lifecycle hooks and record their outcome.
+#[derive(Copy, Clone)]
+pub(crate) struct HookRunner<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) events: &'a Events,
+    pub(crate) records: &'a RecordStore,
+    pub(crate) dialer: Dialer<'a>,
+}
+
 /// Runs a container's postStart hook, and puts the outcome into the pod's record.
-pub(crate) async fn post_start(agent: &Agent, pod: &Pod, container: &ContainerStatus) {
+pub(crate) async fn post_start(
+    hook_runner: HookRunner<'_>,
+    pod: &Pod,
+    container: &ContainerStatus,
+) {
     // The hook may have returned since the step that found it due.
-    let record = agent.records.get(uid_of(pod));
+    let record = hook_runner.records.get(uid_of(pod));
     if record
         .run(container)
         .is_none_or(|run| run.post_start != PostStart::Pending)
@@ -30,20 +45,30 @@ pub(crate) async fn post_start(agent: &Agent, pod: &Pod, container: &ContainerSt
     let mut outcome = PostStart::Done;
     if let Some(spec) = pod_container(pod, &container.name)
         && let Some(hook) = spec.post_start()
-        && let Err(why) = run(agent, pod, &spec, &container.id, hook, POST_START_TIMEOUT).await
+        && let Err(why) = run(
+            hook_runner,
+            pod,
+            &spec,
+            &container.id,
+            hook,
+            POST_START_TIMEOUT,
+        )
+        .await
     {
         let note = format!("PostStartHook failed: {why}");
-        agent.record_container_event(pod, &spec, true, "FailedPostStartHook", note);
+        hook_runner
+            .events
+            .about_container(pod, &spec, true, "FailedPostStartHook", note);
         outcome = PostStart::Failed;
     }
-    agent.records.update(uid_of(pod), |record| {
+    hook_runner.records.update(uid_of(pod), |record| {
         record.finish_post_start(&container.id, outcome);
     });
 }
 
 /// Runs a container's preStop hook, if it has one. A failure only causes an event.
 pub(crate) async fn pre_stop(
-    agent: &Agent,
+    hook_runner: HookRunner<'_>,
     pod: &Pod,
     container: &ContainerStatus,
     timeout: Duration,
@@ -51,24 +76,24 @@ pub(crate) async fn pre_stop(
     if let Some(spec) = pod_container(pod, &container.name)
         && let Some(hook) = spec.pre_stop()
     {
-        let running = run(agent, pod, &spec, &container.id, hook, timeout);
-        match agent.env.timeout(timeout, running).await {
+        let running = run(hook_runner, pod, &spec, &container.id, hook, timeout);
+        match hook_runner.env.timeout(timeout, running).await {
             Ok(Ok(())) => {}
-            Ok(Err(why)) => report_pre_stop_failure(agent, pod, &spec, &why.0),
-            Err(_) => report_pre_stop_timeout(agent, pod, container),
+            Ok(Err(why)) => report_pre_stop_failure(hook_runner.events, pod, &spec, &why.0),
+            Err(_) => report_pre_stop_timeout(hook_runner.events, pod, container),
         }
     }
 }
 
-pub(crate) fn report_pre_stop_timeout(agent: &Agent, pod: &Pod, container: &ContainerStatus) {
+pub(crate) fn report_pre_stop_timeout(events: &Events, pod: &Pod, container: &ContainerStatus) {
     if let Some(spec) = pod_container(pod, &container.name) {
-        report_pre_stop_failure(agent, pod, &spec, "the hook exceeded the grace period");
+        report_pre_stop_failure(events, pod, &spec, "the hook exceeded the grace period");
     }
 }
 
-fn report_pre_stop_failure(agent: &Agent, pod: &Pod, spec: &PodContainer<'_>, why: &str) {
+fn report_pre_stop_failure(events: &Events, pod: &Pod, spec: &PodContainer<'_>, why: &str) {
     let note = format!("PreStopHook failed: {why}");
-    agent.record_container_event(pod, spec, true, "FailedPreStopHook", note);
+    events.about_container(pod, spec, true, "FailedPreStopHook", note);
 }
 
 /// Returns the commands of the container's exec hooks.
@@ -85,7 +110,7 @@ pub(crate) fn commands(pod_container: &PodContainer<'_>) -> Vec<Vec<String>> {
 /// # Errors
 /// A human-readable cause of the failure.
 async fn run(
-    agent: &Agent,
+    hook_runner: HookRunner<'_>,
     pod: &Pod,
     pod_container: &PodContainer<'_>,
     id: &ContainerId,
@@ -94,7 +119,7 @@ async fn run(
 ) -> Result<(), CheckError> {
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
-        let out = agent.runtime.exec_sync(id, &command, timeout).await;
+        let out = hook_runner.runtime.exec_sync(id, &command, timeout).await;
         let out = out.map_err(check_error)?;
         if out.code == 0 {
             return Ok(());
@@ -108,21 +133,23 @@ async fn run(
     }
     if let Some(get) = &hook.http_get {
         let port = check::port(&pod_container.container, &get.port)?;
-        let origin = Origin::of(agent, pod).await?;
+        let origin = Origin::of(hook_runner.dialer, pod).await?;
         let response = check::http(&origin, get, port, Purpose::Hook, timeout).await?;
         if let Some(address) = response.fallback {
             let note = format!(
                 "request to HTTPS lifecycle hook {address} got HTTP response, \
                  retry with HTTP succeeded"
             );
-            agent.record_event(pod, true, "LifecycleHTTPFallback", note);
+            hook_runner
+                .events
+                .about_pod(pod, true, "LifecycleHTTPFallback", note);
         }
         // A hook counts as delivered whatever the status (pkg/kubelet/lifecycle/handlers.go).
         return Ok(());
     }
     if let Some(sleep) = &hook.sleep {
         let time = crate::spec::grace_period(sleep.seconds);
-        agent.env.sleep(time).await;
+        hook_runner.env.sleep(time).await;
         return Ok(());
     }
     Err(check_error("lifecycle hook has no supported handler"))

@@ -3,15 +3,19 @@
 mod account;
 
 use crate::{
-    agent::{Agent, runtime_calls, runtime_class},
+    agent::{
+        api::ApiServer, directories::Directories, events::Events, runtime_calls,
+        runtime_class::RuntimeHandlers,
+    },
     containers::checkpoint::{self, Item},
     lifecycle::actions::{StartFailure, StatusReason},
-    settings::credentials::{Keyring, PodAccount, Requester},
+    settings::credentials::{ImageCredentials, Keyring, PodAccount, Requester},
     spec::{containers::PodContainer, environment::namespace},
 };
 use account::Account;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
+use luthier_env::Env;
 use luthier_kube::ApiError;
 use luthier_runtime::{
     Auth, ErrorKind, Image, ImageFailure, ImageReference, ImageService, OnProgress, Progress,
@@ -29,10 +33,21 @@ const MAX_BACK_OFF: Duration = Duration::from_secs(300);
 /// The delay before a pull's first progress event. It doubles, up to `MAX_BACK_OFF`.
 const FIRST_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The services that pull a pod's images with its credentials.
+#[derive(Copy, Clone)]
+pub(crate) struct ImagePuller<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) api: ApiServer<'a>,
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) events: &'a Events,
+    pub(crate) directories: &'a Directories,
+    pub(crate) credentials: &'a ImageCredentials,
+}
+
 /// Creates a start failure. Its back-off starts at 10 s, and doubles up to 300 s while the reason
 /// stays the same.
 pub(crate) fn failure(
-    agent: &Agent,
+    env: &Env,
     before: Option<&StartFailure>,
     first: StatusReason,
     then: Option<StatusReason>,
@@ -40,7 +55,7 @@ pub(crate) fn failure(
     let same = before.filter(|b| b.first.reason == first.reason);
     StartFailure {
         wait: same.map_or(INITIAL_BACK_OFF, |b| (b.wait * 2).min(MAX_BACK_OFF)),
-        at: agent.env.wall(),
+        at: env.wall(),
         then: then.unwrap_or_else(|| first.clone()),
         first,
     }
@@ -52,16 +67,16 @@ pub(crate) fn failure(
 /// # Errors
 /// The waiting reason and back-off of the container.
 pub(crate) async fn ensure(
-    agent: &Agent,
+    puller: ImagePuller<'_>,
     pod: &Pod,
     pod_container: &PodContainer<'_>,
     (name, policy): (Option<&str>, Option<&str>),
     before: Option<&StartFailure>,
 ) -> Result<Option<Image>, StartFailure> {
     let name = name.unwrap_or_default();
-    let handler = runtime_class::handler(agent, pod);
+    let handler = puller.handlers.get(pod);
     let fails = |reason: &str, message: String, back_off: bool| {
-        agent.record_container_event(
+        puller.events.about_container(
             pod,
             pod_container,
             true,
@@ -70,11 +85,13 @@ pub(crate) async fn ensure(
         );
         let then = format!("Back-off pulling image {name:?}: {message}");
         let then = back_off.then(|| StatusReason::new("ImagePullBackOff", then));
-        failure(agent, before, StatusReason::new(reason, message), then)
+        failure(puller.env, before, StatusReason::new(reason, message), then)
     };
     // "Error: REASON" alone would leave the cause out of the pod's events.
     let refuses = |event: &str, reason: &str, message: String| {
-        agent.record_container_event(pod, pod_container, true, event, message.clone());
+        puller
+            .events
+            .about_container(pod, pod_container, true, event, message.clone());
         fails(reason, message, false)
     };
     if name.is_empty() {
@@ -89,7 +106,7 @@ pub(crate) async fn ensure(
     let Some(images) = handler.images else {
         return Ok(None);
     };
-    let mut present = match runtime_calls::write(&agent.env, images.status(name)).await {
+    let mut present = match runtime_calls::write(puller.env, images.status(name)).await {
         Ok(present) => present.filter(|_| policy != Some("Always")),
         Err(e) if is_invalid_name(&e) => {
             let message = format!("Failed to parse image {name:?}: {}", e.kind);
@@ -104,9 +121,13 @@ pub(crate) async fn ensure(
     let unverified = |image: &Image| image.needs_credentials && !has_run(pod, image);
     let mut secrets = Vec::new();
     if present.as_ref().is_none_or(unverified) {
-        secrets = pull_credentials(agent, pod, name).await;
+        secrets = pull_credentials(puller, pod, name).await;
         let local = PullRequest::new(name).with_local_only(true);
-        if present.is_some() && pull(agent, pod, images, local, &secrets).await.is_err() {
+        if present.is_some()
+            && pull(puller.api, puller.credentials, pod, images, local, &secrets)
+                .await
+                .is_err()
+        {
             present = None;
         }
     }
@@ -114,7 +135,9 @@ pub(crate) async fn ensure(
         let note = format!(
             "Container image {name:?} already present on machine and can be accessed by the pod"
         );
-        agent.record_container_event(pod, pod_container, false, "Pulled", note);
+        puller
+            .events
+            .about_container(pod, pod_container, false, "Pulled", note);
         return Ok(present);
     }
     if policy == Some("Never") {
@@ -123,39 +146,47 @@ pub(crate) async fn ensure(
     }
     if before.is_some() {
         let note = format!("Back-off pulling image {name:?}");
-        agent.record_container_event(pod, pod_container, false, "BackOff", note);
+        puller
+            .events
+            .about_container(pod, pod_container, false, "BackOff", note);
     }
-    agent.record_container_event(
+    puller.events.about_container(
         pod,
         pod_container,
         false,
         "Pulling",
         format!("Pulling image {name:?}"),
     );
-    let began = agent.env.now();
+    let began = puller.env.now();
     let report = |Progress { done, total }| {
         let megabytes = |bytes: u64| bytes as f64 / 1e6;
         let (done, total) = (megabytes(done), megabytes(total));
         let note = format!("Pulling image {name:?}: {done:.1} of {total:.1} MB");
-        agent.record_container_event(pod, pod_container, false, "Pulling", note);
+        puller
+            .events
+            .about_container(pod, pod_container, false, "Pulling", note);
     };
-    match pull_with_progress(agent, pod, images, name, &secrets, report).await {
+    match pull_with_progress(puller, pod, images, name, &secrets, report).await {
         Ok(None) => {
             let message = format!("image {name:?} was removed right after its pull");
             Err(fails("ErrImagePull", message, true))
         }
         Ok(Some(image)) => {
-            let took = agent.env.now() - began;
+            let took = puller.env.now() - began;
             let size = image.size;
             let note = format!(
                 "Successfully pulled image {name:?} in {took:.3?} ({took:.3?} including waiting). Image size: {size} bytes."
             );
-            agent.record_container_event(pod, pod_container, false, "Pulled", note);
+            puller
+                .events
+                .about_container(pod, pod_container, false, "Pulled", note);
             Ok(Some(image))
         }
         Err(e) => {
             let message = format!("failed to pull image {name:?}: {}", e.kind);
-            agent.record_container_event(pod, pod_container, true, "Failed", message.clone());
+            puller
+                .events
+                .about_container(pod, pod_container, true, "Failed", message.clone());
             let invalid = is_invalid_name(&e);
             let reason = if invalid {
                 "InvalidImageName"
@@ -194,7 +225,7 @@ fn has_run(pod: &Pod, image: &Image) -> bool {
 }
 
 async fn pull_with_progress(
-    agent: &Agent,
+    puller: ImagePuller<'_>,
     pod: &Pod,
     images: &dyn ImageService,
     name: &str,
@@ -207,10 +238,17 @@ async fn pull_with_progress(
         *written.lock().unwrap_or_else(PoisonError::into_inner) = progress;
     });
     let request = PullRequest::new(name).with_progress(on_progress);
-    let mut pulled = pin!(pull(agent, pod, images, request, secrets));
+    let mut pulled = pin!(pull(
+        puller.api,
+        puller.credentials,
+        pod,
+        images,
+        request,
+        secrets
+    ));
     let mut interval = FIRST_PROGRESS_INTERVAL;
     loop {
-        if let Ok(id) = agent.env.timeout(interval, &mut pulled).await {
+        if let Ok(id) = puller.env.timeout(interval, &mut pulled).await {
             return images.status(&id?).await;
         }
         let progress = *latest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -223,22 +261,23 @@ async fn pull_with_progress(
 
 /// Pulls with the pod's credentials, then with the node's, then without any. Returns the image ID.
 async fn pull(
-    agent: &Agent,
+    api: ApiServer<'_>,
+    credentials: &ImageCredentials,
     pod: &Pod,
     images: &dyn ImageService,
     request: PullRequest,
     secrets: &[Auth],
 ) -> luthier_runtime::Result<String> {
-    let account = Account::of(agent.api(), pod);
+    let account = Account::of(api, pod);
     let requester = Requester {
         secrets,
         account: account.as_ref().map(|account| account as &dyn PodAccount),
     };
-    agent.credentials.pull_for(images, request, requester).await
+    credentials.pull_for(images, request, requester).await
 }
 
 /// Returns the entries of the pod's imagePullSecrets that match the image.
-async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
+async fn pull_credentials(puller: ImagePuller<'_>, pod: &Pod, image: &str) -> Vec<Auth> {
     let Ok(image) = image.parse::<ImageReference>() else {
         return Vec::new();
     };
@@ -249,7 +288,7 @@ async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
         .filter(|name| !name.is_empty())
         .enumerate()
     {
-        let secret = pull_secret(agent, pod, name, index).await;
+        let secret = pull_secret(puller, pod, name, index).await;
         let note = match secret.map(|secret| keyring.add(&secret)) {
             Ok(Ok(())) => continue,
             Ok(Err(why)) => format!("Unable to use image pull secret {name}: {why}"),
@@ -261,23 +300,38 @@ async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
                 )
             }
         };
-        agent.record_event(pod, true, "FailedToRetrieveImagePullSecret", note);
+        puller
+            .events
+            .about_pod(pod, true, "FailedToRetrieveImagePullSecret", note);
     }
     keyring.lookup(&image)
 }
 
 /// Reads a pull secret, from the pod's checkpoint if the API request fails.
-async fn pull_secret(agent: &Agent, pod: &Pod, name: &str, index: usize) -> kube::Result<Secret> {
-    let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
+async fn pull_secret(
+    puller: ImagePuller<'_>,
+    pod: &Pod,
+    name: &str,
+    index: usize,
+) -> kube::Result<Secret> {
+    let secrets = Api::<Secret>::namespaced(puller.api.client.clone(), namespace(pod));
     let (item, uid) = (Item::PullSecret(index), pod.metadata.uid.as_deref());
-    match agent.api().call(secrets.get(name)).await {
+    match puller.api.call(secrets.get(name)).await {
         Ok(secret) => {
-            checkpoint::save(agent, pod, item, || json!(secret)).await;
+            checkpoint::save(puller.handlers, puller.directories, pod, item, || {
+                json!(secret)
+            })
+            .await;
             Ok(secret)
         }
         Err(e) if e.is_not_found() => Err(e),
-        Err(e) => checkpoint::load(agent, uid.unwrap_or_default(), item)
-            .await
-            .ok_or(e),
+        Err(e) => checkpoint::load(
+            puller.env,
+            puller.directories,
+            uid.unwrap_or_default(),
+            item,
+        )
+        .await
+        .ok_or(e),
     }
 }

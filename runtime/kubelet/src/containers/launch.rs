@@ -4,34 +4,65 @@ mod env_files;
 pub(crate) mod image_volumes;
 
 use crate::{
-    admission::fields,
-    agent::{Agent, qos::NodeLimits, runtime_calls, runtime_class},
+    admission::{PodChecks, fields},
+    agent::{
+        config::{ClusterDns, Policy},
+        directories::Directories,
+        events::Events,
+        node_state::NodeState,
+        qos::{NodeLimits, Sizing},
+        records::RecordStore,
+        runtime_calls,
+        runtime_class::RuntimeHandlers,
+    },
     containers::{
         checkpoint::{self, Item},
-        hooks, images,
+        hooks,
+        images::{self, ImagePuller},
     },
     lifecycle::actions::{ContainerToStart, StartFailure, StatusReason},
     network::hosts,
+    settings::addresses::NodeAddresses,
     spec::{
         self,
         containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
         environment::{Budget, ConfigError, References, environment_with_files, namespace},
         security,
     },
-    volumes,
+    volumes::{self, Storage},
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ContainerStatus, ErrorKind, Image, PodStatus, SandboxNetwork,
-    SandboxStatus,
+    ContainerConfig, ContainerId, ContainerRuntime, ContainerStatus, ErrorKind, Image, PodStatus,
+    SandboxNetwork, SandboxStatus,
 };
 use serde_json::json;
-use std::{collections::BTreeMap, io, path::PathBuf};
+use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf};
+
+/// The services that configure, create and start a container.
+#[derive(Copy, Clone)]
+pub(crate) struct Launcher<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) events: &'a Events,
+    pub(crate) directories: &'a Directories,
+    pub(crate) addresses: &'a NodeAddresses,
+    pub(crate) records: &'a RecordStore,
+    pub(crate) node_state: &'a NodeState,
+    pub(crate) policy: &'a Policy,
+    pub(crate) dns: &'a ClusterDns,
+    pub(crate) api_address: Option<SocketAddr>,
+    pub(crate) sizing: Sizing<'a>,
+    pub(crate) storage: Storage<'a>,
+    pub(crate) checks: PodChecks<'a>,
+    pub(crate) puller: ImagePuller<'a>,
+}
 
 /// The sandbox and references that all containers of a pod are started with.
-#[derive(Debug)]
 pub(crate) struct SandboxContext<'a> {
-    pub(crate) agent: &'a Agent,
+    pub(crate) launcher: Launcher<'a>,
     pub(crate) pod: &'a Pod,
     pub(crate) sandbox: &'a SandboxStatus,
     pub(crate) refs: &'a References,
@@ -63,7 +94,7 @@ impl SandboxContext<'_> {
         start: &ContainerToStart,
         before: Option<&StartFailure>,
     ) -> Result<(), StartFailure> {
-        let counters = &self.agent.node_state.counters;
+        let counters = &self.launcher.node_state.counters;
         counters.count_start(pod_container.role);
         let launched = self.launch(pod_container, start, before).await;
         let reason = match &launched {
@@ -82,7 +113,7 @@ impl SandboxContext<'_> {
         start: &ContainerToStart,
         before: Option<&StartFailure>,
     ) -> Result<Launched, StartFailure> {
-        let Self { agent, pod, .. } = *self;
+        let Self { launcher, pod, .. } = *self;
         let reason = if start.attempt == 0 {
             "its turn has come"
         } else {
@@ -96,25 +127,33 @@ impl SandboxContext<'_> {
         );
 
         let fails = |reason: &str, message: String| {
-            agent.record_container_event(
+            launcher.events.about_container(
                 pod,
                 pod_container,
                 true,
                 "Failed",
                 format!("Error: {message}"),
             );
-            images::failure(agent, before, StatusReason::new(reason, message), None)
+            images::failure(
+                launcher.env,
+                before,
+                StatusReason::new(reason, message),
+                None,
+            )
         };
-        fields::check_container(agent, pod, pod_container)
+        fields::check_container(launcher.checks, pod, pod_container)
             .map_err(|e| fails("CreateContainerConfigError", e.message))?;
-        image_volumes::mount_images(agent, pod, pod_container, before).await?;
+        image_volumes::mount_images(launcher, pod, pod_container, before).await?;
         let c = &pod_container.container;
         let wanted = (c.image.as_deref(), c.image_pull_policy.as_deref());
-        let image = images::ensure(agent, pod, pod_container, wanted, before).await?;
+        let image = images::ensure(launcher.puller, pod, pod_container, wanted, before).await?;
         let config = self.config(pod_container, start, image.as_ref()).await;
         let config = config.map_err(|e| fails("CreateContainerConfigError", e.0))?;
-        let created =
-            runtime_calls::write(&agent.env, agent.runtime.create(&self.sandbox.id, &config)).await;
+        let created = runtime_calls::write(
+            launcher.env,
+            launcher.runtime.create(&self.sandbox.id, &config),
+        )
+        .await;
         let id = created.map_err(|e| match &e.kind {
             ErrorKind::InvalidConfig(why) | ErrorKind::Unsupported(why) => {
                 fails("CreateContainerConfigError", why.clone())
@@ -122,7 +161,9 @@ impl SandboxContext<'_> {
             ErrorKind::Image(..) => fails("ErrImagePull", e.kind.to_string()),
             _ => fails("CreateContainerError", e.to_string()),
         })?;
-        agent.record_container_event(pod, pod_container, false, "Created", "Container created");
+        launcher
+            .events
+            .about_container(pod, pod_container, false, "Created", "Container created");
 
         let recorded = self.record_launch(pod_container, &id, &config).await;
         recorded.map_err(|e| {
@@ -134,7 +175,7 @@ impl SandboxContext<'_> {
         if let Err(e) = self.start_created(&id).await {
             if matches!(e.kind, ErrorKind::CannotRun(_)) {
                 // The runtime reports it as exited, so it is handled like any failed container.
-                agent.record_container_event(
+                launcher.events.about_container(
                     pod,
                     pod_container,
                     true,
@@ -145,7 +186,9 @@ impl SandboxContext<'_> {
             }
             return Err(fails("RunContainerError", e.to_string()));
         }
-        agent.record_container_event(pod, pod_container, false, "Started", "Container started");
+        launcher
+            .events
+            .about_container(pod, pod_container, false, "Started", "Container started");
         Ok(Launched::Running)
     }
 
@@ -156,7 +199,8 @@ impl SandboxContext<'_> {
         id: &ContainerId,
         config: &ContainerConfig,
     ) -> io::Result<()> {
-        let Agent { env, records, .. } = self.agent;
+        let env = self.launcher.env;
+        let records = self.launcher.records;
         let mut container = ContainerStatus::new(
             id.clone(),
             self.sandbox.id.clone(),
@@ -179,15 +223,16 @@ impl SandboxContext<'_> {
     /// Starts a container, and returns only once the outcome is known. A container that started
     /// although the response was lost still needs its postStart hook.
     async fn start_created(&self, id: &ContainerId) -> luthier_runtime::Result<()> {
-        let agent = self.agent;
+        let launcher = self.launcher;
         loop {
-            match runtime_calls::write(&agent.env, agent.runtime.start(id)).await {
+            match runtime_calls::write(launcher.env, launcher.runtime.start(id)).await {
                 Err(e) if runtime_calls::is_indefinite(&e) => {
                     tracing::warn!(container = %id, "cannot start the container, retrying: {e}");
-                    agent.env.sleep(runtime_calls::RETRY_DELAY).await;
+                    launcher.env.sleep(runtime_calls::RETRY_DELAY).await;
                 }
                 Err(e) => {
-                    let view = runtime_calls::view(&agent.env, &*agent.runtime, self.uid()).await;
+                    let view =
+                        runtime_calls::view(launcher.env, launcher.runtime, self.uid()).await;
                     let runs = view.by_id(id).is_some_and(|c| c.state.is_running());
                     return if runs { Ok(()) } else { Err(e) };
                 }
@@ -206,16 +251,35 @@ impl SandboxContext<'_> {
     ) -> Result<Vec<(String, String)>, ConfigError> {
         let item = Item::Environment(pod_container.name());
         if self.from_checkpoint {
-            let saved = checkpoint::load(self.agent, self.uid(), item).await;
+            let saved = checkpoint::load(
+                self.launcher.env,
+                self.launcher.directories,
+                self.uid(),
+                item,
+            )
+            .await;
             let why = "the API server is unreachable, and the container has no saved environment";
             return saved.ok_or_else(|| ConfigError(why.to_owned()));
         }
 
         let container = &pod_container.container;
-        let files = env_files::read(self.agent, self.pod, container).await?;
+        let files = env_files::read(
+            self.launcher.runtime,
+            self.launcher.directories,
+            self.pod,
+            container,
+        )
+        .await?;
         let env = environment_with_files(self.pod, container, self.refs, &files)?;
         if pod_container.role != ContainerRole::Ephemeral {
-            checkpoint::save(self.agent, self.pod, item, || json!(env)).await;
+            checkpoint::save(
+                self.launcher.handlers,
+                self.launcher.directories,
+                self.pod,
+                item,
+                || json!(env),
+            )
+            .await;
         }
         Ok(env)
     }
@@ -227,7 +291,10 @@ impl SandboxContext<'_> {
         image: Option<&Image>,
     ) -> Result<ContainerConfig, ConfigError> {
         let Self {
-            agent, pod, refs, ..
+            launcher,
+            pod,
+            refs,
+            ..
         } = *self;
         let c = &pod_container.container;
         let mut env = self.environment(pod_container).await?;
@@ -237,15 +304,23 @@ impl SandboxContext<'_> {
             return Err(ConfigError(why.to_owned()));
         }
         let pid_target = self.pid_target(pod_container).await?;
-        let hosts = runtime_class::capabilities(agent, pod).own_root && agent.root.is_some();
-        let hosts = hosts.then(|| hosts::file(pod, &agent.dns.domain, &refs.pod_ips));
+        let hosts =
+            launcher.handlers.capabilities(pod).own_root && launcher.directories.root.is_some();
+        let hosts = hosts.then(|| hosts::file(pod, &launcher.dns.domain, &refs.pod_ips));
         let unreadable = |e| ConfigError(format!("cannot read the node's /etc/hosts: {e}"));
         let hosts = hosts.transpose().map_err(unreadable)?;
-        let mounts =
-            volumes::prepare_mounts(agent, pod, pod_container, start.attempt, &env, hosts).await?;
-        if let Some(at) = agent.api_address {
+        let mounts = volumes::prepare_mounts(
+            launcher.storage,
+            pod,
+            pod_container,
+            start.attempt,
+            &env,
+            hosts,
+        )
+        .await?;
+        if let Some(at) = launcher.api_address {
             for (name, value) in [
-                ("HOST", agent.addresses.successor_of(at.ip()).to_string()),
+                ("HOST", launcher.addresses.successor_of(at.ip()).to_string()),
                 ("PORT", at.port().to_string()),
             ] {
                 let name = format!("KUBERNETES_SERVICE_{name}");
@@ -281,8 +356,8 @@ impl SandboxContext<'_> {
                 .with_stdin_once(on(c.stdin_once))
                 .with_tty(on(c.tty))
                 .with_pid_target(pid_target)
-                .with_resources(NodeLimits::of(agent, pod).container(pod, c))
-                .with_log_path(if agent.has_files() {
+                .with_resources(NodeLimits::of(launcher.sizing, pod).container(pod, c))
+                .with_log_path(if launcher.directories.has_files(launcher.runtime) {
                     log
                 } else {
                     PathBuf::new()
@@ -296,9 +371,17 @@ impl SandboxContext<'_> {
                 .with_runs_to_completion(pod_container.runs_to_completion(pod))
                 .with_hook_commands(hooks::commands(pod_container))
                 .with_env(env);
-        let runtime = runtime_class::capabilities(agent, pod);
-        let root = agent.root.as_deref();
-        security::apply(config, runtime, root, agent.policy.selinux, pod, c, image)
+        let runtime = launcher.handlers.capabilities(pod);
+        let root = launcher.directories.root.as_deref();
+        security::apply(
+            config,
+            runtime,
+            root,
+            launcher.policy.selinux,
+            pod,
+            c,
+            image,
+        )
     }
 
     /// Returns the container whose PID namespace an ephemeral container joins.
@@ -319,7 +402,7 @@ impl SandboxContext<'_> {
             return Ok(None);
         };
         let fails = |why: &str| ConfigError(format!("targetContainerName {target:?}: {why}"));
-        let view = runtime_calls::view(&self.agent.env, &*self.agent.runtime, self.uid()).await;
+        let view = runtime_calls::view(self.launcher.env, self.launcher.runtime, self.uid()).await;
         let running = view.container(target).filter(|c| c.state.is_running());
         let running = running.ok_or_else(|| fails("that container is not running"))?;
         Ok(Some(running.id.clone()))

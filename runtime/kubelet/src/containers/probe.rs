@@ -2,8 +2,7 @@
 //! pkg/kubelet/prober).
 
 use crate::{
-    agent::Agent,
-    containers::check::{self, CheckError, Origin, Purpose, excerpt},
+    containers::check::{self, CheckError, Dialer, Origin, Purpose, excerpt},
     lifecycle::probes::{ProbeType, seconds},
     spec::environment::{Budget, ConfigError},
 };
@@ -63,7 +62,8 @@ impl Outcome {
 
 /// Runs a probe once.
 pub(crate) async fn run_once(
-    agent: &Agent,
+    runtime: &dyn ContainerRuntime,
+    dialer: Dialer<'_>,
     pod: &Pod,
     container: &Container,
     id: &ContainerId,
@@ -72,7 +72,7 @@ pub(crate) async fn run_once(
     let timeout = seconds(probe.timeout_seconds, 1).max(Duration::from_secs(1));
     if let Some(exec) = &probe.exec {
         return match exec_command(exec, container) {
-            Ok(command) => run_command(&*agent.runtime, id, &command, timeout).await,
+            Ok(command) => run_command(runtime, id, &command, timeout).await,
             Err(e) => Outcome::Failure(e.to_string()),
         };
     }
@@ -82,7 +82,7 @@ pub(crate) async fn run_once(
         Some(Err(e)) => return Outcome::Invalid(e.0),
         None => return Outcome::Invalid("the probe has no handler".to_owned()),
     };
-    let Ok(origin) = Origin::of(agent, pod).await else {
+    let Ok(origin) = Origin::of(dialer, pod).await else {
         return Outcome::Skipped;
     };
     let checked = connect(&origin, probe, port, timeout).await;

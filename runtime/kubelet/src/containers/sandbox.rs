@@ -1,9 +1,16 @@
 //! The configuration of a pod's sandbox.
 
 use crate::{
-    agent::{Agent, id_ranges, qos::NodeLimits, runtime_class},
+    agent::{
+        config::ClusterDns,
+        directories::Directories,
+        id_ranges::{self, IdRanges},
+        qos::{NodeLimits, Sizing},
+        runtime_class::{self, RuntimeHandlers},
+    },
     network::{
-        dns, hosts,
+        dns::{self, Resolver},
+        hosts,
         mode::{has_own_network, has_pod_networks},
     },
     spec::{
@@ -13,17 +20,31 @@ use crate::{
     volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
 use luthier_kube::rules::{QosClass, qos_class};
 use luthier_net::Protocol;
-use luthier_runtime::{PortMapping, SandboxConfig};
+use luthier_runtime::{ContainerRuntime, PortMapping, SandboxConfig};
 use std::collections::BTreeMap;
+
+/// The sources of a sandbox's configuration, other than the pod.
+#[derive(Copy, Clone)]
+pub(crate) struct SandboxSources<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) directories: &'a Directories,
+    pub(crate) dns: &'a ClusterDns,
+    pub(crate) id_ranges: &'a IdRanges,
+    pub(crate) sizing: Sizing<'a>,
+    pub(crate) resolver: Resolver<'a>,
+}
 
 /// Returns the sandbox configuration for the runtime. Allocates the pod's ID range if it needs one.
 ///
 /// # Errors
 /// The node's `resolv.conf` cannot be read, or no ID range can be allocated.
 pub(crate) async fn config(
-    agent: &Agent,
+    sources: SandboxSources<'_>,
     pod: &Pod,
     attempt: u32,
 ) -> Result<SandboxConfig, String> {
@@ -34,23 +55,25 @@ pub(crate) async fn config(
         class => format!("{}/pod{uid}", class.name().to_ascii_lowercase()),
     };
     let user_namespace = match is(pod, |s| s.host_users, false) {
-        true => Some(id_ranges::allocate(agent, &uid).await?),
+        true => Some(
+            id_ranges::allocate(sources.env, sources.directories, sources.id_ranges, &uid).await?,
+        ),
         false => None,
     };
     let privileged = pod_containers(pod).iter().any(|m| {
         let security = m.container.security_context.as_ref();
         security.and_then(|s| s.privileged) == Some(true)
     });
-    let runtime = runtime_class::capabilities(agent, pod);
+    let runtime = sources.handlers.capabilities(pod);
     let host_network =
         uses_host_network(pod) || (has_pod_networks(runtime) && runs_host_programs(pod));
     let share_pids = is(pod, |s| s.share_process_namespace, true)
         && !pod_containers(pod).iter().all(is_host_program);
-    let logs = match agent.runtime.memory_disk() {
+    let logs = match sources.runtime.memory_disk() {
         Some(_) => volumes::simulated::log_dir(&uid),
-        None => agent.pod_log_dir(pod).unwrap_or_default(),
+        None => sources.directories.pod_log_dir(pod).unwrap_or_default(),
     };
-    let handler = runtime_class::handler_name(agent, pod).unwrap_or_default();
+    let handler = sources.handlers.name(pod).unwrap_or_default();
     let mut annotations = meta.annotations.clone().unwrap_or_default();
     annotations.remove(runtime_class::ANNOTATION);
     if !handler.is_empty() {
@@ -60,7 +83,7 @@ pub(crate) async fn config(
     Ok(SandboxConfig::new(uid, attempt)
         .with_namespace(namespace(pod))
         .with_name(meta.name.clone().unwrap_or_default())
-        .with_hostname(hostname(agent, pod))
+        .with_hostname(hostname(sources.dns, pod))
         .with_labels(meta.labels.clone().unwrap_or_default())
         .with_annotations(annotations)
         .with_runtime_handler(handler)
@@ -73,9 +96,9 @@ pub(crate) async fn config(
         .with_privileged(privileged)
         .with_log_directory(logs)
         .with_cgroup_parent(group)
-        .with_resources(NodeLimits::of(agent, pod).pod(pod))
+        .with_resources(NodeLimits::of(sources.sizing, pod).pod(pod))
         .with_sysctls(sysctls(pod))
-        .with_dns(dns::for_pod(agent, pod).await?))
+        .with_dns(dns::for_pod(sources.resolver, pod).await?))
 }
 
 fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
@@ -91,10 +114,10 @@ fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
 }
 
 /// Returns the pod's hostname, which is empty if the pod uses the node's.
-fn hostname(agent: &Agent, pod: &Pod) -> String {
+fn hostname(dns: &ClusterDns, pod: &Pod) -> String {
     match uses_host_network(pod) {
         true => String::new(),
-        false => hosts::kernel_hostname(pod, &agent.dns.domain),
+        false => hosts::kernel_hostname(pod, &dns.domain),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Stops containers. `lifecycle::stops` has the rules.
 
 use crate::{
-    agent::{Agent, runtime_calls},
-    containers::hooks,
+    agent::runtime_calls,
+    containers::hooks::{self, HookRunner},
     lifecycle::stops::{MIN_KILL_DELAY, has_turn},
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -41,21 +41,23 @@ pub(crate) async fn signal(
 
 /// Takes a container of an ending pod through all stages of its stop, while no pod worker runs.
 pub(crate) async fn stop_in_turn(
-    agent: &Agent,
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    hook_runner: HookRunner<'_>,
     pod: Option<&Pod>,
     uid: &str,
     container: &ContainerStatus,
     deadline: MonotonicTime,
 ) {
     if let Some(pod) = pod.filter(|_| container.state.is_running()) {
-        hooks::pre_stop(agent, pod, container, deadline - agent.env.now()).await;
+        hooks::pre_stop(hook_runner, pod, container, deadline - env.now()).await;
         let is_due = |view: &PodStatus| has_turn(pod, view, &container.name).then_some(());
         luthier_env::select! {
-            _ = agent.runtime.until(uid, is_due) => {},
-            () = agent.env.sleep_until(deadline) => {},
+            _ = runtime.until(uid, is_due) => {},
+            () = env.sleep_until(deadline) => {},
         }
     }
-    stop_and_wait(&agent.env, &*agent.runtime, uid, &container.id, deadline).await;
+    stop_and_wait(env, runtime, uid, &container.id, deadline).await;
 }
 
 /// Sends the stop signal, and waits a limited time for the exit.

@@ -1,12 +1,13 @@
 //! Termination messages: read from `terminationMessagePath`, or from the tail of the log.
 
 use crate::{
-    agent::Agent,
+    agent::directories::Directories,
     spec::containers::{pod_container, pod_containers},
     volumes::{pod_file::read_end, simulated, termination_file},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_runtime::{ContainerId, MemoryDisk, PodStatus, State};
+use luthier_env::Env;
+use luthier_runtime::{ContainerId, ContainerRuntime, MemoryDisk, PodStatus, State};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -33,18 +34,20 @@ struct MessageSource {
 /// Reads the messages of newly exited containers, caches them in `read`, and adds them to the
 /// runtime status.
 pub(crate) async fn add_termination_messages(
-    agent: &Agent,
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    directories: &Directories,
     pod: &Pod,
     view: &mut PodStatus,
     read: &mut BTreeMap<ContainerId, String>,
 ) {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let disk = agent.runtime.memory_disk().cloned();
-    let directories = match disk {
+    let disk = runtime.memory_disk().cloned();
+    let paths = match disk {
         Some(_) => Some((simulated::pod_dir(uid), simulated::log_dir(uid))),
-        None => agent.pod_dir(uid).zip(agent.pod_log_dir(pod)),
+        None => directories.pod_dir(uid).zip(directories.pod_log_dir(pod)),
     };
-    let Some((directory, logs)) = directories else {
+    let Some((directory, logs)) = paths else {
         return;
     };
     let ended = view
@@ -69,7 +72,7 @@ pub(crate) async fn add_termination_messages(
     if !new.is_empty() {
         let one = move |source| read_message(disk.as_ref(), source);
         let work = move || new.into_iter().map(one).collect::<Vec<_>>();
-        read.extend(agent.env.blocking(work).await.unwrap_or_default());
+        read.extend(env.blocking(work).await.unwrap_or_default());
     }
     read.retain(|id, _| view.containers.iter().any(|c| c.id == *id));
     for c in &mut view.containers {

@@ -3,8 +3,9 @@
 use super::{Builder, Kubelet, builder::Server};
 use crate::{
     agent::{
-        Agent, config::Policy, id_ranges::IdRanges, pod_manager::PodManager,
-        pod_network::PodNetwork, records::RecordStore,
+        Agent, config::Policy, directories::Directories, events::Events, id_ranges::IdRanges,
+        local_node::LocalNode, pod_manager::PodManager, pod_network::PodNetwork,
+        records::RecordStore, runtime_class::RuntimeHandlers,
     },
     containers::logs,
     error::{Error, ErrorKind, Result},
@@ -108,6 +109,8 @@ impl Builder {
         let events = self
             .events
             .then(|| Recorder::new(&self.env, self.client.clone(), "kubelet", &self.name));
+        let node = LocalNode::new(self.name.clone(), nodes);
+        let id_ranges = self.root.as_deref().map(IdRanges::load).unwrap_or_default();
         let agent = Arc::new(Agent {
             started: self.env.wall(),
             pods: Arc::new(PodManager::new(
@@ -116,49 +119,50 @@ impl Builder {
                 pod_config,
                 machine.memory,
             )),
+            directories: Directories::new(self.env.clone(), self.root),
             env: self.env,
             client: self.client,
+            handlers: RuntimeHandlers::new(self.runtime.clone()),
             runtime: self.runtime,
+            is_simulated: simulated,
             network: Arc::new(PodNetwork::new(self.network)),
             resolv_conf: self.resolv_conf,
-            id_ranges: Arc::new(self.root.as_deref().map(IdRanges::load).unwrap_or_default()),
+            id_ranges: Arc::new(id_ranges),
             watches: Arc::default(),
-            pod_directory_locks: Arc::default(),
-            events,
+            events: Events::new(events, node.clone()),
             services: informers.all(),
-            name: self.name,
+            node,
             addresses: self.addresses,
-            root: self.root,
             allocatable,
-            machine,
-            options: self.options,
+            machine: Arc::new(machine),
+            options: Arc::new(self.options),
             credentials: Arc::new(credentials),
             records: Arc::new(records),
             node_state: Arc::default(),
             stats: Arc::default(),
             policy,
             tracker: Arc::default(),
-            nodes,
-            last_node: Arc::default(),
             dns: self.dns,
             api_address: self.api_address,
         });
         let node_state = agent.node_state.clone();
         agent.pods.add_gate(move |pod| node_state.admit(pod));
         let node_manager = NodeManager {
-            agent: agent.clone(),
+            context: Arc::new(agent.node_context()),
             labels: self.labels,
             taints: self.taints,
             identity,
             port,
         };
         // Static pods are admitted by the Node's labels before the API is reachable.
-        *lock(&agent.last_node) = Arc::new(node_manager.initial_node());
+        agent
+            .node
+            .set_last_read(Arc::new(node_manager.initial_node()));
         let static_pods = StaticPods::start(&agent);
         let connect = async {
-            runtime_health::refresh(&agent).await;
-            let eviction = match !simulated || agent.options != KubeletOptions::default() {
-                true => Some(EvictionManager::new(agent.clone()).await),
+            runtime_health::refresh(&agent.runtime_monitor()).await;
+            let eviction = match !simulated || *agent.options != KubeletOptions::default() {
+                true => Some(EvictionManager::new(Arc::new(agent.eviction_context())).await),
                 false => None,
             };
             let registered = node_manager.register(takes_over).await?;
@@ -178,7 +182,8 @@ impl Builder {
         runner.service("node", |_, cancel| node_manager.run(node, status, cancel));
         runner.service("static pods", |_, cancel| static_pods.run(cancel));
         if let Some(Server { listener, tls }) = self.server {
-            let (api, access) = (KubeletServer::new(agent.clone()), self.access);
+            let api = KubeletServer::new(Arc::new(agent.server_context()));
+            let access = self.access;
             runner.service("kubelet server", |_, cancel| {
                 api.listen(listener, tls, access, cancel)
             });
@@ -190,7 +195,7 @@ impl Builder {
         // The informers live as long as the loops that read them.
         let runner = agent
             .env
-            .spawn(format!("kubelet {}", agent.name), async move {
+            .spawn(format!("kubelet {}", agent.node.name), async move {
                 let report = work.await;
                 drop(informers);
                 report
@@ -207,37 +212,43 @@ impl Builder {
 /// Adds the loops that look after the node's resources.
 fn add_maintenance(runner: &mut Runner, agent: &Arc<Agent>, eviction: Option<EvictionManager>) {
     let (of_network, of_groups) = (agent.clone(), agent.clone());
-    runner.service("pod network", |_, cancel| {
-        network::maintain(of_network, cancel)
+    runner.service("pod network", |_, cancel| async move {
+        network::maintain(of_network.networking(), cancel).await;
     });
-    runner.service("qos cgroups", |_, cancel| {
-        maintain_qos_groups(of_groups, cancel)
+    runner.service("qos cgroups", |_, cancel| async move {
+        maintain_qos_groups(of_groups.qos_groups(), cancel).await;
     });
     if let Some(eviction) = eviction {
         add_loop(runner, "eviction", eviction.run());
-        let agent = agent.clone();
-        add_loop(
-            runner,
-            "image gc",
-            async move { image_gc::run(&agent).await },
-        );
-    }
-    if agent.monitors_runtime() {
-        let agent = agent.clone();
-        add_loop(runner, "runtime health", async move {
-            runtime_health::monitor(&agent).await;
+        let collector = agent.image_collector();
+        add_loop(runner, "image gc", async move {
+            image_gc::run(&collector).await;
         });
     }
-    if agent.options.shutdown.is_set() && !agent.is_simulated() {
-        let agent = agent.clone();
-        add_loop(runner, "logind", async move { logind::run(&agent).await });
+    if runtime_health::is_monitored(&*agent.runtime) {
+        let monitor = agent.runtime_monitor();
+        add_loop(runner, "runtime health", async move {
+            runtime_health::monitor(&monitor).await;
+        });
     }
-    if agent.root.is_some() {
+    if agent.options.shutdown.is_set() && !agent.is_simulated {
+        let agent = agent.clone();
+        add_loop(runner, "logind", async move {
+            logind::run(agent.node_shutdown()).await;
+        });
+    }
+    if agent.directories.root.is_some() {
         let agent = agent.clone();
         add_loop(runner, "logs", async move {
             loop {
                 agent.env.sleep(LOG_ROTATION_PERIOD).await;
-                logs::rotate_logs(&agent).await;
+                logs::rotate_logs(
+                    &agent.env,
+                    &*agent.runtime,
+                    &agent.directories,
+                    &agent.options,
+                )
+                .await;
             }
         });
     }

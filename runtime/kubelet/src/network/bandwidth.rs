@@ -1,7 +1,7 @@
 //! A pod's bandwidth limits, from its annotations.
 
 use crate::{
-    agent::{Agent, runtime_class},
+    agent::{pod_network::PodNetwork, runtime_class::RuntimeHandlers},
     network::mode,
     spec::quantity,
 };
@@ -19,19 +19,24 @@ const BITS_PER_SECOND: RangeInclusive<u64> = 1_000..=1_000_000_000_000_000;
 ///
 /// # Errors
 /// A rate is invalid, or this node cannot enforce it for this pod.
-pub(crate) fn limits(agent: &Agent, pod: &Pod) -> Result<Option<Bandwidth>, String> {
+pub(crate) fn limits(
+    handlers: &RuntimeHandlers,
+    network: &PodNetwork,
+    is_simulated: bool,
+    pod: &Pod,
+) -> Result<Option<Bandwidth>, String> {
     let (ingress, egress) = (rate(pod, INGRESS)?, rate(pod, EGRESS)?);
     let annotation = match (ingress, egress) {
         (None, None) => return Ok(None),
         (Some(_), _) => INGRESS,
         (None, Some(_)) => EGRESS,
     };
-    let plugin = agent.network.plugin.as_ref();
-    let is_supported = match runtime_class::capabilities(agent, pod).network {
+    let plugin = network.plugin.as_ref();
+    let is_supported = match handlers.capabilities(pod).network {
         NetworkOwner::Agent => plugin.is_some_and(|plugin| plugin.capabilities().bandwidth),
-        _ => agent.is_simulated(), // simulated pods send no traffic
+        _ => is_simulated, // simulated pods send no traffic
     };
-    let fault = if !mode::has_own_network(runtime_class::capabilities(agent, pod), pod) {
+    let fault = if !mode::has_own_network(handlers.capabilities(pod), pod) {
         "the pod shares the node's network, whose bandwidth cannot be limited"
     } else if !is_supported {
         "this node's network plugin cannot limit bandwidth"

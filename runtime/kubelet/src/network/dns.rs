@@ -2,14 +2,15 @@
 
 use crate::{
     agent::{
-        Agent,
         config::{ClusterDns, ResolvConf},
-        runtime_class,
+        events::Events,
+        runtime_class::RuntimeHandlers,
     },
     network::mode,
     spec::{self, environment::namespace},
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
 use luthier_runtime::Dns;
 use std::{
     fs,
@@ -28,29 +29,41 @@ const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_LINE_BYTES: usize = 2048;
 const MAX_DOMAIN_BYTES: usize = 253;
 
+/// The sources of each pod's DNS configuration.
+#[derive(Copy, Clone)]
+pub(crate) struct Resolver<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) handlers: &'a RuntimeHandlers,
+    pub(crate) events: &'a Events,
+    pub(crate) dns: &'a ClusterDns,
+    pub(crate) resolv_conf: &'a ResolvConf,
+}
+
 /// Returns a pod's resolver configuration, or `None` if that is the machine's own file unchanged.
 ///
 /// # Errors
 /// The node's file cannot be read.
-pub(crate) async fn for_pod(agent: &Agent, pod: &Pod) -> Result<Option<Dns>, String> {
-    let own_network = mode::has_own_network(runtime_class::capabilities(agent, pod), pod);
+pub(crate) async fn for_pod(resolver: Resolver<'_>, pod: &Pod) -> Result<Option<Dns>, String> {
+    let own_network = mode::has_own_network(resolver.handlers.capabilities(pod), pod);
     let policy = match Policy::of(pod) {
-        Policy::Cluster if agent.dns.servers.is_empty() => {
+        Policy::Cluster if resolver.dns.servers.is_empty() => {
             if own_network {
                 let note =
                     "The node has no cluster DNS address. Falling back to dnsPolicy Default.";
-                agent.record_event(pod, true, "MissingClusterDNS", note);
+                resolver
+                    .events
+                    .about_pod(pod, true, "MissingClusterDNS", note);
             }
             Policy::Node
         }
         policy => policy,
     };
     let has_config = pod.spec.as_ref().is_some_and(|s| s.dns_config.is_some());
-    let chosen = matches!(agent.resolv_conf, ResolvConf::File(_));
+    let chosen = matches!(resolver.resolv_conf, ResolvConf::File(_));
     if policy == Policy::Node && !has_config && !own_network && !chosen {
         return Ok(None);
     }
-    let source = agent.resolv_conf.clone();
+    let source = resolver.resolv_conf.clone();
     let read_node = move || match source {
         _ if policy == Policy::None => Ok(Dns::default()),
         ResolvConf::Empty => Ok(Dns::default()),
@@ -60,17 +73,19 @@ pub(crate) async fn for_pod(agent: &Agent, pod: &Pod) -> Result<Option<Dns>, Str
         }
         ResolvConf::System => read_if_present(Path::new(SYSTEM_FILE)),
     };
-    let node = agent.env.blocking(read_node).await;
+    let node = resolver.env.blocking(read_node).await;
     let mut node = node
         .map_err(|e| e.to_string())?
         .map_err(|e| e.to_string())?;
     if own_network && node.servers.is_empty() {
         // The cluster's server forwards from the node, where loopback servers can be reached.
-        node.servers = agent.dns.servers.iter().map(IpAddr::to_string).collect();
+        node.servers = resolver.dns.servers.iter().map(IpAddr::to_string).collect();
     }
-    let mut dns = compose(policy, pod, node, &agent.dns);
+    let mut dns = compose(policy, pod, node, resolver.dns);
     for warning in fit_limits(&mut dns) {
-        agent.record_event(pod, true, "DNSConfigForming", warning);
+        resolver
+            .events
+            .about_pod(pod, true, "DNSConfigForming", warning);
     }
     Ok(Some(dns))
 }

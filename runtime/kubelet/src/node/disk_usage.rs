@@ -2,38 +2,49 @@
 
 use crate::{
     agent::{
-        Agent, runtime_calls,
+        directories::Directories,
+        runtime_calls,
         stats_cache::{ContainerDiskUsage, PodDiskUsage},
     },
     containers::logs,
     spec::{claim_name, is_projected, uid_of, volumes},
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
 use luthier_fstree::Usage;
-use luthier_runtime::{ContainerStatus, PodStatus};
+use luthier_runtime::{ContainerRuntime, ContainerStatus, PodStatus};
 use std::{fs, io, path::Path, sync::Arc};
 
 /// Measures a pod now.
-pub(crate) async fn disk_usage(agent: &Agent, pod: &Arc<Pod>) -> io::Result<PodDiskUsage> {
-    measure(agent, pod, u64::MAX).await
+pub(crate) async fn disk_usage(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    directories: &Directories,
+    pod: &Arc<Pod>,
+) -> io::Result<PodDiskUsage> {
+    measure(env, runtime, directories, pod, u64::MAX).await
 }
 
 /// Measures a pod. The walk of each directory on disk stops once it has passed `limit` bytes.
-pub(crate) async fn measure(agent: &Agent, pod: &Arc<Pod>, limit: u64) -> io::Result<PodDiskUsage> {
+pub(crate) async fn measure(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    directories: &Directories,
+    pod: &Arc<Pod>,
+    limit: u64,
+) -> io::Result<PodDiskUsage> {
     let uid = uid_of(pod);
-    let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await;
+    let view = runtime_calls::read(env, runtime.view(uid)).await;
     let view = view.map_err(io::Error::other)?;
     let needs_stats = running(&view).any(|c| c.writable_layer.is_none());
     let mut usage = PodDiskUsage::default();
-    if let Some((directory, logs)) = agent.pod_dir(uid).zip(agent.pod_log_dir(pod)) {
+    if let Some((directory, logs)) = directories.pod_dir(uid).zip(directories.pod_log_dir(pod)) {
         let pod = pod.clone();
-        let walked = agent
-            .env
-            .blocking(move || walk(&pod, &view, &directory, &logs, limit));
+        let walked = env.blocking(move || walk(&pod, &view, &directory, &logs, limit));
         usage = walked.await.map_err(io::Error::other)??;
     }
     if needs_stats {
-        let stats = runtime_calls::read(&agent.env, agent.runtime.stats(Some(uid))).await;
+        let stats = runtime_calls::read(env, runtime.stats(Some(uid))).await;
         for stats in stats
             .map_err(io::Error::other)?
             .into_iter()

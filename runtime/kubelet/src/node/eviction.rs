@@ -10,12 +10,22 @@ mod rank;
 mod tests;
 
 use crate::{
-    agent::{Agent, node_state::EVICTED},
+    agent::{
+        directories::Directories,
+        events::Events,
+        local_node::LocalNode,
+        node_state::{EVICTED, NodeState},
+        pod_manager::PodManager,
+    },
     lifecycle::{record::Termination, stops::pod_grace},
     locks::lock,
-    node::{image_gc, stats::FileSystems},
+    node::{
+        image_gc::{self, ImageCollector},
+        stats::{FileSystems, StatsCollector},
+    },
     settings::{
-        machine::procfs::Level,
+        machine::{Machine, procfs::Level},
+        options::KubeletOptions,
         thresholds::{Pressure, Signal, Threshold, Thresholds},
     },
     spec::{is_critical, is_terminal},
@@ -23,7 +33,8 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::error_chain;
-use luthier_env::Impact;
+use luthier_env::{Env, Impact};
+use luthier_runtime::ContainerRuntime;
 use rank::Candidate;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -36,10 +47,25 @@ const MIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// The time to wait for resources to be freed before the next pod is evicted.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The services that observe pressure, reclaim resources and evict pods.
+pub(crate) struct EvictionContext {
+    pub(crate) env: Env,
+    pub(crate) runtime: Arc<dyn ContainerRuntime>,
+    pub(crate) events: Events,
+    pub(crate) node: LocalNode,
+    pub(crate) directories: Directories,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) options: Arc<KubeletOptions>,
+    pub(crate) pods: Arc<PodManager>,
+    pub(crate) node_state: Arc<NodeState>,
+    pub(crate) is_simulated: bool,
+    pub(crate) stats_collector: StatsCollector,
+    pub(crate) image_collector: ImageCollector,
+}
+
 /// The loop that keeps the node above its eviction thresholds.
-#[derive(Debug)]
 pub(crate) struct EvictionManager {
-    agent: Arc<Agent>,
+    context: Arc<EvictionContext>,
     thresholds: Thresholds,
     disks: FileSystems,
     /// The UIDs of evicted pods that have not ended. One that is stuck must not shield the others.
@@ -48,10 +74,10 @@ pub(crate) struct EvictionManager {
 
 impl EvictionManager {
     /// Takes the first measurement, so that the first status and the first admissions reflect it.
-    pub(crate) async fn new(agent: Arc<Agent>) -> Self {
+    pub(crate) async fn new(context: Arc<EvictionContext>) -> Self {
         let mut manager = Self {
-            thresholds: Thresholds::new(&agent.options.eviction),
-            agent,
+            thresholds: Thresholds::new(&context.options.eviction),
+            context,
             disks: FileSystems::default(),
             evicted: BTreeSet::new(),
         };
@@ -60,8 +86,8 @@ impl EvictionManager {
     }
 
     pub(crate) async fn run(mut self) {
-        let env = self.agent.env.clone();
-        let check = env.check("eviction", &*self.agent.name, Impact::Advisory);
+        let env = self.context.env.clone();
+        let check = env.check("eviction", &*self.context.node.name, Impact::Advisory);
         let mut delay = MONITOR_PERIOD;
         loop {
             env.sleep(delay).await;
@@ -75,25 +101,29 @@ impl EvictionManager {
     }
 
     async fn observe(&mut self) -> Option<(Threshold, Level)> {
-        let agent = &self.agent;
-        self.disks = FileSystems::measure(agent).await;
-        let observed = observe::signals(agent, &self.thresholds, &self.disks).await;
-        let due = self.thresholds.update(&observed, agent.env.now());
-        agent.node_state.set_pressure(self.thresholds.conditions());
+        let context = &self.context;
+        self.disks = FileSystems::measure(&context.stats_collector).await;
+        let observed = observe::signals(context, &self.thresholds, &self.disks).await;
+        let due = self.thresholds.update(&observed, context.env.now());
+        context
+            .node_state
+            .set_pressure(self.thresholds.conditions());
         due
     }
 
     /// Runs one round, and returns the delay before the next.
     async fn synchronize(&mut self) -> Result<Duration, String> {
-        let agent = self.agent.clone();
+        let context = self.context.clone();
         let Some((mut threshold, mut level)) = self.observe().await else {
             return Ok(MONITOR_PERIOD);
         };
         let signal = threshold.signal;
         let note = format!("Attempting to reclaim {}", signal.resource());
-        agent.record_node_event(true, "EvictionThresholdMet", note);
+        context
+            .events
+            .about_node(true, "EvictionThresholdMet", note);
         if signal.pressure() == Pressure::Disk {
-            let reclaim = agent
+            let reclaim = context
                 .env
                 .timeout(CLEANUP_TIMEOUT, self.reclaim_disk(signal));
             if reclaim.await.is_err() {
@@ -104,7 +134,7 @@ impl EvictionManager {
                 _ => return Ok(MONITOR_PERIOD),
             }
         }
-        let mut candidates = observe::candidates(&agent, signal, &self.disks).await?;
+        let mut candidates = observe::candidates(&context, signal, &self.disks).await?;
         self.evicted
             .retain(|uid| candidates.iter().any(|c| uid_of(&c.pod) == uid));
         candidates.retain(|c| !self.evicted.contains(uid_of(&c.pod)));
@@ -124,12 +154,12 @@ impl EvictionManager {
 
     /// Removes the containers, volumes and logs of pods that have ended, and unused images.
     async fn reclaim_disk(&self, signal: Signal) {
-        let agent = &self.agent;
-        for pod in agent.pods.all() {
+        let context = &self.context;
+        for pod in context.pods.all() {
             // A static pod's containers are the only record that it has run.
             if is_terminal(&pod)
                 && !is_critical(&pod)
-                && let Err(e) = remove_remains(agent, &pod).await
+                && let Err(e) = remove_remains(context, &pod).await
             {
                 tracing::warn!(
                     pod = pod.metadata.name,
@@ -138,28 +168,28 @@ impl EvictionManager {
             }
         }
         if (signal.is_of_images() || !self.disks.images_are_separate())
-            && let Err(e) = image_gc::remove_unused(agent).await
+            && let Err(e) = image_gc::remove_unused(&context.image_collector).await
         {
             tracing::warn!("cannot remove unused images: {e}");
         }
     }
 
     async fn evict(&mut self, victim: &Candidate, threshold: &Threshold, level: Level) {
-        let (agent, pod) = (self.agent.clone(), &victim.pod);
+        let (context, pod) = (self.context.clone(), &victim.pod);
         let uid = uid_of(pod);
         let message = victim.message(threshold, level);
         tracing::warn!(
             pod = crate::lifecycle::actions::format_pod(pod),
             "evicting: {message}"
         );
-        agent.record_event(pod, true, EVICTED, &message);
-        *lock(&agent.node_state.evictions)
+        context.events.about_pod(pod, true, EVICTED, &message);
+        *lock(&context.node_state.evictions)
             .entry(threshold.signal.name())
             .or_default() += 1;
         self.evicted.insert(uid.to_owned());
         let limit = match threshold.grace.is_zero() {
             true => MIN_GRACE_PERIOD,
-            false => agent
+            false => context
                 .options
                 .eviction
                 .max_pod_grace
@@ -173,7 +203,7 @@ impl EvictionManager {
                 disruption: Some(message.clone()),
                 grace: Some(grace),
             };
-            agent.pods.terminate(uid, termination)
+            context.pods.terminate(uid, termination)
         };
         if grace > MIN_GRACE_PERIOD {
             // A hard threshold cuts a soft eviction's grace period short.
@@ -183,19 +213,19 @@ impl EvictionManager {
                     .await
                     .is_some_and(|due| due.0.grace.is_zero())
                 {
-                    agent.env.sleep(MONITOR_PERIOD).await;
+                    context.env.sleep(MONITOR_PERIOD).await;
                 }
             };
             luthier_env::select! {
-                _ = agent.env.timeout(grace, terminate(grace)) => {}
+                _ = context.env.timeout(grace, terminate(grace)) => {}
                 () = until_hard => {}
             }
         }
         let cleanup = async {
             terminate(MIN_GRACE_PERIOD).await;
-            agent.pods.settled(uid).await;
+            context.pods.settled(uid).await;
         };
-        if agent.env.timeout(CLEANUP_TIMEOUT, cleanup).await.is_err() {
+        if context.env.timeout(CLEANUP_TIMEOUT, cleanup).await.is_err() {
             tracing::warn!(
                 pod = uid,
                 "the evicted pod was not cleaned up within {CLEANUP_TIMEOUT:?}"
@@ -204,8 +234,8 @@ impl EvictionManager {
     }
 }
 
-async fn remove_remains(agent: &Agent, pod: &Pod) -> Result<(), String> {
-    let view = agent
+async fn remove_remains(context: &EvictionContext, pod: &Pod) -> Result<(), String> {
+    let view = context
         .runtime
         .view(uid_of(pod))
         .await
@@ -214,13 +244,20 @@ async fn remove_remains(agent: &Agent, pod: &Pod) -> Result<(), String> {
         return Ok(());
     }
     for container in &view.containers {
-        agent
+        context
             .runtime
             .remove(&container.id)
             .await
             .map_err(|e| error_chain(&e))?;
     }
-    volumes::remove(agent, uid_of(pod), agent.pod_log_dir(pod)).await
+    volumes::remove(
+        &*context.runtime,
+        &context.directories,
+        &context.pods,
+        uid_of(pod),
+        context.directories.pod_log_dir(pod),
+    )
+    .await
 }
 
 fn uid_of(pod: &Pod) -> &str {

@@ -1,24 +1,44 @@
 //! Garbage collection of images (Kubernetes: pkg/kubelet/images).
 
 use crate::{
-    agent::{Agent, node_state::Record},
+    agent::{
+        events::Events,
+        local_node::LocalNode,
+        node_state::{NodeState, Record},
+        pod_manager::PodManager,
+        runtime_calls,
+    },
     locks::lock,
+    settings::options::KubeletOptions,
     spec::{containers::pod_containers, is_terminal, volumes},
 };
 use luthier_core::error_chain;
-use luthier_env::Impact;
-use luthier_runtime::{ErrorKind, FsUsage, Image, ImageService};
-use std::{collections::BTreeSet, time::Duration};
+use luthier_env::{Env, Impact};
+use luthier_runtime::{ContainerRuntime, ErrorKind, FsUsage, Image, ImageService};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 const COLLECTION_PERIOD: Duration = Duration::from_secs(60);
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The services and the policy of image garbage collection.
+pub(crate) struct ImageCollector {
+    pub(crate) env: Env,
+    pub(crate) runtime: Arc<dyn ContainerRuntime>,
+    pub(crate) events: Events,
+    pub(crate) node: LocalNode,
+    pub(crate) options: Arc<KubeletOptions>,
+    pub(crate) pods: Arc<PodManager>,
+    pub(crate) node_state: Arc<NodeState>,
+}
+
 /// Removes unused images whenever their file system is too full or they are too old.
-pub(crate) async fn run(agent: &Agent) {
-    let check = agent.env.check("image-gc", &*agent.name, Impact::Advisory);
+pub(crate) async fn run(collector: &ImageCollector) {
+    let check = collector
+        .env
+        .check("image-gc", &*collector.node.name, Impact::Advisory);
     let mut was_short = false;
     loop {
-        match collect_all(agent, |fs| agent.options.image_gc.bytes_to_free(fs)).await {
+        match collect_all(collector, |fs| collector.options.image_gc.bytes_to_free(fs)).await {
             Ok(missing) => {
                 check.passed();
                 if missing > 0 && !was_short {
@@ -26,33 +46,42 @@ pub(crate) async fn run(agent: &Agent) {
                         "The image file system is {missing} bytes above image-gc-low-threshold, \
                          and no more images can be removed"
                     );
-                    agent.record_node_event(true, "FreeDiskSpaceFailed", note);
+                    collector
+                        .events
+                        .about_node(true, "FreeDiskSpaceFailed", note);
                 }
                 was_short = missing > 0;
             }
             Err(cause) => {
-                agent.record_node_event(true, "ImageGCFailed", &cause);
+                collector.events.about_node(true, "ImageGCFailed", &cause);
                 check.failed(cause);
             }
         }
-        agent.env.sleep(COLLECTION_PERIOD).await;
+        collector.env.sleep(COLLECTION_PERIOD).await;
     }
 }
 
 /// Removes all unused images that have the minimum age.
-pub(crate) async fn remove_unused(agent: &Agent) -> Result<(), String> {
-    collect_all(agent, |_| u64::MAX).await.map(drop)
+pub(crate) async fn remove_unused(collector: &ImageCollector) -> Result<(), String> {
+    collect_all(collector, |_| u64::MAX).await.map(drop)
 }
 
 /// Collects in every image service, and returns the most bytes by which one missed its goal.
-async fn collect_all(agent: &Agent, goal: impl Fn(&FsUsage) -> u64) -> Result<u64, String> {
+async fn collect_all(
+    collector: &ImageCollector,
+    goal: impl Fn(&FsUsage) -> u64,
+) -> Result<u64, String> {
     let mut outcome = Ok(0);
-    for (index, service) in agent.image_services().into_iter().enumerate() {
+    for (index, service) in
+        runtime_calls::image_services(&*collector.runtime, &collector.node_state)
+            .into_iter()
+            .enumerate()
+    {
         let work = async {
             let bytes = service.usage().await?.iter().map(&goal).max();
-            collect(agent, index, service, bytes.unwrap_or(0)).await
+            collect(collector, index, service, bytes.unwrap_or(0)).await
         };
-        let missing = agent.call_runtime(COLLECTION_TIMEOUT, work).await;
+        let missing = runtime_calls::within(&collector.env, COLLECTION_TIMEOUT, work).await;
         outcome = outcome.and_then(|most| Ok(missing?.max(most)));
     }
     outcome
@@ -61,16 +90,17 @@ async fn collect_all(agent: &Agent, goal: impl Fn(&FsUsage) -> u64) -> Result<u6
 /// Removes images that are too old, and then the least recently used up to `bytes`. Returns the
 /// bytes that are still to free.
 async fn collect(
-    agent: &Agent,
+    collector: &ImageCollector,
     index: usize,
     service: &dyn ImageService,
     mut bytes: u64,
 ) -> luthier_runtime::Result<u64> {
-    let (policy, records) = (&agent.options.image_gc, &agent.node_state.images);
+    let (policy, records) = (&collector.options.image_gc, &collector.node_state.images);
     let images = service.list().await?;
     let mut used = UsedImages::default();
-    used.extend(agent, service).await?;
-    let now = agent.env.now();
+    used.extend(&*collector.runtime, &collector.pods, service)
+        .await?;
+    let now = collector.env.now();
     let mut unused = Vec::new();
     {
         let seen = &mut lock(records).seen;
@@ -96,7 +126,8 @@ async fn collect(
             break;
         }
         // A pod may have arrived during the previous removal.
-        used.extend(agent, service).await?;
+        used.extend(&*collector.runtime, &collector.pods, service)
+            .await?;
         if used.contains(image) {
             continue;
         }
@@ -129,11 +160,12 @@ struct UsedImages {
 impl UsedImages {
     async fn extend(
         &mut self,
-        agent: &Agent,
+        runtime: &dyn ContainerRuntime,
+        pods: &PodManager,
         service: &dyn ImageService,
     ) -> luthier_runtime::Result<()> {
         let mut names = BTreeSet::new();
-        for pod in agent.pods.all().iter().filter(|pod| !is_terminal(pod)) {
+        for pod in pods.all().iter().filter(|pod| !is_terminal(pod)) {
             names.extend(
                 pod_containers(pod)
                     .iter()
@@ -141,7 +173,7 @@ impl UsedImages {
             );
             names.extend(volumes(pod).filter_map(|v| v.image.as_ref()?.reference.clone()));
         }
-        for view in agent.runtime.views().await? {
+        for view in runtime.views().await? {
             for container in view.containers {
                 names.insert(container.image);
                 self.ids.insert(container.image_id);

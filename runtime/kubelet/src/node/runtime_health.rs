@@ -1,10 +1,10 @@
 //! Polling of the container runtime, apart from the heartbeat, which a hung daemon must not delay.
 
-use crate::agent::Agent;
+use crate::agent::{local_node::LocalNode, node_state::NodeState, runtime_calls};
 use k8s_openapi::api::core::v1::ContainerImage;
-use luthier_env::Impact;
-use luthier_runtime::RuntimeStatus;
-use std::time::Duration;
+use luthier_env::{Env, Impact};
+use luthier_runtime::{ContainerRuntime, RuntimeStatus};
+use std::{sync::Arc, time::Duration};
 
 const POLL_PERIOD: Duration = Duration::from_secs(2);
 /// The delay after a failure. A fault that ends sooner, as in a daemon's restart, is not reported.
@@ -15,47 +15,61 @@ const IMAGE_LIST_PERIOD: Duration = Duration::from_secs(10);
 const MAX_STATUS_IMAGES: usize = 50;
 const MAX_NAMES_PER_IMAGE: usize = 5;
 
+/// The runtime, and the state that its health is published to.
+pub(crate) struct RuntimeMonitor {
+    pub(crate) env: Env,
+    pub(crate) runtime: Arc<dyn ContainerRuntime>,
+    pub(crate) node: LocalNode,
+    pub(crate) node_state: Arc<NodeState>,
+}
+
+/// Returns whether a loop polls the runtime's status. A simulated runtime has no daemon, and is
+/// asked only when the Node's status is due.
+pub(crate) fn is_monitored(runtime: &dyn ContainerRuntime) -> bool {
+    !runtime.capabilities().simulated
+}
+
 /// Reads the runtime's status and images once.
-pub(crate) async fn refresh(agent: &Agent) {
-    publish(agent, status(agent).await);
-    refresh_images(agent).await;
+pub(crate) async fn refresh(monitor: &RuntimeMonitor) {
+    publish(
+        &monitor.node_state,
+        status(&monitor.env, &*monitor.runtime).await,
+    );
+    refresh_images(monitor).await;
 }
 
 /// Keeps the runtime's status and images current.
-pub(crate) async fn monitor(agent: &Agent) {
-    let env = &agent.env;
-    let check = env.check("container-runtime", &*agent.name, Impact::Advisory);
+pub(crate) async fn monitor(monitor: &RuntimeMonitor) {
+    let env = &monitor.env;
+    let check = env.check("container-runtime", &*monitor.node.name, Impact::Advisory);
     let statuses = async {
         let mut failing_since = None;
         loop {
             env.sleep(failing_since.map_or(POLL_PERIOD, |_| RETRY_DELAY))
                 .await;
             let begun = env.now();
-            let status = status(agent).await;
+            let status = status(&monitor.env, &*monitor.runtime).await;
             match &status {
                 Ok(_) => check.passed(),
                 Err(fault) => check.failed(fault),
             }
             failing_since = status.is_err().then_some(failing_since.unwrap_or(begun));
             if failing_since.is_none_or(|since| env.now() - since >= RETRY_DELAY) {
-                publish(agent, status);
+                publish(&monitor.node_state, status);
             }
         }
     };
     let images = async {
         loop {
             env.sleep(IMAGE_LIST_PERIOD).await;
-            refresh_images(agent).await;
+            refresh_images(monitor).await;
         }
     };
     luthier_env::select! { () = statuses => {}, () = images => {} }
 }
 
-async fn status(agent: &Agent) -> Result<RuntimeStatus, String> {
-    match agent
-        .call_runtime(STATUS_TIMEOUT, agent.runtime.status())
-        .await
-    {
+async fn status(env: &Env, runtime: &dyn ContainerRuntime) -> Result<RuntimeStatus, String> {
+    match runtime_calls::within(env, STATUS_TIMEOUT, runtime.status()).await {
         Ok(status) if status.ready => Ok(status),
         Ok(status) => Err(format!(
             "container runtime is not ready: {}",
@@ -65,23 +79,23 @@ async fn status(agent: &Agent) -> Result<RuntimeStatus, String> {
     }
 }
 
-fn publish(agent: &Agent, status: Result<RuntimeStatus, String>) {
-    let mut health = agent.node_state.runtime();
+fn publish(node_state: &NodeState, status: Result<RuntimeStatus, String>) {
+    let mut health = node_state.runtime();
     match status {
         Ok(status) => (health.status, health.fault) = (status, None),
         Err(fault) => health.fault = Some(fault),
     }
-    agent.node_state.set_runtime(health);
+    node_state.set_runtime(health);
 }
 
 /// Publishes the largest images, which matter most to the scheduler's image locality score.
-async fn refresh_images(agent: &Agent) {
-    if agent.node_state.runtime().fault.is_some() {
+async fn refresh_images(monitor: &RuntimeMonitor) {
+    if monitor.node_state.runtime().fault.is_some() {
         return;
     }
     let mut images = Vec::new();
-    for service in agent.image_services() {
-        match agent.call_runtime(STATUS_TIMEOUT, service.list()).await {
+    for service in runtime_calls::image_services(&*monitor.runtime, &monitor.node_state) {
+        match runtime_calls::within(&monitor.env, STATUS_TIMEOUT, service.list()).await {
             Ok(listed) => images.extend(listed),
             Err(e) => return tracing::debug!("cannot list images: {e}"),
         }
@@ -98,7 +112,7 @@ async fn refresh_images(agent: &Agent) {
             size_bytes: Some(image.size as i64),
         }
     });
-    let mut health = agent.node_state.runtime();
+    let mut health = monitor.node_state.runtime();
     health.images = Some(images.collect());
-    agent.node_state.set_runtime(health);
+    monitor.node_state.set_runtime(health);
 }

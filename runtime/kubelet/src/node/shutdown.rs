@@ -3,33 +3,49 @@
 pub(crate) mod logind;
 
 use crate::{
-    agent::Agent, lifecycle::record::Termination, locks::lock, node::find_condition,
-    settings::options::policies::Periods,
+    agent::{
+        events::Events, local_node::LocalNode, node_state::NodeState, pod_manager::PodManager,
+    },
+    lifecycle::record::Termination,
+    node::find_condition,
+    settings::options::{KubeletOptions, policies::Periods},
 };
 use futures::future::join_all;
+use luthier_env::Env;
 use std::time::Duration;
 
 const POD_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 /// The time after the last grace period for the final statuses to reach the API.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The services that terminate the node's pods before a shutdown.
+#[derive(Copy, Clone)]
+pub(crate) struct NodeShutdown<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) events: &'a Events,
+    pub(crate) node: &'a LocalNode,
+    pub(crate) options: &'a KubeletOptions,
+    pub(crate) pods: &'a PodManager,
+    pub(crate) node_state: &'a NodeState,
+}
+
 /// Marks the node as shutting down, and terminates its pods from the lowest priority upwards.
-pub(crate) async fn shut_down(agent: &Agent, periods: &Periods) {
+pub(crate) async fn shut_down(shutdown: NodeShutdown<'_>, periods: &Periods) {
     tracing::info!(
-        node = agent.name,
+        node = shutdown.node.name,
         "the node is shutting down: terminating its pods"
     );
-    agent.record_node_event(
+    shutdown.events.about_node(
         false,
         "Shutdown",
         "Shutdown manager detected shutdown event",
     );
-    agent.node_state.set_shutting_down(true);
+    shutdown.node_state.set_shutting_down(true);
     let mut terminated = Vec::new();
     for (index, period) in periods.values().enumerate() {
         let next_priority = periods.keys().nth(index + 1);
         let mut endings = Vec::new();
-        for pod in agent.pods.active() {
+        for pod in shutdown.pods.active() {
             let priority = pod.spec.as_ref().and_then(|s| s.priority).unwrap_or(0);
             let uid = pod.metadata.uid.clone().unwrap_or_default();
             if next_priority.is_some_and(|next| priority >= *next) || terminated.contains(&uid) {
@@ -41,31 +57,36 @@ pub(crate) async fn shut_down(agent: &Agent, periods: &Periods) {
                 disruption: Some(POD_MESSAGE.to_owned()),
                 grace: Some(*period),
             };
-            endings.push(agent.pods.terminate(&uid, termination));
+            endings.push(shutdown.pods.terminate(&uid, termination));
             terminated.push(uid);
         }
         // Pods that use their whole period are killed while the next group stops.
-        let _ = agent.env.timeout(*period, join_all(endings)).await;
+        let _ = shutdown.env.timeout(*period, join_all(endings)).await;
     }
     let reported = async {
         for uid in &terminated {
-            agent.pods.settled(uid).await;
+            shutdown.pods.settled(uid).await;
         }
-        until_not_ready(agent).await;
+        until_not_ready(shutdown.node, shutdown.node_state).await;
     };
-    if agent.env.timeout(REPORT_TIMEOUT, reported).await.is_err() {
+    if shutdown
+        .env
+        .timeout(REPORT_TIMEOUT, reported)
+        .await
+        .is_err()
+    {
         tracing::warn!(
-            node = agent.name,
+            node = shutdown.node.name,
             "not all statuses were written before the shutdown"
         );
     }
 }
 
-async fn until_not_ready(agent: &Agent) {
+async fn until_not_ready(node: &LocalNode, node_state: &NodeState) {
     loop {
-        let written = agent.node_state.written.notified();
-        let node = lock(&agent.last_node).clone();
-        if find_condition(node.status.as_ref(), "Ready").is_some_and(|c| c.status == "False") {
+        let written = node_state.written.notified();
+        let last = node.last_read();
+        if find_condition(last.status.as_ref(), "Ready").is_some_and(|c| c.status == "False") {
             return;
         }
         written.await;

@@ -9,25 +9,47 @@ pub(crate) mod summary;
 
 pub(crate) use file_systems::FileSystems;
 
-use crate::agent::Agent;
-use luthier_runtime::PodStats;
-use std::time::Duration;
+use crate::{
+    agent::{
+        directories::Directories, local_node::LocalNode, node_state::NodeState,
+        pod_manager::PodManager, runtime_calls, stats_cache::StatsCache,
+    },
+    settings::{machine::Machine, options::KubeletOptions},
+};
+use luthier_env::{Env, WallTime};
+use luthier_runtime::{ContainerRuntime, PodStats};
+use std::{sync::Arc, time::Duration};
 
 /// The timeout of a request for the runtime's stats.
 pub(crate) const RUNTIME_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The sources of the node's statistics and metrics.
+pub(crate) struct StatsCollector {
+    pub(crate) env: Env,
+    pub(crate) runtime: Arc<dyn ContainerRuntime>,
+    pub(crate) node: LocalNode,
+    pub(crate) directories: Directories,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) options: Arc<KubeletOptions>,
+    pub(crate) pods: Arc<PodManager>,
+    pub(crate) node_state: Arc<NodeState>,
+    pub(crate) stats: Arc<StatsCache>,
+    pub(crate) started: WallTime,
+    pub(crate) is_simulated: bool,
+}
+
 /// Returns the usage of all running containers.
-pub(crate) async fn containers(agent: &Agent) -> Result<Vec<PodStats>, String> {
-    let stats = agent
-        .call_runtime(RUNTIME_TIMEOUT, agent.runtime.stats(None))
-        .await;
+pub(crate) async fn containers(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+) -> Result<Vec<PodStats>, String> {
+    let stats = runtime_calls::within(env, RUNTIME_TIMEOUT, runtime.stats(None)).await;
     stats.map_err(|e| format!("cannot get the containers' stats: {e}"))
 }
 
 /// Returns the limit of all pods together: allocatable memory plus the hard eviction threshold.
-pub(crate) fn pods_memory_limit(agent: &Agent) -> u64 {
-    agent
-        .machine
+pub(crate) fn pods_memory_limit(machine: &Machine, options: &KubeletOptions) -> u64 {
+    machine
         .memory_without_hugepages()
-        .saturating_sub(agent.options.reserved("memory"))
+        .saturating_sub(options.reserved("memory"))
 }

@@ -2,16 +2,18 @@
 
 use crate::{
     agent::{
-        Agent,
+        events::Events,
+        local_node::LocalNode,
         node_state::{NOT_READY_MESSAGE, RuntimeHealth},
     },
+    node::NodeContext,
     settings::{addresses::AddressFault, thresholds::Pressure},
 };
 use k8s_openapi::api::core::v1::{
     DaemonEndpoint, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus,
 };
-use luthier_runtime::{Feature, NetworkOwner};
+use luthier_runtime::{ContainerRuntime, Feature, NetworkOwner};
 use std::collections::BTreeSet;
 
 /// The reported kubelet version: the Kubernetes release that this agent behaves like.
@@ -30,23 +32,23 @@ const DECLARED_FEATURES: [&str; 4] = [
 ];
 
 /// Returns the status without condition timestamps, so that two statuses can be compared.
-pub(super) async fn compute(agent: &Agent, port: Option<u16>) -> NodeStatus {
-    let runtime = agent.node_state.runtime();
-    let capabilities = agent.runtime.capabilities();
-    let mut info = agent.machine.info.clone();
+pub(super) async fn compute(context: &NodeContext, port: Option<u16>) -> NodeStatus {
+    let runtime = context.node_state.runtime();
+    let capabilities = context.runtime.capabilities();
+    let mut info = context.machine.info.clone();
     info.container_runtime_version = format!("{}://{}", capabilities.name, runtime.status.version);
     info.kubelet_version = KUBELET_VERSION.to_owned();
-    if agent.machine.swap > 0 {
+    if context.machine.swap > 0 {
         info.swap = Some(NodeSwapStatus {
-            capacity: Some(agent.machine.swap as i64),
+            capacity: Some(context.machine.swap as i64),
         });
     }
-    let ips = agent
+    let ips = context
         .addresses
         .get()
         .into_iter()
         .map(|ip| ("InternalIP", ip.to_string()));
-    let addresses = ips.chain([("Hostname", agent.name.clone())]);
+    let addresses = ips.chain([("Hostname", context.node.name.clone())]);
     let addresses = addresses.map(|(type_, address)| NodeAddress {
         type_: type_.to_owned(),
         address,
@@ -56,11 +58,11 @@ pub(super) async fn compute(agent: &Agent, port: Option<u16>) -> NodeStatus {
         features: Some(NodeFeatures {
             supplemental_groups_policy: Some(capabilities.supports("", Feature::StrictGroups)),
         }),
-        runtime_handlers: Some(handlers(agent, &runtime)),
+        runtime_handlers: Some(handlers(&*context.runtime, &runtime)),
         addresses: Some(addresses),
-        allocatable: Some(agent.allocatable.clone()),
-        capacity: Some(agent.machine.capacity()),
-        conditions: Some(conditions(agent, &runtime).await),
+        allocatable: Some(context.allocatable.clone()),
+        capacity: Some(context.machine.capacity()),
+        conditions: Some(conditions(context, &runtime).await),
         daemon_endpoints: port.map(|port| NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint {
                 port: i32::from(port),
@@ -85,22 +87,27 @@ pub(crate) fn find_condition<'a>(
 }
 
 /// Records an event for each condition that has flipped, such as `NodeHasDiskPressure`.
-pub(super) fn record_transitions(agent: &Agent, before: &NodeStatus, after: &NodeStatus) {
+pub(super) fn record_transitions(
+    events: &Events,
+    node: &LocalNode,
+    before: &NodeStatus,
+    after: &NodeStatus,
+) {
     for new in after.conditions.iter().flatten() {
         if find_condition(Some(before), &new.type_).is_some_and(|old| old.status != new.status)
             && let Some(state) = new.reason.as_ref().and_then(|r| r.strip_prefix("Kubelet"))
         {
-            let note = format!("Node {} status is now: Node{state}", agent.name);
-            agent.record_node_event(false, &format!("Node{state}"), note);
+            let note = format!("Node {} status is now: Node{state}", node.name);
+            events.about_node(false, &format!("Node{state}"), note);
         }
     }
 }
 
-fn handlers(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeRuntimeHandler> {
-    let listed = runtime.status.handlers.iter().map(String::as_str);
+fn handlers(runtime: &dyn ContainerRuntime, health: &RuntimeHealth) -> Vec<NodeRuntimeHandler> {
+    let listed = health.status.handlers.iter().map(String::as_str);
     let names: BTreeSet<_> = listed.chain([""]).collect();
     let describe = |name: &str| {
-        let capabilities = agent.runtime.handler(name)?.capabilities;
+        let capabilities = runtime.handler(name)?.capabilities;
         let supports = |feature| Some(capabilities.supports("", feature));
         Some(NodeRuntimeHandler {
             name: Some(name.to_owned()),
@@ -113,13 +120,13 @@ fn handlers(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeRuntimeHandler> {
     names.into_iter().filter_map(describe).collect()
 }
 
-async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition> {
-    let network = match agent.runtime.capabilities().network {
-        NetworkOwner::Agent => agent.network.status(&agent.env).await.err(),
+async fn conditions(context: &NodeContext, runtime: &RuntimeHealth) -> Vec<NodeCondition> {
+    let network = match context.runtime.capabilities().network {
+        NetworkOwner::Agent => context.network.status(&context.env).await.err(),
         _ => None,
     };
-    let network = network.or_else(|| agent.node_state.network_not_ready());
-    let address_fault = agent.addresses.fault();
+    let network = network.or_else(|| context.node_state.network_not_ready());
+    let address_fault = context.addresses.fault();
     let errors = [
         match &address_fault {
             Some(AddressFault::Unreachable(message)) => Some(message.clone()),
@@ -127,13 +134,13 @@ async fn conditions(agent: &Agent, runtime: &RuntimeHealth) -> Vec<NodeCondition
         },
         runtime.fault.clone(),
         network.map(|e| format!("container runtime network not ready: {e}")),
-        agent
+        context
             .node_state
             .is_shutting_down()
             .then(|| NOT_READY_MESSAGE.to_owned()),
     ];
     let errors: Vec<_> = errors.into_iter().flatten().collect();
-    let present = agent.node_state.pressure();
+    let present = context.node_state.pressure();
     let pressures = [Pressure::Memory, Pressure::Disk, Pressure::Pids];
     let mut all = Vec::from(pressures.map(|p| pressure_condition(p, present.contains(&p))));
     let limitations = runtime.status.limitations.join("; ");

@@ -4,9 +4,8 @@ use super::{pod_sync::PodSync, preemption};
 use crate::{
     admission::{self, placement},
     agent::{
-        Agent,
-        capacity::{self, Fit},
-        runtime_class,
+        capacity::{self, Fit, ResourceTracker},
+        events::Events,
         worker_state::Admission,
     },
     lifecycle::{actions::PodActions, record::Termination},
@@ -15,8 +14,11 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use luthier_env::MonotonicTime;
-use std::{sync::Arc, time::Duration};
+use luthier_env::{Env, MonotonicTime};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 /// The retry interval of a pod that waits for another pod to free its resources.
 const FIT_RETRY_PERIOD: Duration = Duration::from_millis(250);
@@ -52,7 +54,7 @@ pub(super) fn decide(
             {
                 Admission::Admitted
             }
-            Admission::New if runtime_class::handler_name(agent, pod).is_none() => {
+            Admission::New if agent.handlers.name(pod).is_none() => {
                 // With no handler, this goes no further than reading the RuntimeClass.
                 let actions = PodActions {
                     sandbox: Some(0),
@@ -61,15 +63,17 @@ pub(super) fn decide(
                 pod_sync.start_work(pod, &actions, now);
                 return Err(API_RETRY_PERIOD);
             }
-            Admission::New => match admission::check_spec(agent, pod) {
+            Admission::New => match admission::check_spec(agent.checks(), pod) {
                 Ok(warnings) => {
                     for warning in warnings {
-                        agent.record_event(pod, true, "FieldHasNoEffect", warning);
+                        agent
+                            .events
+                            .about_pod(pod, true, "FieldHasNoEffect", warning);
                     }
                     lock(&pod_sync.state).admitted_generation = pod.metadata.generation;
                     Admission::Placing(None)
                 }
-                Err(rejection) => reject(agent, pod, rejection),
+                Err(rejection) => reject(&agent.env, &agent.events, &agent.tracker, pod, rejection),
             },
             Admission::Placing(confirmed) => check_placement(pod_sync, pod, confirmed)?,
         };
@@ -78,12 +82,18 @@ pub(super) fn decide(
 }
 
 /// Records the event of a rejection and returns the pod's next state.
-fn reject(agent: &Agent, pod: &Pod, rejection: Rejection) -> Admission {
+fn reject(
+    env: &Env,
+    events: &Events,
+    tracker: &Mutex<ResourceTracker>,
+    pod: &Pod,
+    rejection: Rejection,
+) -> Admission {
     let Rejection { reason, message } = rejection;
     tracing::debug!(reason, "rejecting the pod: {message}");
-    agent.record_event(pod, true, &reason, &message);
-    let now = agent.env.now();
-    let delay = lock(&agent.tracker).rejection_delay(pod, now);
+    events.about_pod(pod, true, &reason, &message);
+    let now = env.now();
+    let delay = lock(tracker).rejection_delay(pod, now);
     let verdict = Termination::new(reason, format!("Pod was rejected: {message}"));
     Admission::Rejected(verdict, now + delay)
 }
@@ -95,9 +105,15 @@ fn check_placement(
 ) -> Result<Admission, Duration> {
     let agent = pod_sync.agent;
     if let Err(rejection) = agent.pods.check_gates(pod) {
-        return Ok(reject(agent, pod, rejection));
+        return Ok(reject(
+            &agent.env,
+            &agent.events,
+            &agent.tracker,
+            pod,
+            rejection,
+        ));
     }
-    let node = confirmed.clone().unwrap_or_else(|| agent.node());
+    let node = confirmed.clone().unwrap_or_else(|| agent.node.get());
     let (rejection, depends_on_node) = match placement::check(pod, &node) {
         Err(rejection) => (rejection, true),
         Ok(()) => {
@@ -115,7 +131,13 @@ fn check_placement(
                     let is_extended = shortfall.rejection.reason.contains('/');
                     if !is_critical(pod) || (is_extended && confirmed.is_none()) {
                         (shortfall.rejection, is_extended)
-                    } else if let Err(rejection) = preemption::make_room(agent, pod, &shortfall) {
+                    } else if let Err(rejection) = preemption::make_room(
+                        &agent.events,
+                        &agent.pods,
+                        &agent.tracker,
+                        pod,
+                        &shortfall,
+                    ) {
                         (rejection, false)
                     } else {
                         return Err(FIT_RETRY_PERIOD);
@@ -125,12 +147,18 @@ fn check_placement(
         }
     };
     if confirmed.is_some() || !depends_on_node {
-        return Ok(reject(agent, pod, rejection));
+        return Ok(reject(
+            &agent.env,
+            &agent.events,
+            &agent.tracker,
+            pod,
+            rejection,
+        ));
     }
     // The scheduler may have seen a newer Node than this agent's watch has.
     pod_sync.spawn("node", &rejection.reason, |agent, state| async move {
         let nodes = Api::<Node>::all(agent.client.clone());
-        match agent.api().call(nodes.get_opt(&agent.name)).await {
+        match agent.api().call(nodes.get_opt(&agent.node.name)).await {
             Ok(found) => {
                 if let Admission::Placing(confirmed) = &mut lock(&state).admission {
                     *confirmed = Some(found.map_or(node, Arc::new));
@@ -138,7 +166,7 @@ fn check_placement(
             }
             Err(e) => {
                 tracing::warn!(
-                    node = agent.name,
+                    node = agent.node.name,
                     "cannot read the Node to admit a pod: {e}"
                 );
                 agent.env.sleep(API_RETRY_PERIOD).await;

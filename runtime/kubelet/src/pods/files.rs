@@ -2,18 +2,28 @@
 
 use crate::{
     agent::{
-        Agent, fetch, qos, watches,
+        api::ApiServer,
+        directories::Directories,
+        events::Events,
+        fetch,
+        local_node::LocalNode,
+        qos,
+        watches::{self, Watches},
         worker_state::{PodWorkerState, Refreshed},
     },
     locks::lock,
+    settings::addresses::NodeAddresses,
     spec::{
         environment::{References, namespace},
         fetched::Fetched,
+        quantity::ResourceList,
     },
-    volumes,
+    volumes::{self, Storage},
 };
-use k8s_openapi::api::core::v1::Pod;
-use luthier_kube::ObjectKey;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use luthier_env::Env;
+use luthier_kube::{ObjectKey, Objects};
+use luthier_runtime::ContainerRuntime;
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},
@@ -28,6 +38,23 @@ const MIN_REFRESH_GAP: Duration = Duration::from_millis(200);
 /// The time that a restarting container waits for the API before it reuses its earlier environment.
 const RESTART_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The services that bring the objects that a pod refers to into its volumes and environment.
+#[derive(Copy, Clone)]
+pub(crate) struct PodFiles<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) api: ApiServer<'a>,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) events: &'a Events,
+    pub(crate) node: &'a LocalNode,
+    pub(crate) directories: &'a Directories,
+    pub(crate) services: &'a Objects<Service>,
+    pub(crate) addresses: &'a NodeAddresses,
+    pub(crate) allocatable: &'a ResourceList,
+    pub(crate) watches: &'a Watches,
+    pub(crate) is_simulated: bool,
+    pub(crate) storage: Storage<'a>,
+}
+
 /// The containers that have run in the pod's live sandbox, possibly under an earlier agent.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum RunHistory {
@@ -41,7 +68,7 @@ pub(super) enum RunHistory {
 /// [`follow`] keeps them current, so a container restarts without the API and after its ConfigMap
 /// was deleted. Also returns whether containers must take their environment from their checkpoints.
 pub(super) async fn prepare(
-    agent: &Agent,
+    pod_files: PodFiles<'_>,
     state: &Mutex<PodWorkerState>,
     pod: &Pod,
     addresses: Vec<IpAddr>,
@@ -49,37 +76,41 @@ pub(super) async fn prepare(
 ) -> Result<(References, bool), String> {
     let mount = async {
         if history == RunHistory::Nothing && !lock(state).mounted {
-            refresh(agent, state, pod, true).await?;
+            refresh(pod_files, state, pod, true).await?;
             lock(state).mounted = true;
         }
         Ok::<(), String>(())
     };
-    let (mounted, fetched) = futures::join!(mount, environment(agent, state, pod, history));
+    let (mounted, fetched) = futures::join!(mount, environment(pod_files, state, pod, history));
     mounted?;
     let fetched = fetched?;
     let from_checkpoint = fetched.is_none();
     let fetched = fetched.unwrap_or_default();
-    let mut services = agent.services.by_index("namespace", namespace(pod));
+    let mut services = pod_files.services.by_index("namespace", namespace(pod));
     if namespace(pod) != "default" {
-        services.extend(agent.services.get(&ObjectKey::new("default", "kubernetes")));
+        services.extend(
+            pod_files
+                .services
+                .get(&ObjectKey::new("default", "kubernetes")),
+        );
     }
     let refs = References {
         config_maps: fetched.config_maps.clone(),
         secrets: fetched.secrets.clone(),
         services,
         pod_ips: addresses,
-        ..node_references(agent, pod)
+        ..node_references(pod_files.addresses, pod_files.allocatable, pod)
     };
     Ok((refs, from_checkpoint))
 }
 
 /// Keeps the pod's mounted files current for as long as it is polled.
-pub(super) async fn follow(agent: &Agent, state: &Mutex<PodWorkerState>, first: &Pod) {
+pub(super) async fn follow(pod_files: PodFiles<'_>, state: &Mutex<PodWorkerState>, first: &Pod) {
     let changed = lock(state).files_changed.clone();
     let subscribe = |source| {
         let watch = watches::subscribe(
-            &agent.watches,
-            agent.api(),
+            pod_files.watches,
+            pod_files.api,
             namespace(first),
             &source,
             &changed,
@@ -105,63 +136,70 @@ pub(super) async fn follow(agent: &Agent, state: &Mutex<PodWorkerState>, first: 
                 last.fetched
                     .tokens
                     .values()
-                    .all(|token| token.renew > agent.env.wall())
+                    .all(|token| token.renew > pod_files.env.wall())
             })
     };
-    let mut due = agent.env.now() + REFRESH_PERIOD;
+    let mut due = pod_files.env.now() + REFRESH_PERIOD;
     changed.notify_one();
     loop {
         let hinted = luthier_env::select! {
-            () = agent.env.sleep_until(due) => false,
+            () = pod_files.env.sleep_until(due) => false,
             () = changed.notified() => true,
         };
         if hinted && !is_stale(&lock(state)) {
             continue;
         }
         if needs_no_poll(&lock(state)) {
-            due = agent.env.now() + REFRESH_PERIOD;
+            due = pod_files.env.now() + REFRESH_PERIOD;
             continue;
         }
         let pod = lock(state).pod.clone();
         let pod = pod.as_deref().unwrap_or(first);
-        let (wait, failure) = match refresh(agent, state, pod, false).await {
+        let (wait, failure) = match refresh(pod_files, state, pod, false).await {
             Ok(stale) => (REFRESH_PERIOD, stale),
             Err(e) => {
                 let note = format!("Unable to update volumes: {e}");
-                agent.record_event(pod, true, "FailedMount", note);
+                pod_files.events.about_pod(pod, true, "FailedMount", note);
                 (REFRESH_RETRY, Some(e))
             }
         };
-        lock(state).record(&agent.env, "volume-refresh", failure.as_deref());
-        due = agent.env.now() + wait;
-        agent.env.sleep(MIN_REFRESH_GAP).await;
+        lock(state).record(pod_files.env, "volume-refresh", failure.as_deref());
+        due = pod_files.env.now() + wait;
+        pod_files.env.sleep(MIN_REFRESH_GAP).await;
     }
 }
 
 /// Sets up `all` volumes, or only those with files from the API. Returns the cause if a volume kept
 /// its old files.
 async fn refresh(
-    agent: &Agent,
+    pod_files: PodFiles<'_>,
     state: &Mutex<PodWorkerState>,
     pod: &Pod,
     all: bool,
 ) -> Result<Option<String>, String> {
-    if !agent.has_files() {
-        if agent.is_simulated() {
-            volumes::simulated::check_sources(agent, pod).await?;
+    if !pod_files.directories.has_files(pod_files.runtime) {
+        if pod_files.is_simulated {
+            volumes::simulated::check_sources(pod_files.api, pod_files.node, pod).await?;
         }
         return Ok(None);
     }
     let before = lock(state).refreshed.as_ref().map(|r| r.fetched.clone());
     let fetched = fetch::for_volumes(
-        agent.api(),
-        &agent.node(),
+        pod_files.api,
+        &pod_files.node.get(),
         pod,
         &before.unwrap_or_default(),
         all,
     )
     .await?;
-    let stale = volumes::prepare(agent, pod, &fetched, &node_references(agent, pod), all).await?;
+    let stale = volumes::prepare(
+        pod_files.storage,
+        pod,
+        &fetched,
+        &node_references(pod_files.addresses, pod_files.allocatable, pod),
+        all,
+    )
+    .await?;
     lock(state).refreshed = Some(Refreshed {
         fetched: Arc::new(fetched),
         generation: pod.metadata.generation,
@@ -173,18 +211,19 @@ async fn refresh(
 
 /// Fetches the objects for the pod's environment. Returns `None` if only the checkpoints have it.
 async fn environment(
-    agent: &Agent,
+    pod_files: PodFiles<'_>,
     state: &Mutex<PodWorkerState>,
     pod: &Pod,
     history: RunHistory,
 ) -> Result<Option<Arc<Fetched>>, String> {
     let before = lock(state).environment.clone();
     let before = before.filter(|before| before.covers_environment(pod));
-    let has_checkpoint = history == RunHistory::SameContainer && agent.root.is_some();
-    let fetch = fetch::for_environment(agent.api(), pod);
+    let has_checkpoint =
+        history == RunHistory::SameContainer && pod_files.directories.root.is_some();
+    let fetch = fetch::for_environment(pod_files.api, pod);
     let fetched = match before.is_some() || has_checkpoint {
         false => fetch.await?,
-        true => match agent.env.timeout(RESTART_FETCH_TIMEOUT, fetch).await {
+        true => match pod_files.env.timeout(RESTART_FETCH_TIMEOUT, fetch).await {
             Ok(Ok(fetched)) => fetched,
             _ => return Ok(before),
         },
@@ -195,11 +234,15 @@ async fn environment(
 }
 
 /// Returns the references that need no API request. A container's limit defaults to its pod's.
-pub(crate) fn node_references(agent: &Agent, pod: &Pod) -> References {
-    let mut allocatable = agent.allocatable.clone();
+pub(crate) fn node_references(
+    addresses: &NodeAddresses,
+    allocatable: &ResourceList,
+    pod: &Pod,
+) -> References {
+    let mut allocatable = allocatable.clone();
     allocatable.extend(qos::pod_limits(pod).cloned().unwrap_or_default());
     References {
-        host_ips: agent.addresses.get(),
+        host_ips: addresses.get(),
         allocatable,
         ..References::default()
     }

@@ -4,7 +4,7 @@
 //! during a partition. No sandbox is created, because its pod may have been replaced elsewhere.
 
 use crate::{
-    agent::{Agent, runtime_calls, runtime_class},
+    agent::{Agent, runtime_calls},
     containers::{
         checkpoint::{self, Item},
         hooks,
@@ -33,16 +33,18 @@ pub(crate) async fn restart_containers(agent: &Agent) -> Infallible {
 }
 
 async fn sync_pod(agent: &Agent, uid: &str) {
-    let saved = checkpoint::load::<(Pod, Vec<IpAddr>)>(agent, uid, Item::Pod).await;
+    let saved =
+        checkpoint::load::<(Pod, Vec<IpAddr>)>(&agent.env, &agent.directories, uid, Item::Pod)
+            .await;
     let Some((pod, addresses)) = saved else {
         return;
     };
-    let mut refs = pods::node_references(agent, &pod);
+    let mut refs = pods::node_references(&agent.addresses, &agent.allocatable, &pod);
     refs.pod_ips = addresses;
     let mut sync_state = PodSyncState::default();
     loop {
         let view = runtime_calls::view(&agent.env, &*agent.runtime, uid).await;
-        runtime_class::adopt(agent, &pod, &view);
+        agent.handlers.adopt(&pod, &view);
         let input = Input {
             max_back_off: agent.options.crash_loop.max_back_off,
             ..Input::new(&pod, &view, &sync_state, agent.env.wall())
@@ -71,7 +73,7 @@ async fn sync_pod(agent: &Agent, uid: &str) {
                 continue;
             };
             let context = SandboxContext {
-                agent,
+                launcher: agent.launcher(),
                 pod: &pod,
                 sandbox,
                 refs: &refs,
@@ -96,7 +98,7 @@ async fn sync_pod(agent: &Agent, uid: &str) {
 
 async fn run_hooks_and_stops(agent: &Agent, pod: &Pod, view: &PodStatus, step: &Step) {
     if let Some(container) = step.post_start.as_ref().and_then(|id| view.by_id(id)) {
-        hooks::post_start(agent, pod, container).await;
+        hooks::post_start(agent.hook_runner(), pod, container).await;
     }
 
     let uid = &view.pod_uid;
@@ -104,7 +106,7 @@ async fn run_hooks_and_stops(agent: &Agent, pod: &Pod, view: &PodStatus, step: &
         let left = action.stop.grace.left(agent.env.wall());
         match (action.stage, view.by_id(&action.id)) {
             (StopStage::PreStop, Some(container)) => {
-                hooks::pre_stop(agent, pod, container, left).await;
+                hooks::pre_stop(agent.hook_runner(), pod, container, left).await;
                 agent
                     .records
                     .update(uid, |record| record.finish_pre_stop(&action.id));

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     admission,
-    agent::{Agent, capacity::AdmissionState, runtime_class, worker_state::PodWorkerState},
+    agent::{Agent, capacity::AdmissionState, worker_state::PodWorkerState},
     containers::{hooks, termination_message::add_termination_messages},
     lifecycle::{
         self, Input, Request, Step,
@@ -48,9 +48,17 @@ pub(super) struct PodSync<'a> {
 impl PodSync<'_> {
     /// Syncs a pod that exists in its source.
     pub(super) async fn sync_pod(mut self, pod: Arc<Pod>) -> Next {
-        runtime_class::adopt(self.agent, &pod, &self.view);
+        self.agent.handlers.adopt(&pod, &self.view);
         let mut messages = std::mem::take(&mut lock(&self.state).messages);
-        add_termination_messages(self.agent, &pod, &mut self.view, &mut messages).await;
+        add_termination_messages(
+            &self.agent.env,
+            &*self.agent.runtime,
+            &self.agent.directories,
+            &pod,
+            &mut self.view,
+            &mut messages,
+        )
+        .await;
         lock(&self.state).messages = messages;
 
         let now = self.agent.env.now();
@@ -68,7 +76,7 @@ impl PodSync<'_> {
             resized: &changes.restarts,
             refusal: self.refusal(&pod),
             context: StatusContext {
-                runtime: runtime_class::capabilities(self.agent, &pod).name.clone(),
+                runtime: self.agent.handlers.capabilities(&pod).name.clone(),
                 host_ips: self.agent.addresses.get(),
                 pod_ips: self.addresses(&pod),
                 ..StatusContext::default()
@@ -215,7 +223,7 @@ impl PodSync<'_> {
             "post-start",
             "a container has started",
             |agent, _| async move {
-                hooks::post_start(&agent, &pod, &container).await;
+                hooks::post_start(agent.hook_runner(), &pod, &container).await;
             },
         );
     }
@@ -231,7 +239,7 @@ impl PodSync<'_> {
         self.report_notices(pod);
         if status.container_statuses.is_some() {
             resize::report(self, pod, &mut status, record.life.end_cause().is_some());
-            let runtime = runtime_class::capabilities(self.agent, pod);
+            let runtime = self.agent.handlers.capabilities(pod);
             with_recursive_read_only(pod, &mut status, |image| {
                 runtime.supports(image, Feature::RecursiveReadOnly)
             });
@@ -267,7 +275,7 @@ impl PodSync<'_> {
             let reported = lock(&self.state).notices.insert(id, all.len());
             for notice in all.iter().skip(reported.unwrap_or(0)) {
                 if let Some(pod_container) = pod_container(pod, &container.name) {
-                    self.agent.record_container_event(
+                    self.agent.events.about_container(
                         pod,
                         &pod_container,
                         true,
@@ -284,30 +292,34 @@ impl PodSync<'_> {
         let admitted = lock(&self.state).admitted_generation;
         if self.view.sandbox().is_some_and(|s| s.ready)
             || (admitted.is_some() && admitted == pod.metadata.generation)
-            || runtime_class::handler_name(self.agent, pod).is_none()
+            || self.agent.handlers.name(pod).is_none()
             || self.is_ending(pod)
         {
             return None;
         }
 
-        let why = admission::check_spec(self.agent, pod).err()?.message;
+        let why = admission::check_spec(self.agent.checks(), pod)
+            .err()?
+            .message;
         if !std::mem::replace(&mut lock(&self.state).refused, true) {
             self.agent
-                .record_event(pod, true, "FailedCreatePodSandBox", &why);
+                .events
+                .about_pod(pod, true, "FailedCreatePodSandBox", &why);
         }
         Some(why)
     }
 
     fn follow_files(&self, pod: &Arc<Pod>) {
         let started = !self.view.containers.is_empty() || lock(&self.state).refreshed.is_some();
-        let has_files = self.agent.has_files() && volumes(pod).any(is_projected);
+        let has_files = self.agent.directories.has_files(&*self.agent.runtime)
+            && volumes(pod).any(is_projected);
         if started && has_files && !self.cx.running("refresh") {
             let pod = pod.clone();
             self.spawn(
                 "refresh",
                 "volumes have files from the API",
                 |agent, state| async move {
-                    files::follow(&agent, &state, &pod).await;
+                    files::follow(agent.pod_files(), &state, &pod).await;
                 },
             );
         }
@@ -318,7 +330,9 @@ impl PodSync<'_> {
         let nothing = actions.sandbox.is_none()
             && actions.start.is_empty()
             && actions.remove.is_empty()
-            && ready.is_none_or(|s| network::addresses(self.agent, s).is_some());
+            && ready.is_none_or(|s| {
+                network::addresses(&self.agent.network, &self.agent.addresses, s).is_some()
+            });
         let setup_back_off = lock(&self.state).setup_back_off;
         let waits = nothing || setup_back_off.is_some_and(|(until, _)| until > now);
         if waits || self.is_working || self.cx.running("resize") {
@@ -351,7 +365,8 @@ impl PodSync<'_> {
                 let of = format_pod(pod);
                 let note = format!("Back-off restarting failed container {name} in pod {of}");
                 self.agent
-                    .record_container_event(pod, &pod_container, true, "BackOff", note);
+                    .events
+                    .about_container(pod, &pod_container, true, "BackOff", note);
             }
         }
     }
@@ -363,7 +378,9 @@ impl PodSync<'_> {
         state.back_off_reported.retain(|id| exists(id));
         state.notices.retain(|id, _| exists(id));
         let ready = self.view.sandbox().filter(|s| s.ready);
-        if let Some(addresses) = ready.and_then(|s| network::addresses(self.agent, s)) {
+        if let Some(addresses) =
+            ready.and_then(|s| network::addresses(&self.agent.network, &self.agent.addresses, s))
+        {
             state.addresses = Some(addresses);
         }
     }

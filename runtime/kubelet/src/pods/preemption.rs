@@ -2,8 +2,9 @@
 
 use crate::{
     agent::{
-        Agent,
-        capacity::{self, AdmissionState, Shortfall, Units},
+        capacity::{self, AdmissionState, ResourceTracker, Shortfall, Units},
+        events::Events,
+        pod_manager::PodManager,
     },
     lifecycle::record::Termination,
     locks::lock,
@@ -11,7 +12,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_kube::rules::{QosClass, qos_class};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 const REASON: &str = "Preempting";
 const MESSAGE: &str = "Preempted in order to admit critical pod";
@@ -22,12 +23,14 @@ const DISRUPTION: &str = "Pod was preempted by Kubelet to accommodate a critical
 /// # Errors
 /// It would not fit even without all the pods that it may preempt. None is stopped then.
 pub(super) fn make_room(
-    agent: &Agent,
+    events: &Events,
+    pods: &PodManager,
+    tracker: &Mutex<ResourceTracker>,
     critical: &Pod,
     shortfall: &Shortfall,
 ) -> Result<(), Rejection> {
     let priority = |pod: &Pod| pod.spec.as_ref()?.priority;
-    let mut candidates = agent.pods.active();
+    let mut candidates = pods.active();
     candidates.retain(|pod| {
         let is_lower = priority(pod).is_some() && priority(pod) < priority(critical);
         shortfall.holders.contains(uid_of(pod)) && (!is_critical(pod) || is_lower)
@@ -40,15 +43,15 @@ pub(super) fn make_room(
         Rejection::new("UnexpectedAdmissionError", message)
     })?;
     for pod in victims {
-        agent.record_event(pod, true, REASON, MESSAGE);
+        events.about_pod(pod, true, REASON, MESSAGE);
         let termination = Termination {
             reason: REASON.to_owned(),
             message: MESSAGE.to_owned(),
             disruption: Some(DISRUPTION.to_owned()),
             grace: None,
         };
-        agent.pods.request_termination(uid_of(pod), termination);
-        lock(&agent.tracker).set_state(uid_of(pod), AdmissionState::Terminating);
+        pods.request_termination(uid_of(pod), termination);
+        lock(tracker).set_state(uid_of(pod), AdmissionState::Terminating);
     }
     Ok(())
 }

@@ -2,18 +2,31 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::{Agent, runtime_calls, worker_state::PodWorkerState},
-    containers::probe::{Outcome, run_once},
+    agent::{events::Events, runtime_calls, worker_state::PodWorkerState},
+    containers::{
+        check::Dialer,
+        probe::{Outcome, run_once},
+    },
     lifecycle::probes::{ProbeType, ProbeWorker},
     locks::lock,
     spec::containers::pod_container,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_runtime::{ContainerId, State};
+use luthier_env::Env;
+use luthier_runtime::{ContainerId, ContainerRuntime, State};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
+
+/// The services that run probes and report their failures.
+#[derive(Copy, Clone)]
+pub(crate) struct Prober<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) events: &'a Events,
+    pub(crate) dialer: Dialer<'a>,
+}
 
 /// Starts the probe workers that are `due`, and stops the others.
 pub(super) fn sync_probes(
@@ -48,7 +61,7 @@ pub(super) fn sync_probes(
             let pod = pod.clone();
             let name = container.name.clone();
             pod_sync.spawn(&child, "the probe is due", |agent, state| async move {
-                run(&agent, &state, &pod, &name, &id, probe_type).await;
+                run(agent.prober(), &state, &pod, &name, &id, probe_type).await;
             });
         }
     }
@@ -60,7 +73,7 @@ fn child_name((id, probe_type): &(ContainerId, ProbeType)) -> String {
 
 /// Runs a probe periodically until its result changes. Returning triggers a sync of the pod.
 async fn run(
-    agent: &Agent,
+    prober: Prober<'_>,
     state: &Mutex<PodWorkerState>,
     pod: &Pod,
     name: &str,
@@ -82,19 +95,29 @@ async fn run(
         else {
             return;
         };
-        agent.env.sleep_until(next).await;
+        prober.env.sleep_until(next).await;
 
         // The period counts from the start of a run, like the ticker in prober/worker.go.
-        let started = agent.env.now();
-        let mut outcome = run_once(agent, pod, &pod_container.container, id, probe).await;
+        let started = prober.env.now();
+        let mut outcome = run_once(
+            prober.runtime,
+            prober.dialer,
+            pod,
+            &pod_container.container,
+            id,
+            probe,
+        )
+        .await;
         // Probes pass through the runtime, whose outage must not get a healthy container killed.
         if matches!(outcome, Outcome::Failure(_))
-            && !runtime_calls::is_responsive(&agent.env, &*agent.runtime).await
+            && !runtime_calls::is_responsive(prober.env, prober.runtime).await
         {
             outcome = Outcome::Skipped;
         }
         if let Some((reason, note)) = outcome.event(probe_type) {
-            agent.record_container_event(pod, &pod_container, true, reason, note);
+            prober
+                .events
+                .about_container(pod, &pod_container, true, reason, note);
         }
 
         let mut state = lock(state);

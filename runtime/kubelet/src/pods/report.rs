@@ -2,7 +2,7 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::{Agent, worker_state::Progress},
+    agent::{api::ApiServer, pod_manager::PodManager, worker_state::Progress},
     error::describe,
     lifecycle::status::{RESTARTING_ALL, has_status, set_transition_times, status_patch},
     locks::lock,
@@ -13,7 +13,7 @@ use kube::{
     Api,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
-use luthier_env::WallTime;
+use luthier_env::{Env, WallTime};
 use luthier_kube::{ApiError, key_of, version_of};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
@@ -111,7 +111,7 @@ pub(super) fn status(
         "status",
         "the status has changed",
         |agent, state| async move {
-            match write_status(&agent, &pod, &status).await {
+            match write_status(agent.api(), &pod, &status).await {
                 Ok(version) => {
                     let sent = lock(&state).sent.clone().map(|(sent, _)| sent);
                     let earlier = [pod.status.as_ref(), sent.as_ref()];
@@ -121,7 +121,7 @@ pub(super) fn status(
                         .count_terminations(&earlier, &status);
                     lock(&state).sent = Some((status, version));
                     lock(&state).record(&agent.env, "pod-status", None);
-                    until_cached(&agent, version).await;
+                    until_cached(&agent.env, &agent.pods, version).await;
 
                     // After a restore that kept the revisions, the cache is at a later version until
                     // it lists again, and still lacks this write.
@@ -148,39 +148,36 @@ pub(super) fn status(
 
 /// Patches a pod's status, and returns its new resource version.
 pub(super) async fn write_status(
-    agent: &Agent,
+    api: ApiServer<'_>,
     pod: &Pod,
     status: &PodStatus,
 ) -> kube::Result<u64> {
-    let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(pod));
+    let pods = Api::<Pod>::namespaced(api.client.clone(), namespace(pod));
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let patch = status_patch(pod.status.as_ref(), status);
     let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": patch});
     let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
     Ok(version_of(
-        &agent
-            .api()
-            .call(api.patch_status(name, &params, &patch))
-            .await?,
+        &api.call(pods.patch_status(name, &params, &patch)).await?,
     ))
 }
 
 /// Waits a limited time for the cache of pods to have a write.
-pub(super) async fn until_cached(agent: &Agent, version: u64) {
-    let observed = agent.pods.api.observed(version);
-    let _ = agent.env.timeout(CACHE_SYNC_TIMEOUT, observed).await;
+pub(super) async fn until_cached(env: &Env, pods: &PodManager, version: u64) {
+    let observed = pods.api.observed(version);
+    let _ = env.timeout(CACHE_SYNC_TIMEOUT, observed).await;
 }
 
 /// Deletes exactly this pod without a grace period. It is no error if the pod is gone.
-pub(super) async fn delete_now(agent: &Agent, pod: &Pod) -> kube::Result<()> {
-    let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(pod));
+pub(super) async fn delete_now(api: ApiServer<'_>, pod: &Pod) -> kube::Result<()> {
+    let pods = Api::<Pod>::namespaced(api.client.clone(), namespace(pod));
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let same = Preconditions {
         uid: pod.metadata.uid.clone(),
         resource_version: None,
     };
     let now = DeleteParams::default().grace_period(0).preconditions(same);
-    match agent.api().call(api.delete(name, &now)).await {
+    match api.call(pods.delete(name, &now)).await {
         Err(e) if !e.is_not_found() => Err(e),
         _ => Ok(()),
     }
@@ -220,7 +217,7 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
         "delete",
         "nothing of the pod runs",
         |agent, state| async move {
-            match delete_now(&agent, &pod).await {
+            match delete_now(agent.api(), &pod).await {
                 Ok(()) => agent.env.sleep(REPEAT_DELETE_DELAY).await,
                 // Another pod has the name, or the request lost a race with other writes.
                 Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,

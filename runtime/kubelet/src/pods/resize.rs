@@ -14,8 +14,8 @@ use crate::{
     admission::fields,
     agent::{
         Agent, capacity,
-        qos::NodeLimits,
-        runtime_class,
+        qos::{NodeLimits, Sizing},
+        runtime_class::RuntimeHandlers,
         worker_state::{InForce, Requirements, Resize, SandboxInForce},
     },
     lifecycle::{
@@ -50,9 +50,9 @@ impl Resize {
     }
 
     /// Records that the sandbox has the resources of this version of its pod.
-    pub(super) fn record_sandbox(&mut self, agent: &Agent, pod: &Pod) {
+    pub(super) fn record_sandbox(&mut self, sizing: Sizing<'_>, pod: &Pod) {
         self.sandbox = SandboxInForce {
-            resources: actuate::resizable(NodeLimits::of(agent, pod).pod(pod)),
+            resources: actuate::resizable(NodeLimits::of(sizing, pod).pod(pod)),
             requirements: pod_requirements(pod).clone(),
             is_certain: true,
         };
@@ -92,7 +92,9 @@ pub(super) fn allocate(
     let state = &mut *lock(&pod_sync.state);
     let resize = &mut state.resize;
     if is_granted {
-        agent.record_event(pod, false, "ResizeStarted", summary(pod, "started", None));
+        agent
+            .events
+            .about_pod(pod, false, "ResizeStarted", summary(pod, "started", None));
         agent.pods.requests_changed.notify_one();
         (resize.started, resize.error) = (pod.metadata.generation, None);
         if let Some(refreshed) = &mut state.refreshed {
@@ -103,7 +105,7 @@ pub(super) fn allocate(
     if let Some(Rejection { reason, message }) = &pending
         && resize.pending.as_ref().map(|old| &old.reason) != Some(reason)
     {
-        agent.record_event(
+        agent.events.about_pod(
             pod,
             true,
             &format!("Resize{reason}"),
@@ -121,8 +123,8 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
         .status
         .as_ref()
         .filter(|s| s.container_statuses.is_some());
-    let reported =
-        reported.filter(|_| may_be_resized(agent, pod) && pod_requirements(pod).is_some());
+    let reported = reported
+        .filter(|_| may_be_resized(&agent.handlers, pod) && pod_requirements(pod).is_some());
     let of_pod = reported
         .map_or(pod_requirements(pod), |s| &s.resources)
         .clone();
@@ -132,8 +134,8 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
     lock(&agent.tracker).set_requests(uid_of(pod), capacity::requests(&allocated));
     agent.pods.requests_changed.notify_one();
     let resize = &mut lock(&pod_sync.state).resize;
-    resize.record_sandbox(agent, &allocated);
-    resize.sandbox.is_certain = !may_be_resized(agent, pod);
+    resize.record_sandbox(agent.sizing(), &allocated);
+    resize.sandbox.is_certain = !may_be_resized(&agent.handlers, pod);
     Arc::new(allocated)
 }
 
@@ -149,13 +151,13 @@ fn reported_requirements(pod: &Pod, container: &Container) -> Requirements {
 }
 
 /// Returns whether an earlier agent may have left a resize half done.
-fn may_be_resized(agent: &Agent, pod: &Pod) -> bool {
-    pod.metadata.generation > Some(1) && runtime_class::capabilities(agent, pod).resize
+fn may_be_resized(handlers: &RuntimeHandlers, pod: &Pod) -> bool {
+    pod.metadata.generation > Some(1) && handlers.capabilities(pod).resize
 }
 
 fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
     let infeasible = |message: &str| Rejection::new("Infeasible", message);
-    if !runtime_class::capabilities(agent, pod).resize {
+    if !agent.handlers.capabilities(pod).resize {
         return Err(infeasible(
             "the runtime of this node cannot resize containers",
         ));
@@ -164,9 +166,10 @@ fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
         .iter()
         .filter(|m| m.role != ContainerRole::Ephemeral)
     {
-        fields::check_container(agent, pod, pod_container).map_err(|e| infeasible(&e.message))?;
+        fields::check_container(agent.checks(), pod, pod_container)
+            .map_err(|e| infeasible(&e.message))?;
     }
-    let node = NodeLimits::of(agent, pod);
+    let node = NodeLimits::of(agent.sizing(), pod);
     for (new, old) in containers(pod).zip(containers(allocated)) {
         let request = |c: &Container| actuate::effective(&c.resources, &None, "memory").0;
         let swaps = node.swap_bytes(pod, new) > 0 || node.swap_bytes(allocated, old) > 0;
@@ -176,7 +179,7 @@ fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
             ));
         }
     }
-    let allocatable = capacity::allocatable(&agent.allocatable, &agent.node());
+    let allocatable = capacity::allocatable(&agent.allocatable, &agent.node.get());
     lock(&agent.tracker).resize(pod, &allocatable, agent.env.now())
 }
 

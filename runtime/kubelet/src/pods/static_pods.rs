@@ -11,6 +11,9 @@ mod validation;
 #[cfg(test)]
 mod tests;
 
+pub(super) use directory::ManifestContext;
+pub(super) use mirror::MirrorContext;
+
 use super::PodWorkers;
 use crate::agent::{Agent, pod_manager::Source};
 use luthier_core::{Options, Runner, ShutdownReport};
@@ -37,7 +40,8 @@ impl StaticPods {
                 source: Source::Static,
             };
             runner.add(workers, Options::default());
-            let follow = directory::follow(agent.clone(), path);
+            let own = agent.clone();
+            let follow = async move { directory::follow(own.manifest_context(), path).await };
             runner.service("static pod manifests", |_, cancel| async move {
                 luthier_env::select! { () = cancel.cancelled() => {}, () = follow => {} }
             });
@@ -59,7 +63,8 @@ impl StaticPods {
         let mut runner = Runner::new(self.agent.env.clone());
         let options =
             Options::default().with_backoff(Duration::from_millis(100), Duration::from_secs(10));
-        runner.add(mirror::MirrorPods::new(self.agent.clone()), options);
+        let context = Arc::new(self.agent.mirror_context());
+        runner.add(mirror::MirrorPods::new(context), options);
         let stopped = async {
             cancel.cancelled().await;
             self.stop.cancel();

@@ -78,10 +78,10 @@ impl PodSync<'_> {
         if has_ended != (before >= Progress::Ended) {
             self.agent.pods.requests_changed.notify_one();
         }
-        if before == Progress::Live && self.agent.root.is_some() {
+        if before == Progress::Live && self.agent.directories.root.is_some() {
             let uid = self.view.pod_uid.clone();
             self.spawn("checkpoint", "the pod ends", |agent, _| async move {
-                checkpoint::remove_pod(&agent, &uid).await;
+                checkpoint::remove_pod(&agent.directories, &uid).await;
             });
         }
 
@@ -145,7 +145,7 @@ impl PodSync<'_> {
                         continue;
                     }
                     if !action.stop.has_run_pre_stop {
-                        hooks::report_pre_stop_timeout(self.agent, pod, container);
+                        hooks::report_pre_stop_timeout(&self.agent.events, pod, container);
                     }
                 }
                 Some(_) => {}
@@ -165,7 +165,7 @@ impl PodSync<'_> {
         match action.stage {
             StopStage::PreStop => {
                 self.spawn(&child, "the preStop hook is due", |agent, _| async move {
-                    hooks::pre_stop(&agent, &pod, &container, left).await;
+                    hooks::pre_stop(agent.hook_runner(), &pod, &container, left).await;
                     agent
                         .records
                         .update(&uid, |record| record.finish_pre_stop(&container.id));
@@ -198,7 +198,8 @@ impl PodSync<'_> {
             StopCause::SandboxDied | StopCause::PodEnds => format!("Stopping container {name}"),
         };
         self.agent
-            .record_container_event(pod, &spec, false, "Killing", note);
+            .events
+            .about_container(pod, &spec, false, "Killing", note);
     }
 }
 

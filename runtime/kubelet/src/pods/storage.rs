@@ -3,7 +3,10 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::{Agent, runtime_calls, stats_cache::PodDiskUsage, worker_state::Cleanup},
+    agent::{
+        directories::Directories, events::Events, pod_manager::PodManager, runtime_calls,
+        stats_cache::PodDiskUsage, worker_state::Cleanup,
+    },
     lifecycle::record::Termination,
     locks::lock,
     node::disk_usage,
@@ -15,7 +18,9 @@ use crate::{
     },
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
+use luthier_env::Env;
 use luthier_kube::rules::{Side, Totals, pod_totals};
+use luthier_runtime::ContainerRuntime;
 use std::{sync::Arc, time::Duration};
 
 pub(super) const EVICTED: &str = "Evicted";
@@ -23,9 +28,19 @@ const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const MEASURE_PERIOD: Duration = Duration::from_secs(10);
 const RESOURCE: &str = "ephemeral-storage";
 
+/// The services that measure a pod's storage, and evict it above its limits.
+#[derive(Copy, Clone)]
+pub(crate) struct StorageMonitor<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) events: &'a Events,
+    pub(crate) directories: &'a Directories,
+    pub(crate) pods: &'a PodManager,
+}
+
 /// Starts measuring the disk usage of a pod that has a storage limit.
 pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
-    if pod_sync.agent.root.is_none()
+    if pod_sync.agent.directories.root.is_none()
         || pod_sync.view.containers.is_empty()
         || pod_sync.cx.running("storage")
     {
@@ -38,7 +53,7 @@ pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
             "storage",
             "the pod has a storage limit",
             |agent, _| async move {
-                enforce(&agent, &pod, highest).await;
+                enforce(agent.storage_monitor(), &pod, highest).await;
             },
         );
     }
@@ -57,7 +72,14 @@ pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
         "the pod was evicted",
         |agent, state| async move {
             let steps = async {
-                crate::volumes::remove(&agent, &view.pod_uid, None).await?;
+                crate::volumes::remove(
+                    &*agent.runtime,
+                    &agent.directories,
+                    &agent.pods,
+                    &view.pod_uid,
+                    None,
+                )
+                .await?;
                 for container in &view.containers {
                     let removed =
                         runtime_calls::write(&agent.env, agent.runtime.remove(&container.id));
@@ -80,26 +102,35 @@ pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
     false
 }
 
-async fn enforce(agent: &Agent, pod: &Arc<Pod>, highest_limit: u64) {
+async fn enforce(monitor: StorageMonitor<'_>, pod: &Arc<Pod>, highest_limit: u64) {
     let uid = uid_of(pod);
     loop {
-        agent.env.sleep(MEASURE_PERIOD).await;
-        let usage = disk_usage::measure(agent, pod, highest_limit).await;
+        monitor.env.sleep(MEASURE_PERIOD).await;
+        let usage = disk_usage::measure(
+            monitor.env,
+            monitor.runtime,
+            monitor.directories,
+            pod,
+            highest_limit,
+        )
+        .await;
         match usage.map(|usage| exceeded_limit(pod, &usage)) {
             Ok(None) => {}
             Ok(Some(message)) if is_critical(pod) => {
                 let note = format!("{message}A critical pod is not evicted.");
-                agent.record_event(pod, true, "StorageLimitExceeded", note);
+                monitor
+                    .events
+                    .about_pod(pod, true, "StorageLimitExceeded", note);
             }
             Ok(Some(message)) => {
-                agent.record_event(pod, true, EVICTED, &message);
+                monitor.events.about_pod(pod, true, EVICTED, &message);
                 let termination = Termination {
                     reason: EVICTED.to_owned(),
                     message,
                     disruption: None,
                     grace: Some(EVICTION_GRACE_PERIOD),
                 };
-                return agent.pods.request_termination(uid, termination);
+                return monitor.pods.request_termination(uid, termination);
             }
             Err(e) => tracing::warn!(pod = uid, "cannot measure the pod's storage: {e}"),
         }

@@ -3,7 +3,9 @@
 use super::files::{self, RunHistory};
 use crate::{
     agent::{
-        Agent, runtime_calls, runtime_class,
+        Agent,
+        events::Events,
+        runtime_calls,
         worker_state::{Cleanup, PodWorkerState},
     },
     containers::{
@@ -47,7 +49,7 @@ pub(super) async fn work(
     match done {
         Ok(()) => lock(state).setup_back_off = None,
         Err((reason, note)) => {
-            agent.record_event(pod, true, reason, note);
+            agent.events.about_pod(pod, true, reason, note);
             lock(state).failed(agent.env.now());
         }
     }
@@ -94,12 +96,12 @@ async fn steps(
     } else {
         RunHistory::Nothing
     };
-    let (refs, from_checkpoint) = files::prepare(agent, state, pod, addresses, history)
+    let (refs, from_checkpoint) = files::prepare(agent.pod_files(), state, pod, addresses, history)
         .await
         .map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
-    checkpoint::save_pod(agent, pod, &refs.pod_ips).await;
+    checkpoint::save_pod(&agent.handlers, &agent.directories, pod, &refs.pod_ips).await;
     let context = SandboxContext {
-        agent,
+        launcher: agent.launcher(),
         pod,
         sandbox: ready,
         refs: &refs,
@@ -160,13 +162,13 @@ async fn remove_old_run(agent: &Agent, pod: &Pod, view: &PodStatus, old: &Contai
         disk.remove(crate::containers::logs::in_memory(uid, name, old.attempt));
         let directory = volumes::simulated::pod_dir(uid);
         disk.remove(volumes::termination_file(&directory, name, old.attempt));
-    } else if let Some(logs) = agent.pod_log_dir(pod) {
+    } else if let Some(logs) = agent.directories.pod_log_dir(pod) {
         let (name, attempt) = (old.name.clone(), old.attempt);
         let remove = move |directory: &Path| {
             crate::containers::logs::remove(&logs.join(&name), attempt);
             luthier_fstree::remove(volumes::termination_file(directory, &name, attempt))
         };
-        if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
+        if let Err(e) = volumes::in_pod_directory(&agent.directories, &view.pod_uid, remove).await {
             tracing::warn!(container = %old.id, "cannot remove the termination log: {e}");
         }
     }
@@ -184,14 +186,14 @@ async fn create_sandbox(
     view: &PodStatus,
     attempt: u32,
 ) -> Result<(), String> {
-    if runtime_class::handler_name(agent, pod).is_none() {
-        return runtime_class::resolve(agent, pod).await;
+    if agent.handlers.name(pod).is_none() {
+        return agent.handlers.resolve(agent.api(), pod).await;
     }
-    if runtime_class::capabilities(agent, pod).network == NetworkOwner::Runtime
-        && mode::has_own_network(runtime_class::capabilities(agent, pod), pod)
+    if agent.handlers.capabilities(pod).network == NetworkOwner::Runtime
+        && mode::has_own_network(agent.handlers.capabilities(pod), pod)
         && let Some(fault) = agent.node_state.network_not_ready()
     {
-        report_network_fault(agent, pod, &fault);
+        report_network_fault(&agent.events, pod, &fault);
         while agent.node_state.network_not_ready().as_ref() == Some(&fault) {
             agent.env.sleep(NETWORK_POLL_PERIOD).await;
         }
@@ -199,13 +201,13 @@ async fn create_sandbox(
     }
     if view.sandbox().is_some() {
         let note = "Pod sandbox changed, it will be killed and re-created.";
-        agent.record_event(pod, false, "SandboxChanged", note);
+        agent.events.about_pod(pod, false, "SandboxChanged", note);
     } else if has_reported_containers(pod) {
         let note = "Pod sandbox is gone, as after a reboot of the node. It will be re-created.";
-        agent.record_event(pod, false, "SandboxChanged", note);
+        agent.events.about_pod(pod, false, "SandboxChanged", note);
     }
     for old in &view.sandboxes {
-        network::detach(agent, old).await?;
+        network::detach(&agent.env, &agent.network, old).await?;
         // The newest one has the attempt number and the handler.
         let is_needed =
             old.attempt + 1 == attempt || view.containers.iter().any(|c| c.sandbox == old.id);
@@ -219,9 +221,9 @@ async fn create_sandbox(
     }
     tracing::debug!(attempt, reason = "none is ready", "creating a sandbox");
     let counters = &agent.node_state.counters;
-    let config = sandbox::config(agent, pod, attempt).await;
+    let config = sandbox::config(agent.sandboxes(), pod, attempt).await;
     let config = config.inspect_err(|_| counters.count_sandbox(pod, true))?;
-    lock(state).resize.record_sandbox(agent, pod);
+    lock(state).resize.record_sandbox(agent.sizing(), pod);
     let created = runtime_calls::write(&agent.env, agent.runtime.create_sandbox(&config)).await;
     counters.count_sandbox(pod, created.is_err());
     created.map(drop).map_err(|e| e.to_string())
@@ -234,9 +236,11 @@ async fn attach(
     sandbox: &SandboxStatus,
     is_in_use: bool,
 ) -> Result<Option<Vec<IpAddr>>, String> {
-    let Agent { env, network, .. } = agent;
-    if network::addresses(agent, sandbox).is_some() || network.is_ready() {
-        return network::attach(agent, pod, sandbox, is_in_use)
+    let env = &agent.env;
+    let network = &agent.network;
+    if network::addresses(&agent.network, &agent.addresses, sandbox).is_some() || network.is_ready()
+    {
+        return network::attach(agent.networking(), pod, sandbox, is_in_use)
             .await
             .map(Some);
     }
@@ -257,15 +261,15 @@ async fn attach(
         let fault = network.fault();
         let fault = fault.unwrap_or_else(|| "the network plugin has not responded".to_owned());
         if reported.as_ref() != Some(&fault) {
-            report_network_fault(agent, pod, &fault);
+            report_network_fault(&agent.events, pod, &fault);
             reported = Some(fault);
         }
     }
     Ok(None)
 }
 
-fn report_network_fault(agent: &Agent, pod: &Pod, fault: &str) {
-    agent.record_event(
+fn report_network_fault(events: &Events, pod: &Pod, fault: &str) {
+    events.about_pod(
         pod,
         true,
         "NetworkNotReady",
@@ -293,9 +297,9 @@ pub(super) async fn tear_down(
     let _busy = agent.pods.busy.clone();
     let steps = async {
         for sandbox in &view.sandboxes {
-            network::detach(agent, sandbox).await?;
+            network::detach(&agent.env, &agent.network, sandbox).await?;
         }
-        volumes::unmount(agent, &view.pod_uid).await?;
+        volumes::unmount(&agent.directories, &agent.pods, &view.pod_uid).await?;
         for sandbox in &view.sandboxes {
             let stopped = runtime_calls::write(&agent.env, agent.runtime.stop_sandbox(&sandbox.id));
             stopped.await.map_err(|e| e.to_string())?;
@@ -307,7 +311,7 @@ pub(super) async fn tear_down(
     lock(state).record(&agent.env, "pod-teardown", failure.as_deref());
     if let Some(e) = failure {
         if let Some(pod) = pod {
-            agent.record_event(
+            agent.events.about_pod(
                 pod,
                 true,
                 "FailedKillPod",
@@ -327,12 +331,17 @@ pub(super) async fn remove(
 ) {
     let of_view = || {
         let sandbox = view.sandbox()?;
-        agent.log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid)
+        agent
+            .directories
+            .log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid)
     };
     // First, because the next agent would know their directory only from a sandbox.
-    if let Some(logs) = pod.and_then(|p| agent.pod_log_dir(p)).or_else(of_view) {
+    if let Some(logs) = pod
+        .and_then(|p| agent.directories.pod_log_dir(p))
+        .or_else(of_view)
+    {
         let remove = move |_: &Path| luthier_fstree::remove(&logs);
-        if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
+        if let Err(e) = volumes::in_pod_directory(&agent.directories, &view.pod_uid, remove).await {
             tracing::warn!(pod = view.pod_uid, "cannot remove the logs: {e}");
         }
     }
@@ -345,7 +354,15 @@ pub(super) async fn remove(
             return;
         }
     }
-    if let Err(e) = volumes::remove(agent, &view.pod_uid, None).await {
+    if let Err(e) = volumes::remove(
+        &*agent.runtime,
+        &agent.directories,
+        &agent.pods,
+        &view.pod_uid,
+        None,
+    )
+    .await
+    {
         lock(state).record(&agent.env, "pod-teardown", Some(&e));
         return agent.env.sleep(TEARDOWN_RETRY).await;
     }

@@ -87,7 +87,7 @@ pub(super) async fn run(
     let id = running(api, pod, container).await?;
 
     let done = api
-        .agent
+        .context
         .runtime
         .exec_sync(&id, &command, RUN_TIMEOUT)
         .await;
@@ -109,7 +109,7 @@ async fn running(api: &KubeletServer, pod: &Pod, name: &str) -> Result<Container
         return Err(http_error(StatusCode::NOT_FOUND, why));
     }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let view = api.agent.runtime.view(uid).await;
+    let view = api.context.runtime.view(uid).await;
     let view = view.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
     let running = view.container(name).filter(|c| c.state.is_running());
     let running =
@@ -167,8 +167,8 @@ async fn upgrade(
             "you must specify at least 1 of stdin, stdout, stderr",
         ));
     }
-    let env = api.agent.env.clone();
-    let runtime = api.agent.runtime.clone();
+    let env = api.context.env.clone();
+    let runtime = api.context.runtime.clone();
     if let Some(names) = websocket::offered(request.headers()) {
         let protocol = Subprotocol::choose(names.iter().map(String::as_str))
             .ok_or_else(|| bad_request(format!("no supported subprotocol among {names:?}")))?;

@@ -25,22 +25,26 @@ pub(super) async fn handle(
     container: &str,
     query: &Query,
 ) -> HandlerResult {
-    let agent = &api.agent;
+    let context = &api.context;
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     if pod_container(pod, container).is_none() {
         let why = format!("container {container:?} not found in pod {name:?}");
         return Err(http_error(StatusCode::NOT_FOUND, why));
     }
-    let options = options(query, agent.env.wall())?;
+    let options = options(query, context.env.wall())?;
 
     // The logs of containers that the runtime lost in a reboot are still on the disk. The record is
     // read first, so that it has no run that is newer than the view.
-    let record = agent.records.get(&uid);
-    let view = agent.runtime.view(&uid).await;
+    let record = context.records.get(&uid);
+    let view = context.runtime.view(&uid).await;
     let view = view.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
     let results = PodSyncState::default();
-    let view = History::new(record, &Input::new(pod, &view, &results, agent.env.wall())).view;
+    let view = History::new(
+        record,
+        &Input::new(pod, &view, &results, context.env.wall()),
+    )
+    .view;
 
     let newest = view
         .container(container)
@@ -67,7 +71,7 @@ pub(super) async fn handle(
     let mut runs = view.containers.iter();
     let shown = runs.find(|c| c.name == container && c.attempt == attempt);
     let id = shown.unwrap_or(newest).id.clone();
-    let runtime = agent.runtime.clone();
+    let runtime = context.runtime.clone();
     let ended = async move {
         let over = |v: &luthier_runtime::PodStatus| {
             v.by_id(&id)
@@ -76,7 +80,10 @@ pub(super) async fn handle(
         };
         let _ = runtime.until(&uid, over).await;
     };
-    let lines = match (agent.runtime.memory_disk(), agent.pod_log_dir(pod)) {
+    let lines = match (
+        context.runtime.memory_disk(),
+        context.directories.pod_log_dir(pod),
+    ) {
         (Some(disk), _) => read_memory(disk.clone(), path, options, ended).left_stream(),
         (None, Some(logs)) => {
             let lines = read(

@@ -51,12 +51,12 @@ pub(super) async fn handle(
     request: Request<Incoming>,
 ) -> HandlerResult {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let view = api.agent.runtime.view(uid).await;
+    let view = api.context.runtime.view(uid).await;
     let view = view.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
     let sandbox = view.sandbox().filter(|s| s.ready);
     let target = Target {
-        env: api.agent.env.clone(),
-        runtime: api.agent.runtime.clone(),
+        env: api.context.env.clone(),
+        runtime: api.context.runtime.clone(),
         sandbox: sandbox
             .ok_or_else(|| bad_request("the pod is not running"))?
             .id

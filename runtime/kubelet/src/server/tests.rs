@@ -26,7 +26,7 @@ async fn start_node() -> (TestNode, KubeletServer) {
     );
     node.after(1.0).await;
     assert_eq!(node.summary("a"), "Running ready c#0:runs");
-    let api = KubeletServer::new(node.agent.clone());
+    let api = KubeletServer::new(node.agent.server_context().into());
     (node, api)
 }
 
@@ -383,7 +383,7 @@ async fn starts_failures_and_terminations_are_counted_once() {
     // The test node keeps its counters across a restart, so a second count would show.
     node.restart_agent();
     node.after(60.0).await;
-    let api = KubeletServer::new(node.agent.clone());
+    let api = KubeletServer::new(node.agent.server_context().into());
     let (_, body) = text(send_get(&node, &api, true, "/metrics", &[]).await).await;
     check(&body, terminated, "1");
 }

@@ -1,8 +1,6 @@
 //! The plugin for the kinds of volume that need no driver.
 
-use super::{
-    atomic, host_path, may_mount, ownership::FsGroup, payload, propagation, sharing, tmpfs::Tmpfs,
-};
+use super::{atomic, host_path, ownership::FsGroup, payload, propagation, sharing, tmpfs::Tmpfs};
 use crate::{
     agent::{
         capacity, qos,
@@ -64,7 +62,7 @@ impl VolumePlugin for BuiltIn {
         }) = &plan
         {
             let target = Path::new(&source.path);
-            volume_lock = Some(sharing::lock_volume(directory.agent, target).await);
+            volume_lock = Some(sharing::lock_volume(directory.directories, target).await);
             if let Some(group) = fs_group {
                 fs_group = sharing::group_to_apply(context, target, group).await?;
             }
@@ -73,7 +71,7 @@ impl VolumePlugin for BuiltIn {
         let setup = Setup {
             base: directory.path.join("volumes"),
             fs_group,
-            may_mount: may_mount(directory.agent, pod),
+            may_mount: context.may_mount,
         };
         let must_share = setup.may_mount && propagation::is_needed(pod, source.volume);
         let name = source.volume.name.clone();

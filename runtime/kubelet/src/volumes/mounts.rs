@@ -2,13 +2,12 @@
 
 use super::{atomic, host_path, plugin, simulated, sub_path};
 use crate::{
-    agent::{Agent, runtime_class},
     spec::{
         containers::PodContainer,
         environment::{Budget, ConfigError},
         is_projected, volumes,
     },
-    volumes::pod_file,
+    volumes::{Storage, pod_file},
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
 use luthier_runtime::{Feature, MemoryDisk, Mount, Propagation};
@@ -35,7 +34,7 @@ pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) ->
 /// # Errors
 /// A mount is invalid or cannot be prepared.
 pub(crate) async fn prepare_mounts(
-    agent: &Agent,
+    storage: Storage<'_>,
     pod: &Pod,
     pod_container: &PodContainer<'_>,
     attempt: u32,
@@ -43,9 +42,9 @@ pub(crate) async fn prepare_mounts(
     hosts: Option<String>,
 ) -> Result<Vec<Mount>, ConfigError> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let disk = agent.runtime.memory_disk();
+    let disk = storage.runtime.memory_disk();
     let in_memory = disk.map(|_| simulated::pod_dir(uid));
-    let Some(directory) = in_memory.or_else(|| agent.pod_dir(uid)) else {
+    let Some(directory) = in_memory.or_else(|| storage.directories.pod_dir(uid)) else {
         return Ok(Vec::new());
     };
     let c = &pod_container.container;
@@ -54,7 +53,9 @@ pub(crate) async fn prepare_mounts(
     let message = c.termination_message_path.as_deref();
     let image = c.image.as_deref().unwrap_or_default();
     let work = MountPlan {
-        has_recursive_read_only: runtime_class::capabilities(agent, pod)
+        has_recursive_read_only: storage
+            .handlers
+            .capabilities(pod)
             .supports(image, Feature::RecursiveReadOnly),
         wanted: wanted.collect::<Result<_, _>>().map_err(ConfigError)?,
         termination_file: termination_file(&directory, pod_container.name(), attempt),
@@ -66,12 +67,12 @@ pub(crate) async fn prepare_mounts(
     if let Some(disk) = disk {
         return Ok(work.apply_in_memory(disk, pod));
     }
-    let guard = agent.pod_directory_locks.acquire(uid).await;
+    let guard = storage.directories.lock(uid).await;
     let work = move || {
         let _guard = guard;
         work.apply()
     };
-    let done = agent.env.blocking(work).await;
+    let done = storage.env.blocking(work).await;
     done.map_err(|e| ConfigError(e.to_string()))?
         .map_err(|e| ConfigError(format!("mounting volumes: {e}")))
 }

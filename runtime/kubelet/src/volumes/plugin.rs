@@ -3,8 +3,9 @@
 use super::{built_in, record, unmount};
 use crate::{
     agent::{
-        Agent,
-        volume_plugin::{LockedDirectory, VolumeContext, VolumePlugin, VolumeSource},
+        config::PodConfig,
+        directories::LockedDirectory,
+        volume_plugin::{VolumeContext, VolumePlugin, VolumeSource},
     },
     spec::is_projected,
 };
@@ -49,23 +50,23 @@ type Record = (String, Volume, Option<PersistentVolume>);
 
 /// Returns the added plugin that sets up a volume, if there is one.
 pub(crate) fn added_plugin<'a>(
-    agent: &'a Agent,
+    config: &'a PodConfig,
     source: VolumeSource<'_>,
 ) -> Option<&'a dyn VolumePlugin> {
     let volume = source.volume;
     let is_built_in = is_projected(volume) || volume.empty_dir.is_some() || volume.image.is_some();
-    let mut plugins = agent.pods.config.volume_plugins.iter();
+    let mut plugins = config.volume_plugins.iter();
     Some(&**plugins.find(|plugin| !is_built_in && plugin.supports(source))?)
 }
 
 /// Sets up one volume with its plugin.
-pub(super) async fn set_up(context: &VolumeContext<'_>) -> io::Result<()> {
+pub(super) async fn set_up(config: &PodConfig, context: &VolumeContext<'_>) -> io::Result<()> {
     let VolumeContext {
         source, directory, ..
     } = *context;
     // The built-in plugin also reports a claim that cannot be used.
     let is_resolved = !context.fetched.failures.contains_key(&source.volume.name);
-    let Some(plugin) = added_plugin(directory.agent, source).filter(|_| is_resolved) else {
+    let Some(plugin) = added_plugin(config, source).filter(|_| is_resolved) else {
         return built_in::BuiltIn.set_up(context).await;
     };
     let name = source.volume.name.clone();
@@ -88,10 +89,14 @@ pub(super) fn is_recorded_read_only(pod_dir: &Path, volume: &str) -> io::Result<
 }
 
 /// Tears down the volumes of added plugins. One that fails does not hold up the others.
-pub(super) async fn tear_down_all(directory: &LockedDirectory<'_>, uid: &str) -> io::Result<()> {
+pub(super) async fn tear_down_all(
+    config: &PodConfig,
+    directory: &LockedDirectory<'_>,
+    uid: &str,
+) -> io::Result<()> {
     let mut result = Ok(());
     for record in directory.run(records).await? {
-        let done = tear_down(directory, uid, &record).await;
+        let done = tear_down(config, directory, uid, &record).await;
         let named = |e| io::Error::other(format!("volume {:?}: {e}", record.1.name));
         result = result.and(done.map_err(named));
     }
@@ -99,14 +104,12 @@ pub(super) async fn tear_down_all(directory: &LockedDirectory<'_>, uid: &str) ->
 }
 
 async fn tear_down(
+    config: &PodConfig,
     directory: &LockedDirectory<'_>,
     uid: &str,
     (name, volume, bound): &Record,
 ) -> io::Result<()> {
-    let agent = directory.agent;
-    let plugin = agent
-        .pods
-        .config
+    let plugin = config
         .volume_plugins
         .iter()
         .find(|plugin| plugin.name() == name);
@@ -118,7 +121,7 @@ async fn tear_down(
         .await?;
     let path = directory.volume(&volume.name);
     let done = plugin.tear_down(uid, VolumeSource::new(volume, bound.as_ref()), &path);
-    let done = agent.env.timeout(TEAR_DOWN_TIMEOUT, done).await;
+    let done = directory.env.timeout(TEAR_DOWN_TIMEOUT, done).await;
     done.map_err(|_| io::ErrorKind::TimedOut)??;
     let record = directory.path.join(RECORDS).join(&volume.name);
     directory.run(|_| fs::remove_file(record)).await

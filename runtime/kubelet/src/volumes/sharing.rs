@@ -6,10 +6,14 @@
 
 use super::ownership::FsGroup;
 use crate::{
-    agent::{Agent, runtime_calls, volume_plugin::VolumeContext},
+    agent::{
+        directories::Directories, records::RecordStore, runtime_calls, volume_plugin::VolumeContext,
+    },
     lifecycle::record::Life,
     locks::lock,
 };
+use luthier_env::Env;
+use luthier_runtime::ContainerRuntime;
 use std::{
     fs, io,
     os::unix::fs::MetadataExt,
@@ -19,10 +23,10 @@ use tokio::sync::OwnedMutexGuard;
 
 /// Waits for the lock of the volume at `target`. It is taken after the lock of a pod's directory,
 /// and held until the link exists, so that no pod starts while another changes the files.
-pub(super) async fn lock_volume(agent: &Agent, target: &Path) -> OwnedMutexGuard<()> {
+pub(super) async fn lock_volume(directories: &Directories, target: &Path) -> OwnedMutexGuard<()> {
     // No pod's UID has a slash.
     let key = format!("volume/{}", PathBuf::from_iter(target).display());
-    agent.pod_directory_locks.acquire(&key).await
+    directories.lock(&key).await
 }
 
 /// Returns `group`, unless the pod has the volume already or another pod uses it. In that last case
@@ -44,7 +48,7 @@ pub(super) async fn group_to_apply(
     let Some(others) = directory.run(find_others).await? else {
         return Ok(None);
     };
-    if !is_any_live(directory.agent, &others).await? {
+    if !is_any_live(directory.env, context.runtime, context.records, &others).await? {
         return Ok(Some(group));
     }
 
@@ -62,13 +66,18 @@ pub(super) async fn group_to_apply(
 }
 
 /// Returns whether one of the pods runs containers, or is about to.
-async fn is_any_live(agent: &Agent, uids: &[String]) -> io::Result<bool> {
+async fn is_any_live(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    records: &RecordStore,
+    uids: &[String],
+) -> io::Result<bool> {
     for uid in uids {
         // A pod's successor can arrive before the teardown has stopped the sandbox.
-        if matches!(agent.records.get(uid).life, Life::Terminated(_)) {
+        if matches!(records.get(uid).life, Life::Terminated(_)) {
             continue;
         }
-        let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await;
+        let view = runtime_calls::read(env, runtime.view(uid)).await;
         let view = view.map_err(io::Error::other)?;
         if view.sandboxes.iter().any(|sandbox| sandbox.ready) {
             return Ok(true);

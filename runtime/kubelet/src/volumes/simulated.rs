@@ -5,7 +5,7 @@
 
 use super::payload;
 use crate::{
-    agent::{Agent, fetch},
+    agent::{api::ApiServer, events::Events, fetch, local_node::LocalNode},
     spec::{claim_name, environment::References, fetched::Fetched, is_projected, volumes},
 };
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
@@ -41,7 +41,7 @@ fn own_dir(pod: &Pod, volume: &Volume) -> PathBuf {
 
 /// Does the work of [`prepare`](super::prepare) in memory.
 pub(super) fn prepare(
-    agent: &Agent,
+    events: &Events,
     disk: &MemoryDisk,
     pod: &Pod,
     (fetched, refs): (&Fetched, &References),
@@ -65,7 +65,7 @@ pub(super) fn prepare(
             },
             Err(e) if disk.list(&at).is_some() => {
                 let note = format!("Unable to update volume {name:?}: {e}");
-                agent.record_event(pod, true, "FailedMount", &note);
+                events.about_pod(pod, true, "FailedMount", &note);
                 stale = Some(note);
             }
             Err(e) => errors.push(format!("volume {name:?}: {e}")),
@@ -111,7 +111,11 @@ fn with_optional_ca(volume: &Volume) -> Volume {
 ///
 /// # Errors
 /// A required object or key is missing.
-pub(crate) async fn check_sources(agent: &Agent, pod: &Pod) -> Result<(), String> {
+pub(crate) async fn check_sources(
+    api: ApiServer<'_>,
+    node: &LocalNode,
+    pod: &Pod,
+) -> Result<(), String> {
     let is_own = |volume: &&Volume| !volume.name.starts_with(API_ACCESS_VOLUME);
     let own = volumes(pod).filter(is_own).filter(|v| is_projected(v));
     let mut own: Vec<_> = own.filter(|v| v.downward_api.is_none()).cloned().collect();
@@ -126,8 +130,7 @@ pub(crate) async fn check_sources(agent: &Agent, pod: &Pod) -> Result<(), String
     }
     let mut pod = pod.clone();
     pod.spec.get_or_insert_default().volumes = Some(own);
-    let fetched =
-        fetch::for_volumes(agent.api(), &agent.node(), &pod, &Fetched::default(), false).await?;
+    let fetched = fetch::for_volumes(api, &node.get(), &pod, &Fetched::default(), false).await?;
     let mut bytes = 0;
     volumes(&pod).try_for_each(|volume| {
         let files = payload::files(&pod, volume, &fetched, &References::default(), &mut bytes);

@@ -6,9 +6,10 @@
 
 use super::{CheckError, Duplex, check_error};
 use crate::{
-    agent::Agent,
+    agent::{directories::Directories, pod_network::PodNetwork},
     containers::checkpoint::{self, Item},
     network,
+    settings::addresses::NodeAddresses,
     spec::uid_of,
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -25,6 +26,17 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
     net::{TcpStream, lookup_host},
 };
+
+/// The services that find a pod's address and connect to it.
+#[derive(Copy, Clone)]
+pub(crate) struct Dialer<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) network: &'a PodNetwork,
+    pub(crate) directories: &'a Directories,
+    pub(crate) addresses: &'a NodeAddresses,
+    pub(crate) is_simulated: bool,
+}
 
 /// The source of the connections of one probe or hook.
 #[derive(Debug)]
@@ -43,27 +55,36 @@ impl<'a> Origin<'a> {
     ///
     /// # Errors
     /// The sandbox or the address is unknown. This is not a failure of the pod's containers.
-    pub(crate) async fn of(agent: &'a Agent, pod: &Pod) -> Result<Self, CheckError> {
-        let view = agent.runtime.view(uid_of(pod)).await.map_err(check_error)?;
+    pub(crate) async fn of(dialer: Dialer<'a>, pod: &Pod) -> Result<Self, CheckError> {
+        let view = dialer
+            .runtime
+            .view(uid_of(pod))
+            .await
+            .map_err(check_error)?;
         let sandbox = view.sandbox().filter(|sandbox| sandbox.ready).cloned();
         let sandbox = sandbox.ok_or_else(|| check_error("the pod has no sandbox"))?;
 
-        let addresses = match network::last_addresses(agent, &sandbox) {
+        let addresses = match network::last_addresses(dialer.network, dialer.addresses, &sandbox) {
             Some(addresses) => addresses,
             // A simulated connection uses no address.
-            None if agent.is_simulated() => network::reported_addresses(pod),
+            None if dialer.is_simulated => network::reported_addresses(pod),
             // A restarted agent has not attached the sandbox yet.
-            None => checkpoint::load::<(Pod, Vec<IpAddr>)>(agent, uid_of(pod), Item::Pod)
-                .await
-                .map(|(_, addresses)| addresses)
-                .unwrap_or_default(),
+            None => checkpoint::load::<(Pod, Vec<IpAddr>)>(
+                dialer.env,
+                dialer.directories,
+                uid_of(pod),
+                Item::Pod,
+            )
+            .await
+            .map(|(_, addresses)| addresses)
+            .unwrap_or_default(),
         };
 
         let pod_ip = addresses.first().copied();
         Ok(Self {
-            env: &agent.env,
-            runtime: &*agent.runtime,
-            is_simulated: agent.is_simulated(),
+            env: dialer.env,
+            runtime: dialer.runtime,
+            is_simulated: dialer.is_simulated,
             sandbox,
             pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
         })

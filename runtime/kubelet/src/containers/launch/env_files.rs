@@ -2,7 +2,7 @@
 //! pkg/kubelet/kubelet_pods.go).
 
 use crate::{
-    agent::{Agent, volume_plugin::LockedDirectory},
+    agent::directories::Directories,
     spec::{
         environment::{ConfigError, EnvFiles, file_selectors},
         uid_of, volumes,
@@ -10,6 +10,7 @@ use crate::{
     volumes::simulated,
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
+use luthier_runtime::ContainerRuntime;
 use nix::{
     errno::Errno,
     fcntl::{OFlag, OpenHow, ResolveFlag, openat2},
@@ -30,7 +31,8 @@ const MAX_OPEN_ATTEMPTS: usize = 64;
 /// # Errors
 /// A variable names a volume that is not an `emptyDir` of the pod.
 pub(super) async fn read(
-    agent: &Agent,
+    runtime: &dyn ContainerRuntime,
+    directories: &Directories,
     pod: &Pod,
     container: &Container,
 ) -> Result<EnvFiles, ConfigError> {
@@ -49,7 +51,7 @@ pub(super) async fn read(
         }
     }
 
-    if let Some(disk) = agent.runtime.memory_disk() {
+    if let Some(disk) = runtime.memory_disk() {
         let directory = simulated::pod_dir(uid_of(pod)).join("volumes");
         return Ok(EnvFiles::read(&selectors, |volume, path| {
             let content = disk.read(directory.join(volume).join(path));
@@ -57,7 +59,7 @@ pub(super) async fn read(
         }));
     }
 
-    let Some(directory) = LockedDirectory::acquire(agent, uid_of(pod)).await else {
+    let Some(directory) = directories.lock_pod(uid_of(pod)).await else {
         return Ok(EnvFiles::default());
     };
     let files = directory.run(move |pod_dir| {

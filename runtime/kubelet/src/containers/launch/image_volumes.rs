@@ -4,12 +4,13 @@
 //! shows in that container's status. The pod keeps these files even if the tag moves.
 
 use crate::{
-    agent::{Agent, runtime_calls, runtime_class, volume_plugin::LockedDirectory},
-    containers::images,
+    agent::{directories::Directories, runtime_calls, runtime_class::RuntimeHandlers},
+    containers::{images, launch::Launcher},
     lifecycle::actions::{StartFailure, StatusReason},
     spec::{containers::PodContainer, uid_of, volumes},
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
 use std::io;
 
 /// Pulls and mounts the image volumes of a container, unless they are mounted.
@@ -17,7 +18,7 @@ use std::io;
 /// # Errors
 /// The waiting reason and back-off of the container.
 pub(crate) async fn mount_images(
-    agent: &Agent,
+    launcher: Launcher<'_>,
     pod: &Pod,
     pod_container: &PodContainer<'_>,
     before: Option<&StartFailure>,
@@ -35,27 +36,43 @@ pub(crate) async fn mount_images(
         };
         let fails = |e: io::Error| {
             let message = format!("cannot mount the image volume {name:?}: {e}");
-            agent.record_container_event(pod, pod_container, true, "Failed", &message);
+            launcher
+                .events
+                .about_container(pod, pod_container, true, "Failed", &message);
             images::failure(
-                agent,
+                launcher.env,
                 before,
                 StatusReason::new("ImageVolumeMountFailed", message),
                 None,
             )
         };
-        if is_mounted(agent, pod, name).await.map_err(fails)? {
+        if is_mounted(launcher.directories, pod, name)
+            .await
+            .map_err(fails)?
+        {
             continue;
         }
         let wanted = (source.reference.as_deref(), source.pull_policy.as_deref());
-        if let Some(image) = images::ensure(agent, pod, pod_container, wanted, before).await? {
-            mount(agent, pod, name, image.id).await.map_err(fails)?;
+        if let Some(image) =
+            images::ensure(launcher.puller, pod, pod_container, wanted, before).await?
+        {
+            mount(
+                launcher.env,
+                launcher.handlers,
+                launcher.directories,
+                pod,
+                name,
+                image.id,
+            )
+            .await
+            .map_err(fails)?;
         }
     }
     Ok(())
 }
 
-async fn is_mounted(agent: &Agent, pod: &Pod, name: &str) -> io::Result<bool> {
-    let Some(directory) = LockedDirectory::acquire(agent, uid_of(pod)).await else {
+async fn is_mounted(directories: &Directories, pod: &Pod, name: &str) -> io::Result<bool> {
+    let Some(directory) = directories.lock_pod(uid_of(pod)).await else {
         return Ok(false);
     };
     let path = directory.volume(name);
@@ -64,19 +81,29 @@ async fn is_mounted(agent: &Agent, pod: &Pod, name: &str) -> io::Result<bool> {
         .await
 }
 
-async fn mount(agent: &Agent, pod: &Pod, name: &str, image: String) -> io::Result<()> {
-    let Some(directory) = LockedDirectory::acquire(agent, uid_of(pod)).await else {
+async fn mount(
+    env: &Env,
+    handlers: &RuntimeHandlers,
+    directories: &Directories,
+    pod: &Pod,
+    name: &str,
+    image: String,
+) -> io::Result<()> {
+    let Some(directory) = directories.lock_pod(uid_of(pod)).await else {
         return Ok(());
     };
     let (path, guard) = (directory.volume(name), directory.guard);
-    let (own, pod) = (agent.clone(), pod.clone());
+    let own_env = env.clone();
+    let own_handlers = handlers.clone();
+    let pod = pod.clone();
     // The task keeps the lock if the pod terminates, so the mount cannot follow the teardown.
-    let task = agent.env.spawn("image volume", async move {
+    let task = env.spawn("image volume", async move {
         let _guard = guard;
-        let images = runtime_class::handler(&own, &pod)
+        let images = own_handlers
+            .get(&pod)
             .images
             .ok_or(io::ErrorKind::Unsupported)?;
-        runtime_calls::write(&own.env, images.mount(&image, &path))
+        runtime_calls::write(&own_env, images.mount(&image, &path))
             .await
             .map_err(io::Error::other)
     });

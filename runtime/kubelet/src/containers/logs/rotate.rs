@@ -2,19 +2,25 @@
 
 use super::files;
 use crate::{
-    agent::{Agent, runtime_calls},
-    settings::options::policies::LogPolicy,
+    agent::{directories::Directories, runtime_calls},
+    settings::options::{KubeletOptions, policies::LogPolicy},
 };
-use luthier_runtime::ContainerId;
+use luthier_env::Env;
+use luthier_runtime::{ContainerId, ContainerRuntime};
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
 /// Rotates the full logs of running containers.
-pub(crate) async fn rotate_logs(agent: &Agent) {
-    let limit = agent.options.logs.max_file_bytes;
-    let Ok(views) = runtime_calls::read(&agent.env, agent.runtime.views()).await else {
+pub(crate) async fn rotate_logs(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    directories: &Directories,
+    options: &KubeletOptions,
+) {
+    let limit = options.logs.max_file_bytes;
+    let Ok(views) = runtime_calls::read(env, runtime.views()).await else {
         return;
     };
     let mut all = Vec::new();
@@ -22,7 +28,7 @@ pub(crate) async fn rotate_logs(agent: &Agent) {
         let Some(sandbox) = view.sandbox() else {
             continue;
         };
-        let logs = agent.log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid);
+        let logs = directories.log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid);
         let Some(logs) = logs else {
             return;
         };
@@ -31,7 +37,7 @@ pub(crate) async fn rotate_logs(agent: &Agent) {
         }
     }
     // One blocking task checks all sizes, so an idle node wakes one thread.
-    let full = agent.env.blocking(move || {
+    let full = env.blocking(move || {
         all.retain(|(_, directory, attempt)| {
             let current = fs::symlink_metadata(directory.join(format!("{attempt}.log")));
             current.is_ok_and(|file| file.len() >= limit)
@@ -39,26 +45,26 @@ pub(crate) async fn rotate_logs(agent: &Agent) {
         all
     });
     for (id, directory, attempt) in full.await.unwrap_or_default() {
-        if let Err(e) = rotate(agent, &id, directory, attempt).await {
+        if let Err(e) = rotate(env, runtime, options, &id, directory, attempt).await {
             tracing::warn!(container = %id, "cannot rotate the log: {e}");
         }
     }
 }
 
 async fn rotate(
-    agent: &Agent,
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    options: &KubeletOptions,
     id: &ContainerId,
     directory: PathBuf,
     attempt: u32,
 ) -> io::Result<()> {
-    let policy = agent.options.logs;
-    let rotated = agent
-        .env
-        .blocking(move || rename_if_full(&directory, attempt, policy));
+    let policy = options.logs;
+    let rotated = env.blocking(move || rename_if_full(&directory, attempt, policy));
     let Some((current, rotated)) = rotated.await.map_err(io::Error::other)?? else {
         return Ok(());
     };
-    if let Err(e) = runtime_calls::write(&agent.env, agent.runtime.reopen_log(id)).await {
+    if let Err(e) = runtime_calls::write(env, runtime.reopen_log(id)).await {
         #[expect(clippy::disallowed_methods, reason = "rotates a log")]
         fs::rename(rotated, current)?; // the runtime still writes to it
         return Err(io::Error::other(e));

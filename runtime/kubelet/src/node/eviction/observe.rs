@@ -3,9 +3,10 @@
 
 use super::rank::Candidate;
 use crate::{
-    agent::Agent,
+    agent::runtime_calls,
     node::{
         disk_usage::{disk_usage, written_directories},
+        eviction::EvictionContext,
         stats::{self, FileSystems},
     },
     settings::{
@@ -15,33 +16,34 @@ use crate::{
     spec::is_critical,
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
 use luthier_fstree::Usage;
-use luthier_runtime::{ContainerStats, PodStats};
+use luthier_runtime::{ContainerRuntime, ContainerStats, PodStats};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Measures the signals. One that cannot be measured is left out.
 pub(super) async fn signals(
-    agent: &Agent,
+    context: &EvictionContext,
     thresholds: &Thresholds,
     disks: &FileSystems,
 ) -> Observations {
     let mut observed = Observations::new();
-    let limit = stats::pods_memory_limit(agent);
+    let limit = stats::pods_memory_limit(&context.machine, &context.options);
     let mut pods_may_exceed = true;
-    if !agent.is_simulated() {
+    if !context.is_simulated {
         let memory = procfs::memory();
         observed.insert(Signal::Memory, memory.level);
         observed.insert(Signal::Pids, procfs::pids());
         let least = Level::after_using(limit, memory.max_cgroup_working_set);
         pods_may_exceed = thresholds.would_meet(Signal::AllocatableMemory, least);
     }
-    if pods_may_exceed && let Ok(pods) = stats::containers(agent).await {
+    if pods_may_exceed && let Ok(pods) = stats::containers(&context.env, &*context.runtime).await {
         let containers = pods.iter().flat_map(|pod| &pod.containers);
         let used = containers.map(|c| c.memory_working_set).sum();
         observed.insert(Signal::AllocatableMemory, Level::after_using(limit, used));
         observed
             .entry(Signal::Memory)
-            .or_insert(Level::after_using(agent.machine.memory, used));
+            .or_insert(Level::after_using(context.machine.memory, used));
     }
     let node = disks.node.iter().flat_map(|fs| {
         [
@@ -68,22 +70,22 @@ pub(super) async fn signals(
 /// Measures the pods that may be evicted. Fails if the runtime has no stats, since the ranking
 /// would then be arbitrary.
 pub(super) async fn candidates(
-    agent: &Agent,
+    context: &EvictionContext,
     signal: Signal,
     disks: &FileSystems,
 ) -> Result<Vec<Candidate>, String> {
-    let mut pods = agent.pods.active();
+    let mut pods = context.pods.active();
     pods.retain(|pod| !is_critical(pod));
     if pods.is_empty() {
         return Ok(Vec::new());
     }
-    let stats = stats::containers(agent).await?;
+    let stats = stats::containers(&context.env, &*context.runtime).await?;
     let mut all = Vec::new();
     for pod in pods {
         all.push(match signal.pressure() {
             Pressure::Memory => from_stats(pod, &stats, |c| c.memory_working_set),
             Pressure::Pids => from_stats(pod, &stats, |c| c.pids),
-            Pressure::Disk => from_disk(agent, pod, signal, disks).await,
+            Pressure::Disk => from_disk(context, pod, signal, disks).await,
         });
     }
     Ok(all)
@@ -102,12 +104,17 @@ fn from_stats(pod: Arc<Pod>, stats: &[PodStats], usage: fn(&ContainerStats) -> u
     }
 }
 
-async fn from_disk(agent: &Agent, pod: Arc<Pod>, signal: Signal, disks: &FileSystems) -> Candidate {
+async fn from_disk(
+    context: &EvictionContext,
+    pod: Arc<Pod>,
+    signal: Signal,
+    disks: &FileSystems,
+) -> Candidate {
     let amount = |usage: Usage| match signal.is_in_bytes() {
         true => usage.bytes,
         false => usage.inodes,
     };
-    let disk = match disk_usage(agent, &pod).await {
+    let disk = match disk_usage(&context.env, &*context.runtime, &context.directories, &pod).await {
         Ok(disk) => disk,
         Err(e) => {
             tracing::warn!(
@@ -122,7 +129,10 @@ async fn from_disk(agent: &Agent, pod: Arc<Pod>, signal: Signal, disks: &FileSys
         }
     };
     let layers: u64 = disk.containers.values().map(|c| amount(c.rootfs)).sum();
-    let layers = layers + exited_layers(agent, &pod).await.map_or(0, amount);
+    let layers = layers
+        + exited_layers(&context.env, &*context.runtime, &pod)
+            .await
+            .map_or(0, amount);
     let logs = disk.containers.values().map(|c| c.logs);
     let local: u64 = logs.chain(disk.volumes.values().copied()).map(amount).sum();
     let usage = match (disks.images_are_separate(), signal.is_of_images()) {
@@ -142,10 +152,9 @@ async fn from_disk(agent: &Agent, pod: Arc<Pod>, signal: Signal, disks: &FileSys
 }
 
 /// Measures the layers of exited containers: one that fills the disk tends to crash.
-async fn exited_layers(agent: &Agent, pod: &Pod) -> Option<Usage> {
-    let view = agent.runtime.view(pod.metadata.uid.as_deref()?);
-    let view = agent
-        .call_runtime(stats::RUNTIME_TIMEOUT, view)
+async fn exited_layers(env: &Env, runtime: &dyn ContainerRuntime, pod: &Pod) -> Option<Usage> {
+    let view = runtime.view(pod.metadata.uid.as_deref()?);
+    let view = runtime_calls::within(env, stats::RUNTIME_TIMEOUT, view)
         .await
         .ok()?;
     let measure = move || {
@@ -155,5 +164,5 @@ async fn exited_layers(agent: &Agent, pod: &Pod) -> Option<Usage> {
             written.filter_map(|directory| luthier_fstree::usage(directory, u64::MAX).ok());
         layers.reduce(|sum, layer| sum + layer)
     };
-    agent.env.blocking(measure).await.ok()?
+    env.blocking(measure).await.ok()?
 }

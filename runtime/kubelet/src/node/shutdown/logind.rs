@@ -4,7 +4,7 @@
 //! Both programs exit when their standard input closes, so a killed agent leaves neither behind.
 
 use super::{REPORT_TIMEOUT, shut_down};
-use crate::{agent::Agent, settings::options::policies::Periods};
+use crate::{node::shutdown::NodeShutdown, settings::options::policies::Periods};
 use luthier_env::{Check, Env, Impact};
 use std::{convert::Infallible, fs, process::Stdio, time::Duration};
 use tokio::{
@@ -26,22 +26,22 @@ const MONITOR_SCRIPT: &str = "busctl --system monitor \
     & exec >&- 2>&-; read -r line; kill $!";
 
 /// Shuts the node down whenever logind announces a shutdown, and delays that meanwhile.
-pub(crate) async fn run(agent: &Agent) {
-    let check = agent
+pub(crate) async fn run(shutdown: NodeShutdown<'_>) {
+    let check = shutdown
         .env
-        .check("node-shutdown", &*agent.name, Impact::Advisory);
+        .check("node-shutdown", &*shutdown.node.name, Impact::Advisory);
     loop {
-        let Err(cause) = watch(agent, &check).await;
+        let Err(cause) = watch(shutdown, &check).await;
         check.failed(format!(
             "cannot delay a shutdown through systemd-logind: {cause}"
         ));
-        agent.env.sleep(RETRY_DELAY).await;
+        shutdown.env.sleep(RETRY_DELAY).await;
     }
 }
 
-async fn watch(agent: &Agent, check: &Check) -> Result<Infallible, String> {
-    let env = &agent.env;
-    let periods = negotiate_delay(env, agent.options.shutdown.periods()).await?;
+async fn watch(shutdown: NodeShutdown<'_>, check: &Check) -> Result<Infallible, String> {
+    let env = shutdown.env;
+    let periods = negotiate_delay(env, shutdown.options.shutdown.periods()).await?;
     let mut monitor = Script::start(MONITOR_SCRIPT)?;
     loop {
         // logind grants no lock during a shutdown.
@@ -58,18 +58,18 @@ async fn watch(agent: &Agent, check: &Check) -> Result<Infallible, String> {
                 }
             }
         }
-        shut_down(agent, &periods).await;
+        shut_down(shutdown, &periods).await;
         drop(inhibitor);
         // The bus goes away during a shutdown, so only an answer from logind counts as its end.
         while until_preparing_is(false, env, &mut monitor).await.is_err() {
             env.sleep(RETRY_DELAY).await;
         }
-        agent.record_node_event(
+        shutdown.events.about_node(
             false,
             "Shutdown",
             "Shutdown manager detected shutdown cancellation",
         );
-        agent.node_state.set_shutting_down(false);
+        shutdown.node_state.set_shutting_down(false);
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::RUNTIME_TIMEOUT;
 use crate::{
-    agent::{Agent, stats_cache::PodDiskUsage},
+    agent::{runtime_calls, stats_cache::PodDiskUsage},
     locks::lock,
-    node::disk_usage::disk_usage,
+    node::{disk_usage::disk_usage, stats::StatsCollector},
     settings::machine::procfs::Level,
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -69,10 +69,10 @@ pub(crate) struct FileSystems {
 }
 
 impl FileSystems {
-    pub(crate) async fn measure(agent: &Agent) -> Self {
-        let reported = image_usage(agent).await;
-        let measured = if agent.is_simulated() {
-            let bytes = Level::after_using(agent.machine.storage, 0);
+    pub(crate) async fn measure(collector: &StatsCollector) -> Self {
+        let reported = image_usage(collector).await;
+        let measured = if collector.is_simulated {
+            let bytes = Level::after_using(collector.machine.storage, 0);
             Self {
                 node: Some(FileSystem {
                     bytes,
@@ -81,7 +81,7 @@ impl FileSystems {
                 images: reported.iter().map(FileSystem::reported).collect(),
             }
         } else {
-            let root = agent.root.clone();
+            let root = collector.directories.root.clone();
             let current = |usage: &FsUsage| FileSystem {
                 used: usage.used,
                 ..FileSystem::of(&usage.path).unwrap_or_else(|| FileSystem::reported(usage))
@@ -90,7 +90,7 @@ impl FileSystems {
                 node: root.as_deref().and_then(FileSystem::of),
                 images: reported.iter().map(current).collect(),
             };
-            agent.env.blocking(measure).await.unwrap_or_default()
+            collector.env.blocking(measure).await.unwrap_or_default()
         };
         // Free space that only the runtime knows is not cached: stale figures would evict pods.
         if measured
@@ -98,7 +98,7 @@ impl FileSystems {
             .iter()
             .any(|fs| fs.device.is_none() && fs.bytes.capacity > 0)
         {
-            lock(&agent.stats.disks).images_expire = MonotonicTime::default();
+            lock(&collector.stats.disks).images_expire = MonotonicTime::default();
         }
         measured
     }
@@ -116,18 +116,19 @@ impl FileSystems {
 }
 
 /// Returns the image file systems, as last reported if the runtime does not respond.
-async fn image_usage(agent: &Agent) -> Vec<FsUsage> {
-    let (cache, now) = (&agent.stats.disks, agent.env.now());
+async fn image_usage(collector: &StatsCollector) -> Vec<FsUsage> {
+    let (cache, now) = (&collector.stats.disks, collector.env.now());
     let expired = now >= lock(cache).images_expire;
-    if expired && agent.node_state.runtime().fault.is_none() {
+    if expired && collector.node_state.runtime().fault.is_none() {
         let list = async {
             let mut all = Vec::new();
-            for service in agent.image_services() {
+            for service in runtime_calls::image_services(&*collector.runtime, &collector.node_state)
+            {
                 all.extend(service.usage().await?);
             }
             Ok(all)
         };
-        match agent.call_runtime(RUNTIME_TIMEOUT, list).await {
+        match runtime_calls::within(&collector.env, RUNTIME_TIMEOUT, list).await {
             Ok(all) => lock(cache).images = all,
             Err(e) => tracing::debug!("cannot measure the image file systems: {e}"),
         }
@@ -137,20 +138,29 @@ async fn image_usage(agent: &Agent) -> Vec<FsUsage> {
 }
 
 /// Returns a recent measurement of the pod's files.
-pub(super) async fn of_pod(agent: &Agent, pod: &Arc<Pod>) -> Option<Arc<PodDiskUsage>> {
-    let (uid, now) = (pod.metadata.uid.clone()?, agent.env.now());
+pub(super) async fn of_pod(
+    collector: &StatsCollector,
+    pod: &Arc<Pod>,
+) -> Option<Arc<PodDiskUsage>> {
+    let (uid, now) = (pod.metadata.uid.clone()?, collector.env.now());
     {
-        let pods = &mut lock(&agent.stats.disks).pods;
+        let pods = &mut lock(&collector.stats.disks).pods;
         pods.retain(|_, (at, _)| now - *at < MAX_POD_USAGE_AGE);
         if let Some((_, usage)) = pods.get(&uid) {
             return Some(usage.clone());
         }
     }
-    let usage = disk_usage(agent, pod).await;
+    let usage = disk_usage(
+        &collector.env,
+        &*collector.runtime,
+        &collector.directories,
+        pod,
+    )
+    .await;
     let usage = usage.inspect_err(|e| tracing::warn!(pod = uid, "cannot measure the storage: {e}"));
     let usage = Arc::new(usage.ok()?);
-    lock(&agent.stats.disks)
+    lock(&collector.stats.disks)
         .pods
-        .insert(uid, (agent.env.now(), usage.clone()));
+        .insert(uid, (collector.env.now(), usage.clone()));
     Some(usage)
 }

@@ -2,10 +2,10 @@
 
 use super::snapshot::{Sample, Snapshot};
 use crate::{
-    agent::Agent,
+    agent::runtime_calls,
     lifecycle::status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
     locks::lock,
-    node::KUBELET_VERSION,
+    node::{KUBELET_VERSION, stats::StatsCollector},
     settings::machine::procfs,
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -46,8 +46,8 @@ const FAMILIES: [Family; 3] = [
 ];
 
 /// Returns the usage of the node, its pods and their containers.
-pub(crate) async fn resource(agent: &Agent) -> String {
-    let snapshot = Snapshot::take(agent).await;
+pub(crate) async fn resource(collector: &StatsCollector) -> String {
+    let snapshot = Snapshot::take(collector).await;
     let snapshot = snapshot.inspect_err(|e| tracing::warn!("cannot serve resource metrics: {e}"));
     let failed = MetricSet::default().with_gauge(
         "resource_scrape_error",
@@ -103,15 +103,14 @@ fn usage(snapshot: &Snapshot) -> String {
 }
 
 /// Returns the metrics of the agent itself.
-pub(crate) async fn kubelet(agent: &Agent) -> String {
-    let views = agent
-        .call_runtime(LIST_TIMEOUT, agent.runtime.views())
-        .await;
-    let evictions = lock(&agent.node_state.evictions).clone();
-    let images = lock(&agent.node_state.images).removed.clone();
-    let counters = agent.node_state.counters.metrics();
-    let mut set = with_resizes(counters, &agent.pods.active())
-        .with_health(agent.env.health())
+pub(crate) async fn kubelet(collector: &StatsCollector) -> String {
+    let views =
+        runtime_calls::within(&collector.env, LIST_TIMEOUT, collector.runtime.views()).await;
+    let evictions = lock(&collector.node_state.evictions).clone();
+    let images = lock(&collector.node_state.images).removed.clone();
+    let counters = collector.node_state.counters.metrics();
+    let mut set = with_resizes(counters, &collector.pods.active())
+        .with_health(collector.env.health())
         .with_gauge(
             "kubernetes_build_info",
             "Always 1",
@@ -120,12 +119,12 @@ pub(crate) async fn kubelet(agent: &Agent) -> String {
         .with_gauge(
             "kubelet_node_name",
             "Always 1",
-            [([("node", &*agent.name)], 1.0)],
+            [([("node", &*collector.node.name)], 1.0)],
         )
         .with_gauge(
             "kubelet_active_pods",
             "Number of admitted pods that have not ended",
-            [([], agent.pods.active().len() as f64)],
+            [([], collector.pods.active().len() as f64)],
         )
         .with_counter(
             "kubelet_evictions",
@@ -144,7 +143,7 @@ pub(crate) async fn kubelet(agent: &Agent) -> String {
     if let Ok(views) = views {
         set = with_running(set, &views);
     }
-    if !agent.is_simulated() {
+    if !collector.is_simulated {
         let own = procfs::process();
         set = set
             .with_counter(

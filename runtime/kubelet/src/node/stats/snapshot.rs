@@ -2,8 +2,9 @@
 
 use super::RUNTIME_TIMEOUT;
 use crate::{
-    agent::Agent,
+    agent::runtime_calls,
     locks::lock,
+    node::stats::StatsCollector,
     settings::machine::procfs::{self, Level},
 };
 use luthier_env::WallTime;
@@ -61,19 +62,19 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) async fn take(agent: &Agent) -> Result<Self, String> {
-        let stats = super::containers(agent).await?;
-        let views = agent
-            .call_runtime(RUNTIME_TIMEOUT, agent.runtime.views())
-            .await?;
+    pub(super) async fn take(collector: &StatsCollector) -> Result<Self, String> {
+        let stats = super::containers(&collector.env, &*collector.runtime).await?;
+        let views =
+            runtime_calls::within(&collector.env, RUNTIME_TIMEOUT, collector.runtime.views())
+                .await?;
         let stats: BTreeMap<_, _> = stats
             .iter()
             .flat_map(|pod| &pod.containers)
             .map(|c| (&c.id, c))
             .collect();
-        let mut history = lock(&agent.stats.cpu);
+        let mut history = lock(&collector.stats.cpu);
         history.prune(&views);
-        let at = agent.env.wall();
+        let at = collector.env.wall();
         let empty = |started, cpu_nanos| Sample {
             started,
             at,
@@ -118,16 +119,16 @@ impl Snapshot {
         let all_pods = pods
             .iter()
             .map(|pod| &pod.total)
-            .fold(empty(agent.started, history.all_pods), Sample::add);
+            .fold(empty(collector.started, history.all_pods), Sample::add);
         let mut snapshot = Self {
             node: all_pods,
-            memory_capacity: agent.machine.memory,
+            memory_capacity: collector.machine.memory,
             swap: None,
             process: None,
             all_pods,
             pods,
         };
-        if !agent.is_simulated() {
+        if !collector.is_simulated {
             let ((cpu_nanos, booted), memory, own) =
                 (procfs::cpu(), procfs::memory(), procfs::process());
             snapshot.node = Sample {

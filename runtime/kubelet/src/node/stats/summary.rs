@@ -8,9 +8,10 @@ use super::{
 };
 use crate::{
     agent::{
-        Agent, qos,
+        qos,
         stats_cache::{PodDiskUsage, cpu::MIN_RATE_WINDOW},
     },
+    node::stats::StatsCollector,
     settings::machine::procfs::{self, Level},
     spec::{containers::pod_container, quantity::whole},
 };
@@ -21,17 +22,20 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Returns the summary. Without a recent earlier request, it takes two samples to have CPU rates.
-pub(crate) async fn get(agent: &Agent, only_cpu_and_memory: bool) -> Result<Value, String> {
-    let mut snapshot = Snapshot::take(agent).await?;
+pub(crate) async fn get(
+    collector: &StatsCollector,
+    only_cpu_and_memory: bool,
+) -> Result<Value, String> {
+    let mut snapshot = Snapshot::take(collector).await?;
     if snapshot.node.nano_cores.is_none() {
-        agent.env.sleep(MIN_RATE_WINDOW).await;
-        snapshot = Snapshot::take(agent).await?;
+        collector.env.sleep(MIN_RATE_WINDOW).await;
+        snapshot = Snapshot::take(collector).await?;
     }
     let disks = match only_cpu_and_memory {
         true => None,
-        false => Some(FileSystems::measure(agent).await),
+        false => Some(FileSystems::measure(collector).await),
     };
-    let specs: BTreeMap<_, _> = agent
+    let specs: BTreeMap<_, _> = collector
         .pods
         .active()
         .into_iter()
@@ -44,26 +48,30 @@ pub(crate) async fn get(agent: &Agent, only_cpu_and_memory: bool) -> Result<Valu
         if let Some(disks) = &disks {
             stats["process_stats"] = json!({"process_count": sample.total.pids});
             if let Some(spec) = spec
-                && let Some(usage) = file_systems::of_pod(agent, spec).await
+                && let Some(usage) = file_systems::of_pod(collector, spec).await
             {
                 add_storage(&mut stats, sample, &usage, disks);
-                stats["volume"] = volumes(agent, sample, &usage, disks).await.into();
+                stats["volume"] = volumes(collector, sample, &usage, disks).await.into();
             }
         }
         pods.push(stats);
     }
-    let mut summary = json!({"node": node(agent, &snapshot, disks.as_ref())});
+    let mut summary = json!({"node": node(collector, &snapshot, disks.as_ref())});
     summary["pods"] = pods.into();
     remove_nulls(&mut summary);
     Ok(summary)
 }
 
-fn node(agent: &Agent, snapshot: &Snapshot, disks: Option<&FileSystems>) -> Value {
+fn node(collector: &StatsCollector, snapshot: &Snapshot, disks: Option<&FileSystems>) -> Value {
     let at = snapshot.node.at;
     let mut stats = cpu_and_memory(&snapshot.node, Some(snapshot.memory_capacity));
-    stats["nodeName"] = json!(agent.name);
+    stats["nodeName"] = json!(collector.node.name);
     let kubelet = snapshot.process.map(|own| container("kubelet", &own, None));
-    let pods = container("pods", &snapshot.all_pods, Some(pods_memory_limit(agent)));
+    let pods = container(
+        "pods",
+        &snapshot.all_pods,
+        Some(pods_memory_limit(&collector.machine, &collector.options)),
+    );
     stats["systemContainers"] = kubelet.into_iter().chain([pods]).collect();
     if let Some(swap) = snapshot.swap {
         stats["swap"]["swapAvailableBytes"] = json!(swap.available);
@@ -75,7 +83,7 @@ fn node(agent: &Agent, snapshot: &Snapshot, disks: Option<&FileSystems>) -> Valu
     let images = disks.images.first().map(|fs| whole_file_system(at, *fs));
     stats["runtime"] = json!({"imageFs": images, "containerFs": images});
     let mut pids = Level::after_using(1 << 22, snapshot.all_pods.pids); // Linux's PID_MAX_LIMIT
-    if !agent.is_simulated() {
+    if !collector.is_simulated {
         pids = procfs::pids();
         stats["network"] = procfs::network();
         stats["network"]["time"] = time(at);
@@ -165,13 +173,16 @@ fn add_storage(stats: &mut Value, sample: &PodSample, usage: &PodDiskUsage, disk
 }
 
 async fn volumes(
-    agent: &Agent,
+    collector: &StatsCollector,
     sample: &PodSample,
     usage: &Arc<PodDiskUsage>,
     disks: &FileSystems,
 ) -> Vec<Value> {
     let (at, node, usage) = (sample.total.at, disks.node, usage.clone());
-    let directory = agent.pod_dir(&sample.uid).filter(|_| !agent.is_simulated());
+    let directory = collector
+        .directories
+        .pod_dir(&sample.uid)
+        .filter(|_| !collector.is_simulated);
     let namespace = sample.sandbox.namespace.clone();
     let measure = move || {
         let on_disk = usage
@@ -202,7 +213,7 @@ async fn volumes(
             });
         named.collect()
     };
-    agent.env.blocking(measure).await.unwrap_or_default()
+    collector.env.blocking(measure).await.unwrap_or_default()
 }
 
 fn whole_file_system(at: WallTime, fs: FileSystem) -> Value {

@@ -6,8 +6,7 @@
 use super::{RETRY_PERIOD, may_be_resized, pod_requirements, restarts_for, summary};
 use crate::{
     agent::{
-        Agent,
-        qos::NodeLimits,
+        qos::{NodeLimits, Sizing},
         runtime_calls,
         worker_state::{InForce, PodWorkerState, Requirements},
     },
@@ -18,7 +17,10 @@ use crate::{
     spec::{quantity::milli, resources::containers, uid_of},
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
-use luthier_runtime::{ContainerId, ErrorKind, Resources, SandboxId, SandboxStatus};
+use luthier_env::Env;
+use luthier_runtime::{
+    ContainerId, ContainerRuntime, ErrorKind, Resources, SandboxId, SandboxStatus,
+};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
@@ -62,7 +64,7 @@ pub(in crate::pods) fn apply(
     let sandbox = idle_sandbox(pod_sync)?;
     let Changes { updates, restarts } = changes;
     let resize = &mut lock(&pod_sync.state).resize;
-    let wanted = resizable(NodeLimits::of(agent, pod).pod(pod));
+    let wanted = resizable(NodeLimits::of(agent.sizing(), pod).pod(pod));
     let before = resize.sandbox.resources.clone();
     let raised = highest(&before, &wanted);
     let is_restarting = !restarts.is_empty();
@@ -77,8 +79,8 @@ pub(in crate::pods) fn apply(
     if plan.raised.is_none() && plan.updates.is_empty() && plan.lowered.is_none() {
         resize.error = None;
         if !is_restarting && actions.start.is_empty() && resize.started.take().is_some() {
-            resize.record_sandbox(agent, pod);
-            agent.record_event(
+            resize.record_sandbox(agent.sizing(), pod);
+            agent.events.about_pod(
                 pod,
                 false,
                 "ResizeCompleted",
@@ -96,13 +98,16 @@ pub(in crate::pods) fn apply(
         "resize",
         "other resources are allocated",
         |agent, state| async move {
-            let error = plan.run(&agent, &state, &pod).await.err();
+            let error = plan
+                .run(&agent.env, &*agent.runtime, agent.sizing(), &state, &pod)
+                .await
+                .err();
             let addresses = lock(&state).addresses.clone();
             if let Some(addresses) = addresses {
-                checkpoint::save_pod(&agent, &pod, &addresses).await;
+                checkpoint::save_pod(&agent.handlers, &agent.directories, &pod, &addresses).await;
             }
             if error.is_some() {
-                agent.record_event(
+                agent.events.about_pod(
                     &pod,
                     true,
                     "ResizeError",
@@ -152,7 +157,7 @@ pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
                 attempt: running.attempt,
                 requirements: status.map_or(&c.resources, |s| &s.resources).clone(),
                 of_pod: resize.sandbox.requirements.clone(),
-                is_certain: !may_be_resized(pod_sync.agent, pod),
+                is_certain: !may_be_resized(&pod_sync.agent.handlers, pod),
             };
             resize.in_force.insert(c.name.clone(), adopted);
         }
@@ -183,13 +188,15 @@ pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
 impl Plan {
     async fn run(
         &self,
-        agent: &Agent,
+        env: &Env,
+        runtime: &dyn ContainerRuntime,
+        sizing: Sizing<'_>,
         state: &Mutex<PodWorkerState>,
         pod: &Pod,
     ) -> Result<(), String> {
-        self.update_sandbox(agent, state, self.raised.as_ref())
+        self.update_sandbox(env, runtime, state, self.raised.as_ref())
             .await?;
-        self.check_memory(agent, pod).await?;
+        self.check_memory(env, runtime, sizing, pod).await?;
         for Update {
             id,
             attempt,
@@ -197,22 +204,22 @@ impl Plan {
             ..
         } in &self.updates
         {
-            let mut resources = NodeLimits::of(agent, pod).container(pod, container);
+            let mut resources = NodeLimits::of(sizing, pod).container(pod, container);
             resources.oom_score_adj = None;
-            let updated =
-                runtime_calls::write(&agent.env, agent.runtime.update(id, &resources)).await;
+            let updated = runtime_calls::write(env, runtime.update(id, &resources)).await;
             updated.map_err(|e| format!("cannot resize container {}: {e}", container.name))?;
             lock(state)
                 .resize
                 .record_container(pod, container, *attempt);
         }
-        self.update_sandbox(agent, state, self.lowered.as_ref())
+        self.update_sandbox(env, runtime, state, self.lowered.as_ref())
             .await
     }
 
     async fn update_sandbox(
         &self,
-        agent: &Agent,
+        env: &Env,
+        runtime: &dyn ContainerRuntime,
         state: &Mutex<PodWorkerState>,
         resources: Option<&Resources>,
     ) -> Result<(), String> {
@@ -222,12 +229,7 @@ impl Plan {
         let limits = |r: &Resources| (r.cpu_quota, r.memory_limit);
         let is_only_weight = limits(resources) == limits(&self.before);
         lock(state).resize.sandbox.is_certain = false;
-        match runtime_calls::write(
-            &agent.env,
-            agent.runtime.update_sandbox(&self.sandbox, resources),
-        )
-        .await
-        {
+        match runtime_calls::write(env, runtime.update_sandbox(&self.sandbox, resources)).await {
             Err(e) if is_only_weight && matches!(e.kind, ErrorKind::Unsupported(_)) => {}
             other => other.map_err(|e| format!("cannot resize the pod's cgroup: {e}"))?,
         }
@@ -237,13 +239,19 @@ impl Plan {
     }
 
     /// Fails if a new memory limit is below the usage, to which the kernel would react with a kill.
-    async fn check_memory(&self, agent: &Agent, pod: &Pod) -> Result<(), String> {
+    async fn check_memory(
+        &self,
+        env: &Env,
+        runtime: &dyn ContainerRuntime,
+        sizing: Sizing<'_>,
+        pod: &Pod,
+    ) -> Result<(), String> {
         let of_pod = self.lowered.as_ref().and_then(|r| r.memory_limit);
         let of_pod = of_pod.filter(|new| self.before.memory_limit.is_none_or(|old| *new < old));
         if of_pod.is_none() && !self.updates.iter().any(|update| update.lowers_memory) {
             return Ok(());
         }
-        let stats = runtime_calls::read(&agent.env, agent.runtime.stats(Some(uid_of(pod)))).await;
+        let stats = runtime_calls::read(env, runtime.stats(Some(uid_of(pod)))).await;
         let stats = stats.map_err(|e| format!("cannot read the pod's memory usage: {e}"))?;
         let check = |subject: &str, id: Option<&ContainerId>, limit: Option<u64>| {
             let all = stats.iter().flat_map(|pod| &pod.containers);
@@ -258,7 +266,7 @@ impl Plan {
             }
         };
         for Update { id, container, .. } in self.updates.iter().filter(|u| u.lowers_memory) {
-            let limit = NodeLimits::of(agent, pod)
+            let limit = NodeLimits::of(sizing, pod)
                 .container(pod, container)
                 .memory_limit;
             check(&format!("container {:?}", container.name), Some(id), limit)?;

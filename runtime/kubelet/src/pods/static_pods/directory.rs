@@ -5,7 +5,9 @@
 
 use super::manifest;
 use crate::{
-    agent::Agent,
+    agent::{
+        directories::Directories, events::Events, local_node::LocalNode, pod_manager::PodManager,
+    },
     lifecycle::status::time,
     locks::lock,
     spec::{is_static_uid, is_terminal, uid_of},
@@ -13,7 +15,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Cache;
-use luthier_env::{Check, Impact};
+use luthier_env::{Check, Env, Impact};
 use luthier_kube::{ObjectKey, key_of};
 use serde_json::json;
 use std::{
@@ -33,14 +35,24 @@ const SAVED_FILE: &str = "static-pod";
 /// The content of each file or the reason why it cannot be read, by file name.
 type Scan = BTreeMap<String, Result<Vec<u8>, String>>;
 
+/// The services that turn manifests into static pods, and save them.
+#[derive(Copy, Clone)]
+pub(crate) struct ManifestContext<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) events: &'a Events,
+    pub(crate) node: &'a LocalNode,
+    pub(crate) directories: &'a Directories,
+    pub(crate) pods: &'a PodManager,
+}
+
 /// Follows the manifests at `path` for as long as it is polled.
-pub(super) async fn follow(agent: Arc<Agent>, path: PathBuf) {
-    let mut manifests = Manifests::new(&agent, &path);
+pub(super) async fn follow(context: ManifestContext<'_>, path: PathBuf) {
+    let mut manifests = Manifests::new(context, &path);
     let mut previous = None;
     let is_fresh = !manifests.restore().await;
     loop {
         let at = path.clone();
-        let scanned = agent.env.blocking(move || scan(&at)).await;
+        let scanned = context.env.blocking(move || scan(&at)).await;
         match scanned.map_err(io::Error::other).and_then(|result| result) {
             Ok(files) => {
                 // With no pod to lose, the first scan needs no confirmation.
@@ -53,15 +65,15 @@ pub(super) async fn follow(agent: Arc<Agent>, path: PathBuf) {
             }
             Err(e) => manifests.report([format!("cannot read the directory: {e}")].into()),
         }
-        if !agent.pods.statics.is_synced() {
-            agent.pods.statics.set_synced();
+        if !context.pods.statics.is_synced() {
+            context.pods.statics.set_synced();
         }
-        agent.env.sleep(SCAN_PERIOD).await;
+        context.env.sleep(SCAN_PERIOD).await;
     }
 }
 
 struct Manifests<'a> {
-    agent: &'a Agent,
+    context: ManifestContext<'a>,
     path: &'a Path,
     files: BTreeMap<String, File>,
     /// The file name and the version of each pod that is saved on disk.
@@ -80,27 +92,27 @@ struct File {
 }
 
 impl<'a> Manifests<'a> {
-    fn new(agent: &'a Agent, path: &'a Path) -> Self {
+    fn new(context: ManifestContext<'a>, path: &'a Path) -> Self {
         let subject = path.display().to_string();
         Self {
-            agent,
+            context,
             path,
             files: BTreeMap::new(),
             saved: BTreeMap::new(),
             reported: BTreeSet::new(),
-            check: agent.env.check("static-pods", subject, Impact::Advisory),
+            check: context.env.check("static-pods", subject, Impact::Advisory),
         }
     }
 
     /// Loads the pods that an earlier agent saved. Returns whether there were any.
     async fn restore(&mut self) -> bool {
-        let Some(root) = self.agent.root.clone() else {
+        let Some(root) = self.context.directories.root.clone() else {
             return false;
         };
-        let loaded = self.agent.env.blocking(move || load_saved(&root)).await;
+        let loaded = self.context.env.blocking(move || load_saved(&root)).await;
         for (name, pod) in loaded.unwrap_or_default() {
             let shared = Arc::new(pod.clone());
-            self.agent
+            self.context
                 .pods
                 .statics
                 .put_arc(key_of(&pod), shared.clone());
@@ -122,7 +134,7 @@ impl<'a> Manifests<'a> {
             file.content = Some(content.clone());
             match content
                 .clone()
-                .and_then(|bytes| manifest::parse(&bytes, &self.agent.name))
+                .and_then(|bytes| manifest::parse(&bytes, &self.context.node.name))
             {
                 Ok((pod, warnings)) => (file.pod, file.faults) = (Some(pod), warnings),
                 Err(fault) => file.faults = vec![fault],
@@ -132,7 +144,8 @@ impl<'a> Manifests<'a> {
 
     /// Adds, deletes and saves pods. Returns the faults of all files.
     async fn apply(&mut self) -> BTreeSet<String> {
-        let Agent { pods, env, .. } = self.agent;
+        let pods = self.context.pods;
+        let env = self.context.env;
         let current = |pod: &Pod| pods.current(&key_of(pod), uid_of(pod));
         let mut faults = BTreeSet::new();
         let mut defined = Vec::new();
@@ -168,7 +181,7 @@ impl<'a> Manifests<'a> {
             }
         }
         for (key, (name, pod)) in wanted {
-            add(self.agent, pod);
+            add(self.context.env, self.context.pods, pod);
             // A pod that this agent has failed gets another chance under the next.
             let live = current(pod)
                 .filter(|pod| pod.metadata.deletion_timestamp.is_none() && !is_terminal(pod));
@@ -179,7 +192,8 @@ impl<'a> Manifests<'a> {
                 let value = json!([name, *live.1]);
                 let write =
                     move |directory: &Path| record::write(&directory.join(SAVED_FILE), &value);
-                match volumes::in_pod_directory(self.agent, uid_of(pod), write).await {
+                match volumes::in_pod_directory(self.context.directories, uid_of(pod), write).await
+                {
                     Ok(()) => drop(self.saved.insert(key, live)),
                     Err(e) => drop(faults.insert(format!("{name}: cannot save its pod: {e}"))),
                 }
@@ -193,8 +207,9 @@ impl<'a> Manifests<'a> {
         let path = self.path.display();
         for fault in faults.difference(&self.reported) {
             tracing::warn!("static pods in {path}: {fault}");
-            self.agent
-                .record_node_event(true, "InvalidStaticPod", format!("{path}: {fault}"));
+            self.context
+                .events
+                .about_node(true, "InvalidStaticPod", format!("{path}: {fault}"));
         }
         match faults.first() {
             Some(fault) => self.check.failed(fault),
@@ -205,21 +220,21 @@ impl<'a> Manifests<'a> {
 }
 
 /// Adds a pod once nothing is left of an earlier one with its name or its UID.
-fn add(agent: &Agent, pod: &Pod) {
+fn add(env: &Env, pods: &PodManager, pod: &Pod) {
     let (key, uid) = (key_of(pod), uid_of(pod));
-    let mut entries = lock(&agent.pods.entries);
+    let mut entries = lock(&pods.entries);
     let mut others = entries.iter().filter(|(uid, _)| is_static_uid(uid));
-    if agent.pods.statics.get(&key).is_some()
+    if pods.statics.get(&key).is_some()
         || others.any(|(other, entry)| other == uid || entry.key.as_ref() == Some(&key))
     {
         return;
     }
     entries.entry(uid.to_owned()).or_default().key = Some(key.clone());
-    let (mut pod, now) = (pod.clone(), time(agent.env.wall()));
+    let (mut pod, now) = (pod.clone(), time(env.wall()));
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert("kubernetes.io/config.seen".to_owned(), now.0.to_string());
     (pod.metadata.creation_timestamp, pod.status) = (Some(now), None);
-    agent.pods.statics.put(key, pod);
+    pods.statics.put(key, pod);
 }
 
 /// Returns the saved pods with the names of their files, oldest first.

@@ -1,7 +1,7 @@
 //! The control loop that shows static pods in the API as mirror pods.
 
 use crate::{
-    agent::Agent,
+    agent::{api::ApiServer, events::Events, local_node::LocalNode, pod_manager::PodManager},
     error::describe,
     lifecycle::status::has_status,
     locks::lock,
@@ -10,45 +10,63 @@ use crate::{
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use kube::{Api, Resource, api::PostParams};
+use kube::{Api, Client, Resource, api::PostParams};
 use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
+use luthier_env::Env;
 use luthier_kube::{ApiError, ObjectKey, key_of, version_of};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
 };
 
-#[derive(Debug)]
+/// The services that [`MirrorPods`] reads and writes through.
+pub(crate) struct MirrorContext {
+    pub(crate) env: Env,
+    pub(crate) client: Client,
+    pub(crate) events: Events,
+    pub(crate) node: LocalNode,
+    pub(crate) pods: Arc<PodManager>,
+}
+
+impl MirrorContext {
+    fn api(&self) -> ApiServer<'_> {
+        ApiServer {
+            env: &self.env,
+            client: &self.client,
+        }
+    }
+}
+
 pub(super) struct MirrorPods {
-    agent: Arc<Agent>,
+    context: Arc<MirrorContext>,
     /// The status last written to each mirror and its version then. The API normalizes quantities,
     /// so its status may never equal the static pod's.
     sent: Mutex<BTreeMap<ObjectKey, (PodStatus, u64)>>,
 }
 
 impl MirrorPods {
-    pub(super) fn new(agent: Arc<Agent>) -> Self {
+    pub(super) fn new(context: Arc<MirrorContext>) -> Self {
         Self {
-            agent,
+            context,
             sent: Mutex::default(),
         }
     }
 
     async fn create(&self, key: &ObjectKey, pod: &Pod) -> kube::Result<()> {
-        let agent = &self.agent;
+        let context = &self.context;
         let mut mirror = pod.clone();
         let meta = &mut mirror.metadata;
         let uid = meta.uid.take().unwrap_or_default();
         meta.annotations
             .get_or_insert_default()
             .insert(MIRROR_ANNOTATION.to_owned(), uid);
-        meta.owner_references = agent.node().owner_ref(&()).map(|mut owner| {
+        meta.owner_references = context.node.get().owner_ref(&()).map(|mut owner| {
             owner.controller = Some(true);
             vec![owner]
         });
         (meta.creation_timestamp, mirror.status) = (None, None);
-        let api = Api::<Pod>::namespaced(agent.client.clone(), &key.namespace);
-        let created = agent
+        let api = Api::<Pod>::namespaced(context.client.clone(), &key.namespace);
+        let created = context
             .api()
             .call(api.create(&PostParams::default(), &mirror))
             .await;
@@ -57,9 +75,11 @@ impl MirrorPods {
                 "Cannot create the mirror of the static pod {key}: {}",
                 describe(e)
             );
-            agent.record_node_event(true, "FailedCreateMirrorPod", note);
+            context
+                .events
+                .about_node(true, "FailedCreateMirrorPod", note);
         })?;
-        report::until_cached(agent, version_of(&created)).await;
+        report::until_cached(&context.env, &context.pods, version_of(&created)).await;
         Ok(())
     }
 
@@ -74,9 +94,9 @@ impl MirrorPods {
         if has_status(old, &sent.0) || lock(&self.sent).get(key) == Some(&sent) {
             return Ok(());
         }
-        let version = report::write_status(&self.agent, mirror, &sent.0).await?;
+        let version = report::write_status(self.context.api(), mirror, &sent.0).await?;
         lock(&self.sent).insert(key.clone(), (sent.0, version));
-        report::until_cached(&self.agent, version).await;
+        report::until_cached(&self.context.env, &self.context.pods, version).await;
         Ok(())
     }
 }
@@ -99,16 +119,16 @@ impl ControlLoop for MirrorPods {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        let pods = &self.agent.pods;
+        let pods = &self.context.pods;
         s.deltas(pods.statics.subscribe(), |pod: &Pod| vec![key_of(pod)]);
-        let here = pods.api.subscribe_index("node", &self.agent.name);
+        let here = pods.api.subscribe_index("node", &self.context.node.name);
         s.deltas(here, |pod: &Pod| {
             Vec::from_iter(is_mirror(pod).then(|| key_of(pod)))
         });
     }
 
     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> kube::Result<Next> {
-        let pods = &self.agent.pods;
+        let pods = &self.context.pods;
         match (
             pods.statics.get(key),
             pods.in_api(key).filter(|pod| is_mirror(pod)),
@@ -116,7 +136,7 @@ impl ControlLoop for MirrorPods {
             (Some(pod), Some(mirror)) if is_mirror_of(&mirror, &pod) => {
                 self.copy_status(key, &pod, &mirror).await?;
             }
-            (_, Some(mirror)) => match report::delete_now(&self.agent, &mirror).await {
+            (_, Some(mirror)) => match report::delete_now(self.context.api(), &mirror).await {
                 Err(e) if e.is_conflict() => {} // the cache will show its successor
                 other => other?,
             },

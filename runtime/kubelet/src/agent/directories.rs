@@ -1,0 +1,103 @@
+//! The layout of the root directory, and the locks of the directories in it.
+
+use crate::{locks::KeyedLocks, spec::environment::namespace};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_env::Env;
+use luthier_runtime::ContainerRuntime;
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use tokio::sync::OwnedMutexGuard;
+
+/// The directories of the node's pods and their logs.
+#[derive(Clone)]
+pub(crate) struct Directories {
+    env: Env,
+    /// The root directory for volumes and logs. Nothing is written to disk without it.
+    pub(crate) root: Option<PathBuf>,
+    locks: Arc<KeyedLocks>,
+}
+
+impl Directories {
+    pub(crate) fn new(env: Env, root: Option<PathBuf>) -> Self {
+        Self {
+            env,
+            root,
+            locks: Arc::default(),
+        }
+    }
+
+    /// Returns whether pods have volumes and logs, on disk or in the runtime's memory.
+    pub(crate) fn has_files(&self, runtime: &dyn ContainerRuntime) -> bool {
+        self.root.is_some() || runtime.memory_disk().is_some()
+    }
+
+    /// Returns the pod's directory, which holds its volumes and the agent's files for it.
+    pub(crate) fn pod_dir(&self, uid: &str) -> Option<PathBuf> {
+        self.root.as_ref().map(|root| root.join("pods").join(uid))
+    }
+
+    /// Returns the pod's log directory, which holds `<container>/<attempt>.log`.
+    pub(crate) fn log_dir(&self, namespace: &str, name: &str, uid: &str) -> Option<PathBuf> {
+        let directory = format!("{namespace}_{name}_{uid}");
+        self.root
+            .as_ref()
+            .map(|root| root.join("logs").join(directory))
+    }
+
+    /// Returns the [`log_dir`](Self::log_dir) of a `Pod` object.
+    pub(crate) fn pod_log_dir(&self, pod: &Pod) -> Option<PathBuf> {
+        let meta = &pod.metadata;
+        self.log_dir(
+            namespace(pod),
+            meta.name.as_deref().unwrap_or_default(),
+            meta.uid.as_deref().unwrap_or_default(),
+        )
+    }
+
+    /// Waits for a lock. That of a pod's UID is held during every change to the pod's directory.
+    pub(crate) async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
+        self.locks.acquire(key).await
+    }
+
+    /// Waits for the lock of a pod's directory. Returns `None` without a root directory.
+    pub(crate) async fn lock_pod(&self, uid: &str) -> Option<LockedDirectory<'_>> {
+        let path = self.pod_dir(uid)?;
+        let guard = Arc::new(self.lock(uid).await);
+        Some(LockedDirectory {
+            env: &self.env,
+            directories: self,
+            path,
+            guard,
+        })
+    }
+}
+
+/// A pod's directory, with the lock that every change to it holds.
+pub(crate) struct LockedDirectory<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) directories: &'a Directories,
+    pub(crate) path: PathBuf,
+    pub(crate) guard: Arc<OwnedMutexGuard<()>>,
+}
+
+impl LockedDirectory<'_> {
+    /// Runs blocking work, which keeps the lock even if the future is dropped.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (path, guard) = (self.path.clone(), self.guard.clone());
+        let done = self.env.blocking(move || {
+            let _guard = guard;
+            work(&path)
+        });
+        done.await.map_err(io::Error::other)?
+    }
+
+    pub(crate) fn volume(&self, name: &str) -> PathBuf {
+        self.path.join("volumes").join(name)
+    }
+}
