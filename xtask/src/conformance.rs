@@ -108,6 +108,12 @@ impl Args {
         })
     }
 
+    /// Prefers the program beside the suite, which is of the suite's release.
+    fn find_program(&self, name: &str) -> Option<PathBuf> {
+        let beside = Some(self.suite.with_file_name(name)).filter(|path| path.is_file());
+        beside.or_else(|| find_program(name))
+    }
+
     /// Returns the flags by which Ginkgo picks the tests of one phase, without their dashes.
     fn filter_flags(&self, phase: Phase) -> Vec<String> {
         let selected = self.selection.map(Selection::label_filter);
@@ -170,11 +176,12 @@ fn enter_namespaces(args: &Args, words: &[String]) -> luthier_lab::Outcome {
     };
     let mut inside = Command::new("unshare");
     inside.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-    // The shell is process 1, and reaps the orphans of the run.
+    // The shell is process 1, and reaps the orphans of the run. Mounts are shared as under systemd,
+    // which mount propagation needs. unshare has made them private first, so none gets out.
     inside.args([
         "sh",
         "-c",
-        r#"mount -t tmpfs none /run && "$@"; exit $?"#,
+        r#"mount -t tmpfs none /run && mount --make-rshared / && "$@"; exit $?"#,
         "sh",
     ]);
     inside
@@ -255,8 +262,7 @@ fn suite_command(
         "silence-skips".to_owned(),
     ]);
 
-    let beside = Some(args.suite.with_file_name("ginkgo")).filter(|p| p.is_file());
-    let mut command = match beside.or_else(|| find_program("ginkgo")) {
+    let mut command = match args.find_program("ginkgo") {
         Some(ginkgo) if phase == Phase::Parallel => {
             let mut command = Command::new(ginkgo);
             command.arg(format!("--procs={}", args.procs));
@@ -270,7 +276,8 @@ fn suite_command(
             command
         }
     };
-    let kubectl = find_program("kubectl").ok_or("kubectl is not installed")?;
+    let kubectl = args.find_program("kubectl");
+    let kubectl = kubectl.ok_or("kubectl is not installed")?;
     command.args(["--provider=skeleton", "--disable-log-dump"]);
     command.arg("--kubeconfig").arg(kubeconfig);
     command.arg("--kubectl-path").arg(kubectl);

@@ -21,10 +21,12 @@ struct Group {
 
 const LEFT_OUT: &[Group] = &[
     Group {
-        needs: "a feature gate that is off by default",
+        needs: "a gate or setting that is off by default",
         labels: &[
             "Feature:OffByDefault",
             "Feature:CBOR",
+            "Feature:NodeLogQuery",
+            "Feature:PodGarbageCollector",
             "Feature:StorageVersionAPI",
         ],
         names: &[],
@@ -85,6 +87,7 @@ const LEFT_OUT: &[Group] = &[
         ],
         names: &[
             r"\[sig-storage\] (CSI Volumes|CSI Mock|MutableCSINodeAllocatableCount) ",
+            r"\[DRA\] control plane ",
             r"\[Driver: (iscsi|nfs|nfs3)\]",
             r"block volmode|(LocalVolumeType|Volume type): (block|blockfswith(out)?format)\]",
             "local block volume",
