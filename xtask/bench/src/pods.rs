@@ -16,7 +16,10 @@ use kube::{Api, Client, config::Kubeconfig, runtime::wait::await_condition};
 use kubelet::Kubelet;
 use luthier::env::Env;
 use luthier_lab::{
-    Cluster, Image, Network, Runtime, Topology, containerd::Containerd, find_program,
+    Cluster, Image, Network, Runtime, Topology,
+    containerd::Containerd,
+    find_program,
+    kubelet::{RootCgroup, protect_machine},
 };
 use serde_json::json;
 use std::{fs, path::Path, thread, time::Duration};
@@ -71,10 +74,10 @@ fn compare(measurements: &mut Measurements, sizes: &Sizes, directory: &Path) -> 
     let (binary, for_agents) = (directory.join("luthier"), directory.join("agent"));
     fs::copy(program()?, &binary)?;
     fs::copy(&binary, &for_agents)?;
-    kubelet::protect_machine(directory)?;
+    protect_machine(directory)?;
     let network = Network::enter_with(KUBELET + 1, Topology::Link)?;
     // Declared first, so that it is dropped after the containers in it.
-    let cgroup = kubelet::RootCgroup::create()?;
+    let cgroup = RootCgroup::create()?;
     let mut cluster = Cluster::on(network, &binary, directory)?;
     let idle = ["sh", "-c", "trap 'exit 0' TERM; sleep 100000 & wait"];
     let image = Image::busybox()?.with_command(&idle).archive(IMAGE)?;

@@ -8,6 +8,7 @@ mod cluster;
 pub mod containerd;
 pub mod dockerd;
 mod image;
+pub mod kubelet;
 pub mod manual;
 mod network;
 pub mod oversized;
