@@ -8,6 +8,7 @@ mod contract;
 #[cfg(test)]
 mod cycles;
 mod differential;
+mod differential_pods;
 #[cfg(test)]
 mod docs_tests;
 mod features;
@@ -63,6 +64,11 @@ const COMMANDS: &[Command] = &[
         "differential",
         "compare the API server with kube-apiserver: differential [--count N] [--seed N] [--kinds KIND,..]",
         differential::run,
+    ),
+    Command(
+        "differential-pods",
+        "compare a node with the kubelet on generated pods: differential-pods [--count N] [--seed N]",
+        differential_pods::run,
     ),
     Command(
         "bench",

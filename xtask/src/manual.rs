@@ -148,6 +148,7 @@ fn reduce(invocation: &Invocation) -> Reduced {
                 }
             }
         }
+        ["xtask", "differential-pods", ..] => with(built("xtask"), &words[2..], &["--count", "2"]),
         ["xtask", "fuzz", target, _] => match luthier_lab::find_program("cargo-fuzz") {
             Some(_) => with(built("xtask"), &["fuzz", target, "2", "--keep-corpus"], &[]),
             None => Reduced::Skip("cargo-fuzz is not installed".to_owned()),

@@ -151,6 +151,7 @@ fn xtask_commands_name_existing_subcommands_flags_and_targets() {
                 let main = workspace.target(package, "example", example);
                 read_all(main.parent().unwrap(), "rs")
             }
+            "differential-pods" => read("xtask/src/differential_pods/options.rs"),
             "sweep" => read(workspace.target("luthier-store-raft", "example", "sweep")),
             _ => read(format!("xtask/src/{name}.rs")),
         };
