@@ -6,13 +6,14 @@
 
 use super::{
     Input,
-    actions::{PodSyncState, api_status},
+    actions::{PodSyncState, api_status, remaining},
     record::{PodRecord, PostStart, Run, RunExit, RunState, Successor},
 };
-use crate::spec::containers::{BACK_OFF_ANNOTATION, PodContainer, pod_containers};
+use crate::spec::containers::{BACK_OFF_ANNOTATION, PodContainer, back_off, pod_containers};
 use k8s_openapi::{api::core::v1 as api, apimachinery::pkg::apis::meta::v1::Time};
 use luthier_env::WallTime;
 use luthier_runtime::{ContainerId, ContainerStatus, Exit, PodStatus, SandboxId, State};
+use std::{collections::BTreeMap, time::Duration};
 
 /// The exit code of a container whose real one is unknown or does not count: that of SIGKILL.
 pub(super) const KILLED_EXIT_CODE: i32 = 137;
@@ -28,6 +29,8 @@ pub(crate) struct History {
     pub(crate) view: PodStatus,
     /// The probe results, with the startup probes that passed under an earlier agent.
     pub(crate) results: PodSyncState,
+    /// The back-off that the next run carries, for each container that is replaced without a wait.
+    pub(super) carried_back_offs: BTreeMap<String, Duration>,
 }
 
 impl History {
@@ -36,6 +39,7 @@ impl History {
             record,
             view: input.view.clone(),
             results: input.results.clone(),
+            carried_back_offs: BTreeMap::new(),
         };
         let specs = pod_containers(input.pod);
 
@@ -48,6 +52,9 @@ impl History {
         history.restore_lost(input);
         history.merge_results();
         history.reset_back_offs(&specs);
+        for spec in &specs {
+            history.waive_back_off(spec.name(), input.max_back_off);
+        }
         history.void_restarted_runs();
         history
     }
@@ -214,6 +221,44 @@ impl History {
                 container.annotations.remove(BACK_OFF_ANNOTATION);
             }
         }
+    }
+
+    /// Lets a container that the node has killed start again without a wait, where Kubernetes does.
+    fn waive_back_off(&mut self, name: &str, max: Duration) {
+        let Some(carried) = self.back_off_after_kill(name, max) else {
+            return;
+        };
+        self.carried_back_offs.insert(name.to_owned(), carried);
+        for container in self.view.containers.iter_mut().filter(|c| c.name == name) {
+            container.annotations.remove(BACK_OFF_ANNOTATION);
+        }
+    }
+
+    /// Returns the back-off that the replacement carries, if it need not wait itself.
+    ///
+    /// Kubernetes replaces a container in the sync that kills it, and so measures from the exit
+    /// before that run. Without such an exit, it neither waits nor raises the back-off (`doBackOff`
+    /// in pkg/kubelet/kuberuntime/kuberuntime_manager.go).
+    fn back_off_after_kill(&self, name: &str, max: Duration) -> Option<Duration> {
+        let last = self.view.container(name).filter(|c| !self.is_lost(c))?;
+        let exit = last.state.exit()?;
+        let (wait, next) = back_off(last, exit, max);
+        match self.successor(last) {
+            Successor::ByPolicy => return None,
+            // Kubernetes has then removed every run.
+            Successor::RestartAll => return Some(wait),
+            Successor::Replacement => {}
+        }
+
+        let mut runs = self.view.containers.iter();
+        let before = runs.find(|c| c.name == name && c.attempt + 1 == last.attempt);
+        let before = before.filter(|c| self.successor(c) != Successor::RestartAll);
+        let Some(before) = before.and_then(|c| c.state.exit()) else {
+            return Some(wait);
+        };
+        remaining(before.finished, wait, exit.finished)
+            .is_none()
+            .then_some(next)
     }
 }
 

@@ -90,6 +90,19 @@ pub(super) fn plan(
     if !stops.is_empty() {
         actions.sandbox = None;
     }
+    // The replacement of a stopped container takes over its back-off.
+    for start in &mut actions.start {
+        if let Some(carried) = history.carried_back_offs.get(&start.name) {
+            start.back_off = *carried;
+        }
+    }
+    // `startContainer` returns only when it has killed a container whose postStart hook failed.
+    if stops
+        .iter()
+        .any(|s| s.stop.cause == StopCause::PostStartHook)
+    {
+        actions.start.clear();
+    }
     stops
 }
 
@@ -205,6 +218,8 @@ fn grace_for(
         }
         StopCause::Changed | StopCause::PostStartHook | StopCause::SandboxDied => pod_grace(pod),
         StopCause::RestartAll => Duration::ZERO,
+        // `SyncPod` itself stops the sidecars of a completed pod, without the worker's minimum.
+        StopCause::PodEnds if has_completed(life, input) => pod_grace(pod),
         StopCause::PodEnds => {
             let bound = match (input.request, life.end_cause()) {
                 (Some(Request::Remove), _) if pod.metadata.deletion_timestamp.is_none() => {
@@ -218,6 +233,15 @@ fn grace_for(
             period.max(MIN_POD_GRACE_PERIOD)
         }
     }
+}
+
+/// Returns whether the pod ends because its main containers have, and for no other reason.
+fn has_completed(life: &Life, input: &Input<'_>) -> bool {
+    let mut specs = pod_containers(input.pod).into_iter();
+    life.end_cause() == Some(&EndCause::Finished)
+        && input.request.is_none()
+        && input.pod.metadata.deletion_timestamp.is_none()
+        && specs.any(|s| s.role == ContainerRole::Main && input.view.container(s.name()).is_some())
 }
 
 fn probe_grace(pod: &Pod, probe: Option<&Probe>) -> Duration {

@@ -1,7 +1,16 @@
 //! The pod workers across restarts and reboots, and at the end of a pod, in virtual time.
 
 use super::tests::{one, pod, test_node};
-use crate::{lifecycle::record::Termination, test_node::TestNode};
+use crate::{
+    lifecycle::{
+        Input,
+        actions::PodSyncState,
+        record::{PodRecord, Termination},
+        step,
+    },
+    test_fixtures as fixtures,
+    test_node::TestNode,
+};
 use luthier_runtime::{ContainerRuntime, Program};
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf, time::Duration};
@@ -266,4 +275,104 @@ async fn pod_that_a_restore_brings_back_during_its_deletion_runs_again() {
         node.after(40.0).await;
         assert_eq!(node.summary("a"), "Running ready c#1:runs");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_whose_post_start_hook_failed_holds_up_the_next_until_it_has_exited() {
+    let node = test_node();
+    let hooks = json!({"postStart": {"exec": {"command": ["exit", "1"]}}});
+    let spec = json!({
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": 20,
+        "containers": [
+            {"name": "c", "image": "stubborn", "lifecycle": hooks},
+            {"name": "d", "image": "web"}
+        ]
+    });
+    node.add(pod("a", spec));
+    node.after(19.0).await;
+    assert!(node.summary("a").ends_with("d#0:ContainerCreating"));
+    node.after(4.0).await;
+    assert!(node.summary("a").ends_with("d#0:runs"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn sidecar_of_a_completed_pod_runs_its_pre_stop_hook_only_with_a_grace_period() {
+    for grace_seconds in [0, 1] {
+        let node = test_node();
+        let hooks = json!({"preStop": {"exec": {"command": ["exit", "1"]}}});
+        let mut spec = with_policy("job", "Never");
+        spec["terminationGracePeriodSeconds"] = json!(grace_seconds);
+        spec["initContainers"] =
+            json!([{"name": "s", "image": "web", "restartPolicy": "Always", "lifecycle": hooks}]);
+        node.add(pod("a", spec));
+        node.after(10.0).await;
+
+        assert_eq!(status(&node)["phase"], "Succeeded");
+        let has_run = node.events().join("\n").contains("FailedPreStopHook");
+        assert_eq!(has_run, grace_seconds > 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn init_container_that_exits_with_0_on_its_stop_signal_does_not_initialize_the_pod() {
+    let node = test_node();
+    let mut spec = one("web");
+    spec["activeDeadlineSeconds"] = json!(5);
+    spec["initContainers"] = json!([
+        {"name": "s", "image": "stubborn", "restartPolicy": "Always"},
+        {"name": "i", "image": "web"}
+    ]);
+    node.add(pod("a", spec));
+    node.after(60.0).await;
+
+    let summary = node.summary("a");
+    assert!(summary.starts_with("Failed"), "{summary}");
+    assert!(
+        summary.ends_with("i#0:Completed(0) c#0:PodInitializing"),
+        "{summary}"
+    );
+    let conditions = status(&node)["conditions"].to_string();
+    assert!(
+        conditions.contains("ContainersNotInitialized"),
+        "{conditions}"
+    );
+}
+
+#[test]
+fn container_stays_waiting_between_the_end_of_its_back_off_and_its_start() {
+    let mut pod = fixtures::pod("Always", "a debug/e");
+    let results = PodSyncState::default();
+    let view = fixtures::view("box0 a#1=1!10 e");
+    for age in [0, 10] {
+        let input = Input::new(
+            &pod,
+            &view,
+            &results,
+            fixtures::seconds(fixtures::NOW + age),
+        );
+        let step = step(PodRecord::default(), &input);
+        assert_eq!(step.actions.start.is_empty(), age == 0);
+
+        let status = json!(step.status);
+        let state = &status["containerStatuses"][0]["state"];
+        assert_eq!(state["waiting"]["reason"], "CrashLoopBackOff");
+        assert_eq!(status["ephemeralContainerStatuses"][0].get("started"), None);
+        pod.status = Some(step.status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn back_off_of_a_container_that_fails_its_liveness_probe_counts_from_the_exit_before() {
+    let node = test_node();
+    let mut spec = one("never-ready");
+    spec["containers"][0]["livenessProbe"] =
+        json!({"httpGet": {"port": 80}, "initialDelaySeconds": 15, "failureThreshold": 1});
+    node.add(pod("a", spec));
+
+    // The back-offs are 0, 0, 10 and 20 s, and only the last is longer than a run.
+    node.after(55.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#3:runs");
+    node.after(17.0).await;
+    assert_eq!(node.summary("a"), "Running c#3:CrashLoopBackOff");
 }

@@ -31,7 +31,7 @@ pub(super) fn conditions(
     };
     let mut conditions = vec![
         condition("PodReadyToStartContainers", (sandbox, None, None)),
-        condition("Initialized", all.initialized()),
+        condition("Initialized", all.initialized(life)),
         condition("Ready", all.ready(&containers)),
         condition("ContainersReady", containers),
         condition("PodScheduled", met()),
@@ -156,7 +156,7 @@ impl ConditionInputs<'_> {
         }
     }
 
-    fn initialized(&self) -> ConditionValue {
+    fn initialized(&self, life: &Life) -> ConditionValue {
         if self.phase == "Succeeded" {
             return (true, Some("PodCompleted".to_owned()), None);
         }
@@ -179,7 +179,8 @@ impl ConditionInputs<'_> {
         let incomplete = self.names_failing(
             &[ContainerRole::Init, ContainerRole::Sidecar],
             |role, s| match role {
-                ContainerRole::Sidecar => s.started == Some(true),
+                // Kubernetes' next report of an ending pod comes after its sidecars have exited.
+                ContainerRole::Sidecar => s.started == Some(true) && life.end_cause().is_none(),
                 _ => s.ready,
             },
         );

@@ -51,6 +51,12 @@ impl StatusBuilder<'_> {
             self.set_not_started(pod_container, &mut status);
         }
 
+        // Only the prober sets it, which skips ephemeral containers (`UpdatePodStatus` in
+        // pkg/kubelet/prober/prober_manager.go).
+        if pod_container.role == ContainerRole::Ephemeral {
+            status.started = None;
+        }
+
         let Some((old, code)) = old.and_then(|old| Some((old, exit_code(old)?))) else {
             return status;
         };
@@ -81,9 +87,24 @@ impl StatusBuilder<'_> {
         exited: &RuntimeContainerStatus,
         code: i32,
     ) -> Option<ContainerState> {
+        // Kubernetes gives no reason to an init container that has succeeded, not even a sidecar.
+        if pod_container.role == ContainerRole::Sidecar && code == 0 {
+            return None;
+        }
         if let Some(reason) = self.actions.waiting.get(pod_container.name()) {
             return waiting(&reason.reason, &reason.message);
         }
+
+        // The reason of a back-off stays until the next run (pkg/kubelet/reason_cache.go).
+        let old = api_status(self.pod, pod_container.name())
+            .filter(|old| old.container_id == Some(self.id(exited)))
+            .and_then(|old| old.state.clone());
+        if self.actions.will_start(pod_container.name())
+            && old.as_ref().is_some_and(|state| state.waiting.is_some())
+        {
+            return old;
+        }
+
         match self.history.successor(exited) {
             _ if self.is_ending() => None,
             Successor::RestartAll => waiting(RESTART_ALL_REASON, RESTART_ALL_MESSAGE),

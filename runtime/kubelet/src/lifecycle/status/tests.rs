@@ -188,6 +188,13 @@ fn pod_status_follows_from_runtime_status_and_probe_results() {
             "",
             "Running SI-- s:ready a:Completed",
         ),
+        (
+            "Always",
+            "sidecar/s a",
+            "box0 s#1=0!10 a",
+            "",
+            "Running SI-- s#1:Completed a:ready",
+        ),
         // probes
         (
             "Always",

@@ -64,7 +64,11 @@ fn has_initialized(pod: &Pod, record: &PodRecord, status: &PodStatus) -> bool {
             .iter()
             .any(|run| run.name == last.name() && run.has_started(&last.container))
     } else {
-        exit_code(&status.state) == Some(0) || exit_code(&status.last_state) == Some(0)
+        // Kubernetes reads the status from before the termination, so a stopped run does not count.
+        let newest = record.runs.iter().filter(|run| run.name == last.name());
+        let newest = newest.max_by_key(|run| run.attempt);
+        newest.is_none_or(|run| run.stop.is_none())
+            && (exit_code(&status.state) == Some(0) || exit_code(&status.last_state) == Some(0))
     }
 }
 
