@@ -119,7 +119,7 @@ impl GarbageCollector {
                 kind = %object.served.name(),
                 object = ?key,
                 reason,
-                %fields,
+                fields = ?field_names(&fields),
                 "updating"
             );
             fields["uid"] = json!(meta.uid);
@@ -153,5 +153,21 @@ impl GarbageCollector {
         Ok(fresh
             .map(|o| o.metadata)
             .filter(|m| m.uid == object.meta().uid))
+    }
+}
+
+/// Returns the keys of a patch. Its values stay out of the log.
+fn field_names(fields: &Value) -> Vec<&String> {
+    Vec::from_iter(fields.as_object().into_iter().flat_map(|map| map.keys()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patch_is_logged_without_its_values() {
+        let fields = json!({ "finalizers": ["example.com/private"] });
+        assert_eq!(field_names(&fields), ["finalizers"]);
     }
 }
