@@ -234,6 +234,9 @@ impl Request {
             }
             let existing = ExistingCluster::read(store, is_new).await?;
             let settings = self.resolve(values, existing.as_ref())?;
+            if self.changes.contains(&Setting::ServiceCidr) {
+                check_api_address(store, first_address(settings.services[0])).await?;
+            }
             if settings.recorded != recorded && !save(store, &settings.recorded, revision).await? {
                 continue; // another server wrote the record first
             }
@@ -459,12 +462,31 @@ impl ExistingCluster {
     }
 }
 
-async fn read_field(
-    store: &dyn Store,
-    key: &'static str,
-    pointer: &str,
-) -> Result<Option<String>, Error> {
-    let kv = store.get(key).await.map_err(read_error)?;
+/// Rejects a new address for the Service `kubernetes` that another Service has. No server could
+/// start with it, so there would be no API through which to delete that Service.
+async fn check_api_address(store: &dyn Store, address: IpAddr) -> Result<(), Error> {
+    let key = format!("/registry/networking.k8s.io/ipaddresses/{address}");
+    let Some(name) = read_field(store, &key, "/spec/parentRef/name").await? else {
+        return Ok(());
+    };
+    let namespace = read_field(store, &key, "/spec/parentRef/namespace").await?;
+    let holder = format!("{}/{name}", namespace.unwrap_or_default());
+    if holder == "default/kubernetes" {
+        return Ok(());
+    }
+
+    Err(Error::worded(ErrorKind::Settings, |w| {
+        format!(
+            "{}: the Service default/kubernetes needs the first address, {address}, which the \
+             Service {holder} has. Choose another range, or start without the change and delete \
+             that Service",
+            Setting::ServiceCidr.option(w)
+        )
+    }))
+}
+
+async fn read_field(store: &dyn Store, key: &str, pointer: &str) -> Result<Option<String>, Error> {
+    let kv = store.get(key.to_owned()).await.map_err(read_error)?;
     let object = kv.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
     Ok(object.and_then(|o| Some(o.pointer(pointer)?.as_str()?.to_owned())))
 }

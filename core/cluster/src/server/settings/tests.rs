@@ -282,3 +282,25 @@ async fn record_of_version_1_is_read_and_a_newer_one_is_refused() {
             .contains("newer release")
     );
 }
+
+#[tokio::test]
+async fn service_range_whose_first_address_another_service_has_is_refused_and_not_recorded() {
+    const ADDRESS: &str = "/registry/networking.k8s.io/ipaddresses/10.78.0.1";
+    let held_by = |namespace: &str, name: &str| {
+        let parent = serde_json::json!({ "namespace": namespace, "name": name });
+        serde_json::json!({ "spec": { "parentRef": parent } }).to_string()
+    };
+    let change = "--service-cidr 10.78.0.0/24 --change-setting service-cidr";
+    let cluster = Cluster::new();
+    let before = cluster.start("a", "").await.unwrap().services;
+
+    cluster.put(ADDRESS, &held_by("tenant", "web")).await;
+    let refusal = cluster.start("a", change).await.unwrap_err();
+    assert!(refusal.contains("Service tenant/web"), "{refusal}");
+    assert_eq!(cluster.start("a", "").await.unwrap().services, before);
+
+    cluster
+        .put(ADDRESS, &held_by("default", "kubernetes"))
+        .await;
+    assert_ne!(cluster.start("a", change).await.unwrap().services, before);
+}
