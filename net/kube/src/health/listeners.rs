@@ -1,16 +1,22 @@
 //! The HTTP listeners of the health checks: one request for each connection.
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Env, Task};
-use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    future::poll_fn,
+    io,
+    net::SocketAddr,
+    time::Duration,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpSocket, TcpStream},
 };
 
-/// Maximum concurrent connections per listener. Further connections wait in the kernel's accept
-/// queue.
-const MAX_CONNECTIONS: usize = 32;
+/// Maximum concurrent connections per listener. A further one closes the oldest, so that silent
+/// clients cannot keep a load balancer waiting.
+const MAX_CONNECTIONS: usize = 64;
 const MAX_REQUEST_BYTES: usize = 8192;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
@@ -82,19 +88,29 @@ async fn serve(
     port: u16,
     handler: impl Fn(u16, &str) -> String + Send + Sync,
 ) {
-    let accepted = stream::poll_fn(|cx| listener.poll_accept(cx).map(Some));
     let (env, handler) = (&env, &handler);
-    let handle = |accepted: io::Result<(TcpStream, SocketAddr)>| async move {
-        match accepted {
-            // A slow or disconnected client is not an error of the listener.
-            Ok((stream, _)) => {
-                let respond = respond(stream, port, handler);
-                drop(env.timeout(REQUEST_TIMEOUT, respond).await);
-            }
-            Err(_) => env.sleep(ACCEPT_ERROR_PAUSE).await,
+    let mut connections = VecDeque::<BoxFuture<'_, ()>>::new();
+    loop {
+        let accepted = poll_fn(|cx| {
+            connections.retain_mut(|connection| connection.poll_unpin(cx).is_pending());
+            listener.poll_accept(cx)
+        });
+        let Ok((stream, _)) = accepted.await else {
+            env.sleep(ACCEPT_ERROR_PAUSE).await;
+            continue;
+        };
+
+        if connections.len() >= MAX_CONNECTIONS {
+            connections.pop_front();
         }
-    };
-    accepted.for_each_concurrent(MAX_CONNECTIONS, handle).await;
+        connections.push_back(Box::pin(async move {
+            // A slow or disconnected client is not an error of the listener.
+            let respond = respond(stream, port, handler);
+            drop(env.timeout(REQUEST_TIMEOUT, respond).await);
+        }));
+        // Lets the runtime notice a request before a burst of connections displaces it.
+        tokio::task::yield_now().await;
+    }
 }
 
 async fn respond(
@@ -120,4 +136,37 @@ async fn respond(
         response.truncate(end + 4);
     }
     stream.write_all(response.as_bytes()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn silent_connections_are_displaced_and_do_not_delay_a_request() {
+        let env = Env::real();
+        let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let handler = |_, path: &str| path.to_owned();
+        let serving = serve(env.clone(), listener, address.port(), handler);
+        let _listener = Listener(env.spawn("listener", serving));
+
+        let exchange = async {
+            let mut silent = Vec::new();
+            for _ in 0..3 * MAX_CONNECTIONS {
+                silent.push(TcpStream::connect(address).await.unwrap());
+            }
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client
+                .write_all(b"GET /livez HTTP/1.1\r\n\r\n")
+                .await
+                .unwrap();
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+
+            assert_eq!(response, "/livez");
+            assert_eq!(silent[0].read(&mut [0]).await.unwrap(), 0);
+        };
+        env.timeout(REQUEST_TIMEOUT, exchange).await.unwrap();
+    }
 }
