@@ -51,7 +51,7 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// If part of the state cannot be installed, such as a port that another program uses. The rest
-    /// is still installed.
+    /// is still installed. With [`ErrorKind::Incomplete`], the dataplane counts as healthy.
     async fn resync(&self, full: &ServiceState) -> Result<()>;
 
     /// Checks that the last state is still in force. It must be cheap when nothing was lost.

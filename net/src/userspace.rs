@@ -232,12 +232,13 @@ impl UserspaceProxy {
             0 => Ok(()),
             1 => {
                 let (subject, error) = failures.remove(0);
-                Err(Error::io(op, subject, error))
+                let kind = ErrorKind::Incomplete(error.to_string());
+                Err(Error::new(kind, op, subject).with_source(error))
             }
             n => {
                 let (subject, error) = failures.remove(0);
                 let text = format!("cannot open {n} ports, the first being {subject}: {error}");
-                Err(Error::new(ErrorKind::Failed(text), op, "services"))
+                Err(Error::new(ErrorKind::Incomplete(text), op, "services"))
             }
         }
     }

@@ -60,6 +60,13 @@ impl HealthServer {
         state.updated_at = Some(env.wall());
     }
 
+    /// Returns a function that reports whether a sync is pending.
+    #[cfg(test)]
+    pub(crate) fn pending_probe(&self) -> impl Fn() -> bool + use<> {
+        let state = self.state.clone();
+        move || lock(&state).pending_since.is_some()
+    }
+
     /// Serves exactly `checks` on `addresses`. A port that is in use is tried again by each call.
     pub(crate) fn sync(
         &mut self,

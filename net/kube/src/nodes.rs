@@ -1,6 +1,10 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
-use crate::{occupied, sync::lock};
+use crate::{
+    occupied,
+    routed::{RoutedRanges, SharedRanges},
+    sync::lock,
+};
 use async_trait::async_trait;
 use futures::{
     FutureExt, StreamExt,
@@ -26,8 +30,10 @@ use std::{
 };
 
 /// The ServiceCIDR that the API server creates from its flags.
-const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
+pub(crate) const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a plugin that can refuse service ranges is asked again, if there are further ones.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds how long an unreachable API server delays the next repair of routes.
 const PATCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +53,9 @@ pub struct Ranges {
     /// The service ranges that were last left out, which has been logged.
     left_out: Mutex<Vec<IpNet>>,
     plugin: Arc<dyn NetworkPlugin>,
+    accepted: Option<Accepted>,
+    /// The service ranges that the plugin had when it was last configured.
+    routed: Arc<SharedRanges>,
     consumers: Vec<Consumer>,
     /// The last `Unsupported` error that was logged, to avoid repeating it.
     last_warning: Mutex<Option<String>>,
@@ -59,6 +68,14 @@ struct Consumer(Box<dyn Fn(NodeRanges) -> BoxFuture<'static, Result<(), Error>> 
 impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Consumer")
+    }
+}
+
+struct Accepted(Box<dyn Fn() -> Vec<IpNet> + Send + Sync>);
+
+impl fmt::Debug for Accepted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Accepted")
     }
 }
 
@@ -89,6 +106,8 @@ impl Ranges {
             slices: None,
             left_out: Mutex::default(),
             plugin,
+            accepted: None,
+            routed: Arc::default(),
             consumers: vec![],
             last_warning: Mutex::default(),
             _informers: None,
@@ -116,9 +135,42 @@ impl Ranges {
         self
     }
 
+    /// For a plugin that can refuse a service range: `accepted` returns those that it routes. It is
+    /// called now and after each `configure`. Consumers get only those service ranges, and are
+    /// called again when they have changed.
+    pub fn with_accepted_services(
+        mut self,
+        accepted: impl Fn() -> Vec<IpNet> + Send + Sync + 'static,
+    ) -> Self {
+        self.routed.set(accepted());
+        self.accepted = Some(Accepted(Box::new(accepted)));
+        self
+    }
+
+    /// Returns a view of the service ranges that the plugin routes.
+    pub fn routed(&self) -> RoutedRanges {
+        RoutedRanges {
+            service_cidrs: self.service_cidrs.clone(),
+            ranges: self.routed.clone(),
+        }
+    }
+
+    /// Passes the ranges to each consumer, without the service ranges that the plugin may refuse.
+    async fn consume(&self, mut ranges: NodeRanges) -> Result<(), Error> {
+        if self.accepted.is_some() {
+            ranges.services = self.routed.get();
+        }
+        let mut consumed = Ok(());
+        for Consumer(consumer) in &self.consumers {
+            consumed = consumer(ranges.clone()).await.and(consumed);
+        }
+        consumed
+    }
+
     /// Returns the service ranges, without the further ones that would cut a node off.
-    fn usable_services(&self, own: &NodeRoute, peers: &[NodeRoute]) -> Vec<IpNet> {
-        let mut taken = Vec::from_iter(peers.iter().chain([own]).flat_map(occupied::of_node));
+    fn usable_services(&self) -> Vec<IpNet> {
+        let nodes = self.nodes.list();
+        let mut taken = Vec::from_iter(nodes.iter().flat_map(|node| occupied::of_node(node)));
         let slices = self.slices.as_ref();
         let servers = slices.and_then(|slices| slices.get(&occupied::api_servers_key()));
         taken.extend(
@@ -186,7 +238,9 @@ impl ControlLoop for Ranges {
     }
 
     fn sources(&self, sources: &mut Sources<()>) {
-        watch_nodes(sources, &self.nodes, route);
+        watch_nodes(sources, &self.nodes, |node| {
+            (route(node), occupied::of_node(node))
+        });
         sources.watch(&*self.service_cidrs, |_| vec![()]);
         if let Some(slices) = &self.slices {
             sources.watch(&**slices, |slice: &EndpointSlice| {
@@ -199,25 +253,37 @@ impl ControlLoop for Ranges {
         let (Some(own), peers) = split(&self.nodes, &self.node) else {
             return Ok(Next::Done);
         };
-        let services = self.usable_services(&own, &peers);
+        let services = self.usable_services();
         let ranges = NodeRanges::new(own.pods)
             .with_services(services)
             .with_peers(peers);
-        let mut consumed = Ok(Next::Done);
-        for Consumer(consumer) in &self.consumers {
-            consumed = consumer(ranges.clone()).await.and(consumed);
-        }
+        let mut consumed = self.consume(ranges.clone()).await;
         let warning = match self.plugin.configure(&ranges).await {
             Ok(()) => None,
             Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => Some(e.to_string()),
             Err(e) => return Err(e),
         };
+
+        let routed = match &self.accepted {
+            Some(Accepted(accepted)) => accepted(),
+            None => ranges.services.clone(),
+        };
+        if self.routed.set(routed) && self.accepted.is_some() {
+            consumed = self.consume(ranges).await;
+        }
+
         let mut last_warning = lock(&self.last_warning);
         if let Some(warning) = warning.as_ref().filter(|_| warning != *last_warning) {
             tracing::warn!("{warning}");
         }
         *last_warning = warning;
-        consumed
+        consumed?;
+
+        // The machine's addresses and gateway can move into a further range, or out of it.
+        if self.accepted.is_some() && self.service_cidrs.list().len() > 1 {
+            return Ok(Next::After(RECHECK_INTERVAL));
+        }
+        Ok(Next::Done)
     }
 
     fn on_error(&self, (): &(), _: &Error) -> Retry {

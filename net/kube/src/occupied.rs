@@ -3,17 +3,18 @@
 //! Kubernetes leaves such an overlap to the administrator. Here a service range is routed and a
 //! ClusterIP rejects its other ports, so one would cut a node off, and from the remedy too.
 
+use crate::nodes::route;
 use ipnet::IpNet;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::{core::v1::Node, discovery::v1::EndpointSlice};
 use luthier_kube::{ObjectKey, key_of};
-use luthier_net::NodeRoute;
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// Returns the addresses and pod ranges of a node.
-pub(crate) fn of_node(node: &NodeRoute) -> Vec<IpNet> {
-    let addresses = node.via.iter().copied().map(IpNet::from);
-    let pods = node.pods.iter().map(IpNet::trunc);
-    addresses.chain(pods).collect()
+/// Returns the addresses, of any type, and the pod ranges of a node.
+pub(crate) fn of_node(node: &Node) -> Vec<IpNet> {
+    let published = (node.status.iter()).flat_map(|status| status.addresses.iter().flatten());
+    let addresses = published.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
+    let pods = route(node).pods.into_iter().map(|range| range.trunc());
+    addresses.map(IpNet::from).chain(pods).collect()
 }
 
 /// Returns the key of the EndpointSlice that lists the API servers.
@@ -80,9 +81,12 @@ impl Occupied {
         changed
     }
 
+    pub(crate) fn is_exempt(&self, address: IpAddr) -> bool {
+        self.exempt.iter().any(|range| range.contains(&address))
+    }
+
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        let is_exempt = self.exempt.iter().any(|range| range.contains(&address));
         let mut enclosing = std::iter::successors(Some(IpNet::from(address)), IpNet::supernet);
-        !is_exempt && enclosing.any(|range| self.counts.contains_key(&range))
+        !self.is_exempt(address) && enclosing.any(|range| self.counts.contains_key(&range))
     }
 }

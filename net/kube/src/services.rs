@@ -3,7 +3,12 @@ mod addresses;
 pub use addresses::NodePortAddresses;
 
 use crate::{
-    endpoints::LocalNode, health::HealthServer, nodes::route, occupied::Occupied, sync::lock,
+    endpoints::LocalNode,
+    health::HealthServer,
+    nodes::route,
+    occupied::Occupied,
+    routed::{RoutedRanges, Unrouted},
+    sync::lock,
     tracker::ChangeTracker,
 };
 use addresses::Follower;
@@ -73,6 +78,7 @@ pub struct Services {
     nodes: Option<Objects<Node>>,
     /// The Nodes whose addresses and pod ranges are not served as ClusterIPs.
     occupants: Option<Objects<Node>>,
+    routed: Option<RoutedRanges>,
     follower: Option<Arc<Follower>>,
     /// The addresses that the dataplane was last given.
     addresses: Mutex<Option<NodeAddresses>>,
@@ -120,6 +126,7 @@ impl Services {
             sync_times: Mutex::default(),
             nodes: None,
             occupants: None,
+            routed: None,
             follower: None,
             addresses: Mutex::default(),
             health: None,
@@ -167,6 +174,15 @@ impl Services {
         self
     }
 
+    /// Serves the ClusterIPs of a ServiceCIDR other than `kubernetes` only while this node routes
+    /// its range. One that it leaves out has addresses of other machines, and the node's firewall
+    /// does not guard it.
+    pub fn with_routed_ranges(mut self, routed: RoutedRanges) -> Self {
+        lock(&self.tracker).unrouted = Some(Unrouted::new(routed.ranges.clone()));
+        self.routed = Some(routed);
+        self
+    }
+
     /// Serves node ports and health checks on the addresses of this machine that `choice` selects,
     /// which are read every 3 seconds. The node's own addresses then follow the InternalIPs of the
     /// Node `name`. Call it after [`on_node`](Self::on_node).
@@ -196,7 +212,8 @@ impl Services {
     /// As [`with_health_checks`](Self::with_health_checks), and also serves kube-proxy's own ports.
     /// One that is in use is tried again every 3 seconds.
     ///
-    /// - `/livez` on port 10256 fails once the dataplane has been out of sync for a minute.
+    /// - `/livez` on port 10256 fails once the dataplane has been out of sync for a minute. A sync
+    ///   that ends with [`ErrorKind::Incomplete`] counts as done.
     /// - `/healthz` there also fails while the Node `name` is missing, is being deleted, or has the
     ///   taint `ToBeDeletedByClusterAutoscaler`.
     /// - `/proxyMode` on 127.0.0.1:10249 returns `mode`.
@@ -241,6 +258,18 @@ impl ControlLoop for Services {
             let changed = move |delta| lock(&tracker).occupant(delta).then_some(SyncKey);
             sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
         }
+        if let Some(routed) = &self.routed {
+            let tracker = self.tracker.clone();
+            sources.stream(routed.service_cidrs.subscribe().map(move |delta| {
+                lock(&tracker).service_cidr(delta);
+                vec![SyncKey]
+            }));
+            let tracker = self.tracker.clone();
+            sources.stream(routed.changes().map(move |()| {
+                lock(&tracker).recompute_all();
+                vec![SyncKey]
+            }));
+        }
         if let Some(follower) = self.follower.clone() {
             let nodes = follower.nodes.subscribe();
             sources.stream(nodes.map(move |delta| match delta {
@@ -267,7 +296,9 @@ impl ControlLoop for Services {
         }
         let synced = self.sync(cx).await;
         if let Some(health) = &self.health {
-            if synced.is_ok() {
+            // Any tenant can name a port that cannot be opened.
+            let is_incomplete = |error: &Error| matches!(error.kind, ErrorKind::Incomplete(_));
+            if synced.as_ref().err().is_none_or(is_incomplete) {
                 lock(health).finish_sync(&cx.env);
             }
             let tracker = lock(&self.tracker);

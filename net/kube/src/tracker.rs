@@ -1,14 +1,15 @@
 use crate::{
     endpoints::{LocalNode, frontends, health_check},
     health::HealthCheck,
-    nodes::route,
     occupied::{self, Occupant, Occupied},
+    routed::Unrouted,
     service::slice_key,
 };
 use ipnet::IpNet;
 use k8s_openapi::api::{
     core::v1::{Node, Service},
     discovery::v1::EndpointSlice,
+    networking::v1::ServiceCIDR,
 };
 use luthier_core::Delta;
 use luthier_kube::{ObjectKey, key_of};
@@ -35,6 +36,8 @@ pub(crate) struct ChangeTracker {
     /// The addresses that are not served as ClusterIPs. If set, the Nodes must sync too.
     pub(crate) occupied: Option<Occupied>,
     nodes_synced: bool,
+    /// Further addresses that are not served as ClusterIPs. If set, the ServiceCIDRs must sync too.
+    pub(crate) unrouted: Option<Unrouted>,
     services: BTreeMap<ObjectKey, Arc<Service>>,
     /// Keyed by Service, then by slice name.
     slices: BTreeMap<ObjectKey, BTreeMap<String, Arc<EndpointSlice>>>,
@@ -111,7 +114,7 @@ impl ChangeTracker {
             return false;
         }
         self.local_node.zone = zone.cloned();
-        self.changed.extend(self.services.keys().cloned());
+        self.recompute_all();
         true
     }
 
@@ -119,13 +122,23 @@ impl ChangeTracker {
     pub(crate) fn occupant(&mut self, delta: Delta<Node>) -> bool {
         match delta {
             Delta::Upsert { new, .. } => {
-                let ranges = occupied::of_node(&route(&new));
+                let ranges = occupied::of_node(&new);
                 self.occupy(Occupant::Node(key_of(&*new).name), ranges)
             }
             Delta::Delete(old) => self.occupy(Occupant::Node(key_of(&*old).name), vec![]),
             Delta::Synced => !std::mem::replace(&mut self.nodes_synced, true),
             _ => false,
         }
+    }
+
+    pub(crate) fn service_cidr(&mut self, delta: Delta<ServiceCIDR>) {
+        if self.unrouted.as_mut().is_some_and(|u| u.update(delta)) {
+            self.recompute_all();
+        }
+    }
+
+    pub(crate) fn recompute_all(&mut self) {
+        self.changed.extend(self.services.keys().cloned());
     }
 
     /// Replaces the ranges of an occupant. Returns whether any Service is to be recomputed.
@@ -147,7 +160,7 @@ impl ChangeTracker {
     pub(crate) fn set_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != self.local_node.addresses {
             self.local_node.addresses = addresses;
-            self.changed.extend(self.services.keys().cloned());
+            self.recompute_all();
         }
     }
 
@@ -155,7 +168,8 @@ impl ChangeTracker {
     /// nothing changed or the caches have not synced.
     pub(crate) fn take_delta(&mut self) -> Option<ServiceDelta> {
         let awaits_nodes = self.occupied.is_some() && !self.nodes_synced;
-        if !(self.services_synced && self.slices_synced) || awaits_nodes {
+        let awaits_ranges = self.unrouted.as_ref().is_some_and(|u| !u.is_synced);
+        if !(self.services_synced && self.slices_synced) || awaits_nodes || awaits_ranges {
             return None;
         }
         let mut touched = BTreeSet::new();
@@ -205,20 +219,36 @@ impl ChangeTracker {
 
     /// Returns the claim to a frontend that is served.
     fn winner(&self, frontend: &Frontend) -> Option<&Target> {
-        let is_occupied = |address| self.occupied.as_ref().is_some_and(|o| o.contains(address));
         let is_servable = |claim: &&Target| {
-            if claim.kind != FrontendKind::ClusterIp || !frontend.address.is_some_and(is_occupied) {
+            let cluster_ip = frontend
+                .address
+                .filter(|_| claim.kind == FrontendKind::ClusterIp);
+            let Some(obstacle) = cluster_ip.and_then(|address| self.obstacle(address)) else {
                 return true;
-            }
+            };
             tracing::warn!(
-                "Service {} is not served at {frontend}, which is the address of a node, a pod or \
-                 an API server: recreate it with another ClusterIP",
+                "Service {} is not served at {frontend}, which is {obstacle}: if that lasts, \
+                 recreate it with another ClusterIP",
                 claim.name
             );
             false
         };
         let claims = self.claims.get(frontend)?.values();
         claims.filter(is_servable).min_by_key(|claim| claim.kind)
+    }
+
+    /// Returns the reason, if any, why this node does not serve `address` as a ClusterIP.
+    fn obstacle(&self, address: IpAddr) -> Option<&'static str> {
+        let occupied = self.occupied.as_ref();
+        if occupied.is_some_and(|o| o.is_exempt(address)) {
+            None
+        } else if occupied.is_some_and(|o| o.contains(address)) {
+            Some("the address of a node, a pod or an API server")
+        } else if self.unrouted.as_ref().is_some_and(|u| u.contains(address)) {
+            Some("in a ServiceCIDR that this node does not route")
+        } else {
+            None
+        }
     }
 
     /// Returns whether a Service may have a frontend, which is so for all but the cluster DNS's.

@@ -31,7 +31,9 @@ use crate::{Error, ErrorKind, error::Wording};
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
-use luthier_net_kube::{Announcements, NodeConditions, Ranges, Services, UnenforcedPolicies};
+use luthier_net_kube::{
+    Announcements, NodeConditions, Ranges, RoutedRanges, Services, UnenforcedPolicies,
+};
 use std::{
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -72,6 +74,7 @@ struct PodNetwork {
     has_nftables: bool,
     /// The cluster's own service ranges, as opposed to further ServiceCIDRs.
     own_services: Vec<IpNet>,
+    routed: RoutedRanges,
     /// The name servers of pods.
     dns: Vec<IpAddr>,
     /// The addresses at which the node itself serves DNS.
@@ -237,12 +240,14 @@ impl Network {
             Some(Choice::Own(plugin)) => {
                 remove_stale_network(cx).await;
                 let ranges = Ranges::new(&cx.informers, &cx.name, plugin.clone());
+                let routed = ranges.routed();
                 runner.add(ranges, Options::default());
                 Some(PodNetwork {
                     plugin: plugin.clone(),
                     dataplane: None,
                     has_nftables: false,
                     own_services: cx.access.ranges.services.clone(),
+                    routed,
                     dns: cx.network.dns.clone(),
                     served_dns: Vec::new(),
                     unenforced: Some("a custom plugin attaches its pods, and may enforce them"),
@@ -298,6 +303,7 @@ impl Network {
                     .on_node(&cx.name, addresses)
                     .with_topology(cx.informers.all())
                     .with_overlap_guard(cx.informers.all(), pods.own_services.clone())
+                    .with_routed_ranges(pods.routed.clone())
                     .with_cluster_dns(pods.served_dns.clone());
             }
             let choice = settings.node_port_addresses.clone().unwrap_or_default();

@@ -65,6 +65,10 @@ struct Harness {
 
 impl Harness {
     fn start() -> Self {
+        Self::start_with(|ranges| ranges)
+    }
+
+    fn start_with(configure: impl FnOnce(Ranges) -> Ranges) -> Self {
         let (nodes, cidrs) = (
             Arc::new(MemoryCache::synced()),
             Arc::new(MemoryCache::synced()),
@@ -77,7 +81,7 @@ impl Harness {
             consumer.consumed.lock().unwrap().push(ranges);
             ready(Ok(()))
         });
-        runner.add(ranges, Options::default());
+        runner.add(configure(ranges), Options::default());
         runner.add(
             Routes::over(nodes.clone(), "a", seen.clone()),
             Options::default(),
@@ -200,6 +204,7 @@ fn further_service_range_is_left_out_where_it_overlaps_nodes_pods_or_api_servers
         ("everything", "0.0.0.0/0"),
         ("own-address", "192.0.2.0/30"),
         ("pods-of-peer", "10.42.1.128/25"),
+        ("external-address", "203.0.113.0/24"),
         ("servers", "198.51.100.0/24"),
     ] {
         let cidr = json!({ "metadata": { "name": name }, "spec": { "cidrs": [range] } });
@@ -215,13 +220,49 @@ fn further_service_range_is_left_out_where_it_overlaps_nodes_pods_or_api_servers
     let servers: EndpointSlice = serde_json::from_value(servers).unwrap();
     slices.put(key_of(&servers), servers);
     let nodes = Arc::new(MemoryCache::<ObjectKey, Node>::synced());
+    let addresses = json!([
+        { "type": "InternalIP", "address": "192.0.2.1" },
+        { "type": "ExternalIP", "address": "203.0.113.9" },
+    ]);
+    for node in [
+        json!({ "metadata": { "name": "a" }, "status": { "addresses": addresses } }),
+        json!({ "metadata": { "name": "b" }, "spec": { "podCIDR": "10.42.1.0/24" } }),
+    ] {
+        let node: Node = serde_json::from_value(node).unwrap();
+        nodes.put(key_of(&node), node);
+    }
     let ranges = Ranges::over(nodes, cidrs, "a", Arc::<Recorder>::default());
-    let own = NodeRoute::new("a", vec![], vec![[192, 0, 2, 1].into()]);
-    let peer = NodeRoute::new("b", vec!["10.42.1.0/24".parse().unwrap()], vec![]);
 
-    let usable = ranges
-        .with_api_servers(slices)
-        .usable_services(&own, &[peer]);
+    let usable = ranges.with_api_servers(slices).usable_services();
 
     assert_eq!(format!("{usable:?}"), "[10.43.0.0/16, 10.44.0.0/16]");
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumers_get_only_the_service_ranges_that_the_plugin_accepts() {
+    let all = nets(&["10.43.0.0/16", "10.44.0.0/16"]);
+    let accepted = Arc::new(Mutex::new(all[..1].to_vec()));
+    let mut routed = None;
+    let harness = Harness::start_with(|ranges| {
+        let accepted = accepted.clone();
+        routed = Some(ranges.routed().ranges);
+        ranges.with_accepted_services(move || lock(&accepted).clone())
+    });
+    let routed = routed.unwrap();
+    for (name, range) in [("kubernetes", all[0]), ("extra", all[1])] {
+        let spec = json!({ "cidrs": [range.to_string()] });
+        let cidr = json!({ "metadata": { "name": name }, "spec": spec });
+        let cidr: ServiceCIDR = serde_json::from_value(cidr).unwrap();
+        harness.cidrs.put(key_of(&cidr), cidr);
+    }
+
+    harness.node("a", json!({}), "192.0.2.1").await;
+    assert_eq!(lock(&harness.seen.ranges)[0].services, all);
+    assert_eq!(lock(&harness.seen.consumed)[0].services, all[..1]);
+    assert_eq!(routed.get(), all[..1]);
+
+    lock(&accepted).clone_from(&all);
+    harness.env.sleep(RECHECK_INTERVAL).await;
+    assert_eq!(lock(&harness.seen.consumed).last().unwrap().services, all);
+    assert_eq!(routed.get(), all);
 }

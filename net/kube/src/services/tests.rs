@@ -444,3 +444,79 @@ async fn cluster_ip_of_a_further_range_is_not_served_while_a_node_or_its_pods_ha
         assert!(is_served().await, "{address}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn cluster_ip_of_a_further_range_is_served_only_while_the_node_routes_it() {
+    use k8s_openapi::api::networking::v1::ServiceCIDR;
+    let cidrs = Arc::new(MemoryCache::<ObjectKey, ServiceCIDR>::synced());
+    for (name, range) in [("kubernetes", "10.43.0.0/16"), ("wide", "10.0.0.0/8")] {
+        let cidr = json!({ "metadata": { "name": name }, "spec": { "cidrs": [range] } });
+        let cidr: ServiceCIDR = serde_json::from_value(cidr).unwrap();
+        cidrs.put(key_of(&cidr), cidr);
+    }
+    let ranges = Arc::<crate::routed::SharedRanges>::default();
+    let routed = RoutedRanges {
+        service_cidrs: cidrs,
+        ranges: ranges.clone(),
+    };
+    let guard = |services: Services| services.with_routed_ranges(routed);
+    let harness = Harness::start_with(Env::simulated(1), |dataplane| dataplane, guard);
+    for (name, ip) in [
+        ("own", "10.43.0.5"),
+        ("further", "10.0.0.1"),
+        ("old", "172.16.0.5"),
+    ] {
+        harness.named_service(
+            name,
+            json!({ "clusterIPs": [ip], "ports": [{ "port": 80 }] }),
+        );
+    }
+    let served = async || {
+        harness.env.sleep(Duration::from_millis(10)).await;
+        let services = harness.dataplane.state().services;
+        BTreeSet::from_iter(services.into_values().map(|service| service.name))
+    };
+    assert_eq!(served().await, set(["a/own", "a/old"]));
+
+    ranges.set(vec!["10.0.0.0/8".parse().unwrap()]);
+    assert_eq!(served().await, set(["a/own", "a/old", "a/further"]));
+
+    ranges.set(vec![]);
+    assert_eq!(served().await, set(["a/own", "a/old"]));
+}
+
+/// A dataplane whose every sync ends with this error.
+#[derive(Debug)]
+struct Failing(ErrorKind);
+
+#[async_trait]
+impl ServiceDataplane for Failing {
+    async fn apply(&self, _: &ServiceDelta) -> Result<(), Error> {
+        Err(Error::new(self.0.clone(), "apply", "services"))
+    }
+    async fn resync(&self, _: &ServiceState) -> Result<(), Error> {
+        Err(Error::new(self.0.clone(), "resync", "services"))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn port_that_cannot_be_opened_leaves_the_proxy_healthy_and_a_failed_sync_does_not() {
+    for (kind, is_stalled) in [
+        (ErrorKind::Incomplete("port in use".into()), false),
+        (ErrorKind::Failed("no table".into()), true),
+    ] {
+        let mut probe = None;
+        let configure = |services: Services| {
+            let services = services.with_health_checks();
+            probe = services.health.as_ref().map(|h| lock(h).pending_probe());
+            services
+        };
+        let failing = Arc::new(Failing(kind));
+        let harness = Harness::start_with(Env::simulated(1), |_| failing, configure);
+
+        harness.service(spec());
+        harness.env.sleep(Duration::from_secs(62)).await;
+
+        assert_eq!(probe.unwrap()(), is_stalled);
+    }
+}

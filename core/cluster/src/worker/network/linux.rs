@@ -112,7 +112,11 @@ async fn add_loops(
         NetworkKind::Cni => cni::open(cx, engine).await?,
         _ => cni::purge(env, &cx.data).await.map(|()| engine)?,
     };
-    let mut ranges = Ranges::new(informers, name, plugin.clone()).with_api_servers(informers.all());
+    let router = opened.engine.clone();
+    let mut ranges = Ranges::new(informers, name, plugin.clone())
+        .with_api_servers(informers.all())
+        .with_accepted_services(move || router.ranges().services);
+    let routed = ranges.routed();
 
     let mut dataplanes = Dataplanes {
         without_nft: opened.without_nft.clone(),
@@ -205,6 +209,7 @@ async fn add_loops(
         dataplane,
         has_nftables: opened.nft.is_some(),
         own_services: opened.services.clone(),
+        routed,
         dns: opened.dns.of_pods.clone(),
         served_dns: opened.dns.served.clone(),
         unenforced,
