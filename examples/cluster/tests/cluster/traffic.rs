@@ -1,6 +1,9 @@
 //! Traffic between pods on two nodes, directly and through a Service.
 
-use crate::testbed::Testbed;
+use crate::{
+    testbed::Testbed,
+    wait::{check, eventually},
+};
 use luthier_lab::Image;
 use nix::sched::{CloneFlags, setns};
 use std::{
@@ -43,10 +46,12 @@ fn testbed() -> Option<Testbed> {
     for version in ["one", "two"] {
         let peer = "#!/bin/sh\nprintf 'Content-Type: text/plain\\n\\n%s' $REMOTE_ADDR";
         let note = "#!/bin/sh\necho $REMOTE_ADDR >> /www/sources; printf 'Content-Type: a/b\\n\\n'";
+        let drain = "#!/bin/sh\necho drain >> /www/calls; sleep 1000";
         let image = (Image::busybox().unwrap())
             .with_file("/www/index.html", version)
             .with_file("/www/cgi-bin/peer", peer)
             .with_file("/www/cgi-bin/note", note)
+            .with_file("/www/cgi-bin/drain", drain)
             .with_command(&["httpd", "-f", "-p", "0.0.0.0:80", "-h", "/www"]);
         testbed.push(&format!("web:{version}"), &image);
     }
@@ -108,7 +113,7 @@ fn service(testbed: &Testbed) -> SocketAddr {
 
 #[test]
 fn pods_on_two_nodes_have_own_addresses_and_reach_each_other_without_nat() {
-    let Some(testbed) = testbed() else { return };
+    let Some(mut testbed) = testbed() else { return };
     let nodes = testbed.sh("kubectl get pods -o 'jsonpath={..nodeName}'");
     assert!(
         nodes.contains("node-0") && nodes.contains("node-1"),
@@ -129,6 +134,7 @@ fn pods_on_two_nodes_have_own_addresses_and_reach_each_other_without_nat() {
         });
     }
     assert_probes_come_from_the_node_unless_they_name_a_host(&testbed);
+    assert_interrupted_http_hook_runs_again(&mut testbed);
 }
 
 fn assert_probes_come_from_the_node_unless_they_name_a_host(testbed: &Testbed) {
@@ -153,6 +159,38 @@ spec:
         !source.is_loopback() && source.to_string() != own,
         "{source}"
     );
+}
+
+/// A restarted agent does not attach a pod that is ending, and still has to find its address.
+fn assert_interrupted_http_hook_runs_again(testbed: &mut Testbed) {
+    testbed.apply(
+        "
+apiVersion: v1
+kind: Pod
+metadata: { name: drained }
+spec:
+  nodeName: node-1
+  terminationGracePeriodSeconds: 600
+  containers:
+  - name: web
+    image: web:one
+    readinessProbe: { tcpSocket: { port: 80 }, periodSeconds: 1 }
+    lifecycle: { preStop: { httpGet: { path: /cgi-bin/drain, port: 80 } } }",
+    );
+    testbed.sh("kubectl wait --for=condition=Ready pod/drained --timeout 2m");
+    let await_calls = |testbed: &Testbed, count: usize| {
+        eventually("the hook is called", || {
+            let calls = testbed.sh("kubectl exec drained -- cat /www/calls || true");
+            check(calls, |calls| calls.matches("drain").count() == count)
+        });
+    };
+
+    testbed.sh("kubectl delete pod drained --wait=false");
+    await_calls(testbed, 1);
+
+    testbed.cluster.kill(1);
+    testbed.cluster.start(1, &[]).unwrap();
+    await_calls(testbed, 2);
 }
 
 /// Opens connections at a fixed rate until `stop`, and returns each response or error.

@@ -21,6 +21,8 @@ const HEADER: &str = "luthier-checkpoint 1\n";
 pub(crate) enum Item<'a> {
     /// The pod with its allocated resources, and its addresses.
     Pod,
+    /// The same once the pod is ending. Nothing restarts from it, but its hooks need the addresses.
+    EndingPod,
     /// The variables with which the container of this name last started.
     Environment(&'a str),
     /// The Secret at this index of `imagePullSecrets`.
@@ -31,6 +33,7 @@ impl Item<'_> {
     fn file_name(self) -> String {
         match self {
             Self::Pod => "pod".to_owned(),
+            Self::EndingPod => "ending-pod".to_owned(),
             Self::Environment(container) => format!("env-{container}"),
             Self::PullSecret(index) => format!("pull-secret-{index}"),
         }
@@ -102,12 +105,31 @@ pub(crate) async fn load<T: DeserializeOwned>(
     parsed.ok()
 }
 
-/// Removes the saved pod, so that nothing of it restarts without the API.
-pub(crate) async fn remove_pod(directories: &Directories, uid: &str) {
-    let remove = |pod_dir: &Path| {
-        luthier_fstree::remove(pod_dir.join(DIRECTORY).join(Item::Pod.file_name()))
+/// Returns the saved pod and its addresses, also if it is ending.
+pub(crate) async fn load_pod(
+    env: &Env,
+    directories: &Directories,
+    uid: &str,
+) -> Option<(Pod, Vec<IpAddr>)> {
+    // In this order, a file that is renamed meanwhile is not missed.
+    match load(env, directories, uid, Item::Pod).await {
+        Some(saved) => Some(saved),
+        None => load(env, directories, uid, Item::EndingPod).await,
+    }
+}
+
+/// Marks the saved pod as ending, so that nothing of it restarts without the API.
+pub(crate) async fn retire_pod(directories: &Directories, uid: &str) {
+    let retire = |pod_dir: &Path| {
+        let path = |item: Item<'_>| pod_dir.join(DIRECTORY).join(item.file_name());
+
+        #[expect(clippy::disallowed_methods, reason = "gives a whole file another name")]
+        let renamed = fs::rename(path(Item::Pod), path(Item::EndingPod));
+
+        // A rename can fail on a full disk, where a removal does not.
+        renamed.or_else(|_| luthier_fstree::remove(path(Item::Pod)))
     };
-    if let Err(e) = volumes::in_pod_directory(directories, uid, remove).await {
+    if let Err(e) = volumes::in_pod_directory(directories, uid, retire).await {
         tracing::warn!(pod = uid, "cannot remove the checkpoint: {e}");
     }
 }

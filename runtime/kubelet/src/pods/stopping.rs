@@ -81,7 +81,7 @@ impl PodSync<'_> {
         if before == Progress::Live && self.agent.directories.root.is_some() {
             let uid = self.view.pod_uid.clone();
             self.spawn("checkpoint", "the pod ends", |agent, _| async move {
-                checkpoint::remove_pod(&agent.directories, &uid).await;
+                checkpoint::retire_pod(&agent.directories, &uid).await;
             });
         }
 

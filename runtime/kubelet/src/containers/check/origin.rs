@@ -7,7 +7,7 @@
 use super::{CheckError, Duplex, check_error};
 use crate::{
     agent::{directories::Directories, pod_network::PodNetwork},
-    containers::checkpoint::{self, Item},
+    containers::checkpoint,
     network,
     settings::addresses::NodeAddresses,
     spec::uid_of,
@@ -68,16 +68,11 @@ impl<'a> Origin<'a> {
             Some(addresses) => addresses,
             // A simulated connection uses no address.
             None if dialer.is_simulated => network::reported_addresses(pod),
-            // A restarted agent has not attached the sandbox yet.
-            None => checkpoint::load::<(Pod, Vec<IpAddr>)>(
-                dialer.env,
-                dialer.directories,
-                uid_of(pod),
-                Item::Pod,
-            )
-            .await
-            .map(|(_, addresses)| addresses)
-            .unwrap_or_default(),
+            // A restarted agent has not attached the sandbox yet, and never does if the pod is ending.
+            None => {
+                let saved = checkpoint::load_pod(dialer.env, dialer.directories, uid_of(pod)).await;
+                saved.map(|(_, addresses)| addresses).unwrap_or_default()
+            }
         };
 
         let pod_ip = addresses.first().copied();
