@@ -61,13 +61,14 @@ impl PodSync<'_> {
         .await;
         lock(&self.state).messages = messages;
 
+        let saved = resize::saved_allocation(&self, &pod).await;
         let now = self.agent.env.now();
         if !self.is_ending(&pod)
             && let Err(wait) = admit::decide(&self, &pod, now)
         {
             return Next::After(wait);
         }
-        let (pod, deferred) = resize::allocate(&self, &pod, self.is_ending(&pod));
+        let (pod, deferred) = resize::allocate(&self, &pod, saved.as_ref(), self.is_ending(&pod));
         let results = self.observe(&pod);
         let changes = resize::changes(&self, &pod);
         let termination = lock(&self.state).termination.clone();

@@ -18,6 +18,7 @@ use crate::{
         runtime_class::RuntimeHandlers,
         worker_state::{InForce, Requirements, Resize, SandboxInForce},
     },
+    containers::checkpoint,
     lifecycle::{
         actions::api_status,
         status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
@@ -59,16 +60,29 @@ impl Resize {
     }
 }
 
+/// Returns the pod as an earlier agent last allocated it, if its spec may have changed since.
+pub(super) async fn saved_allocation(pod_sync: &PodSync<'_>, pod: &Pod) -> Option<Pod> {
+    let agent = pod_sync.agent;
+    let is_known = lock(&pod_sync.state).resize.allocated.is_some();
+    if is_known || !may_be_resized(&agent.handlers, pod) {
+        return None;
+    }
+
+    let saved = checkpoint::load_pod(&agent.env, &agent.directories, uid_of(pod)).await;
+    saved.map(|(pod, _)| pod)
+}
+
 /// Allocates the desired resources if possible, unless the pod `stops`. Returns the pod with its
 /// allocated resources, and when to try a deferred resize again.
 pub(super) fn allocate(
     pod_sync: &PodSync<'_>,
     pod: &Arc<Pod>,
+    saved: Option<&Pod>,
     stops: bool,
 ) -> (Arc<Pod>, Option<Duration>) {
     let agent = pod_sync.agent;
     let before = lock(&pod_sync.state).resize.allocated.clone();
-    let allocated = before.unwrap_or_else(|| adopt(pod_sync, pod));
+    let allocated = before.unwrap_or_else(|| adopt(pod_sync, pod, saved));
     let is_same = containers(pod)
         .zip(containers(&allocated))
         .all(|(a, b)| same(&a.resources, &b.resources))
@@ -117,7 +131,7 @@ pub(super) fn allocate(
 }
 
 /// Returns the pod with the resources that its status reports, or with its own if it is new.
-fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
+fn adopt(pod_sync: &PodSync<'_>, pod: &Pod, saved: Option<&Pod>) -> Arc<Pod> {
     let agent = pod_sync.agent;
     let reported = pod
         .status
@@ -129,7 +143,7 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
         .map_or(pod_requirements(pod), |s| &s.resources)
         .clone();
     let allocated = with_requirements(pod, of_pod, |c| {
-        reported_requirements(pod, c).or_else(|| c.resources.clone())
+        reported_requirements(pod, saved, c).or_else(|| c.resources.clone())
     });
     lock(&agent.tracker).set_requests(uid_of(pod), capacity::requests(&allocated));
     agent.pods.requests_changed.notify_one();
@@ -139,13 +153,19 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Pod) -> Arc<Pod> {
     Arc::new(allocated)
 }
 
-/// Returns the resources in a container's status. One that has not started reports only requests.
-fn reported_requirements(pod: &Pod, container: &Container) -> Requirements {
+/// Returns the resources in a container's status. One that has not started reports only requests,
+/// and has the limits of the `saved` pod.
+fn reported_requirements(pod: &Pod, saved: Option<&Pod>, container: &Container) -> Requirements {
     let status = api_status(pod, &container.name)?;
     status.resources.clone().or_else(|| {
+        let granted = saved.and_then(|saved| containers(saved).find(|c| c.name == container.name));
         Some(ResourceRequirements {
             requests: Some(status.allocated_resources.clone()?),
-            ..container.resources.clone().unwrap_or_default()
+            ..granted
+                .unwrap_or(container)
+                .resources
+                .clone()
+                .unwrap_or_default()
         })
     })
 }
@@ -311,4 +331,27 @@ fn with_requirements(
         }
     }
     pod
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_that_has_not_started_keeps_its_saved_limits_across_a_restart() {
+        let resources = |cpu| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
+        let pod = |cpu| -> Pod {
+            let status = json!({"name": "c", "allocatedResources": {"cpu": "1"}});
+            serde_json::from_value(json!({
+                "spec": {"containers": [{"name": "c", "resources": resources(cpu)}]},
+                "status": {"containerStatuses": [status]},
+            }))
+            .unwrap()
+        };
+        let resized = pod("2");
+        let container = containers(&resized).next().unwrap();
+
+        let adopted = reported_requirements(&resized, Some(&pod("1")), container);
+        assert_eq!(json!(adopted), resources("1"));
+    }
 }
