@@ -25,6 +25,9 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 /// The time that a pod has to read the rest of a connection that its client has abandoned.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The time between two checks of a client whose data the pod does not read.
+const HEARTBEAT_PERIOD: Duration = Duration::from_secs(20);
+
 /// The pod that connections are forwarded to.
 #[derive(Clone, Debug)]
 struct Target {
@@ -153,10 +156,12 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
                 }
             }
             Event::Data(id, data) => {
-                if let Some(to) = inputs.get(&id)
-                    && to.send(data).await.is_err()
-                {
-                    inputs.remove(&id);
+                let Some(to) = inputs.get(&id) else { continue };
+                let heartbeat = || async { writer.keep_alive(id).await.is_ok() };
+                match while_connected(&target.env, to.send(data), heartbeat).await {
+                    Some(Ok(())) => {}
+                    Some(Err(_)) => drop(inputs.remove(&id)),
+                    None => break,
                 }
             }
             Event::Finished(id) => {
@@ -172,6 +177,25 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
         }
     }
     streams.values().for_each(Cancel::cancel);
+}
+
+/// Awaits a write to the pod. Returns `None` if the client leaves first.
+///
+/// Nothing reads from the client meanwhile, so only a `heartbeat` that fails shows that it has left.
+async fn while_connected<T, F: Future<Output = bool>>(
+    env: &Env,
+    write: impl Future<Output = T>,
+    heartbeat: impl Fn() -> F,
+) -> Option<T> {
+    let mut write = std::pin::pin!(write);
+    loop {
+        if let Ok(written) = env.timeout(HEARTBEAT_PERIOD, &mut write).await {
+            return Some(written);
+        }
+        if !heartbeat().await {
+            return None;
+        }
+    }
 }
 
 async fn forward<S: AsyncRead + AsyncWrite>(
@@ -257,7 +281,7 @@ async fn copy_connection<F: Future<Output = bool>>(
 /// port, each starting with the port number.
 async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16>) {
     let (mut send, mut receive) = socket.split();
-    let (out, mut queue) = mpsc::channel::<Bytes>(Session::CHANNEL_CAPACITY);
+    let (out, mut queue) = mpsc::channel::<Frame>(Session::CHANNEL_CAPACITY);
     let mut inputs = Vec::new();
     let mut sessions = Vec::new();
     for (i, port) in ports.into_iter().enumerate() {
@@ -281,6 +305,14 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
             }
         }
     }
+    // The queue ends with the last session, so this must not keep it open.
+    let weak_out = out.downgrade();
+    let heartbeat = || async {
+        if let Some(out) = weak_out.upgrade() {
+            return out.send(Frame::Pong(Bytes::new())).await.is_ok();
+        }
+        true
+    };
     let up = async {
         while let Some(Ok(frame)) = receive.next().await {
             if let Frame::Binary(mut payload) = frame
@@ -289,7 +321,10 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
                 let channel = payload.split_to(1)[0];
                 let input = inputs.get(usize::from(channel / 2));
                 if let (0, Some(Some(input))) = (channel % 2, input) {
-                    input.send(payload).await;
+                    let written = while_connected(&target.env, input.send(payload), &heartbeat);
+                    if written.await.is_none() {
+                        return;
+                    }
                 }
             }
         }
@@ -303,7 +338,7 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
                     Output::End(Err(e)) => framed(channel + 1, e.to_string().as_bytes()),
                     _ => continue,
                 };
-                if out.send(frame).await.is_err() {
+                if out.send(Frame::Binary(frame)).await.is_err() {
                     return;
                 }
             }
@@ -311,9 +346,10 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
     });
     let pumps = futures::future::join_all(pumps);
     drop(out);
-    let down = async {
+    // It owns the queue, so that a failed write ends the senders.
+    let down = async move {
         while let Some(frame) = queue.recv().await {
-            if send.send(Frame::Binary(frame)).await.is_err() {
+            if send.send(frame).await.is_err() {
                 return;
             }
         }
@@ -364,6 +400,21 @@ mod tests {
             assert_eq!((env.now() - start).as_secs(), lasts.as_secs());
             assert!(pod.output.is_closed());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_to_a_pod_that_does_not_read_lasts_until_the_client_leaves() {
+        let env = Env::simulated(1);
+        let start = env.now();
+        let stays = 3 * HEARTBEAT_PERIOD;
+        let heartbeat = || ready(env.now() - start < stays);
+
+        let slow = while_connected(&env, env.sleep(stays / 2), heartbeat);
+        assert_eq!(slow.await, Some(()));
+
+        let stuck = while_connected(&env, std::future::pending::<()>(), heartbeat);
+        assert_eq!(stuck.await, None);
+        assert!(env.now() - start <= stays + HEARTBEAT_PERIOD);
     }
 
     #[tokio::test(start_paused = true)]
