@@ -224,12 +224,15 @@ impl Reader {
         let inode = self.file.metadata()?.ino();
         let is_open_file = |path: &PathBuf| fs::metadata(path).is_ok_and(|m| m.ino() == inode);
         let mut all = files(&self.directory, self.attempt);
-        if !all.iter().any(is_open_file) {
+        let mut position = all.iter().position(is_open_file);
+        if position.is_none() {
             // A listing misses a file that is renamed meanwhile.
             all = files(&self.directory, self.attempt);
+            position = all.iter().position(is_open_file);
         }
+
         // If it was removed, all remaining files are newer.
-        let next = all.iter().position(is_open_file).map_or(0, |at| at + 1);
+        let next = position.map_or(0, |at| at + 1);
         all.get(next).map(|path| open_regular(path)).transpose()
     }
 }
