@@ -238,6 +238,15 @@ impl StatusBuilder<'_> {
 
 fn user(container: &RuntimeContainerStatus) -> Option<ContainerUser> {
     let user = container.user.as_ref()?;
+
+    // The API rejects the whole status for such an ID (`validateLinuxContainerUser`), which a
+    // directory service can give the user of a host program.
+    let own = [user.uid, user.gid];
+    let mut ids = own.iter().chain(&user.supplemental_groups);
+    if ids.any(|id| i32::try_from(*id).is_err()) {
+        return None;
+    }
+
     let groups = user.supplemental_groups.iter().copied().map(i64::from);
     let groups: Vec<_> = groups.collect();
     Some(ContainerUser {

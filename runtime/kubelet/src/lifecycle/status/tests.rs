@@ -369,3 +369,20 @@ fn readiness_gates_affect_only_the_ready_condition() {
         "Running SIRC a:ready"
     );
 }
+
+#[test]
+fn user_with_an_id_that_the_api_rejects_is_left_out() {
+    let pod = pod("Always", "a");
+    let sync_state = sync_state("");
+
+    for (group, is_reported) in [(i32::MAX as u32, true), (1 << 31, false)] {
+        let mut view = view("box0 a");
+        view.containers[0].user = Some(luthier_runtime::ContainerUser::new(1, 1, [group]));
+        let actions = compute_pod_actions(&pod, &view, &sync_state, seconds(NOW));
+        let context = StatusContext::default();
+
+        let status = pod_status(&pod, &view, &sync_state, &actions, &context, seconds(NOW));
+        let user = &status.container_statuses.unwrap()[0].user;
+        assert_eq!(user.is_some(), is_reported, "{group}");
+    }
+}
