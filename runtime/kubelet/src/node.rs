@@ -312,9 +312,12 @@ impl NodeManager {
             let mut all = s.conditions.iter().flatten();
             all.any(|c| c.type_ == "Ready" && c.status == "Unknown")
         };
+        let lacks_resources =
+            |s: &NodeStatus| !status::extended_resource_changes(&status, s).is_empty();
         if status == *written
             && now - *at < STATUS_REPORT_PERIOD
             && !existing.as_ref().is_some_and(is_unknown)
+            && !existing.as_ref().is_some_and(lacks_resources)
         {
             return Ok(());
         }
@@ -397,6 +400,11 @@ impl NodeManager {
                 && let Some(conditions) = new["conditions"].as_array_mut()
             {
                 conditions.push(json!({"type": type_, "$patch": "delete"}));
+            }
+        }
+        if let Some(before) = before {
+            for (name, amount) in status::extended_resource_changes(status, before) {
+                new["allocatable"][name] = json!(amount);
             }
         }
         let has_swap = |status: &NodeStatus| status.node_info.iter().any(|i| i.swap.is_some());

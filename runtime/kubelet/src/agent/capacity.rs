@@ -301,7 +301,7 @@ fn units(name: &str, amount: ParsedQuantity) -> i128 {
     })
 }
 
-fn is_extended(name: &str) -> bool {
+pub(crate) fn is_extended(name: &str) -> bool {
     name.contains('/')
 }
 

@@ -2,6 +2,7 @@
 
 use crate::{
     agent::{
+        capacity::is_extended,
         events::Events,
         local_node::LocalNode,
         node_state::{NOT_READY_MESSAGE, RuntimeHealth},
@@ -13,6 +14,7 @@ use k8s_openapi::api::core::v1::{
     DaemonEndpoint, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use luthier_runtime::{ContainerRuntime, Feature, NetworkOwner};
 use std::collections::BTreeSet;
 
@@ -73,6 +75,27 @@ pub(super) async fn compute(context: &NodeContext, port: Option<u16>) -> NodeSta
         node_info: Some(info),
         ..NodeStatus::default()
     }
+}
+
+/// Returns the allocatable amounts of `stored` that must change, with `None` for one to remove.
+///
+/// An administrator advertises an extended resource by patching the Node's capacity, and the node
+/// makes all of it allocatable (`MachineInfo` in pkg/kubelet/nodestatus/setters.go).
+pub(super) fn extended_resource_changes<'a>(
+    own: &NodeStatus,
+    stored: &'a NodeStatus,
+) -> Vec<(&'a String, Option<&'a Quantity>)> {
+    let capacity = |name: &String| stored.capacity.as_ref()?.get(name);
+    let allocatable = |name: &String| stored.allocatable.as_ref()?.get(name);
+    let is_own = |name: &String| own.capacity.iter().any(|own| own.contains_key(name));
+
+    let lists = stored.capacity.iter().chain(&stored.allocatable);
+    let names: BTreeSet<&String> = lists.flat_map(|list| list.keys()).collect();
+    names
+        .into_iter()
+        .filter(|name| is_extended(name) && !is_own(name) && capacity(name) != allocatable(name))
+        .map(|name| (name, capacity(name)))
+        .collect()
 }
 
 pub(crate) fn find_condition<'a>(

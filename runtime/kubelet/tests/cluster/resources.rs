@@ -36,6 +36,25 @@ async fn condition(c: &Cluster, name: &str, type_: &str) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
+async fn extended_resource_is_allocatable_while_it_is_in_the_capacity() {
+    let c = Cluster::new().await;
+    let _node = start(&c).await;
+    let nodes = Api::<Node>::all(c.pods().into_client());
+
+    for amount in [json!("4"), json!("2"), Value::Null] {
+        let status = json!({"status": {"capacity": {"example.com/dongle": amount}}});
+        nodes
+            .patch_status("n1", &PatchParams::default(), &Patch::Merge(status))
+            .await
+            .unwrap();
+        c.after(11).await;
+
+        let status = json!(nodes.get("n1").await.unwrap().status);
+        assert_eq!(status["allocatable"]["example.com/dongle"], amount);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn pod_level_resize_reaches_the_pod_and_containers_and_waits_for_memory_use_to_drop() {
     let c = Cluster::new().await;
     let (runtime, first) = start(&c).await;
