@@ -103,20 +103,29 @@ pub(super) fn plan(
     {
         actions.start.clear();
     }
+    // The same sync then goes on with the containers after it. Only the next one restarts it.
+    actions.start.sort_by_key(|start| {
+        let last = history.view.container(&start.name);
+        let run = last.and_then(|last| history.record.run(last));
+        run.is_some_and(|run| run.post_start == PostStart::Failed)
+    });
     stops
 }
 
-/// Returns whether no other container has to exit before this one gets its stop signal. Sidecars
-/// stop last, in reverse order (pkg/kubelet/kuberuntime/kuberuntime_termination_order.go).
+/// Returns whether no other container has to exit before this one gets its stop signal. A sidecar
+/// waits for the main containers and the next sidecar, but not for an init container
+/// (pkg/kubelet/kuberuntime/kuberuntime_termination_order.go).
 pub(crate) fn has_turn(pod: &Pod, view: &PodStatus, name: &str) -> bool {
     let specs = pod_containers(pod);
     let own = specs
         .iter()
         .position(|spec| spec.role == ContainerRole::Sidecar && spec.name() == name);
     own.is_none_or(|own| {
-        specs[own + 1..]
-            .iter()
-            .filter(|spec| spec.role != ContainerRole::Ephemeral)
+        let later = &specs[own + 1..];
+        let of_role = |role| later.iter().filter(move |spec| spec.role == role);
+
+        of_role(ContainerRole::Main)
+            .chain(of_role(ContainerRole::Sidecar).take(1))
             .filter_map(|spec| view.container(spec.name()))
             .all(|container| container.state.exit().is_some())
     })
@@ -276,7 +285,7 @@ mod tests {
             ("box0 s t a b=0", "a"),
             ("box0 s t a=0 b=0", "t"),
             ("box0 s t=0 a=0 b=0", "s"),
-            ("box0 s t i", "i"),
+            ("box0 s t i", "t i"),
             ("box0 s=0 t=0 a=0 b=0", ""),
             ("box0 a?", "a"),
         ] {

@@ -5,7 +5,7 @@ use crate::{
     lifecycle::{
         Input,
         actions::PodSyncState,
-        record::{PodRecord, Termination},
+        record::{PodRecord, PostStart, Termination},
         step,
     },
     test_fixtures as fixtures,
@@ -375,4 +375,18 @@ async fn back_off_of_a_container_that_fails_its_liveness_probe_counts_from_the_e
     assert_eq!(node.summary("a"), "Running ready c#3:runs");
     node.after(17.0).await;
     assert_eq!(node.summary("a"), "Running c#3:CrashLoopBackOff");
+}
+
+#[test]
+fn container_whose_post_start_hook_failed_restarts_after_the_next_has_started() {
+    let pod = fixtures::pod("Always", "a b");
+    let results = PodSyncState::default();
+    let view = fixtures::view("box0 a=143");
+    let input = Input::new(&pod, &view, &results, fixtures::seconds(fixtures::NOW));
+    let mut record = step(PodRecord::default(), &input).record;
+    record.runs[0].post_start = PostStart::Failed;
+
+    let starts = step(record, &input).actions.start;
+    let names: Vec<_> = starts.iter().map(|start| start.name.as_str()).collect();
+    assert_eq!(names, ["b", "a"]);
 }
