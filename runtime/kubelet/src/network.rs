@@ -139,6 +139,7 @@ pub(crate) async fn attach(
             attachment: None,
             intact: false,
         });
+    tracing::debug!(sandbox = %sandbox.id, reason = "its addresses are not known", "attaching to the network");
     let attachment = call(networking.env, "attach", plugin.attach(&request)).await?;
     let addresses = ips(networking.addresses, &attachment);
     if let Some(entry) = lock(&network.entries).get_mut(&sandbox.id) {
@@ -162,6 +163,7 @@ pub(crate) async fn detach(
         .get(&sandbox.id)
         .and_then(|entry| entry.attachment.clone());
     let key = key(&sandbox.id);
+    tracing::debug!(sandbox = %sandbox.id, reason = "it is no longer used", "detaching from the network");
     let detach = plugin.detach(&key, Some(&target), attachment.as_ref());
     call(env, "detach", detach).await?;
     lock(&network.entries).remove(&sandbox.id);

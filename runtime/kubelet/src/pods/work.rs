@@ -96,6 +96,7 @@ async fn steps(
     } else {
         RunHistory::Nothing
     };
+    tracing::debug!(reason = "a container is due", "preparing the volumes");
     let (refs, from_checkpoint) = files::prepare(agent.pod_files(), state, pod, addresses, history)
         .await
         .map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
@@ -211,6 +212,7 @@ async fn create_sandbox(
         // The newest one has the attempt number and the handler.
         let is_needed =
             old.attempt + 1 == attempt || view.containers.iter().any(|c| c.sandbox == old.id);
+        tracing::debug!(sandbox = %old.id, reason = "it is replaced", "stopping a sandbox");
         let released = match is_needed {
             true => agent.runtime.stop_sandbox(&old.id),
             false => agent.runtime.remove_sandbox(&old.id),
@@ -299,8 +301,13 @@ pub(super) async fn tear_down(
         for sandbox in &view.sandboxes {
             network::detach(&agent.env, &agent.network, sandbox).await?;
         }
+
+        let reason = "all containers have exited";
+        tracing::debug!(reason, "unmounting the volumes");
         volumes::unmount(&agent.directories, &agent.pods, &view.pod_uid).await?;
+
         for sandbox in &view.sandboxes {
+            tracing::debug!(sandbox = %sandbox.id, reason, "stopping a sandbox");
             let stopped = runtime_calls::write(&agent.env, agent.runtime.stop_sandbox(&sandbox.id));
             stopped.await.map_err(|e| e.to_string())?;
         }

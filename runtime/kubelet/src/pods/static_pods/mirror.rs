@@ -136,11 +136,16 @@ impl ControlLoop for MirrorPods {
             (Some(pod), Some(mirror)) if is_mirror_of(&mirror, &pod) => {
                 self.copy_status(key, &pod, &mirror).await?;
             }
-            (_, Some(mirror)) => match report::delete_now(self.context.api(), &mirror).await {
-                Err(e) if e.is_conflict() => {} // the cache will show its successor
-                other => other?,
-            },
+            (_, Some(mirror)) => {
+                let reason = "its static pod is gone, changed or runs again";
+                tracing::debug!(reason, "deleting a mirror pod");
+                match report::delete_now(self.context.api(), &mirror).await {
+                    Err(e) if e.is_conflict() => {} // the cache will show its successor
+                    other => other?,
+                }
+            }
             (Some(pod), None) if pod.metadata.deletion_timestamp.is_none() => {
+                tracing::debug!(reason = "the static pod has none", "creating a mirror pod");
                 self.create(key, &pod).await?;
             }
             (_, None) => drop(lock(&self.sent).remove(key)),
