@@ -183,10 +183,12 @@ pub(crate) async fn ensure(
             Ok(Some(image))
         }
         Err(e) => {
-            let message = format!("failed to pull image {name:?}: {}", e.kind);
+            let note = format!("Failed to pull image {name:?}: {}", e.kind);
             puller
                 .events
-                .about_container(pod, pod_container, true, "Failed", message.clone());
+                .about_container(pod, pod_container, true, "Failed", note);
+
+            let message = format!("failed to pull image {name:?}: {}", e.kind);
             let invalid = is_invalid_name(&e);
             let reason = if invalid {
                 "InvalidImageName"
