@@ -11,7 +11,7 @@ use luthier_lab::{Cluster, Runtime, find_program, output};
 use report::Report;
 use selection::Selection;
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     env, fs,
     path::{self, Path, PathBuf},
     process::{Command, Stdio},
@@ -135,8 +135,8 @@ impl Args {
 }
 
 /// Reads `--flag VALUE` and `--flag=VALUE`, for the flags of the usage text.
-fn read_flags(words: &[String]) -> Result<HashMap<&str, String>, String> {
-    let mut flags = HashMap::new();
+fn read_flags(words: &[String]) -> Result<BTreeMap<&str, String>, String> {
+    let mut flags = BTreeMap::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let inline = word.split_once('=');
