@@ -166,7 +166,22 @@ impl StatusBuilder<'_> {
                     status.last_state = status.state.replace(waiting);
                 }
             }
-            _ => self.set_not_started(pod_container, status),
+            _ => {
+                self.set_not_started(pod_container, status);
+
+                // The kubelet creates and starts in one sync, so clients take a higher count as the
+                // sign that the run has begun. Until then, the status is that of the wait for it.
+                if let Some(old) = old.filter(|old| old.restart_count < status.restart_count)
+                    && let Some(before) = before
+                {
+                    status.restart_count = old.restart_count.max(before.attempt as i32);
+
+                    let has_failed = self.actions.waiting.contains_key(pod_container.name());
+                    if !has_failed && old.state.iter().any(|state| state.waiting.is_some()) {
+                        status.state.clone_from(&old.state);
+                    }
+                }
+            }
         }
     }
 

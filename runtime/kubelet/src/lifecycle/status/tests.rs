@@ -386,3 +386,19 @@ fn user_with_an_id_that_the_api_rejects_is_left_out() {
         assert_eq!(user.is_some(), is_reported, "{group}");
     }
 }
+
+#[test]
+fn restart_count_rises_only_when_the_next_run_has_started() {
+    let mut pod = pod("Always", "a");
+
+    for (runtime_words, expected) in [
+        ("box0 a=1@50 a#1=1!10", "a#1:CrashLoopBackOff"),
+        ("box0 a#1=1@50!10 a#2?", "a#1:CrashLoopBackOff"),
+        ("box0 a#1=1@50!10 a#2", "a#2:ready"),
+    ] {
+        let next = status(&pod, runtime_words, "", &StatusContext::default());
+        let container = &next.container_statuses.as_ref().unwrap()[0];
+        assert_eq!(state(container), expected, "{runtime_words}");
+        pod.status = Some(next);
+    }
+}
