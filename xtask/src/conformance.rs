@@ -279,6 +279,7 @@ fn suite_command(
     let kubectl = args.find_program("kubectl");
     let kubectl = kubectl.ok_or("kubectl is not installed")?;
     command.args(["--provider=skeleton", "--disable-log-dump"]);
+    command.arg(format!("--num-nodes={NODES}"));
     command.arg("--kubeconfig").arg(kubeconfig);
     command.arg("--kubectl-path").arg(kubectl);
     command.current_dir(&args.output).env("HOME", &args.output);

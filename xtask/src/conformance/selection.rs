@@ -86,7 +86,7 @@ const LEFT_OUT: &[Group] = &[
             "Feature:GPUDevicePlugin",
         ],
         names: &[
-            r"\[sig-storage\] (CSI Volumes|CSI Mock|MutableCSINodeAllocatableCount) ",
+            r" CSI Volumes \[Driver: |\[sig-storage\] (CSI Mock|MutableCSINodeAllocatableCount) ",
             r"\[DRA\] control plane ",
             r"\[Driver: (iscsi|nfs|nfs3)\]",
             r"block volmode|(LocalVolumeType|Volume type): (block|blockfswith(out)?format)\]",
