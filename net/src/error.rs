@@ -57,9 +57,6 @@ pub enum ErrorKind {
     /// The operating system denied permission.
     #[error("not permitted: {0}")]
     Denied(String),
-    /// A dataplane has installed its state, except for the frontends that the text names.
-    #[error("{0}")]
-    Incomplete(String),
     /// Any other failure.
     #[error("{0}")]
     Failed(String),
@@ -121,9 +118,7 @@ impl std::error::Error for Error {
         let source = self.source.as_deref()?;
         match &self.kind {
             // The message already includes this source, so a printed chain would repeat it.
-            ErrorKind::Failed(text) | ErrorKind::Denied(text) | ErrorKind::Incomplete(text)
-                if *text == source.to_string() =>
-            {
+            ErrorKind::Failed(text) | ErrorKind::Denied(text) if *text == source.to_string() => {
                 source.source()
             }
             _ => Some(source),

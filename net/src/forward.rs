@@ -77,6 +77,9 @@ macro_rules! forward {
 
         #[async_trait]
         impl<T: ServiceDataplane + ?Sized> ServiceDataplane for $pointer {
+            fn isolates_failures(&self) -> bool {
+                (**self).isolates_failures()
+            }
             async fn apply(&self, delta: &ServiceDelta) -> Result<()> {
                 (**self).apply(delta).await
             }

@@ -51,7 +51,7 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// If part of the state cannot be installed, such as a port that another program uses. The rest
-    /// is still installed. With [`ErrorKind::Incomplete`], the dataplane counts as healthy.
+    /// is still installed.
     async fn resync(&self, full: &ServiceState) -> Result<()>;
 
     /// Checks that the last state is still in force. It must be cheap when nothing was lost.
@@ -62,6 +62,14 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
     async fn verify(&self) -> Result<()> {
         let kind = ErrorKind::Unsupported("this dataplane cannot read its state back".into());
         Err(Error::new(kind, "verify", "services"))
+    }
+
+    /// Returns whether a sync that fails has still installed every frontend that it could, as when
+    /// each has a socket of its own. Such a failure does not make the node unhealthy.
+    ///
+    /// The default is `false`.
+    fn isolates_failures(&self) -> bool {
+        false
     }
 
     /// Replaces the node's addresses. Call [`resync`](Self::resync) next, which puts them in force.

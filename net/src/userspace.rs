@@ -232,13 +232,12 @@ impl UserspaceProxy {
             0 => Ok(()),
             1 => {
                 let (subject, error) = failures.remove(0);
-                let kind = ErrorKind::Incomplete(error.to_string());
-                Err(Error::new(kind, op, subject).with_source(error))
+                Err(Error::io(op, subject, error))
             }
             n => {
                 let (subject, error) = failures.remove(0);
                 let text = format!("cannot open {n} ports, the first being {subject}: {error}");
-                Err(Error::new(ErrorKind::Incomplete(text), op, "services"))
+                Err(Error::new(ErrorKind::Failed(text), op, "services"))
             }
         }
     }
@@ -302,6 +301,10 @@ impl ServiceDataplane for UserspaceProxy {
         let mut inner = self.inner.lock().await;
         inner.state = full.clone();
         self.sync_ports(&mut inner, "resync").await
+    }
+
+    fn isolates_failures(&self) -> bool {
+        true
     }
 
     async fn set_node_addresses(&self, addresses: &NodeAddresses) -> Result<()> {

@@ -213,7 +213,8 @@ impl Services {
     /// One that is in use is tried again every 3 seconds.
     ///
     /// - `/livez` on port 10256 fails once the dataplane has been out of sync for a minute. A sync
-    ///   that ends with [`ErrorKind::Incomplete`] counts as done.
+    ///   that fails counts as done if the dataplane
+    ///   [isolates failures](ServiceDataplane::isolates_failures).
     /// - `/healthz` there also fails while the Node `name` is missing, is being deleted, or has the
     ///   taint `ToBeDeletedByClusterAutoscaler`.
     /// - `/proxyMode` on 127.0.0.1:10249 returns `mode`.
@@ -297,8 +298,7 @@ impl ControlLoop for Services {
         let synced = self.sync(cx).await;
         if let Some(health) = &self.health {
             // Any tenant can name a port that cannot be opened.
-            let is_incomplete = |error: &Error| matches!(error.kind, ErrorKind::Incomplete(_));
-            if synced.as_ref().err().is_none_or(is_incomplete) {
+            if synced.is_ok() || self.dataplane.isolates_failures() {
                 lock(health).finish_sync(&cx.env);
             }
             let tracker = lock(&self.tracker);

@@ -211,9 +211,9 @@ async fn port_in_use_is_reported_and_other_ports_are_served() {
     state
         .services
         .extend(single_service(free, &fixture.endpoints, 1).services);
-    let error = proxy.resync(&state).await.unwrap_err();
-    assert!(matches!(error.kind, ErrorKind::Incomplete(_)), "{error}");
-    assert!(error.to_string().contains("30080"), "{error}");
+    let error = proxy.resync(&state).await.unwrap_err().to_string();
+    assert!(error.contains("30080"), "{error}");
+    assert!(proxy.isolates_failures());
     assert!(TcpStream::connect((fixture.address, 30081)).await.is_ok());
     drop(taken);
     proxy.resync(&state).await.unwrap();

@@ -485,33 +485,43 @@ async fn cluster_ip_of_a_further_range_is_served_only_while_the_node_routes_it()
     assert_eq!(served().await, set(["a/own", "a/old"]));
 }
 
-/// A dataplane whose every sync ends with this error.
+/// A dataplane whose every sync fails.
 #[derive(Debug)]
-struct Failing(ErrorKind);
+struct Failing {
+    isolates_failures: bool,
+}
 
 #[async_trait]
 impl ServiceDataplane for Failing {
     async fn apply(&self, _: &ServiceDelta) -> Result<(), Error> {
-        Err(Error::new(self.0.clone(), "apply", "services"))
+        Err(Error::new(
+            ErrorKind::Failed("no".into()),
+            "apply",
+            "services",
+        ))
     }
     async fn resync(&self, _: &ServiceState) -> Result<(), Error> {
-        Err(Error::new(self.0.clone(), "resync", "services"))
+        Err(Error::new(
+            ErrorKind::Failed("no".into()),
+            "resync",
+            "services",
+        ))
+    }
+    fn isolates_failures(&self) -> bool {
+        self.isolates_failures
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn port_that_cannot_be_opened_leaves_the_proxy_healthy_and_a_failed_sync_does_not() {
-    for (kind, is_stalled) in [
-        (ErrorKind::Incomplete("port in use".into()), false),
-        (ErrorKind::Failed("no table".into()), true),
-    ] {
+    for (isolates_failures, is_stalled) in [(true, false), (false, true)] {
         let mut probe = None;
         let configure = |services: Services| {
             let services = services.with_health_checks();
             probe = services.health.as_ref().map(|h| lock(h).pending_probe());
             services
         };
-        let failing = Arc::new(Failing(kind));
+        let failing = Arc::new(Failing { isolates_failures });
         let harness = Harness::start_with(Env::simulated(1), |_| failing, configure);
 
         harness.service(spec());
