@@ -258,12 +258,9 @@ impl ControlLoop for Ranges {
             .with_services(services)
             .with_peers(peers);
         let mut consumed = self.consume(ranges.clone()).await;
-        let warning = match self.plugin.configure(&ranges).await {
-            Ok(()) => None,
-            Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => Some(e.to_string()),
-            Err(e) => return Err(e),
-        };
+        let configured = self.plugin.configure(&ranges).await;
 
+        // A plugin can fail after it has routed the ranges.
         let routed = match &self.accepted {
             Some(Accepted(accepted)) => accepted(),
             None => ranges.services.clone(),
@@ -272,6 +269,11 @@ impl ControlLoop for Ranges {
             consumed = self.consume(ranges).await;
         }
 
+        let warning = match configured {
+            Ok(()) => None,
+            Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => Some(e.to_string()),
+            Err(e) => return Err(e),
+        };
         let mut last_warning = lock(&self.last_warning);
         if let Some(warning) = warning.as_ref().filter(|_| warning != *last_warning) {
             tracing::warn!("{warning}");
