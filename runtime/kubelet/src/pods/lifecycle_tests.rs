@@ -386,7 +386,13 @@ fn container_whose_post_start_hook_failed_restarts_after_the_next_has_started() 
     let mut record = step(PodRecord::default(), &input).record;
     record.runs[0].post_start = PostStart::Failed;
 
-    let starts = step(record, &input).actions.start;
-    let names: Vec<_> = starts.iter().map(|start| start.name.as_str()).collect();
-    assert_eq!(names, ["b", "a"]);
+    for (runtime_words, expected) in [("box0 a=143", ["b", "a"]), ("-box0 box1 a=143", ["a", "b"])]
+    {
+        let view = fixtures::view(runtime_words);
+        let input = Input::new(&pod, &view, &results, fixtures::seconds(fixtures::NOW));
+
+        let starts = step(record.clone(), &input).actions.start;
+        let names: Vec<_> = starts.iter().map(|start| start.name.as_str()).collect();
+        assert_eq!(names, expected, "{runtime_words}");
+    }
 }
