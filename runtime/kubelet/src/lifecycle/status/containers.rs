@@ -173,8 +173,11 @@ impl StatusBuilder<'_> {
                 // sign that the run has begun. Until then, the status is that of the wait for it.
                 if let Some(old) = old.filter(|old| old.restart_count < status.restart_count)
                     && let Some(before) = before
+                    && old.restart_count <= before.attempt as i32
                 {
-                    status.restart_count = old.restart_count.max(before.attempt as i32);
+                    status.restart_count = before.attempt as i32;
+                    status.container_id = Some(self.id(before));
+                    status.image_id.clone_from(&before.image_id);
 
                     let has_failed = self.actions.waiting.contains_key(pod_container.name());
                     if !has_failed && old.state.iter().any(|state| state.waiting.is_some()) {
