@@ -119,6 +119,7 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
     let mut inputs: BTreeMap<StreamId, mpsc::Sender<Bytes>> = BTreeMap::new();
     // A token is cancelled when either side gives up its stream.
     let mut streams: BTreeMap<StreamId, Cancel> = BTreeMap::new();
+    let spdy_heartbeat = SpdyHeartbeat::default();
     let request = |h: &Headers| {
         let id = h.get("requestid").or(h.get("port"));
         id.unwrap_or_default().to_owned()
@@ -157,7 +158,7 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
             }
             Event::Data(id, data) => {
                 let Some(to) = inputs.get(&id) else { continue };
-                let heartbeat = || async { writer.keep_alive(id).await.is_ok() };
+                let heartbeat = || spdy_heartbeat.send(&target.env, &writer, id);
                 match while_connected(&target.env, to.send(data), heartbeat).await {
                     Some(Ok(())) => {}
                     Some(Err(_)) => drop(inputs.remove(&id)),
@@ -182,19 +183,51 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
 /// Awaits a write to the pod. Returns `None` if the client leaves first.
 ///
 /// Nothing reads from the client meanwhile, so only a `heartbeat` that fails shows that it has left.
-async fn while_connected<T, F: Future<Output = bool>>(
+/// It must not wait: a client may read nothing until its upload is complete.
+async fn while_connected<T>(
     env: &Env,
     write: impl Future<Output = T>,
-    heartbeat: impl Fn() -> F,
+    heartbeat: impl Fn() -> bool,
 ) -> Option<T> {
     let mut write = std::pin::pin!(write);
     loop {
         if let Ok(written) = env.timeout(HEARTBEAT_PERIOD, &mut write).await {
             return Some(written);
         }
-        if !heartbeat().await {
+        if !heartbeat() {
             return None;
         }
+    }
+}
+
+/// The keep-alive frames of one SPDY connection. A write cannot be interrupted, so each has a task.
+#[derive(Default)]
+struct SpdyHeartbeat {
+    /// Locked while a frame is being written. True once a write has failed.
+    has_failed: Arc<tokio::sync::Mutex<bool>>,
+}
+
+impl SpdyHeartbeat {
+    /// Sends a frame unless one is under way. Returns false if an earlier one has failed.
+    fn send<S: AsyncRead + AsyncWrite + Send + 'static>(
+        &self,
+        env: &Env,
+        writer: &spdy::Writer<S>,
+        id: StreamId,
+    ) -> bool {
+        let Ok(mut has_failed) = self.has_failed.clone().try_lock_owned() else {
+            return true;
+        };
+        if *has_failed {
+            return false;
+        }
+
+        let writer = writer.clone();
+        env.spawn("port-forward heartbeat", async move {
+            *has_failed = writer.keep_alive(id).await.is_err();
+        })
+        .detach();
+        true
     }
 }
 
@@ -307,11 +340,12 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
     }
     // The queue ends with the last session, so this must not keep it open.
     let weak_out = out.downgrade();
-    let heartbeat = || async {
-        if let Some(out) = weak_out.upgrade() {
-            return out.send(Frame::Pong(Bytes::new())).await.is_ok();
-        }
-        true
+    let heartbeat = || {
+        weak_out.upgrade().is_none_or(|out| {
+            // A full queue has frames whose write fails just as well.
+            let _ = out.try_send(Frame::Pong(Bytes::new()));
+            !out.is_closed()
+        })
     };
     let up = async {
         while let Some(Ok(frame)) = receive.next().await {
@@ -321,7 +355,7 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
                 let channel = payload.split_to(1)[0];
                 let input = inputs.get(usize::from(channel / 2));
                 if let (0, Some(Some(input))) = (channel % 2, input) {
-                    let written = while_connected(&target.env, input.send(payload), &heartbeat);
+                    let written = while_connected(&target.env, input.send(payload), heartbeat);
                     if written.await.is_none() {
                         return;
                     }
@@ -407,7 +441,7 @@ mod tests {
         let env = Env::simulated(1);
         let start = env.now();
         let stays = 3 * HEARTBEAT_PERIOD;
-        let heartbeat = || ready(env.now() - start < stays);
+        let heartbeat = || env.now() - start < stays;
 
         let slow = while_connected(&env, env.sleep(stays / 2), heartbeat);
         assert_eq!(slow.await, Some(()));
