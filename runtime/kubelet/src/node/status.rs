@@ -94,6 +94,8 @@ pub(super) fn extended_resource_changes<'a>(
     names
         .into_iter()
         .filter(|name| is_extended(name) && !is_own(name) && capacity(name) != allocatable(name))
+        // Names in Kubernetes' own domain are never removed (`IsExtendedResourceName`).
+        .filter(|name| capacity(name).is_some() || !name.contains("kubernetes.io/"))
         .map(|name| (name, capacity(name)))
         .collect()
 }
