@@ -14,7 +14,7 @@ const SERVER_FLAGS: &str = "--disable-agent --disable-scheduler --node-monitor-g
 /// Prints what changes if a node turns NotReady, or a first pod is replaced or restarted.
 const FINGERPRINT: &str = r#"
     kubectl get nodes -o jsonpath='{.items[*].status.conditions[?(@.type=="Ready")].lastTransitionTime}'
-    kubectl get pods -l app=first -o jsonpath='{..uid} {..deletionTimestamp} {..containerID} {..restartCount}'"#;
+    kubectl get pods -l app=first -o jsonpath='{.items[*].metadata.uid} {..deletionTimestamp} {..containerID} {..restartCount}'"#;
 
 /// Writes through every server to the first pods, which the agents and the controllers watch.
 const LOAD: &str = r#"echo started
