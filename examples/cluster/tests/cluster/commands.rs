@@ -30,7 +30,9 @@ fn server_raises_its_limit_survives_a_closed_pipe_and_stops_at_the_first_down() 
         awk '/open files/ { print $4 == $5 }' /proc/$server/limits
         kill -STOP $server
         luthier down -d data >&3
-        wait -f $server");
+        # wait returns early for a stopped process, and wait -f can lose one that exits meanwhile.
+        while kill -0 $server 2>/dev/null; do sleep 0.05; done
+        wait $server");
 
     assert_eq!(output, "1\n");
     assert_has(&sandbox.fails("luthier version >/dev/full"), &["No space"]);
