@@ -44,6 +44,7 @@ mod endpoints;
 mod health;
 mod load_balancer;
 mod nodes;
+mod objects;
 mod occupied;
 mod policy;
 mod routed;

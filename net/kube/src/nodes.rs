@@ -1,6 +1,7 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
 use crate::{
+    objects::{DEFAULT_SERVICE_CIDR, route, service_ranges},
     occupied,
     routed::{RoutedRanges, SharedRanges},
     sync::lock,
@@ -29,8 +30,6 @@ use std::{
     time::Duration,
 };
 
-/// The ServiceCIDR that the API server creates from its flags.
-pub(crate) const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a plugin that can refuse service ranges is asked again, if there are further ones.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -219,12 +218,7 @@ impl Ranges {
     /// assert_eq!(Ranges::of_services(&[cidr.into()])[0].to_string(), "10.43.0.0/16");
     /// ```
     pub fn of_services(service_cidrs: &[Arc<ServiceCIDR>]) -> Vec<IpNet> {
-        let mut sorted = Vec::from_iter(service_cidrs);
-        sorted.sort_by_key(|cidr| cidr.metadata.name.as_deref() != Some(DEFAULT_SERVICE_CIDR));
-        let texts = sorted
-            .iter()
-            .filter_map(|c| c.spec.as_ref()?.cidrs.as_ref());
-        texts.flatten().filter_map(|t| t.parse().ok()).collect()
+        service_ranges(service_cidrs)
     }
 }
 
@@ -434,23 +428,6 @@ pub(crate) fn split(nodes: &Objects<Node>, name: &str) -> (Option<NodeRoute>, Ve
 
 fn annotated_route(node: &Node) -> NodeRoute {
     route(node).with_annotations(node.metadata.annotations.clone().unwrap_or_default())
-}
-
-pub(crate) fn route(node: &Node) -> NodeRoute {
-    let pods = node.spec.iter().flat_map(|spec| match &spec.pod_cidrs {
-        Some(all) if !all.is_empty() => &all[..],
-        _ => spec.pod_cidr.as_slice(),
-    });
-    let addresses = node
-        .status
-        .iter()
-        .flat_map(|s| s.addresses.iter().flatten());
-    let internal = addresses.filter(|address| address.type_ == "InternalIP");
-    NodeRoute::new(
-        node.metadata.name.clone().unwrap_or_default(),
-        pods.filter_map(|text| text.parse().ok()).collect(),
-        internal.filter_map(|a| a.address.parse().ok()).collect(),
-    )
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Kubernetes leaves such an overlap to the administrator. Here a service range is routed and a
 //! ClusterIP rejects its other ports, so one would cut a node off, and from the remedy too.
 
-use crate::nodes::route;
+use crate::objects::route;
 use ipnet::IpNet;
 use k8s_openapi::api::{core::v1::Node, discovery::v1::EndpointSlice};
 use luthier_kube::{ObjectKey, key_of};

@@ -1,7 +1,7 @@
 //! The service ranges that a node routes, which decide the ClusterIPs that it serves.
 
 use crate::{
-    nodes::{DEFAULT_SERVICE_CIDR, Ranges},
+    objects::{DEFAULT_SERVICE_CIDR, service_ranges},
     sync::lock,
 };
 use futures::{Stream, stream};
@@ -16,8 +16,8 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// A live view of the service ranges that a node routes, from [`Ranges::routed`] for
-/// [`Services::with_routed_ranges`](crate::Services::with_routed_ranges).
+/// A live view of the service ranges that a node routes, from [`Ranges::routed`](crate::Ranges::routed)
+/// for [`Services::with_routed_ranges`](crate::Services::with_routed_ranges).
 #[derive(Clone, Debug)]
 pub struct RoutedRanges {
     pub(crate) service_cidrs: Objects<ServiceCIDR>,
@@ -86,7 +86,7 @@ impl Unrouted {
         match delta {
             Delta::Upsert { new, .. } => {
                 let name = key_of(&*new).name;
-                let ranges = Ranges::of_services(&[new]);
+                let ranges = service_ranges(&[new]);
                 self.by_name.insert(name, ranges.clone()) != Some(ranges)
             }
             Delta::Delete(old) => self.by_name.remove(&key_of(&*old).name).is_some(),

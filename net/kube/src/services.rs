@@ -5,7 +5,7 @@ pub use addresses::NodePortAddresses;
 use crate::{
     endpoints::LocalNode,
     health::HealthServer,
-    nodes::route,
+    objects::route,
     occupied::Occupied,
     routed::{RoutedRanges, Unrouted},
     sync::lock,
