@@ -31,7 +31,7 @@ use std::{
 };
 
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a plugin that can refuse service ranges is asked again, if there are further ones.
+/// The time between two checks of the further service ranges that the plugin accepts.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds how long an unreachable API server delays the next repair of routes.

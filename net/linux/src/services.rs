@@ -118,7 +118,7 @@ impl NftServices {
         self.replace_ranges(ranges).await
     }
 
-    /// As [`set_ranges`](Self::set_ranges), and tells this node's pods from those of other nodes.
+    /// Sets the ranges as [`set_ranges`](Self::set_ranges) does, and also each node's pod ranges.
     ///
     /// That matters to a node port that keeps client addresses. As with kube-proxy, this node's
     /// pods get all endpoints and keep their address, and other nodes' pods count as outside.

@@ -11,7 +11,7 @@ pub(super) enum Selection {
 
 /// Tests that cannot say anything about two nodes on one machine without a way out.
 struct Group {
-    /// What the tests need. `docs/conformance.md` has a row for each.
+    /// The requirement that the cluster lacks. `docs/conformance.md` has a row for each.
     needs: &'static str,
     /// Ginkgo's labels. A test with any of them is in the group.
     labels: &'static [&'static str],
