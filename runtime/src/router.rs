@@ -15,6 +15,7 @@ use luthier_env::error_chain;
 use std::{
     collections::BTreeMap,
     net::{SocketAddr, TcpStream},
+    path::Path,
     sync::Mutex,
     time::Duration,
 };
@@ -337,6 +338,11 @@ impl ContainerRuntime for Router {
 
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
         self.owner(id.into()).await?.reopen_log(id).await
+    }
+
+    async fn checkpoint(&self, id: &ContainerId, archive: &Path, limit: Duration) -> Result<()> {
+        let owner = self.owner(id.into()).await?;
+        owner.checkpoint(id, archive, limit).await
     }
 
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {

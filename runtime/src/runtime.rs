@@ -11,6 +11,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     net::{SocketAddr, TcpStream},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -35,7 +36,7 @@ use std::{
 ///
 /// # Assumptions
 /// Only one agent uses the runtime at a time. Calls for one pod do not overlap, except for `stop`,
-/// `exec_sync`, `open` and reads.
+/// `exec_sync`, `open`, `checkpoint` and reads.
 ///
 /// # Example
 /// ```
@@ -179,6 +180,17 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
 
     /// Opens a new file at the container's log path, after the caller has rotated the old one.
     async fn reopen_log(&self, id: &ContainerId) -> Result<()>;
+
+    /// Writes the memory and the changed files of a running container to `archive`, within `limit`.
+    /// The container keeps running.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] by default.
+    async fn checkpoint(&self, id: &ContainerId, archive: &Path, limit: Duration) -> Result<()> {
+        let _ = (archive, limit);
+        let kind = ErrorKind::Unsupported("checkpoints of containers".into());
+        Err(Error::new(kind, "checkpoint", &id.0))
+    }
 
     /// Returns the resource usage of running containers, for one pod or for all pods.
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>>;
@@ -495,6 +507,9 @@ macro_rules! forward {
             }
             async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
                 (**self).reopen_log(id).await
+            }
+            async fn checkpoint(&self, id: &ContainerId, archive: &Path, limit: Duration) -> Result<()> {
+                (**self).checkpoint(id, archive, limit).await
             }
             async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {
                 (**self).stats(pod_uid).await

@@ -10,6 +10,7 @@ use futures::stream::BoxStream;
 use std::{
     fmt::Debug,
     net::{SocketAddr, TcpStream},
+    path::Path,
     time::Duration,
 };
 
@@ -164,6 +165,11 @@ pub trait RuntimeWrapper: Debug + Send + Sync + 'static {
         self.inner().reopen_log(id).await
     }
 
+    /// See [`ContainerRuntime::checkpoint`].
+    async fn checkpoint(&self, id: &ContainerId, archive: &Path, limit: Duration) -> Result<()> {
+        self.inner().checkpoint(id, archive, limit).await
+    }
+
     /// See [`ContainerRuntime::stats`].
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {
         self.inner().stats(pod_uid).await
@@ -250,6 +256,9 @@ impl<W: RuntimeWrapper> ContainerRuntime for Wrapped<W> {
     }
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
         self.0.reopen_log(id).await
+    }
+    async fn checkpoint(&self, id: &ContainerId, archive: &Path, limit: Duration) -> Result<()> {
+        self.0.checkpoint(id, archive, limit).await
     }
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {
         self.0.stats(pod_uid).await

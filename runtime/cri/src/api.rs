@@ -298,6 +298,11 @@ messages! {
         1 id: String [string],
         2 grace_seconds: i64 [int64],
     }
+    CheckpointContainer {
+        1 id: String [string],
+        2 location: String [string],
+        3 timeout_seconds: i64 [int64],
+    }
     UpdateContainer {
         1 id: String [string],
         2 resources: Option<Resources> [message, optional],

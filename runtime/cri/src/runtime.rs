@@ -1,6 +1,11 @@
 //! [`CriRuntime`] and its implementation of [`ContainerRuntime`].
 
-use crate::{CriOptions, api, client::cause, daemon::STATUS_TIMEOUT, node::Node};
+use crate::{
+    CriOptions, api,
+    client::{cause, seconds},
+    daemon::STATUS_TIMEOUT,
+    node::Node,
+};
 use async_trait::async_trait;
 use futures::{
     StreamExt,
@@ -15,7 +20,7 @@ use luthier_runtime::{
 };
 use std::{
     net::{SocketAddr, TcpStream},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -248,6 +253,17 @@ impl ContainerRuntime for CriRuntime {
             .runtime("ReopenContainerLog", &id.0)
             .send(id.0.clone())
             .await
+    }
+
+    async fn checkpoint(&self, id: &ContainerId, archive: &Path, limit: Duration) -> Result<()> {
+        self.0.running("checkpoint", &id.0)?;
+        let request = api::CheckpointContainer {
+            id: id.0.clone(),
+            location: archive.to_string_lossy().into_owned(),
+            timeout_seconds: seconds(limit),
+        };
+        let call = self.0.client.runtime("CheckpointContainer", &id.0);
+        call.within(limit).send(request).await
     }
 
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {

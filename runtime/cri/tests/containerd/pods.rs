@@ -92,6 +92,14 @@ async fn sessions_carry_bulk_data_terminal_sizes_and_connections() {
     );
     let refused = forward(81).await.unwrap().collect().await.unwrap_err();
     assert!(refused.to_string().contains("refused"), "{refused}");
+
+    // The daemon decides: containerd has checkpoints since 2.0, and only with CRIU.
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().join("web.tar");
+    match runtime.checkpoint(&id, &archive, MINUTE).await {
+        Ok(()) => assert!(archive.is_file()),
+        Err(error) => assert!(error.to_string().contains("CheckpointContainer"), "{error}"),
+    }
     node.purge("").await;
 }
 
