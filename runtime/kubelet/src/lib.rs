@@ -43,6 +43,7 @@
 //! | `pods/<uid>/plugins/<volume>` | the plugin and source of a volume, until its teardown |
 //! | `pods/<uid>/static-pod` | a static pod's last valid manifest |
 //! | `records/<uid>` | the stage of the pod's life, and the last two runs of each container |
+//! | `checkpoints/` | the archives that requests to `/checkpoint` have written |
 //! | `seccomp/` | the profiles that `localhostProfile` names, put there by the administrator |
 //! | `logs/<namespace>_<name>_<uid>/<container>/<attempt>.log` | logs, five files of 10 MiB each |
 //! | `agent-id` | the identity that distinguishes this agent from another with the same node name |

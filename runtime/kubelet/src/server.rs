@@ -5,6 +5,7 @@
 //! [`Kubelet::connect`](crate::Kubelet::connect) needs no credentials.
 
 mod auth;
+mod checkpoint;
 mod exec;
 mod health;
 mod introspection;
@@ -134,6 +135,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bound on the head of a request, and on the unsent part of a response. A URL has up to 64 KiB.
 const MAX_BUFFER_BYTES: usize = 96 << 10;
 const KEEPALIVE_SECONDS: u32 = 30;
+/// The time without a write after which a stream sends a heartbeat. While a pod does not read its
+/// input, neither the client's pings nor its departure are read, and only a write notices the latter.
+const HEARTBEAT_PERIOD: Duration = Duration::from_secs(20);
 /// The directory that `/logs/` serves.
 const NODE_LOG_DIRECTORY: &str = "/var/log";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -290,10 +294,10 @@ impl KubeletServer {
             }
             ["debug", "pprof", ..] => Err(not_allowed("profiling endpoint is disabled.")),
             ["debug", "flags", "v"] => Err(not_allowed("flags endpoint is disabled.")),
-            ["checkpoint", _, _, _] if creates => Err(http_error(
-                StatusCode::NOT_IMPLEMENTED,
-                "this kubelet cannot checkpoint containers",
-            )),
+            ["checkpoint", ns, pod, container] if creates => {
+                let pod = self.pod(ns, pod, None)?;
+                checkpoint::handle(self, &pod, container, &query).await
+            }
             ["run", ns, pod, container] if creates => {
                 let pod = self.pod(ns, pod, None)?;
                 exec::run(self, &pod, container, &query).await

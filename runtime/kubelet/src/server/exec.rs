@@ -103,7 +103,12 @@ pub(super) async fn run(
     ))
 }
 
-async fn running(api: &KubeletServer, pod: &Pod, name: &str) -> Result<ContainerId, HttpError> {
+/// Returns the ID of a pod's running container.
+pub(super) async fn running(
+    api: &KubeletServer,
+    pod: &Pod,
+    name: &str,
+) -> Result<ContainerId, HttpError> {
     if pod_container(pod, name).is_none() {
         let why = format!("container not found ({name:?})");
         return Err(http_error(StatusCode::NOT_FOUND, why));

@@ -1,8 +1,8 @@
 //! The port-forward endpoint, which multiplexes connections to a pod's ports.
 
 use super::{
-    HandlerResult, KubeletServer, bad_request, http_error, linger::linger, query::Query, spdy,
-    websocket,
+    HEARTBEAT_PERIOD, HandlerResult, KubeletServer, bad_request, http_error, linger::linger,
+    query::Query, spdy, websocket,
 };
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
@@ -24,9 +24,6 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 
 /// The time that a pod has to read the rest of a connection that its client has abandoned.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The time between two checks of a client whose data the pod does not read.
-const HEARTBEAT_PERIOD: Duration = Duration::from_secs(20);
 
 /// The pod that connections are forwarded to.
 #[derive(Clone, Debug)]

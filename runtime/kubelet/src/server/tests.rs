@@ -1,20 +1,23 @@
 //! Tests of the kubelet API with each client protocol, over in-memory connections in virtual time.
 
 use super::{KubeletServer, Peer, linger::LINGER_TIMEOUT};
-use crate::test_node::TestNode;
+use crate::{agent::directories::Directories, test_node::TestNode};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty};
 use hyper::{body::Incoming, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
+use luthier_runtime::{ContainerId, ContainerRuntime, RuntimeWrapper, Simulated, Wrapped};
 use luthier_streams::{
     Channel, Message, Outcome, PORT_FORWARD_PROTOCOL, PORT_FORWARD_TUNNEL_PROTOCOL,
     PROTOCOL_HEADER,
     spdy::{Connection, Event, Headers, Role, StreamId},
 };
 use serde_json::json;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap, fs, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration,
+};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::{WebSocketStream, tungstenite::Message as Frame};
 
@@ -174,6 +177,9 @@ async fn invalid_requests_are_rejected_with_400_404_or_405() {
         ("DELETE /exec/ns/a/c?command=x&output=1", 405),
         ("/run/ns/a/c?cmd=true", 405),
         ("POST /run/ns/a/c", 400),
+        ("POST /checkpoint/ns/a/none", 404),
+        ("POST /checkpoint/ns/a/c?timeout=soon", 400),
+        ("POST /checkpoint/ns/a/c", 501),
         ("/debug/pprof/heap", 405),
         ("/logs/syslog", 404),
     ] {
@@ -304,6 +310,56 @@ async fn exec_uses_the_framing_of_each_older_websocket_subprotocol() {
         }
         assert_eq!(frames, expected, "{protocol}");
     }
+}
+
+/// A runtime whose checkpoints hold their time limit.
+#[derive(Debug)]
+struct WithCheckpoints(Simulated);
+
+#[async_trait::async_trait]
+impl RuntimeWrapper for WithCheckpoints {
+    fn inner(&self) -> &dyn ContainerRuntime {
+        &self.0
+    }
+
+    async fn checkpoint(
+        &self,
+        _: &ContainerId,
+        archive: &Path,
+        limit: Duration,
+    ) -> luthier_runtime::Result<()> {
+        fs::write(archive, format!("{limit:?}")).unwrap();
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn checkpoint_is_written_to_a_private_directory_if_the_runtime_supports_it() {
+    let (node, _) = start_node().await;
+    let root = node.disk.path();
+    let request = async |runtime: Arc<dyn ContainerRuntime>| {
+        let mut context = node.agent.server_context();
+        context.directories = Directories::new(node.env.clone(), Some(root.to_owned()));
+        context.runtime = runtime;
+        let api = KubeletServer::new(context.into());
+        let path = "POST /checkpoint/ns/a/c?timeout=1&timeout=7";
+        text(send_get(&node, &api, true, path, &[]).await).await
+    };
+
+    let (code, body) = request(Arc::new(node.runtime.clone())).await;
+    assert_eq!(code, StatusCode::NOT_IMPLEMENTED, "{body}");
+
+    let (_, body) = request(Arc::new(Wrapped(WithCheckpoints(node.runtime.clone())))).await;
+    let body: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let archive = body["items"][0].as_str().unwrap();
+    let directory = root.join("checkpoints");
+    let prefix = format!("{}/checkpoint-a_ns-c-", directory.display());
+    assert!(
+        archive.starts_with(&prefix) && archive.ends_with("Z.tar"),
+        "{archive}"
+    );
+    assert_eq!(fs::read_to_string(archive).unwrap(), "7s");
+    assert_eq!(directory.metadata().unwrap().mode() & 0o777, 0o700);
 }
 
 #[tokio::test(start_paused = true)]

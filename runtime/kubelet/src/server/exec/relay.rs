@@ -1,7 +1,7 @@
 //! Copies between a session of exec or attach and its client, whatever the protocol.
 
 use super::{Kind, StreamOptions};
-use crate::server::{spdy, websocket};
+use crate::server::{HEARTBEAT_PERIOD, spdy, websocket};
 use bytes::Bytes;
 use futures::{SinkExt, stream::SplitSink};
 use luthier_env::{Cancel, Env};
@@ -14,10 +14,6 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 /// The time for which a client still gets output after its input has ended, so that it sees a
 /// prompt response to its last line.
 const DETACH_DELAY: Duration = Duration::from_millis(250);
-
-/// The pause in the output after which a heartbeat is sent. While a process does not read its input,
-/// neither the client's pings nor its departure are read, and only a write can notice the latter.
-const HEARTBEAT_PERIOD: Duration = Duration::from_secs(20);
 
 /// The output between two unsolicited pongs. client-go gives up after 61 s without a pong, and the
 /// reply to its ping queues behind megabytes of output that a slow reader takes longer for.
