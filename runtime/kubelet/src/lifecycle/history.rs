@@ -152,9 +152,14 @@ impl History {
             // `isContainerStarted` in pkg/kubelet/prober/prober_manager.go.
             run.has_passed_startup |=
                 spec.container.startup_probe.is_some() && reported.started == Some(true);
-            if reported_successor(reported) == Successor::RestartAll {
-                run.successor = Successor::RestartAll;
-            }
+        }
+
+        // A container that waits for its turn already counts the next run.
+        if reported_successor(reported) == Successor::RestartAll
+            && i64::from(reported.restart_count) == i64::from(newest.attempt) + 1
+            && let Some(run) = self.record.run_mut(newest)
+        {
+            run.successor = Successor::RestartAll;
         }
     }
 

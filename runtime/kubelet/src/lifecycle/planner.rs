@@ -8,7 +8,7 @@ use super::{
         api_status, format_pod, remaining,
     },
     history::History,
-    record::Successor,
+    record::{PostStart, Successor},
 };
 use crate::spec::containers::{ContainerRole, PodContainer, back_off, pod_containers};
 use k8s_openapi::api::core::v1::Pod;
@@ -53,6 +53,7 @@ pub(super) fn plan(input: &Input<'_>, history: &History) -> PodActions {
     if planner.actions.finished {
         planner.actions.start.clear();
     }
+    planner.continue_after_failed_hook(&pod_containers);
     planner.actions
 }
 
@@ -135,8 +136,7 @@ impl Planner<'_> {
             .iter()
             .rposition(|m| in_sandbox(m).is_some())
             .unwrap_or(0);
-        let mut all = true;
-        for (i, pod_container) in inits.into_iter().enumerate() {
+        for (i, pod_container) in inits.iter().enumerate() {
             let passed = initialized || i < reached;
             let progress = match pod_container.role {
                 ContainerRole::Sidecar => self.plan_sidecar(pod_container),
@@ -148,14 +148,44 @@ impl Planner<'_> {
                     self.actions.finished = true;
                     return false;
                 }
-                Progress::Pending if !passed => {
-                    all = false;
-                    break;
+                Progress::Pending if !passed => return false,
+                Progress::Pending if i + 1 == inits.len() => {
+                    return !self.waits_for_last_sidecar(pod_container, pod_containers);
                 }
                 _ => {}
             }
         }
-        all
+        true
+    }
+
+    /// Returns whether main containers wait for a last sidecar that starts again. Without a running
+    /// main container, `computeInitContainerActions` takes the pod for uninitialized until then.
+    fn waits_for_last_sidecar(
+        &self,
+        sidecar: &PodContainer<'_>,
+        pod_containers: &[PodContainer<'_>],
+    ) -> bool {
+        let mut is_any_due = false;
+        for main in pod_containers
+            .iter()
+            .filter(|m| m.role == ContainerRole::Main)
+        {
+            let Some(last) = self.view.container(main.name()) else {
+                is_any_due = true;
+                continue;
+            };
+            match last.state.exit() {
+                // Kubernetes replaces a container in the sync that kills it.
+                Some(exit) if self.history.successor(last) != Successor::Replacement => {
+                    is_any_due |= self.will_restart(main, last, exit.code);
+                }
+                _ => return false,
+            }
+        }
+
+        // The end of the pod waits for one start-up, but not for a sidecar that keeps failing.
+        let last = self.view.container(sidecar.name());
+        is_any_due || last.is_some_and(|c| c.state.is_running())
     }
 
     fn plan_init(&mut self, pod_container: &PodContainer<'_>) -> Progress {
@@ -318,11 +348,44 @@ impl Planner<'_> {
                 (attempt, Duration::from_secs(annotated))
             }
         };
+
+        // The replacement of a stopped container takes over its back-off.
+        let carried = self.history.carried_back_offs.get(&name);
         self.actions.start.push(ContainerToStart {
+            back_off: carried.copied().unwrap_or(next),
             name,
             attempt,
-            back_off: next,
         });
+    }
+
+    /// Limits the starts to those that a failed postStart hook has held up, if there are any.
+    /// `SyncPod` goes on with them, and only the next sync restarts the hook's container.
+    fn continue_after_failed_hook(&mut self, pod_containers: &[PodContainer<'_>]) {
+        let in_sandbox = |name: &str| {
+            let last = self.view.container(name);
+            last.filter(|c| Some(&c.sandbox) == self.sandbox)
+        };
+
+        // The time at which the newest failed run among the earlier containers was created.
+        let mut held_since = None;
+        let mut held_up = Vec::new();
+        for name in pod_containers.iter().map(PodContainer::name) {
+            let last = in_sandbox(name);
+            let exited = last.and_then(|c| c.state.exit()).map(|exit| exit.finished);
+            if held_since.is_some() && exited <= held_since {
+                held_up.push(name);
+            }
+
+            let run = last.and_then(|c| self.history.record.run(c));
+            if run.is_some_and(|run| run.post_start == PostStart::Failed) {
+                held_since = held_since.max(last.map(|c| c.created));
+            }
+        }
+
+        let is_held_up = |start: &ContainerToStart| held_up.contains(&start.name.as_str());
+        if self.actions.start.iter().any(is_held_up) {
+            self.actions.start.retain(is_held_up);
+        }
     }
 
     /// Returns the next attempt number of a container that is missing from the runtime, based on

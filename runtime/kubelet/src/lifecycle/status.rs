@@ -150,12 +150,7 @@ pub(super) fn from_history(
     let sandbox = view.sandbox().is_some_and(|s| {
         s.ready && (s.network == SandboxNetwork::Host || !context.pod_ips.is_empty())
     });
-    status.conditions = Some(conditions::conditions(
-        pod,
-        &status,
-        sandbox,
-        &history.record.life,
-    ));
+    status.conditions = Some(conditions::conditions(pod, &status, sandbox, history));
     status
 }
 

@@ -90,12 +90,6 @@ pub(super) fn plan(
     if !stops.is_empty() {
         actions.sandbox = None;
     }
-    // The replacement of a stopped container takes over its back-off.
-    for start in &mut actions.start {
-        if let Some(carried) = history.carried_back_offs.get(&start.name) {
-            start.back_off = *carried;
-        }
-    }
     // `startContainer` returns only when it has killed a container whose postStart hook failed.
     if stops
         .iter()
@@ -103,15 +97,6 @@ pub(super) fn plan(
     {
         actions.start.clear();
     }
-    // The same sync then goes on with the containers after it. Only the next one restarts it.
-    // In a new sandbox, all start in the order of the spec.
-    let sandbox = input.view.sandbox().filter(|sandbox| sandbox.ready);
-    actions.start.sort_by_key(|start| {
-        let last = history.view.container(&start.name);
-        let last = last.filter(|last| sandbox.is_some_and(|sandbox| sandbox.id == last.sandbox));
-        let run = last.and_then(|last| history.record.run(last));
-        run.is_some_and(|run| run.post_start == PostStart::Failed)
-    });
     stops
 }
 

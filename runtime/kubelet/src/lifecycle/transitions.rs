@@ -129,6 +129,7 @@ fn keep_running(history: &mut History, input: &Input<'_>) -> PodActions {
             };
         }
         history.record.life = Life::Active;
+        history.void_restarted_runs();
     }
     planner::plan(input, history)
 }
@@ -146,6 +147,8 @@ fn must_restart_all(history: &History, input: &Input<'_>) -> bool {
 }
 
 /// Marks all but ephemeral containers for a restart. Returns whether one of them has yet to exit.
+///
+/// The runs become void in the next step, so that one status shows the exit that matched the rule.
 fn mark_for_restart(history: &mut History, input: &Input<'_>) -> bool {
     let mut is_any_live = false;
     for spec in pod_containers(input.pod) {
@@ -157,6 +160,5 @@ fn mark_for_restart(history: &mut History, input: &Input<'_>) -> bool {
             is_any_live |= newest.state.exit().is_none();
         }
     }
-    history.void_restarted_runs();
     is_any_live
 }

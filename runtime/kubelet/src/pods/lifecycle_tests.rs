@@ -212,7 +212,7 @@ async fn restart_all_rule_runs_the_pod_from_its_first_init_container_in_the_same
     node.after(2.0).await;
     assert_eq!(
         node.summary("a"),
-        "Pending i#1:runs c#0:RestartingAllContainers d#0:RestartingAllContainers"
+        "Pending i#1:runs c#1:RestartingAllContainers d#1:RestartingAllContainers"
     );
     node.after(3.0).await;
     assert_eq!(
@@ -220,6 +220,58 @@ async fn restart_all_rule_runs_the_pod_from_its_first_init_container_in_the_same
         "Running ready i#1:Completed(0) c#1:runs d#1:runs"
     );
     assert_eq!(node.container("a", "c").await.sandbox, first.sandbox);
+}
+
+#[test]
+fn exit_that_matches_a_restart_all_rule_is_reported_before_the_count_rises() {
+    let mut pod = fixtures::pod("Never", "a:Never b");
+    let rule =
+        json!({"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}});
+    let container = &mut pod.spec.as_mut().unwrap().containers[0];
+    container.restart_policy_rules = serde_json::from_value(json!([rule])).unwrap();
+    let results = PodSyncState::default();
+    let view = fixtures::view("box0 a=42 b");
+    let input = Input::new(&pod, &view, &results, fixtures::seconds(fixtures::NOW));
+
+    let first = step(PodRecord::default(), &input);
+    let status = &json!(first.status)["containerStatuses"][0];
+    assert_eq!(status["state"]["terminated"]["exitCode"], 42);
+    assert_eq!(status["restartCount"], 0);
+
+    let status = &json!(step(first.record, &input).status)["containerStatuses"][0];
+    assert_eq!(
+        status["state"]["waiting"]["reason"],
+        "RestartingAllContainers"
+    );
+    assert_eq!(status["restartCount"], 1);
+}
+
+#[test]
+fn deleted_pod_whose_container_never_ran_keeps_the_reason_containers_not_ready() {
+    for (policy, runtime_words, expected) in [
+        ("Always", "-box0 i=143", "ContainersNotReady"),
+        ("Never", "-box0 i=143", "PodFailed"),
+        ("Never", "-box0 i=0", "ContainersNotReady"),
+        ("Always", "-box0 i=0 a=143", "PodFailed"),
+    ] {
+        let mut pod = fixtures::pod(policy, "init/i a");
+        let now = fixtures::seconds(fixtures::NOW);
+        pod.metadata.deletion_timestamp = Some(crate::lifecycle::status::time(now));
+        let results = PodSyncState::default();
+        let view = fixtures::view(runtime_words);
+
+        let status = step(
+            PodRecord::default(),
+            &Input::new(&pod, &view, &results, now),
+        )
+        .status;
+        let status = json!(status);
+        assert_eq!(status["phase"], "Failed");
+        assert_eq!(
+            status["conditions"][2]["reason"], expected,
+            "{policy} {runtime_words}"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -386,13 +438,18 @@ fn container_whose_post_start_hook_failed_restarts_after_the_next_has_started() 
     let mut record = step(PodRecord::default(), &input).record;
     record.runs[0].post_start = PostStart::Failed;
 
-    for (runtime_words, expected) in [("box0 a=143", ["b", "a"]), ("-box0 box1 a=143", ["a", "b"])]
-    {
+    for (runtime_words, expected) in [
+        ("box0 a=143", "b"),
+        ("box0 a=143 b", "a"),
+        ("box0 a=143 b=1@5", "b"),
+        ("box0 a=143 b=1", "a b"), // b exited after the sync that started a
+        ("-box0 box1 a=143", "a b"),
+    ] {
         let view = fixtures::view(runtime_words);
         let input = Input::new(&pod, &view, &results, fixtures::seconds(fixtures::NOW));
 
         let starts = step(record.clone(), &input).actions.start;
         let names: Vec<_> = starts.iter().map(|start| start.name.as_str()).collect();
-        assert_eq!(names, expected, "{runtime_words}");
+        assert_eq!(names.join(" "), expected, "{runtime_words}");
     }
 }

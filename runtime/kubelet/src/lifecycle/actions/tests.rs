@@ -99,6 +99,24 @@ fn actions_follow_from_spec_runtime_status_and_probe_results() {
         ("Never", "sidecar/s a", "box0 s a=0", "", "finished"),
         ("Never", "sidecar/s a", "box0 s=1 a=0", "", "finished"),
         ("Always", "sidecar/s init/i a", "box0 s=1 i", "", "s#1!10"),
+        // the last sidecar starts again
+        ("Always", "sidecar/s a", "box0 s=1 a=1", "", "s#1!10"),
+        (
+            "Always",
+            "sidecar/s a b",
+            "box0 s=1 a=1 b",
+            "",
+            "s#1!10 a#1!10",
+        ),
+        ("Always", "sidecar/s+startup a", "box0 s#1 a=1", "", ""),
+        ("Never", "sidecar/s+startup a", "box0 s#1 a=0", "", ""),
+        (
+            "Always",
+            "sidecar/s sidecar/t a",
+            "box0 s=1 t a=1",
+            "",
+            "s#1!10 a#1!10",
+        ),
         // probes
         ("Always", "a+liveness", "box0 a", "a0:liveness=true", ""),
         (

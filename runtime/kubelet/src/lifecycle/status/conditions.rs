@@ -2,7 +2,10 @@
 
 use super::{RESTARTING_ALL, time};
 use crate::{
-    lifecycle::record::Life,
+    lifecycle::{
+        history::History,
+        record::{EndCause, Life},
+    },
     spec::containers::{ContainerRole, can_restart_all, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
@@ -13,13 +16,15 @@ pub(super) fn conditions(
     pod: &Pod,
     status: &PodStatus,
     sandbox: bool,
-    life: &Life,
+    history: &History,
 ) -> Vec<PodCondition> {
-    let all = ConditionInputs {
-        pod,
-        status,
-        phase: status.phase.as_deref().unwrap_or_default(),
+    let life = &history.record.life;
+    let phase = if was_deleted_while_pending(pod, history) {
+        "Pending"
+    } else {
+        status.phase.as_deref().unwrap_or_default()
     };
+    let all = ConditionInputs { pod, status, phase };
     let containers = all.containers_ready();
     let condition = |type_: &str, (status, reason, message): ConditionValue| PodCondition {
         type_: type_.to_owned(),
@@ -40,6 +45,28 @@ pub(super) fn conditions(
         conditions.push(condition(RESTARTING_ALL, all.restarting_all(life)));
     }
     conditions
+}
+
+/// Returns whether `getPhase` leaves a deleted pod pending. `TerminatePod` then sets the phase
+/// `Failed`, and does not compute the conditions again.
+fn was_deleted_while_pending(pod: &Pod, history: &History) -> bool {
+    if history.record.life.end_cause() != Some(&EndCause::Deleted) {
+        return false;
+    }
+
+    let mut is_any_unstarted = false;
+    for spec in pod_containers(pod) {
+        let last = history.view.container(spec.name());
+        let code = last.and_then(|c| c.state.exit()).map(|exit| exit.code);
+        match (spec.role, code) {
+            (ContainerRole::Init, Some(code)) if code != 0 && !spec.should_restart(pod, code) => {
+                return false;
+            }
+            (ContainerRole::Main, None) => is_any_unstarted |= last.is_none(),
+            _ => {}
+        }
+    }
+    is_any_unstarted
 }
 
 /// Sets `lastTransitionTime` on each condition of `new`.

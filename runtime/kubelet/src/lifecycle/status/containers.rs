@@ -107,7 +107,10 @@ impl StatusBuilder<'_> {
 
         match self.history.successor(exited) {
             _ if self.is_ending() => None,
-            Successor::RestartAll => waiting(RESTART_ALL_REASON, RESTART_ALL_MESSAGE),
+            Successor::RestartAll if is_void(exited) => {
+                waiting(RESTART_ALL_REASON, RESTART_ALL_MESSAGE)
+            }
+            Successor::RestartAll => old.filter(|state| state.waiting.is_some()),
             // After `terminated`, the replacement could never be reported.
             Successor::Replacement if !pod_container.may_leave_terminated(self.pod, code) => {
                 waiting("ContainerCreating", "")
@@ -164,6 +167,12 @@ impl StatusBuilder<'_> {
                 status.ready = pod_container.role == ContainerRole::Init && exit.code == 0;
                 if let Some(waiting) = self.awaited_restart(pod_container, newest, exit.code) {
                     status.last_state = status.state.replace(waiting);
+                }
+
+                // Kubernetes has removed the container, and already counts its next run.
+                if is_void(newest) {
+                    status.restart_count += 1;
+                    status.container_id = None;
                 }
             }
             _ => {
@@ -252,6 +261,12 @@ impl StatusBuilder<'_> {
     fn id(&self, c: &RuntimeContainerStatus) -> String {
         format!("{}://{}", self.context.runtime, c.id)
     }
+}
+
+/// Returns whether a restart of all containers has discarded the run.
+fn is_void(container: &RuntimeContainerStatus) -> bool {
+    let exit = container.state.exit();
+    exit.is_some_and(|exit| exit.reason == RESTART_ALL_REASON)
 }
 
 fn user(container: &RuntimeContainerStatus) -> Option<ContainerUser> {
