@@ -13,6 +13,7 @@ const MEMBER_FEATURES: &[(&str, &[&str])] = &[
     ("luthier-apiserver", &["default"]),
     ("luthier-core", &["default", "testing"]),
     ("luthier-net", &["default", "testing", "userspace"]),
+    ("luthier-orchestrator", &["fleet", "simulated"]),
     ("luthier-runtime", &["process", "simulated", "testing"]),
     ("luthier-sched", &["default", "testing"]),
     ("luthier-sched-kube", &["default", "golden"]),

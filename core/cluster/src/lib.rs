@@ -52,6 +52,7 @@
 //! | `client` | [`connect`] and [`Join`] |
 //! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
+//! | `fleet` | `orchestrator::fleet`: servers on Raft, agents and a client, without Kubernetes types |
 //! | `testing` | [`testing`] |
 //! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
@@ -113,8 +114,6 @@ mod join;
 pub mod machine;
 #[cfg(any(feature = "server", feature = "testing"))]
 pub mod manifests;
-#[cfg(feature = "orchestrator")]
-pub mod orchestrator;
 #[cfg(any(feature = "server", feature = "worker"))]
 mod published;
 #[cfg(feature = "client")]
@@ -177,6 +176,8 @@ pub use luthier_net_dns as net_dns;
 pub use luthier_net_kube as net_kube;
 #[cfg(feature = "net-linux")]
 pub use luthier_net_linux as net_linux;
+#[cfg(feature = "orchestrator")]
+pub use luthier_orchestrator as orchestrator;
 #[cfg(feature = "kubernetes")]
 pub use luthier_outbound as outbound;
 #[cfg(feature = "kubernetes")]

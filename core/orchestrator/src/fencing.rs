@@ -13,9 +13,10 @@ use std::sync::Arc;
 /// [`StoreElector`](super::StoreElector) lasts.
 ///
 /// ```
-/// use luthier::orchestrator::{FencedStore, StoreElector};
-/// use luthier::store::{ErrorKind, MemoryStore, StoreExt};
-/// use luthier::{core::Elector, env::Env};
+/// use luthier_core::Elector;
+/// use luthier_env::Env;
+/// use luthier_orchestrator::{FencedStore, StoreElector};
+/// use luthier_store::{ErrorKind, MemoryStore, StoreExt};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time()
 /// #     .start_paused(true).build().unwrap().block_on(async {
@@ -26,7 +27,7 @@ use std::sync::Arc;
 /// fenced.put("k", "in time").await?;
 /// store.delete("leader").await?;
 /// assert_eq!(fenced.put("k", "late").await.unwrap_err().kind(), &ErrorKind::Fenced);
-/// # Ok::<_, luthier::store::Error>(()) }).unwrap();
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Guarantees

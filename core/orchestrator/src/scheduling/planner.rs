@@ -1,7 +1,7 @@
 //! The scheduling loop's state machine. It keeps the snapshot and the queue, and does no I/O.
 
 use super::{Host, Workload};
-use crate::orchestrator::Record;
+use crate::Record;
 use luthier_core::{Delta, panic_message};
 use luthier_env::MonotonicTime;
 use luthier_sched::{

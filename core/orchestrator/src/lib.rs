@@ -1,5 +1,5 @@
-//! Parts for an orchestrator without Kubernetes, which join a [`Store`](crate::store::Store) to
-//! [control loops](crate::core::ControlLoop) and a [`Scheduler`](crate::sched::Scheduler).
+//! Parts for an orchestrator without Kubernetes, which join a [`Store`](luthier_store::Store) to
+//! [control loops](luthier_core::ControlLoop) and a [`Scheduler`](luthier_sched::Scheduler).
 //!
 //! | Part | Job |
 //! |---|---|
@@ -9,12 +9,12 @@
 //! | [`FencedStore`] | rejects the writes of a master whose term has ended |
 //! | [`SchedulingLoop`] | binds each [`Workload`] to a [`Host`] |
 //!
-//! The feature `orchestrator` builds neither kube nor k8s-openapi. `docs/guide/orchestrator.md`
+//! This crate builds neither kube nor k8s-openapi. `docs/guide/orchestrator.md`
 //! combines the parts, and `examples/batch` is a whole orchestrator in one file.
 //!
 //! # Health checks
 //!
-//! Persistent failures are logged and reported to [`Env::health`](crate::env::Env::health).
+//! Persistent failures are logged and reported to [`Env::health`](luthier_env::Env::health).
 //!
 //! | Check | Fails while | Impact |
 //! |---|---|---|

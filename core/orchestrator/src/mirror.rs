@@ -69,7 +69,9 @@ impl<T> Deref for Record<T> {
 /// which runs until the last clone and the last subscription are dropped.
 ///
 /// ```
-/// use luthier::{env::Env, orchestrator::Mirror, store::MemoryStore};
+/// use luthier_env::Env;
+/// use luthier_orchestrator::Mirror;
+/// use luthier_store::MemoryStore;
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time()
 /// #     .start_paused(true).build().unwrap().block_on(async {
@@ -80,7 +82,7 @@ impl<T> Deref for Record<T> {
 /// assert!(counters.update(&seen, &2).await?.is_some());
 /// assert!(counters.update(&seen, &3).await?.is_none()); // `seen` is stale
 /// assert_eq!(counters.get("visits").unwrap().value(), &2);
-/// # Ok::<_, luthier::store::Error>(()) }).unwrap();
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Guarantees

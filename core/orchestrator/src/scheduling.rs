@@ -47,10 +47,11 @@ pub trait Host: Send + Sync + 'static {
 /// [`Queue`](luthier_sched::Queue).
 ///
 /// ```
-/// use luthier::core::{Options, Runner};
-/// use luthier::orchestrator::{Host, Mirror, SchedulingLoop, Workload};
-/// use luthier::sched::{FirstFit, NodeInfo, PodInfo, Resources};
-/// use luthier::{env::{Cancel, Env}, store::MemoryStore};
+/// use luthier_core::{Options, Runner};
+/// use luthier_env::{Cancel, Env};
+/// use luthier_orchestrator::{Host, Mirror, SchedulingLoop, Workload};
+/// use luthier_sched::{FirstFit, NodeInfo, PodInfo, Resources};
+/// use luthier_store::MemoryStore;
 ///
 /// #[derive(Clone, serde::Serialize, serde::Deserialize)]
 /// struct Job { cpu: i64, host: Option<String> }
@@ -85,7 +86,7 @@ pub trait Host: Send + Sync + 'static {
 /// hosts.create("h1", &Machine { cpu: 1_000 }).await?;
 /// jobs.create("a", &Job { cpu: 500, host: None }).await?;
 /// jobs.until(|jobs| jobs[0].host() == Some("h1")).await;
-/// # Ok::<_, luthier::store::Error>(()) }).unwrap();
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Expected flow

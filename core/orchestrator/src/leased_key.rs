@@ -17,7 +17,9 @@ use tokio::sync::Notify;
 /// running until its [`Env`] is killed; [`release`](Self::release) ends it.
 ///
 /// ```
-/// use luthier::{env::Env, orchestrator::LeasedKey, store::{MemoryStore, StoreExt}};
+/// use luthier_env::Env;
+/// use luthier_orchestrator::LeasedKey;
+/// use luthier_store::{MemoryStore, StoreExt};
 /// use std::{sync::Arc, time::Duration};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time()
@@ -30,7 +32,7 @@ use tokio::sync::Notify;
 /// host.kill();
 /// env.sleep(2 * ttl).await;
 /// assert_eq!(store.get("hosts/h1").await?, None);
-/// # Ok::<_, luthier::store::Error>(()) }).unwrap();
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Guarantees

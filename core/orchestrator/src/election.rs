@@ -19,7 +19,10 @@ const DEFAULT_TTL: Duration = Duration::from_secs(15);
 /// [`Mirror::fenced`](super::Mirror::fenced) or a [`FencedStore`](super::FencedStore).
 ///
 /// ```
-/// use luthier::{core::Elector, env::Env, orchestrator::StoreElector, store::MemoryStore};
+/// use luthier_core::Elector;
+/// use luthier_env::Env;
+/// use luthier_orchestrator::StoreElector;
+/// use luthier_store::MemoryStore;
 /// use std::sync::Arc;
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time()
@@ -32,7 +35,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(15);
 /// assert_eq!(b.leader().await?.as_deref(), Some("a"));
 /// a.resign(term).await;
 /// assert_eq!(b.elected().await.holder, "b");
-/// # Ok::<_, luthier::store::Error>(()) }).unwrap();
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Guarantees
