@@ -74,7 +74,8 @@ impl TestCluster {
     /// it, so give the code under test a [process](Self::process) or
     /// [`client_as`](Self::client_as).
     pub fn client(&self) -> Client {
-        self.owner.admin.clone()
+        let detour = self.faults().test_client();
+        detour.unwrap_or(&self.owner.admin).clone()
     }
 
     /// Returns a client that is authorized as `identity`. It is subject to [`faults`](Self::faults)
@@ -83,6 +84,7 @@ impl TestCluster {
     /// Like every client of the cluster, it moves to another master if its own is killed or
     /// partitioned, and reconnects after a restart.
     pub fn client_as(&self, actor: &str, identity: Identity) -> Client {
+        self.faults().add_user(actor, &identity.name);
         let client = self.shared().client(actor, identity);
         self.faults().wrap(actor, client)
     }

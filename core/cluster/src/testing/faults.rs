@@ -14,7 +14,8 @@ use luthier_apiserver::{ApiServer, extend::Kind, server::Server};
 use luthier_env::Env;
 use rule::{Effect, Rule, Selector};
 use std::{
-    sync::{Arc, Mutex, Weak},
+    fmt,
+    sync::{Arc, Mutex, OnceLock, Weak},
     time::Duration,
 };
 
@@ -42,10 +43,17 @@ use std::{
 pub struct Faults(Arc<Owner>);
 
 /// The part of [`Faults`] that no client or task holds, so that it is dropped with the cluster.
-#[derive(Debug)]
 struct Owner {
     traffic: Arc<Traffic>,
     servers: Mutex<Vec<Weak<Server>>>,
+    /// The replacement of the test's own client.
+    test_client: OnceLock<Client>,
+}
+
+impl fmt::Debug for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.traffic, f)
+    }
 }
 
 /// A choice of requests, which becomes a [`Fault`] once it is given an effect.
@@ -96,12 +104,24 @@ impl Faults {
         Self(Arc::new(Owner {
             traffic: Arc::new(Traffic::new(env)),
             servers: Mutex::default(),
+            test_client: OnceLock::new(),
         }))
     }
 
     /// Returns a client whose requests are logged and subject to the rules for `actor`.
     pub(super) fn wrap(&self, actor: &str, client: Client) -> Client {
         exchange::wrap(self.0.traffic.clone(), actor, client)
+    }
+
+    /// Records that `actor` is authorized as `user`.
+    pub(super) fn add_user(&self, actor: &str, user: &str) {
+        let users = &mut self.0.traffic.lock().users;
+        users.insert(actor.to_owned(), user.to_owned());
+    }
+
+    /// Returns the client that replaces the test's own, if there is one.
+    pub(super) fn test_client(&self) -> Option<&Client> {
+        self.0.test_client.get()
     }
 
     /// Adds a master whose resources rules may name.

@@ -204,7 +204,7 @@ async fn supervise<T>(
     let has_crash = crash.is_some();
     traffic.lock().planned_crash = crash;
     let result = luthier_env::select! {
-        report = traffic.unexpected_exit() => return Err((FailureKind::ProcessEnded, report)),
+        failure = traffic.failure() => return Err(failure),
         result = Box::pin(scenario(cluster.clone())) => result,
     };
     let result = result.map_err(|error| (FailureKind::Error, described(&*error)))?;

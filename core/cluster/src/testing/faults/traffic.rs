@@ -1,7 +1,7 @@
 //! The rules, the request log and the processes of one cluster.
 
 use super::rule::{Actor, Effect, Rule};
-use crate::testing::{CrashPoint, Request, process::Ledger, shared::lock};
+use crate::testing::{CrashPoint, FailureKind, Request, process::Ledger, shared::lock};
 use luthier_apiserver::request::Info;
 use luthier_env::Env;
 use std::{
@@ -18,7 +18,7 @@ const MAX_LOGGED_REQUESTS: usize = 10_000;
 pub(in crate::testing) struct Traffic {
     pub(super) env: Env,
     pub(super) rules_changed: Notify,
-    exited: Notify,
+    failed: Notify,
     state: Mutex<State>,
 }
 
@@ -32,8 +32,10 @@ pub(in crate::testing) struct State {
     pub(in crate::testing) planned_crash: Option<CrashPoint>,
     /// Whether the test has seen the outcome of `verify`, so that a drop need not report it.
     pub(in crate::testing) is_verified: bool,
-    /// The first unexpected end of a process.
-    exit: Option<String>,
+    /// The name of the user as whom each actor is authorized.
+    pub(in crate::testing) users: BTreeMap<String, String>,
+    /// The first failure outside the scenario, such as the unexpected end of a process.
+    failure: Option<(FailureKind, String)>,
 }
 
 /// The combined effect of all rules on one request.
@@ -48,7 +50,7 @@ impl Traffic {
         Self {
             env,
             rules_changed: Notify::new(),
-            exited: Notify::new(),
+            failed: Notify::new(),
             state: Mutex::default(),
         }
     }
@@ -135,22 +137,23 @@ impl Traffic {
 
     /// Records that a process has ended unexpectedly.
     pub(in crate::testing) fn report_exit(&self, message: String) {
-        self.lock().exit.get_or_insert(message);
-        self.exited.notify_one();
+        self.report(FailureKind::ProcessEnded, message);
     }
 
-    /// Waits until a process ends unexpectedly, and returns the report. For one caller only.
-    pub(in crate::testing) async fn unexpected_exit(&self) -> String {
+    /// Records a failure that ends the run, unless there is an earlier one.
+    pub(in crate::testing) fn report(&self, kind: FailureKind, message: String) {
+        self.lock().failure.get_or_insert((kind, message));
+        self.failed.notify_one();
+    }
+
+    /// Waits until a failure is reported, and returns it. For one caller only.
+    pub(in crate::testing) async fn failure(&self) -> (FailureKind, String) {
         loop {
-            if let Some(message) = self.exit() {
-                return message;
+            if let Some(failure) = self.lock().failure.clone() {
+                return failure;
             }
-            self.exited.notified().await;
+            self.failed.notified().await;
         }
-    }
-
-    pub(in crate::testing) fn exit(&self) -> Option<String> {
-        self.lock().exit.clone()
     }
 
     /// Describes each rule and crash that should have fired and has not.
@@ -183,7 +186,8 @@ impl Traffic {
 
     pub(super) fn verify(&self) -> Result<(), String> {
         self.lock().is_verified = true;
-        let problems: Vec<_> = self.exit().into_iter().chain(self.unfired()).collect();
+        let failure = self.lock().failure.clone().map(|(_, message)| message);
+        let problems: Vec<_> = failure.into_iter().chain(self.unfired()).collect();
         match problems.is_empty() {
             true => Ok(()),
             false => Err(problems.join("\n")),

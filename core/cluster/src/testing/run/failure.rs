@@ -37,6 +37,8 @@ pub enum FailureKind {
     Untested,
     /// The state at the end differs from that of a run without a crash.
     EndStateDiffers,
+    /// An invariant did not hold.
+    InvariantBroken,
 }
 
 impl Failure {
