@@ -5,6 +5,7 @@ use super::{
     metadata::{metadata, text},
     patch,
     repairable::Fault,
+    scale,
 };
 use crate::{
     extend::{Outcome, Projection, restore},
@@ -13,7 +14,7 @@ use crate::{
 use bytes::Bytes;
 use luthier_object::{
     kinds::Kind,
-    managed_fields,
+    managed_fields::{self, Manager},
     status::{Result, Status},
     tree::Tree,
 };
@@ -93,13 +94,11 @@ impl Change for ViewChange<'_> {
             None if call.request.is_apply() => return self.apply_config(call, old),
             None => {
                 let mut view = view_of(self.projection, old, true)?;
-                super::scale::mark_absent_replicas(call, old, &mut view);
+                scale::mark_absent_replicas(call, old, &mut view);
                 patch(&call.cx, &call.request, self.kind, Some(&view), &self.body)?
             }
         };
-        call.match_namespace(&mut view)?;
-        call.match_name(&mut view)?;
-        call.match_uid(&view, Some(old))?;
+        check_view(call, &mut view, old)?;
         let mut new = old.clone();
         self.projection.merge(&view, &mut new, false)?;
         let at = metadata(&mut view);
@@ -130,14 +129,22 @@ impl Change for ViewChange<'_> {
 impl ViewChange<'_> {
     /// Applies the view as a configuration of the object, so that ownership is the object's.
     fn apply_config(&self, call: &Call, old: &Tree) -> Result<Tree> {
-        // This checks the configuration against the view's kind and schema.
-        let mut checked = patch(&call.cx, &call.request, self.kind, None, &self.body)?;
-        call.match_namespace(&mut checked)?;
-        call.match_uid(&checked, Some(old))?;
+        // This checks the configuration against the view's kind and schema. Kubernetes checks the
+        // result of the merge, so the name and the namespace may be left out. Source:
+        // `applyPatch` in `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
+        let mut identity = empty_object(self.kind);
+        share_metadata(&mut identity, old, &["name", "namespace"]);
+        let mut checked = patch(
+            &call.cx,
+            &call.request,
+            self.kind,
+            Some(&identity),
+            &self.body,
+        )?;
+        check_view(call, &mut checked, old)?;
+
         let (view, _) = managed_fields::read_config(&self.body)?;
-        let mut config = Tree::object();
-        config.set(config.root(), "kind", &*call.kind.kind);
-        config.set(config.root(), "apiVersion", &call.kind.api_version());
+        let mut config = empty_object(&call.kind);
         share_metadata(&mut config, &view, &["name", "resourceVersion"]);
         self.projection.merge(&view, &mut config, true)?;
         let mut new = patch(
@@ -148,6 +155,32 @@ impl ViewChange<'_> {
             &config.bytes().into(),
         )?;
         call.match_name(&mut new)?;
+
+        // Replicas that lose their last owner become 0, as in a Scale, and not the object's default.
+        if call.subresource() == "scale" && view.path(&["spec", "replicas"]).is_none() {
+            let manager = Manager::of(&call.request, &call.kind, true);
+            let now = call.cx.time();
+            let merged =
+                managed_fields::apply(&call.kind, Some(old), &config, &manager, true, &now)?;
+            let mut scale = self.projection.project(&merged, true)?;
+            scale::mark_absent_replicas(call, old, &mut scale);
+            self.projection.merge(&scale, &mut new, false)?;
+        }
         Ok(new)
     }
+}
+
+/// Rejects a view that is not one of `old`, or whose own metadata is invalid.
+fn check_view(call: &Call, view: &mut Tree, old: &Tree) -> Result<()> {
+    call.match_namespace(view)?;
+    call.match_name(view)?;
+    call.match_uid(view, Some(old))?;
+    scale::check_metadata(call, view)
+}
+
+fn empty_object(kind: &Kind) -> Tree {
+    let mut object = Tree::object();
+    object.set(object.root(), "kind", &*kind.kind);
+    object.set(object.root(), "apiVersion", &kind.api_version());
+    object
 }

@@ -3,6 +3,7 @@
 use crate::{
     extend::{Projection, Resource, Subresource},
     request::Selector,
+    validation::{Errors, Field, metadata, name},
 };
 use luthier_object::{
     kinds::{Kind, ScalePaths, subresource_kind},
@@ -46,6 +47,31 @@ pub(super) fn check_replicas(call: &super::Call, object: &Tree) -> Result<()> {
         return Err(Status::invalid("autoscaling", "Scale", call.name(), errors));
     }
     Ok(())
+}
+
+/// Rejects the Scale of a built-in kind if its metadata is invalid, although none of it is stored.
+/// Source: `ValidateScale` in `pkg/apis/autoscaling/validation/validation.go`.
+pub(super) fn check_metadata(call: &super::Call, scale: &Tree) -> Result<()> {
+    if call.subresource() != "scale" || call.kind.custom {
+        return Ok(());
+    }
+    let mut errors = Errors::default();
+    let given = Field::root(scale).peek("metadata");
+    metadata::object(
+        &given,
+        call.kind.namespaced,
+        name::path_segment,
+        &mut errors,
+    );
+    if errors.0.is_empty() {
+        return Ok(());
+    }
+    Err(Status::invalid(
+        "autoscaling",
+        "Scale",
+        call.name(),
+        errors.0,
+    ))
 }
 
 /// The mapping between an object and its Scale.
@@ -110,9 +136,9 @@ impl Projection for Scale {
     }
 
     fn merge(&self, view: &Tree, object: &mut Tree, is_partial: bool) -> Result<()> {
-        let replicas = match view.path(&["spec", "replicas"]).and_then(|at| view.i64(at)) {
+        let replicas = match view.path(&["spec", "replicas"]) {
             None if is_partial => return Ok(()),
-            replicas => replicas.unwrap_or(0),
+            given => given.and_then(|at| view.i64(at)).unwrap_or(0),
         };
         if replicas == ABSENT_REPLICAS && self.parent.custom {
             let path = self.paths.spec.join(".");

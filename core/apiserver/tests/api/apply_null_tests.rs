@@ -126,3 +126,59 @@ async fn field_that_is_owned_under_another_name_in_another_version_conflicts() {
         assert_eq!(found, code, "{response}");
     }
 }
+
+/// The expected values for the Deployment are those of kube-apiserver 1.34.
+#[tokio::test(start_paused = true)]
+async fn applied_scale_is_checked_after_the_merge() {
+    let api = simulated().await;
+    let mut foos = definition(anything());
+    foos["spec"]["versions"][0]["subresources"]["scale"] =
+        json!({"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"});
+    write(&api, &format!("POST {DEFINITIONS}"), foos).await;
+    settle(&api).await;
+    write(&api, &format!("POST {FOOS}"), foo("a")).await;
+    let deployments = "/apis/apps/v1/namespaces/default/deployments";
+    let pod = json!({"containers": [{"name": "a", "image": "a"}]});
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod});
+    let spec =
+        json!({"replicas": 3, "selector": {"matchLabels": {"a": "b"}}, "template": template});
+    let deployment = json!({"metadata": {"name": "a"}, "spec": spec});
+    write(&api, &format!("POST {deployments}"), deployment).await;
+
+    for (parent, given, code, replicas) in [
+        (deployments, r#"{}"#, 200, Some(3)),
+        (deployments, r#"{"spec":{"replicas":2}}"#, 200, Some(2)),
+        (deployments, r#"{"metadata":{"name":""}}"#, 400, Some(2)),
+        (deployments, r#"{"metadata":{"name":null}}"#, 400, Some(2)),
+        (deployments, r#"{"metadata":{"name":"b"}}"#, 400, Some(2)),
+        (
+            deployments,
+            r#"{"metadata":{"namespace":"b"}}"#,
+            400,
+            Some(2),
+        ),
+        (deployments, r#"{"metadata":{"uid":"b"}}"#, 409, Some(2)),
+        (
+            deployments,
+            r#"{"metadata":{"labels":{"a b":""}}}"#,
+            422,
+            Some(2),
+        ),
+        (deployments, r#"{"spec":{"replicas":null}}"#, 200, Some(0)),
+        (deployments, r#"{"spec":{"replicas":1}}"#, 200, Some(1)),
+        (deployments, r#"{}"#, 200, Some(0)),
+        (FOOS, r#"{}"#, 400, None),
+        (FOOS, r#"{"spec":{"replicas":2}}"#, 200, Some(2)),
+        (FOOS, r#"{}"#, 200, Some(0)),
+    ] {
+        let mut scale: Value = given.parse().unwrap();
+        scale["apiVersion"] = "autoscaling/v1".into();
+        scale["kind"] = "Scale".into();
+        let reply = apply(&api, &format!("{parent}/a/scale"), "op&force=true", scale).await;
+
+        assert_eq!(reply.0, code, "{parent} {given}: {}", reply.1);
+        let stored = get(&api, &format!("{parent}/a")).await;
+        let stored = stored["spec"]["replicas"].as_i64();
+        assert_eq!(stored, replicas, "{parent} {given}");
+    }
+}
