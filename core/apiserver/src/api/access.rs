@@ -18,6 +18,7 @@ use crate::{
 use luthier_env::{Env, Impact};
 use serde_json::{Value, json};
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -46,6 +47,8 @@ impl Builder {
 pub struct Access {
     oidc: Option<Oidc>,
     proxy: Option<AuthenticatingProxy>,
+    pub(super) ignores_nodes: bool,
+    pub(super) disabled_admission: BTreeSet<String>,
     authentication_config: Option<PathBuf>,
     anonymous: Option<bool>,
     authentication_webhook: Option<ReviewWebhook>,
@@ -100,6 +103,20 @@ impl Access {
     /// that listens does both.
     pub fn with_authenticating_proxy(mut self, proxy: AuthenticatingProxy) -> Self {
         self.proxy = Some(proxy);
+        self
+    }
+
+    /// Disables the Node authorizer, as `--authorization-mode=RBAC` does. A kubelet then needs a
+    /// role binding.
+    pub fn without_node_authorizer(mut self) -> Self {
+        self.ignores_nodes = true;
+        self
+    }
+
+    /// Disables an admission plugin, as `--disable-admission-plugins` does. The built-in ones have
+    /// their names from Kubernetes. An unknown name is an error of [`Builder::build`].
+    pub fn without_admission_plugin(mut self, name: impl Into<String>) -> Self {
+        self.disabled_admission.insert(name.into());
         self
     }
 

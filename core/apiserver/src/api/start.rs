@@ -53,7 +53,7 @@ impl Builder {
             .authenticator
             .take()
             .map_or_else(generated_authenticator, Ok)?;
-        let authorizer = Authorizer::default();
+        let authorizer = Authorizer::new(self.access.ignores_nodes);
         let loopback = LoopbackPolicy::new(self.loopback);
         let settings = Settings {
             ranges: self.ranges.clone(),
@@ -281,6 +281,10 @@ impl Builder {
         for (position, plugin) in take(&mut self.additions.admission) {
             let added = extensions.insert_admission(position, plugin.clone());
             added.map_err(|why| invalid("add the admission plugin", plugin.name(), why))?;
+        }
+        for name in &self.access.disabled_admission {
+            let removed = extensions.remove_admission(name);
+            removed.map_err(|why| invalid("disable the admission plugin", name, why))?;
         }
         Ok(())
     }

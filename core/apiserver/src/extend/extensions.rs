@@ -80,15 +80,24 @@ impl Extensions {
             Position::Before(name) => (name, 0),
             Position::After(name) => (name, 1),
         };
-        let names = Vec::from_iter(self.admission.iter().map(|other| other.name()));
-        let Some(index) = names.iter().position(|other| *other == name) else {
-            return Err(format!(
-                "there is no plugin {name:?}; expected one of {}",
-                names.join(", ")
-            ));
-        };
+        let index = self.admission_index(name)?;
         self.admission.insert(index + offset, plugin);
         Ok(())
+    }
+
+    /// Removes a plugin. The error lists the names of those that exist.
+    pub(crate) fn remove_admission(&mut self, name: &str) -> Result<(), String> {
+        self.admission.remove(self.admission_index(name)?);
+        Ok(())
+    }
+
+    fn admission_index(&self, name: &str) -> Result<usize, String> {
+        let names = Vec::from_iter(self.admission.iter().map(|other| other.name()));
+        let index = names.iter().position(|other| *other == name);
+        index.ok_or_else(|| {
+            let names = names.join(", ");
+            format!("there is no plugin {name:?}; expected one of {names}")
+        })
     }
 
     pub(crate) fn add_observer(&mut self, observer: Arc<dyn Observer>) {

@@ -96,6 +96,8 @@ fn allow_control_plane(roles: &Authorizer, attributes: &Attributes<'_>) -> exten
 #[derive(Clone, Debug, Default)]
 pub struct Authorizer {
     state: Arc<RwLock<State>>,
+    /// Whether kubelets have only what RBAC gives them.
+    ignores_nodes: bool,
 }
 
 #[derive(Debug, Default)]
@@ -118,6 +120,18 @@ pub struct Decision {
 static NODE_RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| bootstrap::rules_of("system:node"));
 
 impl Authorizer {
+    pub(crate) fn new(ignores_nodes: bool) -> Self {
+        Self {
+            ignores_nodes,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the node for which the Node authorizer decides the requests of `user`.
+    fn node_of<'a>(&self, user: &'a Identity) -> Option<&'a str> {
+        node_of(user).filter(|_| !self.ignores_nodes)
+    }
+
     /// Returns an authorizer that knows the default roles and bindings.
     fn with_default_roles(served: &Table) -> Self {
         let authorizer = Self::default();
@@ -197,10 +211,11 @@ impl Authorizer {
         let (user, info, state) = (attributes.user, attributes.info, self.state());
         let mut reasons = Vec::new();
         let is_allowed_as_node =
-            node_of(user).is_some_and(|node| match state.nodes.decide(node, info) {
-                Some(decided) => decided.map_err(|reason| reasons.push(reason)).is_ok(),
-                None => NODE_RULES.iter().any(|rule| rule.allows(info)),
-            });
+            self.node_of(user)
+                .is_some_and(|node| match state.nodes.decide(node, info) {
+                    Some(decided) => decided.map_err(|reason| reasons.push(reason)).is_ok(),
+                    None => NODE_RULES.iter().any(|rule| rule.allows(info)),
+                });
         if is_allowed_as_node || !attributes.wants_reason && state.rbac.allows(user, info) {
             return extend::Decision::Allow(String::new());
         }

@@ -5,7 +5,7 @@ mod example;
 
 use super::test_fixture::*;
 use kube::client::Body;
-use luthier_apiserver::{ApiServer, Builder, Identity, extend::*};
+use luthier_apiserver::{Access, ApiServer, Builder, Identity, extend::*};
 use luthier_env::Env;
 use luthier_store::{MemoryStore, StoreExt};
 use serde_json::{Value, json};
@@ -199,6 +199,10 @@ async fn contradicting_extensions_fail_the_build_with_their_cause() {
     for (builder, cause) in [
         (
             builder().insert_admission(Position::After("Typo"), Blocker::default()),
+            "PodSecurity",
+        ),
+        (
+            builder().with_access(Access::default().without_admission_plugin("Typo")),
             "PodSecurity",
         ),
         (

@@ -1,6 +1,6 @@
 //! The access reviews and rules reviews of `authorization.k8s.io`.
 
-use super::{Authorizer, BUILTIN_AUTHORIZERS, bootstrap::to_json, node_of, selectors};
+use super::{Authorizer, BUILTIN_AUTHORIZERS, bootstrap::to_json, selectors};
 use crate::{
     extend::{Attributes, Context, Decision, Handler, Input, Outcome},
     plugins::access::read_user,
@@ -142,7 +142,7 @@ impl Authorizer {
             "incomplete": false
         });
         let mut unresolved = Vec::new();
-        if node_of(who).is_some() {
+        if self.node_of(who).is_some() {
             status["incomplete"] = true.into(); // the rest depends on its pods
             unresolved.push("node authorizer does not support user rule resolution".to_owned());
         }
