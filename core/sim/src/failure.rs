@@ -23,6 +23,8 @@ pub enum FailureKind {
     Stall,
     /// A link was changed for a node that no traffic uses, so the fault had no effect.
     UnusedNode,
+    /// A task used a socket or looked up a host, in a binary with `interpose!()`.
+    Socket,
 }
 
 impl Failure {

@@ -21,19 +21,22 @@
 //! [`Simulation`] sets these limits, and returns the [`Failure`] instead of panicking.
 //!
 //! # Caveats
-//! Only tokio's clock and `Env` follow virtual time. `SystemTime::now` and `Timestamp::now` do not:
-//! see [`Simulation::with_start_time`].
+//! Only tokio's clock and `Env` follow virtual time. `SystemTime::now` and `Timestamp::now` do so
+//! only in a binary with `interpose!()`, which needs Linux.
 //!
 //! `tokio::select!` without `biased` is seeded only in a build with `--cfg tokio_unstable`, and
 //! `futures::select!` never.
 //!
-//! The random hasher of std's `HashMap` is not seeded. Lints keep it out of Luthier's crates, but
-//! third-party code may use it. To reproduce a history byte for byte with such code, run it in a
-//! process that replaces the C library's `getrandom`.
+//! The random hasher of std's `HashMap` is seeded only with `interpose!()`. Lints keep it out of
+//! Luthier's crates, but third-party code may use it.
 
+mod ambient;
 mod compat;
 mod digest;
 mod failure;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[doc(hidden)]
+pub mod interposition;
 mod monitor;
 mod network;
 mod simulation;

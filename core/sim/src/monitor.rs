@@ -19,9 +19,9 @@ const ENDLESS_STEPS: u64 = 100_000;
 /// Part of tokio's panic message when a socket or a signal needs the I/O driver.
 const NO_DRIVER: &str = "IO is disabled";
 const NO_DRIVER_HINT: &str = "\nVirtual time has no sockets, signals or child processes. \
-    For a signal handler (`shutdown_on_signal`, `ctrl_c`) or a listener that nobody calls, add \
-    `with_real_io()` to the builder of this run. Replace a remote service with a mock in this \
-    process, or test in real time.";
+    For a signal handler (`shutdown_on_signal`, `ctrl_c`), add `interpose!();` to the test binary. \
+    For a program that listens, calls other services or uses `Client::try_default`, also start it \
+    with `process_main`. `with_real_io()` allows real sockets, which reach real clusters too.";
 
 /// The progress and the first failure of one simulation.
 #[derive(Debug, Default)]

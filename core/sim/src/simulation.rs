@@ -1,12 +1,17 @@
 //! The entry points that run a simulation.
 
-use crate::{Failure, FailureKind, Network, monitor::Monitor, watchdog::Watchdog};
+use crate::{
+    Failure, FailureKind, Network,
+    ambient::{self, Ambient, IS_INTERPOSED},
+    monitor::Monitor,
+    watchdog::Watchdog,
+};
 use luthier_env::{Env, WallTime, first_panic, observe_panics};
 use std::{
     future::poll_fn,
     io::Write,
     panic::resume_unwind,
-    sync::{Arc, mpsc},
+    sync::{Arc, atomic::Ordering::Relaxed, mpsc},
     task::Poll,
     thread,
     time::{Duration, SystemTime},
@@ -16,6 +21,8 @@ use std::{
 const STACK_BYTES: usize = 16 << 20;
 /// The time that a stalled simulation gets to end before its thread is abandoned.
 const ABANDON_GRACE: Duration = Duration::from_secs(1);
+/// 2026-01-01T00:00:00Z, as in [`Env::simulated`].
+const DEFAULT_START: WallTime = WallTime(1_767_225_600_000_000_000);
 
 /// The environment and network of a running simulation.
 #[derive(Clone, Debug)]
@@ -114,14 +121,15 @@ impl Simulation {
 
     /// Sets the wall-clock time at the start. The default is 2026-01-01T00:00:00Z.
     ///
-    /// Pass `SystemTime::now()` for code that compares timestamps with the system clock. That clock
-    /// does not follow virtual time, so the two agree only at the start.
+    /// Without `interpose!()` the system clock does not follow virtual time. With
+    /// `SystemTime::now()` here, the two agree at the start.
     pub fn with_start_time(mut self, start: SystemTime) -> Self {
         self.start_time = Some(start);
         self
     }
 
-    /// Enables tokio's I/O driver, without which a socket or a signal handler fails the run.
+    /// Allows sockets and signal handlers, either of which otherwise fails the run. For signal
+    /// handlers alone, `interpose!()` is enough.
     ///
     /// The clock does not wait for I/O, so a timeout around it expires early, and the seed does not
     /// determine its outcome.
@@ -227,9 +235,15 @@ impl Simulation {
     ) -> Result<T, Failure> {
         // The retry delays of kube-runtime come from this thread's generator.
         fastrand::seed(self.seed);
-        let result = self.runtime(monitor).block_on(async {
+        let start = self.start();
+        let confined = (!self.real_io).then(|| monitor.clone());
+        let ambient = Ambient::new(self.seed, Duration::from_nanos(start.0), confined);
+        let ambient = Arc::new(ambient);
+        // Before the runtime exists, so that its clock and the system's show the same `Instant`.
+        let _entered = ambient.enter();
+        let result = self.runtime(monitor, &ambient).block_on(async {
             monitor.attach();
-            let env = self.env();
+            let env = Env::simulated_at(self.seed, start);
             let network = Network::new(env.node("network", None));
             let mut deadline = self.time_limit.map(|limit| (limit, env.sleep(limit)));
             let mut history = Box::pin(history(Sim {
@@ -264,19 +278,19 @@ impl Simulation {
         monitor.failure().map_or(result, Err)
     }
 
-    fn env(&self) -> Env {
+    fn start(&self) -> WallTime {
         let Some(start) = self.start_time else {
-            return Env::simulated(self.seed);
+            return DEFAULT_START;
         };
         let nanos = (start.duration_since(SystemTime::UNIX_EPOCH).ok())
             .and_then(|since| i64::try_from(since.as_nanos()).ok())
             .expect("the start time should lie between the years 1970 and 2262");
-        Env::simulated_at(self.seed, WallTime(nanos.unsigned_abs()))
+        WallTime(nanos.unsigned_abs())
     }
 
     /// Builds the runtime, and observes the panics of this thread and of its blocking pool.
     #[allow(unexpected_cfgs, reason = "tokio's users set tokio_unstable")]
-    fn runtime(&self, monitor: &Arc<Monitor>) -> tokio::runtime::Runtime {
+    fn runtime(&self, monitor: &Arc<Monitor>, ambient: &Arc<Ambient>) -> tokio::runtime::Runtime {
         let shared = (monitor.clone(), self.ignored_panics.clone());
         let observe = move || {
             let (monitor, ignored) = shared.clone();
@@ -287,15 +301,31 @@ impl Simulation {
         observe();
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_time().start_paused(true);
-        builder.on_thread_start(observe);
-        if self.real_io {
+        let of_pool = ambient.clone();
+        builder.on_thread_start(move || {
+            observe();
+            std::mem::forget(of_pool.enter());
+        });
+        builder.on_thread_stop(ambient::leave);
+
+        // With the hooks, which refuse sockets, the I/O driver serves only signal handlers.
+        let is_interposed = IS_INTERPOSED.load(Relaxed);
+        if self.real_io || is_interposed {
             builder.enable_all();
         }
-        if self.time_limit.is_none() {
-            // A timer would make the clock jump to it while the history waits for another thread.
-            let monitor = monitor.clone();
-            builder.on_thread_unpark(move || monitor.count_step());
-        }
+
+        // A timer would make the clock jump to it while the history waits for another thread.
+        let counts_steps = self.time_limit.is_none();
+        let (monitor, ambient) = (monitor.clone(), ambient.clone());
+        // The paused clock advances only while the runtime is parked.
+        builder.on_thread_unpark(move || {
+            if is_interposed {
+                ambient.advance_to(monitor.elapsed());
+            }
+            if counts_steps {
+                monitor.count_step();
+            }
+        });
         #[cfg(tokio_unstable)]
         builder.rng_seed(tokio::runtime::RngSeed::from_bytes(
             &self.seed.to_le_bytes(),

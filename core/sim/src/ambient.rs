@@ -1,0 +1,115 @@
+//! The clock and the entropy that the C library reports to the threads of a run.
+//!
+//! Allocators and signal handlers read the clock too, so nothing here allocates or locks.
+
+#![cfg_attr(
+    not(all(target_os = "linux", target_env = "gnu")),
+    allow(dead_code, reason = "only the hooks read it")
+)]
+
+use crate::monitor::Monitor;
+use luthier_env::Rng;
+use std::{
+    cell::Cell,
+    mem::ManuallyDrop,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// Whether this binary has `interpose!()`.
+pub(crate) static IS_INTERPOSED: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    /// Without a destructor, whose registration would allocate.
+    static CURRENT: Cell<Option<ManuallyDrop<Arc<Ambient>>>> = const { Cell::new(None) };
+}
+
+/// The time and the random numbers of one run.
+#[derive(Debug, Default)]
+pub(crate) struct Ambient {
+    pub(crate) seed: u64,
+    /// The time from the Unix epoch to the start.
+    pub(crate) wall_start: Duration,
+    /// The monitor of a simulation that may not open sockets.
+    pub(crate) confined: Option<Arc<Monitor>>,
+    /// The monotonic clock at the start in nanoseconds, or 0 before it is first read.
+    monotonic_start: AtomicU64,
+    elapsed_nanos: AtomicU64,
+    /// The number of draws at the present instant.
+    draws: AtomicU64,
+}
+
+/// A guard that keeps the current thread in a run.
+pub(crate) struct Entered(());
+
+impl Ambient {
+    pub(crate) fn new(seed: u64, wall_start: Duration, confined: Option<Arc<Monitor>>) -> Self {
+        Self {
+            seed,
+            wall_start,
+            confined,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        Duration::from_nanos(self.elapsed_nanos.load(Relaxed))
+    }
+
+    pub(crate) fn advance_to(&self, elapsed: Duration) {
+        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        if self.elapsed_nanos.swap(nanos, Relaxed) != nanos {
+            self.draws.store(0, Relaxed);
+        }
+    }
+
+    /// Returns the monotonic clock at the start, which the first caller's `initial` sets.
+    pub(crate) fn monotonic_start(&self, initial: impl FnOnce() -> Duration) -> Duration {
+        if self.monotonic_start.load(Relaxed) == 0 {
+            let nanos = initial().as_nanos() as u64;
+            self.monotonic_start.store(nanos, Relaxed);
+        }
+        Duration::from_nanos(self.monotonic_start.load(Relaxed))
+    }
+
+    /// Returns a new random stream. It depends on no earlier instant, so a static that draws only
+    /// in a binary's first run does not shift the rest of that run.
+    pub(crate) fn draw(&self) -> Rng {
+        let inputs = [
+            self.seed,
+            self.elapsed_nanos.load(Relaxed),
+            self.draws.fetch_add(1, Relaxed),
+        ];
+        let mix = |state: u64, input: u64| Rng::new(state ^ input).next_u64();
+        Rng::new(inputs.into_iter().fold(0, mix))
+    }
+
+    /// Makes the current thread follow this run.
+    pub(crate) fn enter(self: &Arc<Self>) -> Entered {
+        leave();
+        CURRENT.set(Some(ManuallyDrop::new(self.clone())));
+        Entered(())
+    }
+}
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        leave();
+    }
+}
+
+/// Gives the current thread the system's clock and entropy again.
+pub(crate) fn leave() {
+    drop(CURRENT.take().map(ManuallyDrop::into_inner));
+}
+
+/// Calls `read` if the current thread is in a run. Meanwhile it is in none.
+pub(crate) fn with_current<T>(read: impl FnOnce(&Ambient) -> T) -> Option<T> {
+    let current = CURRENT.take()?;
+    let result = read(&current);
+    CURRENT.set(Some(current));
+    Some(result)
+}
