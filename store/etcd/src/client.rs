@@ -51,6 +51,7 @@ const MAX_READ_ATTEMPTS: usize = 3;
 /// - Requests that keep failing are logged, and fail the health check `etcd-connection`.
 ///
 /// # Caveats
+/// - etcd 3.5.0 to 3.5.2 can lose an acknowledged write in a crash (etcd#13766).
 /// - [`Store::progress`] needs etcd 3.4.31, 3.5.13 or later.
 /// - [`Leases::keep_alive`] does not return the keys attached to the lease.
 /// - Backups are in etcd's own format.

@@ -81,6 +81,9 @@ fn run(program: &Path, data: &Path, url: &str, peer: &str) -> Child {
         ("--initial-cluster", &format!("default={peer}")),
         ("--heartbeat-interval", "20"),
         ("--election-timeout", "200"),
+        // A periodic commit of etcd 3.5.0 to 3.5.2 can record an entry as applied before it is, and
+        // a crash then loses that write (etcd#13766). Without them, recovery replays the WAL.
+        ("--backend-batch-interval", "1h"),
     ] {
         command.args([flag, value]);
     }
