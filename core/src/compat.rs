@@ -1,18 +1,18 @@
 //! Deprecated aliases for renamed items.
 
-#[deprecated(note = "renamed to `MemoryCache`")]
+#[deprecated(since = "0.1.0", note = "renamed to `MemoryCache`")]
 #[doc(hidden)]
 pub type Shared<K, T> = crate::MemoryCache<K, T>;
 
-#[deprecated(note = "renamed to `ReconcileOutcome`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ReconcileOutcome`")]
 #[doc(hidden)]
 pub use crate::ReconcileOutcome as Outcome;
 
-#[deprecated(note = "renamed to `ReconcileEvent`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ReconcileEvent`")]
 #[doc(hidden)]
 pub type Reconciled<'a> = crate::ReconcileEvent<'a>;
 
-#[deprecated(note = "renamed to `ShutdownReport`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ShutdownReport`")]
 #[doc(hidden)]
 pub type Report = crate::ShutdownReport;
 
@@ -20,15 +20,15 @@ pub type Report = crate::ShutdownReport;
 pub(crate) mod testing {
     use crate::testing::{Fixture, TestCase, TestResult, test_cases};
 
-    #[deprecated(note = "renamed to `TestCase`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestCase`")]
     #[doc(hidden)]
     pub type Clause<F> = TestCase<F>;
 
-    #[deprecated(note = "renamed to `TestResult`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestResult`")]
     #[doc(hidden)]
     pub type Outcome = TestResult;
 
-    #[deprecated(note = "renamed to `test_cases`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `test_cases`")]
     #[doc(hidden)]
     pub fn clauses<F: Fixture>() -> Vec<TestCase<F>> {
         test_cases()

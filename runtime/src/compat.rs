@@ -3,52 +3,52 @@
 #![allow(deprecated)]
 
 pub(crate) mod root {
-    #[deprecated(note = "renamed to `SessionPeer`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `SessionPeer`")]
     #[doc(hidden)]
     pub type Far = crate::SessionPeer;
 
-    #[deprecated(note = "renamed to `PodStatus`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `PodStatus`")]
     #[doc(hidden)]
     pub type PodView = crate::PodStatus;
 
-    #[deprecated(note = "renamed to `SandboxStatus`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `SandboxStatus`")]
     #[doc(hidden)]
     pub type SandboxView = crate::SandboxStatus;
 
-    #[deprecated(note = "renamed to `ContainerStatus`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `ContainerStatus`")]
     #[doc(hidden)]
     pub type ContainerView = crate::ContainerStatus;
 
-    #[deprecated(note = "renamed to `HintBroadcaster`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `HintBroadcaster`")]
     #[doc(hidden)]
     pub type Hints = crate::HintBroadcaster;
 
-    #[deprecated(note = "renamed to `NO_GRACE`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `NO_GRACE`")]
     #[doc(hidden)]
     pub const NOW: std::time::Duration = crate::NO_GRACE;
 
-    #[deprecated(note = "renamed to `MAX_EXEC_OUTPUT_BYTES`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `MAX_EXEC_OUTPUT_BYTES`")]
     #[doc(hidden)]
     pub const EXEC_OUTPUT_LIMIT: usize = crate::MAX_EXEC_OUTPUT_BYTES;
 
     #[cfg(feature = "process")]
-    #[deprecated(note = "renamed to `ContainerBackend`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `ContainerBackend`")]
     #[doc(hidden)]
     pub use crate::ContainerBackend as Kind;
 
     #[cfg(feature = "process")]
-    #[deprecated(note = "renamed to `PrepareContext`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `PrepareContext`")]
     #[doc(hidden)]
     pub type Preparing<'a> = crate::PrepareContext<'a>;
 
     #[cfg(feature = "process")]
-    #[deprecated(note = "renamed to `PreparedContainer`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `PreparedContainer`")]
     #[doc(hidden)]
     pub type Prepared = crate::PreparedContainer;
 }
 
 impl crate::OnProgress {
-    #[deprecated(note = "renamed to `report`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `report`")]
     #[doc(hidden)]
     pub fn tell(&self, progress: crate::Progress) {
         self.report(progress);
@@ -56,29 +56,29 @@ impl crate::OnProgress {
 }
 
 impl crate::Session {
-    #[deprecated(note = "renamed to `CHANNEL_CAPACITY`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `CHANNEL_CAPACITY`")]
     #[doc(hidden)]
     pub const DEPTH: usize = Self::CHANNEL_CAPACITY;
 }
 
 #[cfg(feature = "process")]
 pub(crate) mod cgroup {
-    #[deprecated(note = "renamed to `Cgroup`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `Cgroup`")]
     #[doc(hidden)]
     pub type Group = crate::cgroup::Cgroup;
 }
 
 #[cfg(feature = "process")]
 pub(crate) mod shim {
-    #[deprecated(note = "renamed to `LaunchContext`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `LaunchContext`")]
     #[doc(hidden)]
     pub type Place<'a> = crate::shim::LaunchContext<'a>;
 
-    #[deprecated(note = "renamed to `StartedProcess`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `StartedProcess`")]
     #[doc(hidden)]
     pub type Started = crate::shim::StartedProcess;
 
-    #[deprecated(note = "renamed to `reset_signals`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `reset_signals`")]
     #[doc(hidden)]
     pub fn fresh_signals() -> std::io::Result<()> {
         crate::shim::reset_signals()
@@ -90,25 +90,25 @@ pub(crate) mod testing {
     use crate::testing::{Fault, Fixture, TestCase};
     use std::sync::Arc;
 
-    #[deprecated(note = "renamed to `TestCase`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestCase`")]
     #[doc(hidden)]
     pub type Clause = crate::testing::TestCase;
 
-    #[deprecated(note = "renamed to `TestResult`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestResult`")]
     #[doc(hidden)]
     pub use crate::testing::TestResult as Verdict;
 
-    #[deprecated(note = "renamed to `Fault`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `Fault`")]
     #[doc(hidden)]
     pub use crate::testing::Fault as Lie;
 
-    #[deprecated(note = "renamed to `test_cases`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `test_cases`")]
     #[doc(hidden)]
     pub fn clauses() -> Vec<TestCase> {
         crate::testing::test_cases()
     }
 
-    #[deprecated(note = "renamed to `inject_fault`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `inject_fault`")]
     #[doc(hidden)]
     pub fn lying(fixture: Arc<dyn Fixture>, fault: Fault) -> Arc<dyn Fixture> {
         crate::testing::inject_fault(fixture, fault)

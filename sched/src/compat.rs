@@ -8,94 +8,94 @@ use crate::{
 use luthier_env::Mono;
 use std::sync::Arc;
 
-#[deprecated(note = "renamed to `PreemptionCandidate`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PreemptionCandidate`")]
 #[doc(hidden)]
 pub type Room = crate::PreemptionCandidate;
-#[deprecated(note = "renamed to `QueueState`")]
+#[deprecated(since = "0.1.0", note = "renamed to `QueueState`")]
 #[doc(hidden)]
 pub use crate::QueueState as Standing;
-#[deprecated(note = "renamed to `Resolution`")]
+#[deprecated(since = "0.1.0", note = "renamed to `Resolution`")]
 #[doc(hidden)]
 pub use crate::Resolution as Cure;
-#[deprecated(note = "renamed to `DisruptionBudget`")]
+#[deprecated(since = "0.1.0", note = "renamed to `DisruptionBudget`")]
 #[doc(hidden)]
 pub type Budget = crate::DisruptionBudget;
-#[deprecated(note = "renamed to `StorageCapacity`")]
+#[deprecated(since = "0.1.0", note = "renamed to `StorageCapacity`")]
 #[doc(hidden)]
 pub type Pool = crate::StorageCapacity;
-#[deprecated(note = "renamed to `AccessMode`")]
+#[deprecated(since = "0.1.0", note = "renamed to `AccessMode`")]
 #[doc(hidden)]
 pub use crate::AccessMode as Access;
-#[deprecated(note = "renamed to `TaintEffect`")]
+#[deprecated(since = "0.1.0", note = "renamed to `TaintEffect`")]
 #[doc(hidden)]
 pub use crate::TaintEffect as Effect;
-#[deprecated(note = "renamed to `SpreadConstraint`")]
+#[deprecated(since = "0.1.0", note = "renamed to `SpreadConstraint`")]
 #[doc(hidden)]
 pub type Spread = crate::SpreadConstraint;
-#[deprecated(note = "renamed to `AffinityTerm`")]
+#[deprecated(since = "0.1.0", note = "renamed to `AffinityTerm`")]
 #[doc(hidden)]
 pub type PodTerm = crate::AffinityTerm;
-#[deprecated(note = "renamed to `WeightedAffinityTerm`")]
+#[deprecated(since = "0.1.0", note = "renamed to `WeightedAffinityTerm`")]
 #[doc(hidden)]
 pub type PreferredPods = crate::WeightedAffinityTerm;
-#[deprecated(note = "renamed to `PreferredNodeTerm`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PreferredNodeTerm`")]
 #[doc(hidden)]
 pub type PreferredNode = crate::PreferredNodeTerm;
-#[deprecated(note = "renamed to `ExtenderResponse`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ExtenderResponse`")]
 #[doc(hidden)]
 pub use crate::ExtenderResponse as Answer;
-#[deprecated(note = "renamed to `PreFilterResult`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PreFilterResult`")]
 #[doc(hidden)]
 pub use crate::PreFilterResult as Prepared;
-#[deprecated(note = "renamed to `SnapshotVersion`")]
+#[deprecated(since = "0.1.0", note = "renamed to `SnapshotVersion`")]
 #[doc(hidden)]
 pub type Stamp = crate::SnapshotVersion;
-#[deprecated(note = "renamed to `ResourceColumns`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ResourceColumns`")]
 #[doc(hidden)]
 pub type Amounts = crate::ResourceColumns;
-#[deprecated(note = "renamed to `NodeLabelIndex`")]
+#[deprecated(since = "0.1.0", note = "renamed to `NodeLabelIndex`")]
 #[doc(hidden)]
 pub use crate::NodeLabelIndex as Labels;
-#[deprecated(note = "renamed to `SimulatedChange`")]
+#[deprecated(since = "0.1.0", note = "renamed to `SimulatedChange`")]
 #[doc(hidden)]
 pub use crate::SimulatedChange as Hypothesis;
-#[deprecated(note = "renamed to `PendingCounts`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PendingCounts`")]
 #[doc(hidden)]
 pub type Pending = crate::PendingCounts;
-#[deprecated(note = "renamed to `ClaimBinding`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ClaimBinding`")]
 #[doc(hidden)]
 pub use crate::ClaimBinding as Provision;
-#[deprecated(note = "renamed to `PerNodeFilter`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PerNodeFilter`")]
 #[doc(hidden)]
 pub type Scalar<T> = crate::PerNodeFilter<T>;
-#[deprecated(note = "renamed to `PluginActivity`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PluginActivity`")]
 #[doc(hidden)]
 pub use crate::PluginActivity as Activity;
 
 pub(crate) mod devices {
-    #[deprecated(note = "renamed to `DeviceCount`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `DeviceCount`")]
     #[doc(hidden)]
     pub use crate::device::DeviceCount as Count;
-    #[deprecated(note = "renamed to `NodeSelection`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `NodeSelection`")]
     #[doc(hidden)]
     pub use crate::device::NodeSelection as Reach;
 }
 
 pub(crate) mod plugins {
-    #[deprecated(note = "renamed to `ScoringStrategy`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `ScoringStrategy`")]
     #[doc(hidden)]
     pub use crate::plugins::ScoringStrategy as Strategy;
 }
 
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod testing {
-    #[deprecated(note = "renamed to `TestCase`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestCase`")]
     #[doc(hidden)]
     pub type Clause = crate::testing::TestCase;
-    #[deprecated(note = "renamed to `TestResult`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestResult`")]
     #[doc(hidden)]
     pub type Outcome = crate::testing::TestResult;
-    #[deprecated(note = "renamed to `test_cases`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `test_cases`")]
     #[doc(hidden)]
     pub fn clauses() -> &'static [crate::testing::TestCase] {
         crate::testing::test_cases()
@@ -103,29 +103,32 @@ pub(crate) mod testing {
 }
 
 impl Framework {
-    #[deprecated(note = "renamed to `EXTENDER`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `EXTENDER`")]
     #[doc(hidden)]
     pub const OUTSIDE: &'static str = Self::EXTENDER;
 
-    #[deprecated(note = "renamed to `with_percentage_of_nodes_to_score`")]
+    #[deprecated(
+        since = "0.1.0",
+        note = "renamed to `with_percentage_of_nodes_to_score`"
+    )]
     #[doc(hidden)]
     pub fn with_sample(self, percent: u32) -> Self {
         self.with_percentage_of_nodes_to_score(percent)
     }
 
-    #[deprecated(note = "renamed to `without_caches`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `without_caches`")]
     #[doc(hidden)]
     pub fn without_memory(self) -> Self {
         self.without_caches()
     }
 
-    #[deprecated(note = "renamed to `num_nodes_to_score`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `num_nodes_to_score`")]
     #[doc(hidden)]
     pub fn rated_of(&self, nodes: usize) -> usize {
         self.num_nodes_to_score(nodes)
     }
 
-    #[deprecated(note = "renamed to `select_candidate`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `select_candidate`")]
     #[doc(hidden)]
     pub fn make_room(
         &mut self,
@@ -136,7 +139,7 @@ impl Framework {
         self.select_candidate(pod, cluster, why)
     }
 
-    #[deprecated(note = "renamed to `preemption_candidates`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `preemption_candidates`")]
     #[doc(hidden)]
     pub fn rooms(
         &mut self,
@@ -147,13 +150,13 @@ impl Framework {
         self.preemption_candidates(pod, cluster, why)
     }
 
-    #[deprecated(note = "renamed to `best_candidates`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `best_candidates`")]
     #[doc(hidden)]
     pub fn best_rooms(rooms: &[PreemptionCandidate]) -> impl Iterator<Item = &PreemptionCandidate> {
         Self::best_candidates(rooms)
     }
 
-    #[deprecated(note = "renamed to `with_extender`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_extender`")]
     #[doc(hidden)]
     pub fn asking_for(self, concerns: impl Fn(&PodInfo) -> bool + Send + 'static) -> Self {
         self.with_extender(concerns)
@@ -161,49 +164,49 @@ impl Framework {
 }
 
 impl PodInfo {
-    #[deprecated(note = "renamed to `has_pod_affinity`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `has_pod_affinity`")]
     #[doc(hidden)]
     pub fn is_choosy(&self) -> bool {
         self.has_pod_affinity()
     }
 
-    #[deprecated(note = "renamed to `is_equivalent_to`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `is_equivalent_to`")]
     #[doc(hidden)]
     pub fn asks_like(&self, other: &Self) -> bool {
         self.is_equivalent_to(other)
     }
 
-    #[deprecated(note = "renamed to `with_affinity`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_affinity`")]
     #[doc(hidden)]
     pub fn with_near(self, term: AffinityTerm) -> Self {
         self.with_affinity(term)
     }
 
-    #[deprecated(note = "renamed to `with_anti_affinity`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_anti_affinity`")]
     #[doc(hidden)]
     pub fn with_apart(self, term: AffinityTerm) -> Self {
         self.with_anti_affinity(term)
     }
 
-    #[deprecated(note = "renamed to `with_preferred_affinity`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_preferred_affinity`")]
     #[doc(hidden)]
     pub fn with_company(self, wish: WeightedAffinityTerm) -> Self {
         self.with_preferred_affinity(wish)
     }
 
-    #[deprecated(note = "renamed to `with_terminating`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_terminating`")]
     #[doc(hidden)]
     pub fn with_ending(self, ending: bool) -> Self {
         self.with_terminating(ending)
     }
 
-    #[deprecated(note = "renamed to `with_preempted`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_preempted`")]
     #[doc(hidden)]
     pub fn with_giving_way(self, giving_way: bool) -> Self {
         self.with_preempted(giving_way)
     }
 
-    #[deprecated(note = "renamed to `with_never_preempt`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_never_preempt`")]
     #[doc(hidden)]
     pub fn with_patience(self, patient: bool) -> Self {
         self.with_never_preempt(patient)
@@ -211,13 +214,13 @@ impl PodInfo {
 }
 
 impl SpreadConstraint {
-    #[deprecated(note = "renamed to `with_min_domains`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_min_domains`")]
     #[doc(hidden)]
     pub fn with_min_places(self, places: usize) -> Self {
         self.with_min_domains(places)
     }
 
-    #[deprecated(note = "renamed to `with_node_inclusion`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_node_inclusion`")]
     #[doc(hidden)]
     pub fn with_heed(self, selector: bool, taints: bool) -> Self {
         self.with_node_inclusion(selector, taints)
@@ -225,7 +228,7 @@ impl SpreadConstraint {
 }
 
 impl DisruptionBudget {
-    #[deprecated(note = "renamed to `with_disrupted_pods`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_disrupted_pods`")]
     #[doc(hidden)]
     pub fn with_ending(self, names: impl IntoIterator<Item = Arc<str>>) -> Self {
         self.with_disrupted_pods(names)
@@ -233,31 +236,31 @@ impl DisruptionBudget {
 }
 
 impl Snapshot {
-    #[deprecated(note = "renamed to `nodes_with_pod_affinity`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `nodes_with_pod_affinity`")]
     #[doc(hidden)]
     pub fn choosy(&self) -> &NodeSet {
         self.nodes_with_pod_affinity()
     }
 
-    #[deprecated(note = "renamed to `competing_nominees`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `competing_nominees`")]
     #[doc(hidden)]
     pub fn rivals(&self, pod: &PodInfo, node: NodeId) -> impl Iterator<Item = &Arc<PodInfo>> {
         self.competing_nominees(pod, node)
     }
 
-    #[deprecated(note = "renamed to `version`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `version`")]
     #[doc(hidden)]
     pub fn stamp(&self) -> SnapshotVersion {
         self.version()
     }
 
-    #[deprecated(note = "renamed to `set_storage_capacity`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `set_storage_capacity`")]
     #[doc(hidden)]
     pub fn set_pool(&mut self, name: impl Into<Arc<str>>, pool: Option<StorageCapacity>) {
         self.set_storage_capacity(name, pool);
     }
 
-    #[deprecated(note = "renamed to `set_capacity_tracking`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `set_capacity_tracking`")]
     #[doc(hidden)]
     pub fn set_measured(&mut self, maker: impl Into<Arc<str>>, measured: bool) {
         self.set_capacity_tracking(maker, measured);
@@ -265,7 +268,7 @@ impl Snapshot {
 }
 
 impl SnapshotVersion {
-    #[deprecated(note = "renamed to `has_same_origin`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `has_same_origin`")]
     #[doc(hidden)]
     pub fn is_kin(&self, other: &Self) -> bool {
         self.has_same_origin(other)
@@ -273,7 +276,7 @@ impl SnapshotVersion {
 }
 
 impl Storage {
-    #[deprecated(note = "renamed to `capacities`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `capacities`")]
     #[doc(hidden)]
     pub fn pools(
         &self,
@@ -282,13 +285,13 @@ impl Storage {
         self.capacities(class)
     }
 
-    #[deprecated(note = "renamed to `prebound_volumes`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `prebound_volumes`")]
     #[doc(hidden)]
     pub fn given_to<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a Arc<Volume>> {
         self.prebound_volumes(claim)
     }
 
-    #[deprecated(note = "renamed to `selected_node`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `selected_node`")]
     #[doc(hidden)]
     pub fn made_for<'a>(&'a self, claim: &'a Claim) -> Option<&'a Arc<str>> {
         self.selected_node(claim)
@@ -296,25 +299,25 @@ impl Storage {
 }
 
 impl Queue {
-    #[deprecated(note = "renamed to `flush_backoff`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `flush_backoff`")]
     #[doc(hidden)]
     pub fn rested(&mut self, now: Mono) {
         self.flush_backoff(now);
     }
 
-    #[deprecated(note = "renamed to `flush_unschedulable`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `flush_unschedulable`")]
     #[doc(hidden)]
     pub fn forgotten(&mut self, now: Mono) {
         self.flush_unschedulable(now);
     }
 
-    #[deprecated(note = "renamed to `next_backoff_expiry`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `next_backoff_expiry`")]
     #[doc(hidden)]
     pub fn next_rested(&self) -> Option<Mono> {
         self.next_backoff_expiry()
     }
 
-    #[deprecated(note = "renamed to `state`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `state`")]
     #[doc(hidden)]
     pub fn standing(&self, pod: &PodUid) -> Option<(QueueState, &Rejection)> {
         self.state(pod)
@@ -322,7 +325,7 @@ impl Queue {
 }
 
 impl Rejection {
-    #[deprecated(note = "renamed to `resolvable_nodes`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `resolvable_nodes`")]
     #[doc(hidden)]
     pub fn curable(&self) -> NodeSet {
         self.resolvable_nodes()
@@ -330,7 +333,7 @@ impl Rejection {
 }
 
 impl ClaimRef {
-    #[deprecated(note = "renamed to `refers_to`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `refers_to`")]
     #[doc(hidden)]
     pub fn means(&self, claim: &Claim) -> bool {
         self.refers_to(claim)

@@ -4,28 +4,28 @@
 
 use crate::{Revision, State, StateMachine};
 
-#[deprecated(note = "renamed to `ApplyResult`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ApplyResult`")]
 #[doc(hidden)]
 pub use crate::ApplyResult as Answer;
 
-#[deprecated(note = "renamed to `CompareTarget`")]
+#[deprecated(since = "0.1.0", note = "renamed to `CompareTarget`")]
 #[doc(hidden)]
 pub use crate::CompareTarget as Figure;
 
-#[deprecated(note = "renamed to `CompareOp`")]
+#[deprecated(since = "0.1.0", note = "renamed to `CompareOp`")]
 #[doc(hidden)]
 pub use crate::CompareOp as Is;
 
-#[deprecated(note = "renamed to `KeyRange`")]
+#[deprecated(since = "0.1.0", note = "renamed to `KeyRange`")]
 #[doc(hidden)]
 pub use crate::KeyRange as Keys;
 
-#[deprecated(note = "renamed to `StateMachine`")]
+#[deprecated(since = "0.1.0", note = "renamed to `StateMachine`")]
 #[doc(hidden)]
 pub type Machine = crate::StateMachine;
 
 impl State {
-    #[deprecated(note = "renamed to `history_midpoint`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `history_midpoint`")]
     #[doc(hidden)]
     pub fn half(&self) -> Option<Revision> {
         self.history_midpoint()
@@ -33,7 +33,7 @@ impl State {
 }
 
 impl StateMachine {
-    #[deprecated(note = "renamed to `compaction_target`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `compaction_target`")]
     #[doc(hidden)]
     pub fn overfull(&self, limit: u64) -> Option<Revision> {
         self.compaction_target(limit)
@@ -44,25 +44,25 @@ impl StateMachine {
 pub(crate) mod testing {
     use crate::testing::{Fixture, TestCase, TestResult};
 
-    #[deprecated(note = "renamed to `TestResult`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestResult`")]
     #[doc(hidden)]
     pub use crate::testing::TestResult as Verdict;
 
-    #[deprecated(note = "renamed to `TestCase`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestCase`")]
     #[doc(hidden)]
     pub type Clause = crate::testing::TestCase;
 
-    #[deprecated(note = "renamed to `UpdateStats`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `UpdateStats`")]
     #[doc(hidden)]
     pub type Updates = crate::testing::UpdateStats;
 
-    #[deprecated(note = "renamed to `test_cases`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `test_cases`")]
     #[doc(hidden)]
     pub fn clauses() -> &'static [TestCase] {
         crate::testing::test_cases()
     }
 
-    #[deprecated(note = "renamed to `run_test_case`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `run_test_case`")]
     #[doc(hidden)]
     pub async fn try_clause(fixture: &dyn Fixture, case: &TestCase) -> TestResult {
         crate::testing::run_test_case(fixture, case).await

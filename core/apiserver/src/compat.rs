@@ -6,7 +6,7 @@ mod auth;
 mod core;
 mod custom;
 mod groups;
-#[deprecated(note = "implement the traits in `extend`")]
+#[deprecated(since = "0.1.0", note = "implement the traits in `extend`")]
 #[doc(hidden)]
 pub mod hooks;
 mod object;
@@ -24,19 +24,19 @@ use crate::{
 };
 use luthier_object::{kinds::Kind, status::FieldError, tree::Tree};
 
-#[deprecated(note = "renamed to `extend::ApiResponse`")]
+#[deprecated(since = "0.1.0", note = "renamed to `extend::ApiResponse`")]
 #[doc(hidden)]
 pub type Answer = crate::response::ApiResponse;
 
-#[deprecated(note = "moved to `request`")]
+#[deprecated(since = "0.1.0", note = "moved to `request`")]
 #[doc(hidden)]
 pub type Selector = crate::request::Selector;
 
-#[deprecated(note = "use `Builder::with_service_ranges`")]
+#[deprecated(since = "0.1.0", note = "use `Builder::with_service_ranges`")]
 #[doc(hidden)]
 pub type ServiceRanges = crate::builtin::core::ServiceRanges;
 
-#[deprecated(note = "send the object with a dry run")]
+#[deprecated(since = "0.1.0", note = "send the object with a dry run")]
 #[doc(hidden)]
 pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) -> Vec<FieldError> {
     let resource =
@@ -59,7 +59,7 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
 }
 
 impl Builder {
-    #[deprecated(note = "renamed to `with_encryptor`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_encryptor`")]
     #[doc(hidden)]
     pub fn with_sealer(self, sealer: Encryptor) -> Self {
         self.with_encryptor(sealer)

@@ -1,10 +1,10 @@
 //! Deprecated aliases for renamed items.
 
-#[deprecated(note = "renamed to `ComponentRunner`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ComponentRunner`")]
 #[doc(hidden)]
 pub type Leading = crate::ComponentRunner;
 
-#[deprecated(note = "renamed to `ControlPlaneComponent`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ControlPlaneComponent`")]
 #[doc(hidden)]
 pub use crate::ControlPlaneComponent as Role;
 

@@ -1,6 +1,6 @@
 //! Deprecated aliases for renamed public items.
 
-#[deprecated(note = "renamed to `ControllerContext`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ControllerContext`")]
 #[doc(hidden)]
 pub type Parts = crate::ControllerContext;
 

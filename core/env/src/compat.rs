@@ -1,18 +1,18 @@
 //! Deprecated aliases for renamed items.
 
-#[deprecated(note = "renamed to `MonotonicTime`")]
+#[deprecated(since = "0.1.0", note = "renamed to `MonotonicTime`")]
 #[doc(hidden)]
 pub use crate::clock::MonotonicTime as Mono;
 
-#[deprecated(note = "renamed to `WallTime`")]
+#[deprecated(since = "0.1.0", note = "renamed to `WallTime`")]
 #[doc(hidden)]
 pub use crate::clock::WallTime as Wall;
 
-#[deprecated(note = "renamed to `TaskError`")]
+#[deprecated(since = "0.1.0", note = "renamed to `TaskError`")]
 #[doc(hidden)]
 pub use crate::tasks::TaskError as Gone;
 
-#[deprecated(note = "renamed to `SkewedClock`")]
+#[deprecated(since = "0.1.0", note = "renamed to `SkewedClock`")]
 #[doc(hidden)]
 pub type Skewed = crate::SkewedClock;
 

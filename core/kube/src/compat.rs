@@ -1,6 +1,6 @@
 //! Deprecated aliases for renamed items.
 
-#[deprecated(note = "renamed to `ParsedQuantity`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ParsedQuantity`")]
 #[doc(hidden)]
 pub type Amount = crate::ParsedQuantity;
 

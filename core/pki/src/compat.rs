@@ -1,18 +1,18 @@
 //! Deprecated aliases for renamed items.
 
-#[deprecated(note = "renamed to `CertificateAuthority`")]
+#[deprecated(since = "0.1.0", note = "renamed to `CertificateAuthority`")]
 #[doc(hidden)]
 pub type Authority = crate::CertificateAuthority;
 
-#[deprecated(note = "renamed to `CertificateTemplate`")]
+#[deprecated(since = "0.1.0", note = "renamed to `CertificateTemplate`")]
 #[doc(hidden)]
 pub type Template = crate::CertificateTemplate;
 
-#[deprecated(note = "renamed to `PkiDir`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PkiDir`")]
 #[doc(hidden)]
 pub type Directory = crate::PkiDir;
 
-#[deprecated(note = "renamed to `ControlPlaneKeys`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ControlPlaneKeys`")]
 #[doc(hidden)]
 pub type MasterKeys = crate::ControlPlaneKeys;
 

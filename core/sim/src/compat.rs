@@ -1,6 +1,6 @@
 //! Deprecated aliases for renamed items.
 
-#[deprecated(note = "renamed to `Sim`")]
+#[deprecated(since = "0.1.0", note = "renamed to `Sim`")]
 #[doc(hidden)]
 pub type World = crate::Sim;
 

@@ -1,6 +1,6 @@
 //! Deprecated aliases that keep the former names of renamed items compiling.
 
-#[deprecated(note = "renamed to `SyncKey`")]
+#[deprecated(since = "0.1.0", note = "renamed to `SyncKey`")]
 #[doc(hidden)]
 pub use crate::SyncKey as Feed;
 

@@ -7,78 +7,78 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use luthier_env::WallTime;
 use std::path::Path;
 
-#[deprecated(note = "renamed to `PodContainer`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PodContainer`")]
 #[doc(hidden)]
 pub type Member<'a> = PodContainer<'a>;
 
-#[deprecated(note = "renamed to `PodSyncState`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PodSyncState`")]
 #[doc(hidden)]
 pub type Memory = crate::PodSyncState;
 
-#[deprecated(note = "renamed to `StatusContext`")]
+#[deprecated(since = "0.1.0", note = "renamed to `StatusContext`")]
 #[doc(hidden)]
 pub type Surroundings = crate::StatusContext;
 
-#[deprecated(note = "renamed to `ProbeResults`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ProbeResults`")]
 #[doc(hidden)]
 pub type Probed = crate::ProbeResults;
 
-#[deprecated(note = "renamed to `StartFailure`")]
+#[deprecated(since = "0.1.0", note = "renamed to `StartFailure`")]
 #[doc(hidden)]
 pub type Failure = crate::StartFailure;
 
-#[deprecated(note = "renamed to `ContainerToStart`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ContainerToStart`")]
 #[doc(hidden)]
 pub type Start = crate::ContainerToStart;
 
-#[deprecated(note = "renamed to `ContainerToStop`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ContainerToStop`")]
 #[doc(hidden)]
 pub type Stop = crate::ContainerToStop;
 
-#[deprecated(note = "renamed to `PodActions`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PodActions`")]
 #[doc(hidden)]
 pub type Actions = PodActions;
 
-#[deprecated(note = "renamed to `StatusReason`")]
+#[deprecated(since = "0.1.0", note = "renamed to `StatusReason`")]
 #[doc(hidden)]
 pub type Waiting = crate::StatusReason;
 
-#[deprecated(note = "renamed to `StopReason`")]
+#[deprecated(since = "0.1.0", note = "renamed to `StopReason`")]
 #[doc(hidden)]
 pub use crate::StopReason as Why;
 
-#[deprecated(note = "renamed to `ContainerRole`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ContainerRole`")]
 #[doc(hidden)]
 pub use crate::ContainerRole as Role;
 
-#[deprecated(note = "renamed to `BACK_OFF_ANNOTATION`")]
+#[deprecated(since = "0.1.0", note = "renamed to `BACK_OFF_ANNOTATION`")]
 #[doc(hidden)]
 pub const BACK_OFF: &str = crate::BACK_OFF_ANNOTATION;
 
-#[deprecated(note = "renamed to `API_SERVER_USER`")]
+#[deprecated(since = "0.1.0", note = "renamed to `API_SERVER_USER`")]
 #[doc(hidden)]
 pub const API_SERVER: &str = crate::API_SERVER_USER;
 
-#[deprecated(note = "renamed to `pod_container`")]
+#[deprecated(since = "0.1.0", note = "renamed to `pod_container`")]
 #[doc(hidden)]
 pub fn member<'a>(pod: &'a Pod, name: &str) -> Option<PodContainer<'a>> {
     crate::pod_container(pod, name)
 }
 
-#[deprecated(note = "renamed to `pod_containers`")]
+#[deprecated(since = "0.1.0", note = "renamed to `pod_containers`")]
 #[doc(hidden)]
 pub fn members(pod: &Pod) -> Vec<PodContainer<'_>> {
     crate::pod_containers(pod)
 }
 
-#[deprecated(note = "renamed to `set_transition_times`")]
+#[deprecated(since = "0.1.0", note = "renamed to `set_transition_times`")]
 #[doc(hidden)]
 pub fn with_transitions(pod: &Pod, new: &mut PodStatus, now: WallTime) {
     crate::set_transition_times(pod, new, now);
 }
 
 impl PodActions {
-    #[deprecated(note = "renamed to `will_start`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `will_start`")]
     #[doc(hidden)]
     pub fn comes(&self, name: &str) -> bool {
         self.will_start(name)
@@ -86,13 +86,13 @@ impl PodActions {
 }
 
 impl PodContainer<'_> {
-    #[deprecated(note = "renamed to `should_restart`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `should_restart`")]
     #[doc(hidden)]
     pub fn runs_again_after(&self, pod: &Pod, code: i32) -> bool {
         self.should_restart(pod, code)
     }
 
-    #[deprecated(note = "renamed to `restarts_after_kill`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `restarts_after_kill`")]
     #[doc(hidden)]
     pub fn is_replaced(&self, pod: &Pod) -> bool {
         self.restarts_after_kill(pod)
@@ -100,7 +100,7 @@ impl PodContainer<'_> {
 }
 
 impl Machine {
-    #[deprecated(note = "renamed to `detect`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `detect`")]
     #[doc(hidden)]
     pub fn here(root: &Path) -> Self {
         Self::detect(root)

@@ -2,19 +2,19 @@
 
 #![allow(deprecated)]
 
-#[deprecated(note = "renamed to `PORT_FORWARD_TUNNEL_PROTOCOL`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PORT_FORWARD_TUNNEL_PROTOCOL`")]
 #[doc(hidden)]
 pub const TUNNEL: &str = crate::PORT_FORWARD_TUNNEL_PROTOCOL;
 
-#[deprecated(note = "renamed to `PORT_FORWARD_PROTOCOL`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PORT_FORWARD_PROTOCOL`")]
 #[doc(hidden)]
 pub const PORT_FORWARD: &str = crate::PORT_FORWARD_PROTOCOL;
 
-#[deprecated(note = "renamed to `MAX_HEADER_BLOCK_BYTES`")]
+#[deprecated(since = "0.1.0", note = "renamed to `MAX_HEADER_BLOCK_BYTES`")]
 #[doc(hidden)]
 pub const HEADERS_LIMIT: usize = crate::spdy::MAX_HEADER_BLOCK_BYTES;
 
-#[deprecated(note = "renamed to `MAX_OPEN_STREAMS`")]
+#[deprecated(since = "0.1.0", note = "renamed to `MAX_OPEN_STREAMS`")]
 #[doc(hidden)]
 pub const STREAMS_LIMIT: usize = crate::spdy::MAX_OPEN_STREAMS;
 

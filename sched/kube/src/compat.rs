@@ -1,17 +1,17 @@
 //! Deprecated aliases that keep the former names of renamed items compiling.
 
-#[deprecated(note = "renamed to `SchedulingKey`")]
+#[deprecated(since = "0.1.0", note = "renamed to `SchedulingKey`")]
 #[doc(hidden)]
 pub use crate::SchedulingKey as Cycle;
-#[deprecated(note = "renamed to `ValidationErrors`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ValidationErrors`")]
 #[doc(hidden)]
 pub type Mistakes = crate::ValidationErrors;
-#[deprecated(note = "renamed to `ClusterSnapshot`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ClusterSnapshot`")]
 #[doc(hidden)]
 pub type Picture = crate::ClusterSnapshot;
 
 impl crate::Scheduling {
-    #[deprecated(note = "renamed to `MAX_CALLS_IN_FLIGHT`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `MAX_CALLS_IN_FLIGHT`")]
     #[doc(hidden)]
     pub const IN_FLIGHT: usize = Self::MAX_CALLS_IN_FLIGHT;
 }

@@ -2,28 +2,28 @@
 
 #![allow(deprecated)]
 
-#[deprecated(note = "renamed to `WalRecord`")]
+#[deprecated(since = "0.1.0", note = "renamed to `WalRecord`")]
 #[doc(hidden)]
 pub type Batch = crate::WalRecord;
 
-#[deprecated(note = "renamed to `PeerMessage`")]
+#[deprecated(since = "0.1.0", note = "renamed to `PeerMessage`")]
 #[doc(hidden)]
 pub type Letter = crate::PeerMessage;
 
-#[deprecated(note = "renamed to `SnapshotMetadata`")]
+#[deprecated(since = "0.1.0", note = "renamed to `SnapshotMetadata`")]
 #[doc(hidden)]
 pub type Place = crate::SnapshotMetadata;
 
-#[deprecated(note = "renamed to `DataDirReport`")]
+#[deprecated(since = "0.1.0", note = "renamed to `DataDirReport`")]
 #[doc(hidden)]
 pub type Remains = crate::DataDirReport;
 
-#[deprecated(note = "renamed to `ProposalId`")]
+#[deprecated(since = "0.1.0", note = "renamed to `ProposalId`")]
 #[doc(hidden)]
 pub type Turn = crate::ProposalId;
 
 impl crate::Node {
-    #[deprecated(note = "renamed to `metadata`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `metadata`")]
     #[doc(hidden)]
     pub fn place(&self) -> &crate::SnapshotMetadata {
         self.metadata()
@@ -34,24 +34,24 @@ impl crate::Node {
 pub(crate) mod testing {
     use crate::testing::{InjectedBug, SimulatedNetwork, Simulation};
 
-    #[deprecated(note = "renamed to `Response`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `Response`")]
     #[doc(hidden)]
     pub use crate::testing::Response as Answer;
 
-    #[deprecated(note = "renamed to `InjectedBug`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `InjectedBug`")]
     #[doc(hidden)]
     pub use crate::testing::InjectedBug as Planted;
 
-    #[deprecated(note = "renamed to `Observation`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `Observation`")]
     #[doc(hidden)]
     pub use crate::testing::Observation as Seen;
 
-    #[deprecated(note = "renamed to `WatchHistory`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `WatchHistory`")]
     #[doc(hidden)]
     pub type Watched = crate::testing::WatchHistory;
 
     impl Simulation {
-        #[deprecated(note = "renamed to `with_injected_bug`")]
+        #[deprecated(since = "0.1.0", note = "renamed to `with_injected_bug`")]
         #[doc(hidden)]
         pub fn with_planted(self, bug: InjectedBug) -> Self {
             self.with_injected_bug(bug)
@@ -59,7 +59,7 @@ pub(crate) mod testing {
     }
 
     impl SimulatedNetwork {
-        #[deprecated(note = "renamed to `heal`")]
+        #[deprecated(since = "0.1.0", note = "renamed to `heal`")]
         #[doc(hidden)]
         pub fn mend(&self, from: &str, to: &str) {
             self.heal(from, to);

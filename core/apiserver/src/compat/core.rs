@@ -1,6 +1,6 @@
 //! The former module `initial`.
 
-#[deprecated(note = "internal")]
+#[deprecated(since = "0.1.0", note = "internal")]
 #[doc(hidden)]
 pub mod initial {
     pub use crate::builtin::initial::Initial;

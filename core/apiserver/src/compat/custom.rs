@@ -9,7 +9,7 @@ use luthier_object::{
 use std::sync::Arc;
 
 /// OpenAPI documents.
-#[deprecated(note = "request /openapi/v2 or /openapi/v3")]
+#[deprecated(since = "0.1.0", note = "request /openapi/v2 or /openapi/v3")]
 #[doc(hidden)]
 pub mod openapi {
     use crate::http::openapi::{self, Dialect, Publisher, Remote};
@@ -50,7 +50,10 @@ pub mod openapi {
 }
 
 /// Decides whether a definition gets its names, among `all` definitions (itself included).
-#[deprecated(note = "read the definition's condition NamesAccepted")]
+#[deprecated(
+    since = "0.1.0",
+    note = "read the definition's condition NamesAccepted"
+)]
 #[doc(hidden)]
 pub fn custom_accepted<'a>(definition: &Tree, all: impl IntoIterator<Item = &'a Tree>) -> Names {
     let mut held = Held::default();
@@ -59,7 +62,7 @@ pub fn custom_accepted<'a>(definition: &Tree, all: impl IntoIterator<Item = &'a 
 }
 
 /// Validates a custom resource against its schema and rules.
-#[deprecated(note = "send the object with dryRun=All")]
+#[deprecated(since = "0.1.0", note = "send the object with dryRun=All")]
 #[doc(hidden)]
 pub fn custom_validate(
     kind: &Kind,
@@ -73,7 +76,7 @@ pub fn custom_validate(
 }
 
 /// Returns the table with the kinds of the established definitions in place of its custom ones.
-#[deprecated(note = "create the definitions through the API")]
+#[deprecated(since = "0.1.0", note = "create the definitions through the API")]
 #[doc(hidden)]
 pub fn custom_with_definitions<'a>(
     table: &Table,

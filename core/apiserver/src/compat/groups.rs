@@ -17,14 +17,14 @@ use luthier_object::{
 use std::sync::{Arc, LazyLock};
 
 /// Returns the `columnDefinitions` of a kind's Table, as JSON.
-#[deprecated(note = "request a Table from the server")]
+#[deprecated(since = "0.1.0", note = "request a Table from the server")]
 #[doc(hidden)]
 pub fn table_columns(kind: &Kind) -> Arc<[u8]> {
     printer(kind).columns()
 }
 
 /// Returns the cells of an object's row, as a JSON array.
-#[deprecated(note = "request a Table from the server")]
+#[deprecated(since = "0.1.0", note = "request a Table from the server")]
 #[doc(hidden)]
 pub fn table_cells(kind: &Kind, object: &Tree, now: Timestamp) -> Vec<u8> {
     printer(kind).cells(object, now)

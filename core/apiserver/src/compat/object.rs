@@ -1,39 +1,39 @@
 //! The old paths of the modules that are now in `luthier-object`.
 
-#[deprecated(note = "moved to `luthier_object::body`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::body`")]
 #[doc(hidden)]
 pub mod body {
     pub use luthier_object::body::{Validation, read};
 }
 
-#[deprecated(note = "moved to `luthier_object::kinds`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::kinds`")]
 #[doc(hidden)]
 pub mod kinds {
     pub use luthier_object::kinds::{Kind, Strategy, Subresource, Table, Verbs};
 
-    #[deprecated(note = "renamed to `Strategy`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `Strategy`")]
     pub type Behaviour = Strategy;
 }
 
-#[deprecated(note = "moved to `luthier_object::managed_fields`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::managed_fields`")]
 #[doc(hidden)]
 pub mod managed_fields {
     pub use luthier_object::managed_fields::{Manager, Set, apply, apply_request, update};
 }
 
-#[deprecated(note = "moved to `luthier_object::managed_fields`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::managed_fields`")]
 #[doc(hidden)]
 pub mod owners {
     pub use luthier_object::managed_fields::{Manager, Set, apply, apply_request, update};
 }
 
-#[deprecated(note = "moved to `luthier_object::patch`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::patch`")]
 #[doc(hidden)]
 pub mod patch {
     pub use luthier_object::patch::{Patch, json, merge, patched, strategic};
 }
 
-#[deprecated(note = "moved to `luthier_object::schema`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::schema`")]
 #[doc(hidden)]
 pub mod schema {
     pub use luthier_object::schema::{
@@ -42,7 +42,7 @@ pub mod schema {
     };
 }
 
-#[deprecated(note = "moved to `luthier_object::status`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::status`")]
 #[doc(hidden)]
 pub mod status {
     pub use luthier_object::status::{
@@ -50,22 +50,22 @@ pub mod status {
         qualified,
     };
 
-    #[deprecated(note = "renamed to `BadValue`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `BadValue`")]
     pub type Shown = BadValue;
 }
 
-#[deprecated(note = "moved to `luthier_object::tree`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::tree`")]
 #[doc(hidden)]
 pub mod tree {
     pub use luthier_object::tree::{
         Kind, MAX_DEPTH, NodeId, SyntaxError, Tree, Value, Value as New, hash, quote,
     };
 
-    #[deprecated(note = "renamed to `NodeId`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `NodeId`")]
     pub type At = NodeId;
 }
 
-#[deprecated(note = "moved to `luthier_object::wire`")]
+#[deprecated(since = "0.1.0", note = "moved to `luthier_object::wire`")]
 #[doc(hidden)]
 pub mod wire {
     pub use luthier_object::wire::{

@@ -12,7 +12,7 @@ use luthier_object::{
 };
 use std::{sync::Arc, time::Duration};
 
-#[deprecated(note = "plugins get an `extend::Context`")]
+#[deprecated(since = "0.1.0", note = "plugins get an `extend::Context`")]
 #[doc(hidden)]
 impl Server {
     pub async fn reached(&self, revision: u64) -> Result<View> {
@@ -44,7 +44,7 @@ impl Server {
     }
 }
 
-#[deprecated(note = "internal")]
+#[deprecated(since = "0.1.0", note = "internal")]
 pub fn stored_kind(table: &Table, kind: &Arc<Kind>) -> Arc<Kind> {
     let stored = match &kind.definition {
         Some(definition) => table

@@ -1,6 +1,9 @@
 //! The old paths of the cache and of encryption.
 
-#[deprecated(note = "internal; read objects with `ApiServer::client` or `extend::Context::find`")]
+#[deprecated(
+    since = "0.1.0",
+    note = "internal; read objects with `ApiServer::client` or `extend::Context::find`"
+)]
 #[doc(hidden)]
 pub mod cache {
     pub use crate::storage::{
@@ -9,9 +12,9 @@ pub mod cache {
     };
 }
 
-#[deprecated(note = "renamed to `encryption`")]
+#[deprecated(since = "0.1.0", note = "renamed to `encryption`")]
 #[doc(hidden)]
 pub mod sealing {
-    #[deprecated(note = "renamed to `encryption::Encryptor`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `encryption::Encryptor`")]
     pub type Sealer = crate::storage::encryption::Encryptor;
 }
