@@ -35,8 +35,8 @@
 //!
 //! `luthier-runtime-oci` runs containers from images with the same shim. To test your own runtime,
 //! enable the `testing` feature and call [`testing::verify`]. To change a few operations of an
-//! existing one, implement [`RuntimeWrapper`]. [`Router`] combines several runtimes, for
-//! RuntimeClasses.
+//! existing one, implement [`RuntimeWrapper`], or [`ImageWrapper`] for its images. [`Router`]
+//! combines several runtimes, for RuntimeClasses.
 //!
 //! # Invariants
 //! - This crate never decides what a pod should do. Restarts, probes and start order belong to the
@@ -62,6 +62,7 @@ mod error;
 mod feature;
 mod hints;
 mod image;
+mod image_wrapper;
 #[cfg(feature = "process")]
 mod marker;
 mod memory_disk;
@@ -103,6 +104,7 @@ pub use hints::HintBroadcaster;
 pub use image::{
     Auth, FsUsage, Image, ImageReference, ImageService, OnProgress, Progress, PullRequest,
 };
+pub use image_wrapper::{ImageWrapper, wrap_images};
 pub use memory_disk::MemoryDisk;
 #[cfg(feature = "process")]
 pub use process::{

@@ -31,6 +31,10 @@ impl fmt::Debug for Images {
 }
 
 impl Images {
+    pub(super) fn has(&self, id: &str) -> bool {
+        self.lock().contains(id)
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
         lock(&self.present)
     }

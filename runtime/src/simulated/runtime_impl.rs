@@ -169,6 +169,12 @@ impl ContainerRuntime for Simulated {
             self.env.wall(),
         );
         view.image.clone_from(&config.image);
+
+        // An image's ID is the name under which it was pulled, and decides what runs.
+        let mut config = config.clone();
+        if self.images.has(&config.image_id) {
+            config.image = config.image_id.clone();
+        }
         view.image_id.clone_from(&config.image);
         view.labels.clone_from(&config.labels);
         view.annotations.clone_from(&config.annotations);
@@ -185,7 +191,8 @@ impl ContainerRuntime for Simulated {
         pod.containers.push(view);
         pods.changes += 1;
         pod.generation = pods.changes;
-        let (config, ended) = (Arc::new(config.clone()), Cancel::new());
+        let config = Arc::new(config);
+        let ended = Cancel::new();
         let process = self.disk.as_ref().zip(pods.places.get(sandbox));
         let process =
             process.map(|(disk, place)| Process::new(&self.env, disk, place, &id, &config));
