@@ -3,7 +3,7 @@
 use kube::{
     Error, Resource,
     api::{ListParams, WatchParams},
-    core::Request,
+    core::{Request, TypeMeta},
 };
 
 const PAGE_OBJECTS: u32 = 500;
@@ -12,6 +12,8 @@ const PAGE_OBJECTS: u32 = 500;
 pub(crate) struct Collection {
     /// The path of the resource in all namespaces.
     pub(crate) path: String,
+    /// The kind of the objects, which the items of a list may omit.
+    pub(crate) types: TypeMeta,
     requests: Request,
     metadata_only: bool,
     fields: Option<String>,
@@ -33,6 +35,10 @@ impl Collection {
         });
         Self {
             path: K::url_path(kind, None),
+            types: TypeMeta {
+                api_version: K::api_version(kind).into_owned(),
+                kind: K::kind(kind).into_owned(),
+            },
             requests: Request::new(K::url_path(kind, namespace)),
             metadata_only: K::metadata_api(),
             fields: selector(fields),

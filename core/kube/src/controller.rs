@@ -1,7 +1,12 @@
 //! A control loop made of functions, for the objects of one kind.
 
 use crate::{
-    KubeSources, ObjectKey, Objects, Parts, Writer, error::BoxError, informer::lock, version_of,
+    KubeSources, ObjectKey, Objects, Parts, Writer, controller_of,
+    error::BoxError,
+    informer::lock,
+    kind::{KnownKind, has_cluster_scope, types_of},
+    sources::owner_key,
+    version_of,
 };
 use async_trait::async_trait;
 use futures::future::BoxFuture;
@@ -44,6 +49,9 @@ type AddSource = Box<dyn Fn(&mut Sources<ObjectKey>) + Send + Sync>;
 /// }
 /// ```
 ///
+/// `K` is a typed kind, or `DynamicObject` with a cache from
+/// [`Informers::dynamic`](crate::Informers::dynamic).
+///
 /// # Guarantees
 /// Those of [`ControlLoop`]. Also, the function never receives an object that is older than the
 /// status which an earlier call stored with [`Writer::apply_status`].
@@ -70,7 +78,7 @@ impl<K> fmt::Debug for Controller<K> {
     }
 }
 
-impl<K: Resource<DynamicType = ()> + Send + Sync + 'static> Controller<K> {
+impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     /// Creates a controller that calls `apply` for each of `objects`, at the start and whenever it
     /// changes. `name` appears in logs and metrics, and is the field manager of the [`Writer`].
     pub fn new<F: Future<Output = ReconcileResult> + Send + 'static>(
@@ -91,12 +99,15 @@ impl<K: Resource<DynamicType = ()> + Send + Sync + 'static> Controller<K> {
     }
 
     /// Reconciles an object also when one of the `children` that it controls changes.
-    pub fn owns<C: Resource + Send + Sync + 'static>(mut self, children: &Objects<C>) -> Self {
-        let children = children.clone();
-        self.sources.push(Box::new(move |sources| {
-            sources.owned::<K, C>(&children);
-        }));
-        self
+    pub fn owns<C: Resource + Send + Sync + 'static>(self, children: &Objects<C>) -> Self {
+        let Some(resource) = K::fixed() else {
+            let parents = self.objects.clone();
+            return self.watches(children, move |child| cached_owner(&parents, child));
+        };
+        let parent = types_of(&resource);
+        self.watches(children, move |child| {
+            owner_key(child, &parent, has_cluster_scope::<K>())
+        })
     }
 
     /// Reconciles the keys that `map` returns for each changed object of `related`, in its old and
@@ -174,8 +185,25 @@ impl<K: Resource<DynamicType = ()> + Send + Sync + 'static> Controller<K> {
     }
 }
 
+/// Returns the key of the controller of `child` among objects whose kind and scope only they know.
+/// An owner that is not cached yet is reconciled when it arrives.
+fn cached_owner<K: KnownKind + Send + Sync + 'static>(
+    parents: &Objects<K>,
+    child: &impl Resource,
+) -> Option<ObjectKey> {
+    let name = &controller_of(child)?.name;
+    let namespace = child.meta().namespace.as_deref().unwrap_or_default();
+    let beside_child = parents.get(&ObjectKey::new(namespace, name));
+    let parent = beside_child.or_else(|| parents.get(&ObjectKey::new("", name)))?;
+    owner_key(
+        child,
+        &parent.type_meta()?,
+        parent.meta().namespace.is_none(),
+    )
+}
+
 #[async_trait]
-impl<K: Resource<DynamicType = ()> + Send + Sync + 'static> ControlLoop for Controller<K> {
+impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
     type Key = ObjectKey;
     type Error = Arc<dyn std::error::Error + Send + Sync>;
 

@@ -47,7 +47,7 @@ pub(crate) async fn install(env: &Env, client: &Client, definition: &Value) -> R
     if name.is_empty() {
         return fail(ErrorKind::Invalid, "it has no metadata.name".to_owned());
     }
-    let target = Target::new::<CustomResourceDefinition>(client, None, name);
+    let target = Target::new::<CustomResourceDefinition>(client, &(), None, name);
     let deadline = env.now() + INSTALL_TIMEOUT;
     let (mut is_applied, mut interval) = (false, MIN_POLL_INTERVAL);
     // Polling needs no permission to watch, and starts again by itself after any failure.

@@ -1,8 +1,8 @@
 //! Finalizers: clean-up that must finish before an object is deleted.
 
-use crate::{ApiError, Writer, requests::Target};
+use crate::{ApiError, Writer, kind::KnownKind, requests::Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::{Error, Resource, ResourceExt};
+use kube::{Error, ResourceExt};
 use luthier_core::Next;
 use serde::Deserialize;
 use serde_json::json;
@@ -60,7 +60,7 @@ impl Writer {
         cleanup: impl FnOnce(Arc<K>) -> C,
     ) -> Result<Next, E>
     where
-        K: Resource<DynamicType = ()>,
+        K: KnownKind,
         E: From<Error>,
         A: Future<Output = Result<Next, E>>,
         C: Future<Output = Result<Next, E>>,
@@ -75,7 +75,7 @@ impl Writer {
     }
 
     /// Returns whether `object` has the finalizer. If not, adds it: a later event wakes the loop.
-    pub(crate) async fn ensure_finalizer<K: Resource<DynamicType = ()>>(
+    pub(crate) async fn ensure_finalizer<K: KnownKind>(
         &self,
         name: &str,
         object: &K,
@@ -83,8 +83,7 @@ impl Writer {
         if object.finalizers().iter().any(|f| f == name) {
             return Ok(true);
         }
-        let client = self.client();
-        let target = Target::of(&client, object);
+        let target = self.target(object).await?;
         update(&target, object.meta().clone(), name, Change::Add).await?;
         Ok(false)
     }
@@ -97,7 +96,7 @@ impl Writer {
         cleanup: impl FnOnce(Arc<K>) -> C,
     ) -> Result<Next, E>
     where
-        K: Resource<DynamicType = ()>,
+        K: KnownKind,
         E: From<Error>,
         C: Future<Output = Result<Next, E>>,
     {
@@ -105,8 +104,7 @@ impl Writer {
         if !has_finalizer(object.meta()) {
             return Ok(Next::Done);
         }
-        let client = self.client();
-        let target = Target::of(&client, &*object);
+        let target = self.target(&*object).await?;
         let Some(live) = reread(&target, object.meta()).await?.filter(has_finalizer) else {
             return Ok(Next::Done);
         };

@@ -312,11 +312,12 @@ impl Informers {
             true => env.check("metadata-watch", subject, Impact::Advisory),
             false => env.check("watch", format!("watch {subject}"), Impact::Unhealthy),
         };
+        let types = collection.types.clone();
         let reflector = Reflector {
             env: env.clone(),
             client: self.0.client.clone(),
             collection,
-            cache: Writer::new(env, subject, sink.clone(), lost_version.clone()),
+            cache: Writer::new(env, subject, types, sink.clone(), lost_version.clone()),
             optional: optional.clone(),
             name: name.to_owned(),
             check,
@@ -345,7 +346,7 @@ fn metadata_name(resource: &ApiResource) -> String {
     format!("{METADATA_PREFIX}{version}/{plural}")
 }
 
-pub(crate) fn name_of<K: CachedResource<DynamicType = ()>>(fields: &str, labels: &str) -> String {
+fn name_of<K: CachedResource<DynamicType = ()>>(fields: &str, labels: &str) -> String {
     format!("{}?{fields}&{labels}", K::url_path(&(), None))
 }
 

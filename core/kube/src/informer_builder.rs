@@ -3,11 +3,12 @@
 use crate::{
     Informers, ObjectKey, Objects,
     collection::Collection,
-    informer::{indexed, name_of},
+    informer::indexed,
     key_of,
+    kind::{KnownKind, MayBeNamespaced},
     sink::CachedResource,
 };
-use k8s_openapi::NamespaceResourceScope;
+use kube::{core::DynamicObject, discovery::ApiResource};
 use luthier_apimachinery::name::is_label;
 use luthier_core::MemoryCache;
 use std::{
@@ -15,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-/// A builder for a cache, from [`Informers::of`].
+/// A builder for a cache, from [`Informers::of`] or [`Informers::dynamic`].
 ///
 /// ```
 /// use k8s_openapi::api::core::v1::Secret;
@@ -39,6 +40,7 @@ use std::{
 #[must_use = "nothing is watched before start()"]
 pub struct InformerBuilder<K> {
     informers: Informers,
+    resource: ApiResource,
     namespace: Option<String>,
     fields: Vec<String>,
     labels: Vec<String>,
@@ -47,10 +49,11 @@ pub struct InformerBuilder<K> {
     is_optional: bool,
 }
 
-impl<K: CachedResource<DynamicType = ()>> InformerBuilder<K> {
-    pub(crate) fn new(informers: Informers) -> Self {
+impl<K: CachedResource + KnownKind> InformerBuilder<K> {
+    fn new(informers: Informers, resource: ApiResource) -> Self {
         Self {
             informers,
+            resource,
             namespace: None,
             fields: vec![],
             labels: vec![],
@@ -66,7 +69,7 @@ impl<K: CachedResource<DynamicType = ()>> InformerBuilder<K> {
     #[track_caller]
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self
     where
-        K: CachedResource<Scope = NamespaceResourceScope>,
+        K::Scope: MayBeNamespaced,
     {
         let namespace = namespace.into();
         assert!(
@@ -110,7 +113,7 @@ impl<K: CachedResource<DynamicType = ()>> InformerBuilder<K> {
         assert!(
             !cache.has_index(name),
             "the cache of {} already has an index {name:?}",
-            K::plural(&())
+            self.resource.plural
         );
         // A panic would end the watch, and one object would stop its whole kind.
         self.indexed = Some(cache.with_index(name, move |object| {
@@ -139,8 +142,8 @@ impl<K: CachedResource<DynamicType = ()>> InformerBuilder<K> {
         let namespace = self.namespace.map(|n| format!("metadata.namespace={n}"));
         let fields = join(namespace.into_iter().chain(self.fields));
         let labels = join(self.labels.into_iter());
-        let name = name_of::<K>(&fields, &labels);
-        let collection = Collection::of::<K>(&(), &fields, &labels);
+        let collection = Collection::of::<K>(&K::dynamic_type(&self.resource), &fields, &labels);
+        let name = format!("{}?{fields}&{labels}", collection.path);
         let mut cache = match self.indexed {
             Some(objects) => self.informers.unshared(&name, collection, objects),
             None => self.informers.shared(name, collection),
@@ -161,6 +164,14 @@ fn join(selectors: impl Iterator<Item = String>) -> String {
 impl Informers {
     /// Returns a builder for a cache with a namespace, selectors or indexes of its own.
     pub fn of<K: CachedResource<DynamicType = ()>>(&self) -> InformerBuilder<K> {
-        InformerBuilder::new(self.clone())
+        InformerBuilder::new(self.clone(), ApiResource::erase::<K>(&()))
+    }
+
+    /// Returns a builder for a cache of a kind that is known only at run time.
+    ///
+    /// Each cached object has its `apiVersion` and `kind`, so a [`Controller`](crate::Controller)
+    /// and its [`Writer`](crate::Writer) take it as they take a typed one.
+    pub fn dynamic(&self, resource: &ApiResource) -> InformerBuilder<DynamicObject> {
+        InformerBuilder::new(self.clone(), resource.clone())
     }
 }

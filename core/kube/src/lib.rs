@@ -5,6 +5,7 @@
 //! | run loops, with their definitions, election and endpoints | [`Operator`] |
 //! | make a loop from a function | [`Controller`] |
 //! | cache objects, by namespace, selector and index | [`Informers`], [`InformerBuilder`] |
+//! | do both for a kind that is known only at run time | [`Informers::dynamic`] |
 //! | select the changes that wake a loop | [`ObjectsExt::when`], [`KubeSources`] |
 //! | apply owned objects and statuses, keep a finalizer | [`Writer`] |
 //! | report | [`conditions`], [`Recorder`], [`Monitoring`] |
@@ -86,6 +87,7 @@ mod controller;
 mod crds;
 #[cfg(not(test))]
 mod decoders;
+mod discovery;
 mod error;
 mod events;
 mod fence;
@@ -95,6 +97,7 @@ mod informer_builder;
 #[cfg(test)]
 mod informer_tests;
 mod key;
+mod kind;
 mod lease;
 mod monitoring;
 mod operator;

@@ -15,22 +15,17 @@ pub(crate) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(crate) fn new<K: Resource<DynamicType = ()>>(
+    pub(crate) fn new<K: Resource>(
         client: &'a Client,
+        kind: &K::DynamicType,
         namespace: Option<&str>,
         name: &'a str,
     ) -> Self {
         Self {
             client,
-            collection: Request::new(K::url_path(&(), namespace)),
+            collection: Request::new(K::url_path(kind, namespace)),
             name,
         }
-    }
-
-    pub(crate) fn of<K: Resource<DynamicType = ()>>(client: &'a Client, object: &'a K) -> Self {
-        let meta = object.meta();
-        let name = meta.name.as_deref().unwrap_or_default();
-        Self::new::<K>(client, meta.namespace.as_deref(), name)
     }
 
     pub(crate) async fn get(&self) -> Result<String, Error> {

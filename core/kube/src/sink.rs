@@ -1,11 +1,15 @@
 //! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
 
 use crate::{ObjectKey, key_of, repair, version_of};
-use kube::Resource;
+use kube::{
+    Resource,
+    core::{DynamicObject, TypeMeta},
+};
 use luthier_core::{Cache, MemoryCache};
 use luthier_env::{Check, Env, Impact};
 use serde::{Deserialize, de::DeserializeOwned};
 use std::{
+    any::Any,
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     sync::{
@@ -19,7 +23,7 @@ const CHECK_NAME: &str = "undecodable-object";
 
 /// A type-erased cache. `put` returns the object's key and version.
 pub(crate) trait Sink: Debug + Send + Sync {
-    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)>;
+    fn put(&self, json: &str, types: &TypeMeta) -> serde_json::Result<(ObjectKey, u64)>;
     fn uid(&self, key: &ObjectKey) -> Option<String>;
     fn remove(&self, key: &ObjectKey);
     /// Drops every object but `keys`, and marks the cache as synced.
@@ -30,9 +34,12 @@ pub(crate) trait Sink: Debug + Send + Sync {
 }
 
 impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
-    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)> {
+    fn put(&self, json: &str, types: &TypeMeta) -> serde_json::Result<(ObjectKey, u64)> {
         let mut object: K = serde_json::from_str(json)?;
         object.meta_mut().managed_fields = None;
+        if let Some(dynamic) = (&mut object as &mut dyn Any).downcast_mut::<DynamicObject>() {
+            dynamic.types.get_or_insert_with(|| types.clone());
+        }
         let (key, version) = (key_of(&object), version_of(&object));
         // After a relist most objects are unchanged and must not trigger a reconcile. Comparing
         // versions is not enough, because a restored store reuses them.
@@ -72,6 +79,7 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
 pub(crate) struct Writer {
     env: Env,
     name: String,
+    types: TypeMeta,
     sink: Arc<dyn Sink>,
     /// The newest version in the cache.
     version: u64,
@@ -93,10 +101,17 @@ struct Identity {
 }
 
 impl Writer {
-    pub(crate) fn new(env: &Env, name: &str, sink: Arc<dyn Sink>, lost: Arc<AtomicU64>) -> Self {
+    pub(crate) fn new(
+        env: &Env,
+        name: &str,
+        types: TypeMeta,
+        sink: Arc<dyn Sink>,
+        lost: Arc<AtomicU64>,
+    ) -> Self {
         Self {
             env: env.clone(),
             name: name.to_owned(),
+            types,
             sink,
             version: 0,
             lost_version: lost,
@@ -110,10 +125,10 @@ impl Writer {
     /// Stores an object, and returns its key and version. If it cannot be decoded, the cache keeps
     /// its previous version, because a loop would treat a missing object as deleted.
     pub(crate) fn put(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
-        let stored = self.sink.put(json).or_else(|_| {
+        let put = |json: &str| self.sink.put(json, &self.types);
+        let stored = put(json).or_else(|_| {
             let repaired = repair::text(json);
-            let stored = self.sink.put(&repaired);
-            stored.or_else(|_| self.sink.put(&repair::transition_times(&repaired)?))
+            put(&repaired).or_else(|_| put(&repair::transition_times(&repaired)?))
         });
         let error = match stored {
             Ok((key, version)) => {

@@ -1,8 +1,6 @@
-use crate::{ObjectKey, Objects, controller_of, key_of};
-use k8s_openapi::ClusterResourceScope;
-use kube::Resource;
+use crate::{ObjectKey, Objects, controller_of, key_of, kind::has_cluster_scope};
+use kube::{Resource, core::TypeMeta};
 use luthier_core::Sources;
-use std::any::TypeId;
 
 /// An extension trait that maps changes of Kubernetes objects to reconcile keys.
 pub trait KubeSources {
@@ -27,22 +25,29 @@ impl KubeSources for Sources<ObjectKey> {
         Parent: Resource<DynamicType = ()> + 'static,
         Child: Resource + Send + Sync + 'static,
     {
-        self.watch(&**children, |child| {
-            let owner = controller_of(child).filter(|o| {
-                o.kind == Parent::kind(&()) && group(&o.api_version) == Parent::group(&())
-            });
-            let namespace = child.meta().namespace.as_deref();
-            let namespace = namespace.filter(|_| !has_cluster_scope::<Parent>());
-            owner
-                .map(|o| ObjectKey::new(namespace.unwrap_or_default(), &o.name))
-                .into_iter()
-                .collect()
+        let parent = TypeMeta {
+            api_version: Parent::api_version(&()).into_owned(),
+            kind: Parent::kind(&()).into_owned(),
+        };
+        self.watch(&**children, move |child| {
+            Vec::from_iter(owner_key(child, &parent, has_cluster_scope::<Parent>()))
         })
     }
 }
 
-pub(crate) fn has_cluster_scope<K: Resource + 'static>() -> bool {
-    TypeId::of::<K::Scope>() == TypeId::of::<ClusterResourceScope>()
+/// Returns the key of the controller of `child`, if it has the group and kind of `parent`.
+pub(crate) fn owner_key(
+    child: &impl Resource,
+    parent: &TypeMeta,
+    has_cluster_scope: bool,
+) -> Option<ObjectKey> {
+    let owner = controller_of(child)?;
+    if owner.kind != parent.kind || group(&owner.api_version) != group(&parent.api_version) {
+        return None;
+    }
+    let namespace = child.meta().namespace.as_deref();
+    let namespace = namespace.filter(|_| !has_cluster_scope);
+    Some(ObjectKey::new(namespace.unwrap_or_default(), &owner.name))
 }
 
 fn group(api_version: &str) -> &str {

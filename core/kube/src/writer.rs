@@ -1,12 +1,15 @@
 //! Server-side apply of objects, owned objects and statuses.
 
 use crate::{
-    key_of, owned_by,
+    ApiError,
+    discovery::{Discovery, Served},
+    key_of,
+    kind::{KnownKind, has_cluster_scope, required_types},
     requests::{Target, invalid},
-    sources::has_cluster_scope,
     version_of,
 };
-use kube::{Client, Error, Resource};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::{Client, Error, Resource, ResourceExt, core::TypeMeta, discovery::ApiResource};
 use luthier_env::Env;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -30,6 +33,9 @@ use std::{
 /// }
 /// ```
 ///
+/// Each object may be a `DynamicObject` with its `apiVersion` and `kind`. The writer then looks up
+/// the resource of that kind in the API's discovery, once.
+///
 /// # Guarantees
 /// The `apply` methods use server-side apply, and take over fields that another manager has set.
 /// They are idempotent: a request that changes nothing wakes no watcher.
@@ -42,6 +48,7 @@ pub struct Writer {
     env: Env,
     client: Client,
     manager: Arc<str>,
+    discovery: Arc<Discovery>,
     /// The UID of an object, and the newest version that a write of its status returned.
     tracked: Option<(String, Arc<AtomicU64>)>,
 }
@@ -60,6 +67,7 @@ impl Writer {
             env,
             client,
             manager: manager.into(),
+            discovery: Arc::default(),
             tracked: None,
         }
     }
@@ -75,16 +83,19 @@ impl Writer {
     }
 
     /// Creates or updates an object of kind `K`, and returns it as stored. `object` is a `K` or
-    /// JSON, and may omit `apiVersion` and `kind`.
+    /// JSON, and may omit `apiVersion` and `kind` unless `K` is `DynamicObject`.
     ///
     /// # Errors
     /// Fails if the object has no name, is of another kind, has a namespace that does not fit the
     /// kind's scope, or the request fails.
     pub async fn apply<K>(&self, object: impl Serialize) -> Result<K, Error>
     where
-        K: Resource<DynamicType = ()> + DeserializeOwned + 'static,
+        K: KnownKind + DeserializeOwned + 'static,
     {
-        self.send(manifest::<K>(object)?).await
+        let object = serde_json::to_value(object).map_err(Error::SerdeError)?;
+        let served = self.served::<K>(&object).await?;
+        self.send(&served, manifest(object, &served.resource)?)
+            .await
     }
 
     /// Applies `child` like [`apply`](Self::apply), with `owner` as its controller. The child is
@@ -99,21 +110,33 @@ impl Writer {
     /// another manager has given a different controller.
     pub async fn apply_owned<K>(
         &self,
-        owner: &(impl Resource<DynamicType = ()> + Sync),
+        owner: &(impl KnownKind + Sync),
         child: impl Serialize,
     ) -> Result<K, Error>
     where
-        K: Resource<DynamicType = ()> + DeserializeOwned + 'static,
+        K: KnownKind + DeserializeOwned + 'static,
     {
-        let mut child = manifest::<K>(child)?;
-        let reference = json!(owned_by(owner));
+        let child = serde_json::to_value(child).map_err(Error::SerdeError)?;
+        let served = self.served::<K>(&child).await?;
+        let mut child = manifest(child, &served.resource)?;
+
+        let types = required_types(owner)?;
+        let reference = json!(OwnerReference {
+            api_version: types.api_version,
+            kind: types.kind,
+            name: owner.meta().name.clone().unwrap_or_default(),
+            uid: owner.uid().unwrap_or_default(),
+            controller: Some(true),
+            block_owner_deletion: Some(true),
+        });
         let namespace = owner.meta().namespace.as_deref();
         let metadata = &mut child["metadata"];
-        adopt(metadata, has_cluster_scope::<K>(), reference, namespace).map_err(|fault| {
-            let (kind, owner) = (K::kind(&()), key_of(owner));
+        adopt(metadata, served.has_cluster_scope, reference, namespace).map_err(|fault| {
+            let kind = &served.resource.kind;
+            let owner = key_of(owner);
             invalid(format!("{owner} cannot own this {kind}: {fault}"))
         })?;
-        self.send(child).await
+        self.send(&served, child).await
     }
 
     /// Sets the status of `object` through its `status` subresource, and returns the object as
@@ -124,18 +147,18 @@ impl Writer {
     /// subresource, or the request fails.
     pub async fn apply_status<K>(&self, object: &K, status: impl Serialize) -> Result<K, Error>
     where
-        K: Resource<DynamicType = ()> + DeserializeOwned,
+        K: KnownKind + DeserializeOwned,
     {
         let status = serde_json::to_value(status).map_err(Error::SerdeError)?;
         let meta = object.meta();
-        let mut patch = manifest::<K>(json!({ "status": status }))?;
+        let TypeMeta { api_version, kind } = required_types(object)?;
+        let mut patch = json!({ "apiVersion": api_version, "kind": kind, "status": status });
         patch["metadata"]["name"] = json!(meta.name);
         if let Some(uid) = &meta.uid {
             patch["metadata"]["uid"] = json!(uid);
         }
-        let kind = K::kind(&());
         tracing::debug!(kind = &*kind, object = ?key_of(object), "applying the status");
-        let target = Target::of(&self.client, object);
+        let target = self.target(object).await?;
         let stored = target.apply_status(&self.manager, &patch).await?;
         let stored: K = serde_json::from_str(&stored).map_err(Error::SerdeError)?;
         if let Some((uid, version)) = &self.tracked
@@ -154,16 +177,62 @@ impl Writer {
         }
     }
 
-    async fn send<K>(&self, object: Value) -> Result<K, Error>
+    /// Returns the location of `object`.
+    pub(crate) async fn target<'a, K: KnownKind>(
+        &'a self,
+        object: &'a K,
+    ) -> Result<Target<'a>, Error> {
+        let resource = match K::fixed() {
+            Some(resource) => resource,
+            None => {
+                let types = required_types(object)?;
+                self.discovery.find(&self.client, &types).await?.resource
+            }
+        };
+        let meta = object.meta();
+        let name = meta.name.as_deref().unwrap_or_default();
+        let kind = K::dynamic_type(&resource);
+        Ok(Target::new::<K>(
+            &self.client,
+            &kind,
+            meta.namespace.as_deref(),
+            name,
+        ))
+    }
+
+    /// Returns the resource of `K`, or else that of the kind which `object` names.
+    async fn served<K: KnownKind + 'static>(&self, object: &Value) -> Result<Served, Error> {
+        if let Some(resource) = K::fixed() {
+            return Ok(Served {
+                resource,
+                has_cluster_scope: has_cluster_scope::<K>(),
+            });
+        }
+        let Some((api_version, kind)) = text(object, "apiVersion").zip(text(object, "kind")) else {
+            return Err(invalid(
+                "a DynamicObject needs apiVersion and kind".to_owned(),
+            ));
+        };
+        let types = TypeMeta {
+            api_version: api_version.to_owned(),
+            kind: kind.to_owned(),
+        };
+        self.discovery.find(&self.client, &types).await
+    }
+
+    async fn send<K>(&self, served: &Served, object: Value) -> Result<K, Error>
     where
-        K: Resource<DynamicType = ()> + DeserializeOwned + 'static,
+        K: KnownKind + DeserializeOwned + 'static,
     {
-        let (metadata, kind) = (&object["metadata"], K::kind(&()));
+        let resource = &served.resource;
+        let metadata = &object["metadata"];
+        let kind = resource.kind.as_str();
         let Some(name) = text(metadata, "name") else {
             return Err(invalid(format!("the {kind} has no metadata.name")));
         };
         let namespace = text(metadata, "namespace");
-        if namespace.is_some() == has_cluster_scope::<K>() {
+        if namespace.is_some() == served.has_cluster_scope {
+            self.discovery.forget(resource);
             let fault = match namespace {
                 Some(_) => "has cluster scope, and cannot have",
                 None => "needs",
@@ -171,17 +240,19 @@ impl Writer {
             let fault = format!("the {kind} {name} {fault} metadata.namespace");
             return Err(invalid(fault));
         }
-        tracing::debug!(kind = &*kind, namespace, name, "applying the object");
-        let target = Target::new::<K>(&self.client, namespace, name);
-        let stored = target.apply(&self.manager, &object).await?;
-        serde_json::from_str(&stored).map_err(Error::SerdeError)
+        tracing::debug!(kind, namespace, name, "applying the object");
+        let target = Target::new::<K>(&self.client, &K::dynamic_type(resource), namespace, name);
+        let stored = target.apply(&self.manager, &object).await;
+        if stored.as_ref().is_err_and(ApiError::is_not_found) {
+            self.discovery.forget(resource);
+        }
+        serde_json::from_str(&stored?).map_err(Error::SerdeError)
     }
 }
 
 /// Returns `object` as a JSON object with `apiVersion`, `kind` and `metadata`.
-fn manifest<K: Resource<DynamicType = ()>>(object: impl Serialize) -> Result<Value, Error> {
-    let object = serde_json::to_value(object).map_err(Error::SerdeError)?;
-    complete(object, &K::api_version(&()), &K::kind(&())).map_err(invalid)
+fn manifest(object: Value, resource: &ApiResource) -> Result<Value, Error> {
+    complete(object, &resource.api_version, &resource.kind).map_err(invalid)
 }
 
 fn complete(mut object: Value, api_version: &str, kind: &str) -> Result<Value, String> {
