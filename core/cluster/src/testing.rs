@@ -29,6 +29,7 @@
 //! | wait | [`TestCluster::until`], [`TestCluster::eventually`], [`TestCluster::settle`] |
 //! | script containers | [`TestCluster::image`] |
 //! | run an operator | [`TestCluster::process`], [`TestCluster::service_account`] |
+//! | use another version of kube | [`ApiService`], [`TestCluster::until_dynamic`] |
 //! | kill, restart and partition | [`Host`], [`Process`] |
 //! | make API requests fail | [`TestCluster::faults`] |
 //! | find mistakes in an operator | [`Builder::each_crash_point`], [`TestCluster::assert_no_writes`] |
@@ -55,6 +56,7 @@ mod report;
 mod requests;
 mod run;
 mod serve;
+mod service;
 mod settle;
 mod shared;
 mod transport;
@@ -73,6 +75,7 @@ pub use process::{Exit, Process};
 pub use requests::Request;
 pub use run::{Failure, FailureKind};
 pub use serve::Served;
+pub use service::ApiService;
 pub use wait::{is_node_ready, is_pod_ready, secs};
 
 /// Any error, so that a test can use `?` on everything.

@@ -47,6 +47,8 @@ pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + S
 pub(crate) struct Applier {
     client: Client,
     field_manager: &'static str,
+    /// The namespace of objects that name none.
+    default_namespace: String,
     /// The resources of each `apiVersion` that was looked up.
     discovered: BTreeMap<String, ApiGroup>,
 }
@@ -56,8 +58,15 @@ impl Applier {
         Self {
             client,
             field_manager,
+            default_namespace: "default".to_owned(),
             discovered: BTreeMap::new(),
         }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_default_namespace(mut self, namespace: &str) -> Self {
+        namespace.clone_into(&mut self.default_namespace);
+        self
     }
 
     /// Writes an object by a forced server-side apply, and returns it as it was stored.
@@ -108,7 +117,7 @@ impl Applier {
         let found = resources.iter().find(|(resource, _)| resource.kind == kind);
         let (resource, capabilities) = found.ok_or_else(unknown)?;
         let namespace = match manifest.text("/metadata/namespace") {
-            "" => "default",
+            "" => self.default_namespace.as_str(),
             namespace => namespace,
         };
         let namespace = (capabilities.scope == Scope::Namespaced).then_some(namespace);

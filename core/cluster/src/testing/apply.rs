@@ -1,7 +1,7 @@
 //! Applying manifests and typed objects.
 
 use super::{
-    Kind, Result, TestCluster, manifest,
+    Result, TestCluster, manifest,
     report::{described, failure},
 };
 use crate::manifests::{
@@ -9,6 +9,8 @@ use crate::manifests::{
     parse::{Manifest, flatten, parse},
 };
 use kube::CustomResourceExt;
+use luthier_apimachinery::name::is_label;
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::path::Path;
 
@@ -31,9 +33,19 @@ impl TestCluster {
     /// applied), or if an object is rejected, as for an unknown field. Also fails if there is no
     /// object at all, or if a kustomization would change objects, as by `patches` or `namePrefix`.
     pub async fn apply(&self, path: impl AsRef<Path>) -> Result {
+        self.apply_in("default", path).await
+    }
+
+    /// Applies files like [`apply`](Self::apply), and puts the objects that name no namespace into
+    /// `namespace`, as `helm install --namespace` does. It must exist, or be among the objects.
+    ///
+    /// # Errors
+    /// As for [`apply`](Self::apply).
+    pub async fn apply_in(&self, namespace: &str, path: impl AsRef<Path>) -> Result {
         let path = path.as_ref();
         let manifests = manifest::read(path).map_err(failure)?;
-        self.apply_all(&path.display().to_string(), manifests).await
+        self.apply_all(namespace, &path.display().to_string(), manifests)
+            .await
     }
 
     /// Applies the objects in YAML or JSON text, like [`apply`](Self::apply).
@@ -41,15 +53,26 @@ impl TestCluster {
     /// # Errors
     /// As for [`apply`](Self::apply).
     pub async fn apply_yaml(&self, text: &str) -> Result {
-        let manifests = parse("the text", text).map_err(failure)?;
-        self.apply_all("the text", manifests).await
+        self.apply_yaml_in("default", text).await
     }
 
-    /// Applies a typed object like [`apply`](Self::apply), and returns it as it was stored.
+    /// Applies the objects in YAML or JSON text, like [`apply_in`](Self::apply_in).
+    ///
+    /// # Errors
+    /// As for [`apply`](Self::apply).
+    pub async fn apply_yaml_in(&self, namespace: &str, text: &str) -> Result {
+        let manifests = parse("the text", text).map_err(failure)?;
+        self.apply_all(namespace, "the text", manifests).await
+    }
+
+    /// Applies an object like [`apply`](Self::apply), and returns it as it was stored.
+    ///
+    /// Any value that serializes with `apiVersion` and `kind` will do: a typed object of any
+    /// version of kube or k8s-openapi, a `DynamicObject` or JSON.
     ///
     /// # Errors
     /// Fails if the object has no name, or is rejected.
-    pub async fn apply_object<K: Kind>(&self, object: &K) -> Result<K> {
+    pub async fn apply_object<K: Serialize + DeserializeOwned>(&self, object: &K) -> Result<K> {
         let mut manifests = vec![];
         let value = serde_json::to_value(object)?;
         flatten("the object".into(), value, &mut manifests).map_err(failure)?;
@@ -58,7 +81,8 @@ impl TestCluster {
         Ok(serde_json::from_value(stored)?)
     }
 
-    /// Applies the CustomResourceDefinition of `K`, and waits until it is established.
+    /// Applies the CustomResourceDefinition of `K`, and waits until it is established. For a type
+    /// of another version of kube, [`apply_object(&K::crd())`](Self::apply_object) does the same.
     ///
     /// # Errors
     /// Fails if the definition is rejected, or its names are taken.
@@ -66,12 +90,22 @@ impl TestCluster {
         self.apply_object(&K::crd()).await.map(drop)
     }
 
-    async fn apply_all(&self, source: &str, mut manifests: Vec<Manifest>) -> Result {
+    async fn apply_all(
+        &self,
+        namespace: &str,
+        source: &str,
+        mut manifests: Vec<Manifest>,
+    ) -> Result {
+        if !is_label(namespace) {
+            return Err(failure(format!(
+                "{namespace:?} is not the name of a namespace"
+            )));
+        }
         if manifests.is_empty() {
             return Err(failure(format!("{source} holds no objects to apply")));
         }
         manifests.sort_by_key(rank);
-        let mut applier = self.applier();
+        let mut applier = self.applier().with_default_namespace(namespace);
         for manifest in &manifests {
             self.apply_one(manifest, &mut applier).await?;
         }

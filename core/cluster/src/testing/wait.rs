@@ -6,12 +6,61 @@ use super::{
 };
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::runtime::watcher::{self, Event};
-use std::{pin::pin, time::Duration};
+use kube::{
+    Api, Resource,
+    core::{DynamicObject, GroupVersion, TypeMeta},
+    discovery::{Scope, pinned_kind},
+    runtime::watcher::{self, Event},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use std::{fmt::Debug, pin::pin, time::Duration};
 
 /// The first and the longest pause between two attempts, in virtual time and in real time.
 const VIRTUAL_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 const REAL_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+
+const SATISFIED: &str = "to satisfy the condition";
+const GONE: &str = "to be gone";
+
+/// The object that a wait is for.
+struct Watched<K> {
+    api: Api<K>,
+    name: String,
+    /// The kind and the path, for messages.
+    subject: String,
+}
+
+impl<K> Watched<K> {
+    /// Parses `path`. `api` gets the object's namespace.
+    fn new(
+        kind: &str,
+        is_namespaced: bool,
+        path: &str,
+        api: impl FnOnce(&str) -> Api<K>,
+    ) -> Result<Self> {
+        let (namespace, name) = path.split_once('/').unwrap_or(("default", path));
+        let (expected, subject) = if is_namespaced {
+            (
+                "NAME or NAMESPACE/NAME",
+                format!("{kind} {namespace}/{name}"),
+            )
+        } else {
+            (
+                "NAME, because the kind has cluster scope",
+                format!("{kind} {name}"),
+            )
+        };
+        let has_extra_part = if is_namespaced { name } else { path }.contains('/');
+        if namespace.is_empty() || name.is_empty() || has_extra_part {
+            return Err(failure(format!("{kind} {path:?}: expected {expected}")));
+        }
+        Ok(Self {
+            api: api(namespace),
+            name: name.to_owned(),
+            subject,
+        })
+    }
+}
 
 impl TestCluster {
     /// Waits until the object `name` exists and satisfies `condition`, and returns it.
@@ -28,7 +77,7 @@ impl TestCluster {
         mut condition: impl FnMut(&K) -> bool,
     ) -> Result<K> {
         let check = |object: Option<&K>| object.filter(|object| condition(object)).cloned();
-        self.watch(name, "to satisfy the condition", check).await
+        self.watch(self.typed(name)?, SATISFIED, check).await
     }
 
     /// Waits until the object `name` does not exist. It may never have existed.
@@ -37,7 +86,63 @@ impl TestCluster {
     /// Fails after the timeout, with the object's last state, which shows its finalizers.
     pub async fn until_gone<K: Kind>(&self, name: &str) -> Result {
         let check = |object: Option<&K>| object.is_none().then_some(());
-        self.watch(name, "to be gone", check).await
+        self.watch(self.typed(name)?, GONE, check).await
+    }
+
+    /// Waits like [`until`](Self::until) for an object of a kind that is given by name, and first
+    /// until that kind is served.
+    ///
+    /// `T` is any type that can be read from the object's JSON: one of another version of kube or
+    /// k8s-openapi, a `DynamicObject` or a `serde_json::Value`.
+    ///
+    /// ```
+    /// use luthier::testing::TestCluster;
+    /// use serde_json::Value;
+    ///
+    /// TestCluster::builder().api_only().run(1, async |c| {
+    ///     let is_active = |namespace: &Value| namespace["status"]["phase"] == "Active";
+    ///     c.until_dynamic("v1", "Namespace", "default", is_active).await
+    /// });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails after the timeout, and at once if the object does not fit `T`.
+    pub async fn until_dynamic<T: DeserializeOwned>(
+        &self,
+        api_version: &str,
+        kind: &str,
+        name: &str,
+        mut condition: impl FnMut(&T) -> bool,
+    ) -> Result<T> {
+        let watched = self.discovered(api_version, kind, name).await?;
+        let subject = watched.subject.clone();
+        let types = TypeMeta {
+            api_version: api_version.to_owned(),
+            kind: kind.to_owned(),
+        };
+        let check = |object: Option<&DynamicObject>| {
+            let mut object = object?.clone();
+            // The items of a list may lack them.
+            object.types = Some(types.clone());
+            match serde_json::to_value(object).and_then(serde_json::from_value::<T>) {
+                Ok(decoded) => condition(&decoded).then_some(Ok(decoded)),
+                Err(error) => Some(Err(error)),
+            }
+        };
+
+        let decoded = self.watch(watched, SATISFIED, check).await?;
+        let type_name = std::any::type_name::<T>();
+        decoded.map_err(|error| failure(format!("{subject} does not fit {type_name}: {error}")))
+    }
+
+    /// Waits like [`until_gone`](Self::until_gone) for an object of a kind that is given by name.
+    ///
+    /// # Errors
+    /// Fails after the timeout, also if the kind is not served.
+    pub async fn until_gone_dynamic(&self, api_version: &str, kind: &str, name: &str) -> Result {
+        let watched = self.discovered(api_version, kind, name).await?;
+        let check = |object: Option<&DynamicObject>| object.is_none().then_some(());
+        self.watch(watched, GONE, check).await
     }
 
     /// Calls `condition` until it returns `Ok(true)`, at least once a second. An error counts as
@@ -79,18 +184,61 @@ impl TestCluster {
         }
     }
 
-    /// Passes each state of an object to `check`, until that returns a value.
-    async fn watch<K: Kind, T>(
+    fn typed<K: Kind>(&self, path: &str) -> Result<Watched<K>> {
+        let api = |namespace: &str| K::api(self.client(), namespace);
+        Watched::new(&K::kind(&()), K::IS_NAMESPACED, path, api)
+    }
+
+    /// Waits until a kind is served, as after an operator has installed its definition.
+    async fn discovered(
         &self,
+        api_version: &str,
+        kind: &str,
         path: &str,
+    ) -> Result<Watched<DynamicObject>> {
+        let client = self.client();
+        let wanted = api_version.parse::<GroupVersion>()?.with_kind(kind);
+        let mut last_error = String::new();
+        let attempts = async {
+            let mut pauses = self.pauses();
+            loop {
+                match pinned_kind(&client, &wanted).await {
+                    Ok(found) => return Some(found),
+                    Err(error) => last_error = format!("last error: {}", described(&error)),
+                }
+                self.sleep(pauses.next()?).await;
+            }
+        };
+        let found = self.env().timeout(self.timeout(), attempts).await;
+        let Ok(Some((resource, capabilities))) = found else {
+            let what = format!("the kind {kind} to be served in {api_version}");
+            return Err(self.timed_out(&what, &last_error).await);
+        };
+
+        let is_namespaced = capabilities.scope == Scope::Namespaced;
+        Watched::new(kind, is_namespaced, path, |namespace| {
+            if is_namespaced {
+                Api::namespaced_with(client, namespace, &resource)
+            } else {
+                Api::all_with(client, &resource)
+            }
+        })
+    }
+
+    /// Passes each state of an object to `check`, until that returns a value.
+    async fn watch<K, T>(
+        &self,
+        watched: Watched<K>,
         goal: &str,
         mut check: impl FnMut(Option<&K>) -> Option<T>,
-    ) -> Result<T> {
-        let (namespace, name) = split_name::<K>(path)?;
+    ) -> Result<T>
+    where
+        K: Resource + Clone + Debug + Serialize + DeserializeOwned + Send + 'static,
+    {
+        let Watched { api, name, subject } = watched;
         let escaped = name.replace('\\', r"\\").replace(',', r"\,");
         let selector = format!("metadata.name={}", escaped.replace('=', r"\="));
         let config = watcher::Config::default().fields(&selector);
-        let api = K::api(self.client(), namespace);
         // The outer `None` means that the API has not answered yet.
         let (mut last, mut error) = (None::<Option<K>>, None);
         let events = async {
@@ -130,11 +278,7 @@ impl TestCluster {
             None => String::new(),
         };
         details.extend(error.map(|error| format!("last error: {error}")));
-        let what = match K::IS_NAMESPACED {
-            true => format!("{} {namespace}/{name} {goal}", K::kind(&())),
-            false => format!("{} {name} {goal}", K::kind(&())),
-        };
-        Err(self.timed_out(&what, &details).await)
+        Err(self.timed_out(&format!("{subject} {goal}"), &details).await)
     }
 
     fn pauses(&self) -> impl Iterator<Item = Duration> + use<> {
@@ -163,21 +307,7 @@ pub fn is_pod_ready(pod: &Pod) -> bool {
     (conditions.flatten()).any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-fn split_name<K: Kind>(path: &str) -> Result<(&str, &str)> {
-    let (namespace, name) = path.split_once('/').unwrap_or(("default", path));
-    let expected = match K::IS_NAMESPACED {
-        true => "NAME or NAMESPACE/NAME",
-        false => "NAME, because the kind has cluster scope",
-    };
-    let has_extra_part = if K::IS_NAMESPACED { name } else { path }.contains('/');
-    if namespace.is_empty() || name.is_empty() || has_extra_part {
-        let kind = K::kind(&());
-        return Err(failure(format!("{kind} {path:?}: expected {expected}")));
-    }
-    Ok((namespace, name))
-}
-
-fn yaml<K: Kind>(mut object: K) -> String {
+fn yaml<K: Resource + Debug + Serialize>(mut object: K) -> String {
     object.meta_mut().managed_fields = None;
     let value = serde_json::to_value(&object).ok();
     let text = value.and_then(|value| serde_saphyr::to_string(&value).ok());

@@ -1,5 +1,6 @@
 //! Tests of the operator kit against an API server.
 
+mod dynamic;
 mod finalizers;
 mod informers;
 mod operators;
