@@ -6,7 +6,8 @@ use std::{fmt, sync::Arc};
 /// An error that kept a part of a cluster from starting, or an operation on it from completing.
 ///
 /// `Display` omits the cause, if [`source`](std::error::Error::source) returns one.
-/// [`error_chain`](luthier_env::error_chain) formats both.
+/// [`error_chain`](luthier_env::error_chain) formats both, and so does `Debug`, which `main` and
+/// tests print.
 ///
 /// ```
 /// use luthier::{ErrorKind, Join, env::Env};
@@ -18,7 +19,7 @@ use std::{fmt, sync::Arc};
 /// assert_eq!(error.kind(), ErrorKind::Join);
 /// # });
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
     op: &'static str,
@@ -200,6 +201,12 @@ impl fmt::Display for Error {
     }
 }
 
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.kind, error_chain(self))
+    }
+}
+
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.source.as_deref().map(|source| source as _)
@@ -212,15 +219,18 @@ struct Message {
     command_line: Arc<str>,
 }
 
-impl fmt::Debug for Message {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.library.fmt(f)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn debug_is_one_line_with_the_kind_and_every_cause() {
+        let error = Error::new(ErrorKind::Listen, std::io::Error::other("port in use"));
+        assert_eq!(
+            format!("{error:?}"),
+            "Listen: the listener did not start: port in use"
+        );
+    }
 
     #[test]
     fn wrapped_error_keeps_both_wordings() {
