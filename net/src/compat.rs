@@ -1,24 +1,24 @@
 //! Deprecated aliases that keep the former names of renamed items compiling.
 
-#[deprecated(note = "renamed to `AttachTarget`")]
+#[deprecated(since = "0.1.0", note = "renamed to `AttachTarget`")]
 #[doc(hidden)]
 pub use crate::AttachTarget as Place;
-#[deprecated(note = "renamed to `AllowRule`")]
+#[deprecated(since = "0.1.0", note = "renamed to `AllowRule`")]
 #[doc(hidden)]
 pub type Allow = crate::AllowRule;
 
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod testing {
-    #[deprecated(note = "renamed to `Failure`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `Failure`")]
     #[doc(hidden)]
     pub use crate::testing::Failure as Miss;
-    #[deprecated(note = "renamed to `TestFuture`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestFuture`")]
     #[doc(hidden)]
     pub type Check<'a> = crate::testing::TestFuture<'a>;
-    #[deprecated(note = "renamed to `TestCase`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestCase`")]
     #[doc(hidden)]
     pub type Clause<F> = crate::testing::TestCase<F>;
-    #[deprecated(note = "renamed to `TestResult`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `TestResult`")]
     #[doc(hidden)]
     pub type Outcome = crate::testing::TestResult;
 
@@ -27,7 +27,7 @@ pub(crate) mod testing {
             pub(crate) mod $module {
                 use crate::testing::{TestCase, $module::{Fixture, test_cases}};
 
-                #[deprecated(note = "renamed to `test_cases`")]
+                #[deprecated(since = "0.1.0", note = "renamed to `test_cases`")]
                 #[doc(hidden)]
                 pub fn clauses() -> &'static [TestCase<dyn Fixture>] {
                     test_cases()
@@ -36,6 +36,14 @@ pub(crate) mod testing {
         )*};
     }
     forward_clauses!(attach, ipam, overlay, policy, service);
+}
+
+impl crate::PolicyState {
+    #[deprecated(since = "0.1.0", note = "renamed to `delta`")]
+    #[doc(hidden)]
+    pub fn delta_to(&self, next: &Self) -> crate::PolicyDelta {
+        self.delta(next)
+    }
 }
 
 #[cfg(test)]

@@ -210,10 +210,10 @@ impl PolicyState {
     ///
     /// let mut state = PolicyState::new(1).with_peers("web", vec![]);
     /// let next = PolicyState::new(2).with_pod([10, 42, 0, 2].into(), PodPolicy::default());
-    /// state.apply(&state.delta_to(&next)).unwrap();
+    /// state.apply(&state.delta(&next)).unwrap();
     /// assert_eq!(state, next);
     /// ```
-    pub fn delta_to(&self, next: &Self) -> PolicyDelta {
+    pub fn delta(&self, next: &Self) -> PolicyDelta {
         PolicyDelta {
             from: self.generation,
             to: next.generation,

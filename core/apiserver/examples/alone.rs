@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let store = Arc::new(MemoryStore::new(&env));
     let api = ApiServer::builder(env.clone(), store)
-        .with_authenticator(authenticator)
+        .with_token_authenticator(authenticator)
         .with_front_proxy(&authority)?
         .with_port(local.port())
         .build()

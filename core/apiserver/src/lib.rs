@@ -33,8 +33,8 @@
 //! | add kinds, subresources, authorizers and authenticators | [`extend`] |
 //! | configure OIDC, webhooks for access, and audit | [`Access`] |
 //! | call a webhook without a socket | [`LocalServices`] |
-//! | check or change writes | [`Builder::admit`], [`Builder::mutate`], [`AdmissionHook`] |
-//! | serve a kind that is not stored | [`Computed`] |
+//! | check or change writes | [`Builder::admit`], [`Builder::mutate`], [`extend::Admission`] |
+//! | serve a kind that is not stored | [`extend::Resource::computed`] |
 //! | serve other paths on the same port | [`Mount`] |
 //! | serve `kubectl top` and autoscalers | [`Builder::with_resource_metrics`] |
 //! | reach kubelets in your own way | [`nodes::NodeDialer`] |

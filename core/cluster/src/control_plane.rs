@@ -70,7 +70,7 @@ impl ControlPlane {
     /// `sim::Network`, and `env.node(name).kill()` kills a new environment and not its own. To
     /// kill, restart or partition nodes in a test, use `testing::TestCluster` (feature `testing`).
     #[cfg(feature = "kubelet")]
-    pub fn worker(
+    pub fn kubelet(
         &self,
         name: &str,
         runtime: impl luthier_runtime::ContainerRuntime,
@@ -78,6 +78,20 @@ impl ControlPlane {
         let node = Identity::new(format!("system:node:{name}")).group("system:nodes");
         let (env, client) = (self.env.node(name, None), self.api.client(node));
         luthier_kubelet::Kubelet::builder(env, client, std::sync::Arc::new(runtime)).node_name(name)
+    }
+
+    #[cfg(feature = "kubelet")]
+    #[deprecated(
+        since = "0.1.0",
+        note = "renamed to `kubelet`; `local_worker` returns the builder of a whole node"
+    )]
+    #[doc(hidden)]
+    pub fn worker(
+        &self,
+        name: &str,
+        runtime: impl luthier_runtime::ContainerRuntime,
+    ) -> luthier_kubelet::Builder {
+        self.kubelet(name, runtime)
     }
 
     /// Returns the informers that the controllers use.

@@ -44,7 +44,7 @@ async fn deploy(env: &Env, replicas: usize) -> Outcome<Duration> {
     let cluster = ControlPlane::builder(env.clone()).start().await?;
     let mut kubelets = vec![];
     for i in 0..NODES {
-        let agent = cluster.worker(&format!("node-{i}"), Simulated::new(env.clone()));
+        let agent = cluster.kubelet(&format!("node-{i}"), Simulated::new(env.clone()));
         let agent = agent
             .machine(Machine::simulated(4000, 16 << 30, 110))
             .informers(cluster.informers().clone());

@@ -28,7 +28,7 @@ async fn become_ready(env: &Env) -> Outcome<(ControlPlane, Vec<Kubelet>)> {
     let mut kubelets = vec![];
     for i in 0..NODES {
         let runtime = Simulated::new(env.node(&format!("machine-{i}"), None));
-        let agent = cluster.worker(&format!("node-{i}"), runtime);
+        let agent = cluster.kubelet(&format!("node-{i}"), runtime);
         let agent = agent.informers(cluster.informers().clone());
         kubelets.push(agent.start().await?);
     }

@@ -130,7 +130,7 @@ impl Builder {
 
     /// Sets whether `metrics.k8s.io/v1beta1` is served, for `kubectl top` and autoscalers. It is
     /// read from kubelets on demand, so it is served only with a [dialer](Self::with_dialer). The
-    /// default is false. A [`Computed`] kind in that group replaces it.
+    /// default is false. A computed kind in that group replaces it.
     pub fn with_resource_metrics(mut self, served: bool) -> Self {
         self.serves_metrics = served;
         self
@@ -161,9 +161,11 @@ impl Builder {
         self
     }
 
-    /// Sets the authenticator. By default, service account tokens are signed with a generated key
-    /// that is lost when this server stops.
-    pub fn with_authenticator(mut self, authenticator: Authenticator) -> Self {
+    /// Sets the authenticator of the cluster's own tokens. By default, service account tokens are
+    /// signed with a generated key that is lost when this server stops.
+    ///
+    /// [`add_authenticator`](Self::add_authenticator) adds other sources of identities.
+    pub fn with_token_authenticator(mut self, authenticator: Authenticator) -> Self {
         self.authenticator = Some(authenticator);
         self
     }

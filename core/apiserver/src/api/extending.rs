@@ -62,19 +62,31 @@ impl Builder {
     }
 
     /// Serves a kind whose objects are computed on each request.
+    #[deprecated(
+        since = "0.1.0",
+        note = "use `with_resource` and `extend::Resource::computed`"
+    )]
     pub fn with_computed(mut self, kind: impl Computed) -> Self {
         self.computed.push(Box::new(kind));
         self
     }
 
     /// Adds an admission hook, which runs after those added before.
-    pub fn with_admission(mut self, hook: AdmissionHook) -> Self {
+    #[deprecated(
+        since = "0.1.0",
+        note = "use `admit` or `mutate`, or else `add_admission`"
+    )]
+    pub fn with_admission(self, hook: AdmissionHook) -> Self {
+        self.add_hook(hook)
+    }
+
+    pub(crate) fn add_hook(mut self, hook: AdmissionHook) -> Self {
         self.admission.push(hook);
         self
     }
 
-    /// Adds a rule that accepts or denies each create and update of the kind `K`. This is short for
-    /// [`AdmissionHook::validating`].
+    /// Adds a rule that accepts or denies each create and update of the kind `K`. For deletions,
+    /// other subresources or async work, implement [`Admission`].
     pub fn admit<K>(
         self,
         check: impl Fn(&AdmissionRequest<K>) -> Result<(), Denial> + Send + Sync + 'static,
@@ -82,16 +94,16 @@ impl Builder {
     where
         K: kube::Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
     {
-        self.with_admission(AdmissionHook::validating(check))
+        self.add_hook(AdmissionHook::validating(check))
     }
 
     /// Adds a rule that may change each object of the kind `K` that is created or updated. See
-    /// [`AdmissionHook::mutating`] for one that needs the request.
+    /// [`Admission`] for one that needs the request.
     pub fn mutate<K>(self, change: impl Fn(&mut K) + Send + Sync + 'static) -> Self
     where
         K: kube::Resource<DynamicType = ()> + DeserializeOwned + Serialize + Send + 'static,
     {
-        self.with_admission(AdmissionHook::mutating(move |request| {
+        self.add_hook(AdmissionHook::mutating(move |request| {
             change(&mut request.object);
             Ok(())
         }))

@@ -7,7 +7,7 @@ use crate::{
 };
 use luthier_object::{status::Result, tree::Tree};
 
-#[deprecated(note = "use `AdmissionHook` or `extend::Admission`")]
+#[deprecated(since = "0.1.0", note = "use `extend::Admission`")]
 #[doc(hidden)]
 pub mod admission {
     pub use crate::compat::hooks::{admit, mutate};
@@ -16,13 +16,14 @@ pub mod admission {
     };
 }
 
-#[deprecated(note = "use `extend::Authorizer`")]
+#[deprecated(since = "0.1.0", note = "use `extend::Authorizer`")]
 #[doc(hidden)]
 pub mod authorization {
     pub use crate::plugins::authorization::{Authorizer, Decision, Rule};
 }
 
 #[deprecated(
+    since = "0.1.0",
     note = "this asks only the Node and RBAC authorizers; use `extend::Context::authorize`"
 )]
 #[doc(hidden)]
@@ -48,5 +49,13 @@ impl Authorizer {
             Decision::NoOpinion
         };
         Ok(spec.respond(review.clone(), &decision(decided.reason)))
+    }
+}
+
+impl crate::Builder {
+    #[deprecated(since = "0.1.0", note = "renamed to `with_token_authenticator`")]
+    #[doc(hidden)]
+    pub fn with_authenticator(self, tokens: crate::plugins::authentication::Authenticator) -> Self {
+        self.with_token_authenticator(tokens)
     }
 }

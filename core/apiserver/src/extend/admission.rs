@@ -8,7 +8,8 @@ use std::{fmt, ops::Deref};
 
 /// A rule over creates, updates, deletions and connections, of any kinds.
 ///
-/// For a rule over one Rust type, [`AdmissionHook`](crate::AdmissionHook) is shorter.
+/// For a rule over one Rust type, [`admit`](crate::Builder::admit) and
+/// [`mutate`](crate::Builder::mutate) are shorter.
 ///
 /// # Guarantees
 /// All plugins mutate, then the kind's strategy validates, then all plugins validate. Nothing is

@@ -37,7 +37,11 @@ async fn start() -> (ApiServer, Arc<Router>) {
         .with_token("a", master("a"))
         .with_token("b", master("b"));
     let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
-    let api = builder.with_authenticator(tokens).build().await.unwrap();
+    let api = builder
+        .with_token_authenticator(tokens)
+        .build()
+        .await
+        .unwrap();
     let server = api.router().clone();
     (api, server)
 }
@@ -221,8 +225,8 @@ async fn disconnect_ends_a_dry_run_and_not_a_write() {
     });
     let key = Arc::new(luthier_pki::TokenKey::generate().unwrap());
     let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)))
-        .with_authenticator(Authenticator::new(key).with_token("a", master("a")))
-        .with_admission(hook);
+        .with_token_authenticator(Authenticator::new(key).with_token("a", master("a")))
+        .add_hook(hook);
     let api = builder.build().await.unwrap();
 
     for (query, left) in [("?dryRun=All", 0), ("", 1)] {

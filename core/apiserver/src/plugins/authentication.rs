@@ -14,7 +14,8 @@
 //!
 //! let env = Env::real();
 //! let store = Arc::new(MemoryStore::new(&env));
-//! let api = ApiServer::builder(env, store).with_authenticator(authenticator).build().await?;
+//! let api = ApiServer::builder(env, store).with_token_authenticator(authenticator);
+//! let api = api.build().await?;
 //!
 //! // The cluster publishes the key that verifies its service account tokens.
 //! let request = http::Request::get("/openid/v1/jwks").body(Vec::new())?;

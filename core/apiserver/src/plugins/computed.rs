@@ -14,12 +14,13 @@ use luthier_object::{
 use serde_json::Value;
 use std::{fmt::Debug, sync::Arc};
 
-/// A kind that supports only `get`, implemented by the embedding program. Register it with
-/// [`Builder::with_computed`](crate::Builder::with_computed).
+/// A kind that supports only `get`, implemented by the embedding program. Adding one is
+/// deprecated: use [`Resource::computed`](crate::extend::Resource::computed) instead.
 ///
 /// Discovery, OpenAPI, Tables and authorization work as for a custom resource.
 ///
 /// ```
+/// # #![allow(deprecated)]
 /// use luthier_apiserver::{ApiServer, Computed, Identity};
 /// use luthier_env::Env;
 /// use luthier_store::MemoryStore;

@@ -1,5 +1,7 @@
 //! Tests of what an embedding program configures: admission hooks, accounts, the server's lifetime.
 
+#![allow(deprecated, reason = "programs of past releases add hooks directly")]
+
 use super::test_fixture::{FOOS, MAPS, anything, bound_pod, define, get, json_of, send, write};
 use k8s_openapi::api::{
     apps::v1::Deployment,

@@ -46,7 +46,8 @@ impl TestServer {
         let authenticator = Authenticator::new(Arc::new(TokenKey::generate().unwrap()))
             .with_token(TOKEN, Identity::admin());
         let store = Arc::new(MemoryStore::new(&env));
-        let builder = ApiServer::builder(env.clone(), store).with_authenticator(authenticator);
+        let builder =
+            ApiServer::builder(env.clone(), store).with_token_authenticator(authenticator);
         let builder = builder
             .with_access(access)
             .with_front_proxy(&authority)

@@ -102,7 +102,7 @@ async fn cluster() -> (ApiServer, SocketAddr) {
         .with_token("admin", Identity::admin())
         .with_token("reader", Identity::new("reader"));
     let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)))
-        .with_authenticator(tokens)
+        .with_token_authenticator(tokens)
         .with_loopback_endpoints(true)
         .with_dialer(EchoAgent(env.clone()));
     let api = builder.build().await.unwrap();

@@ -255,9 +255,12 @@ impl Components {
         if let Some(profiles) = self.scheduler.settings() {
             let explanations =
                 crate::explanations::Explanations::new(env.clone(), profiles.clone());
-            api = api
-                .with_computed(explanations)
-                .with_metrics(profiles.metrics().clone());
+            #[allow(
+                deprecated,
+                reason = "this adapter also reads as the scheduler's identity"
+            )]
+            let explaining = api.with_computed(explanations);
+            api = explaining.with_metrics(profiles.metrics().clone());
             if profiles.pod_groups() {
                 api = api.with_pod_groups();
             }

@@ -49,7 +49,7 @@ pub(super) async fn start(
     let mut builder = ControlPlane::builder(boot.env.clone())
         .with_store(store)
         .with_api(|api| {
-            api.with_authenticator(authenticator)
+            api.with_token_authenticator(authenticator)
                 .with_dialer(dialer)
                 .with_local_services(services)
                 .without_pod_proxy()

@@ -47,7 +47,7 @@ fn run(test: impl AsyncFnOnce(Cluster) + Send) {
             });
             kubelets.push(
                 plane
-                    .worker(name, runtime)
+                    .kubelet(name, runtime)
                     .start()
                     .await
                     .expect("the kubelet should register"),

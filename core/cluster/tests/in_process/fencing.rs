@@ -155,7 +155,7 @@ fn freeze_a_leader(component: ControlPlaneComponent, is_processed: fn(&Pod) -> b
         let a = Candidate::start(&cluster, &env, &component, "a");
         let mut kubelets = vec![];
         for name in ["n1", "n2"] {
-            let agent = cluster.worker(name, Simulated::new(env.node(name, None)));
+            let agent = cluster.kubelet(name, Simulated::new(env.node(name, None)));
             kubelets.push(agent.start().await.expect("the kubelet should register"));
         }
         create(&cluster, "first", 2).await;

@@ -49,7 +49,7 @@ async fn node_renews_client_certificate_using_current_one() {
         .expect("the listener should have an address");
     let authenticator = Authenticator::new(pki.token_key().clone());
     let cluster = ControlPlane::builder(env.clone())
-        .with_api(|api| api.with_authenticator(authenticator))
+        .with_api(|api| api.with_token_authenticator(authenticator))
         .with_authority(pki.authority().clone())
         .start()
         .await

@@ -27,7 +27,7 @@ fn ten_thousand_pods_become_ready_on_a_thousand_nodes() {
         let mut kubelets = vec![];
         for i in 0..NODES {
             let runtime = Simulated::new(env.node(&format!("machine-{i}"), None));
-            let agent = cluster.worker(&format!("node-{i}"), runtime);
+            let agent = cluster.kubelet(&format!("node-{i}"), runtime);
             let agent = agent.informers(cluster.informers().clone()).events(false);
             kubelets.push(agent.start().await.expect("the kubelet should register"));
         }

@@ -41,7 +41,7 @@ fn deploy(seed: u64, nodes: usize, replicas: i32) -> u64 {
         let mut kubelets = vec![];
         for i in 0..nodes {
             let runtime = Simulated::new(sim.env.node(&format!("machine-{i}"), None));
-            let agent = cluster.worker(&format!("node-{i}"), runtime);
+            let agent = cluster.kubelet(&format!("node-{i}"), runtime);
             kubelets.push(agent.start().await.expect("the kubelet should register"));
         }
         let deployments = Api::<Deployment>::namespaced(cluster.admin(), "default");

@@ -143,7 +143,7 @@ impl Enforcer {
     async fn update(&self, applied: Applied) -> Result<Option<Applied>> {
         let mut state = self.desired().await?;
         state.generation = applied.state.generation + 1;
-        let delta = applied.state.delta_to(&state);
+        let delta = applied.state.delta(&state);
         if delta.pods.is_empty() && delta.peers.is_empty() {
             return Ok(Some(applied));
         }

@@ -28,10 +28,12 @@ const FOREIGN_SUBRESOURCES: [&str; 7] = [
     "token",
 ];
 
-/// A mutating or validating admission rule, like a webhook but in the server's process. Register it
-/// with [`Builder::with_admission`](crate::Builder::with_admission).
+/// A mutating or validating admission rule, like a webhook but in the server's process. It is
+/// what [`admit`](crate::Builder::admit) and [`mutate`](crate::Builder::mutate) add. Adding one
+/// directly is deprecated: implement [`Admission`](crate::extend::Admission) instead.
 ///
 /// ```
+/// # #![allow(deprecated)]
 /// use k8s_openapi::api::core::v1::ConfigMap;
 /// use kube::{Api, ResourceExt};
 /// use luthier_apiserver::{AdmissionHook, ApiServer, Identity, Operation};

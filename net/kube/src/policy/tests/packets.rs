@@ -87,7 +87,7 @@ async fn fifty_random_policies_on_nftables_agree_with_a_plain_evaluation() {
         let cluster = Cluster::random(10_000 + seed, 2);
         let mut next = cluster.compile("a");
         next.generation = state.generation + 1;
-        dataplane.apply(&state.delta_to(&next)).await.unwrap();
+        dataplane.apply(&state.delta(&next)).await.unwrap();
         state = next;
         eprintln!("seed {seed}: {:?}", cluster.policies);
         lab.expect(&probes, |p| cluster.allows("a", p)).await;
@@ -112,7 +112,7 @@ async fn revoked_connection_ends_in_both_directions_and_others_go_on() {
             lab.connection(web, db).await,
             lab.connection(GATEWAY[family], db).await,
         ];
-        dataplane.apply(&before.delta_to(&after)).await.unwrap();
+        dataplane.apply(&before.delta(&after)).await.unwrap();
         assert!(!carries(&lab, &mut server, &mut client, SILENCE).await);
         assert!(!carries(&lab, &mut client, &mut server, SILENCE).await);
         // A new process takes the table over.
@@ -188,7 +188,7 @@ async fn changed_table_fails_verify_and_is_restored_and_clear_removes_it() {
     }
     // A change must not hide damage that came before it.
     lab.nft.run(flush_chain).await.unwrap();
-    let delta = state.delta_to(&ingress_from(2, DB, &[OTHER]));
+    let delta = state.delta(&ingress_from(2, DB, &[OTHER]));
     dataplane.apply(&delta).await.unwrap();
     lab.expect(&probes, |p| p == probes[1]).await;
     dataplane.clear().await.unwrap();
