@@ -29,6 +29,7 @@
 //!
 //! # Implementing a store
 //!
+//! - To change some operations of an existing store, implement [`StoreWrapper`].
 //! - If the backend orders writes and keeps revisions, as etcd does, implement [`Store`].
 //! - If the backend can only append, reuse the MVCC [`State`]. Order and persist [`Command`]s,
 //!   apply them to a [`StateMachine`], and wrap it in a [`LocalStore`]. The `journal` feature does
@@ -76,6 +77,7 @@ mod watch;
 mod watchers;
 #[cfg(feature = "journal")]
 mod wire;
+mod wrapper;
 
 #[allow(deprecated)]
 pub use compat::{Answer, Figure, Is, Keys, Machine};
@@ -97,3 +99,4 @@ pub use txn::{Compare, CompareOp, CompareTarget, Delete, Op, OpResponse, Put, Tx
 pub use watch::{Changes, Event, EventKind, WatchRequest, WatchStream};
 #[cfg(feature = "journal")]
 pub use wire::Loader;
+pub use wrapper::{StoreWrapper, WrappedStore};

@@ -15,6 +15,18 @@ use std::{fmt, sync::Arc};
 
 type Configure = Box<dyn FnOnce(luthier_apiserver::Builder) -> luthier_apiserver::Builder + Send>;
 
+type WrapStore = Box<dyn FnOnce(Arc<dyn Store>) -> Arc<dyn Store> + Send>;
+
+/// The wrappers around a control plane's store, the innermost first.
+#[derive(Default)]
+pub(crate) struct StoreWrappers(Vec<WrapStore>);
+
+impl StoreWrappers {
+    pub(crate) fn wrap(self, store: Arc<dyn Store>) -> Arc<dyn Store> {
+        self.0.into_iter().fold(store, |inner, wrap| wrap(inner))
+    }
+}
+
 /// A builder for a [`ControlPlane`].
 ///
 /// No call discards an earlier one. Calls either add up, as those of [`with_api`](Self::with_api)
@@ -35,6 +47,7 @@ type Configure = Box<dyn FnOnce(luthier_apiserver::Builder) -> luthier_apiserver
 pub struct Builder {
     pub(crate) env: Env,
     pub(crate) store: Option<Arc<dyn Store>>,
+    pub(crate) store_wrappers: StoreWrappers,
     pub(crate) authority: Option<Arc<CertificateAuthority>>,
     configure: Vec<Configure>,
     #[cfg(feature = "operator")]
@@ -60,6 +73,7 @@ impl Builder {
         Self {
             env,
             store: None,
+            store_wrappers: StoreWrappers::default(),
             authority: None,
             configure: vec![],
             #[cfg(feature = "operator")]
@@ -77,6 +91,22 @@ impl Builder {
     /// key.
     pub fn with_store(self, store: Arc<dyn Store>) -> Self {
         self.set_by("with_store", |b| &mut b.store, store, Arc::ptr_eq)
+    }
+
+    /// Wraps the store, be it built in or your own. See
+    /// [`StoreWrapper`](luthier_store::StoreWrapper). Calls add up, and a later wrapper is around
+    /// the earlier ones.
+    ///
+    /// The API server and the cluster's settings pass the wrapper, with Secrets already encrypted.
+    /// Replication, snapshots and the commands that use a data directory's admin socket reach the
+    /// store directly. Give every server of a cluster the same wrappers.
+    pub fn with_store_wrapper<S: Store>(
+        mut self,
+        wrap: impl FnOnce(Arc<dyn Store>) -> S + Send + 'static,
+    ) -> Self {
+        let wrap: WrapStore = Box::new(move |inner| Arc::new(wrap(inner)) as Arc<dyn Store>);
+        self.store_wrappers.0.push(wrap);
+        self
     }
 
     /// Customizes the API server, such as its API groups, address ranges and authentication.
@@ -137,6 +167,11 @@ impl Builder {
 
     /// Adds an admission hook: the general form of [`admit`](Self::admit) and
     /// [`mutate`](Self::mutate).
+    #[deprecated(
+        since = "0.1.0",
+        note = "use `admit` or `mutate`, or else `add_admission` in `with_api`"
+    )]
+    #[allow(deprecated)]
     pub fn with_admission(self, hook: AdmissionHook) -> Self {
         self.with_api(|api| api.with_admission(hook))
     }
@@ -191,6 +226,7 @@ impl Builder {
             Some(store) => store,
             None => Arc::new(MemoryStore::new(&self.env)),
         };
+        let store = std::mem::take(&mut self.store_wrappers).wrap(store);
         let api = ApiServer::builder(self.env.clone(), store);
         let api = self.configure_api(api);
         self.launch(api, Cancel::new()).await

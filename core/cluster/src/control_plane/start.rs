@@ -1,5 +1,6 @@
 //! Starting a server: the store and the keys first, then the API, then the ports.
 
+use super::builder::StoreWrappers;
 use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     https::{Pki, ReservedPort, certificate_error},
@@ -148,10 +149,11 @@ impl Starting {
         };
         let port = self.options.listen.map(ReservedPort::bind).transpose()?;
         let own = builder.store.take();
+        let wrappers = std::mem::take(&mut builder.store_wrappers);
         let mut state = match self.data.as_ref().zip(choice) {
-            Some((data, choice)) => self.open(data, choice, own, request).await?,
+            Some((data, choice)) => self.open(data, choice, own, wrappers, request).await?,
             None => {
-                self.open_ephemeral(own, builder.authority.take(), request)
+                self.open_ephemeral(own, wrappers, builder.authority.take(), request)
                     .await?
             }
         };
@@ -258,6 +260,7 @@ impl Starting {
         data: &DataDir,
         choice: Choice,
         own: Option<Arc<dyn Store>>,
+        wrappers: StoreWrappers,
         mut request: Request,
     ) -> Result<State, Error> {
         let (env, options) = (&self.env, &self.options);
@@ -315,6 +318,7 @@ impl Starting {
             }
             (None, Choice::Memory | Choice::Custom) => Arc::new(MemoryStore::new(env)),
         };
+        let store = wrappers.wrap(store);
         remembered.check_content(&*store).await?;
         let settings = request.reconcile(env, &*store, &keys, &pki_dir).await?;
         generated.keep();
@@ -338,10 +342,12 @@ impl Starting {
     async fn open_ephemeral(
         &self,
         own: Option<Arc<dyn Store>>,
+        wrappers: StoreWrappers,
         authority: Option<Arc<pki::CertificateAuthority>>,
         request: Request,
     ) -> Result<State, Error> {
         let store = own.unwrap_or_else(|| Arc::new(MemoryStore::new(&self.env)));
+        let store = wrappers.wrap(store);
         Ok(State {
             settings: request.without_record(&*store).await?,
             store,
@@ -451,7 +457,7 @@ impl Starting {
             .with_issuer("https://kubernetes.default.svc.cluster.local");
         let settings = &state.settings;
         let mut api = ApiServer::builder(self.env.clone(), state.store.clone())
-            .with_authenticator(authenticator)
+            .with_token_authenticator(authenticator)
             .with_loopback_endpoints(self.ip.get().is_loopback())
             .with_service_ranges(settings.services[0], settings.node_ports.clone())
             .with_cluster_dns(settings.cluster_dns())

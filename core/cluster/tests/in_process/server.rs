@@ -7,7 +7,7 @@ use luthier::{
     Builder, ControlPlane, DataDir, ErrorKind,
     env::Env,
     server::{Datastore, Setting},
-    store::{MemoryStore, StoreExt},
+    store::{self, MemoryStore, Store, StoreExt, StoreWrapper, Txn, TxnResponse, WrappedStore},
 };
 use serde_json::{Value, json};
 use std::{fs, net::Ipv4Addr, path::Path, sync::Arc, time::Duration};
@@ -282,4 +282,49 @@ async fn three_masters_share_state_and_one_restarts_as_the_same_member() {
 fn guide_shows_the_example_that_is_tested() {
     let page = include_str!("../../../../docs/guide/embedding.md");
     assert!(page.contains(include_str!("../../examples/real-cluster.rs")));
+}
+
+/// Rejects every transaction that holds a large value.
+#[derive(Debug)]
+struct Limited(Arc<dyn Store>);
+
+#[luthier::async_trait]
+impl StoreWrapper for Limited {
+    fn inner(&self) -> &dyn Store {
+        &*self.0
+    }
+
+    async fn txn(&self, txn: Txn) -> store::Result<TxnResponse> {
+        if txn.size() > 500_000 {
+            return Err(store::Error::new(store::ErrorKind::TooLarge, "txn"));
+        }
+        self.0.txn(txn).await
+    }
+}
+
+#[tokio::test]
+async fn wrapper_is_around_each_built_in_store_and_keeps_its_optional_parts() {
+    let dir = tempfile::tempdir().unwrap();
+    let in_memory = ControlPlane::builder(Env::real()).without_controllers();
+    for (builder, is_replicated) in [
+        (in_memory.without_scheduler(), false),
+        (api_only().listen(ANY_PORT), false),
+        (api_only().data_dir(dir.path()), true),
+    ] {
+        let builder = builder
+            .with_store_wrapper(|inner| WrappedStore(Limited(inner)))
+            .with_store_wrapper(move |limited| {
+                assert_eq!(limited.membership().is_some(), is_replicated);
+                limited
+            });
+        let cluster = builder.start().await.unwrap();
+
+        let maps = Api::<ConfigMap>::default_namespaced(cluster.admin());
+        for (name, bytes) in [("small", 10), ("large", 600_000)] {
+            let map = json!({ "metadata": { "name": name }, "data": { "a": "x".repeat(bytes) } });
+            let created = maps.create(&Default::default(), &object(map)).await;
+            assert_eq!(created.is_ok(), name == "small");
+        }
+        cluster.stop().await;
+    }
 }
