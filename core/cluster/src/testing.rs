@@ -70,6 +70,8 @@ pub use host::Host;
 pub use images::Image;
 pub use kind::Kind;
 pub use luthier_apiserver::Identity;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub use luthier_sim::{interpose, interposition::Main};
 pub use node::NodeOptions;
 pub use process::{Exit, Process};
 pub use requests::Request;
