@@ -46,7 +46,7 @@
 //! |---|---|
 //! | `api` (default) | the API server, and [`ControlPlane`] |
 //! | `controllers`, `scheduler` (default) | those parts of the control plane |
-//! | `kubelet` (default) | the kubelet, and [`ControlPlane::worker`] |
+//! | `kubelet` (default) | the kubelet, and [`ControlPlane::kubelet`] |
 //! | `descriptions` (default) | the texts of `kubectl explain` |
 //! | `kubernetes` | [`pki`], [`outbound`], and the re-exports of kube and k8s-openapi |
 //! | `client` | [`connect`] and [`Join`] |
