@@ -154,8 +154,10 @@ impl History {
                 spec.container.startup_probe.is_some() && reported.started == Some(true);
         }
 
-        // A container that waits for its turn already counts the next run.
-        if reported_successor(reported) == Successor::RestartAll
+        // The status of a void run already counts the next one.
+        let states = reported.state.iter().chain(&reported.last_state);
+        let mut exits = states.filter_map(|state| state.terminated.as_ref());
+        if exits.any(|exit| exit.reason.as_deref() == Some(RESTART_ALL_REASON))
             && i64::from(reported.restart_count) == i64::from(newest.attempt) + 1
             && let Some(run) = self.record.run_mut(newest)
         {

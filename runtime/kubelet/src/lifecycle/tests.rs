@@ -166,7 +166,7 @@ fn properties_hold_with_an_interruption_at_each_point() {
 
 #[test]
 fn properties_hold_for_pods_that_once_violated_them() {
-    for seed in [117, 952, 964] {
+    for seed in [117, 952, 964, 2154, 5478] {
         assert_properties(seed..seed + 1, at_random_points);
     }
 }

@@ -6,7 +6,10 @@
 
 use super::containers::unknown_exit;
 use crate::{
-    lifecycle::{actions::PodActions, record::PodRecord},
+    lifecycle::{
+        actions::PodActions,
+        record::{PodRecord, Successor},
+    },
     spec::containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodStatus};
@@ -65,9 +68,10 @@ fn has_initialized(pod: &Pod, record: &PodRecord, status: &PodStatus) -> bool {
             .any(|run| run.name == last.name() && run.has_started(&last.container))
     } else {
         // Kubernetes reads the status from before the termination, so a stopped run does not count.
+        // Nor does one that a restart of all containers discards.
         let newest = record.runs.iter().filter(|run| run.name == last.name());
         let newest = newest.max_by_key(|run| run.attempt);
-        newest.is_none_or(|run| run.stop.is_none())
+        newest.is_none_or(|run| run.stop.is_none() && run.successor != Successor::RestartAll)
             && (exit_code(&status.state) == Some(0) || exit_code(&status.last_state) == Some(0))
     }
 }
