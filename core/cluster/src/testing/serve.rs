@@ -1,5 +1,8 @@
 //! Serving a test cluster on a port, for clients in other processes.
 
+#[cfg(unix)]
+mod command;
+
 use super::{Result, TestCluster, report::failure, shared::Shared, transport::STOPPED};
 use crate::https::Pki;
 use futures::FutureExt;
