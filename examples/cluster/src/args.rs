@@ -7,6 +7,7 @@ pub(crate) mod access;
 mod cli_page_tests;
 mod controllers;
 pub(crate) mod doctor;
+pub(crate) mod envtest;
 pub(crate) mod install;
 mod kubelet;
 mod node;

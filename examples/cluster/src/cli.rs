@@ -6,6 +6,7 @@ use crate::{
     args::{
         Agent, Backup, Check, Controllers, Down, Etcd, Explain, Member, Scheduler, Server,
         Simulate, Snapshot, Token, Up,
+        envtest::{Envtest, KubeApiserver},
         install::{Install, Uninstall},
         test_server,
     },
@@ -57,6 +58,11 @@ pub(crate) enum Command {
     /// Run a test cluster with simulated nodes, without root or a data directory. It prints its
     /// kubeconfig once it is ready, and then closes standard output
     TestServer(test_server::TestServer),
+    /// Make a folder for KUBEBUILDER_ASSETS, in which this binary is envtest's kube-apiserver and
+    /// etcd. It prints the folder's absolute path
+    Envtest(Envtest),
+    /// Run an API server for tests over etcd. Flags keep kube-apiserver's names and meanings
+    KubeApiserver(Box<KubeApiserver>),
     /// Run only the controllers, against any Kubernetes API server
     Controllers(Controllers),
     /// Run only the scheduler, against any Kubernetes API server

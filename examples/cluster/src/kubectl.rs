@@ -1,7 +1,7 @@
 //! `luthier kubectl`: the kubectl on the path, with this cluster's kubeconfig.
 
 use crate::{Context, Outcome, kubeconfig::Kubeconfig};
-use std::{env, ffi::OsString, io, os::unix::process::CommandExt, process::Command};
+use std::{env, ffi::OsString, io, os::unix::process::CommandExt, path::PathBuf, process::Command};
 
 const PROGRAM: &str = "kubectl";
 /// The message for a machine without kubectl.
@@ -22,8 +22,14 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn is_installed() -> bool {
+    find().is_some()
+}
+
+/// Returns the first kubectl on PATH.
+pub(crate) fn find() -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&path).any(|directory| directory.join(PROGRAM).is_file())
+    let mut candidates = env::split_paths(&path).map(|directory| directory.join(PROGRAM));
+    candidates.find(|candidate| candidate.is_file())
 }
 
 /// Replaces this process with kubectl. Returns only if that fails.

@@ -15,6 +15,7 @@ mod console;
 mod discovery;
 mod doctor;
 mod down;
+mod envtest;
 mod etcd;
 mod explain;
 mod failure;
@@ -23,6 +24,7 @@ mod help;
 mod image;
 mod install;
 mod invocation;
+mod kube_apiserver;
 mod kubeconfig;
 mod kubectl;
 mod logging;
@@ -58,7 +60,13 @@ fn main() -> ExitCode {
     if cni::is_requested() {
         return cni::run();
     }
-    let invocation = Invocation::parse(std::env::args_os().collect()).unwrap_or_else(|e| e.exit());
+    let invocation = match envtest::command_line(std::env::args_os().collect()) {
+        Ok(words) => Invocation::parse(words).unwrap_or_else(|e| e.exit()),
+        Err(why) => {
+            output::remark(&format!("luthier: {why}"));
+            return ExitCode::FAILURE;
+        }
+    };
     if matches!(invocation.cli.command, Command::Cni) {
         return cni::run();
     }
@@ -71,7 +79,7 @@ fn main() -> ExitCode {
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
     let workers = match invocation.cli.command {
         Command::Etcd(_) => luthier::store_etcd::EtcdServer::worker_threads(),
-        Command::Up(_) | Command::Server(_) => {
+        Command::Up(_) | Command::Server(_) | Command::KubeApiserver(_) => {
             std::thread::available_parallelism().map_or(2, |cores| cores.get().max(2))
         }
         _ => 2,
@@ -113,6 +121,8 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Server(args) => up::serve(args).await,
         Command::Agent(args) => agent::run(args).await,
         Command::TestServer(args) => test_server::run(args).await,
+        Command::Envtest(args) => envtest::run(&args),
+        Command::KubeApiserver(args) => kube_apiserver::run(*args).await,
         Command::Controllers(args) => components::controllers(args).await,
         Command::Scheduler(args) => components::scheduler(args).await,
         Command::Explain(command) => explain::explain(command).await,

@@ -170,7 +170,7 @@ fn join(mut b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {
     Ok(if args.learner { b.with_learner() } else { b })
 }
 
-fn node_ports(text: &str) -> Outcome<RangeInclusive<u16>> {
+pub(crate) fn node_ports(text: &str) -> Outcome<RangeInclusive<u16>> {
     let parse =
         |(from, to): (&str, &str)| Some(from.trim().parse().ok()?..=to.trim().parse().ok()?);
     Ok(text.split_once('-').and_then(parse).ok_or_else(|| {

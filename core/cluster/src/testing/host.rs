@@ -10,6 +10,7 @@ use k8s_openapi::api::{
     core::v1::{Node, ServiceAccount},
 };
 use kube::api::{ObjectMeta, Patch};
+use luthier_apiserver::ApiServer;
 use serde_json::json;
 use std::future::pending;
 use tokio::sync::oneshot;
@@ -40,6 +41,13 @@ impl Host {
     /// Returns the host's name, which is also its name on the [network](TestCluster::network).
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the API server of a master that serves, for a port with other certificates.
+    #[doc(hidden)]
+    pub fn api_server(&self) -> Option<ApiServer> {
+        let state = self.cluster.shared().state();
+        state.boots.get(&self.name)?.api.clone()
     }
 
     /// Cuts the host's power. It stays off until [`restart`](Self::restart).
@@ -211,8 +219,11 @@ impl TestCluster {
 
     async fn add_node(&self, node: Node, name: &str) -> Result {
         let api = self.api::<Node>();
-        let created = api.create(&Default::default(), &node).await;
-        created.map_err(|e| not_created(&format!("node {name:?}"), &e))?;
+        // A store from `with_store` may have it from an earlier cluster.
+        match api.create(&Default::default(), &node).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            other => drop(other.map_err(|e| not_created(&format!("node {name:?}"), &e))?),
+        }
         self.started(name, start(self, name)).await?;
         // The node lifecycle controller also removes this taint, but it may be disabled.
         loop {

@@ -54,7 +54,7 @@ pub(crate) struct AccessArgs {
     anonymous_auth: Option<bool>,
     /// Accept the users that a proxy with a certificate of this CA names in headers
     #[arg(long, value_name = "FILE")]
-    requestheader_client_ca_file: Option<PathBuf>,
+    pub(crate) requestheader_client_ca_file: Option<PathBuf>,
     /// The common names that the proxy's certificate may have. The default is any
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     #[arg(requires = "requestheader_client_ca_file")]
@@ -91,7 +91,7 @@ pub(crate) struct AccessArgs {
     authentication_token_webhook_cache_ttl: Duration,
     /// A kubeconfig of a service that decides SubjectAccessReviews, after Node and RBAC
     #[arg(long, value_name = "FILE")]
-    authorization_webhook_config_file: Option<PathBuf>,
+    pub(crate) authorization_webhook_config_file: Option<PathBuf>,
     /// The version of those SubjectAccessReviews
     #[arg(long, value_name = "VERSION", default_value = "v1beta1", value_parser = ["v1", "v1beta1"])]
     #[arg(requires = "authorization_webhook_config_file")]

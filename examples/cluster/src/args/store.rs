@@ -51,6 +51,9 @@ pub(crate) struct Etcd {
     /// Interval between progress notifications on idle watches that request them
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration, alias = "experimental-watch-progress-notify-interval")]
     pub(crate) watch_progress_notify_interval: Duration,
+    // Accepted for test harnesses. Writes are synced all the same.
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    unsafe_no_fsync: Option<bool>,
     #[command(flatten)]
     pub(crate) quota: Quota,
     #[command(flatten)]

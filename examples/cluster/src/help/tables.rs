@@ -27,7 +27,11 @@ pub(super) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Run one component",
-        &["test-server", "controllers", "scheduler", "etcd", "cni"],
+        &["controllers", "scheduler", "etcd", "cni"],
+    ),
+    (
+        "Run a cluster for tests",
+        &["test-server", "envtest", "kube-apiserver"],
     ),
 ];
 
@@ -59,6 +63,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
             "verbose",
             "unit-dir",
             "no-start",
+            "nodes",
         ],
         further: &["metrics-bind-address"],
     },
@@ -67,6 +72,9 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
         usual: &[
             "bind-address",
             "https-listen-port",
+            "secure-port",
+            "cert-dir",
+            "client-ca-file",
             "tls-san",
             "write-kubeconfig",
         ],
@@ -116,7 +124,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
     },
     FlagGroup {
         heading: "Store",
-        usual: &["datastore-endpoint", "etcd-snapshot-dir"],
+        usual: &["datastore-endpoint", "etcd-servers", "etcd-snapshot-dir"],
         further: &[
             "store",
             "datastore-",
@@ -216,6 +224,9 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("kubectl", "List the pods of the cluster on this machine", "sudo luthier kubectl get pods --all-namespaces"),
     ("kubectl", "Use another cluster", "luthier kubectl --data-dir /srv/cluster exec web -- ls -l"),
     ("console", "Print a link for a browser", "sudo luthier console"),
+    ("envtest", "Make the folder for a suite of controller-runtime", "luthier envtest bin/luthier"),
+    ("envtest", "Add controllers and two simulated nodes", "luthier envtest bin/luthier --nodes 2"),
+    ("kube-apiserver", "Serve the API to the holders of certificates", "luthier kube-apiserver --etcd-servers http://etcd:2379 --cert-dir pki --client-ca-file pki/ca.crt"),
     ("test-server", "Run three simulated nodes with your CRDs", "luthier test-server --nodes 3 --apply crds -o kubeconfig"),
     ("controllers", "Run all controllers against a cluster", "luthier controllers --kubeconfig admin.yaml"),
     ("scheduler", "Schedule the pods of a cluster", "luthier scheduler --kubeconfig admin.yaml"),

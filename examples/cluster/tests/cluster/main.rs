@@ -15,6 +15,7 @@ mod containers;
 mod crash;
 mod damage;
 mod embedded;
+mod envtest;
 mod etcd;
 mod failover;
 mod go_components;
