@@ -32,7 +32,7 @@
 //! | use another version of kube | [`ApiService`], [`TestCluster::until_dynamic`] |
 //! | kill, restart and partition | [`Host`], [`Process`] |
 //! | make API requests fail | [`TestCluster::faults`] |
-//! | find mistakes in an operator | [`Builder::each_crash_point`], [`TestCluster::assert_no_writes`] |
+//! | find mistakes in an operator | [`Builder::explore`], [`Builder::each_crash_point`], [`TestCluster::always`], [`TestCluster::assert_no_writes`] |
 //!
 //! # Caveats
 //! No image is run, and pods exchange no traffic. So a webhook or an aggregated API exists only if
@@ -42,6 +42,7 @@ mod apply;
 mod builder;
 mod cluster;
 mod crash_points;
+mod explore;
 mod faults;
 mod host;
 mod images;
@@ -65,6 +66,7 @@ mod wait;
 pub use builder::Builder;
 pub use cluster::TestCluster;
 pub use crash_points::CrashPoint;
+pub use explore::{Disturbance, Exploration, Explorer, Finding, Snapshot};
 pub use faults::{Fault, Faults, Selection};
 pub use host::Host;
 pub use images::Image;

@@ -3,6 +3,10 @@
 mod diff;
 mod end_state;
 mod masks;
+mod rollouts;
+
+pub(super) use diff::shorten;
+pub(super) use end_state::Objects;
 
 use super::{
     Builder, Failure, FailureKind, Result, TestCluster,
@@ -20,9 +24,9 @@ use std::{
 
 /// After the scenario, writes are crash points for this long. The state is read after as long
 /// again, which lets the last crash end and a Lease of 15 s change hands.
-const TAIL: Duration = Duration::from_secs(30);
+pub(super) const TAIL: Duration = Duration::from_secs(30);
 /// The time for which two runs that differ are continued, to see whether one was only slower.
-const LONG_TAIL: Duration = Duration::from_secs(660);
+pub(super) const LONG_TAIL: Duration = Duration::from_secs(660);
 /// A process that changes one object more often than this is taken to be in a loop.
 const MAX_REPEATED_CHANGES: usize = 100;
 
@@ -56,6 +60,16 @@ impl CrashPoint {
     pub fn write(&self) -> &str {
         &self.write
     }
+
+    /// Creates a point whose write is not known yet.
+    pub(super) fn at(process: &str, moment: Moment, number: usize) -> Self {
+        Self {
+            process: process.to_owned(),
+            moment,
+            number,
+            write: String::new(),
+        }
+    }
 }
 
 impl fmt::Display for CrashPoint {
@@ -74,23 +88,35 @@ impl fmt::Display for CrashPoint {
 }
 
 /// The outcome of one run of the scenario.
-struct Trial<T> {
+pub(super) struct Trial<T> {
     returned: T,
     state: EndState,
-    points: Vec<CrashPoint>,
+    pub(super) points: Vec<CrashPoint>,
     has_crashed: bool,
     history: History,
 }
 
+/// Whether a comparison includes the record of earlier specs, such as old ReplicaSets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rollouts {
+    Compared,
+    Ignored,
+}
+
 impl Builder {
-    /// Sets the seed of all runs of [`each_crash_point`](Self::each_crash_point). The default is 0.
+    /// Sets the seed of all runs of [`each_crash_point`](Self::each_crash_point) and
+    /// [`explore`](Self::explore). The default is 0.
     pub fn with_crash_seed(mut self, seed: u64) -> Self {
         let earlier = self.run.crash_seed.replace(seed);
         self.set_once("with_crash_seed", earlier, seed)
     }
 
-    /// Leaves a field of every object of `kind` out of the end states that
-    /// [`each_crash_point`](Self::each_crash_point) compares, such as a random password.
+    pub(super) fn crash_seed(&self) -> u64 {
+        self.run.crash_seed.unwrap_or(0)
+    }
+
+    /// Leaves a field of every object of `kind`, such as a random password, out of the end states
+    /// that [`each_crash_point`](Self::each_crash_point) and [`explore`](Self::explore) compare.
     ///
     /// `pointer` is a JSON pointer, such as `/data/password`. An empty one leaves out the whole
     /// kind. Calls add up. An unknown kind or a malformed pointer fails the first run.
@@ -148,7 +174,7 @@ impl Builder {
         &self,
         scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
     ) -> Result<Vec<CrashPoint>, Failure> {
-        let (seed, scenario) = (self.run.crash_seed.unwrap_or(0), Arc::new(scenario));
+        let (seed, scenario) = (self.crash_seed(), Arc::new(scenario));
         let attempt_for = |crash: Option<CrashPoint>, rest: Duration| {
             let (scenario, ignored) = (scenario.clone(), self.run.ignored_fields.clone());
             let is_clean = crash.is_none();
@@ -173,14 +199,7 @@ impl Builder {
             let trial = attempt(Some(point.clone()))?;
             if let Some(differences) = clean.compare(&trial) {
                 let kind = FailureKind::EndStateDiffers;
-                if let Some(differences) = clean.compare(&attempt(None)?) {
-                    let message = format!(
-                        "two runs without a crash end in different states. Create mocks inside \
-                         the scenario, and leave random values out with `with_ignored_field`:\n\
-                         {differences}"
-                    );
-                    return Err(fail(kind, message, &clean));
-                }
+                clean.check_repeats(&attempt(None)?, seed)?;
                 let mut message = format!(
                     "the end state differs (without a crash -> with the crash):\n{differences}"
                 );
@@ -211,7 +230,7 @@ impl Builder {
 }
 
 /// Lets the cluster come to rest after the scenario, and reads its state.
-async fn conclude<T>(
+pub(super) async fn conclude<T>(
     cluster: &TestCluster,
     returned: T,
     is_clean: bool,
@@ -278,8 +297,31 @@ fn crash_points<'a>(
 }
 
 impl<T: PartialEq + Debug> Trial<T> {
+    pub(super) fn objects(&self) -> &Objects {
+        &self.state.objects
+    }
+
+    /// Checks that `again`, a second run without a crash, has ended as this one.
+    pub(super) fn check_repeats(&self, again: &Self, seed: u64) -> Result<(), Failure> {
+        let Some(differences) = self.compare(again) else {
+            return Ok(());
+        };
+        let message = format!(
+            "two runs without a crash end in different states. Create mocks inside the scenario, \
+             and leave random values out with `with_ignored_field`:\n{differences}"
+        );
+        let failure = Failure::new(seed, FailureKind::EndStateDiffers, message);
+        Err(add_history(failure, &self.history))
+    }
+
     /// Describes how `other` ended differently, if it did.
     fn compare(&self, other: &Self) -> Option<String> {
+        let lines = self.differences(other, Rollouts::Compared);
+        (!lines.is_empty()).then(|| diff::shorten(lines))
+    }
+
+    /// Returns one line for each way in which `other` ended differently.
+    pub(super) fn differences(&self, other: &Self, rollouts: Rollouts) -> Vec<String> {
         let mut lines = vec![];
         if self.returned != other.returned {
             let [left, right] = [self, other].map(|trial| format!("{:?}", trial.returned));
@@ -293,7 +335,12 @@ impl<T: PartialEq + Debug> Trial<T> {
                 ));
             }
         }
-        lines.extend(diff::objects(&self.state.objects, &other.state.objects));
-        (!lines.is_empty()).then(|| diff::shorten(lines))
+        let mut found = diff::objects(self.objects(), other.objects());
+        if !found.is_empty() && rollouts == Rollouts::Ignored {
+            let [left, right] = [self, other].map(|trial| rollouts::forget(trial.objects()));
+            found = diff::objects(&left, &right);
+        }
+        lines.extend(found);
+        lines
     }
 }

@@ -2,10 +2,12 @@
 
 mod exchange;
 mod rule;
+mod trace;
 mod traffic;
 mod watch;
 
 pub(super) use exchange::{BoxError, Origin};
+pub(super) use trace::{Trace, TracedRequest, resource_of};
 pub(super) use traffic::Traffic;
 
 use super::{Request, Result, TestCluster, report::failure, shared::lock};
@@ -96,8 +98,18 @@ impl Faults {
     /// Ends every rule. Those that never fired still fail the test.
     pub fn clear(&self) {
         for rule in &mut self.0.traffic.lock().rules {
-            rule.is_removed = true;
+            rule.is_removed |= !rule.selector.is_planned;
         }
+    }
+
+    /// Selects requests of `process` for a search, which the scenario cannot clear and need not
+    /// meet. The resource may be served later, and belongs to the core group unless it names one.
+    pub(super) fn planned(&self, process: &str, verb: &str, resource: &str) -> Result<Selection> {
+        let selection = Selection {
+            traffic: self.0.traffic.clone(),
+            selector: Selector::parse(verb, resource, &[])?.planned(),
+        };
+        Ok(selection.by(process))
     }
 
     pub(super) fn new(env: Env) -> Self {
@@ -122,6 +134,11 @@ impl Faults {
     /// Returns the client that replaces the test's own, if there is one.
     pub(super) fn test_client(&self) -> Option<&Client> {
         self.0.test_client.get()
+    }
+
+    /// Replaces the test's own client. Only the first call has an effect.
+    pub(super) fn replace_test_client(&self, client: Client) {
+        self.0.test_client.get_or_init(|| client);
     }
 
     /// Adds a master whose resources rules may name.
@@ -226,6 +243,18 @@ impl Selection {
         self.add(Effect::ExpireWatch)
     }
 
+    /// Drops a watch event and all that follow it, and ends that watch with 410 Gone `gap` later.
+    /// The client lists again, and never sees the states in between. [`Fault::after`] counts
+    /// events, and [`Fault::times`] counts gaps.
+    ///
+    /// # Panics
+    /// Panics unless the verb is `watch` or `*`.
+    #[track_caller]
+    pub fn miss_events(self, gap: Duration) -> Fault {
+        self.require_watch("miss_events");
+        self.add(Effect::MissEvents(gap))
+    }
+
     #[track_caller]
     fn require_watch(&self, effect: &str) {
         let verb = &self.selector.verb;
@@ -272,6 +301,11 @@ impl Fault {
     /// Ends the rule. If it never fired, it still fails the test.
     pub fn remove(&self) {
         self.traffic.lock().rules[self.index].is_removed = true;
+    }
+
+    /// Returns the path of the object for which the rule first fired, which is empty for a list.
+    pub(super) fn first_target(&self) -> Option<String> {
+        self.traffic.lock().rules[self.index].first_target.clone()
     }
 
     fn change(self, change: impl FnOnce(&mut Rule)) -> Self {

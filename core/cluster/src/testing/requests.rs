@@ -154,6 +154,14 @@ impl fmt::Display for Call {
     }
 }
 
+/// Returns `NAMESPACE/NAME` or `NAME`, or nothing if the request names no object.
+pub(super) fn path_of(info: &Info) -> String {
+    if info.name.is_empty() || info.namespace.is_empty() || info.resource == "namespaces" {
+        return info.name.clone();
+    }
+    format!("{}/{}", info.namespace, info.name)
+}
+
 fn summary(verb: &str, resource: &str, namespace: &str, name: &str) -> String {
     match (namespace, name) {
         ("", "") => format!("{verb} {resource}"),

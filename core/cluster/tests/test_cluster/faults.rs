@@ -2,6 +2,7 @@
 
 mod api;
 mod crash_points;
+mod explore;
 mod operator;
 mod processes;
 mod runs;

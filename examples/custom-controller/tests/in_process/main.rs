@@ -1,5 +1,6 @@
 //! Tests of both controllers on a `TestCluster`, in virtual time.
 
+mod explore;
 mod faults;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};

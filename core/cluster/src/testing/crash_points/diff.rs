@@ -79,7 +79,7 @@ pub(super) fn texts(left: &str, right: &str) -> String {
 }
 
 /// Indents and joins the first lines.
-pub(super) fn shorten(mut lines: Vec<String>) -> String {
+pub(in crate::testing) fn shorten(mut lines: Vec<String>) -> String {
     if lines.len() > MAX_LINES {
         let more = lines.split_off(MAX_LINES).len();
         lines.push(format!("and {more} more"));

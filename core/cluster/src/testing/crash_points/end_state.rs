@@ -38,7 +38,7 @@ const UNORDERED: [&str; 6] = [
 ];
 
 /// Objects by kind and name. Those with generated names share a key.
-pub(super) type Objects = BTreeMap<String, Vec<Value>>;
+pub(in crate::testing) type Objects = BTreeMap<String, Vec<Value>>;
 
 #[derive(Debug)]
 pub(super) struct EndState {
@@ -196,7 +196,7 @@ fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
     }
 }
 
-fn remove(object: &mut Value, pointer: &str) {
+pub(super) fn remove(object: &mut Value, pointer: &str) {
     let Some((parent, key)) = pointer.rsplit_once('/') else {
         return;
     };

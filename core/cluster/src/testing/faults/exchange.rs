@@ -86,6 +86,13 @@ async fn exchange(
         Some("the caller was killed or stopped waiting".to_owned()),
     );
 
+    let traced = if actor.is_process {
+        traffic
+            .trace(|trace| trace.add_request(&actor.name, &call))
+            .flatten()
+    } else {
+        None
+    };
     let verdict = traffic.judge_request(&actor, &call.info);
     if !verdict.delay.is_zero() {
         traffic.env.sleep(verdict.delay).await;
@@ -110,6 +117,9 @@ async fn exchange(
     };
     let status = response.status();
     let message = object["message"].as_str().unwrap_or_default();
+    if let Some(index) = traced {
+        traffic.trace(|trace| trace.add_response(index, &call, status, &object));
+    }
     if let Some(write) = write {
         write.finish(status, &object).await;
     }

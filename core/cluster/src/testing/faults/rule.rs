@@ -1,5 +1,6 @@
 //! One rule: the requests that it selects, its effect and its counters.
 
+use crate::testing::requests::path_of;
 use luthier_apiserver::{extend::Kind, request::Info};
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -34,6 +35,8 @@ pub(super) struct Selector {
     pub(super) names: Vec<String>,
     pub(super) namespaces: Vec<String>,
     pub(super) actors: Vec<String>,
+    /// Whether a search has made it, and not the test.
+    pub(super) is_planned: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +46,16 @@ pub(super) enum Effect {
     Delay(Duration),
     LagWatch(Duration),
     ExpireWatch,
+    MissEvents(Duration),
+}
+
+impl Effect {
+    pub(super) fn is_for_events(self) -> bool {
+        matches!(
+            self,
+            Self::LagWatch(_) | Self::ExpireWatch | Self::MissEvents(_)
+        )
+    }
 }
 
 #[derive(Debug)]
@@ -56,6 +69,7 @@ pub(super) struct Rule {
     /// The number of requests or events that it has selected.
     pub(super) seen: usize,
     pub(super) hits: usize,
+    pub(super) first_target: Option<String>,
 }
 
 impl Selector {
@@ -82,8 +96,16 @@ impl Selector {
             names: vec![],
             namespaces: vec![],
             actors: vec![],
+            is_planned: false,
         };
         selector.check(kinds).map(|()| selector)
+    }
+
+    /// Marks it as that of a search, where a resource without a group is one of the core group.
+    pub(super) fn planned(mut self) -> Self {
+        self.group.get_or_insert_default();
+        self.is_planned = true;
+        self
     }
 
     fn check(&self, kinds: &[Arc<Kind>]) -> Result<(), String> {
@@ -176,7 +198,13 @@ impl Rule {
             is_removed: false,
             seen: 0,
             hits: 0,
+            first_target: None,
         }
+    }
+
+    pub(super) fn hit(&mut self, info: &Info) {
+        self.hits += 1;
+        self.first_target.get_or_insert_with(|| path_of(info));
     }
 
     /// Counts a request or an event if the rule selects it, and returns whether the rule is due.
@@ -215,6 +243,7 @@ impl fmt::Display for Rule {
             Effect::Delay(delay) => write!(f, ".delay({delay:?})"),
             Effect::LagWatch(lag) => write!(f, ".lag_watch({lag:?})"),
             Effect::ExpireWatch => write!(f, ".expire_watch()"),
+            Effect::MissEvents(gap) => write!(f, ".miss_events({gap:?})"),
         }?;
         match self.after {
             0 => Ok(()),

@@ -1,6 +1,9 @@
 //! The rules, the request log and the processes of one cluster.
 
-use super::rule::{Actor, Effect, Rule};
+use super::{
+    Trace,
+    rule::{Actor, Effect, Rule},
+};
 use crate::testing::{CrashPoint, FailureKind, Request, process::Ledger, shared::lock};
 use luthier_apiserver::request::Info;
 use luthier_env::Env;
@@ -34,6 +37,8 @@ pub(in crate::testing) struct State {
     pub(in crate::testing) is_verified: bool,
     /// The name of the user as whom each actor is authorized.
     pub(in crate::testing) users: BTreeMap<String, String>,
+    /// The record for a search, once that has started it.
+    pub(in crate::testing) trace: Option<Trace>,
     /// The first failure outside the scenario, such as the unexpected end of a process.
     failure: Option<(FailureKind, String)>,
 }
@@ -43,6 +48,14 @@ pub(in crate::testing) struct State {
 pub(super) struct Verdict {
     pub(super) delay: Duration,
     pub(super) failure: Option<Effect>,
+}
+
+/// The combined effect of all rules on one watch event.
+#[derive(Debug, Default)]
+pub(super) struct EventVerdict {
+    pub(super) lag: Duration,
+    /// If the event is dropped, the time until its watch expires.
+    pub(super) gap: Option<Duration>,
 }
 
 impl Traffic {
@@ -74,8 +87,7 @@ impl Traffic {
     pub(super) fn judge_request(&self, actor: &Actor, info: &Info) -> Verdict {
         let mut verdict = Verdict::default();
         for rule in &mut self.lock().rules {
-            let is_for_events = matches!(rule.effect, Effect::LagWatch(_) | Effect::ExpireWatch);
-            if is_for_events || !rule.observe(actor, info) {
+            if rule.effect.is_for_events() || !rule.observe(actor, info) {
                 continue;
             }
             match rule.effect {
@@ -83,34 +95,49 @@ impl Traffic {
                 _ if verdict.failure.is_some() => continue,
                 effect => verdict.failure = Some(effect),
             }
-            rule.hits += 1;
+            rule.hit(info);
         }
         verdict
     }
 
-    /// Returns whether any rule needs to see watch events.
-    pub(super) fn has_watch_rules(&self) -> bool {
-        let is_for_events = |rule: &Rule| {
-            !rule.is_removed && matches!(rule.effect, Effect::LagWatch(_) | Effect::ExpireWatch)
-        };
-        self.lock().rules.iter().any(is_for_events)
+    pub(in crate::testing) fn start_trace(&self) {
+        self.lock().trace = Some(Trace::default());
     }
 
-    /// Returns the lag of an event about the object in `info`.
-    pub(super) fn judge_event(&self, actor: &Actor, info: &Info) -> Duration {
-        let mut total = Duration::ZERO;
+    /// Calls `add` if the run is traced.
+    pub(in crate::testing) fn trace<T>(&self, add: impl FnOnce(&mut Trace) -> T) -> Option<T> {
+        self.lock().trace.as_mut().map(add)
+    }
+
+    /// Returns whether any rule, or the trace, needs to see watch events.
+    pub(super) fn needs_events(&self) -> bool {
+        let state = self.lock();
+        let is_for_events = |rule: &Rule| !rule.is_removed && rule.effect.is_for_events();
+        state.trace.is_some() || state.rules.iter().any(is_for_events)
+    }
+
+    /// Decides an event about the object in `info`.
+    pub(super) fn judge_event(&self, actor: &Actor, info: &Info) -> EventVerdict {
+        if actor.is_process {
+            self.trace(|trace| trace.add_event(&actor.name, info));
+        }
+        let mut verdict = EventVerdict::default();
         for rule in &mut self.lock().rules {
             let effect = rule.effect;
             match effect {
                 Effect::LagWatch(lag) if rule.observe(actor, info) => {
-                    total = total.saturating_add(lag);
-                    rule.hits += 1;
+                    verdict.lag = verdict.lag.saturating_add(lag);
+                    rule.hit(info);
+                }
+                Effect::MissEvents(gap) if rule.observe(actor, info) && verdict.gap.is_none() => {
+                    verdict.gap = Some(gap);
+                    rule.hit(info);
                 }
                 Effect::ExpireWatch if rule.applies(actor, info) => rule.seen += 1,
                 _ => {}
             }
         }
-        total
+        verdict
     }
 
     /// Returns whether a watch expires now. `older_rules` is the number of rules when it opened.
@@ -124,7 +151,7 @@ impl Traffic {
                 && rule.seen >= rule.after
                 && !is_replacement
         });
-        due.map(|(_, rule)| rule.hits += 1).is_some()
+        due.map(|(_, rule)| rule.hit(info)).is_some()
     }
 
     pub(super) fn log(&self, request: Request) {
@@ -160,7 +187,8 @@ impl Traffic {
     pub(in crate::testing) fn unfired(&self) -> Vec<String> {
         let state = self.lock();
         let mut lines = vec![];
-        for rule in state.rules.iter().filter(|rule| rule.hits == 0) {
+        let is_unfired = |rule: &&Rule| rule.hits == 0 && !rule.selector.is_planned;
+        for rule in state.rules.iter().filter(is_unfired) {
             let actors = &rule.selector.actors;
             let cause = match actors.iter().find(|actor| !state.actors.contains(*actor)) {
                 Some(unknown) => format!(

@@ -1,9 +1,10 @@
-//! A watch whose events can lag, and which can expire.
+//! A watch whose events can lag or get lost, and which can expire.
 
 use super::{
     BoxError, Traffic,
     exchange::{Chunks, failure_status},
     rule::Actor,
+    traffic::EventVerdict,
 };
 use crate::testing::process::jitter;
 use bytes::{Bytes, BytesMut};
@@ -11,7 +12,7 @@ use futures::{StreamExt, future::OptionFuture, stream};
 use luthier_apiserver::request::Info;
 use luthier_env::{MonotonicTime, Rng};
 use serde_json::{Value, json};
-use std::{collections::VecDeque, pin::pin, sync::Arc, time::Duration};
+use std::{collections::VecDeque, pin::pin, sync::Arc};
 
 /// Beyond this many lagging events, the server's stream is not read.
 const MAX_QUEUED_EVENTS: usize = 10_000;
@@ -75,7 +76,7 @@ impl Watch {
                 Some(()) = timer => {}
                 Some(chunk) = chunk => match chunk {
                     Some(Ok(bytes)) => self.unread.extend_from_slice(&bytes),
-                    Some(Err(error)) => self.end_with(Err(error)),
+                    Some(Err(error)) => self.end_with(Err(error), MonotonicTime::default()),
                     None => self.source = None,
                 },
             }
@@ -89,29 +90,31 @@ impl Watch {
                 .traffic
                 .expires(&self.actor, &self.info, self.older_rules)
             {
-                let status = failure_status(410, "too old resource version: the test expired it");
-                let event = json!({ "type": "ERROR", "object": status });
-                return self.end_with(Ok(format!("{event}\n").into()));
+                return self.expire(MonotonicTime::default());
             }
             let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') else {
                 return;
             };
             let line = self.unread.split_to(end + 1).freeze();
             let jitter = self.jitter.as_mut().map(jitter).unwrap_or_default();
-            let due = self.traffic.env.now() + self.lag(&line) + jitter;
-            self.queue.push_back((due, Ok(line)));
+            let verdict = self.judge(&line);
+            let now = self.traffic.env.now();
+            match verdict.gap {
+                Some(gap) => self.expire(now + gap),
+                None => self.queue.push_back((now + verdict.lag + jitter, Ok(line))),
+            }
         }
     }
 
-    fn lag(&self, line: &[u8]) -> Duration {
-        if !self.traffic.has_watch_rules() {
-            return Duration::ZERO;
+    fn judge(&self, line: &[u8]) -> EventVerdict {
+        if !self.traffic.needs_events() {
+            return EventVerdict::default();
         }
         let event: Value = serde_json::from_slice(line).unwrap_or_default();
         let metadata = &event["object"]["metadata"];
         // Bookmarks and errors have no name, and only keep their place in the order.
         let Some(name) = metadata["name"].as_str().filter(|name| !name.is_empty()) else {
-            return Duration::ZERO;
+            return EventVerdict::default();
         };
         let mut info = self.info.clone();
         info.name = name.to_owned();
@@ -122,8 +125,14 @@ impl Watch {
         self.traffic.judge_event(&self.actor, &info)
     }
 
-    fn end_with(&mut self, last: Result<Bytes, BoxError>) {
+    fn expire(&mut self, due: MonotonicTime) {
+        let status = failure_status(410, "too old resource version: the test expired it");
+        let event = json!({ "type": "ERROR", "object": status });
+        self.end_with(Ok(format!("{event}\n").into()), due);
+    }
+
+    fn end_with(&mut self, last: Result<Bytes, BoxError>, due: MonotonicTime) {
         self.source = None;
-        self.queue.push_back((MonotonicTime::default(), last));
+        self.queue.push_back((due, last));
     }
 }

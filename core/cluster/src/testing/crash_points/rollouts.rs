@@ -1,0 +1,79 @@
+//! The record that Kubernetes' workload controllers keep of earlier specs.
+
+use super::end_state::{Objects, remove};
+use serde_json::Value;
+
+/// Fields that count the specs that a workload has had.
+const COUNTERS: [&str; 5] = [
+    "/metadata/annotations/deployment.kubernetes.io~1revision",
+    "/metadata/annotations/deployment.kubernetes.io~1revision-history",
+    "/metadata/annotations/deprecated.daemonset.template.generation",
+    "/metadata/labels/pod-template-generation",
+    "/status/collisionCount",
+];
+
+/// Returns `objects` without old revisions, and without the volumes that a StatefulSet retains
+/// when it is scaled down.
+pub(super) fn forget(objects: &Objects) -> Objects {
+    let all = || objects.values().flatten();
+    let sets: Vec<_> = all().filter(|o| o["kind"] == "StatefulSet").collect();
+    let is_retained = |claim: &Value| sets.iter().any(|set| retains(set, claim));
+    let is_history = |object: &Value| match object["kind"].as_str() {
+        Some("ControllerRevision") => true,
+        Some("ReplicaSet") => {
+            object["spec"]["replicas"] == 0
+                && object["metadata"]["ownerReferences"][0]["kind"] == "Deployment"
+        }
+        Some("PersistentVolumeClaim") => is_retained(&object["metadata"]),
+        Some("PersistentVolume") => is_retained(&object["spec"]["claimRef"]),
+        _ => false,
+    };
+
+    let mut kept = objects.clone();
+    for objects in kept.values_mut() {
+        objects.retain(|object| !is_history(object));
+        for object in objects {
+            COUNTERS.iter().for_each(|pointer| remove(object, pointer));
+        }
+    }
+    kept
+}
+
+/// Returns whether `claim`, a name and a namespace, belongs to a replica that `set` no longer has.
+fn retains(set: &Value, claim: &Value) -> bool {
+    let (metadata, spec) = (&set["metadata"], &set["spec"]);
+    let first = spec["ordinals"]["start"].as_u64().unwrap_or(0);
+    let current = first..first + spec["replicas"].as_u64().unwrap_or(1);
+    let ordinal = |template: &Value| {
+        let rest =
+            (claim["name"].as_str()?).strip_prefix(template["metadata"]["name"].as_str()?)?;
+        let rest = rest
+            .strip_prefix('-')?
+            .strip_prefix(metadata["name"].as_str()?)?;
+        rest.strip_prefix('-')?.parse::<u64>().ok()
+    };
+    let templates = spec["volumeClaimTemplates"].as_array();
+    let mut ordinals = templates.into_iter().flatten().filter_map(ordinal);
+    claim["namespace"] == metadata["namespace"] && ordinals.any(|n| !current.contains(&n))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn old_replica_sets_and_retained_claims_are_forgotten_and_current_ones_kept() {
+        let owned = json!({ "ownerReferences": [{ "kind": "Deployment" }] });
+        let replicas =
+            |n| json!({ "kind": "ReplicaSet", "metadata": owned, "spec": { "replicas": n } });
+        let claim = |name| json!({ "kind": "PersistentVolumeClaim", "metadata": { "name": name } });
+        let set = json!({
+            "kind": "StatefulSet", "metadata": { "name": "db" },
+            "spec": { "replicas": 1, "volumeClaimTemplates": [{ "metadata": { "name": "data" } }] },
+        });
+        let current = vec![set, replicas(2), claim("data-db-0"), claim("other-1")];
+        let all = [current.clone(), vec![replicas(0), claim("data-db-1")]].concat();
+        assert_eq!(forget(&Objects::from([(String::new(), all)]))[""], current);
+    }
+}

@@ -1,0 +1,197 @@
+//! The search for bugs of an operator, by runs of one scenario under different disturbances.
+//!
+//! The kinds of disturbance follow Sieve (OSDI 2022) and Acto (SOSP 2023).
+
+mod candidates;
+mod detour;
+mod findings;
+mod invariants;
+mod rights;
+mod runner;
+mod schema;
+mod search;
+mod step;
+
+pub use findings::{Exploration, Finding};
+pub use invariants::Snapshot;
+
+use super::{Builder, Failure, Result, TestCluster, run::or_panic};
+use futures::FutureExt;
+use runner::{Returned, Scenario};
+use std::{
+    fmt::{self, Debug},
+    num::NonZero,
+    sync::Arc,
+    thread,
+};
+
+const DEFAULT_MAX_RUNS: usize = 2000;
+
+/// A way in which an [`Explorer`] disturbs a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Disturbance {
+    /// A process is killed just before or just after a write, and restarts.
+    Crash,
+    /// A request gets the status 500, once or three times in a row.
+    FailedRequest,
+    /// A write takes effect, and its response is lost.
+    LostResponse,
+    /// One watch event arrives 10 s late, or every event of one resource 3 s late.
+    StaleCache,
+    /// A watch delivers nothing for 20 s, and then expires.
+    MissedEvent,
+    /// A custom object starts with another spec, and is then changed to that of the scenario.
+    SpecChange,
+}
+
+/// A search for bugs, returned by [`Builder::explore`].
+#[derive(Clone)]
+#[must_use = "nothing runs before run()"]
+pub struct Explorer {
+    builder: Builder,
+    scenario: Scenario,
+    /// `None` stands for all.
+    disturbances: Option<Vec<Disturbance>>,
+    /// Kinds and JSON pointers that no change of a spec touches.
+    fixed_fields: Vec<(String, String)>,
+    threads: usize,
+    max_runs: usize,
+    max_findings: usize,
+    replayed: Option<Vec<String>>,
+}
+
+impl Builder {
+    /// Prepares a search for bugs in the [processes](TestCluster::process) of `scenario`.
+    ///
+    /// # Expected flow
+    /// 1. The scenario runs undisturbed, with the [crash seed](Self::with_crash_seed). Its
+    ///    processes' requests and watch events, and the custom objects that it creates, are recorded.
+    /// 2. It runs again with each [`Disturbance`] at each place where that can happen. Then the
+    ///    requests that only a disturbed run sent are made to fail, and random disturbances that
+    ///    were harmless alone are combined.
+    /// 3. A run shows a bug if it fails, if it breaks an [invariant](TestCluster::always), if RBAC
+    ///    refuses a request, or if it ends in another state than the undisturbed run. The states
+    ///    are compared as by [`each_crash_point`](Self::each_crash_point), but a difference in the
+    ///    objects that is gone 22 virtual minutes later does not count.
+    /// 4. Each new symptom is reduced to the fewest disturbances that cause it.
+    ///
+    /// # Assumptions
+    /// Those of `each_crash_point`. The scenario must also tolerate delays: it waits for states,
+    /// not for fixed times, and does not count requests or restarts.
+    ///
+    /// # Caveats
+    /// Only the first 10,000 requests and watch events of a run are considered. A spec is changed
+    /// only if [`TestCluster::client`] creates the object, under a fixed name.
+    pub fn explore<T: PartialEq + Debug + Send + Sync + 'static>(
+        &self,
+        scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
+    ) -> Explorer {
+        let scenario = Arc::new(scenario);
+        Explorer {
+            builder: self.clone(),
+            scenario: Arc::new(move |cluster| {
+                let scenario = scenario.clone();
+                async move { scenario(cluster).await.map(Returned::new) }.boxed_local()
+            }),
+            disturbances: None,
+            fixed_fields: vec![],
+            threads: thread::available_parallelism().map_or(1, NonZero::get),
+            max_runs: DEFAULT_MAX_RUNS,
+            max_findings: usize::MAX,
+            replayed: None,
+        }
+    }
+}
+
+impl Explorer {
+    /// Limits the search to `disturbances`. By default it uses all.
+    pub fn with_disturbances(
+        mut self,
+        disturbances: impl IntoIterator<Item = Disturbance>,
+    ) -> Self {
+        self.disturbances = Some(disturbances.into_iter().collect());
+        self
+    }
+
+    /// Keeps a field of `kind` out of the changes of specs, because its history matters by design,
+    /// as for a volume that cannot shrink.
+    ///
+    /// `pointer` is a JSON pointer, such as `/spec/storage`. Calls add up. A kind of which the
+    /// scenario creates no custom object, or a pointer outside `/spec`, fails the first run.
+    pub fn with_fixed_field(mut self, kind: impl Into<String>, pointer: impl Into<String>) -> Self {
+        self.fixed_fields.push((kind.into(), pointer.into()));
+        self
+    }
+
+    /// Sets the number of runs in parallel. The default is the number of processors. The findings
+    /// do not depend on it.
+    ///
+    /// # Panics
+    /// Panics if `count` is 0.
+    #[track_caller]
+    pub fn with_threads(mut self, count: usize) -> Self {
+        assert!(count > 0, "a search with_threads(0) would never run");
+        self.threads = count;
+        self
+    }
+
+    /// Ends the search after `count` disturbed runs, not counting those that shrink or confirm a
+    /// finding. The default is 2,000. The kinds of disturbance take turns.
+    pub fn with_max_runs(mut self, count: usize) -> Self {
+        self.max_runs = count;
+        self
+    }
+
+    /// Ends the search once it has `count` findings. By default it goes on.
+    ///
+    /// # Panics
+    /// Panics if `count` is 0.
+    #[track_caller]
+    pub fn with_max_findings(mut self, count: usize) -> Self {
+        assert!(count > 0, "a search with_max_findings(0) would never run");
+        self.max_findings = count;
+        self
+    }
+
+    /// Replaces the search by one run with the [steps](Finding::steps) of a finding.
+    pub fn replay(mut self, steps: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.replayed = Some(steps.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Runs the search. It blocks, so call it from a plain `#[test]`.
+    ///
+    /// # Panics
+    /// Panics with the report if there is a finding, or if [`try_run`](Self::try_run) would fail.
+    #[track_caller]
+    pub fn run(&self) -> Exploration {
+        let exploration = or_panic(self.try_run());
+        assert!(exploration.findings().is_empty(), "{exploration}");
+        exploration
+    }
+
+    /// Runs the search, and returns its findings instead of panicking.
+    ///
+    /// # Errors
+    /// Fails if an undisturbed run fails, if two of them end differently, or if there is nothing
+    /// to disturb. A replay also fails if a step is malformed or does not take place.
+    pub fn try_run(&self) -> Result<Exploration, Failure> {
+        search::run(self)
+    }
+
+    fn uses(&self, disturbance: Disturbance) -> bool {
+        let chosen = self.disturbances.as_ref();
+        chosen.is_none_or(|chosen| chosen.contains(&disturbance))
+    }
+}
+
+impl Debug for Explorer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Explorer")
+            .field("disturbances", &self.disturbances)
+            .field("threads", &self.threads)
+            .field("max_runs", &self.max_runs)
+            .finish_non_exhaustive()
+    }
+}

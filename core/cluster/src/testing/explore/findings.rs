@@ -1,0 +1,146 @@
+//! The report of a search.
+
+use super::{runner::Record, step::Step};
+use std::fmt;
+
+/// The result of a search. `Display` and `Debug` both write the whole report.
+#[derive(Clone)]
+pub struct Exploration {
+    pub(super) seed: u64,
+    pub(super) runs: usize,
+    /// The number of plans that a limit left out.
+    pub(super) untried: usize,
+    pub(super) findings: Vec<Finding>,
+    pub(super) unused_rights: Vec<String>,
+}
+
+/// One symptom of a bug, with the fewest disturbances that cause it. `Display` and `Debug` both
+/// write its report.
+#[derive(Clone)]
+pub struct Finding {
+    steps: Vec<String>,
+    /// The write or object that each step met.
+    hits: Vec<Option<String>>,
+    message: String,
+    failed_requests: Vec<String>,
+    /// The number of other runs with the same symptom.
+    pub(super) repeats: usize,
+    pub(super) is_repeatable: bool,
+}
+
+impl Exploration {
+    /// Returns the findings, each with another symptom. One bug may have several.
+    pub fn findings(&self) -> &[Finding] {
+        &self.findings
+    }
+
+    /// Returns the rights that were granted to a process and that no run used, as lines such as
+    /// `ClusterRole op: delete, update on deployments.apps`. They are not findings: another
+    /// scenario may need them, and so does an operator that grants them to others.
+    pub fn unused_rights(&self) -> &[String] {
+        &self.unused_rights
+    }
+
+    /// Returns the number of disturbed runs, without those that shrank or confirmed a finding.
+    pub fn runs(&self) -> usize {
+        self.runs
+    }
+
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            seed,
+            runs: 0,
+            untried: 0,
+            findings: vec![],
+            unused_rights: vec![],
+        }
+    }
+}
+
+impl Finding {
+    /// Returns the disturbances, such as `op: crash after write 8`, for
+    /// [`Explorer::replay`](super::Explorer::replay). There is none for a right that even the
+    /// undisturbed run lacks.
+    pub fn steps(&self) -> &[String] {
+        &self.steps
+    }
+
+    /// Returns the failure, the missing right or the differences, without the rest of the report.
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    pub(super) fn new(plan: &[Step], record: &Record, message: String) -> Self {
+        Self {
+            steps: plan.iter().map(ToString::to_string).collect(),
+            hits: record.hits.clone(),
+            message,
+            failed_requests: record.failed_requests.clone(),
+            repeats: 0,
+            is_repeatable: true,
+        }
+    }
+}
+
+impl fmt::Display for Exploration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = self.findings.len();
+        write!(f, "findings: {count}, disturbed runs: {}", self.runs)?;
+        if self.untried > 0 {
+            write!(f, ", left out by a limit: {}", self.untried)?;
+        }
+        writeln!(f, ", seed: {}", self.seed)?;
+        for (index, finding) in self.findings.iter().enumerate() {
+            writeln!(f, "\n{}. {finding}", index + 1)?;
+        }
+        if !self.unused_rights.is_empty() {
+            writeln!(f, "\nrights that no run used:")?;
+        }
+        (self.unused_rights.iter()).try_for_each(|line| writeln!(f, "  {line}"))
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.message.trim_end())?;
+        if !self.steps.is_empty() {
+            writeln!(f, "caused by:")?;
+        }
+        for (index, step) in self.steps.iter().enumerate() {
+            match self.hits.get(index) {
+                Some(Some(hit)) if !hit.is_empty() => writeln!(f, "  {step} ({hit})")?,
+                _ => writeln!(f, "  {step}")?,
+            }
+        }
+        if !self.failed_requests.is_empty() {
+            writeln!(f, "last failed requests:")?;
+        }
+        (self.failed_requests.iter()).try_for_each(|line| writeln!(f, "  {line}"))?;
+
+        if self.repeats > 0 {
+            writeln!(f, "other runs that showed the same: {}", self.repeats)?;
+        }
+        if !self.is_repeatable {
+            writeln!(
+                f,
+                "A second run did not show it: the seed does not fix all."
+            )?;
+        }
+        if self.steps.is_empty() {
+            return write!(f, "Every run shows it, without a disturbance.");
+        }
+        write!(f, "To replay it, add `.replay({:?})`.", self.steps)
+    }
+}
+
+impl fmt::Debug for Exploration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Debug for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

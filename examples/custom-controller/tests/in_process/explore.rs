@@ -1,0 +1,66 @@
+//! A search for bugs in both controllers, which must find none.
+
+use kube::api::Patch;
+use luthier::testing::{Builder, Explorer, Identity, TestCluster};
+use luthier_example_controller::{WebApp, operator, plain};
+use serde_json::json;
+
+#[derive(Clone, Copy)]
+enum Controller {
+    Kit,
+    Plain,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Ending {
+    Scaled,
+    Deleted,
+}
+
+fn explorer(cluster: Builder, controller: Controller, ending: Ending) -> Explorer {
+    cluster.explore(async move |c| {
+        c.install::<WebApp>().await?;
+        match controller {
+            Controller::Kit => c.process_with_env("op", Identity::admin(), |env, client| {
+                operator(env, client).run()
+            }),
+            Controller::Plain => c.process("op", Identity::admin(), |client| {
+                plain::run(client, std::future::pending())
+            }),
+        };
+        c.apply("web-app.yaml").await?;
+        c.until("shop", |app: &WebApp| app.status.is_some()).await?;
+
+        let apps = c.api::<WebApp>();
+        let scale = Patch::Merge(json!({ "spec": { "replicas": 1 } }));
+        apps.patch("shop", &Default::default(), &scale).await?;
+        if ending == Ending::Deleted {
+            apps.delete("shop", &Default::default()).await?;
+            c.until_gone::<WebApp>("shop").await?;
+        }
+        c.settle().await
+    })
+}
+
+#[test]
+fn short_search_finds_nothing_in_either_controller() {
+    for controller in [Controller::Kit, Controller::Plain] {
+        let cluster = TestCluster::builder().api_only();
+        let explorer = explorer(cluster, controller, Ending::Scaled);
+        assert_eq!(explorer.with_max_runs(6).run().runs(), 6);
+    }
+}
+
+mod large {
+    use super::*;
+
+    #[test]
+    fn full_search_with_a_node_finds_nothing_in_either_controller() {
+        for controller in [Controller::Kit, Controller::Plain] {
+            for ending in [Ending::Scaled, Ending::Deleted] {
+                let exploration = explorer(TestCluster::builder(), controller, ending).run();
+                println!("{exploration}");
+            }
+        }
+    }
+}
