@@ -26,6 +26,8 @@ const MAX_PODS: u32 = 1000;
 const POD_PREFIX_BITS: u8 = 22;
 const FIRST_POD_RANGE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 const FIRST_NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+/// Nothing answers there, but without an address every pod gets the warning `MissingClusterDNS`.
+const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
 /// The name, labels, taints and capacity of a node, for
 /// [`Builder::with_node`](super::Builder::with_node).
@@ -184,6 +186,7 @@ pub(super) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
     let builder = Kubelet::builder(env.clone(), client.clone(), Arc::new(runtime))
         .node_name(name)
         .addresses([address.into()])
+        .cluster_dns([CLUSTER_DNS.into()], "cluster.local")
         .labels(labels.cloned())
         .taints(options.taints.clone())
         .machine(options.machine()?)
