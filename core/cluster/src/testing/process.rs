@@ -1,13 +1,23 @@
 //! A program under test, which can be killed, restarted and partitioned.
 
 mod connection;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod entry;
 mod instance;
 mod ledger;
+mod log;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod mocks;
 mod quiet;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod server;
 
 pub(super) use connection::{KILLED, jitter};
 pub(super) use instance::Instance;
 pub(super) use ledger::{Ledger, Moment, Outcome, Write};
+pub(super) use log::Log;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub(super) use mocks::Mock;
 
 use super::{TestCluster, shared::lock};
 use futures::FutureExt;
@@ -29,11 +39,12 @@ use std::{
 ///   reaches the API, and none gets a response, even from a task that it spawned with tokio.
 /// - Such a task also ends if it reads a watch, as a spawned `Controller` does.
 /// - A program that returns or panics fails the test, unless the test
-///   [allows](Self::allow_exit) it to return.
+///   [allows](Self::allow_exit) it to return. So does one that never sends a request.
 ///
 /// # Caveats
 /// - A task from `tokio::spawn` that reads no watch outlives a kill, and so do statics and whatever
-///   the closure captured. Create caches inside the closure, so that a restart loses them.
+///   the closure captured. Create caches inside the closure, so that a restart loses them, or
+///   start the program with `process_main`.
 /// - In virtual time the seed delays each request and watch event, mostly by up to 3 ms and at
 ///   times by up to 30 ms. After 100 identical writes to one object in quick succession, further
 ///   ones are slowed to five a second, so that a hot loop does not cost minutes of processor time.
@@ -101,8 +112,8 @@ mod never {
 
 impl TestCluster {
     /// Starts `program` as the process `name`, with a client that acts as `identity`. Every restart
-    /// calls `program` again with a new client. The program must use that client:
-    /// `Client::try_default` does not lead to the test cluster.
+    /// calls `program` again with a new client. The program must use that client. For one that
+    /// calls `Client::try_default`, use `process_main`.
     ///
     /// # Panics
     /// Panics if a process, node or master has that name.
@@ -134,7 +145,11 @@ impl TestCluster {
     where
         F: Future<Output: Exit> + Send + 'static,
     {
-        let program = move |env, client| program(env, client).map(Exit::into_error).boxed();
+        let program = move |instance: Arc<Instance>, client| {
+            let run = program(instance.env.clone(), client);
+            run.map(Exit::into_error).boxed()
+        };
+        self.shared().log.capture_events();
         let supervisor = Supervisor::new(self, name, identity, Box::new(program));
         supervisor.start();
         Process(supervisor)

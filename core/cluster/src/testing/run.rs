@@ -1,8 +1,10 @@
 //! Runs of a scenario in virtual time.
 
 mod failure;
+mod replay;
 
 pub use failure::{Failure, FailureKind};
+pub(super) use replay::{Transcript, with_replay};
 
 use super::{
     Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described, shared::lock,
@@ -17,6 +19,7 @@ use std::{
 const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(3600);
 /// The number of events, and of failed requests, in a report.
 const REPORTED_LINES: usize = 15;
+const REPORTED_LOG_LINES: usize = 30;
 
 /// The settings of a [`Builder`] that apply to runs in virtual time.
 #[derive(Clone, Debug, Default)]
@@ -54,17 +57,19 @@ impl Builder {
     }
 
     /// Sets the cluster's wall-clock time at the start of a run. The default is
-    /// 2026-01-01T00:00:00Z, so by `Timestamp::now()` every object is old.
+    /// 2026-01-01T00:00:00Z.
     ///
-    /// With `SystemTime::now()`, objects are new at the start. The system clock does not follow
-    /// virtual time, so they do not age by it, and timestamps differ between replays.
+    /// Without `interpose!()` the system clock does not follow virtual time, so by
+    /// `Timestamp::now()` every object is old. With `SystemTime::now()` here, objects are new, but
+    /// do not age by that clock, and timestamps differ between replays.
     pub fn with_start_time(mut self, start: SystemTime) -> Self {
         let earlier = self.run.start_time.replace(start);
         self.set_once("with_start_time", earlier, start)
     }
 
     /// Lets a process in virtual time install signal handlers, as `shutdown_on_signal` does, and
-    /// open sockets. Without it, either one fails the run.
+    /// open real sockets, which reach real clusters too. Without it, either one fails the run. For
+    /// signal handlers alone, `interpose!()` is enough.
     ///
     /// Once a handler is installed, Ctrl-C no longer ends the test program. The virtual clock does
     /// not wait for a socket, so test calls to real services in real time.
@@ -103,10 +108,12 @@ impl Builder {
             seed,
             ..Plan::default()
         };
-        self.execute(plan, scenario)
+        let unchecked = || format!("To learn whether it repeats, use `seeds([{seed}], ..)`.");
+        (self.execute(plan, scenario)).map_err(|failure| failure.with_replay(unchecked()))
     }
 
-    /// Runs `scenario` once for each of `seeds`, in order, each time on a new cluster.
+    /// Runs `scenario` once for each of `seeds`, in order, each time on a new cluster. A seed that
+    /// fails is run a second time, and the report says whether it repeated or where it diverged.
     ///
     /// # Panics
     /// Panics with the report of the first seed that fails, which [`run`](Self::run) replays. Also
@@ -135,9 +142,14 @@ impl Builder {
             return Err(Failure::new(0, FailureKind::Untested, message));
         }
         seeds.try_for_each(|seed| {
-            let scenario = scenario.clone();
-            self.try_run(seed, async move |c| scenario(c).await)
-                .map(drop)
+            let run = |transcript: Transcript| {
+                let scenario = scenario.clone();
+                self.try_run(seed, async move |c| {
+                    transcript.follow(&c);
+                    scenario(c).await
+                })
+            };
+            with_replay(run).map(drop)
         })
     }
 
@@ -227,6 +239,7 @@ pub(super) struct History {
     unfired: Vec<String>,
     events: Vec<String>,
     failed_requests: Vec<String>,
+    log: Vec<String>,
 }
 
 impl History {
@@ -234,7 +247,9 @@ impl History {
         let mut requests = cluster.requests();
         requests.retain(|request| request.error.is_some());
         let latest = &requests[requests.len().saturating_sub(REPORTED_LINES)..];
+        let mut log = cluster.log();
         Self {
+            log: log.split_off(log.len().saturating_sub(REPORTED_LOG_LINES)),
             unfired: cluster.faults().traffic().unfired(),
             events: (cluster.recent_events(REPORTED_LINES).now_or_never()).unwrap_or_default(),
             failed_requests: latest.iter().map(ToString::to_string).collect(),
@@ -246,8 +261,12 @@ pub(super) fn add_history(mut failure: Failure, history: &History) -> Failure {
     if failure.kind() != FailureKind::Untested {
         failure.add_section("faults that have not fired", &history.unfired);
     }
-    failure.add_section("last events", &history.events);
+    // The error of a wait has them already.
+    if !failure.message().contains("\nlast events:\n") {
+        failure.add_section("last events", &history.events);
+    }
     failure.add_section("last failed requests", &history.failed_requests);
+    failure.add_section("last lines of the log", &history.log);
     failure
 }
 

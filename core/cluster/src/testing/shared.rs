@@ -1,6 +1,6 @@
 //! The state that all handles, clients and hosts of one cluster share.
 
-use super::{Result, builder::Plan, images::Scripts, settle::Tally};
+use super::{Result, builder::Plan, images::Scripts, process::Log, run::Transcript, settle::Tally};
 use luthier_apiserver::{ApiServer, LocalServices};
 use luthier_env::{Cancel, Env, Task, WallTime};
 use luthier_kubelet::Kubelet;
@@ -11,7 +11,7 @@ use luthier_store::Store;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
 };
 
 /// The network name of the store.
@@ -35,6 +35,9 @@ pub(super) struct Shared {
     pub(super) token_key: Arc<TokenKey>,
     pub(super) started_at: WallTime,
     pub(super) stopped: Cancel,
+    pub(super) log: Arc<Log>,
+    /// The record of a run that may be compared with a second one.
+    pub(super) transcript: OnceLock<Transcript>,
     state: Mutex<State>,
 }
 
@@ -52,6 +55,9 @@ pub(super) struct State {
     pub(super) journal: VecDeque<(WallTime, String)>,
     /// The tasks that own a listening socket.
     pub(super) listeners: Vec<Task<()>>,
+    /// The services that programs reach, by `name:port`.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) mocks: BTreeMap<String, super::process::Mock>,
     envs: Vec<Env>,
 }
 
@@ -102,6 +108,8 @@ impl Shared {
             token_key: Arc::new(TokenKey::generate()?),
             started_at: env.wall(),
             stopped: Cancel::new(),
+            log: Log::new(env.clone()),
+            transcript: OnceLock::new(),
             state: Mutex::default(),
             env,
             network,
@@ -185,6 +193,9 @@ impl Shared {
         let mut state = self.state();
         let boots = std::mem::take(&mut state.boots);
         let envs = std::mem::take(&mut state.envs);
+        // A mock may hold a client, or the cluster itself.
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        let _mocks = std::mem::take(&mut state.mocks);
         drop(state);
         boots.into_values().for_each(Boot::end);
         envs.iter().for_each(Env::kill);

@@ -9,7 +9,9 @@ use super::Instance;
 use crate::testing::{
     faults::{BoxError, Origin},
     requests::Call,
+    shared::lock,
 };
+use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use http::{Request, Response};
 use http_body::Frame;
@@ -37,6 +39,7 @@ const MAX_PACED_OBJECTS: usize = 10_000;
 struct Outgoing {
     sent: MonotonicTime,
     call: Call,
+    body: Bytes,
     request: Request<Body>,
     respond: oneshot::Sender<kube::Result<Response<Body>>>,
 }
@@ -59,7 +62,8 @@ pub(super) fn open(instance: Arc<Instance>) -> Client {
             drop(outbox.send(Outgoing {
                 sent: env.now(),
                 call,
-                request: Request::from_parts(parts, body.into()),
+                request: Request::from_parts(parts, body.clone().into()),
+                body,
                 respond,
             }));
             // An error would make a dead instance run its error handling.
@@ -96,6 +100,7 @@ async fn dispatch(instance: Arc<Instance>, mut queued: mpsc::UnboundedReceiver<O
     let env = &instance.env;
     let (mut rng, mut pacer) = (env.rng("connection"), Pacer::default());
     while let Some(first) = queued.recv().await {
+        lock(&instance.supervisor.ledger).has_sent_request = true;
         if !env.is_simulated() {
             send(&instance, first, Duration::ZERO, None);
             continue;
@@ -124,11 +129,22 @@ async fn dispatch(instance: Arc<Instance>, mut queued: mpsc::UnboundedReceiver<O
 
 /// Sends a request from a task of the instance, so that a kill ends it.
 fn send(instance: &Arc<Instance>, mut next: Outgoing, delay: Duration, jitter: Option<Rng>) {
+    let supervisor = &instance.supervisor;
+    // An Event has the time of the system clock, and decides nothing.
+    let body = if next.call.is_event() {
+        &[]
+    } else {
+        &*next.body
+    };
+    supervisor
+        .shared
+        .transcribe(&supervisor.name, &next.call, body);
+
     next.request.extensions_mut().insert(Origin {
         instance: instance.clone(),
         jitter,
     });
-    let client = instance.supervisor.client.clone();
+    let client = supervisor.client.clone();
     let delay = (!delay.is_zero()).then(|| instance.env.sleep(delay));
     let exchange = async move {
         if let Some(delay) = delay {

@@ -9,14 +9,13 @@ use crate::testing::{
     cluster::WeakCluster,
     faults::Traffic,
     requests::Call,
-    shared::{RESERVED_NAMES, lock},
+    shared::{RESERVED_NAMES, Shared, lock},
 };
 use futures::{FutureExt, future::BoxFuture};
 use http::StatusCode;
 use kube::Client;
 use luthier_apiserver::Identity;
 use luthier_env::{Cancel, Env};
-use luthier_store::Store;
 use serde_json::Value;
 use std::{
     future::pending,
@@ -28,7 +27,8 @@ use std::{
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// A program, whose future yields the message of its error.
-type Program = Box<dyn Fn(Env, Client) -> BoxFuture<'static, Option<String>> + Send + Sync>;
+type Program =
+    Box<dyn Fn(Arc<Instance>, Client) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// The owner of all instances of one process.
 pub(super) struct Supervisor {
@@ -38,9 +38,8 @@ pub(super) struct Supervisor {
     /// The client through the faults and the network, which instances reach by a connection.
     pub(super) client: Client,
     program: Program,
-    cluster: WeakCluster,
-    cluster_stopped: Cancel,
-    store: Arc<dyn Store>,
+    pub(super) cluster: WeakCluster,
+    pub(super) shared: Arc<Shared>,
     /// The node of the timers that restart the process.
     env: Env,
 }
@@ -98,8 +97,7 @@ impl Supervisor {
             client: cluster.client_as(name, identity),
             program,
             cluster: cluster.downgrade(),
-            cluster_stopped: shared.stopped.clone(),
-            store: cluster.store().clone(),
+            shared: shared.clone(),
             env: cluster.new_env(&format!("supervisor of {name}")),
         })
     }
@@ -121,6 +119,8 @@ impl Supervisor {
             }
             ledger.epoch += 1;
             ledger.starts += 1;
+            ledger.signals.clear();
+            self.shared.transcribe_start(ledger.has_own_main);
             ledger.started_at = cluster.env().now().0;
             let env = cluster.new_env(&format!("{} #{}", self.name, ledger.starts));
             let dead = Cancel::new();
@@ -172,7 +172,7 @@ impl Instance {
         let _cut = CancelOnDrop(self.dead.clone());
         let supervisor = &self.supervisor;
         let client = connection::open(self.clone());
-        let program = async { (supervisor.program)(self.env.clone(), client).await };
+        let program = async { (supervisor.program)(self.clone(), client).await };
         let result = AssertUnwindSafe(program).catch_unwind().await;
         let (name, on_exit) = (&supervisor.name, lock(&supervisor.ledger).on_exit);
         let report = match (result, on_exit) {
@@ -188,7 +188,7 @@ impl Instance {
             (Err(_), _) => Some(format!("the process {name:?} panicked")),
         };
         if supervisor.kill_in(Some(self.epoch)).is_some()
-            && !supervisor.cluster_stopped.is_cancelled()
+            && !supervisor.shared.stopped.is_cancelled()
             && let Some(report) = report
         {
             supervisor.traffic.report_exit(report);
@@ -213,7 +213,7 @@ impl Instance {
     pub(in crate::testing) async fn begin_write(&self, call: &Call) -> PendingWrite<'_> {
         let number = lock(&self.supervisor.ledger).send(call);
         self.crash_if_due(Moment::Before).await;
-        let status = self.supervisor.store.status().await;
+        let status = self.supervisor.shared.store.status().await;
         PendingWrite {
             instance: self,
             number,

@@ -6,6 +6,9 @@ use std::{collections::VecDeque, fmt, time::Duration};
 
 const MAX_RECORDED_WRITES: usize = 10_000;
 
+pub(super) const NO_REQUEST: &str = "never sent a request to the test cluster. A program that \
+    makes its own client, as with `Client::try_default`, needs `process_main`";
+
 #[derive(Debug, Default)]
 pub(in crate::testing) struct Ledger {
     /// The tasks of the running instance, and the token that cuts its client.
@@ -16,6 +19,14 @@ pub(in crate::testing) struct Ledger {
     /// The time of the latest start, on the cluster's monotonic clock.
     pub(super) started_at: Duration,
     pub(super) on_exit: OnExit,
+    /// Whether any instance has sent a request to the API.
+    pub(super) has_sent_request: bool,
+    /// Whether it runs in a process of the operating system.
+    pub(super) has_own_main: bool,
+    /// The signals that the running instance has not received yet.
+    pub(super) signals: VecDeque<i32>,
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) signal_reader: futures::task::AtomicWaker,
     /// The number of writes that were sent, and the number that the API accepted.
     pub(in crate::testing) sent: usize,
     accepted: usize,
@@ -127,7 +138,8 @@ impl Ledger {
         self.crashes.iter().any(|crash| !crash.is_required)
     }
 
-    /// Describes each crash that the test asked for and that has not happened.
+    /// Describes each crash that the test asked for and that has not happened, and a process that
+    /// has had no part in the test.
     pub(in crate::testing) fn unfired(&self, process: &str) -> Vec<String> {
         let required = self.crashes.iter().filter(|crash| crash.is_required);
         let describe = |Crash {
@@ -136,7 +148,9 @@ impl Ledger {
             let made = count - (at - self.total(*moment));
             format!("{moment}({count}) of {process:?} never fired: it made {made} such writes")
         };
-        required.map(describe).collect()
+        let idle =
+            (!self.has_sent_request).then(|| format!("the process {process:?} {NO_REQUEST}"));
+        idle.into_iter().chain(required.map(describe)).collect()
     }
 
     fn total(&self, moment: Moment) -> usize {

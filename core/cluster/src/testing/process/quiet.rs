@@ -1,6 +1,6 @@
 //! Assertions that a process has stopped writing.
 
-use super::{Outcome, Process, Write};
+use super::{Outcome, Process, Write, ledger::NO_REQUEST};
 use crate::testing::{Request, Result, TestCluster, report::failure, shared::lock};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,7 +18,8 @@ impl TestCluster {
     ///
     /// # Errors
     /// Lists the writes by frequency. Also fails if the silence of the process would prove nothing:
-    /// if it is down, restarts, reaches no master, or is forbidden to list or watch a resource.
+    /// if it is down, restarts, reaches no master, has never sent a request, or is forbidden to
+    /// list or watch a resource.
     pub async fn assert_no_writes(&self, process: &Process, duration: Duration) -> Result {
         self.assert_quiet(process, duration, |_| true).await
     }
@@ -26,8 +27,8 @@ impl TestCluster {
     /// Checks as [`assert_no_writes`](Self::assert_no_writes) does, but allows writes that are
     /// rejected or change nothing.
     ///
-    /// In virtual time this can miss a status that is rewritten with `Timestamp::now()`: the system
-    /// clock hardly moves during the wait, so the write may change nothing.
+    /// In virtual time without `interpose!()`, this can miss a status that is rewritten with
+    /// `Timestamp::now()`: the system clock hardly moves, so the write may change nothing.
     ///
     /// # Errors
     /// As for `assert_no_writes`.
@@ -64,9 +65,11 @@ impl TestCluster {
             } else if !found.is_empty() {
                 return Err(failure(report(name, waited, found.into_values().collect())));
             } else {
+                let has_sent_request = lock(ledger).has_sent_request;
                 let cause = match self.forbidden_read(process) {
                     _ if !is_running => "it is down or was restarted".to_owned(),
                     _ if !is_up => "it is partitioned, or no master is running".to_owned(),
+                    _ if !has_sent_request => format!("it {NO_REQUEST}"),
                     Some(request) => format!("it cannot see its objects:\n  {request}"),
                     None => return Ok(()),
                 };

@@ -4,7 +4,7 @@ use crate::testing::CrashPoint;
 use std::{fmt, time::Duration};
 
 /// The reason why a run failed. `Display` and `Debug` both write the whole report: the seed, the
-/// cause, the last events and the last failed requests.
+/// cause, the last events, the last failed requests and the end of the log.
 #[derive(Clone)]
 pub struct Failure(Box<Details>);
 
@@ -16,6 +16,8 @@ struct Details {
     elapsed: Option<Duration>,
     crash_point: Option<CrashPoint>,
     sections: Vec<(&'static str, Vec<String>)>,
+    /// The outcome of a second run.
+    replay: Option<String>,
 }
 
 /// The category of a [`Failure`].
@@ -32,8 +34,8 @@ pub enum FailureKind {
     Stall,
     /// A process returned or failed.
     ProcessEnded,
-    /// The run tested less than it claims: a fault, crash or partition had no effect, or there was
-    /// no seed or no write to test.
+    /// The run tested less than it claims: a fault, crash or partition had no effect, a process
+    /// never sent a request, or there was no seed or no write to test.
     Untested,
     /// The state at the end differs from that of a run without a crash.
     EndStateDiffers,
@@ -71,6 +73,7 @@ impl Failure {
             elapsed: None,
             crash_point: None,
             sections: vec![],
+            replay: None,
         }))
     }
 
@@ -87,6 +90,17 @@ impl Failure {
     pub(super) fn at(mut self, elapsed: Duration) -> Self {
         self.0.elapsed = Some(elapsed);
         self
+    }
+
+    pub(super) fn with_replay(mut self, outcome: String) -> Self {
+        self.0.replay = Some(outcome);
+        self
+    }
+
+    /// Returns whether both runs failed at the same time for the same reason.
+    pub(super) fn has_ending_of(&self, other: &Self) -> bool {
+        let (own, other) = (&self.0, &other.0);
+        own.kind == other.kind && own.elapsed == other.elapsed && own.message == other.message
     }
 
     pub(in crate::testing) fn with_crash_point(mut self, point: Option<CrashPoint>) -> Self {
@@ -126,7 +140,8 @@ impl fmt::Display for Failure {
                 point.process()
             ),
             None => write!(f, "."),
-        }
+        }?;
+        (self.0.replay.iter()).try_for_each(|outcome| write!(f, "\n{outcome}"))
     }
 }
 

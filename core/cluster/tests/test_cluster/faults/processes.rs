@@ -159,14 +159,22 @@ fn silence_of_a_process_that_cannot_see_the_cluster_proves_nothing() {
 #[test]
 fn process_defaults_to_the_namespace_of_its_service_account() {
     api_only().run(1, async |c| {
-        let (sender, mut namespaces) = tokio::sync::mpsc::channel(1);
-        c.process("op", c.service_account("ops", "op"), move |client| {
-            sender
-                .try_send(client.default_namespace().to_owned())
-                .unwrap();
-            pending::<()>()
+        c.process("op", c.service_account("ops", "op"), async |client| {
+            drop(Api::<ConfigMap>::default_namespaced(client).get("a").await);
+            pending::<()>().await;
         });
-        assert_eq!(namespaces.recv().await.unwrap(), "ops");
+        c.settle().await?;
+        assert_eq!(c.requests()[0].namespace, "ops");
         Ok(())
     });
+}
+
+#[test]
+fn process_that_never_sends_a_request_fails_the_run_and_assertions_of_silence() {
+    let result = api_only().try_run(1, async |c| {
+        let op = c.process("op", Identity::admin(), |_| pending::<()>());
+        assert_fails(c.assert_no_writes(&op, secs(1)).await, &["never sent"]);
+        Ok(())
+    });
+    assert_failure(result, FailureKind::Untested, &[r#""op" never sent"#]);
 }

@@ -12,7 +12,10 @@ use luthier::testing::secs;
 use serde_json::json;
 use std::{
     future::{pending, ready},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -113,11 +116,71 @@ fn first_failing_seed_is_reported_and_replays_the_failure() {
         api_only().run(seed, scenario);
     }
     let replayed = api_only().try_run(failure.seed(), scenario).unwrap_err();
-    assert_eq!(replayed.to_string(), failure.to_string());
+    let (replayed, failure) = (replayed.to_string(), failure.to_string());
+    let (report, verdict) = failure.rsplit_once('\n').unwrap();
+    assert_eq!(verdict, "A second run repeated it exactly.");
+    assert!(replayed.starts_with(report), "{replayed}");
     assert_failure(
         api_only().try_seeds(0..0, scenario),
         FailureKind::Untested,
         &["empty"],
+    );
+}
+
+#[test]
+fn report_of_a_seed_that_does_not_repeat_names_the_first_different_request() {
+    let report = |map: fn(u32) -> ConfigMap| {
+        let runs = Arc::new(AtomicU32::new(0));
+        api_only().try_seeds([1], async move |c| {
+            let run = runs.fetch_add(1, Ordering::Relaxed);
+            let op = c.process("op", Identity::admin(), move |client| async move {
+                let maps = Api::<ConfigMap>::default_namespaced(client);
+                maps.get_opt("same").await?;
+                maps.create(&Default::default(), &map(run)).await
+            });
+            op.allow_exit();
+            c.settle().await?;
+            (run > 0).then_some(()).ok_or("first".into())
+        })
+    };
+    let result = report(|run| config_map(&format!("run-{run}"), 1));
+    let parts = ["passed", "at request 2", "run-0", "run-1", "`interpose!()`"];
+    assert_failure(result, FailureKind::Error, &parts);
+    let result = report(|run| config_map("a", run));
+    assert_failure(result, FailureKind::Error, &["the body of request 2"]);
+}
+
+#[test]
+fn report_of_a_timeout_has_the_last_events_once_and_no_warning_about_dns() {
+    let builder = TestCluster::builder().with_timeout(secs(20));
+    let result = builder.try_run(1, async |c| {
+        c.apply_object(&pod("web", "web", json!({}))).await?;
+        c.until::<ConfigMap>("absent", |_| true).await
+    });
+    let report = result.unwrap_err().to_string();
+    assert_eq!(report.matches("last events").count(), 1, "{report}");
+    assert!(
+        report.contains("Started") && !report.contains("DNS"),
+        "{report}"
+    );
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "operators use tokio directly")]
+fn report_has_the_events_that_a_task_of_a_process_logs() {
+    let result = api_only().try_run(1, async |c| {
+        c.process("op", Identity::admin(), |_| {
+            tokio::spawn(async { tracing::info!(attempt = 2, "no luck") })
+        });
+        c.settle().await
+    });
+    // With the variable, the log is left to the test's own subscriber.
+    let is_captured = std::env::var_os("RUST_LOG").is_none();
+    let report = result.unwrap_err().to_string();
+    assert_eq!(
+        report.contains("INFO no luck attempt=2"),
+        is_captured,
+        "{report}"
     );
 }
 
