@@ -1,13 +1,15 @@
 //! The traits' implementations for `Arc` and `Box`.
 
 use crate::{
-    AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Ipam, Lease,
-    NetworkPlugin, NodeRanges, NodeRoute, Overlay, PolicyDataplane, PolicyDelta, PolicyState,
-    Result, ServiceDataplane, ServiceDelta, ServiceState,
+    AddressRequest, Announcer, AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities,
+    Ipam, Lease, NetworkPlugin, NodeRanges, NodeRoute, Overlay, PolicyDataplane, PolicyDelta,
+    PolicyState, Result, ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
+use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -110,6 +112,16 @@ macro_rules! forward {
             }
             async fn clear(&self) -> Result<()> {
                 (**self).clear().await
+            }
+        }
+
+        #[async_trait]
+        impl<T: Announcer + ?Sized> Announcer for $pointer {
+            async fn subnets(&self) -> Result<Vec<IpNet>> {
+                (**self).subnets().await
+            }
+            async fn announce(&self, addresses: &BTreeSet<IpAddr>) -> Result<()> {
+                (**self).announce(addresses).await
             }
         }
     )*};

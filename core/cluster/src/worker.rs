@@ -6,6 +6,7 @@ mod join;
 #[cfg(feature = "server")]
 mod local;
 mod network;
+mod parts;
 mod purge;
 mod runtime;
 mod settings;

@@ -107,7 +107,7 @@ pub(crate) fn configure(
         NetworkKind::None => worker::NetworkKind::Host,
     });
     let storage = args.storage.default_local_storage_path.clone();
-    b = with(b, runtime, Builder::with_runtime_kind);
+    b = with(b, runtime.map(Into::into), Builder::with_built_in_runtime);
     b = with(b, args.runtimes.daemon(), Builder::with_built_in_runtime);
     b = with(
         b,

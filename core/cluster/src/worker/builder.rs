@@ -3,7 +3,7 @@
 use super::{
     BuiltInRuntime, Context, Event, NetworkKind, ROLE, RuntimeKind, Worker, addresses, join,
     network, runtime,
-    settings::{Choice, RuntimeChoice, Settings, invalid},
+    settings::{RuntimeChoice, Settings, invalid},
 };
 use crate::{ClusterNetwork, DataDirSource, Error, error::Wording, machine::node_name};
 use k8s_openapi::api::core::v1::Taint;
@@ -38,10 +38,10 @@ pub struct Builder {
     name: Option<String>,
     address: Option<IpAddr>,
     secondary_address: Option<IpAddr>,
-    settings: Settings,
+    pub(super) settings: Settings,
     hooks: Vec<Hook>,
     /// The first mistake, which `start` reports.
-    mistake: Mistake,
+    pub(super) mistake: Mistake,
 }
 
 /// The cluster that a worker belongs to.
@@ -53,11 +53,11 @@ enum Cluster {
 }
 
 #[derive(Default)]
-struct Mistake(Option<String>);
+pub(super) struct Mistake(Option<String>);
 
 impl Mistake {
     /// Fills `slot`, which must be empty.
-    fn set<T>(&mut self, slot: &mut Option<T>, value: T, what: &str) {
+    pub(super) fn set<T>(&mut self, slot: &mut Option<T>, value: T, what: &str) {
         if slot.replace(value).is_some() {
             self.record(format!("{what} is given twice"));
         }
@@ -233,30 +233,32 @@ impl Builder {
     /// [`run_if_asked`](crate::run_if_asked).
     ///
     /// If the runtime leaves the network to the agent, also call
-    /// [`with_network`](Self::with_network) or choose [`NetworkKind::Ptp`]. Otherwise the host's
-    /// network is left alone.
+    /// [`with_network`](Self::with_network) or choose [`NetworkKind::Ptp`]. The host's network is
+    /// left alone unless a kind is chosen.
     pub fn with_runtime(self, runtime: impl ContainerRuntime) -> Self {
-        self.runtime(Choice::Own(Arc::new(runtime)))
+        self.runtime(RuntimeChoice::Own(Arc::new(runtime)))
     }
 
-    /// Requires a built-in runtime, in place of the [best one available](Worker#defaults).
+    /// Requires a built-in runtime that needs no daemon.
+    #[deprecated(since = "0.1.0", note = "use `with_built_in_runtime(kind.into())`")]
     pub fn with_runtime_kind(self, kind: RuntimeKind) -> Self {
         self.with_built_in_runtime(kind.into())
     }
 
-    /// As [`with_runtime_kind`](Self::with_runtime_kind), also for containerd, CRI-O and Docker.
+    /// Requires a built-in runtime, in place of the [best one available](Worker#defaults). A
+    /// [`RuntimeKind`] converts with `into`.
     pub fn with_built_in_runtime(self, runtime: BuiltInRuntime) -> Self {
-        self.runtime(Choice::BuiltIn(runtime))
+        self.runtime(RuntimeChoice::BuiltIn(runtime))
     }
 
     /// Adds a runtime of your own, for pods whose RuntimeClass has the handler `name`.
     pub fn with_handler(self, name: impl Into<String>, runtime: impl ContainerRuntime) -> Self {
-        self.handler(name.into(), Choice::Own(Arc::new(runtime)))
+        self.handler(name.into(), RuntimeChoice::Own(Arc::new(runtime)))
     }
 
     /// Adds a built-in runtime, for pods whose RuntimeClass has the handler `name`.
     pub fn with_built_in_handler(self, name: impl Into<String>, runtime: BuiltInRuntime) -> Self {
-        self.handler(name.into(), Choice::BuiltIn(runtime))
+        self.handler(name.into(), RuntimeChoice::BuiltIn(runtime))
     }
 
     /// Sets the image of the container that holds each pod's namespaces in Docker.
@@ -275,7 +277,7 @@ impl Builder {
     }
 
     fn runtime(mut self, choice: RuntimeChoice) -> Self {
-        let what = "the runtime (`with_runtime`, `with_runtime_kind` or `with_built_in_runtime`)";
+        let what = "the runtime (`with_runtime` or `with_built_in_runtime`)";
         self.mistake.set(&mut self.settings.runtime, choice, what);
         self
     }
@@ -314,20 +316,29 @@ impl Builder {
 /// # The network
 impl Builder {
     /// Attaches pods with a plugin of your own, which gets the node's ranges through
-    /// [`configure`](NetworkPlugin::configure). Routes between nodes and a DNS server are then
-    /// yours to provide too, and so are [ClusterIPs](Self::with_service_dataplane).
-    pub fn with_network(self, plugin: impl NetworkPlugin) -> Self {
-        self.network(Choice::Own(Arc::new(plugin)))
+    /// [`configure`](NetworkPlugin::configure). To change a built-in one, use
+    /// [`with_network_wrapper`](Self::with_network_wrapper).
+    ///
+    /// The rest of the built-in network stays, as it does with [`NetworkKind::Cni`]: routes between
+    /// nodes, ClusterIPs, DNS and announcements, and NetworkPolicy if the plugin has
+    /// [that capability](luthier_net::Capabilities::network_policy). A policy that is not enforced
+    /// is reported on the Node and on the policy. The node then routes the Service ranges, and the
+    /// plugin does not get them.
+    ///
+    /// | [`with_network_kind`](Self::with_network_kind) | the rest of the built-in network |
+    /// |---|---|
+    /// | not called | runs if it can, unless the runtime is [your own](Self::with_runtime) |
+    /// | [`NetworkKind::Ptp`] | is required |
+    /// | [`NetworkKind::Host`] | does not run, and the machine's network is left alone |
+    pub fn with_network(mut self, plugin: impl NetworkPlugin) -> Self {
+        let slot = &mut self.settings.parts.plugin;
+        self.mistake.set(slot, Arc::new(plugin), "`with_network`");
+        self
     }
 
     /// Requires a built-in network, in place of the [best one available](Worker#defaults).
-    pub fn with_network_kind(self, kind: NetworkKind) -> Self {
-        self.network(Choice::BuiltIn(kind))
-    }
-
-    fn network(mut self, choice: Choice<NetworkKind, dyn NetworkPlugin>) -> Self {
-        let what = "the network (`with_network` or `with_network_kind`)";
-        self.mistake.set(&mut self.settings.network, choice, what);
+    pub fn with_network_kind(mut self, kind: NetworkKind) -> Self {
+        (self.mistake).set(&mut self.settings.network, kind, "`with_network_kind`");
         self
     }
 
@@ -464,7 +475,7 @@ impl Builder {
         if env.is_simulated() {
             return Err(invalid(
                 "a Worker opens sockets, so it needs `Env::real()`: in a simulation use \
-                 `TestCluster` or `ControlPlane::worker`",
+                 `TestCluster` or `ControlPlane::kubelet`",
             ));
         }
         settings.check()?;

@@ -1,6 +1,8 @@
 //! The choice of the network plugin and the Service dataplane, and their controllers.
 
 #[cfg(feature = "net-linux")]
+mod beside;
+#[cfg(feature = "net-linux")]
 #[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
 mod cni;
 #[cfg(feature = "cri")]
@@ -9,10 +11,12 @@ mod cri;
 mod dns;
 #[cfg(feature = "net-linux")]
 mod faults;
+mod ipam;
 #[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
 mod linux;
 #[cfg(feature = "net-linux")]
 mod overlay;
+mod own;
 #[cfg(feature = "net-linux")]
 mod traffic;
 #[cfg(feature = "net-linux")]
@@ -25,15 +29,13 @@ pub(super) use linux::purge;
 use super::{
     Context, Loops, NetworkKind,
     runtime::Attachment,
-    settings::{Choice, Settings, invalid},
+    settings::{Settings, invalid},
 };
 use crate::{Error, ErrorKind, error::Wording};
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
-use luthier_net_kube::{
-    Announcements, NodeConditions, Ranges, RoutedRanges, Services, UnenforcedPolicies,
-};
+use luthier_net_kube::{Announcements, NodeConditions, RoutedRanges, Services, UnenforcedPolicies};
 use std::{
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -56,8 +58,7 @@ const ATTACHABLE_RUNTIME: &str = "a runtime with `NetworkOwner::Agent`, or `Runt
 #[derive(Debug)]
 pub(super) struct Network {
     pods: Option<PodNetwork>,
-    /// The dataplane, if it is the embedder's.
-    own_dataplane: Option<Arc<dyn ServiceDataplane>>,
+    own: own::Installed,
     loops: Loops,
     /// Whether a CRI daemon has been connected.
     #[cfg(feature = "cri")]
@@ -81,6 +82,7 @@ struct PodNetwork {
     served_dns: Vec<IpAddr>,
     /// The reason why the node does not enforce NetworkPolicies.
     unenforced: Option<&'static str>,
+    /// Whether it has the built-in node-level network, whichever plugin attaches the pods.
     is_built_in: bool,
     /// Whether this start has created it, so that no pod can be using it yet.
     is_new: bool,
@@ -89,30 +91,54 @@ struct PodNetwork {
 /// Checks that the chosen network fits the runtime and this process.
 pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), Error> {
     check_options(settings)?;
-    match (&settings.network, attachment) {
-        (Some(Choice::BuiltIn(kind)), _) if *kind != NetworkKind::Host => {
-            let why = obstacle(settings, *kind, attachment);
-            why.map_or(Ok(()), |why| {
-                Err(kind_error(*kind, ErrorKind::Config, &why))
-            })
-        }
-        (Some(Choice::Own(_)), Attachment::Impossible) => Err(invalid(format!(
+    own::check(settings)?;
+    let has_plugin = settings.parts.plugin.is_some();
+    if has_plugin && attachment == Attachment::Impossible {
+        return Err(invalid(format!(
             "`with_network` requires {ATTACHABLE_RUNTIME}, which needs root and the feature `oci`"
-        ))),
-        (None | Some(Choice::BuiltIn(NetworkKind::Host)), Attachment::Required) => Err(invalid(
+        )));
+    }
+    if let Some(kind) = settings.network.filter(|kind| *kind != NetworkKind::Host) {
+        let why = obstacle(settings, kind, attachment);
+        return why.map_or(Ok(()), |why| Err(kind_error(kind, ErrorKind::Config, &why)));
+    }
+    if has_plugin {
+        return Ok(());
+    }
+    if attachment == Attachment::Required {
+        return Err(invalid(
             "the runtime leaves the pods' network to the agent: call `with_network`, or \
              `with_network_kind(NetworkKind::Ptp)`",
-        )),
-        _ => Ok(()),
+        ));
+    }
+
+    let why_on_host = match built_in_kind(settings) {
+        Some(kind) => obstacle(settings, kind, attachment),
+        None => Some("call `with_network`, or `with_network_kind(NetworkKind::Ptp)`".into()),
+    };
+    match settings.parts.first_of_pod_network().zip(why_on_host) {
+        Some((method, why)) => Err(invalid(format!(
+            "{method} has no effect on the host's network: {why}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the built-in network to start, or `None` if the machine's is to be left alone.
+fn built_in_kind(settings: &Settings) -> Option<NetworkKind> {
+    match settings.network {
+        Some(NetworkKind::Host) => None,
+        None if settings.has_own_runtime() => None,
+        chosen => Some(chosen.unwrap_or(NetworkKind::Ptp)),
     }
 }
 
 /// Rejects settings that the chosen network would ignore.
 fn check_options(settings: &Settings) -> Result<(), Error> {
-    let kind = match &settings.network {
-        Some(Choice::BuiltIn(kind)) => Some(*kind),
-        Some(Choice::Own(_)) => None,
-        None => Some(NetworkKind::Ptp),
+    // The kind whose plugin attaches the pods.
+    let kind = match settings.parts.plugin {
+        Some(_) => None,
+        None => Some(settings.network.unwrap_or(NetworkKind::Ptp)),
     };
     let refuse = |method: &str, flag: &str, why: &dyn Fn(Wording) -> String| {
         Err(Error::worded(ErrorKind::Config, |w| {
@@ -235,61 +261,10 @@ impl Network {
         #[cfg(feature = "cri")]
         let listener = cri::listen(cx)?;
         let conditions = NodeConditions::new(&cx.informers, &cx.name);
-        let mut failure = None;
-        let pods = match &settings.network {
-            Some(Choice::Own(plugin)) => {
-                remove_stale_network(cx).await;
-                let ranges = Ranges::new(&cx.informers, &cx.name, plugin.clone());
-                let routed = ranges.routed();
-                runner.add(ranges, Options::default());
-                Some(PodNetwork {
-                    plugin: plugin.clone(),
-                    dataplane: None,
-                    has_nftables: false,
-                    own_services: cx.access.ranges.services.clone(),
-                    routed,
-                    dns: cx.network.dns.clone(),
-                    served_dns: Vec::new(),
-                    unenforced: Some("a custom plugin attaches its pods, and may enforce them"),
-                    is_built_in: false,
-                    is_new: false,
-                })
-            }
-            Some(Choice::BuiltIn(NetworkKind::Host)) => None,
-            None if matches!(settings.runtime, Some(Choice::Own(_))) => None,
-            choice => {
-                let kind = match choice {
-                    Some(Choice::BuiltIn(kind)) => *kind,
-                    _ => NetworkKind::Ptp,
-                };
-                let started = match obstacle(settings, kind, attachment) {
-                    Some(why) => Err(why),
-                    None => {
-                        let started = linux::start(cx, kind, &addresses, &conditions, &mut runner);
-                        started
-                            .await?
-                            .inspect_err(|why| failure = Some(why.clone()))
-                    }
-                };
-                let note = |why: &String| {
-                    settings.note(format!(
-                        "pods share this machine's network, without addresses of their own, \
-                         ClusterIPs or cluster DNS: {why}"
-                    ));
-                };
-                started.inspect_err(note).ok()
-            }
-        };
+        let pods = start_pods(cx, attachment, &addresses, &conditions, &mut runner).await?;
         #[cfg(feature = "cri")]
         let pods = pods.map(|pods| cri::relay(env, pods, listener, &mut runner));
-        if pods.is_none() {
-            remove_stale_network(cx).await;
-        }
-        if !pods.as_ref().is_some_and(|pods| pods.is_built_in) {
-            let message = failure.map(|why| format!("pods share the machine's network: {why}"));
-            conditions.report(DATAPLANE_UNAVAILABLE, "NoPodNetwork", message);
-            conditions.report(FIREWALL_BLOCKS_PODS, "", None);
-        }
+        let is_built_in = pods.as_ref().is_some_and(|pods| pods.is_built_in);
         runner.add(conditions, Options::default());
         let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
         let userspace = || {
@@ -312,10 +287,7 @@ impl Network {
             let services = services.with_proxy_health(cx.informers.all(), &cx.name, mode);
             runner.add(services, Options::default());
         }
-        if cx.network.no_load_balancers || !pods.as_ref().is_some_and(|pods| pods.is_built_in) {
-            let silent = Announcements::disabled(&cx.informers, &cx.name);
-            runner.add(silent, Options::default());
-        }
+        add_announcements(cx, is_built_in, &mut runner);
         let on_host = Some("its pods share the machine's network");
         if let Some(why) = pods.as_ref().map_or(on_host, |pods| pods.unenforced) {
             let reporter = UnenforcedPolicies::new(env, &cx.informers, &cx.name, why);
@@ -323,7 +295,7 @@ impl Network {
         }
         Ok(Self {
             pods,
-            own_dataplane: settings.dataplane.clone(),
+            own: own::Installed::of(settings),
             loops: Loops::spawn(env, "network", runner),
             #[cfg(feature = "cri")]
             has_cri: false.into(),
@@ -358,7 +330,7 @@ impl Network {
             None => (cx.network.dns.clone(), access.api),
         };
         // Without ClusterIPs, pods cannot reach the Service `kubernetes`.
-        if let Some(api) = api.filter(|_| self.own_dataplane.is_none()) {
+        if let Some(api) = api.filter(|_| self.own.services.is_none()) {
             kubelet = kubelet.api_address(api);
         }
         kubelet.cluster_dns(dns, &access.domain)
@@ -369,8 +341,7 @@ impl Network {
         self.loops.stop().await;
     }
 
-    /// Stops the controllers, and lets the plugin and the embedder's dataplane revert their
-    /// changes.
+    /// Stops the controllers, and lets the plugin and the embedder's parts revert their changes.
     pub(super) async fn tear_down(self) -> Result<(), Error> {
         self.loops.stop().await;
         let mut result = Ok(());
@@ -378,13 +349,11 @@ impl Network {
         if let Some(pods) = &self.pods {
             match pods.plugin.teardown().await {
                 // `purge` follows, and reports what it cannot remove.
-                Err(e) if pods.is_built_in => tracing::warn!("{e}"),
+                Err(e) if !self.own.has_plugin => tracing::warn!("{e}"),
                 other => result = other,
             }
         }
-        if let Some(dataplane) = &self.own_dataplane {
-            result = result.and(dataplane.clear().await);
-        }
+        result = result.and(self.own.tear_down().await);
         result.map_err(|e| Error::caused(ErrorKind::Network, &e))
     }
 
@@ -393,11 +362,85 @@ impl Network {
         if !self.pods.as_ref().is_some_and(|pods| pods.is_new) {
             return self.stop().await;
         }
-        if let Err(error) = self.tear_down().await {
+        // The embedder's plugin may hold the pods of a run without the node-level network.
+        if cx.settings.parts.plugin.is_some() {
+            self.stop().await;
+        } else if let Err(error) = self.tear_down().await {
             tracing::warn!("{error}");
         }
         remove_stale_network(cx).await;
     }
+}
+
+/// Starts the pod network with as much of the built-in one as the settings and the machine allow.
+/// Returns `None` for the host's network.
+async fn start_pods(
+    cx: &Context,
+    attachment: Attachment,
+    addresses: &[IpAddr],
+    conditions: &NodeConditions,
+    runner: &mut Runner,
+) -> Result<Option<PodNetwork>, Error> {
+    let settings = &cx.settings;
+    let mut missing = None;
+    let mut has_failed = false;
+    if let Some(kind) = built_in_kind(settings) {
+        missing = obstacle(settings, kind, attachment);
+        if missing.is_none() {
+            match linux::start(cx, kind, addresses, conditions, runner).await? {
+                Ok(pods) => return Ok(Some(pods)),
+                Err(why) => missing = Some(why),
+            }
+            has_failed = true;
+        }
+    }
+    remove_stale_network(cx).await;
+
+    let plugin = settings.parts.plugin.clone();
+    let consequence = match plugin {
+        Some(_) => {
+            "the network plugin runs without routes to other nodes, ClusterIPs or cluster DNS"
+        }
+        None => "pods share the machine's network",
+    };
+    let failure = missing.as_ref().filter(|_| has_failed);
+    let message = failure.map(|why| format!("{consequence}: {why}"));
+    conditions.report(DATAPLANE_UNAVAILABLE, "NoPodNetwork", message);
+    conditions.report(FIREWALL_BLOCKS_PODS, "", None);
+
+    if let Some(plugin) = plugin {
+        if let Some(why) = missing {
+            settings.note(format!("{consequence}: {why}"));
+        }
+        let pods = own::start_alone(cx, plugin, runner).await;
+        return pods
+            .map(Some)
+            .map_err(|e| Error::caused(ErrorKind::Network, &e));
+    }
+    match (missing, settings.parts.first_of_pod_network()) {
+        (None, _) => {}
+        (Some(why), Some(method)) => {
+            let message = format!("{method} requires a pod network: {why}");
+            return Err(Error::message(ErrorKind::Network, message));
+        }
+        (Some(why), None) => settings.note(format!(
+            "pods share this machine's network, without addresses of their own, ClusterIPs or \
+             cluster DNS: {why}"
+        )),
+    }
+    Ok(None)
+}
+
+/// Adds the loop for the embedder's announcer, or for a node that announces nothing. The built-in
+/// network has added that of its own.
+fn add_announcements(cx: &Context, is_built_in: bool, runner: &mut Runner) {
+    let announcements = match &cx.settings.parts.announcer {
+        _ if cx.network.no_load_balancers => Announcements::disabled(&cx.informers, &cx.name),
+        Some(own) => Announcements::new(&cx.informers, &cx.name, own.clone()),
+        None if is_built_in => return,
+        None => Announcements::disabled(&cx.informers, &cx.name),
+    };
+    runner.add(announcements, Options::default());
 }
 
 /// Lets CNI plugins delete their attachments while the pods' namespaces still exist, without which

@@ -10,7 +10,7 @@ pub use choice::{BuiltInRuntime, RuntimeKind};
 use super::{
     Context,
     network::Network,
-    settings::{Choice, RuntimeChoice, Settings, invalid},
+    settings::{RuntimeChoice, Settings, invalid},
 };
 use crate::{DataDir, Error, ErrorKind};
 use luthier_env::error_chain;
@@ -59,8 +59,8 @@ fn best_available() -> RuntimeKind {
 pub(super) fn built_ins(settings: &Settings) -> Vec<BuiltInRuntime> {
     let implied = settings.runtime.is_none().then(|| best_available().into());
     let named = settings.runtimes().filter_map(|choice| match choice {
-        Choice::BuiltIn(runtime) => Some(runtime.clone()),
-        Choice::Own(_) => None,
+        RuntimeChoice::BuiltIn(runtime) => Some(runtime.clone()),
+        RuntimeChoice::Own(_) => None,
     });
     implied.into_iter().chain(named).collect()
 }
@@ -72,7 +72,7 @@ pub(super) fn check_record(settings: &Settings, data: &DataDir) -> Result<(), Er
 
 /// Opens the default runtime and those of the handlers, as one.
 pub(super) async fn open(cx: &Context, network: &Network) -> Opened {
-    let implied = Choice::BuiltIn(best_available().into());
+    let implied = RuntimeChoice::BuiltIn(best_available().into());
     let mut runtime = open_one(
         cx,
         network,
@@ -92,20 +92,27 @@ pub(super) async fn open(cx: &Context, network: &Network) -> Opened {
 }
 
 async fn open_one(cx: &Context, network: &Network, choice: &RuntimeChoice) -> Opened {
+    let runtime = open_unwrapped(cx, network, choice).await?;
+    cx.settings.parts.wrap_runtime(runtime)
+}
+
+async fn open_unwrapped(cx: &Context, network: &Network, choice: &RuntimeChoice) -> Opened {
     let attached = network.attaches_pods();
     match choice {
-        Choice::Own(own) => Ok(own.clone()),
-        Choice::BuiltIn(BuiltInRuntime::Local(kind)) => open_local(cx, *kind, attached).await,
+        RuntimeChoice::Own(own) => Ok(own.clone()),
+        RuntimeChoice::BuiltIn(BuiltInRuntime::Local(kind)) => {
+            open_local(cx, *kind, attached).await
+        }
         #[cfg(feature = "cri")]
-        Choice::BuiltIn(BuiltInRuntime::Cri(endpoint)) => {
+        RuntimeChoice::BuiltIn(BuiltInRuntime::Cri(endpoint)) => {
             Ok(Arc::new(network.connect_cri(cx, endpoint).await?))
         }
         #[cfg(feature = "docker")]
-        Choice::BuiltIn(BuiltInRuntime::Docker(endpoint)) => {
+        RuntimeChoice::BuiltIn(BuiltInRuntime::Docker(endpoint)) => {
             open_docker(cx, endpoint, attached).await
         }
         #[cfg(not(all(feature = "cri", feature = "docker")))]
-        Choice::BuiltIn(other) => Err(invalid(format!(
+        RuntimeChoice::BuiltIn(other) => Err(invalid(format!(
             "the runtime `{other}` is not in this build"
         ))),
     }
@@ -160,7 +167,7 @@ async fn open_local(cx: &Context, kind: RuntimeKind, attached: bool) -> Opened {
         _ => ProcessRuntime::open(env.clone(), process).await,
     };
     let opened = opened.map_err(start_error)?;
-    if matches!(settings.network, Some(Choice::Own(_)))
+    if settings.parts.plugin.is_some()
         && kind == RuntimeKind::Oci
         && opened.capabilities().network != NetworkOwner::Agent
     {

@@ -1,9 +1,9 @@
 //! The settings of a worker, and the checks that need no cluster.
 
-use super::BuiltInRuntime;
+use super::{BuiltInRuntime, parts::Parts};
 use crate::{ClusterNetwork, Error, ErrorKind, error::Wording};
 use k8s_openapi::api::core::v1::Taint;
-use luthier_net::{NetworkPlugin, ServiceDataplane};
+use luthier_net::ServiceDataplane;
 use luthier_runtime::{ContainerRuntime, Shim};
 use std::{collections::BTreeMap, fmt, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -79,13 +79,11 @@ impl fmt::Display for Event {
     }
 }
 
-/// A built-in implementation of a trait, or the embedder's.
-pub(super) enum Choice<Kind, Own: ?Sized> {
-    BuiltIn(Kind),
-    Own(Arc<Own>),
+/// A built-in runtime, or the embedder's.
+pub(super) enum RuntimeChoice {
+    BuiltIn(BuiltInRuntime),
+    Own(Arc<dyn ContainerRuntime>),
 }
-
-pub(super) type RuntimeChoice = Choice<BuiltInRuntime, dyn ContainerRuntime>;
 
 /// The settings of a builder. `None` stands for the default.
 #[derive(Default)]
@@ -102,7 +100,8 @@ pub(super) struct Settings {
     pub(super) deny_host_programs: bool,
     #[cfg(feature = "oci")]
     pub(super) registries: Option<luthier_runtime_oci::Registries>,
-    pub(super) network: Option<Choice<NetworkKind, dyn NetworkPlugin>>,
+    pub(super) network: Option<NetworkKind>,
+    pub(super) parts: Parts,
     pub(super) dataplane: Option<Arc<dyn ServiceDataplane>>,
     pub(super) cluster_dns: Option<IpAddr>,
     pub(super) cluster_network: Option<ClusterNetwork>,
@@ -141,14 +140,20 @@ impl Settings {
 
     pub(super) fn own_runtimes(&self) -> impl Iterator<Item = &Arc<dyn ContainerRuntime>> {
         self.runtimes().filter_map(|choice| match choice {
-            Choice::Own(own) => Some(own),
-            Choice::BuiltIn(_) => None,
+            RuntimeChoice::Own(own) => Some(own),
+            RuntimeChoice::BuiltIn(_) => None,
         })
+    }
+
+    /// Returns whether the default runtime is the embedder's, whose pods may need nothing of this
+    /// machine's network.
+    pub(super) fn has_own_runtime(&self) -> bool {
+        matches!(self.runtime, Some(RuntimeChoice::Own(_)))
     }
 
     pub(super) fn uses_cri(&self) -> bool {
         self.runtimes()
-            .any(|choice| matches!(choice, Choice::BuiltIn(BuiltInRuntime::Cri(_))))
+            .any(|choice| matches!(choice, RuntimeChoice::BuiltIn(BuiltInRuntime::Cri(_))))
     }
 
     /// Returns the settings that this node uses instead of the cluster's.

@@ -2,7 +2,7 @@
 
 use super::*;
 use k8s_openapi::api::core::v1::Taint;
-use luthier_net::MemoryIpam;
+use luthier_net::{FlatNetwork, MemoryIpam, MemoryPolicies};
 use luthier_runtime::{NetworkOwner, ProcessOptions, ProcessRuntime, Shim, Simulated};
 
 #[tokio::test]
@@ -33,7 +33,7 @@ async fn mistake_is_named_at_start_and_leaves_no_data_directory() {
         (base().with_cluster_domain("a..b"), "not a DNS name"),
         (base().with_resolv_conf(&dir), "`with_resolv_conf`"),
         (
-            own(NetworkOwner::Host).with_runtime_kind(RuntimeKind::Process),
+            own(NetworkOwner::Host).with_built_in_runtime(RuntimeKind::Process.into()),
             "given twice",
         ),
         (
@@ -84,6 +84,27 @@ async fn mistake_is_named_at_start_and_leaves_no_data_directory() {
             "both the runtimes",
         ),
         (base().with_pause_image("pause"), "only to Docker"),
+        (
+            own(NetworkOwner::Host).with_network_wrapper(|inner| inner),
+            "`with_network_wrapper` has no effect on the host's network",
+        ),
+        (
+            own(NetworkOwner::Host).with_policy_dataplane(MemoryPolicies::default()),
+            "`with_policy_dataplane` has no effect",
+        ),
+        (
+            (own(NetworkOwner::Agent).with_network(plugin())).with_network_kind(NetworkKind::Cni),
+            "`with_network` conflicts",
+        ),
+        (
+            (own(NetworkOwner::Agent).with_policy_dataplane(MemoryPolicies::default()))
+                .with_cluster_network(ClusterNetwork::default().without_network_policy()),
+            "conflicts with `without_network_policy`",
+        ),
+        (
+            (base().with_overlay(FlatNetwork::default())).with_overlay(FlatNetwork::default()),
+            "`with_overlay` is given twice",
+        ),
         (own(NetworkOwner::Agent), "call `with_network`"),
         (Worker::builder(Env::simulated(1)), "`Env::real()`"),
     ];

@@ -1,10 +1,12 @@
 //! Real clusters from the facade: its example program, and workers in the test's own process.
 
+mod parts;
+
 use crate::containers::{self, IMAGE};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, api::LogParams, runtime::wait::await_condition};
 use luthier::{
-    ControlPlane, ErrorKind, Worker,
+    ClusterNetwork, ControlPlane, ErrorKind, Worker,
     env::Env,
     net::{self, MemoryIpam, MemoryServices},
     runtime::{self, ContainerRuntime, NetworkOwner, Shim},
@@ -62,12 +64,13 @@ fn example_runs_a_container_with_an_address_and_keeps_its_state_over_a_restart()
 }
 
 /// Starts a control plane on loopback, as root in a network namespace of this thread's own.
-async fn control_plane(env: &Env, dir: &Path) -> ControlPlane {
+async fn control_plane(env: &Env, dir: &Path, network: ClusterNetwork) -> ControlPlane {
     if nix::unistd::geteuid().is_root() {
         luthier_lab::isolate().unwrap();
     }
     let builder = ControlPlane::builder(env.clone()).data_dir(dir.join("server"));
     let builder = builder.with_node_ip(Ipv4Addr::LOCALHOST);
+    let builder = builder.with_cluster_network(network);
     builder.listen("127.0.0.1:0").start().await.unwrap()
 }
 
@@ -92,7 +95,7 @@ async fn run_pod(env: &Env, cluster: &ControlPlane, container: Value, phase: &st
 #[tokio::test]
 async fn worker_joins_with_its_own_runtime_and_network_and_returns_without_a_token() {
     let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
-    let cluster = control_plane(&env, dir.path()).await;
+    let cluster = control_plane(&env, dir.path(), ClusterNetwork::default()).await;
     let url = format!("https://{}", cluster.address().unwrap());
     let runtime = runtime::Simulated::new(env.clone()).with_network(NetworkOwner::Agent);
     let ipam = MemoryIpam::new(["10.99.0.0/24".parse().unwrap()]);
@@ -169,11 +172,11 @@ async fn worker_joins_with_its_own_runtime_and_network_and_returns_without_a_tok
 #[tokio::test]
 async fn local_worker_in_a_test_runs_a_host_program_once_it_is_given_a_shim() {
     let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
-    let cluster = control_plane(&env, dir.path()).await;
+    let cluster = control_plane(&env, dir.path(), ClusterNetwork::default()).await;
     let builder = || {
         cluster
             .local_worker("n1")
-            .with_runtime_kind(RuntimeKind::Process)
+            .with_built_in_runtime(RuntimeKind::Process.into())
     };
     luthier::run_if_asked(); // not from `main`, so it does not count
     let error = builder().start().await.unwrap_err();

@@ -3,44 +3,11 @@
 use super::{CNI_DIRECTORY, Context};
 use crate::DataDir;
 use luthier_env::Env;
-use luthier_net::{NetworkPlugin, NetworkWrapper, NodeRanges, Result, Wrapped};
+use luthier_net::{NetworkPlugin, Result};
 use luthier_net_cni::{Cni, CniOptions};
 use std::sync::Arc;
 
-/// CNI plugins that are configured, ready and torn down together with the node-level network:
-/// forwarding, masquerading and the routes to Services.
-#[derive(Debug)]
-struct BesideNode {
-    plugins: Cni,
-    node: Arc<dyn NetworkPlugin>,
-}
-
-#[async_trait::async_trait]
-impl NetworkWrapper for BesideNode {
-    fn inner(&self) -> &dyn NetworkPlugin {
-        &self.plugins
-    }
-
-    async fn status(&self) -> Result<()> {
-        self.node.status().await?;
-        self.plugins.status().await
-    }
-
-    async fn configure(&self, ranges: &NodeRanges) -> Result<()> {
-        let plugins = self.plugins.configure(ranges).await;
-        self.node.configure(ranges).await.and(plugins)
-    }
-
-    async fn teardown(&self) -> Result<()> {
-        let plugins = self.plugins.teardown().await;
-        plugins.and(self.node.teardown().await)
-    }
-}
-
-pub(super) async fn open(
-    cx: &Context,
-    node: Arc<dyn NetworkPlugin>,
-) -> Result<Arc<dyn NetworkPlugin>> {
+pub(super) async fn open(cx: &Context) -> Result<Arc<dyn NetworkPlugin>> {
     let settings = &cx.settings;
     let mut options =
         CniOptions::new(cx.data.join(CNI_DIRECTORY)).with_shared_network(settings.uses_cri());
@@ -53,8 +20,7 @@ pub(super) async fn open(
     if let Some(limit) = settings.cni_timeout {
         options = options.with_timeout(limit);
     }
-    let plugins = Cni::open(&cx.env, options).await?;
-    Ok(Arc::new(Wrapped(BesideNode { plugins, node })))
+    Ok(Arc::new(Cni::open(&cx.env, options).await?))
 }
 
 /// Deletes every attachment that CNI plugins have made for this data directory.

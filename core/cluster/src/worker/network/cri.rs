@@ -3,7 +3,7 @@
 
 mod plugin;
 
-use super::{Choice, Context, Network, NetworkKind, PodNetwork, invalid};
+use super::{Context, Network, NetworkKind, PodNetwork, invalid};
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{explain, write_atomically},
@@ -34,10 +34,11 @@ const RELOAD_POLL_PERIOD: Duration = Duration::from_millis(10);
 
 /// Opens the socket on which the plugin reaches the network, if the node will need it.
 pub(super) fn listen(cx: &Context) -> Result<Option<UnixListener>, Error> {
-    let is_unused = matches!(
-        cx.settings.network,
-        Some(Choice::BuiltIn(NetworkKind::Cni | NetworkKind::Host))
-    );
+    let is_unused = cx.settings.parts.plugin.is_none()
+        && matches!(
+            cx.settings.network,
+            Some(NetworkKind::Cni | NetworkKind::Host)
+        );
     if is_unused || !cx.settings.uses_cri() {
         return Ok(None);
     }
@@ -76,7 +77,7 @@ impl Network {
         }
         let owner = match cx.settings.network {
             _ if self.pods.is_none() => NetworkOwner::Host,
-            Some(Choice::BuiltIn(NetworkKind::Cni)) => NetworkOwner::Runtime,
+            Some(NetworkKind::Cni) => NetworkOwner::Runtime,
             _ => NetworkOwner::Agent,
         };
         let options = CriOptions::new(endpoint, data.id())

@@ -1,9 +1,11 @@
 //! The built-in pod networks: the attachment of pods, and the loops around it.
 
 use super::{
-    Context, DIRECTORY, NetworkKind, PodNetwork, cni, dns,
+    Context, DIRECTORY, NetworkKind, PodNetwork,
+    beside::BesideNode,
+    cni, dns,
     faults::{self, Dataplanes},
-    kind_error, overlay,
+    kind_error, overlay, own,
     uplink::Uplink,
 };
 use crate::{DataDir, Error, ErrorKind, data_dir::explain};
@@ -11,7 +13,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
 use luthier_env::Env;
-use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
+use luthier_net::{NetworkPlugin, PolicyDataplane, ServiceDataplane, UserspaceProxy, Wrapped};
 use luthier_net_dns::Zone;
 use luthier_net_kube::{Announcements, NodeConditions, Policies, Ranges};
 use luthier_net_linux::{
@@ -47,7 +49,7 @@ pub(super) struct Opened {
 /// Opens the pod network and adds its controllers to `runner`. `addresses` are those at which the
 /// node serves NodePorts.
 ///
-/// The inner error is the reason to fall back to the host's network, if none was chosen.
+/// The inner error is the reason to do without it, if no kind was chosen.
 pub(super) async fn start(
     cx: &Context,
     kind: NetworkKind,
@@ -107,11 +109,7 @@ async fn add_loops(
     runner: &mut Runner,
 ) -> luthier_net::Result<PodNetwork> {
     let (env, informers, name) = (&cx.env, &cx.informers, &cx.name);
-    let engine: Arc<dyn NetworkPlugin> = Arc::new(opened.engine.clone());
-    let mut plugin = match kind {
-        NetworkKind::Cni => cni::open(cx, engine).await?,
-        _ => cni::purge(env, &cx.data).await.map(|()| engine)?,
-    };
+    let mut plugin = open_plugin(cx, kind, &opened.engine).await?;
     let router = opened.engine.clone();
     let mut ranges = Ranges::new(informers, name, plugin.clone())
         .with_api_servers(informers.all())
@@ -157,7 +155,8 @@ async fn add_loops(
     runner.add(ranges, Options::default());
     opened.overlay.add_loops(cx, &opened.engine, runner);
     let announcer = || Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
-    let announcer = (!cx.network.no_load_balancers).then(announcer);
+    let is_announcing = !cx.network.no_load_balancers && cx.settings.parts.announcer.is_none();
+    let announcer = is_announcing.then(announcer);
     if let Some(announcer) = &announcer {
         let announcements = Announcements::new(informers, name, announcer.clone());
         runner.add(announcements, Options::default());
@@ -172,27 +171,33 @@ async fn add_loops(
     let first = cx.addresses.clone();
     runner.service("uplink", |env, stop| uplink.follow(env, first, stop));
 
+    let mut enforcer = own::policy_dataplane(cx).await?;
     let unenforced = match (&opened.nft, kind) {
-        _ if cx.network.no_policy => Some("the policy controller is disabled"),
+        _ if cx.network.no_policy => Some(own::POLICIES_DISABLED),
+        _ if enforcer.is_some() => None,
         (_, NetworkKind::Cni) => Some("CNI plugins attach its pods, and may enforce them"),
         (None, _) => Some("it has no usable nft program"),
         (_, NetworkKind::Macvlan) => Some("packets between macvlan pods bypass its firewall"),
-        _ if !plugin.capabilities().network_policy => Some("its pods' packets bypass its firewall"),
-        _ => None,
+        _ if plugin.capabilities().network_policy => None,
+        _ => Some("its network plugin does not declare that the pods' packets pass its firewall"),
     };
-    match (&opened.nft, unenforced) {
-        (Some(nft), None) => {
+    match &opened.nft {
+        Some(nft) if enforcer.is_none() && unenforced.is_none() => {
             let kernel = Arc::new(NftPolicies::open(env, nft.clone(), opened.id)?);
             dataplanes.policies = Some(kernel.clone());
-            let policies = Policies::new(env, informers, name, kernel)
-                .with_state_dir(cx.data.join(DIRECTORY).join(POLICY_DIRECTORY))?
-                .with_cluster_dns(opened.dns.served.clone());
-            plugin = policies.gate(plugin);
-            runner.add(policies, Options::default());
+            enforcer = Some(kernel as Arc<dyn PolicyDataplane>);
         }
-        (Some(nft), Some(_)) => NftPolicies::purge(nft, opened.id).await?,
-        (None, _) => {}
+        Some(nft) => NftPolicies::purge(nft, opened.id).await?,
+        None => {}
     }
+    if let Some(enforcer) = enforcer {
+        let policies = Policies::new(env, informers, name, enforcer)
+            .with_state_dir(cx.data.join(DIRECTORY).join(POLICY_DIRECTORY))?
+            .with_cluster_dns(opened.dns.served.clone());
+        plugin = policies.gate(plugin);
+        runner.add(policies, Options::default());
+    }
+
     let engine = opened.engine.clone();
     let plugin = faults::add(
         cx,
@@ -218,6 +223,30 @@ async fn add_loops(
     })
 }
 
+/// Returns the plugin that attaches pods, inside the embedder's wrappers.
+async fn open_plugin(
+    cx: &Context,
+    kind: NetworkKind,
+    engine: &Engine,
+) -> luthier_net::Result<Arc<dyn NetworkPlugin>> {
+    let other = if kind == NetworkKind::Cni {
+        Some(cni::open(cx).await?)
+    } else {
+        cni::purge(&cx.env, &cx.data).await?;
+        cx.settings.parts.plugin.clone()
+    };
+
+    let ranges = engine.ranges().pods;
+    let node: Arc<dyn NetworkPlugin> = Arc::new(engine.clone());
+    match other {
+        Some(other) => {
+            let plugin = own::wrap(cx, other, &ranges)?;
+            Ok(Arc::new(Wrapped(BesideNode { plugin, node })))
+        }
+        None => own::wrap(cx, node, &ranges),
+    }
+}
+
 async fn open(
     cx: &Context,
     kind: NetworkKind,
@@ -236,6 +265,7 @@ async fn open(
         options = options.with_mtu(mtu);
     }
     let mode = match kind {
+        _ if cx.settings.parts.plugin.is_some() => Mode::External,
         NetworkKind::Ptp | NetworkKind::Host => Mode::Ptp,
         NetworkKind::Bridge => Mode::Bridge,
         NetworkKind::Macvlan => Mode::Macvlan,

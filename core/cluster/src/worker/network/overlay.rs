@@ -1,6 +1,6 @@
 //! The choice of the overlay, and of the MTU that it leaves to pods.
 
-use super::Context;
+use super::{Context, uplink};
 use crate::OverlayKind;
 use luthier_core::{Options, Runner};
 use luthier_env::{Env, error_chain};
@@ -17,6 +17,7 @@ const MASQUERADE_PAUSE: Duration = Duration::from_millis(200);
 pub(super) enum Chosen {
     Vxlan(Arc<Vxlan>),
     HostGateway(Arc<HostGateway>),
+    Own(Arc<dyn Overlay>),
     None,
 }
 
@@ -28,6 +29,13 @@ pub(super) async fn choose(
     nft: Option<&Nft>,
 ) -> Result<(Chosen, Option<u32>)> {
     let (env, mtu) = (&cx.env, cx.settings.mtu);
+    if let Some(own) = &cx.settings.parts.overlay {
+        Vxlan::purge(env, id, nft).await?;
+        let link = uplink::link_mtu(env, &cx.addresses).await;
+        let mtu = mtu.or(link.map(|link| own.mtu(link)));
+        return Ok((Chosen::Own(own.clone()), mtu));
+    }
+
     let vxlan = Vxlan::new(env, id, cx.addresses.clone()).with_changing_addresses();
     let mut vxlan = match cx.network.overlay.unwrap_or_default() {
         OverlayKind::Auto => vxlan.with_probed_routing(),
@@ -61,6 +69,7 @@ impl Chosen {
         match self {
             Self::Vxlan(vxlan) => Some(vxlan.clone()),
             Self::HostGateway(routes) => Some(routes.clone()),
+            Self::Own(own) => Some(own.clone()),
             Self::None => None,
         }
     }

@@ -56,12 +56,17 @@ impl Uplink {
         if self.mtu.is_some() {
             return self.mtu;
         }
-        let mut smallest = None::<u32>;
-        for address in addresses.iter().filter(|address| !address.is_loopback()) {
-            let mtu = Engine::link_mtu(env, *address).await.ok()?;
-            smallest = Some(smallest.map_or(mtu, |other| other.min(mtu)));
-        }
-        let link = smallest?;
+        let link = link_mtu(env, addresses).await?;
         Some(self.overlay.as_ref().map_or(link, |o| o.mtu(link)))
     }
+}
+
+/// Returns the smallest MTU of the links with `addresses`, other than loopback.
+pub(super) async fn link_mtu(env: &Env, addresses: &[IpAddr]) -> Option<u32> {
+    let mut smallest = None::<u32>;
+    for address in addresses.iter().filter(|address| !address.is_loopback()) {
+        let mtu = Engine::link_mtu(env, *address).await.ok()?;
+        smallest = Some(smallest.map_or(mtu, |other| other.min(mtu)));
+    }
+    smallest
 }

@@ -6,7 +6,7 @@ use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, Result};
 use std::sync::Arc;
 
-pub(super) async fn open(_: &Context, _: Arc<dyn NetworkPlugin>) -> Result<Arc<dyn NetworkPlugin>> {
+pub(super) async fn open(_: &Context) -> Result<Arc<dyn NetworkPlugin>> {
     Err(unsupported("run"))
 }
 
