@@ -9,8 +9,10 @@
 //! | [`FencedStore`] | rejects the writes of a master whose term has ended |
 //! | [`SchedulingLoop`] | binds each [`Workload`] to a [`Host`] |
 //!
-//! This crate builds neither kube nor k8s-openapi. `docs/guide/orchestrator.md`
-//! combines the parts, and `examples/batch` is a whole orchestrator in one file.
+//! The module `fleet`, behind the feature of that name, combines them into servers on Raft, agents
+//! and a client. With the feature `simulated`, those also run in the simulator.
+//!
+//! This crate builds neither kube nor k8s-openapi. `docs/guide/orchestrator.md` shows both levels.
 //!
 //! # Health checks
 //!
@@ -35,6 +37,8 @@
 
 mod election;
 mod fencing;
+#[cfg(feature = "fleet")]
+pub mod fleet;
 mod leased_key;
 mod mirror;
 mod reflector;

@@ -1,0 +1,84 @@
+//! A whole orchestrator for work of your own type: servers, agents and a client.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | [`Spec`] | describes your work to the scheduler |
+//! | [`Server`] | stores the work on Raft, and binds it to agents |
+//! | [`Agent`] | joins by token, and runs its work through a [`Driver`] |
+//! | [`Containers`] | is the driver for any container runtime and network plugin |
+//! | [`Client`] | creates, reads and deletes work |
+//! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
+//!
+//! `docs/guide/orchestrator.md` has a program, and `examples/fleet` runs real containers.
+//!
+//! # Guarantees
+//! - All connections use TLS. A token pins the CA by hash, and is sent to no other server.
+//! - An agent makes its own key. Its certificate lets it read and report on the work that is bound
+//!   to it, and nothing else. Only servers reach the store.
+//! - A *run* is one execution of a work. It is recorded before it starts, and stays recorded until
+//!   it has exited or its agent has confirmed that it stopped. So [`Work::runs`] counts every
+//!   repetition, and [`Work::unconfirmed`] names every agent on which an earlier run may be alive.
+//! - Two runs of [exclusive](Spec::is_exclusive) work never overlap. This relies on no clock.
+//! - Work keeps running while its agent restarts, and while no server is reachable.
+//!
+//! # Caveats
+//! - Work that has exited is not started again, and a spec cannot be changed.
+//! - The three tokens last as long as the fleet. Every client may do all that [`Client`] offers.
+//! - Specs are stored unencrypted. An agent declares its own labels and capacity.
+//! - A work's room is free as soon as it is deleted or preempted, while it may still be stopping.
+//!
+//! # Health checks
+//!
+//! | Check | Fails while | Impact |
+//! |---|---|---|
+//! | `servers` | an agent or a joining server reaches no server | unready |
+//! | `driver` | the driver cannot list its runs. The agent then gets no new work. | unhealthy |
+//! | `run` | a run cannot be started, stopped or reported | advisory |
+//! | `accept` | a server cannot accept connections | advisory |
+//!
+//! # Bounds
+//!
+//! | Resource | Bound | At the bound |
+//! |---|---|---|
+//! | A spec as JSON | 64 KiB | It is rejected |
+//! | A greeting; a request; a response | 1 KiB; 128 KiB; 16 MiB | The connection is closed |
+//! | Handshakes of a server | 128, for 5 s each | The oldest is closed |
+//! | Authenticated connections of a server | 16,384, idle for 60 s | A new one is refused |
+//! | Requests in flight from a client, or reports from an agent | 4 | Further ones wait |
+//! | Connecting to one server; its response | 3 s; 5 s | The next server is tried |
+//! | A client's call | 30 s | It fails as unavailable |
+//! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
+//! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
+//! | Starts in progress on an agent | 8 | Further ones wait |
+//! | A driver's `start` or `stop`; its `list` | 10 min; 1 min | It is dropped, and retried within 30 s |
+//! | The store | 2 GiB | Writes fail |
+
+mod agent;
+mod authority;
+mod client;
+mod connection;
+mod containers;
+mod driver;
+mod error;
+mod machine;
+mod protocol;
+mod server;
+#[cfg(feature = "simulated")]
+mod simulated;
+mod state_file;
+mod status;
+#[cfg(test)]
+mod tests;
+mod work;
+
+pub use agent::Agent;
+pub use authority::Role;
+pub use client::{AgentStatus, Client};
+pub use containers::{ContainerSpec, Containers};
+pub use driver::{Driver, DriverError};
+pub use error::{Error, ErrorKind, Result};
+pub use machine::Machine;
+pub use server::{Server, ServerBuilder};
+#[cfg(feature = "simulated")]
+pub use simulated::SimulatedMachines;
+pub use work::{Spec, State, Work};

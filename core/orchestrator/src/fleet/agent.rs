@@ -1,0 +1,134 @@
+//! An agent: it joins, sends heartbeats, and runs its work.
+
+mod identity;
+mod runs;
+
+#[cfg(test)]
+pub(super) use identity::Identity;
+
+use super::{
+    authority::parse_token,
+    connection::{Connection, RETRY_DELAY, parse_addresses},
+    driver::Driver,
+    error::{Error, ErrorKind, Result},
+    machine::Machine,
+    protocol::{Assignments, Offer, Request, check_name},
+    state_file::StateFile,
+    work::Spec,
+};
+use luthier_env::{Impact, error_chain};
+use luthier_sched::Resources;
+use runs::Runs;
+use std::{convert::Infallible, fmt, sync::Arc};
+
+/// An agent of a fleet, which runs work of the type `W` through a [`Driver`].
+///
+/// # Expected flow
+/// At its first start the agent makes a key, and trades the token for a certificate. Later starts
+/// use that identity, adopt the runs that the driver lists, and also try the servers that the agent
+/// has learned of.
+///
+/// # Assumptions
+/// Its directory is not copied to another machine. A copy that starts takes over the identity, and
+/// the original stops its runs only when it next reaches a server.
+#[must_use = "nothing runs before run()"]
+pub struct Agent<W> {
+    machine: Machine,
+    name: String,
+    offer: Offer,
+    driver: Arc<dyn Driver<W>>,
+}
+
+impl<W: Spec> Agent<W> {
+    /// Creates the agent `name`, which offers `capacity` to the scheduler.
+    pub fn new(machine: &Machine, name: &str, capacity: Resources, driver: impl Driver<W>) -> Self {
+        Self {
+            machine: machine.clone(),
+            name: name.to_owned(),
+            offer: Offer::new(&capacity),
+            driver: Arc::new(driver),
+        }
+    }
+
+    /// Adds a label, which the constraints of a [`Spec`] can select.
+    pub fn with_label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.offer.labels.insert(key.into(), value.into());
+        self
+    }
+
+    /// Joins the fleet of `servers`, one or more `IP:PORT` separated by commas, with its
+    /// [agent token](super::Role::Agent), and serves it. It outlasts any outage of the servers.
+    /// Dropping the future leaves the runs alive.
+    ///
+    /// # Errors
+    /// - [`Invalid`](ErrorKind::Invalid) for a malformed name, address, token, capacity or label,
+    ///   and if the directory has an agent of another name.
+    /// - [`Denied`](ErrorKind::Denied) if the token is not the agent token of the fleet that the
+    ///   servers, or the directory, belong to.
+    /// - [`Exists`](ErrorKind::Exists) if another agent has the name.
+    /// - [`Revoked`](ErrorKind::Revoked) if it was removed or replaced. It stops its runs first.
+    /// - [`Failed`](ErrorKind::Failed) if the directory cannot be used.
+    pub async fn run(self, servers: &str, token: &str) -> Result<Infallible> {
+        check_name(&self.name)?;
+        self.offer.check()?;
+        let seeds = parse_addresses(servers)?;
+        let token = parse_token(token)?;
+
+        let file = StateFile::open(&self.machine, "agent")?;
+        let mut identity = identity::Identity::open(&self.machine, &file, &self.name).await?;
+        let connection = identity
+            .connect(&self.machine, &file, seeds, &token)
+            .await?;
+        let runs = Runs::new(connection.sibling(), identity.process, self.driver.clone());
+
+        let error = luthier_env::select! {
+            never = runs.supervise() => match never {},
+            error = self.send_heartbeats(&connection, &runs, identity, &file) => error,
+        };
+        runs.stop_all().await;
+        Err(error)
+    }
+
+    /// Sends heartbeats until the agent's identity is revoked.
+    async fn send_heartbeats(
+        &self,
+        connection: &Connection,
+        runs: &Runs<W>,
+        mut identity: identity::Identity,
+        file: &StateFile,
+    ) -> Error {
+        let env = &self.machine.env;
+        let check = env.check("servers", "the heartbeat", Impact::Unready);
+        let mut known = vec![];
+        loop {
+            let mut offer = self.offer.clone();
+            offer.is_failing = runs.is_driver_failing();
+            let heartbeat = Request::Heartbeat {
+                process: identity.process,
+                offer,
+                known: known.clone(),
+            };
+            match connection.call::<Option<Assignments>>(&heartbeat).await {
+                Ok(changed) => {
+                    check.passed();
+                    if let Some(assignments) = changed {
+                        known = assignments.digest;
+                        runs.assign(assignments.runs);
+                    }
+                    identity.remember(file, connection.servers()).await;
+                }
+                Err(error) if *error.kind() == ErrorKind::Revoked => return error,
+                Err(error) => {
+                    check.failed(error_chain(&error));
+                    env.sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+}
+
+impl<W> fmt::Debug for Agent<W> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Agent({})", self.name)
+    }
+}

@@ -1,0 +1,270 @@
+//! The loop that reports each run to the servers, and applies their verdicts through the driver.
+
+use crate::{
+    fleet::{
+        connection::Connection,
+        driver::{Driver, DriverError},
+        error::{Error, ErrorKind, Result},
+        protocol::{Process, Request},
+        status::{Observation, Verdict},
+        work::{Spec, State},
+    },
+    lock,
+};
+use futures::{FutureExt, future::join_all};
+use luthier_env::{Check, Env, Impact, MonotonicTime, Task, error_chain};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::sync::{Notify, Semaphore};
+
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause in which the ends of several steps are collected for one list.
+const MIN_LIST_INTERVAL: Duration = Duration::from_millis(50);
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The time after which a run is reported although nothing about it has changed.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_STARTS_IN_FLIGHT: usize = 8;
+/// It keeps a report below the bound on a request.
+const MAX_FAILURE_CHARS: usize = 1024;
+
+pub(super) struct Runs<W> {
+    env: Env,
+    connection: Connection,
+    process: Process,
+    driver: Arc<dyn Driver<W>>,
+    /// Whether each run is wanted, as of the last heartbeat.
+    assigned: Mutex<BTreeMap<String, bool>>,
+    changed: Notify,
+    sequence: AtomicU64,
+    starts: Semaphore,
+    is_driver_failing: AtomicBool,
+}
+
+/// The progress of one run. Dropping it aborts its step.
+#[derive(Default)]
+struct Tracked {
+    step: Option<Task<Result<Progress>>>,
+    /// The inputs of the last step.
+    state: State,
+    is_wanted: Option<bool>,
+    /// The time of the next step, if the inputs stay the same.
+    due: MonotonicTime,
+    retry_delay: Duration,
+    /// The health check, while the last step has failed.
+    failure: Option<Check>,
+}
+
+enum Progress {
+    /// The servers agree with the driver.
+    Settled,
+    /// The run was started or stopped, so its inputs should change.
+    Acted,
+}
+
+impl<W: Spec> Runs<W> {
+    pub(super) fn new(
+        connection: Connection,
+        process: Process,
+        driver: Arc<dyn Driver<W>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            env: connection.machine.env.clone(),
+            connection,
+            process,
+            driver,
+            assigned: Mutex::default(),
+            changed: Notify::new(),
+            sequence: AtomicU64::new(1),
+            starts: Semaphore::new(MAX_STARTS_IN_FLIGHT),
+            is_driver_failing: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) fn assign(&self, runs: BTreeMap<String, bool>) {
+        *lock(&self.assigned) = runs;
+        self.changed.notify_one();
+    }
+
+    pub(super) fn is_driver_failing(&self) -> bool {
+        self.is_driver_failing.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn supervise(self: &Arc<Self>) -> Infallible {
+        let check = self.env.check("driver", "the runs", Impact::Unhealthy);
+        let mut tracked = BTreeMap::<String, Tracked>::new();
+        loop {
+            // Steps are collected only here, so no run is judged by a list older than its last one.
+            for (id, run) in &mut tracked {
+                run.collect(&self.env, id);
+            }
+
+            let listed = self.list().await;
+            (self.is_driver_failing).store(listed.is_err(), Ordering::Relaxed);
+            match listed {
+                Ok(listed) => {
+                    check.passed();
+                    self.dispatch(&mut tracked, &listed);
+                }
+                Err(error) => check.failed(error_chain(&error)),
+            }
+
+            self.env.sleep(MIN_LIST_INTERVAL).await;
+            luthier_env::select! {
+                () = self.changed.notified() => {}
+                () = self.env.sleep(LIST_INTERVAL - MIN_LIST_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Stops every run, after the agent has lost its identity.
+    pub(super) async fn stop_all(&self) {
+        let results = match self.list().await {
+            Ok(listed) => join_all(listed.keys().map(|id| self.stop(id))).await,
+            Err(error) => vec![Err(error)],
+        };
+        for error in results.into_iter().filter_map(Result::err) {
+            let error = error_chain(&error);
+            tracing::error!(error, "a revoked agent may leave work running");
+        }
+    }
+
+    /// Starts a step for each run that needs one.
+    fn dispatch(
+        self: &Arc<Self>,
+        tracked: &mut BTreeMap<String, Tracked>,
+        listed: &BTreeMap<String, State>,
+    ) {
+        let assigned = lock(&self.assigned).clone();
+        let ids: BTreeSet<&String> = assigned.keys().chain(listed.keys()).collect();
+        tracked.retain(|id, run| run.step.is_some() || ids.contains(id));
+
+        for id in ids {
+            let run = tracked.entry(id.clone()).or_default();
+            let state = listed.get(id).cloned().unwrap_or_default();
+            let is_wanted = assigned.get(id).copied();
+            if !run.needs_step(self.env.now(), &state, is_wanted) {
+                continue;
+            }
+            run.state = state.clone();
+            run.is_wanted = is_wanted;
+
+            let runs = self.clone();
+            let id = id.clone();
+            run.step = Some(self.env.spawn(format!("run {id}"), async move {
+                let result = runs.step(&id, state).await;
+                runs.changed.notify_one();
+                result
+            }));
+        }
+    }
+
+    async fn step(&self, id: &str, state: State) -> Result<Progress> {
+        match self.report(id, Observation::Listed(state)).await? {
+            Verdict::Keep => return Ok(Progress::Settled),
+            Verdict::Start(spec) => {
+                if let Err(error) = self.start(id, &spec).await {
+                    let cause = error.cause().chars().take(MAX_FAILURE_CHARS).collect();
+                    self.report(id, Observation::StartFailed(cause)).await?;
+                    return Err(error);
+                }
+            }
+            Verdict::Stop => {
+                self.stop(id).await?;
+                self.report(id, Observation::Stopped).await?;
+            }
+        }
+        Ok(Progress::Acted)
+    }
+
+    async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<W>> {
+        let report = Request::Report {
+            process: self.process,
+            sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
+            run: id.to_owned(),
+            observation: observation.bounded(),
+        };
+        self.connection.call(&report).await
+    }
+
+    async fn start(&self, id: &str, spec: &W) -> Result<()> {
+        let _permit = self.starts.acquire().await;
+        let start = self.driver.start(id, spec);
+        self.drive("start", id, ACTION_TIMEOUT, start).await
+    }
+
+    async fn stop(&self, id: &str) -> Result<()> {
+        let stop = self.driver.stop(id);
+        self.drive("stop", id, ACTION_TIMEOUT, stop).await
+    }
+
+    async fn list(&self) -> Result<BTreeMap<String, State>> {
+        let list = self.driver.list();
+        self.drive("list", "the runs", LIST_TIMEOUT, list).await
+    }
+
+    async fn drive<T>(
+        &self,
+        op: &'static str,
+        subject: &str,
+        limit: Duration,
+        call: impl Future<Output = Result<T, DriverError>>,
+    ) -> Result<T> {
+        let result = self.env.timeout(limit, call).await;
+        let late = |_| Err(format!("the driver did not return in {limit:?}").into());
+        let result = result.unwrap_or_else(late);
+        result.map_err(|cause| Error::new(ErrorKind::Failed, op, subject, cause))
+    }
+}
+
+impl Tracked {
+    fn needs_step(&self, now: MonotonicTime, state: &State, is_wanted: Option<bool>) -> bool {
+        // A start that fails may change the state each time, and must still back off.
+        let has_progressed = *state != self.state && self.failure.is_none();
+        self.step.is_none() && (now >= self.due || has_progressed || is_wanted != self.is_wanted)
+    }
+
+    /// Takes the result of the step, if it has ended.
+    fn collect(&mut self, env: &Env, id: &str) {
+        let Some(ended) = self.step.as_mut().and_then(|step| step.now_or_never()) else {
+            return;
+        };
+        self.step = None;
+        let panicked = |e| Err(Error::new(ErrorKind::Failed, "drive", id, e));
+        let result = ended.unwrap_or_else(panicked);
+
+        if matches!(result, Ok(Progress::Settled)) {
+            self.retry_delay = Duration::ZERO;
+            self.due = env.now() + RESYNC_INTERVAL;
+        } else {
+            self.retry_delay = (self.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+            self.due = env.now() + self.retry_delay;
+        }
+
+        match result {
+            Ok(_) => self.failure = None,
+            Err(error) => {
+                let new = || env.check("run", id, Impact::Advisory);
+                let check = self.failure.get_or_insert_with(new);
+                check.failed(error_chain(&error));
+            }
+        }
+    }
+}
+
+impl Drop for Tracked {
+    fn drop(&mut self) {
+        if let Some(step) = &self.step {
+            step.abort();
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! The driver that runs each work as one container in a sandbox of its own.
+
+use super::{
+    driver::{Driver, DriverError},
+    work::State,
+};
+use crate::lock;
+use async_trait::async_trait;
+use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, NetworkPlugin, Protocol};
+use luthier_runtime::{
+    ContainerConfig, ContainerRuntime, ContainerRuntimeExt, PodStatus, PortMapping, PullRequest,
+    SandboxConfig, SandboxNetwork,
+};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::sync::OnceCell;
+
+/// The name of the network, and the namespace of the sandboxes.
+const OWNER: &str = "fleet";
+const STOP_GRACE: Duration = Duration::from_secs(10);
+
+/// Work that [`Containers`] can run.
+pub trait ContainerSpec: Send + Sync + 'static {
+    /// Returns the configuration of the container. Its limits are set here, and are independent of
+    /// the requests that the scheduler sees.
+    fn container(&self) -> ContainerConfig;
+
+    /// Adds settings to the sandbox, such as a log directory, DNS or published ports.
+    /// `sandbox.pod_uid` is the run's ID. It and `namespace` cannot be changed.
+    fn sandbox(&self, sandbox: SandboxConfig) -> SandboxConfig {
+        sandbox
+    }
+}
+
+/// The [`Driver`] for any [`ContainerRuntime`], with an optional [`NetworkPlugin`].
+///
+/// It pulls an image that is missing, and gives a container 10 s to stop. It adopts the containers
+/// of an earlier agent process if the runtime does.
+///
+/// # Assumptions
+/// The network plugin has its address ranges, and serves this driver alone. Routes between agents
+/// are up to the plugin.
+#[derive(Debug)]
+pub struct Containers {
+    runtime: Arc<dyn ContainerRuntime>,
+    network: Option<Arc<dyn NetworkPlugin>>,
+    /// The addresses of the runs whose start this value has completed.
+    started: Mutex<BTreeMap<String, Vec<IpAddr>>>,
+    collected: OnceCell<()>,
+}
+
+impl Containers {
+    /// Creates a driver for a runtime that uses the host's network, or sets up its own.
+    pub fn new(runtime: impl ContainerRuntime) -> Self {
+        Self {
+            runtime: Arc::new(runtime),
+            network: None,
+            started: Mutex::default(),
+            collected: OnceCell::new(),
+        }
+    }
+
+    /// Sets the plugin that attaches sandboxes, for a runtime that leaves that to its agent.
+    #[must_use]
+    pub fn with_network(mut self, network: impl NetworkPlugin) -> Self {
+        self.network = Some(Arc::new(network));
+        self
+    }
+
+    /// Returns the ID of the image, or an empty one if the runtime has no image service.
+    async fn pull(&self, handler: &str, image: &str) -> Result<String, DriverError> {
+        let Some(images) = self.runtime.handler(handler).and_then(|h| h.images) else {
+            return Ok(String::new());
+        };
+        match images.status(image).await? {
+            Some(present) if !present.needs_credentials => Ok(present.id),
+            _ => Ok(images.pull(&PullRequest::new(image)).await?),
+        }
+    }
+
+    /// Returns the addresses of a sandbox, and first attaches it if the runtime has not.
+    async fn attach(
+        &self,
+        config: &SandboxConfig,
+        network: &SandboxNetwork,
+    ) -> Result<Vec<IpAddr>, DriverError> {
+        let Some(target) = target_of(network) else {
+            return Ok(match network {
+                SandboxNetwork::Done(addresses) => addresses.clone(),
+                _ => vec![],
+            });
+        };
+        let plugin = self.network.as_ref();
+        let plugin = plugin.ok_or("the sandbox needs a network; call Containers::with_network")?;
+
+        let mut request = AttachRequest::new(key_of(&config.pod_uid), target);
+        for mapping in &config.port_mappings {
+            request = request.with_host_port(host_port(mapping)?);
+        }
+        let attachment = plugin.attach(&request).await?;
+        Ok(attachment.addresses.iter().map(|a| a.addr()).collect())
+    }
+
+    /// Releases the addresses of sandboxes that vanished in a reboot. It runs before any start.
+    async fn collect_garbage(&self) -> Result<(), DriverError> {
+        let collect = || async {
+            if let Some(network) = &self.network {
+                let pods = self.runtime.views().await?;
+                let live = pods.iter().map(|pod| key_of(&pod.pod_uid)).collect();
+                network.gc(&live).await?;
+            }
+            Ok::<(), DriverError>(())
+        };
+        self.collected.get_or_try_init(collect).await.copied()
+    }
+
+    fn state_of(&self, pod: &PodStatus) -> State {
+        if let Some(exit) = pod.containers.first().and_then(|c| c.state.exit()) {
+            return State::Exited(exit.code);
+        }
+        // An adopted container counts as starting, because repeating the start finds its addresses.
+        let addresses = lock(&self.started).get(&pod.pod_uid).cloned();
+        addresses.map_or(State::Starting, State::Running)
+    }
+}
+
+#[async_trait]
+impl<W: ContainerSpec> Driver<W> for Containers {
+    async fn start(&self, id: &str, spec: &W) -> Result<(), DriverError> {
+        self.collect_garbage().await?;
+        let mut config = spec.sandbox(SandboxConfig::new(id, 0u32).with_name(id));
+        config.pod_uid = id.to_owned();
+        config.namespace = OWNER.to_owned();
+
+        let mut container = spec.container();
+        let pod = self.runtime.view(id).await?;
+        if pod.containers.is_empty() {
+            if pod.sandbox().is_some_and(|sandbox| !sandbox.ready) {
+                // Nothing has run in it, so the run can begin again.
+                Driver::<W>::stop(self, id).await?;
+            }
+            if container.image_id.is_empty() {
+                container.image_id = self.pull(&config.runtime_handler, &container.image).await?;
+            }
+        }
+
+        let sandbox = self.runtime.create_sandbox(&config).await?;
+        let addresses = self.attach(&config, &sandbox.network).await?;
+        let container = match pod.containers.first() {
+            Some(existing) => existing.id.clone(),
+            None => self.runtime.create(&sandbox.id, &container).await?,
+        };
+        self.runtime.start(&container).await?;
+        lock(&self.started).insert(id.to_owned(), addresses);
+        Ok(())
+    }
+
+    async fn stop(&self, id: &str) -> Result<(), DriverError> {
+        let pod = self.runtime.view(id).await?;
+        for container in &pod.containers {
+            self.runtime.stop(&container.id, STOP_GRACE).await?;
+        }
+        let has_exited = |pod: &PodStatus| {
+            let mut containers = pod.containers.iter();
+            containers.all(|c| c.state.exit().is_some()).then_some(())
+        };
+        self.runtime.until(id, has_exited).await?;
+
+        // The sandbox goes last, so that an interrupted stop is still listed, and is repeated.
+        if let Some(network) = &self.network {
+            let target = pod.sandbox().and_then(|s| target_of(&s.network));
+            network.detach(&key_of(id), target.as_ref(), None).await?;
+        }
+        for sandbox in &pod.sandboxes {
+            self.runtime.remove_sandbox(&sandbox.id).await?;
+        }
+        lock(&self.started).remove(id);
+        Ok(())
+    }
+
+    async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
+        self.collect_garbage().await?;
+        let mut pods = self.runtime.views().await?;
+        pods.retain(|pod| pod.sandbox().is_some_and(|s| s.namespace == OWNER));
+        let states = pods.iter().map(|p| (p.pod_uid.clone(), self.state_of(p)));
+        Ok(states.collect())
+    }
+}
+
+/// Names an attachment after the run, so that it can be released after its sandbox has vanished.
+fn key_of(id: &str) -> AttachKey {
+    AttachKey::new(OWNER, id, "eth0")
+}
+
+fn target_of(network: &SandboxNetwork) -> Option<AttachTarget> {
+    match network {
+        SandboxNetwork::AttachTo(path) => Some(AttachTarget::Netns(path.clone())),
+        SandboxNetwork::Simulated(name) => Some(AttachTarget::Simulated(name.clone())),
+        _ => None,
+    }
+}
+
+fn host_port(mapping: &PortMapping) -> Result<HostPort, DriverError> {
+    let protocol = match mapping.protocol.as_str() {
+        "TCP" => Protocol::Tcp,
+        "UDP" => Protocol::Udp,
+        "SCTP" => Protocol::Sctp,
+        other => return Err(format!("the protocol {other:?} is not TCP, UDP or SCTP").into()),
+    };
+    let mut port = HostPort::new(protocol, mapping.host_port, mapping.container_port);
+    port.address = mapping.host_ip;
+    Ok(port)
+}

@@ -1,0 +1,37 @@
+//! The interface between an agent and what runs its work.
+
+use super::work::State;
+use async_trait::async_trait;
+use std::collections::BTreeMap;
+
+/// The error of a [`Driver`].
+pub type DriverError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A way to run work of the type `W` on one machine. [`Containers`](super::Containers) makes one of
+/// any container runtime.
+///
+/// # Expected flow
+/// The agent lists the runs every second. It calls `start` until a run is listed as running or
+/// exited, and `stop` once the run is unwanted or its exit is recorded. A run's ID is unique in the
+/// fleet, and consists of at most 105 lowercase letters, digits and hyphens.
+///
+/// # Guarantees
+/// Calls of `start` and `stop` for one run do not overlap. Those for different runs do, and so
+/// does `list`. A call that fails is repeated after 1 to 30 s.
+///
+/// # Assumptions
+/// Only one agent uses the driver: it stops every listed run that the servers do not know.
+#[async_trait]
+pub trait Driver<W>: Send + Sync + 'static {
+    /// Starts the run `id`, or completes a start that was interrupted. It must not start a run
+    /// again that is alive or has exited. An error becomes the work's message.
+    async fn start(&self, id: &str, spec: &W) -> Result<(), DriverError>;
+
+    /// Ends the run `id`, removes all that `start` made of it, and only then returns. It must
+    /// succeed if there is no such run.
+    async fn stop(&self, id: &str) -> Result<(), DriverError>;
+
+    /// Returns the state of each run by ID, from its start until it is stopped. That includes the
+    /// runs of an earlier agent process that are still alive.
+    async fn list(&self) -> Result<BTreeMap<String, State>, DriverError>;
+}

@@ -1,0 +1,104 @@
+//! The error of a fleet's operations.
+
+use serde::{Deserialize, Serialize};
+use std::{error::Error as StdError, fmt, sync::Arc};
+
+/// The result of a fleet's operation.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// An error of a server, an agent or a client.
+///
+/// `Display` omits the cause, which [`error_chain`](luthier_env::error_chain) adds. `Debug`
+/// includes it, so `main` can return the error.
+#[derive(Clone)]
+pub struct Error {
+    kind: ErrorKind,
+    op: &'static str,
+    subject: String,
+    source: Arc<dyn StdError + Send + Sync>,
+}
+
+/// The category of an [`Error`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A name, an address, a token, a spec or a message is malformed, or exceeds a bound.
+    Invalid,
+    /// A token or a certificate does not fit the fleet, or does not allow the request.
+    Denied,
+    /// The agent was removed, or another process has taken over its identity.
+    Revoked,
+    /// The name belongs to other work or to another agent.
+    Exists,
+    /// No work has the name.
+    NotFound,
+    /// No server with a quorum responded. A write may have been applied, and is safe to repeat.
+    Unavailable,
+    /// A file, a socket, the store or the driver failed.
+    Failed,
+}
+
+impl Error {
+    pub(super) fn new(
+        kind: ErrorKind,
+        op: &'static str,
+        subject: impl Into<String>,
+        source: impl Into<Box<dyn StdError + Send + Sync>>,
+    ) -> Self {
+        Self {
+            kind,
+            op,
+            subject: subject.into(),
+            source: Arc::from(source.into()),
+        }
+    }
+
+    /// Converts an error of the store.
+    pub(super) fn store(error: luthier_store::Error) -> Self {
+        use luthier_store::ErrorKind::{Invalid, NoSpace, TooLarge};
+        let kind = match error.kind() {
+            Invalid | NoSpace | TooLarge => ErrorKind::Failed,
+            // Another server may succeed.
+            _ => ErrorKind::Unavailable,
+        };
+        Self::new(kind, "use", "the store", error)
+    }
+
+    /// Returns the category of the error.
+    pub fn kind(&self) -> &ErrorKind {
+        &self.kind
+    }
+
+    /// Returns the operation that failed, such as `create`.
+    pub fn op(&self) -> &'static str {
+        self.op
+    }
+
+    /// Returns the object of the operation, such as a name, an address or a file.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// Returns the text of all causes.
+    pub(super) fn cause(&self) -> String {
+        luthier_env::error_chain(&*self.source)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot {} {}", self.op, self.subject)
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}: {} ({:?})", self.cause(), self.kind)
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(&*self.source)
+    }
+}

@@ -1,0 +1,98 @@
+//! The directory and the sockets of a server, an agent or a client.
+
+use async_trait::async_trait;
+use futures::{StreamExt, stream::BoxStream};
+use luthier_env::{Disk, Env, RealDisk};
+use luthier_store_raft::{TcpTransport, Tls, Transport};
+use std::{fmt::Debug, io, net::SocketAddr, path::PathBuf, sync::Arc};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpListener, TcpStream},
+};
+
+/// The place where a server, an agent or a client runs: an [`Env`], a directory and sockets.
+///
+/// A program that takes its `Machine` as an argument also runs in the simulator, on those of
+/// `SimulatedMachines` (feature `simulated`).
+#[derive(Clone, Debug)]
+pub struct Machine {
+    pub(super) env: Env,
+    pub(super) platform: Arc<dyn Platform>,
+}
+
+impl Machine {
+    /// Returns this machine. It needs a tokio runtime with I/O.
+    ///
+    /// A server keeps its state in the folders `server` and `store` of `directory`, and an agent in
+    /// `agent`. They are created when needed. A client stores nothing.
+    pub fn real(env: &Env, directory: impl Into<PathBuf>) -> Self {
+        let platform = Real {
+            env: env.clone(),
+            directory: directory.into(),
+        };
+        Self {
+            env: env.clone(),
+            platform: Arc::new(platform),
+        }
+    }
+
+    /// Returns the machine's clock, tasks and health checks.
+    pub fn env(&self) -> &Env {
+        &self.env
+    }
+}
+
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+pub(super) type Socket = Box<dyn Duplex>;
+pub(super) type Listener = BoxStream<'static, io::Result<Socket>>;
+
+/// All that differs between a real machine and a simulated one.
+#[async_trait]
+pub(super) trait Platform: Debug + Send + Sync {
+    fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>>;
+    async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
+    async fn connect(&self, address: SocketAddr) -> io::Result<Socket>;
+    /// Listens for the messages of Raft.
+    async fn peers(&self, address: SocketAddr, tls: Tls) -> io::Result<Arc<dyn Transport>>;
+}
+
+#[derive(Debug)]
+struct Real {
+    env: Env,
+    directory: PathBuf,
+}
+
+#[async_trait]
+impl Platform for Real {
+    fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>> {
+        let path = self.directory.join(folder);
+        let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
+        Ok(Arc::new(RealDisk::new(&path).map_err(named)?))
+    }
+
+    async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
+        let listener = TcpListener::bind(address).await?;
+        let sockets = futures::stream::poll_fn(move |cx| {
+            let accepted = listener.poll_accept(cx);
+            accepted.map(|accepted| Some(accepted.and_then(|(stream, _)| socket(stream))))
+        });
+        Ok(sockets.boxed())
+    }
+
+    async fn connect(&self, address: SocketAddr) -> io::Result<Socket> {
+        socket(TcpStream::connect(address).await?)
+    }
+
+    async fn peers(&self, address: SocketAddr, tls: Tls) -> io::Result<Arc<dyn Transport>> {
+        let transport = TcpTransport::bind_with_thread(&self.env, address, tls).await?;
+        Ok(transport as Arc<dyn Transport>)
+    }
+}
+
+fn socket(stream: TcpStream) -> io::Result<Socket> {
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}

@@ -1,0 +1,245 @@
+//! The messages between a server and its callers.
+//!
+//! A message is JSON after its length, as four big-endian bytes. A connection starts with a
+//! [`Greeting`] and goes on with [`Request`]s. Each gets one [`Response`] before the next is read.
+//! Every request is idempotent.
+
+use super::{
+    error::{Error, ErrorKind, Result},
+    status::Observation,
+};
+use crate::Host;
+use luthier_sched::{NodeInfo, Resources};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+pub(super) const VERSION: u32 = 1;
+pub(super) const MAX_GREETING_BYTES: usize = 1 << 10;
+pub(super) const MAX_REQUEST_BYTES: usize = 128 << 10;
+pub(super) const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// The longest time for which a server holds a heartbeat while the agent's runs stay the same.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+const MAX_SPEC_BYTES: usize = 64 << 10;
+const MAX_WORK_PER_AGENT: i64 = 1024;
+const MAX_LABELS: usize = 64;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Greeting {
+    pub(super) version: u32,
+    /// The secret of a token. An agent that has joined shows its certificate instead.
+    pub(super) bearer: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    Create {
+        name: String,
+        spec: Value,
+    },
+    Get {
+        name: String,
+    },
+    /// Returns a page of work. An empty one is the last.
+    List {
+        after: String,
+    },
+    Delete {
+        name: String,
+        uid: u64,
+    },
+    Agents,
+    RemoveAgent {
+        name: String,
+    },
+    Leader,
+    /// Returns the fleet's secrets.
+    JoinServer,
+    /// Returns an [`Admission`] for a certificate request in PEM.
+    JoinAgent {
+        request: String,
+    },
+    /// Renews the agent's lease. Returns its [`Assignments`], unless they have the digest `known`.
+    Heartbeat {
+        process: Process,
+        offer: Offer,
+        known: Vec<u8>,
+    },
+    /// Returns a verdict.
+    Report {
+        process: Process,
+        sequence: u64,
+        run: String,
+        observation: Observation,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Response {
+    /// The addresses of all servers, so that a caller can fail over to ones that it was not given.
+    pub(super) servers: Vec<SocketAddr>,
+    pub(super) result: Result<Value, (ErrorKind, String)>,
+}
+
+/// An agent's certificate, and that of the CA.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Admission {
+    pub(super) certificate: String,
+    pub(super) authority: String,
+}
+
+/// One start of an agent.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Process {
+    /// The number of starts from the agent's directory.
+    pub(super) starts: u64,
+    /// A random number, which differs between copies of that directory.
+    pub(super) nonce: u64,
+}
+
+/// The runs that an agent should report on.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Assignments {
+    pub(super) digest: Vec<u8>,
+    /// Whether each run is wanted, by ID. It comes from a cache, so it is only a hint.
+    pub(super) runs: BTreeMap<String, bool>,
+}
+
+/// The capacity and labels of an agent. They are stored under its lease.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Offer {
+    cpu: i64,
+    memory: i64,
+    storage: i64,
+    work: i64,
+    others: BTreeMap<String, i64>,
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) is_failing: bool,
+}
+
+impl Request {
+    /// Returns the operation and its object, for an error.
+    pub(super) fn describe(&self) -> (&'static str, &str) {
+        match self {
+            Self::Create { name, .. } => ("create", name),
+            Self::Get { name } => ("get", name),
+            Self::List { .. } => ("list", "the work"),
+            Self::Delete { name, .. } => ("delete", name),
+            Self::Agents => ("list", "the agents"),
+            Self::RemoveAgent { name } => ("remove", name),
+            Self::Leader => ("get", "the leader"),
+            Self::JoinServer | Self::JoinAgent { .. } => ("join", "the fleet"),
+            Self::Heartbeat { .. } => ("send", "a heartbeat"),
+            Self::Report { run, .. } => ("report on", run),
+        }
+    }
+
+    /// Returns an error of this request.
+    pub(super) fn error(
+        &self,
+        kind: ErrorKind,
+        source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Error {
+        let (op, subject) = self.describe();
+        Error::new(kind, op, subject, source)
+    }
+}
+
+impl Offer {
+    pub(super) fn new(capacity: &Resources) -> Self {
+        let others = capacity.others.iter();
+        Self {
+            cpu: capacity.cpu,
+            memory: capacity.memory,
+            storage: capacity.ephemeral_storage,
+            work: capacity.pods,
+            others: others.map(|(name, n)| (name.to_string(), *n)).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        let amounts = [self.cpu, self.memory, self.storage, self.work];
+        let texts = self.labels.iter().flat_map(|(key, value)| [key, value]);
+        let fault = if amounts.iter().chain(self.others.values()).any(|n| *n < 0) {
+            "an amount is negative".to_owned()
+        } else if self.work > MAX_WORK_PER_AGENT {
+            format!("an agent can take at most {MAX_WORK_PER_AGENT} units of work")
+        } else if self.labels.len() + self.others.len() > MAX_LABELS {
+            format!("there are more than {MAX_LABELS} labels and extended resources")
+        } else if texts.chain(self.others.keys()).any(|text| text.len() > 255) {
+            "a label or the name of a resource exceeds 255 bytes".to_owned()
+        } else {
+            return Ok(());
+        };
+        let subject = "the agent's capacity and labels";
+        Err(Error::new(ErrorKind::Invalid, "offer", subject, fault))
+    }
+}
+
+impl Host for Offer {
+    fn describe(&self, node: NodeInfo) -> NodeInfo {
+        let mut capacity = Resources::new(self.cpu, self.memory)
+            .with_ephemeral_storage(self.storage)
+            .with_pods(self.work);
+        for (name, amount) in &self.others {
+            capacity = capacity.with(name.as_str(), *amount);
+        }
+
+        let mut node = node.with_allocatable(capacity);
+        for (key, value) in &self.labels {
+            node = node.with_label(key.as_str(), value.as_str());
+        }
+        node.with_unschedulable(self.is_failing)
+    }
+}
+
+/// Checks the name of a work or an agent. It must be a label of RFC 1123, because drivers use it in
+/// the names of files and hosts.
+pub(super) fn check_name(name: &str) -> Result<()> {
+    if luthier_apimachinery::name::is_label(name) {
+        return Ok(());
+    }
+    let why = "a name has 1 to 63 lowercase letters, digits and inner hyphens";
+    let subject = format!("the name {name:?}");
+    Err(Error::new(ErrorKind::Invalid, "use", subject, why))
+}
+
+pub(super) fn check_spec(name: &str, spec: &Value) -> Result<()> {
+    let bytes = spec.to_string().len();
+    if bytes <= MAX_SPEC_BYTES {
+        return Ok(());
+    }
+    let why = format!("the spec has {bytes} bytes of JSON, and the limit is {MAX_SPEC_BYTES}");
+    Err(Error::new(ErrorKind::Invalid, "create", name, why))
+}
+
+pub(super) async fn send(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> io::Result<()> {
+    let json = serde_json::to_vec(message)?;
+    let length = u32::try_from(json.len()).map_err(io::Error::other)?;
+    let frame = [&length.to_be_bytes()[..], &json].concat();
+    stream.write_all(&frame).await?;
+    stream.flush().await
+}
+
+/// Reads a message of at most `limit` bytes. Memory is allocated as they arrive.
+pub(super) async fn receive(
+    stream: &mut (impl AsyncRead + Unpin),
+    limit: usize,
+) -> io::Result<Vec<u8>> {
+    let length = stream.read_u32().await? as usize;
+    if length > limit {
+        let why = format!("a message has {length} bytes, and the limit is {limit}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    let mut json = vec![];
+    if stream.take(length as u64).read_to_end(&mut json).await? < length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(json)
+}

@@ -1,0 +1,239 @@
+//! The authorization and the effect of each request.
+
+use super::{
+    agents::{Agents, Permit},
+    listener::Handler,
+    records::{BY_AGENT, LEADER, WORK, decode, name_of, write_entry},
+};
+use crate::{
+    Mirror,
+    fleet::{
+        authority::{Authority, Caller, Role},
+        error::{Error, ErrorKind, Result},
+        protocol::{Assignments, HEARTBEAT_INTERVAL, Request, check_name, check_spec},
+        status::{Entry, Observation, RunId, Stamp, Status, Verdict},
+        work::{Spec, Work},
+    },
+};
+use async_trait::async_trait;
+use futures::StreamExt;
+use luthier_core::Cache;
+use luthier_env::Env;
+use luthier_store::{Compare, KeyRange, KeyValue, RangeRequest, Revision, Store, StoreExt, Txn};
+use ring::digest::{SHA256, digest};
+use serde::Serialize;
+use serde_json::Value;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// With the bound on a spec, this keeps a page below the bound on a response.
+const PAGE_ENTRIES: usize = 128;
+
+pub(super) struct Api<W> {
+    pub(super) env: Env,
+    pub(super) store: Arc<dyn Store>,
+    pub(super) authority: Arc<Authority>,
+    pub(super) agents: Agents,
+    pub(super) work: Mirror<Entry<W>>,
+}
+
+#[async_trait]
+impl<W: Spec> Handler for Api<W> {
+    async fn handle(&self, caller: &Caller, request: &Request) -> Result<Value> {
+        use Caller::{Agent, Token};
+        match (caller, request) {
+            (Token(Role::Client), Request::Create { name, spec }) => {
+                json(self.create(name, spec).await?)
+            }
+            (Token(Role::Client), Request::Get { name }) => {
+                let found = self.read(name).await?;
+                json(found.as_ref().map(work_of::<W>).transpose()?)
+            }
+            (Token(Role::Client), Request::List { after }) => json(self.page(after).await?),
+            (Token(Role::Client), Request::Delete { name, uid }) => {
+                json(self.delete(name, *uid).await?)
+            }
+            (Token(Role::Client), Request::Agents) => json(self.agents.list().await?),
+            (Token(Role::Client), Request::RemoveAgent { name }) => {
+                json(self.agents.remove(name).await?)
+            }
+            (Token(Role::Client), Request::Leader) => {
+                let leader = self.store.get(LEADER).await.map_err(Error::store)?;
+                json(leader.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
+            }
+            (Token(Role::Server), Request::JoinServer) => json(self.authority.secrets()),
+            (Token(Role::Agent), Request::JoinAgent { request }) => {
+                let (agent, admission) = self.authority.certify(request)?;
+                self.agents.register(agent, request).await?;
+                json(admission)
+            }
+            (
+                Agent(agent),
+                Request::Heartbeat {
+                    process,
+                    offer,
+                    known,
+                },
+            ) => {
+                let permit = self.agents.permit(agent, *process).await?;
+                self.agents.renew(&permit, offer).await?;
+                let change = self.changed_assignments(permit.name, known);
+                json(self.env.timeout(HEARTBEAT_INTERVAL, change).await.ok())
+            }
+            (
+                Agent(agent),
+                Request::Report {
+                    process,
+                    sequence,
+                    run,
+                    observation,
+                },
+            ) => loop {
+                let permit = self.agents.permit(agent, *process).await?;
+                if let Some(verdict) = self.report(&permit, *sequence, run, observation).await? {
+                    break json(verdict);
+                }
+            },
+            (Token(role), _) => {
+                let why = format!("the token for the role {role:?} does not allow this");
+                Err(request.error(ErrorKind::Denied, why))
+            }
+            (Agent(_), _) => {
+                let why = "an agent may only send heartbeats and report on its own work";
+                Err(request.error(ErrorKind::Denied, why))
+            }
+        }
+    }
+}
+
+impl<W: Spec> Api<W> {
+    async fn create(&self, name: &str, spec: &Value) -> Result<()> {
+        let decoded = W::deserialize(spec);
+        let entry = Entry {
+            spec: decoded.map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))?,
+            status: Status::default(),
+        };
+        let spec = json(&entry.spec)?;
+        check_spec(name, &spec)?;
+
+        let existing: Entry<W> = loop {
+            if let Some(kv) = self.read(name).await? {
+                break decode(&kv)?;
+            }
+            if self.write(Txn::new(), name, Revision(0), &entry).await? {
+                return Ok(());
+            }
+        };
+        let why = if existing.status.is_deleting() {
+            "work of this name is being deleted"
+        } else if json(&existing.spec)? != spec {
+            "work of this name exists with another spec"
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Exists, "create", name, why))
+    }
+
+    async fn page(&self, after: &str) -> Result<Vec<Work<W>>> {
+        let keys = KeyRange::prefix(WORK).after(format!("{WORK}{after}").as_bytes());
+        let request = RangeRequest::new(keys).with_limit(PAGE_ENTRIES);
+        let found = self.store.range(request).await.map_err(Error::store)?;
+        found.kvs.iter().map(work_of).collect()
+    }
+
+    async fn delete(&self, name: &str, uid: u64) -> Result<()> {
+        while let Some(kv) = self.read(name).await?.filter(|kv| kv.created.0 == uid) {
+            let mut entry: Entry<W> = decode(&kv)?;
+            entry.status.delete();
+            if self.write(Txn::new(), name, kv.modified, &entry).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies an agent's report. Returns `None` after a conflict.
+    async fn report(
+        &self,
+        permit: &Permit<'_>,
+        sequence: u64,
+        id: &str,
+        observation: &Observation,
+    ) -> Result<Option<Verdict<W>>> {
+        // The verdict on unknown work is the same as on another agent's, so it discloses nothing.
+        let Some(id) = RunId::parse(id).filter(|id| check_name(id.name).is_ok()) else {
+            return Ok(Some(Verdict::Stop));
+        };
+        let found = self.read(id.name).await?;
+        let Some(kv) = found.filter(|kv| kv.created.0 == id.uid) else {
+            return Ok(Some(Verdict::Stop));
+        };
+
+        let mut entry: Entry<W> = decode(&kv)?;
+        let before = entry.status.clone();
+        let stamp = Stamp {
+            epoch: permit.epoch.0,
+            sequence,
+        };
+        let verdict = entry.observe(permit.name, id.run, stamp, observation.clone().bounded());
+        let is_stored = entry.status == before
+            || (self.write(permit.txn(), id.name, kv.modified, &entry)).await?;
+        Ok(is_stored.then_some(verdict))
+    }
+
+    /// Waits until the runs of `agent` have another digest than `known`.
+    async fn changed_assignments(&self, agent: &str, known: &[u8]) -> Assignments {
+        self.work.ready().await;
+        let changes = self.work.subscribe_index(BY_AGENT, agent);
+        let mut changes = changes.ready_chunks(1024);
+        while changes.next().await.is_some() {
+            let assignments = self.assignments(agent);
+            if assignments.digest != known {
+                return assignments;
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn assignments(&self, agent: &str) -> Assignments {
+        let mut runs = BTreeMap::new();
+        for entry in self.work.by_index(BY_AGENT, agent) {
+            let id = |run| RunId {
+                name: entry.name(),
+                uid: entry.kv.created.0,
+                run,
+            };
+            let strays = entry.status.strays().filter(|(on, _)| *on == agent);
+            runs.extend(strays.map(|(_, run)| (id(run).to_string(), false)));
+            let wanted = entry.wanted_run(agent);
+            runs.extend(wanted.map(|run| (id(run).to_string(), true)));
+        }
+        let digest = digest(&SHA256, format!("{runs:?}").as_bytes());
+        Assignments {
+            digest: digest.as_ref().to_vec(),
+            runs,
+        }
+    }
+
+    async fn read(&self, name: &str) -> Result<Option<KeyValue>> {
+        check_name(name)?;
+        let key = format!("{WORK}{name}");
+        self.store.get(key).await.map_err(Error::store)
+    }
+
+    /// Stores `entry` if the conditions of `txn` hold, and its last change was at `seen`.
+    async fn write(&self, txn: Txn, name: &str, seen: Revision, entry: &Entry<W>) -> Result<bool> {
+        let unchanged = Compare::modified(format!("{WORK}{name}"), seen);
+        let write = write_entry(name, entry).map_err(Error::store)?;
+        let response = self.store.txn(txn.when(unchanged).then(write)).await;
+        Ok(response.map_err(Error::store)?.succeeded)
+    }
+}
+
+fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<W>> {
+    let entry: Entry<W> = decode(kv)?;
+    Ok(entry.into_work(name_of(WORK, kv), kv.created.0))
+}
+
+fn json(value: impl Serialize) -> Result<Value> {
+    serde_json::to_value(value).map_err(|e| Error::new(ErrorKind::Failed, "encode", "a value", e))
+}

@@ -1,0 +1,178 @@
+//! The server's port: it authenticates connections, and bounds what they can take.
+
+use crate::fleet::{
+    authority::{Authority, Caller},
+    error::{Error, ErrorKind, Result},
+    machine::{Listener, Socket},
+    protocol::{
+        Greeting, MAX_GREETING_BYTES, MAX_REQUEST_BYTES, Request, Response, VERSION, receive, send,
+    },
+};
+use async_trait::async_trait;
+use futures::StreamExt;
+use luthier_env::{Cancel, Env, Impact, error_chain};
+use luthier_store_raft::{RaftStore, Tls};
+use serde_json::Value;
+use std::{collections::VecDeque, io, sync::Arc, time::Duration};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+
+/// The oldest handshake is evicted, so that strangers can neither exhaust file descriptors nor keep
+/// others out.
+const MAX_HANDSHAKES: usize = 128;
+const MAX_CONNECTIONS: usize = 16_384;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for one request and its response, including the wait for it.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+#[async_trait]
+pub(super) trait Handler: Send + Sync {
+    async fn handle(&self, caller: &Caller, request: &Request) -> Result<Value>;
+}
+
+pub(super) struct Gate {
+    env: Env,
+    tls: TlsAcceptor,
+    authority: Arc<Authority>,
+    store: Arc<RaftStore>,
+    handler: Arc<dyn Handler>,
+    connections: Semaphore,
+}
+
+impl Gate {
+    pub(super) fn new(
+        env: &Env,
+        tls: &Tls,
+        authority: Arc<Authority>,
+        store: Arc<RaftStore>,
+        handler: Arc<dyn Handler>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            env: env.clone(),
+            tls: TlsAcceptor::from(tls.server.clone()),
+            authority,
+            store,
+            handler,
+            connections: Semaphore::new(MAX_CONNECTIONS),
+        })
+    }
+
+    pub(super) async fn serve(self: Arc<Self>, mut sockets: Listener, stop: Cancel) {
+        let check = self.env.check("accept", "the API port", Impact::Advisory);
+        let mut handshakes = VecDeque::<oneshot::Sender<()>>::new();
+        loop {
+            let accepted = luthier_env::select! {
+                () = stop.cancelled() => return,
+                accepted = sockets.next() => accepted,
+            };
+            let socket = match accepted {
+                None => return,
+                Some(Ok(socket)) => socket,
+                Some(Err(error)) => {
+                    check.failed(format!("cannot accept a connection: {error}"));
+                    self.env.sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                }
+            };
+            check.passed();
+
+            let (eviction, evicted) = oneshot::channel();
+            handshakes.retain(|handshake| !handshake.is_closed());
+            handshakes.push_front(eviction);
+            handshakes.truncate(MAX_HANDSHAKES);
+
+            let gate = self.clone();
+            let stopped = stop.cancelled();
+            let connection = async move {
+                luthier_env::select! {
+                    () = stopped => {}
+                    result = gate.converse(socket, evicted) => if let Err(error) = result {
+                        tracing::debug!(%error, "a connection to the fleet's API ended");
+                    }
+                }
+            };
+            self.env.spawn("fleet connection", connection).detach();
+        }
+    }
+
+    async fn converse(&self, socket: Socket, evicted: oneshot::Receiver<()>) -> io::Result<()> {
+        let (mut stream, caller, _seat) = luthier_env::select! {
+            admitted = self.env.timeout(HANDSHAKE_TIMEOUT, self.admit(socket)) => {
+                admitted.map_err(io::Error::other)??
+            }
+            _ = evicted => return Err(io::Error::other("too many handshakes")),
+        };
+        loop {
+            let exchange = self.exchange(&mut stream, &caller);
+            let result = self.env.timeout(EXCHANGE_TIMEOUT, exchange).await;
+            result.map_err(io::Error::other)??;
+        }
+    }
+
+    async fn admit(
+        &self,
+        socket: Socket,
+    ) -> io::Result<(TlsStream<Socket>, Caller, SemaphorePermit<'_>)> {
+        let mut stream = self.tls.accept(socket).await?;
+        let greeting = receive(&mut stream, MAX_GREETING_BYTES).await?;
+        let greeting: Greeting = serde_json::from_slice(&greeting)?;
+
+        let admitted = self.authenticate(&greeting, &stream);
+        let welcome = Response {
+            servers: vec![],
+            result: admitted.as_ref().map(|_| Value::Null).map_err(refusal),
+        };
+        send(&mut stream, &welcome).await?;
+        let (caller, seat) = admitted.map_err(|e| io::Error::other(error_chain(&e)))?;
+        Ok((stream, caller, seat))
+    }
+
+    fn authenticate(
+        &self,
+        greeting: &Greeting,
+        stream: &TlsStream<Socket>,
+    ) -> Result<(Caller, SemaphorePermit<'_>)> {
+        let refused = |kind, why: String| Error::new(kind, "accept", "a connection", why);
+        if greeting.version != VERSION {
+            let theirs = greeting.version;
+            let why = format!("the server speaks version {VERSION} of the protocol, not {theirs}");
+            return Err(refused(ErrorKind::Invalid, why));
+        }
+
+        let chain = stream.get_ref().1.peer_certificates();
+        let leaf = chain.and_then(|chain| chain.first());
+        let bearer = greeting.bearer.as_deref();
+        let caller = self.authority.authenticate(bearer, leaf)?;
+        let seat = self.connections.try_acquire().map_err(|_| {
+            let why = format!("the server has {MAX_CONNECTIONS} connections");
+            refused(ErrorKind::Unavailable, why)
+        })?;
+        Ok((caller, seat))
+    }
+
+    async fn exchange(&self, stream: &mut TlsStream<Socket>, caller: &Caller) -> io::Result<()> {
+        let json = receive(stream, MAX_REQUEST_BYTES).await?;
+        let result = match serde_json::from_slice::<Request>(&json) {
+            Ok(request) => self.handler.handle(caller, &request).await,
+            Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
+        };
+
+        // A store that has stopped lists no members, and the caller then keeps those that it knows.
+        let members = self.store.members().await.unwrap_or_default();
+        let addresses = members.iter().flat_map(|member| &member.client_urls);
+        let response = Response {
+            servers: addresses.filter_map(|text| text.parse().ok()).collect(),
+            result: result.map_err(|error| refusal(&error)),
+        };
+        send(stream, &response).await
+    }
+}
+
+/// Returns what the caller learns of an error. It adds the operation itself.
+fn refusal(error: &Error) -> (ErrorKind, String) {
+    match error.kind() {
+        ErrorKind::Failed => (ErrorKind::Failed, error_chain(error)),
+        kind => (*kind, error.cause()),
+    }
+}

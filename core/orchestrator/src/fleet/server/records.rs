@@ -1,0 +1,53 @@
+//! The layout of the store.
+
+use crate::{
+    encode,
+    fleet::{
+        error::{Error, ErrorKind, Result},
+        protocol::Process,
+        status::Entry,
+    },
+};
+use luthier_store::{Delete, KeyRange, KeyValue, Op, Put};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// The prefix of each [`Entry`]. The revision that created one is the work's UID.
+pub(super) const WORK: &str = "fleet/work/";
+/// The prefix of each [`Registration`].
+pub(super) const AGENTS: &str = "fleet/agents/";
+/// The prefix of each live agent's offer, which is under a lease.
+pub(super) const HOSTS: &str = "fleet/hosts/";
+pub(super) const LEADER: &str = "fleet/leader";
+/// The index of work by the agents that have a run of it.
+pub(super) const BY_AGENT: &str = "agent";
+
+/// An agent's claim to its name. It lasts until the agent is removed.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Registration {
+    pub(super) key_id: String,
+    /// The certificate request, by which a repeated join is recognized.
+    pub(super) request: String,
+    /// The only process that may act as this agent.
+    pub(super) process: Process,
+}
+
+pub(super) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T> {
+    let key = || String::from_utf8_lossy(&kv.key);
+    let decoded = serde_json::from_slice(&kv.value);
+    decoded.map_err(|e| Error::new(ErrorKind::Failed, "decode", key(), e))
+}
+
+/// Returns the key of `kv` without `prefix`.
+pub(super) fn name_of(prefix: &str, kv: &KeyValue) -> String {
+    String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned()
+}
+
+/// Returns the operation that stores `entry`, or deletes it once it is gone.
+pub(super) fn write_entry<W: Serialize>(name: &str, entry: &Entry<W>) -> luthier_store::Result<Op> {
+    let key = format!("{WORK}{name}");
+    if entry.status.is_gone() {
+        return Ok(Delete::new(KeyRange::one(key)).into());
+    }
+    let value = encode(&key, entry)?;
+    Ok(Put::new(key, value).into())
+}

@@ -1,0 +1,182 @@
+//! Tokens, the identities of agents, and bad input.
+
+use super::*;
+use crate::fleet::{
+    agent::Identity,
+    authority::parse_token,
+    connection::{Connection, parse_addresses},
+    protocol::{Assignments, MAX_REQUEST_BYTES, Offer, Process, Request},
+    state_file::StateFile,
+    status::{Observation, Verdict},
+};
+use ErrorKind::{Denied, Exists, Failed, Invalid, Revoked};
+use luthier_pki::{CertificateTemplate, Credentials};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+fn connection(world: &World, role: Role) -> Connection {
+    let token = parse_token(&world.server.token(role)).unwrap();
+    Connection::new(&world.laptop, parse_addresses(FIRST).unwrap(), &token, None).unwrap()
+}
+
+#[test]
+fn token_allows_only_its_role_in_its_fleet() {
+    simulate(async |world| {
+        let list = async |token: &str| {
+            Client::<Job>::new(&world.laptop, FIRST, token)?
+                .list()
+                .await
+        };
+        let client_token = world.server.token(Role::Client);
+        let agent_token = world.server.token(Role::Agent);
+        assert_fails(list(&agent_token).await, Denied, "role Agent");
+        assert_fails(list("L1.x").await, Invalid, "join token");
+        let (public, _) = client_token.rsplit_once('.').unwrap();
+        let guessed = format!("{public}.0000000000000000");
+        assert_fails(list(&guessed).await, Denied, "secret is wrong");
+
+        let other = Server::builder::<Job>(&world.machines.boot("other"), "10.0.0.2:7000");
+        let other = other.start().await.unwrap();
+        let foreign = list(&other.token(Role::Client)).await;
+        assert_fails(foreign, Denied, "do not match");
+
+        let host = Host::new(&world.sim.env);
+        let agent = host.agent(&world.machines.boot("a"), "a");
+        assert_fails(agent.run(FIRST, &client_token).await, Denied, "role Client");
+        let server = Server::builder::<Job>(&world.machines.boot("s"), "10.0.0.3:7000");
+        let joined = server.with_join(FIRST, &agent_token).start().await;
+        assert_fails(joined, Denied, "role Agent");
+
+        let template = CertificateTemplate::client("server").with_group("servers");
+        let (request, _) = Credentials::request(&template).unwrap();
+        let join = Request::JoinAgent { request };
+        let signed = connection(&world, Role::Agent).call::<()>(&join).await;
+        assert_fails(signed, Denied, "more than the identity of an agent");
+    });
+}
+
+#[test]
+fn name_and_directory_belong_to_one_agent_of_one_fleet() {
+    simulate(async |world| {
+        let host = Host::new(&world.sim.env);
+        let token = world.server.token(Role::Agent);
+        world.agent("a", &host).detach();
+        world.run("web", &job("web")).await;
+
+        let second = host.agent(&world.machines.boot("b"), "a");
+        assert_fails(second.run(FIRST, &token).await, Exists, "another agent");
+        let machine = world.machines.boot("a");
+        let renamed = host.agent(&machine, "c").run(FIRST, &token).await;
+        assert_fails(renamed, Invalid, "belongs to the agent a");
+
+        let other = Server::builder::<Job>(&world.machines.boot("other"), "10.0.0.2:7000");
+        let foreign = other.start().await.unwrap().token(Role::Agent);
+        let moved = host.agent(&machine, "a").run(FIRST, &foreign).await;
+        assert_fails(moved, Denied, "another fleet");
+
+        let _held = StateFile::open(&machine, "agent").unwrap();
+        let twice = host.agent(&machine, "a").run(FIRST, &token).await;
+        assert_fails(twice, Failed, "another process");
+    });
+}
+
+#[test]
+fn agent_can_neither_see_nor_change_the_work_of_another() {
+    simulate(async |world| {
+        world.agent("a", &Host::new(&world.sim.env)).detach();
+        let web = world.run("web", &job("web")).await;
+
+        let machine = world.machines.boot("b");
+        let file = StateFile::open(&machine, "agent").unwrap();
+        let mut identity = Identity::open(&machine, &file, "b").await.unwrap();
+        let token = parse_token(&world.server.token(Role::Agent)).unwrap();
+        let seeds = parse_addresses(FIRST).unwrap();
+        let b = identity.connect(&machine, &file, seeds, &token).await;
+        let b = b.unwrap();
+
+        let heartbeat = |process| Request::Heartbeat {
+            process,
+            offer: Offer::default(),
+            known: vec![],
+        };
+        let assignments: Assignments = b.call(&heartbeat(identity.process)).await.unwrap();
+        assert!(assignments.runs.is_empty());
+        for state in [State::Pending, State::Starting, State::Exited(0)] {
+            let report = Request::Report {
+                process: identity.process,
+                sequence: 1_000,
+                run: format!("web-{}-1", web.uid),
+                observation: Observation::Listed(state),
+            };
+            let verdict: Verdict<Job> = b.call(&report).await.unwrap();
+            assert!(matches!(verdict, Verdict::Stop));
+        }
+        assert_eq!(world.get("web").await.state, web.state);
+
+        let get = Request::Get { name: "web".into() };
+        for request in [get, Request::Agents, Request::JoinServer] {
+            assert_fails(b.call::<()>(&request).await, Denied, "its own work");
+        }
+        let copy = Process {
+            nonce: 0,
+            ..identity.process
+        };
+        let replaced = b.call::<()>(&heartbeat(copy)).await;
+        assert_fails(replaced, Revoked, "another process");
+    });
+}
+
+#[test]
+fn malformed_and_oversized_input_is_rejected_with_its_cause() {
+    simulate(async |world| {
+        let client = &world.client;
+        for name in ["", "a/b", "Web", "-a", &"a".repeat(64)] {
+            assert_fails(client.create(name, &job("web")).await, Invalid, "1 to 63");
+        }
+        let large = job(&"x".repeat(70_000));
+        assert_fails(client.create("web", &large).await, Invalid, "65536");
+        client.create("web", &job("web")).await.unwrap();
+        client.create("web", &job("web")).await.unwrap();
+        assert_fails(client.create("web", &job("db")).await, Exists, "another");
+        for servers in ["", "10.0.0.1", "0.0.0.0:7000", "10.0.0.1:65535"] {
+            let client = Client::<Job>::new(&world.laptop, servers, "");
+            assert_fails(client, Invalid, "such as 10.0.0.1:7000");
+        }
+
+        // The server does not rely on the client's checks.
+        let raw = connection(&world, Role::Client);
+        let create = async |name: &str, spec| {
+            let name = name.to_owned();
+            raw.call::<()>(&Request::Create { name, spec }).await
+        };
+        let json = |job| serde_json::to_value(job).unwrap();
+        assert_fails(create("a/b", json(job("web"))).await, Invalid, "1 to 63");
+        assert_fails(create("a", json(large)).await, Invalid, "65536");
+        assert_fails(create("a", 7.into()).await, Invalid, "expected struct Job");
+
+        let (mut stream, _) = raw.greet(FIRST.parse().unwrap()).await.unwrap();
+        let before = world.sim.env.now();
+        let length = MAX_REQUEST_BYTES as u32 + 1;
+        stream.write_all(&length.to_be_bytes()).await.unwrap();
+        stream.flush().await.unwrap();
+        assert!(stream.read_u8().await.is_err());
+        assert!(world.sim.env.now() - before < Duration::from_secs(1));
+    });
+}
+
+#[test]
+fn silent_connections_are_closed_and_keep_no_client_out() {
+    simulate(async |world| {
+        let mut silent = vec![];
+        for _ in 0..200 {
+            let socket = world.laptop.platform.connect(FIRST.parse().unwrap());
+            silent.push(socket.await.unwrap());
+        }
+        let start = world.sim.env.now();
+        assert!(silent[0].read_u8().await.is_err());
+        world.client.list().await.unwrap();
+        assert!(world.sim.env.now() - start < Duration::from_secs(1));
+
+        assert!(silent[199].read_u8().await.is_err());
+        assert!(world.sim.env.now() - start < Duration::from_secs(6));
+    });
+}

@@ -1,0 +1,60 @@
+//! Work as its author describes it, and as a client sees it.
+
+use luthier_sched::PodInfo;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::net::IpAddr;
+
+/// The description of one unit of work, such as a container or a virtual machine.
+///
+/// It is stored as JSON, so a later version of the type must still decode the earlier ones.
+pub trait Spec: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// Adds the work's requests, priority and constraints to `pod`, which has its name.
+    fn describe(&self, pod: PodInfo) -> PodInfo;
+
+    /// Returns whether two runs of the work must never overlap. The default is `false`.
+    ///
+    /// Other work starts elsewhere as soon as its agent is lost. Exclusive work waits until that
+    /// agent has returned and stopped it, or is [removed](super::Client::remove_agent).
+    fn is_exclusive(&self) -> bool {
+        false
+    }
+}
+
+/// The state of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum State {
+    /// The run does not exist yet.
+    #[default]
+    Pending,
+    /// The run is being set up. The agent repeats [`start`](super::Driver::start) in this state.
+    Starting,
+    /// The run is alive, and has these addresses.
+    Running(Vec<IpAddr>),
+    /// The run has ended with this exit code.
+    Exited(i32),
+}
+
+/// A unit of work with its status.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Work<W> {
+    /// The name, which is unique in the fleet.
+    pub name: String,
+    /// The number that distinguishes it from earlier work of the same name.
+    pub uid: u64,
+    /// The description that it was created with.
+    pub spec: W,
+    /// The agent that it is bound to.
+    pub agent: Option<String>,
+    /// The last reported state of its run on that agent.
+    pub state: State,
+    /// The reason why it does not run yet, or an empty string.
+    pub message: String,
+    /// The number of runs that agents were allowed to start.
+    pub runs: u64,
+    /// The agents that have not yet confirmed the end of an earlier run.
+    pub unconfirmed: Vec<String>,
+    /// Whether it was deleted. It disappears once no run is unconfirmed.
+    pub is_deleting: bool,
+}
