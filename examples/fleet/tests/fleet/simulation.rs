@@ -1,0 +1,223 @@
+//! The example's `run` on simulated machines, under crashes, power cuts and partitions.
+
+use crate::example::{Job, run};
+use luthier_env::{Env, Rng};
+use luthier_net::MemoryIpam;
+use luthier_orchestrator::fleet::{Client, Containers, Machine, SimulatedMachines, State, Work};
+use luthier_runtime::{ContainerRuntime, NetworkOwner, Simulated};
+use luthier_sim::Sim;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::sync::mpsc;
+
+const SERVERS: [&str; 3] = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"];
+const AGENTS: [&str; 2] = ["a", "b"];
+const FAULTS: usize = 3;
+
+/// The machines, each of which is named by its address or its agent.
+struct World {
+    sim: Sim,
+    machines: SimulatedMachines,
+    hosts: BTreeMap<&'static str, Host>,
+    /// The ID of every run that was seen alive.
+    seen: BTreeSet<String>,
+}
+
+struct Host {
+    args: Vec<String>,
+    env: Env,
+    /// These two outlive a crash of the program, but not a power cut.
+    runtime: Simulated,
+    network: Arc<luthier_net::Simulated>,
+}
+
+impl World {
+    /// Adds or replaces a machine, and returns the output of its program.
+    fn install(&mut self, name: &'static str, args: &[&str]) -> mpsc::Receiver<String> {
+        let ipam = MemoryIpam::new(["10.88.0.0/24".parse().unwrap()]);
+        let env = self.sim.env.node(name, None);
+        let host = Host {
+            args: args.iter().map(|arg| (*arg).to_owned()).collect(),
+            runtime: Simulated::new(env.clone()).with_network(NetworkOwner::Agent),
+            network: Arc::new(luthier_net::Simulated::new(Arc::new(ipam))),
+            env,
+        };
+        self.hosts.insert(name, host);
+        self.restart(name)
+    }
+
+    fn restart(&mut self, name: &'static str) -> mpsc::Receiver<String> {
+        let machine = self.machines.boot(name);
+        let host = self.hosts.get_mut(name).unwrap();
+        host.env = machine.env().clone();
+
+        let args = host.args.clone();
+        let driver = Containers::new(host.runtime.clone()).with_network(host.network.clone());
+        let (lines, output) = mpsc::channel(1);
+        let program = async move {
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            let print = move |line| drop(lines.try_send(line));
+            let result = run(&machine, &args, async { Ok(driver) }, print).await;
+            panic!("{name} has ended: {result:?}");
+        };
+        host.env.spawn::<()>("program", program).detach();
+        output
+    }
+
+    /// Returns the agent and the ID of each running container.
+    async fn running(&self) -> Vec<(&'static str, String)> {
+        let mut running = vec![];
+        for agent in AGENTS {
+            let mut pods = self.hosts[agent].runtime.views().await.unwrap();
+            pods.retain(|pod| pod.containers.iter().any(|c| c.state.is_running()));
+            running.extend(pods.into_iter().map(|pod| (agent, pod.pod_uid)));
+        }
+        running
+    }
+
+    /// Reads all work, and checks that it accounts for each container that ran throughout.
+    async fn audit(&mut self, client: &Client<Job>) -> Vec<Work<Job>> {
+        let before = self.running().await;
+        let all = client.list().await.unwrap();
+        for (agent, id) in self.running().await {
+            if before.contains(&(agent, id.clone())) {
+                let work = all.iter().find(|work| id.starts_with(&prefix(work)));
+                let work = work.unwrap_or_else(|| panic!("{id} runs after its deletion"));
+                let is_current = work.agent.as_deref() == Some(agent)
+                    && work.state != State::Pending
+                    && id == format!("{}{}", prefix(work), work.runs);
+                let is_known = is_current || work.unconfirmed.iter().any(|name| name == agent);
+                assert!(is_known, "{id} runs unnoticed on {agent}");
+            }
+            self.seen.insert(id);
+        }
+        all
+    }
+
+    /// Lets up to `seconds` pass.
+    async fn pass(&mut self, client: &Client<Job>, rng: &mut Rng, seconds: u64) {
+        let end = self.sim.env.now() + Duration::from_millis(rng.below(seconds * 1000));
+        while self.sim.env.now() < end {
+            self.audit(client).await;
+            let next = self.sim.env.now() + Duration::from_secs(2);
+            self.sim.env.sleep_until(end.min(next)).await;
+        }
+    }
+}
+
+fn prefix(work: &Work<Job>) -> String {
+    format!("{}-{}-", work.name, work.uid)
+}
+
+async fn create(machine: &Machine, token: &str, name: &str) {
+    let args = ["create", &SERVERS.join(","), token, name, "web"];
+    let created = run(machine, &args, std::future::pending(), drop).await;
+    created.unwrap();
+}
+
+/// Returns the final status of all work, and the time at which it was reached.
+async fn history(sim: Sim) -> String {
+    let mut rng = sim.env.rng("faults");
+    let mut world = World {
+        machines: SimulatedMachines::new(&sim),
+        sim: sim.clone(),
+        hosts: BTreeMap::new(),
+        seen: BTreeSet::new(),
+    };
+    let [first, others @ ..] = SERVERS;
+    let mut output = world.install(first, &["server", first]);
+    let line = output.recv().await.unwrap();
+    let tokens: Vec<&str> = line.split(' ').skip(1).collect();
+    for own in others {
+        let mut output = world.install(own, &["server", own, first, tokens[0]]);
+        output.recv().await.unwrap();
+    }
+    for name in AGENTS {
+        world.install(name, &["agent", &SERVERS.join(","), tokens[1], name, ""]);
+    }
+    let laptop = world.machines.boot("laptop");
+    let client = Client::new(&laptop, first, tokens[2]).unwrap();
+
+    for round in 0..FAULTS {
+        create(&laptop, tokens[2], &format!("kept{round}")).await;
+        create(&laptop, tokens[2], "deleted").await;
+        world.pass(&client, &mut rng, 2).await;
+
+        // The leader and an agent fail together, each in its own way.
+        let leader = client.leader().await.unwrap();
+        let server = SERVERS.into_iter().find(|s| Some(*s) == leader.as_deref());
+        let victims = [server.unwrap_or(first), AGENTS[rng.below(2) as usize]];
+        let faults = victims.map(|name| (name, rng.below(4)));
+        for (name, fault) in faults {
+            let host = &world.hosts[name];
+            match fault {
+                0 | 1 => host.env.kill(),
+                2 => host.env.freeze(),
+                _ => sim.network.isolate(name),
+            }
+        }
+        client.delete("deleted").await.unwrap();
+        world.pass(&client, &mut rng, 35).await;
+
+        for (name, fault) in faults {
+            let host = &world.hosts[name];
+            let args = host.args.clone();
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            match fault {
+                0 => drop(world.restart(name)),
+                1 => drop(world.install(name, &args)),
+                2 => host.env.thaw(),
+                _ => sim.network.rejoin(name),
+            }
+        }
+        while world.audit(&client).await.iter().any(|w| w.is_deleting) {
+            sim.env.sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    // Each work ends up with exactly one container, and counts all that it has had.
+    let all = loop {
+        let all = world.audit(&client).await;
+        let running = world.running().await;
+        let is_settled = |work: &Work<Job>| {
+            matches!(&work.state, State::Running(addresses) if addresses.len() == 1)
+                && work.unconfirmed.is_empty()
+        };
+        if all.iter().all(is_settled) && running.len() == FAULTS {
+            break all;
+        }
+        sim.env.sleep(Duration::from_millis(500)).await;
+    };
+    assert_eq!(all.len(), FAULTS);
+    for work in &all {
+        let runs = world.seen.iter().filter(|id| id.starts_with(&prefix(work)));
+        assert!(runs.count() as u64 <= work.runs);
+    }
+    let status = all.iter().map(|w| (w.uid, &w.agent, w.runs, &w.state));
+    format!("{:?} at {:?}", Vec::from_iter(status), sim.env.now())
+}
+
+fn simulate(seed: u64) -> String {
+    let limit = Duration::from_secs(600);
+    let simulation = luthier_sim::Simulation::new(seed).with_time_limit(limit);
+    simulation.run(history)
+}
+
+#[test]
+fn every_run_is_accounted_for_under_faults_and_a_seed_repeats() {
+    let histories: Vec<String> = (0..4).map(simulate).collect();
+    assert_eq!(simulate(0), histories[0]);
+    assert_ne!(histories[0], histories[1]);
+}
+
+mod large {
+    #[test]
+    fn every_run_is_accounted_for_in_1000_seeds() {
+        for seed in 0..1000 {
+            println!("seed {seed}: {}", super::simulate(seed));
+        }
+    }
+}
