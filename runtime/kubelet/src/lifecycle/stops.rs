@@ -9,6 +9,7 @@ use super::{
     actions::{PodActions, StopReason},
     history::History,
     record::{EndCause, Life, PostStart, Run, Stop, StopCause, Successor, Timer},
+    transitions::DEADLINE_REASON,
 };
 use crate::spec::{
     containers::{ContainerRole, PodContainer, pod_containers},
@@ -215,8 +216,7 @@ fn grace_for(
         }
         StopCause::Changed | StopCause::PostStartHook | StopCause::SandboxDied => pod_grace(pod),
         StopCause::RestartAll => Duration::ZERO,
-        // `SyncPod` itself stops the sidecars of a completed pod, without the worker's minimum.
-        StopCause::PodEnds if has_completed(life, input) => pod_grace(pod),
+        StopCause::PodEnds if ends_by_itself(life, input) => pod_grace(pod),
         StopCause::PodEnds => {
             let bound = match (input.request, life.end_cause()) {
                 (Some(Request::Remove), _) if pod.metadata.deletion_timestamp.is_none() => {
@@ -232,13 +232,15 @@ fn grace_for(
     }
 }
 
-/// Returns whether the pod ends because its main containers have, and for no other reason.
-fn has_completed(life: &Life, input: &Input<'_>) -> bool {
-    let mut specs = pod_containers(input.pod).into_iter();
-    life.end_cause() == Some(&EndCause::Finished)
-        && input.request.is_none()
-        && input.pod.metadata.deletion_timestamp.is_none()
-        && specs.any(|s| s.role == ContainerRole::Main && input.view.container(s.name()).is_some())
+/// Returns whether the pod ends by its own spec. Such an end reaches `SyncTerminatingPod` without
+/// the worker's minimum grace period (`completeSync` in pkg/kubelet/pod_workers.go).
+fn ends_by_itself(life: &Life, input: &Input<'_>) -> bool {
+    let is_natural = match life.end_cause() {
+        Some(EndCause::Finished) => true,
+        Some(EndCause::Failed(failure)) => failure.reason == DEADLINE_REASON,
+        Some(EndCause::Deleted) | None => false,
+    };
+    is_natural && input.request.is_none() && input.pod.metadata.deletion_timestamp.is_none()
 }
 
 fn probe_grace(pod: &Pod, probe: Option<&Probe>) -> Duration {

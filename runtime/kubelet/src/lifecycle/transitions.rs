@@ -19,6 +19,9 @@ use std::time::Duration;
 /// this period of polling the runtime is what keeps a failing pod from spinning.
 const MIN_RESTART_ALL_PERIOD: Duration = Duration::from_secs(1);
 
+/// The reason of a pod that has exceeded `activeDeadlineSeconds`.
+pub(super) const DEADLINE_REASON: &str = "DeadlineExceeded";
+
 /// Moves the pod to its next stage, and returns what has to start in that stage.
 pub(super) fn advance(history: &mut History, input: &Input<'_>) -> PodActions {
     let deadline = active_deadline(&mut history.record, input);
@@ -90,10 +93,7 @@ fn natural_end(
 
     if deadline.is_some_and(|deadline| deadline.left(active_until).is_zero()) {
         let message = "Pod was active on the node longer than the specified deadline";
-        return Some(EndCause::Failed(Termination::new(
-            "DeadlineExceeded",
-            message,
-        )));
+        return Some(EndCause::Failed(Termination::new(DEADLINE_REASON, message)));
     }
     actions.finished.then_some(EndCause::Finished)
 }

@@ -367,6 +367,24 @@ async fn sidecar_of_a_completed_pod_runs_its_pre_stop_hook_only_with_a_grace_per
 }
 
 #[tokio::test(start_paused = true)]
+async fn pod_past_its_deadline_runs_its_pre_stop_hook_only_with_a_grace_period() {
+    for grace_seconds in [0, 1] {
+        let node = test_node();
+        let mut spec = one("web");
+        spec["activeDeadlineSeconds"] = json!(3);
+        spec["terminationGracePeriodSeconds"] = json!(grace_seconds);
+        spec["containers"][0]["lifecycle"] =
+            json!({"preStop": {"exec": {"command": ["exit", "1"]}}});
+        node.add(pod("a", spec));
+        node.after(10.0).await;
+
+        assert_eq!(status(&node)["reason"], "DeadlineExceeded");
+        let has_run = node.events().join("\n").contains("FailedPreStopHook");
+        assert_eq!(has_run, grace_seconds > 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn init_container_that_exits_with_0_on_its_stop_signal_does_not_initialize_the_pod() {
     let node = test_node();
     let mut spec = one("web");
@@ -437,6 +455,10 @@ fn container_whose_post_start_hook_failed_restarts_after_the_next_has_started() 
     let input = Input::new(&pod, &view, &results, fixtures::seconds(fixtures::NOW));
     let mut record = step(PodRecord::default(), &input).record;
     record.runs[0].post_start = PostStart::Failed;
+
+    let status = &json!(step(record.clone(), &input).status)["containerStatuses"][0];
+    assert_eq!(status["state"]["waiting"]["reason"], "PostStartHookError");
+    assert_eq!(status["lastState"]["terminated"]["exitCode"], 143);
 
     for (runtime_words, expected) in [
         ("box0 a=143", "b"),

@@ -6,7 +6,7 @@ use crate::{
     lifecycle::{
         actions::{PodActions, api_status},
         history::{History, KILLED_EXIT_CODE, RESTART_ALL_MESSAGE, RESTART_ALL_REASON},
-        record::Successor,
+        record::{PostStart, Successor},
     },
     spec::containers::{ContainerRole, PodContainer},
 };
@@ -105,6 +105,8 @@ impl StatusBuilder<'_> {
             return old;
         }
 
+        let run = self.history.record.run(exited);
+        let has_failed_hook = run.is_some_and(|run| run.post_start == PostStart::Failed);
         match self.history.successor(exited) {
             _ if self.is_ending() => None,
             Successor::RestartAll if is_void(exited) => {
@@ -114,6 +116,11 @@ impl StatusBuilder<'_> {
             // After `terminated`, the replacement could never be reported.
             Successor::Replacement if !pod_container.may_leave_terminated(self.pod, code) => {
                 waiting("ContainerCreating", "")
+            }
+            Successor::ByPolicy
+                if has_failed_hook && pod_container.should_restart(self.pod, code) =>
+            {
+                waiting("PostStartHookError", "The postStart hook failed")
             }
             Successor::Replacement | Successor::ByPolicy => None,
         }
