@@ -2,7 +2,7 @@
 
 use super::{
     compare::Difference,
-    observation::{Observation, items, statuses, text},
+    observation::{Observation, statuses, text},
     processes::Process,
     steps::Step,
 };
@@ -44,6 +44,15 @@ pub(super) const ALL: &[Known] = &[
         explains: is_last_state_removed,
     },
     Known {
+        name: "initialized no longer",
+        reason: "The kubelet 1.34 takes `Initialized` back while a sidecar starts again and every \
+            main container waits",
+        source: "GeneratePodInitializedCondition in pkg/kubelet/status/generate.go",
+        last_minor: 34,
+        is_final: false,
+        explains: is_initialized_no_longer,
+    },
+    Known {
         name: "unreported exit",
         reason: "The kubelet writes no status between a kill and the failed postStart hook of the \
             next run. Luthier reports both exits",
@@ -51,15 +60,6 @@ pub(super) const ALL: &[Known] = &[
         last_minor: 36,
         is_final: false,
         explains: is_unreported_exit,
-    },
-    Known {
-        name: "deleted while pending",
-        reason: "The kubelet sets the phase Failed after it has computed the conditions, whose \
-            reason stays ContainersNotReady. Luthier reports PodFailed",
-        source: "TerminatePod in pkg/kubelet/status/status_manager.go",
-        last_minor: 36,
-        is_final: false,
-        explains: is_deleted_while_pending,
     },
     Known {
         name: "last container fails a probe",
@@ -71,18 +71,9 @@ pub(super) const ALL: &[Known] = &[
         explains: has_last_container_failed_a_probe,
     },
     Known {
-        name: "exit while the last sidecar starts again",
-        reason: "With no main container running, the kubelet takes the pod for uninitialized, and \
-            neither restarts a container nor ends the pod. Luthier does",
-        source: "computeInitContainerActions in pkg/kubelet/kuberuntime/kuberuntime_container.go",
-        last_minor: 36,
-        is_final: true,
-        explains: is_held_by_restarted_sidecar,
-    },
-    Known {
         name: "restart of all containers",
-        reason: "The kubelet shows the exit that matched the rule, and raises each restart count at \
-            once. Luthier shows RestartingAllContainers and the old count until the container's turn",
+        reason: "The kubelet replaces the reason RestartingAllContainers in its next sync. Luthier \
+            keeps it until the container's turn",
         source: "convertToAPIContainerStatuses in pkg/kubelet/kubelet_pods.go",
         last_minor: 36,
         is_final: true,
@@ -112,6 +103,18 @@ fn is_last_state_removed(case: &Case<'_>) -> bool {
         && case.theirs.status(&difference.subject)["restartCount"] != 0
 }
 
+fn is_initialized_no_longer(case: &Case<'_>) -> bool {
+    let difference = case.difference;
+    let mut all = statuses(case.theirs.pod());
+    let has_main_run = all.any(|status| {
+        text(&status["name"]).starts_with("main") && !status["lastState"]["terminated"].is_null()
+    });
+    has_main_run
+        && difference.aspect == "Initialized"
+        && difference.theirs == ["False ContainersNotInitialized"]
+        && difference.ours == ["True"]
+}
+
 fn is_unreported_exit(case: &Case<'_>) -> bool {
     let difference = case.difference;
     let failed_hooks = case.steps.iter().filter(|step| {
@@ -122,16 +125,6 @@ fn is_unreported_exit(case: &Case<'_>) -> bool {
     difference.aspect == "exits"
         && difference.ours.len() <= difference.theirs.len() + failed_hooks.count()
         && (difference.theirs.iter()).all(|exit| ours.any(|own| own == exit))
-}
-
-fn is_deleted_while_pending(case: &Case<'_>) -> bool {
-    let mut phases = case.theirs.versions.iter().map(|p| &p["status"]["phase"]);
-    case.theirs.is_deleted()
-        && phases
-            .rfind(|phase| *phase != "Failed")
-            .is_some_and(|phase| phase == "Pending")
-        && case.difference.theirs == ["False ContainersNotReady"]
-        && case.difference.ours == ["False PodFailed"]
 }
 
 fn has_last_container_failed_a_probe(case: &Case<'_>) -> bool {
@@ -152,19 +145,6 @@ fn has_last_container_failed_a_probe(case: &Case<'_>) -> bool {
         }
         _ => false,
     }
-}
-
-fn is_held_by_restarted_sidecar(case: &Case<'_>) -> bool {
-    let status = &case.theirs.pod()["status"];
-    let is_starting_again = items(&status["initContainerStatuses"])
-        .last()
-        .is_some_and(|last| {
-            text(&last["name"]).starts_with("sidecar")
-                && last["restartCount"] != 0
-                && last["started"] == false
-                && !last["state"]["running"].is_null()
-        });
-    is_starting_again && status["phase"] == "Running" && live_mains(case.theirs).next().is_none()
 }
 
 fn has_restarted_all(case: &Case<'_>) -> bool {
