@@ -109,9 +109,18 @@ fn normalize(line: &str, lease: &str) -> String {
         w if w.contains("127.") && w.contains(':') => "URL".to_owned(),
         w if w.starts_with("name/") => "name/SESSION".to_owned(),
         w if w.ends_with("ms") || w.ends_with("µs") => "TIME".to_owned(),
+        w if is_time_left(w) => "remaining(TIME),".to_owned(),
         w => w.to_owned(),
     });
     words.collect::<Vec<_>>().join(" ")
+}
+
+/// Returns whether a word is the remainder of a live lease of 100 s. It depends on how long etcdctl
+/// took to start.
+fn is_time_left(word: &str) -> bool {
+    let seconds = word.strip_prefix("remaining(");
+    let seconds = seconds.and_then(|rest| rest.split_once("s)")?.0.parse().ok());
+    seconds.is_some_and(|seconds: u32| (1..=100).contains(&seconds))
 }
 
 /// Runs the script, and returns each command with its output.
