@@ -7,7 +7,7 @@ use super::{
     step::{Action, Step},
 };
 use crate::testing::{
-    Failure, FailureKind, Fault, Result, TestCluster,
+    Failure, FailureKind, Fault, Request, Result, TestCluster,
     crash_points::{LONG_TAIL, Rollouts, TAIL, Trial, conclude, shorten},
     faults::Trace,
     process::{Moment, Outcome, Write},
@@ -281,7 +281,10 @@ impl Probe {
         let is_void = detour.is_rejected();
 
         let mut state = detour.traffic().lock();
-        let failed: Vec<_> = state.log.iter().filter(|r| r.error.is_some()).collect();
+        // That an object is not there yet is the answer to a question, and would hide the rest.
+        let is_failure =
+            |r: &&Request| r.error.is_some() && (r.verb != "get" || r.status != Some(404));
+        let failed: Vec<_> = state.log.iter().filter(is_failure).collect();
         let latest = &failed[failed.len().saturating_sub(REPORTED_REQUESTS)..];
         let failed_requests = latest.iter().map(ToString::to_string).collect();
         let mut users = state.users.clone();
