@@ -34,9 +34,23 @@ pub(super) fn forget(objects: &Objects) -> Objects {
         objects.retain(|object| !is_history(object));
         for object in objects {
             COUNTERS.iter().for_each(|pointer| remove(object, pointer));
+            if object["kind"] == "Deployment" {
+                forget_messages(object);
+            }
         }
     }
     kept
+}
+
+/// Removes the messages of the conditions, which depend on the course of the last rollout.
+fn forget_messages(deployment: &mut Value) {
+    if let Some(Value::Array(conditions)) = deployment.pointer_mut("/status/conditions") {
+        for condition in conditions.iter_mut() {
+            remove(condition, "/message");
+        }
+        // They were sorted with their messages.
+        conditions.sort_by_cached_key(Value::to_string);
+    }
 }
 
 /// Returns whether `claim`, a name and a namespace, belongs to a replica that `set` no longer has.
@@ -75,5 +89,21 @@ mod tests {
         let current = vec![set, replicas(2), claim("data-db-0"), claim("other-1")];
         let all = [current.clone(), vec![replicas(0), claim("data-db-1")]].concat();
         assert_eq!(forget(&Objects::from([(String::new(), all)]))[""], current);
+    }
+
+    #[test]
+    fn deployment_is_compared_by_its_conditions_without_their_messages() {
+        let state = |conditions: [(&str, &str); 2]| {
+            let conditions =
+                conditions.map(|(name, text)| json!({ "type": name, "message": text }));
+            let object = json!({ "kind": "Deployment", "status": { "conditions": conditions } });
+            forget(&Objects::from([(String::new(), vec![object])]))
+        };
+        let rolled_out = state([("Available", "b"), ("Progressing", "c")]);
+        assert_eq!(
+            rolled_out,
+            state([("Progressing", "a"), ("Available", "b")])
+        );
+        assert_ne!(rolled_out, state([("Available", "b"), ("Failure", "c")]));
     }
 }
