@@ -67,6 +67,10 @@ async fn start(c: &TestCluster, names: &[&str]) -> Result<Process> {
     Ok(c.process_main("op", c.service_account("default", "op"), main))
 }
 
+fn is_expired(map: &ConfigMap) -> bool {
+    map.annotations().contains_key("expired")
+}
+
 fn is_registered(map: &ConfigMap) -> bool {
     map.annotations().contains_key("registered")
 }
@@ -81,6 +85,50 @@ fn assert_failure<T: Debug>(result: Result<T, Failure>, kind: FailureKind, parts
             "no {part:?} in: {failure}"
         );
     }
+}
+
+#[test]
+fn main_expires_an_object_by_the_system_clock_and_shuts_down_on_a_signal() {
+    api_only().run(1, async |c| {
+        mock_cloud(&c);
+        let op = start(&c, &["a"]).await?;
+        let started = c.env().now();
+        c.until("a", is_expired).await?;
+        let waited = c.env().now() - started;
+        assert!((secs(299)..secs(302)).contains(&waited), "{waited:?}");
+        c.settle().await?;
+        c.assert_no_writes(&op, secs(60)).await?;
+
+        op.allow_exit();
+        op.signal(15);
+        c.sleep(secs(1)).await;
+        assert!(!op.is_running());
+        assert!(c.log().iter().any(|line| line.ends_with("op: stopped")));
+        Ok(())
+    });
+}
+
+#[test]
+fn seed_gives_main_one_history_under_faults_and_a_crash() {
+    let history = |seed| {
+        api_only().run(seed, async |c| {
+            let calls = mock_cloud(&c);
+            c.faults()
+                .on("patch", "configmaps")
+                .lose_response()
+                .times(1);
+            let names = ["a", "b", "c", "d", "e"];
+            start(&c, &names).await?.crash_after_write(3);
+            c.sleep(secs(30)).await;
+            let maps = c.api::<ConfigMap>().list(&Default::default()).await?;
+            assert_eq!(maps.iter().filter(|map| is_registered(map)).count(), 5);
+            let calls = calls.lock().unwrap().clone();
+            Ok((c.requests(), calls, c.log(), maps.items))
+        })
+    };
+    let first = history(1);
+    (0..3).for_each(|_| assert_eq!(history(1), first));
+    assert_ne!(history(2), first);
 }
 
 #[test]

@@ -68,6 +68,8 @@ async fn reconcile(map: Arc<ConfigMap>, context: Arc<Context>) -> Result<Action,
         // In the order of a hash map.
         let known = Vec::from_iter(context.cache.state().iter().map(|map| map.name_any()));
         json!({ "registered": known.join(",") })
+    } else if map.annotations().contains_key("expired") {
+        return Ok(Action::await_change());
     } else if left > 0 {
         return Ok(Action::requeue(Duration::from_secs(left.unsigned_abs())));
     } else {
