@@ -17,6 +17,7 @@ use std::{
 /// A [`ContainerRuntime`] whose operations default to those of an inner runtime.
 ///
 /// Implement [`inner`](Self::inner) and the operations to change. [`Wrapped`] makes it a runtime.
+/// To run other images, use an `ImageWrapper`: by `create`, the agent has pulled the original.
 ///
 /// ```
 /// # #[cfg(feature = "simulated")]
@@ -28,25 +29,25 @@ use std::{
 /// };
 ///
 /// #[derive(Debug)]
-/// struct Mirrored(Simulated);
+/// struct Labelled(Simulated);
 ///
 /// #[async_trait::async_trait]
-/// impl RuntimeWrapper for Mirrored {
+/// impl RuntimeWrapper for Labelled {
 ///     fn inner(&self) -> &dyn ContainerRuntime {
 ///         &self.0
 ///     }
 ///
 ///     async fn create(&self, pod: &SandboxId, config: &ContainerConfig) -> Result<ContainerId> {
 ///         let mut config = config.clone();
-///         config.image.insert_str(0, "mirror.example/");
+///         config.labels.insert("site".into(), "north".into());
 ///         self.0.create(pod, &config).await
 ///     }
 /// }
 ///
-/// let runtime = Wrapped(Mirrored(Simulated::new(luthier_env::Env::simulated(1))));
+/// let runtime = Wrapped(Labelled(Simulated::new(luthier_env::Env::simulated(1))));
 /// let pod = runtime.create_sandbox(&SandboxConfig::new("uid", 0u32)).await?;
 /// runtime.create(&pod.id, &ContainerConfig::new("main", "web")).await?;
-/// assert_eq!(runtime.view("uid").await?.containers[0].image, "mirror.example/web");
+/// assert_eq!(runtime.view("uid").await?.containers[0].labels["site"], "north");
 /// # Result::Ok(()) }).unwrap();
 /// ```
 #[async_trait]
