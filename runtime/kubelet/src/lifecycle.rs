@@ -76,6 +76,8 @@ pub(crate) struct Input<'a> {
     pub(crate) is_working: bool,
     /// Whether a sandbox still holds addresses.
     pub(crate) is_attached: bool,
+    /// Whether the API is unreachable, so that only containers that have run before can start.
+    pub(crate) is_offline: bool,
     /// The node's limit on the back-off of a container that exits.
     pub(crate) max_back_off: Duration,
     /// The runtime's name and the addresses, for the status.
@@ -99,6 +101,7 @@ impl<'a> Input<'a> {
             refusal: None,
             is_working: false,
             is_attached: false,
+            is_offline: false,
             max_back_off: MAX_BACK_OFF,
             context: StatusContext::default(),
         }

@@ -105,11 +105,12 @@ fn is_last_state_removed(case: &Case<'_>) -> bool {
 
 fn is_initialized_no_longer(case: &Case<'_>) -> bool {
     let difference = case.difference;
-    let mut all = statuses(case.theirs.pod());
-    let has_main_run = all.any(|status| {
-        text(&status["name"]).starts_with("main") && !status["lastState"]["terminated"].is_null()
-    });
-    has_main_run
+    let named = |prefix: &'static str| {
+        statuses(case.theirs.pod()).filter(move |status| text(&status["name"]).starts_with(prefix))
+    };
+    named("sidecar").any(|status| status["started"] != true)
+        && named("main").all(|status| !status["state"]["waiting"].is_null())
+        && named("main").any(|status| !status["lastState"]["terminated"].is_null())
         && difference.aspect == "Initialized"
         && difference.theirs == ["False ContainersNotInitialized"]
         && difference.ours == ["True"]

@@ -53,7 +53,9 @@ pub(super) fn plan(input: &Input<'_>, history: &History) -> PodActions {
     if planner.actions.finished {
         planner.actions.start.clear();
     }
-    planner.continue_after_failed_hook(&pod_containers);
+    if !input.is_offline {
+        planner.continue_after_failed_hook(&pod_containers);
+    }
     planner.actions
 }
 

@@ -238,12 +238,23 @@ fn exit_that_matches_a_restart_all_rule_is_reported_before_the_count_rises() {
     assert_eq!(status["state"]["terminated"]["exitCode"], 42);
     assert_eq!(status["restartCount"], 0);
 
-    let status = &json!(step(first.record, &input).status)["containerStatuses"][0];
+    let second = step(first.record, &input);
+    let status = &json!(second.status)["containerStatuses"][0];
     assert_eq!(
         status["state"]["waiting"]["reason"],
         "RestartingAllContainers"
     );
     assert_eq!(status["restartCount"], 1);
+
+    // A reboot that takes the container leaves its status as it is.
+    pod.status = Some(second.status);
+    let view = fixtures::view("");
+    let input = Input::new(&pod, &view, &results, fixtures::seconds(fixtures::NOW));
+    let after_reboot = json!(step(second.record, &input).status);
+    assert_eq!(
+        after_reboot["containerStatuses"][0]["state"],
+        status["state"]
+    );
 }
 
 #[test]
@@ -459,6 +470,13 @@ fn container_whose_post_start_hook_failed_restarts_after_the_next_has_started() 
     let status = &json!(step(record.clone(), &input).status)["containerStatuses"][0];
     assert_eq!(status["state"]["waiting"]["reason"], "PostStartHookError");
     assert_eq!(status["lastState"]["terminated"]["exitCode"], 143);
+
+    // Without the API, b cannot start for the first time.
+    let offline = Input {
+        is_offline: true,
+        ..input
+    };
+    assert!(step(record.clone(), &offline).actions.will_start("a"));
 
     for (runtime_words, expected) in [
         ("box0 a=143", "b"),

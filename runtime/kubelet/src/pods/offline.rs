@@ -46,6 +46,7 @@ async fn sync_pod(agent: &Agent, uid: &str) {
         let view = runtime_calls::view(&agent.env, &*agent.runtime, uid).await;
         agent.handlers.adopt(&pod, &view);
         let input = Input {
+            is_offline: true,
             max_back_off: agent.options.crash_loop.max_back_off,
             ..Input::new(&pod, &view, &sync_state, agent.env.wall())
         };

@@ -13,8 +13,9 @@ use luthier_runtime::ErrorKind;
 use serde_json::json;
 use std::{io, path::PathBuf, time::Duration};
 
-/// The time limit without the parameter `timeout`: Kubernetes' `runtimeRequestTimeout`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Kubernetes' `runtimeRequestTimeout`, which the parameter `timeout` can only raise
+/// (`CheckpointContainer` in cri-client/pkg/remote_runtime.go).
+const MIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn handle(
     api: &KubeletServer,
@@ -47,12 +48,11 @@ pub(super) async fn handle(
     Ok(full("application/json", items.to_string()))
 }
 
-/// Returns the last `timeout` of the query. 0 stands for the default.
+/// Returns the last `timeout` of the query, or the minimum.
 fn timeout(query: &Query) -> Result<Duration, HttpError> {
     let text = query.all("timeout").last().unwrap_or("0");
     match text.parse::<u32>() {
-        Ok(0) => Ok(DEFAULT_TIMEOUT),
-        Ok(seconds) => Ok(Duration::from_secs(seconds.into())),
+        Ok(seconds) => Ok(Duration::from_secs(seconds.into()).max(MIN_TIMEOUT)),
         Err(_) => Err(bad_request(format!(
             "timeout must be a number of seconds, not {text:?}"
         ))),

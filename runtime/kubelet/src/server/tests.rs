@@ -342,7 +342,7 @@ async fn checkpoint_is_written_to_a_private_directory_if_the_runtime_supports_it
         context.directories = Directories::new(node.env.clone(), Some(root.to_owned()));
         context.runtime = runtime;
         let api = KubeletServer::new(context.into());
-        let path = "POST /checkpoint/ns/a/c?timeout=1&timeout=7";
+        let path = "POST /checkpoint/ns/a/c?timeout=1&timeout=700";
         text(send_get(&node, &api, true, path, &[]).await).await
     };
 
@@ -358,7 +358,7 @@ async fn checkpoint_is_written_to_a_private_directory_if_the_runtime_supports_it
         archive.starts_with(&prefix) && archive.ends_with("Z.tar"),
         "{archive}"
     );
-    assert_eq!(fs::read_to_string(archive).unwrap(), "7s");
+    assert_eq!(fs::read_to_string(archive).unwrap(), "700s");
     assert_eq!(directory.metadata().unwrap().mode() & 0o777, 0o700);
 }
 

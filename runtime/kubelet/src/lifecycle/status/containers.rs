@@ -41,7 +41,8 @@ impl StatusBuilder<'_> {
 
         // A reboot can take a reported attempt that never ran. The restart count does not fall back.
         let newest = self.history.view.container(name).filter(|c| {
-            !self.history.is_lost(c) || old.is_none_or(|old| old.restart_count <= c.attempt as i32)
+            let count = c.attempt as i32 + i32::from(is_void(c));
+            !self.history.is_lost(c) || old.is_none_or(|old| old.restart_count <= count)
         });
         if let Some(newest) = newest {
             self.fill_from_runtime(pod_container, newest, old, &mut status);
@@ -188,7 +189,7 @@ impl StatusBuilder<'_> {
                 // The kubelet creates and starts in one sync, so clients take a higher count as the
                 // sign that the run has begun. Until then, the status is that of the wait for it.
                 if let Some(old) = old.filter(|old| old.restart_count < status.restart_count)
-                    && let Some(before) = before
+                    && let Some(before) = before.filter(|before| !is_void(before))
                     && old.restart_count <= before.attempt as i32
                 {
                     status.restart_count = before.attempt as i32;
