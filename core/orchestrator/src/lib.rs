@@ -41,7 +41,6 @@ mod fencing;
 pub mod fleet;
 mod leased_key;
 mod mirror;
-mod reflector;
 mod scheduling;
 mod session;
 

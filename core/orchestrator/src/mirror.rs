@@ -1,13 +1,13 @@
 //! A typed cache of a key prefix, and its writes.
 
-use super::{
-    CancelOnDrop, FencedStore, encode,
-    reflector::{Reflector, Relists},
-};
+mod reflector;
+
+use super::{CancelOnDrop, FencedStore, encode};
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use luthier_core::{Cache, Delta, Leadership, MemoryCache};
 use luthier_env::Env;
 use luthier_store::{Compare, Delete, KeyValue, Put, Result, Revision, Store, Txn};
+use reflector::{Reflector, Relists};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 

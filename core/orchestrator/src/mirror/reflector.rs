@@ -1,6 +1,7 @@
 //! The task that fills a mirror: it lists a prefix, watches it, and starts again after a failure.
 
-use super::{Record, lock, within};
+use super::Record;
+use crate::{lock, within};
 use futures::StreamExt;
 use luthier_core::{Cache, MemoryCache};
 use luthier_env::{Cancel, Check, Env, Impact, error_chain};
