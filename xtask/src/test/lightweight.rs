@@ -14,12 +14,15 @@ const LIGHTWEIGHT_CRATES: &[&str] = &[
     "luthier-net",
     "luthier-example-own-store",
 ];
+/// Crates that may be larger, but have no Kubernetes types either.
+const CRATES_WITHOUT_KUBERNETES: &[&str] = &["luthier-orchestrator", "luthier-example-fleet"];
 const PACKAGE_COUNT_LIMIT: usize = 40;
 
-/// Checks that the `LIGHTWEIGHT_CRATES` have few dependencies, none of them a Kubernetes crate.
+/// Checks that the `LIGHTWEIGHT_CRATES` have few dependencies, and that neither they nor the
+/// `CRATES_WITHOUT_KUBERNETES` depend on a Kubernetes crate.
 pub(super) fn check(root: &Path) -> Outcome {
     let mut violations = vec![];
-    for name in LIGHTWEIGHT_CRATES {
+    for name in LIGHTWEIGHT_CRATES.iter().chain(CRATES_WITHOUT_KUBERNETES) {
         let args = [
             "tree",
             "--edges",
@@ -39,7 +42,10 @@ pub(super) fn check(root: &Path) -> Outcome {
         packages.sort_unstable();
         packages.dedup();
         println!("{name}: {} packages", packages.len());
-        if !out.status.success() || packages.len() >= PACKAGE_COUNT_LIMIT {
+        if !out.status.success() {
+            violations.push(format!("cargo tree fails for {name}"));
+        }
+        if LIGHTWEIGHT_CRATES.contains(name) && packages.len() >= PACKAGE_COUNT_LIMIT {
             violations.push(format!(
                 "{name} has {} packages; it must have fewer than {PACKAGE_COUNT_LIMIT}",
                 packages.len()

@@ -213,11 +213,31 @@ fn every_run_is_accounted_for_under_faults_and_a_seed_repeats() {
     assert_ne!(histories[0], histories[1]);
 }
 
+/// 1,000 seeds, in parts that each stay well within the time limit of a test.
 mod large {
-    #[test]
-    fn every_run_is_accounted_for_in_1000_seeds() {
-        for seed in 0..1000 {
+    fn simulate_all(seeds: std::ops::Range<u64>) {
+        for seed in seeds {
             println!("seed {seed}: {}", super::simulate(seed));
         }
+    }
+
+    #[test]
+    fn every_run_is_accounted_for_in_seeds_0_to_249() {
+        simulate_all(0..250);
+    }
+
+    #[test]
+    fn every_run_is_accounted_for_in_seeds_250_to_499() {
+        simulate_all(250..500);
+    }
+
+    #[test]
+    fn every_run_is_accounted_for_in_seeds_500_to_749() {
+        simulate_all(500..750);
+    }
+
+    #[test]
+    fn every_run_is_accounted_for_in_seeds_750_to_999() {
+        simulate_all(750..1000);
     }
 }
