@@ -22,6 +22,8 @@ use tokio::sync::OnceCell;
 /// The name of the network, and the namespace of the sandboxes.
 const OWNER: &str = "fleet";
 const STOP_GRACE: Duration = Duration::from_secs(10);
+/// The reason that a runtime gives a container whose end it has not seen, as after a reboot.
+const UNKNOWN_EXIT_REASON: &str = "ContainerStatusUnknown";
 
 /// Work that [`Containers`] can run.
 pub trait ContainerSpec: Send + Sync + 'static {
@@ -105,9 +107,16 @@ impl Containers {
         Ok(attachment.addresses.iter().map(|a| a.addr()).collect())
     }
 
-    /// Releases the addresses of sandboxes that vanished in a reboot. It runs before any start.
+    /// Removes what a reboot has left, so that its runs count as vanished. It runs before any start.
     async fn collect_garbage(&self) -> Result<(), DriverError> {
         let collect = || async {
+            for pod in self.runtime.views().await? {
+                let mut exits = pod.containers.iter().filter_map(|c| c.state.exit());
+                if is_own(&pod) && exits.any(|exit| exit.reason == UNKNOWN_EXIT_REASON) {
+                    self.remove(&pod.pod_uid).await?;
+                }
+            }
+
             if let Some(network) = &self.network {
                 let pods = self.runtime.views().await?;
                 let live = pods.iter().map(|pod| key_of(&pod.pod_uid)).collect();
@@ -116,6 +125,30 @@ impl Containers {
             Ok::<(), DriverError>(())
         };
         self.collected.get_or_try_init(collect).await.copied()
+    }
+
+    /// Stops a run's container, and removes its attachment and its sandbox.
+    async fn remove(&self, id: &str) -> Result<(), DriverError> {
+        let pod = self.runtime.view(id).await?;
+        for container in &pod.containers {
+            self.runtime.stop(&container.id, STOP_GRACE).await?;
+        }
+        let has_exited = |pod: &PodStatus| {
+            let mut containers = pod.containers.iter();
+            containers.all(|c| c.state.exit().is_some()).then_some(())
+        };
+        self.runtime.until(id, has_exited).await?;
+
+        // The sandbox goes last, so that an interrupted stop is still listed, and is repeated.
+        if let Some(network) = &self.network {
+            let target = pod.sandbox().and_then(|s| target_of(&s.network));
+            network.detach(&key_of(id), target.as_ref(), None).await?;
+        }
+        for sandbox in &pod.sandboxes {
+            self.runtime.remove_sandbox(&sandbox.id).await?;
+        }
+        lock(&self.started).remove(id);
+        Ok(())
     }
 
     fn state_of(&self, pod: &PodStatus) -> State {
@@ -141,7 +174,7 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         if pod.containers.is_empty() {
             if pod.sandbox().is_some_and(|sandbox| !sandbox.ready) {
                 // Nothing has run in it, so the run can begin again.
-                Driver::<W>::stop(self, id).await?;
+                self.remove(id).await?;
             }
             if container.image_id.is_empty() {
                 container.image_id = self.pull(&config.runtime_handler, &container.image).await?;
@@ -160,35 +193,20 @@ impl<W: ContainerSpec> Driver<W> for Containers {
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {
-        let pod = self.runtime.view(id).await?;
-        for container in &pod.containers {
-            self.runtime.stop(&container.id, STOP_GRACE).await?;
-        }
-        let has_exited = |pod: &PodStatus| {
-            let mut containers = pod.containers.iter();
-            containers.all(|c| c.state.exit().is_some()).then_some(())
-        };
-        self.runtime.until(id, has_exited).await?;
-
-        // The sandbox goes last, so that an interrupted stop is still listed, and is repeated.
-        if let Some(network) = &self.network {
-            let target = pod.sandbox().and_then(|s| target_of(&s.network));
-            network.detach(&key_of(id), target.as_ref(), None).await?;
-        }
-        for sandbox in &pod.sandboxes {
-            self.runtime.remove_sandbox(&sandbox.id).await?;
-        }
-        lock(&self.started).remove(id);
-        Ok(())
+        self.remove(id).await
     }
 
     async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
         self.collect_garbage().await?;
         let mut pods = self.runtime.views().await?;
-        pods.retain(|pod| pod.sandbox().is_some_and(|s| s.namespace == OWNER));
+        pods.retain(is_own);
         let states = pods.iter().map(|p| (p.pod_uid.clone(), self.state_of(p)));
         Ok(states.collect())
     }
+}
+
+fn is_own(pod: &PodStatus) -> bool {
+    pod.sandbox().is_some_and(|s| s.namespace == OWNER)
 }
 
 /// Names an attachment after the run, so that it can be released after its sandbox has vanished.
@@ -214,4 +232,61 @@ fn host_port(mapping: &PortMapping) -> Result<HostPort, DriverError> {
     let mut port = HostPort::new(protocol, mapping.host_port, mapping.container_port);
     port.address = mapping.host_ip;
     Ok(port)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_env::Env;
+    use luthier_runtime::{RuntimeWrapper, Simulated, Wrapped};
+
+    struct Web;
+
+    impl ContainerSpec for Web {
+        fn container(&self) -> ContainerConfig {
+            ContainerConfig::new("web", "web")
+        }
+    }
+
+    /// A runtime that has not seen the exits with code 137.
+    #[derive(Debug)]
+    struct Rebooted(Simulated);
+
+    #[async_trait]
+    impl RuntimeWrapper for Rebooted {
+        fn inner(&self) -> &dyn ContainerRuntime {
+            &self.0
+        }
+
+        async fn views(&self) -> luthier_runtime::Result<Vec<PodStatus>> {
+            let mut pods = self.0.views().await?;
+            for container in pods.iter_mut().flat_map(|pod| &mut pod.containers) {
+                if let luthier_runtime::State::Exited(exit) = &mut container.state
+                    && exit.code == 137
+                {
+                    exit.reason = UNKNOWN_EXIT_REASON.to_owned();
+                }
+            }
+            Ok(pods)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn run_that_a_reboot_ended_has_vanished_and_one_that_exited_has_not() {
+        let runtime =
+            Simulated::new(Env::simulated(1)).with_network(luthier_runtime::NetworkOwner::Host);
+        let before = Containers::new(runtime.clone());
+        for (id, code) in [("lost", 137), ("failed", 1)] {
+            before.start(id, &Web).await.unwrap();
+            let pod = runtime.view(id).await.unwrap();
+            assert!(runtime.exit(&pod.containers[0].id, code));
+        }
+
+        let after = Containers::new(Wrapped(Rebooted(runtime)));
+        let runs = Driver::<Web>::list(&after).await.unwrap();
+        assert_eq!(
+            Vec::from_iter(runs),
+            [("failed".to_owned(), State::Exited(1))]
+        );
+    }
 }

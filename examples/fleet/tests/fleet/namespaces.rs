@@ -97,13 +97,18 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
+        let mut failures = Vec::new();
         for host in AGENT_HOSTS {
             let directory = self.directory(host);
             let process = ProcessOptions::new(directory.join(format!("run-{}", name_of(host))));
             let options = luthier_runtime_oci::Options::new(directory.join("images"), process);
             let purge = luthier_runtime_oci::purge(&self.env, &options);
-            self.runtime.block_on(purge).unwrap();
+            failures.extend(self.runtime.block_on(purge).err());
         }
+        assert!(
+            failures.is_empty() || std::thread::panicking(),
+            "{failures:?}"
+        );
     }
 }
 
