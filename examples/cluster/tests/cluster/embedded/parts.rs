@@ -251,13 +251,14 @@ impl Lab {
         self.eventually("the page", async || self.fetches("stranger", page).await)
             .await;
         self.admit_only_the_friend().await;
-        self.eventually("the policy", async || !self.fetches("stranger", page).await)
-            .await;
-        self.eventually("the friend's page", async || {
-            self.fetches("friend", page).await
+
+        // A slow machine fails a fetch too, so only the friend's success gives the refusals weight.
+        self.eventually("the policy", async || {
+            !self.fetches("stranger", page).await
+                && self.fetches("friend", page).await
+                && !self.fetches("stranger", page).await
         })
         .await;
-        assert!(!self.fetches("stranger", page).await);
         assert_eq!(self.unenforced().await, None);
     }
 
