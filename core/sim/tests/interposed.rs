@@ -139,7 +139,7 @@ fn seed_determines_entropy_and_hash_orders_only_inside_a_run() {
 #[test]
 fn socket_fails_a_run_that_may_install_signal_handlers() {
     run(1, async |_| {
-        drop(signal(SignalKind::user_defined1()).unwrap())
+        drop(signal(SignalKind::user_defined1()).unwrap());
     });
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
