@@ -81,6 +81,13 @@ impl Observation {
         let status = self.status(name);
         let state = &status["state"];
         let Some(run) = self.live().find(|run| run.container == name) else {
+            // A run that a failed postStart hook has ended may not be in the status yet.
+            let mut exits = [state, &status["lastState"]].into_iter();
+            let is_reported = exits.any(|state| !state["terminated"].is_null());
+            if !is_reported && self.processes.iter().any(|p| p.container == name) {
+                return true;
+            }
+
             return match state["terminated"]["exitCode"].as_i64() {
                 Some(code) => self.is_restart_due(spec, code),
                 None => !matches!(
