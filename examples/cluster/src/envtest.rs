@@ -80,7 +80,7 @@ pub(crate) fn command_line(words: Vec<OsString>) -> Outcome<Vec<OsString>> {
     }
 
     let mut line: Vec<OsString> = vec!["luthier".into(), command.into()];
-    // A bare name was found on PATH, and says nothing about the folder.
+    // A bare name was found on PATH, so it does not lead to the folder.
     if command == API_SERVER && program != Path::new(API_SERVER) {
         let path = program.with_file_name(FLAGS_FILE);
         match fs::read_to_string(&path) {

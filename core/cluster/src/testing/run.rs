@@ -113,7 +113,7 @@ impl Builder {
     }
 
     /// Runs `scenario` once for each of `seeds`, in order, each time on a new cluster. A seed that
-    /// fails is run a second time, and the report says whether it repeated or where it diverged.
+    /// fails is run a second time, and the report shows whether it repeated or where it diverged.
     ///
     /// # Panics
     /// Panics with the report of the first seed that fails, which [`run`](Self::run) replays. Also

@@ -9,7 +9,7 @@ use luthier::{
 use luthier_lab::manual::block;
 use std::{env, fs, path::Path, process::Command};
 
-/// What controller-runtime 0.23 does in `pkg/internal/testing`, as shell functions.
+/// The steps of controller-runtime 0.23 in `pkg/internal/testing`, as shell functions.
 const ENVTEST: &str = r#"
     key() { openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out "$1.key"; }
     authority() { key "$1"; openssl req -x509 -key "$1.key" -subj /O=envtest/CN=envtest -out "$1.crt"; }
