@@ -65,8 +65,8 @@ impl Builder {
     /// Wraps the runtime, built in or your own, and that of each handler. See
     /// [`RuntimeWrapper`](luthier_runtime::RuntimeWrapper).
     ///
-    /// What [`shutdown`](super::Worker::shutdown) finds left after the pods have stopped is removed
-    /// without the wrapper.
+    /// [`shutdown`](super::Worker::shutdown) removes the leftovers of stopped pods without the
+    /// wrapper.
     pub fn with_runtime_wrapper<R: ContainerRuntime>(
         mut self,
         wrap: impl Fn(Arc<dyn ContainerRuntime>) -> R + Send + Sync + 'static,

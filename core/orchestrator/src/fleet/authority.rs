@@ -48,7 +48,7 @@ pub(super) enum Caller {
 #[derive(Debug)]
 pub(super) struct AgentId {
     pub(super) name: String,
-    /// A random text that tells this agent from a removed one of the same name.
+    /// A random text that distinguishes this agent from a removed one of the same name.
     pub(super) key_id: String,
 }
 
