@@ -79,76 +79,42 @@
 //! encryption key.
 
 #[cfg(feature = "server")]
-pub mod admin;
-#[cfg(any(feature = "server", feature = "worker"))]
-mod cluster_network;
+pub use luthier_assembly::admin;
 #[cfg(feature = "net-cni")]
-pub mod cni;
-mod compaction;
-#[cfg(any(feature = "controllers", feature = "scheduler"))]
-mod compat;
-#[cfg(any(feature = "controllers", feature = "scheduler"))]
-mod component;
-#[cfg(feature = "console")]
-mod console_mount;
-#[cfg(feature = "api")]
-mod control_plane;
+pub use luthier_assembly::cni;
 #[cfg(any(feature = "server", feature = "worker"))]
-mod data_dir;
-#[cfg(all(feature = "worker", feature = "net-linux"))]
-mod dns_standby;
-#[cfg(any(
-    feature = "controllers",
-    feature = "scheduler",
-    all(feature = "api", feature = "operator")
-))]
-mod election;
-mod error;
-#[cfg(all(feature = "api", feature = "scheduler"))]
-mod explanations;
+pub use luthier_assembly::machine;
 #[cfg(any(feature = "server", feature = "testing"))]
-mod https;
-#[cfg(feature = "client")]
-mod join;
-#[cfg(any(feature = "server", feature = "worker"))]
-pub mod machine;
-#[cfg(any(feature = "server", feature = "testing"))]
-pub mod manifests;
-#[cfg(any(feature = "server", feature = "worker"))]
-mod published;
-#[cfg(feature = "client")]
-mod remote;
+pub use luthier_assembly::manifests;
 #[cfg(feature = "server")]
-pub mod server;
-mod shim;
-#[cfg(feature = "testing")]
-pub mod testing;
+pub use luthier_assembly::server;
 #[cfg(feature = "worker")]
-pub mod worker;
+pub use luthier_assembly::worker;
+#[cfg(feature = "testing")]
+#[doc(inline)]
+pub use luthier_testing as testing;
 
-#[cfg(any(feature = "server", feature = "worker"))]
-pub use cluster_network::{ClusterNetwork, OverlayKind};
-pub use compaction::compact_periodically;
-#[cfg(any(feature = "controllers", feature = "scheduler"))]
-#[allow(deprecated)]
-pub use compat::{Leading, Role};
-#[cfg(any(feature = "controllers", feature = "scheduler"))]
-pub use component::{ComponentRunner, ControlPlaneComponent};
-#[cfg(feature = "api")]
-pub use control_plane::{Builder, ControlPlane};
-#[cfg(any(feature = "server", feature = "worker"))]
-pub use data_dir::{DataDir, DataDirSource};
-pub use error::{Error, ErrorKind};
-#[cfg(feature = "client")]
-pub use join::{Join, Joined};
-#[cfg(feature = "client")]
-pub use remote::{ClusterGuard, Failover, connect};
+#[cfg(feature = "worker")]
+pub use luthier_assembly::Worker;
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use server::private_file::write_private;
-pub use shim::run_if_asked;
-#[cfg(feature = "worker")]
-pub use worker::Worker;
+pub use luthier_assembly::write_private;
+#[cfg(feature = "api")]
+pub use luthier_assembly::{Builder, ControlPlane};
+#[cfg(feature = "client")]
+pub use luthier_assembly::{ClusterGuard, Failover, connect};
+#[cfg(any(feature = "server", feature = "worker"))]
+pub use luthier_assembly::{ClusterNetwork, OverlayKind};
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
+pub use luthier_assembly::{ComponentRunner, ControlPlaneComponent};
+#[cfg(any(feature = "server", feature = "worker"))]
+pub use luthier_assembly::{DataDir, DataDirSource};
+pub use luthier_assembly::{Error, ErrorKind, compact_periodically, run_if_asked};
+#[cfg(feature = "client")]
+pub use luthier_assembly::{Join, Joined};
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
+#[allow(deprecated)]
+pub use luthier_assembly::{Leading, Role};
 
 pub use async_trait::async_trait;
 #[cfg(feature = "kubernetes")]

@@ -1,0 +1,138 @@
+//! The handle of a control plane that runs in this process.
+
+#[cfg(feature = "controllers")]
+mod accounts;
+mod builder;
+#[cfg(feature = "operator")]
+mod components;
+#[cfg(all(feature = "server", feature = "worker"))]
+mod role;
+#[cfg(feature = "server")]
+mod served;
+#[cfg(feature = "server")]
+mod server_options;
+#[cfg(feature = "server")]
+mod start;
+
+pub use builder::Builder;
+
+use kube::Client;
+use luthier_apiserver::{ApiServer, Identity};
+use luthier_core::{Metrics, ShutdownReport};
+use luthier_env::{Cancel, Env, Task};
+
+/// A running control plane in this process: the API server, the controllers and the scheduler.
+///
+/// Dropping it leaves all of them running, and its clients keep working. A data directory stays
+/// locked and a port open. Call [`stop`](Self::stop) for a graceful shutdown.
+#[derive(Debug)]
+pub struct ControlPlane {
+    api: ApiServer,
+    env: Env,
+    #[cfg(feature = "operator")]
+    informers: luthier_kube::Informers,
+    metrics: Metrics,
+    stop: Cancel,
+    tasks: Vec<Task<ShutdownReport>>,
+    #[cfg(feature = "server")]
+    pub(crate) served: Option<Box<crate::server::Served>>,
+}
+
+impl ControlPlane {
+    /// Returns a builder. The defaults are an in-memory store, no port, all controllers and the
+    /// scheduler.
+    pub fn builder(env: Env) -> Builder {
+        Builder::new(env)
+    }
+
+    /// Returns the environment that the control plane runs in.
+    pub fn env(&self) -> &Env {
+        &self.env
+    }
+
+    /// Returns the API server.
+    pub fn api(&self) -> &ApiServer {
+        &self.api
+    }
+
+    /// Returns an in-process client with full permissions.
+    pub fn admin(&self) -> Client {
+        self.api.client(Identity::admin())
+    }
+
+    /// Returns a builder for an in-process kubelet that uses `runtime`. The kubelet authenticates
+    /// as `system:node:<name>` and registers its Node when started.
+    ///
+    /// This is only the kubelet. `local_worker`, with the features `server` and `worker`, adds a
+    /// runtime, a pod network, Services and storage.
+    ///
+    /// **No fault reaches this kubelet.** It calls the API directly and not through a
+    /// `sim::Network`, and `env.node(name).kill()` kills a new environment and not its own. To
+    /// kill, restart or partition nodes in a test, use `testing::TestCluster` (feature `testing`).
+    #[cfg(feature = "kubelet")]
+    pub fn kubelet(
+        &self,
+        name: &str,
+        runtime: impl luthier_runtime::ContainerRuntime,
+    ) -> luthier_kubelet::Builder {
+        let node = Identity::new(format!("system:node:{name}")).group("system:nodes");
+        let (env, client) = (self.env.node(name, None), self.api.client(node));
+        luthier_kubelet::Kubelet::builder(env, client, std::sync::Arc::new(runtime)).node_name(name)
+    }
+
+    #[cfg(feature = "kubelet")]
+    #[deprecated(
+        since = "0.1.0",
+        note = "renamed to `kubelet`; `local_worker` returns the builder of a whole node"
+    )]
+    #[doc(hidden)]
+    pub fn worker(
+        &self,
+        name: &str,
+        runtime: impl luthier_runtime::ContainerRuntime,
+    ) -> luthier_kubelet::Builder {
+        self.kubelet(name, runtime)
+    }
+
+    /// Returns the informers that the controllers use.
+    ///
+    /// They can read every object, so share them only with trusted components. Any number of
+    /// simulated nodes can share them at the cost of one watch per kind.
+    #[cfg(feature = "operator")]
+    pub fn informers(&self) -> &luthier_kube::Informers {
+        &self.informers
+    }
+
+    /// Returns the metrics of the control loops.
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Gracefully stops the control loops and the scheduler.
+    ///
+    /// After `data_dir` or `listen`, it then lets requests in flight finish, stops the API server,
+    /// closes the ports and the store that it opened, and releases the data directory. Otherwise
+    /// the API server runs for as long as a handle or a client of it exists.
+    pub async fn stop(self) -> ShutdownReport {
+        #[cfg(feature = "server")]
+        if self.served.is_some() {
+            self.api.withdraw().await;
+        }
+        self.stop.cancel();
+        let mut combined = ShutdownReport::default();
+        for task in self.tasks {
+            match task.await {
+                Ok(report) => combined.stragglers.extend(report.stragglers),
+                Err(error) => {
+                    error!("a control plane component stopped unexpectedly: {error}");
+                }
+            }
+        }
+        #[cfg(feature = "server")]
+        if let Some(served) = self.served {
+            served.stop(&self.api).await;
+        }
+        debug!(tasks = ?self.env.stragglers(), "control plane stopped");
+        combined
+    }
+}

@@ -1,0 +1,574 @@
+//! Starting a server: the store and the keys first, then the API, then the ports.
+
+use super::builder::StoreWrappers;
+use crate::{
+    Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
+    https::{Pki, ReservedPort, certificate_error},
+    join::expiry,
+    machine::{self, node_name},
+    server::{
+        address::{Dependents, ServerAddress},
+        bindings,
+        datastore::Choice,
+        identity::Remembered,
+        keys,
+        options::Options,
+        peers::{self, PeerPort},
+        renewal::{KUBELET_CLIENT_USER, Kubeconfigs},
+        served::{Resources, Served},
+        settings::{self, Request, Setting, Settings, publish},
+        store,
+        upkeep::Upkeep,
+    },
+};
+use luthier_apiserver::{ApiServer, authentication::Authenticator, nodes::TlsDialer};
+use luthier_env::Env;
+use luthier_net::Protocol;
+use luthier_net_kube::LoadBalancers;
+use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
+use luthier_store::{MemoryStore, Store};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+/// Duration of the leader-election Leases.
+const LEASE_DURATION: Duration = Duration::from_secs(15);
+
+const ETCD_CLIENT_PORT: u16 = 2379;
+
+/// Starts the control plane of a builder on which `data_dir` or `listen` was called.
+pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
+    if builder.env.is_simulated() {
+        // The seed would determine the encryption key and the join tokens.
+        return Err(Error::message(
+            ErrorKind::Config,
+            "`data_dir` and `listen` use real files, sockets and keys, so they need `Env::real()`: \
+             in a simulation use `with_store` or `TestCluster`",
+        ));
+    }
+    pki::check_clock_of(&builder.env).map_err(certificate_error)?;
+    let mut options = std::mem::take(&mut builder.server);
+    options.check(builder.store.is_some(), builder.authority.is_some())?;
+    #[cfg_attr(not(feature = "controllers"), allow(unused_mut))]
+    let mut request = Request::of(&options)?;
+    #[cfg(feature = "controllers")]
+    if let Some(controllers) = &builder.components.controllers.given {
+        request.adopt(controllers)?;
+    }
+    let requested = Choice::requested(&options, builder.store.is_some())?;
+    let data = options.data.take().map(DataDirSource::open).transpose()?;
+    let claim = data.as_ref().map(|data| data.claim("control plane"));
+    let name = options.node_name.clone().unwrap_or_else(|| match &data {
+        Some(data) => node_name::default_in(data.path()),
+        None => machine::name(),
+    });
+    let mut starting = Starting {
+        env: builder.env.clone(),
+        name,
+        ip: ServerAddress::new(&options, data.as_ref()),
+        resources: Resources::new(&builder.env, claim.transpose()?),
+        options,
+        data,
+    };
+    let (mut cluster, access) = match starting.run(builder, request, requested).await {
+        Ok(started) => started,
+        Err(error) => {
+            starting.resources.close().await;
+            return Err(error);
+        }
+    };
+    starting.resources.is_started = true;
+    cluster.served = Some(Box::new(Served {
+        pki: access.pki,
+        guard: access.guard,
+        settings: access.settings,
+        address: access.address,
+        advertised_ip: starting.options.advertised_ip(),
+        kubeconfig: access.kubeconfig,
+        kubeconfig_path: access.kubeconfig_path,
+        node_name: starting.name,
+        node_address: starting.ip.latest(),
+        is_address_followed: access.is_address_followed,
+        data: starting.data,
+        resources: starting.resources,
+    }));
+    Ok(cluster)
+}
+
+/// A server that is starting.
+struct Starting {
+    env: Env,
+    options: Options,
+    data: Option<DataDir>,
+    name: String,
+    ip: ServerAddress,
+    resources: Resources,
+}
+
+/// A cluster's state, and the keys and settings that belong to it.
+struct State {
+    store: Arc<dyn Store>,
+    choice: Choice,
+    settings: Settings,
+    pki: Pki,
+    /// The keys, unless they end with this process.
+    keys: Option<PkiDir>,
+    upkeep: Option<Upkeep>,
+    peer_port: Option<PeerPort>,
+    remembered: Option<Remembered>,
+    guard: ClusterGuard,
+}
+
+/// The ways to reach a server that has started.
+struct Access {
+    guard: ClusterGuard,
+    pki: Pki,
+    settings: Settings,
+    address: Option<SocketAddr>,
+    is_address_followed: bool,
+    kubeconfig: Option<String>,
+    kubeconfig_path: Option<PathBuf>,
+}
+
+impl Starting {
+    async fn run(
+        &mut self,
+        mut builder: Builder,
+        request: Request,
+        requested: Option<Choice>,
+    ) -> Result<(ControlPlane, Access), Error> {
+        let choose = |data| Choice::of(requested, &self.options, data);
+        let choice = self.data.as_ref().map(choose).transpose()?;
+        #[cfg(feature = "etcd")]
+        let snapshots = match self.options.snapshots.as_ref().zip(self.data.as_ref()) {
+            Some((schedule, data)) => schedule.prepare(
+                &self.env,
+                data.path(),
+                &self.name,
+                choice == Some(Choice::Raft),
+            )?,
+            None => None,
+        };
+        let port = self.options.listen.map(ReservedPort::bind).transpose()?;
+        let own = builder.store.take();
+        let wrappers = std::mem::take(&mut builder.store_wrappers);
+        let mut state = match self.data.as_ref().zip(choice) {
+            Some((data, choice)) => self.open(data, choice, own, wrappers, request).await?,
+            None => {
+                self.open_ephemeral(own, wrappers, builder.authority.take(), request)
+                    .await?
+            }
+        };
+
+        self.ip.apply_settings(&self.options, &state.settings);
+        let own_ip = self.ip.get();
+
+        let address = port.as_ref().map(ReservedPort::local_address);
+        let ip = self.options.advertised_ip();
+        let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(own_ip), at.port()));
+        if own_ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
+            return Err(Error::worded(ErrorKind::Config, |w| {
+                format!(
+                    "pods and agents would use the API at {}, but it listens on IPv4 only: {}",
+                    own_ip,
+                    w.pick("`listen` on `[::]`", "pass --bind-address ::")
+                )
+            }));
+        }
+        let https = match port {
+            Some(port) => {
+                let identity = state.pki.api_identity(self.names(&state), &[own_ip])?;
+                Some((port.listen()?, identity))
+            }
+            None => None,
+        };
+        self.configure_components(&mut builder, &state);
+        self.add_load_balancers(&mut builder, &state, address)?;
+        let api = builder.configure_api(self.api(&state, advertised)?);
+        check_ranges(&api, &state.settings)?;
+        #[cfg(feature = "console")]
+        let profiles = builder.components.scheduler.settings().cloned();
+        let cluster = builder.launch(api, self.resources.serving.child()).await?;
+
+        if let Some(remembered) = &state.remembered {
+            remembered
+                .check_position(&state.guard, cluster.admin())
+                .await?;
+        }
+        self.record(&cluster, &state, advertised).await?;
+        let (raft, stop) = (self.resources.raft.get(), &self.resources.serving);
+        if let (Some(port), Some(raft), Some(data)) = (state.peer_port.take(), raft, &self.data) {
+            let account = super::components::account("luthier-member-list");
+            port.serve(
+                data,
+                raft.clone(),
+                cluster.api().client(account),
+                stop.clone(),
+            )
+            .await;
+        }
+        let mut certificate = None;
+        if let Some((listener, identity)) = https {
+            let proxies = cluster.api().proxy_authority_pem();
+            let tls = state.pki.serving_as(&identity, proxies)?;
+            certificate = Some(identity);
+            let (api, stop) = (cluster.api().clone(), stop.clone());
+            let mounts = vec![
+                #[cfg(feature = "console")]
+                crate::console_mount::mount(&self.env, &api, profiles, stop.clone()),
+            ];
+            let serving = async move { api.serve_https(listener, tls, mounts, stop).await };
+            self.resources.listener = Some(self.env.spawn("https", serving));
+        }
+        let written = address
+            .map(|at| self.write_kubeconfigs(&state.pki, at))
+            .transpose()?;
+        let kubeconfig = written.as_ref().map(|all| all.text.clone());
+        let kubeconfig_path = written.as_ref().and_then(|all| all.files.last().cloned());
+        bindings::apply(cluster.admin()).await?;
+        if let Some(upkeep) = state.upkeep {
+            upkeep.start(&self.resources, written)?;
+        }
+        #[cfg(feature = "etcd")]
+        if let Some(snapshots) = snapshots {
+            self.resources
+                .spawn(&self.env, "snapshots", snapshots.run());
+        }
+        let dependents = Dependents {
+            api: cluster.api().clone(),
+            certificate,
+            bound: self.options.bound_ip(),
+            is_advertised: ip.is_none(),
+        };
+        let is_address_followed = self.ip.is_followed();
+        let following = self.ip.follow(self.env.clone(), dependents);
+        self.resources.spawn(&self.env, "address", following);
+
+        let access = Access {
+            guard: state.guard,
+            pki: state.pki,
+            settings: state.settings,
+            address,
+            is_address_followed,
+            kubeconfig,
+            kubeconfig_path,
+        };
+        Ok((cluster, access))
+    }
+
+    /// Opens the keys and the store of a data directory, and checks the shared settings.
+    async fn open(
+        &self,
+        data: &DataDir,
+        choice: Choice,
+        own: Option<Arc<dyn Store>>,
+        wrappers: StoreWrappers,
+        mut request: Request,
+    ) -> Result<State, Error> {
+        let (env, options) = (&self.env, &self.options);
+        let quota = options.quota.unwrap_or(Some(store::DEFAULT_QUOTA_BYTES));
+        if choice != Choice::Raft && options.quota.flatten().is_some() {
+            return Err(Error::worded(ErrorKind::Config, |w| {
+                let library = "`with_quota_bytes` requires the Raft store";
+                w.pick(library, "--quota-backend-bytes requires --store raft")
+                    .into()
+            }));
+        }
+        let mut remembered = Remembered::read(data, &choice, options)?;
+        let join = peers::join(env, options, data).await?;
+        if join.is_empty() {
+            remembered.check_store_exists()?;
+        }
+        peers::recover_address(env, data).await?;
+        let pki_dir = data.join("pki");
+        request.missing_keys = keys::missing(&pki_dir);
+        let has_members = data.has_store() && peers::address(data.path()).is_some();
+        let is_shared = matches!(choice, Choice::Etcd(_) | Choice::Custom);
+        request.has_peers = has_members || !join.is_empty() || is_shared;
+        let keeps_keys = !options.changes.contains(&Setting::Keys);
+        if has_members && keeps_keys && !request.missing_keys.is_empty() {
+            // With newly generated keys, the other members would reject this one and the store
+            // would never open.
+            return Err(keys::refusal(&pki_dir, &request.missing_keys));
+        }
+        let generated = keys::Generated::in_dir(&pki_dir);
+        let keys = keys::open(env, &pki_dir)?;
+        let validity = keys.authority().validity().map_err(certificate_error)?;
+        expiry::require_unexpired(validity, env.wall())?;
+
+        let mut peer_port = None;
+        let store: Arc<dyn Store> = match (own, &choice) {
+            (Some(own), _) => own,
+            (None, Choice::Raft) => {
+                let node = (&*self.name, self.ip.latest());
+                let slot = self.resources.transport.clone();
+                let port = peer_port.insert(PeerPort::new(env, options, data, &keys, node, slot));
+                let network = port.at_start(options, join).await?;
+                let limits = store::limits(quota, network.is_some());
+                let limits = luthier_store_raft::Options::default().with_limits(limits);
+                let raft = store::open(env, data, limits, network).await?;
+                self.resources.raft.get_or_init(|| raft).clone()
+            }
+            #[cfg(feature = "etcd")]
+            (None, Choice::Etcd(etcd)) => {
+                Arc::new(etcd.connect(env, options.etcd_user.as_ref()).await?)
+            }
+            #[cfg(not(feature = "etcd"))]
+            (None, Choice::Etcd(etcd)) => {
+                let text = format!("this server uses {etcd}: enable the feature `etcd` of luthier");
+                return Err(Error::message(ErrorKind::Settings, text));
+            }
+            (None, Choice::Memory | Choice::Custom) => Arc::new(MemoryStore::new(env)),
+        };
+        let store = wrappers.wrap(store);
+        remembered.check_content(&*store).await?;
+        let settings = request.reconcile(env, &*store, &keys, &pki_dir).await?;
+        generated.keep();
+        let upkeep = Upkeep::load(env, data, &keys, store.clone(), &self.resources).await?;
+        let guard = remembered.begin_timeline(env, &*store).await?;
+        Ok(State {
+            guard,
+            remembered: Some(remembered),
+            upkeep: Some(upkeep),
+            store,
+            choice,
+            settings,
+            pki: Pki::on_disk(env, keys.clone()),
+            keys: Some(keys),
+            peer_port,
+        })
+    }
+
+    /// Creates the state of a server without a data directory. It does not encrypt Secrets, because
+    /// the embedder's store may outlive the key.
+    async fn open_ephemeral(
+        &self,
+        own: Option<Arc<dyn Store>>,
+        wrappers: StoreWrappers,
+        authority: Option<Arc<pki::CertificateAuthority>>,
+        request: Request,
+    ) -> Result<State, Error> {
+        let store = own.unwrap_or_else(|| Arc::new(MemoryStore::new(&self.env)));
+        let store = wrappers.wrap(store);
+        Ok(State {
+            settings: request.without_record(&*store).await?,
+            store,
+            choice: Choice::Memory,
+            pki: match authority {
+                Some(authority) => Pki::in_memory(&self.env, authority),
+                None => Pki::ephemeral(&self.env)?,
+            },
+            keys: None,
+            upkeep: None,
+            peer_port: None,
+            remembered: None,
+            guard: ClusterGuard::new(),
+        })
+    }
+
+    /// Returns the names in the API's certificate, besides the standard ones and the machine's
+    /// address.
+    fn names(&self, state: &State) -> Vec<String> {
+        let Settings {
+            domain, services, ..
+        } = &state.settings;
+        let ips = services.iter().map(|range| settings::first_address(*range));
+        let ips = ips
+            .chain(self.options.bound_ip())
+            .chain(self.options.advertise);
+        let mut names = vec![
+            self.name.clone(),
+            format!("kubernetes.default.svc.{domain}"),
+        ];
+        names.extend(ips.map(|ip| ip.to_string()));
+        names.extend(self.options.tls_sans.iter().cloned());
+        names
+    }
+
+    fn configure_components(&self, builder: &mut Builder, state: &State) {
+        let authority = state.pki.authority();
+        builder.authority = Some(authority.clone());
+        if let Some(data) = &self.data {
+            // The data directory is claimed, so any earlier holder of the Lease with this identity
+            // has stopped.
+            let holder = format!("{}_{}", self.name, data.id());
+            builder
+                .components
+                .election
+                .get_or_insert((holder, LEASE_DURATION));
+            builder.components.is_durable = true;
+        }
+        #[cfg(feature = "controllers")]
+        {
+            let controllers = &mut builder.components.controllers;
+            let is_default = controllers.given.is_none();
+            if let Some(options) = controllers.settings() {
+                options.local_storage |= is_default;
+                options.cluster_cidrs.clone_from(&state.settings.pods);
+                let root_ca = || authority.certificate_pem().to_owned();
+                options.root_ca.get_or_insert_with(root_ca);
+            }
+        }
+    }
+
+    fn add_load_balancers(
+        &self,
+        builder: &mut Builder,
+        state: &State,
+        api: Option<SocketAddr>,
+    ) -> Result<(), Error> {
+        let settings = &state.settings;
+        let is_candidate = self.options.network.is_some() || builder.components.has_controllers();
+        if !is_candidate {
+            return Ok(());
+        }
+        let (pool, is_disabled) = (settings.network.pool()?, settings.network.no_load_balancers);
+        // A Service at the nodes' addresses must not divert the cluster's own connections.
+        let mut ports = vec![ETCD_CLIENT_PORT, peers::DEFAULT_PORT];
+        ports.extend(
+            api.map(|at| at.port())
+                .into_iter()
+                .chain(self.options.peer_port),
+        );
+        if let Choice::Etcd(etcd) = &state.choice {
+            ports.extend(etcd.ports());
+        }
+        let ports = Vec::from_iter(ports.into_iter().map(|port| (Protocol::Tcp, port)));
+        builder.components.load_balancers = Some(Box::new(move |parts, runner| {
+            let assigner = LoadBalancers::new(parts).with_pool(pool.clone());
+            let mut assigner = assigner.with_reserved_ports(ports.clone());
+            if is_disabled {
+                // Nodes serve the addresses of an earlier run until they are withdrawn.
+                assigner = assigner.disabled();
+            }
+            runner.add(assigner, luthier_core::Options::default());
+        }));
+        Ok(())
+    }
+
+    fn api(
+        &self,
+        state: &State,
+        advertised: Option<SocketAddr>,
+    ) -> Result<luthier_apiserver::Builder, Error> {
+        let token_key = match &state.keys {
+            Some(keys) => keys.token_key().clone(),
+            None => Arc::new(TokenKey::generate().map_err(certificate_error)?),
+        };
+        let authenticator = Authenticator::new(token_key)
+            .with_issuer("https://kubernetes.default.svc.cluster.local");
+        let settings = &state.settings;
+        let mut api = ApiServer::builder(self.env.clone(), state.store.clone())
+            .with_token_authenticator(authenticator)
+            .with_loopback_endpoints(self.ip.get().is_loopback())
+            .with_service_ranges(settings.services[0], settings.node_ports.clone())
+            .with_cluster_dns(settings.cluster_dns())
+            .with_dialer(dialer(&self.env, &state.pki).map_err(certificate_error)?);
+        if let Some(range) = settings.secondary_services() {
+            api = api.with_secondary_service_range(range);
+        }
+        if let Some(upkeep) = &state.upkeep {
+            api = api.with_encryptor(upkeep.encryptor());
+        }
+        if let Some(address) = advertised {
+            api = api
+                .with_port(address.port())
+                .with_advertise_address(address);
+        }
+        Ok(api)
+    }
+
+    /// Saves the datastore for the next start, and publishes the settings.
+    async fn record(
+        &self,
+        cluster: &ControlPlane,
+        state: &State,
+        advertised: Option<SocketAddr>,
+    ) -> Result<(), Error> {
+        if let Some(Err(why)) = self.data.as_ref().map(|data| state.choice.record(data)) {
+            warn!("cannot save the datastore choice for the next start: {why}");
+        }
+        #[cfg(feature = "etcd")]
+        if matches!(state.choice, Choice::Etcd(_)) {
+            self.start_compaction(state.store.clone());
+        }
+        if let Err(error) = publish::publish(cluster.admin(), &state.settings).await {
+            warn!("cannot publish the cluster's settings for agents: {error}");
+        }
+        let authority = state.pki.authority().certificate_pem();
+        if let Some(server) = advertised
+            && let Err(error) =
+                publish::publish_cluster_info(cluster.admin(), server, authority).await
+        {
+            warn!("cannot publish cluster-info: {error}");
+        }
+        if self.options.changes.contains(&Setting::ServiceCidr) {
+            let retired = publish::retire_service_range(cluster.admin(), &state.settings).await;
+            retired.map_err(|e| {
+                let text = format!("cannot change the service range: {e}");
+                Error::message(ErrorKind::Request, text)
+            })?;
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "etcd")]
+    fn start_compaction(&self, store: Arc<dyn Store>) {
+        const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
+        let interval = self.options.etcd_compaction.unwrap_or(DEFAULT_INTERVAL);
+        if interval.is_zero() {
+            return;
+        }
+        let work = crate::compact_periodically(self.env.clone(), store, interval);
+        self.resources.spawn(&self.env, "compaction", work);
+    }
+
+    /// Writes the kubeconfig to the data directory and to each given file.
+    fn write_kubeconfigs(&self, pki: &Pki, address: SocketAddr) -> Result<Kubeconfigs, Error> {
+        let own = self.data.as_ref().map(|data| data.join("kubeconfig"));
+        let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
+        let all = Kubeconfigs {
+            address,
+            text: pki.admin_kubeconfig(address)?,
+            files: own
+                .iter()
+                .chain(&self.options.kubeconfigs)
+                .map(absolute)
+                .collect(),
+            mode: self.options.kubeconfig_mode,
+        };
+        all.write_all().map(|()| all)
+    }
+}
+
+/// Rejects Service ranges from `with_api`: the certificate, the nodes and the other servers would
+/// still use the cluster's.
+fn check_ranges(api: &luthier_apiserver::Builder, settings: &Settings) -> Result<(), Error> {
+    if api.service_ranges() == (settings.services[0], settings.node_ports.clone())
+        && api.secondary_service_range() == settings.secondary_services()
+    {
+        return Ok(());
+    }
+    Err(Error::message(
+        ErrorKind::Config,
+        "`with_api` sets Service ranges that differ from the cluster's: with `data_dir` or \
+         `listen`, set them with `with_service_cidr` and `with_service_node_port_range`",
+    ))
+}
+
+/// Returns the TLS dialer with which the API server connects to kubelets.
+fn dialer(env: &Env, issuer: &Pki) -> pki::Result<TlsDialer> {
+    let mut config = pki::client_config(env, issuer.authority().certificate_pem(), None)?;
+    let template = CertificateTemplate::client(KUBELET_CLIENT_USER);
+    config.client_auth_cert_resolver = Arc::new(issuer.identity(KUBELET_CLIENT_USER, &template)?);
+    Ok(TlsDialer::new(config))
+}
+
+#[cfg(all(test, feature = "kubelet"))]
+mod tests {
+    #[test]
+    fn kubelets_accept_the_user_of_the_dialer() {
+        assert_eq!(
+            crate::server::renewal::KUBELET_CLIENT_USER,
+            luthier_kubelet::API_SERVER_USER
+        );
+    }
+}

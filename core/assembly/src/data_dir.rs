@@ -1,0 +1,492 @@
+//! The data directory: its lock, its ID and its run directory for sockets.
+
+use crate::{Error, ErrorKind::DataDir as Kind};
+use nix::{
+    errno::Errno,
+    fcntl::{Flock, FlockArg},
+    unistd::{Uid, geteuid},
+};
+use std::{
+    fmt::Display,
+    fs::{self, File, OpenOptions},
+    io::{ErrorKind, Read, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+/// The file whose lock is the directory's. It has the PID of the last process that locked it.
+const LOCK_FILE: &str = "lock";
+/// The file that is locked for a moment around each use of [`LOCK_FILE`]. So no process reads the PID
+/// of an earlier holder, and a process that only tests the lock does not make another's start fail.
+const GATE_FILE: &str = "lock-gate";
+
+/// A data directory that this process has locked: the store, the keys and a node's state.
+///
+/// Builders open a path themselves. Open it first to share one directory between a control plane
+/// and a worker, at most one of each. Clones share the lock, which is released when the last one is
+/// dropped.
+///
+/// ```
+/// use luthier::DataDir;
+///
+/// # let temp = tempfile::tempdir()?;
+/// # let path = temp.path();
+/// let data = DataDir::open(path)?;
+/// assert!(DataDir::open(path).is_err());
+/// drop(data);
+/// assert!(DataDir::open(path).is_ok());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct DataDir {
+    path: PathBuf,
+    id: String,
+    lock: Arc<Lock>,
+}
+
+#[derive(Debug)]
+struct Lock {
+    /// The locked file. It keeps the PID of this process afterwards: emptying it first would leave
+    /// a moment in which the directory is locked and its holder is unknown.
+    _file: Flock<File>,
+    /// The roles that have a [`Claim`].
+    roles: Mutex<Vec<&'static str>>,
+}
+
+impl Lock {
+    fn roles(&self) -> MutexGuard<'_, Vec<&'static str>> {
+        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The sole right to use a directory in one role. The lock does not give it, because a process
+/// shares the lock among all its parts. It keeps the directory locked.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    lock: Arc<Lock>,
+    role: &'static str,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.lock.roles().retain(|role| *role != self.role);
+    }
+}
+
+/// A builder's data directory: a path, or a [`DataDir`] that is already open.
+#[derive(Clone, Debug)]
+pub struct DataDirSource(Source);
+
+#[derive(Clone, Debug)]
+enum Source {
+    Path(PathBuf),
+    Open(DataDir),
+}
+
+impl<P: AsRef<Path>> From<P> for DataDirSource {
+    fn from(path: P) -> Self {
+        Self(Source::Path(path.as_ref().to_owned()))
+    }
+}
+
+impl From<DataDir> for DataDirSource {
+    fn from(data: DataDir) -> Self {
+        Self(Source::Open(data))
+    }
+}
+
+impl From<&DataDir> for DataDirSource {
+    fn from(data: &DataDir) -> Self {
+        data.clone().into()
+    }
+}
+
+impl PartialEq for DataDirSource {
+    fn eq(&self, other: &Self) -> bool {
+        self.path() == other.path()
+    }
+}
+
+impl DataDirSource {
+    pub(crate) fn path(&self) -> &Path {
+        match &self.0 {
+            Source::Path(path) => path,
+            Source::Open(data) => data.path(),
+        }
+    }
+
+    pub(crate) fn open(self) -> Result<DataDir, Error> {
+        match self.0 {
+            Source::Path(path) => DataDir::open(path),
+            Source::Open(data) => Ok(data),
+        }
+    }
+}
+
+/// Name of the file that records the cluster ID of the store.
+#[cfg(feature = "server")]
+pub(crate) const CLUSTER_ID_FILE: &str = "cluster";
+
+/// Reads the cluster ID from a [`CLUSTER_ID_FILE`].
+#[cfg(feature = "server")]
+pub(crate) fn recorded_cluster(file: &Path) -> Option<u64> {
+    // Without its newline the file was cut short, and would name another cluster.
+    let text = fs::read_to_string(file).ok()?;
+    u64::from_str_radix(text.strip_suffix('\n')?.trim(), 16).ok()
+}
+
+impl DataDir {
+    /// Creates the directory if it is missing, and locks it.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be written, or is locked by this or another process.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path = path.as_ref();
+        let describe = |e: std::io::Error| explain(path, &e);
+        create_private_dir(path).map_err(describe)?;
+        let path = path.canonicalize().map_err(describe)?;
+        let lock = Arc::new(Lock {
+            _file: acquire(&path)?,
+            roles: Mutex::default(),
+        });
+        let id = read_or_create_id(&path)?;
+        Ok(Self { path, id, lock })
+    }
+
+    /// Claims the directory for `role`, such as `worker`. Fails if another part has that role.
+    pub(crate) fn claim(&self, role: &'static str) -> Result<Claim, Error> {
+        let mut roles = self.lock.roles();
+        if roles.contains(&role) {
+            let text = format!(
+                "{} is in use by a {role}: stop it, or choose another directory with `data_dir`",
+                self.path.display()
+            );
+            return Err(Error::message(Kind, text));
+        }
+        roles.push(role);
+        let lock = self.lock.clone();
+        Ok(Claim { lock, role })
+    }
+
+    /// Returns the directory's absolute path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the directory's random ID: eight hex digits.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the PID of the process that has locked the directory, if any.
+    ///
+    /// A process of an earlier release removes its PID before it unlocks the directory, so wait for
+    /// the end of a process with [`is_locked`](Self::is_locked).
+    pub fn lock_holder(path: &Path) -> Option<i32> {
+        let pid = content_of_held_lock(path)?.trim().parse().ok();
+        // To `kill`, the other numbers mean groups of processes.
+        pid.filter(|pid| *pid > 0)
+    }
+
+    /// Returns whether a process has locked the directory.
+    pub fn is_locked(path: &Path) -> bool {
+        content_of_held_lock(path).is_some()
+    }
+
+    /// Returns the path of `name` inside the directory.
+    pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
+        self.path.join(name)
+    }
+
+    /// Returns whether a Raft store has been initialized in the directory.
+    pub fn has_store(&self) -> bool {
+        self.join("store").join("identity").exists()
+    }
+
+    /// Creates and returns the directory for sockets, whose paths are limited to 108 bytes. It is
+    /// named after the ID, because one machine may run several clusters.
+    #[cfg_attr(not(feature = "worker"), allow(dead_code))]
+    pub(crate) fn run_dir(&self) -> Result<PathBuf, Error> {
+        let user = geteuid();
+        let dir = match std::env::var_os("XDG_RUNTIME_DIR") {
+            _ if user.is_root() => Path::new("/run/luthier").join(&self.id),
+            Some(base) => Path::new(&base).join("luthier").join(&self.id),
+            None => run_dir_in_temp(&std::env::temp_dir(), user, &self.id)?,
+        };
+        create_private_dir(&dir).map_err(|e| run_dir_error(&dir, user, &e))?;
+        Ok(dir)
+    }
+}
+
+/// Locks the directory at `path`, and records the PID of this process.
+fn acquire(path: &Path) -> Result<Flock<File>, Error> {
+    let open = |name| {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        options.mode(0o600).open(path.join(name))
+    };
+    // A full disk may have no room for the gate, and must not keep a server from starting.
+    let gate = open(GATE_FILE).ok();
+    let _gate = gate.and_then(|gate| Flock::lock(gate, FlockArg::LockExclusive).ok());
+
+    let file = open(LOCK_FILE).map_err(|e| explain(path, &e))?;
+    let mut lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(lock) => lock,
+        Err((mut file, Errno::EWOULDBLOCK)) => {
+            let mut pid = String::new();
+            let _ = file.read_to_string(&mut pid);
+            return Err(in_use(path, pid.trim()));
+        }
+        Err((_, e)) => return Err(explain(path, &e.into())),
+    };
+
+    let pid = format!("{}\n", std::process::id());
+    lock.write_all(pid.as_bytes())
+        .and_then(|()| lock.set_len(pid.len() as u64))
+        .map_err(|e| explain(path, &e))?;
+    Ok(lock)
+}
+
+/// Returns the text of the lock file in `path`, or `None` unless a process holds its lock.
+fn content_of_held_lock(path: &Path) -> Option<String> {
+    // An earlier release has no gate.
+    let gate = File::open(path.join(GATE_FILE)).ok();
+    let _gate = gate.and_then(|gate| Flock::lock(gate, FlockArg::LockShared).ok());
+
+    let file = File::open(path.join(LOCK_FILE)).ok()?;
+    let Err((mut file, Errno::EWOULDBLOCK)) = Flock::lock(file, FlockArg::LockSharedNonblock)
+    else {
+        return None;
+    };
+    let mut text = String::new();
+    let _ = file.read_to_string(&mut text);
+    Some(text)
+}
+
+fn in_use(path: &Path, pid: &str) -> Error {
+    let holder = match pid {
+        "" => "another process".to_owned(),
+        pid => format!("process {pid}"),
+    };
+    let remedy = match pid == std::process::id().to_string() {
+        true => {
+            "it is this process, so stop its other user, or give a control plane and a worker \
+             clones of one `DataDir`"
+        }
+        false => "stop it, or choose another directory with `data_dir`",
+    };
+    Error::worded(Kind, |w| {
+        let remedy = w.pick(
+            remedy,
+            "stop it, or choose another directory with --data-dir",
+        );
+        format!("{} is in use by {holder}: {remedy}", path.display())
+    })
+}
+
+/// Returns the run directory under `temp`, which all users share, and creates its parent.
+fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Error> {
+    let is_own = |dir: &Path| {
+        fs::symlink_metadata(dir).is_ok_and(|found| found.is_dir() && found.uid() == user.as_raw())
+    };
+    // Earlier releases used one parent for all users, and their shims may still be running.
+    let legacy = temp.join("luthier").join(id);
+    if is_own(&legacy) {
+        return Ok(legacy);
+    }
+    let parent = temp.join(format!("luthier-{user}"));
+    create_private_dir(&parent).map_err(|e| run_dir_error(&parent, user, &e))?;
+    if !is_own(&parent) {
+        return Err(run_dir_error(
+            &parent,
+            user,
+            &"not a directory owned by this user",
+        ));
+    }
+    Ok(parent.join(id))
+}
+
+fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Error {
+    let remedy = match user.is_root() {
+        true => "",
+        false => ": set XDG_RUNTIME_DIR to a writable directory that you own",
+    };
+    let dir = dir.display();
+    Error::message(
+        Kind,
+        format!("cannot use the run directory {dir}: {error}{remedy}"),
+    )
+}
+
+pub(crate) fn create_private_dir(path: &Path) -> std::io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+}
+
+/// Reads the directory's ID, generating it on first use.
+///
+/// It is kept twice: under a new ID, a node would not find its running pods, and start them again.
+fn read_or_create_id(path: &Path) -> Result<String, Error> {
+    let [file, copy] = ["id", "id-copy"].map(|name| path.join(name));
+    let id = match read_id(&file)?.or(read_id(&copy)?) {
+        Some(id) => id,
+        None if file.exists() => {
+            let text = format!(
+                "{} is damaged: expected 8 hex digits. Write the name of this node's directory in \
+                 /run/luthier into it, or remove it and reboot, so that no pod runs twice",
+                file.display()
+            );
+            return Err(Error::message(Kind, text));
+        }
+        None => {
+            let mut random = [0; 4];
+            let read = File::open("/dev/urandom").and_then(|mut f| f.read_exact(&mut random));
+            read.map_err(|e| explain(path, &e))?;
+            format!("{:08x}", u32::from_ne_bytes(random))
+        }
+    };
+
+    write_atomically(&file, &id)?;
+    if let Err(error) = write_atomically(&copy, &id) {
+        // Not fatal: on a full disk, only a running server can free space.
+        warn!("cannot keep a copy of the data directory's ID: {error}");
+    }
+    Ok(id)
+}
+
+/// Returns `None` if the file is missing or damaged.
+fn read_id(file: &Path) -> Result<Option<String>, Error> {
+    let bytes = match fs::read(file) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|e| explain(file, &e))?,
+    };
+    let id = bytes.trim_ascii();
+    let is_valid = id.len() == 8 && id.iter().all(u8::is_ascii_graphic);
+    Ok(is_valid.then(|| String::from_utf8_lossy(id).into_owned()))
+}
+
+/// [Atomically replaces](luthier_env::replace_file) a small file, unless it already contains
+/// `text`.
+pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<(), Error> {
+    if fs::read_to_string(path).is_ok_and(|current| current == text) {
+        return Ok(()); // succeeds even on a full disk
+    }
+    luthier_env::replace_file(path, text.as_bytes()).map_err(|e| explain(path, &e))
+}
+
+/// Removes a file, if it exists.
+pub(crate) fn remove_file(path: &Path) -> Result<(), Error> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != ErrorKind::NotFound => Err(explain(path, &e)),
+        _ => Ok(()),
+    }
+}
+
+/// Formats an I/O error in the data directory, with a remedy if there is one.
+pub(crate) fn explain(path: &Path, e: &std::io::Error) -> Error {
+    Error::worded(Kind, |w| {
+        let option = w.pick("`data_dir`", "--data-dir");
+        let hint = match e.kind() {
+            ErrorKind::PermissionDenied => {
+                format!(": choose a directory that you own with {option}, or run as root")
+            }
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                format!(": free some space, or choose another disk with {option}")
+            }
+            ErrorKind::ReadOnlyFilesystem => format!(": choose a writable directory with {option}"),
+            _ => String::new(),
+        };
+        format!("{}: {e}{hint}", path.display())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_dir_is_locked_exclusively_and_keeps_its_id() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::open(dir.path()).unwrap();
+        let refused = DataDir::open(dir.path()).unwrap_err().to_string();
+        assert!(
+            refused.contains(&format!("in use by process {}", std::process::id())),
+            "{refused}"
+        );
+        assert_eq!(
+            DataDir::lock_holder(dir.path()),
+            Some(std::process::id() as i32)
+        );
+        let id = first.id.clone();
+        let clone = first.clone();
+        drop(first);
+        assert!(DataDir::lock_holder(dir.path()).is_some());
+        drop(clone);
+        assert_eq!(DataDir::lock_holder(dir.path()), None);
+        assert_eq!(DataDir::open(dir.path()).unwrap().id, id);
+    }
+
+    #[test]
+    fn lock_without_a_usable_pid_is_held_but_names_no_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+
+        for text in ["", "0", "-1"] {
+            fs::write(data.join(LOCK_FILE), text).unwrap();
+            assert!(DataDir::is_locked(dir.path()));
+            assert_eq!(DataDir::lock_holder(dir.path()), None);
+        }
+        drop(data);
+        assert!(!DataDir::is_locked(dir.path()));
+    }
+
+    #[test]
+    fn observer_never_sees_an_earlier_pid_and_never_makes_a_start_fail() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = std::process::id().cast_signed();
+
+        std::thread::scope(|scope| {
+            let starts = scope.spawn(|| {
+                for _ in 0..500 {
+                    drop(DataDir::open(dir.path()).unwrap());
+
+                    let gate = File::open(dir.path().join(GATE_FILE)).unwrap();
+                    let _gate = Flock::lock(gate, FlockArg::LockExclusive).unwrap();
+                    fs::write(dir.path().join(LOCK_FILE), "1234567890").unwrap();
+                }
+            });
+            while !starts.is_finished() {
+                let holder = DataDir::lock_holder(dir.path());
+                assert!(holder.is_none_or(|pid| pid == own), "{holder:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn run_dir_is_per_user_unless_an_earlier_release_created_it() {
+        let (temp, user) = (tempfile::tempdir().unwrap(), geteuid());
+        let legacy = temp.path().join("luthier/00000001");
+        fs::create_dir_all(&legacy).unwrap();
+        assert_eq!(
+            run_dir_in_temp(temp.path(), user, "00000001").unwrap(),
+            legacy
+        );
+        let own = temp.path().join(format!("luthier-{user}/00000002"));
+        assert_eq!(run_dir_in_temp(temp.path(), user, "00000002").unwrap(), own);
+    }
+
+    #[test]
+    fn run_dir_of_another_user_is_rejected_and_the_error_names_xdg_runtime_dir() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::create_dir_all(temp.path().join("luthier/00000001")).unwrap();
+        // Everything that this process creates is foreign to `other`.
+        let other = Uid::from_raw(geteuid().as_raw() + 1);
+        let error = run_dir_in_temp(temp.path(), other, "00000001").unwrap_err();
+        let error = error.command_line_message();
+        assert!(error.contains("XDG_RUNTIME_DIR"), "{error}");
+        assert!(!error.contains("--data-dir"), "{error}");
+    }
+}

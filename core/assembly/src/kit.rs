@@ -1,0 +1,29 @@
+//! The internals that `luthier-testing` uses. They may change in any release, and `luthier` does
+//! not re-export them.
+
+pub use crate::manifests::{
+    apply::{Applier, DEFINITION_KIND, described, is_established, rank},
+    parse::{Manifest, flatten, has_manifest_extension, parse},
+};
+
+use crate::{Error, https::Pki};
+use luthier_env::Env;
+use luthier_pki::ServerTls;
+use std::net::SocketAddr;
+
+/// Returns the TLS settings for an API at `address`, and an administrator's kubeconfig for it. Both
+/// come from a new CA that exists only in memory.
+pub fn ephemeral_credentials(env: &Env, address: SocketAddr) -> Result<(ServerTls, String), Error> {
+    let pki = Pki::ephemeral(env)?;
+    let tls = pki.serving([address.ip().to_string()], None)?;
+    Ok((tls, pki.admin_kubeconfig(address)?))
+}
+
+/// Changes the controllers' options, whether they are the given or the default ones.
+#[cfg(feature = "controllers")]
+pub fn adjust_controllers(
+    builder: crate::Builder,
+    adjust: impl FnOnce(luthier_controllers::Options) -> luthier_controllers::Options + Send + 'static,
+) -> crate::Builder {
+    builder.adjust_controllers(adjust)
+}

@@ -1,0 +1,316 @@
+//! Keeps a client with one cluster, and with one history of it.
+
+use http::{HeaderValue, Request, Response, StatusCode};
+use kube::{Client, client::Body, core::Status};
+use luthier_env::{Check, Env, Impact};
+use std::{
+    fmt, fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+use tower::service_fn;
+
+/// The header that carries a [`Position`] in both directions.
+const HEADER: &str = "luthier-position";
+/// The name of the file that keeps the position for the next start.
+pub(crate) const POSITION_FILE: &str = "position";
+const FILE_HEADER: &str = "luthier-position 1\n";
+/// The pause after a save, in which further changes are collected.
+const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A client's memory of its cluster's identity, and of the newest state that it has seen.
+///
+/// A server that has the cluster's CA may still have lost the cluster's data. A node that believed
+/// it would stop its pods. [`connect`](crate::connect), [`Failover`](crate::Failover) and workers
+/// have a guard already; use this type for another transport, as in a simulation. Clones share the
+/// memory, so one that outlives a simulated node stands for that node's disk.
+///
+/// # Guarantees
+/// A request fails, as if the server were unreachable, if the server belongs to another cluster or
+/// went back in time without a restore.
+///
+/// # Assumptions
+/// The servers record timelines: they have a data directory, or `apiserver::timelines::begin` is
+/// called before each one starts. With other servers, such as kube-apiserver, nothing is checked.
+#[derive(Clone, Debug)]
+pub struct ClusterGuard(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    file: Option<PositionFile>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    seen: Option<Position>,
+    saver: Saver,
+}
+
+/// The state of the task that writes the file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Saver {
+    #[default]
+    Idle,
+    Running,
+    /// It is running, and the position has changed since it read it.
+    Behind,
+}
+
+#[derive(Debug)]
+struct PositionFile {
+    env: Env,
+    path: PathBuf,
+    /// The lock is held during a write.
+    check: Mutex<Check>,
+}
+
+/// A point in a cluster's history, as `CLUSTER;RESTORE;REVISION;TIMELINE`.
+#[derive(Clone, Debug)]
+struct Position {
+    text: HeaderValue,
+    cluster: String,
+    /// The time of the last restore, and the revision.
+    order: (u64, u64),
+    timeline: String,
+}
+
+impl Default for ClusterGuard {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl ClusterGuard {
+    /// Creates a guard that adopts the cluster of the first response.
+    pub fn new() -> Self {
+        Self(Arc::new(Shared {
+            state: Mutex::default(),
+            file: None,
+        }))
+    }
+
+    /// Returns a client that sends its requests through `inner`, under this guard.
+    pub fn client(&self, inner: Client) -> Client {
+        let namespace = inner.default_namespace().to_owned();
+        let guard = self.clone();
+        let send = service_fn(move |request| guard.clone().send(inner.clone(), request));
+        Client::new(send, namespace)
+    }
+
+    /// Creates a guard whose memory is kept in the directory `dir`.
+    pub(crate) fn saved_in(env: &Env, dir: &Path) -> Self {
+        let path = dir.join(POSITION_FILE);
+        let state = State {
+            seen: Position::load(&path),
+            saver: Saver::Idle,
+        };
+        let subject = format!("saving {}", path.display());
+        let file = PositionFile {
+            check: Mutex::new(env.check("cluster-position", subject, Impact::Advisory)),
+            env: env.clone(),
+            path,
+        };
+        Self(Arc::new(Shared {
+            state: Mutex::new(state),
+            file: Some(file),
+        }))
+    }
+
+    /// Returns the newest position that was seen.
+    #[cfg(feature = "server")]
+    pub(crate) fn position(&self) -> Option<String> {
+        let state = self.lock();
+        Some(state.seen.as_ref()?.text.to_str().ok()?.to_owned())
+    }
+
+    async fn send(self, inner: Client, mut request: Request<Body>) -> kube::Result<Response<Body>> {
+        let path = request.uri().path();
+        // A pod writes such a response, and not every server replaces the header in it.
+        let is_proxied = path.split('/').skip(5).any(|segment| segment == "proxy");
+        // A node reports each pod that it takes on. Its heartbeats are not worth a write to disk.
+        let is_report = !request.method().is_safe() && !path.contains("/leases");
+
+        let seen = self.lock().seen.as_ref().map(|seen| seen.text.clone());
+        let seen = seen.unwrap_or(HeaderValue::from_static("unknown"));
+        request.headers_mut().insert(HEADER, seen);
+        let response = inner.send(request).await?;
+        if is_proxied {
+            return Ok(response);
+        }
+        if response.status() == StatusCode::MISDIRECTED_REQUEST {
+            return self.explain(response).await;
+        }
+
+        let text = response.headers().get(HEADER).and_then(|v| v.to_str().ok());
+        if let Some(position) = text.and_then(Position::parse) {
+            self.advance(position, is_report)?;
+        }
+        Ok(response)
+    }
+
+    /// Converts a server's refusal to an error. Another response with its code is passed on.
+    async fn explain(&self, response: Response<Body>) -> kube::Result<Response<Body>> {
+        let (head, body) = response.into_parts();
+        let body = body.collect_bytes().await?;
+        if let Ok(status) = serde_json::from_slice::<Status>(&body) {
+            if status.reason == "OtherCluster" {
+                return Err(self.refusal(Fault::OtherCluster, status.message));
+            }
+            if status.reason == "WentBack" {
+                return Err(self.refusal(Fault::WentBack, status.message));
+            }
+        }
+        Ok(Response::from_parts(head, body.into()))
+    }
+
+    fn advance(&self, new: Position, is_report: bool) -> kube::Result<()> {
+        let mut state = self.lock();
+        let mut must_save = is_report;
+        match &state.seen {
+            // The first requests may have gone to several servers at once.
+            Some(old) if old.cluster != new.cluster => {
+                let cause = format!("the server belongs to another cluster than {}", old.cluster);
+                return Err(kube::Error::Service(cause.into()));
+            }
+            Some(old) if old.order >= new.order => {}
+            old => {
+                must_save |= old.as_ref().is_none_or(|old| old.timeline != new.timeline);
+                state.seen = Some(new);
+            }
+        }
+
+        if let Some(file) = self.0.file.as_ref().filter(|_| must_save)
+            && std::mem::replace(&mut state.saver, Saver::Behind) == Saver::Idle
+        {
+            let saving = self.clone().keep_saved(file.env.clone());
+            file.env.spawn("position", saving).detach();
+        }
+        Ok(())
+    }
+
+    async fn keep_saved(self, env: Env) {
+        while self.take_change() {
+            let guard = self.clone();
+            if let Err(error) = env.blocking(move || guard.save()).await {
+                debug!("the position was not saved: {error}");
+            }
+            env.sleep(MIN_SAVE_INTERVAL).await;
+        }
+    }
+
+    fn take_change(&self) -> bool {
+        let mut state = self.lock();
+        let is_behind = state.saver == Saver::Behind;
+        state.saver = if is_behind {
+            Saver::Running
+        } else {
+            Saver::Idle
+        };
+        is_behind
+    }
+
+    /// Writes the file, unless it is current. A failure is reported by the health check. Blocks.
+    pub(crate) fn save(&self) {
+        let Some(file) = &self.0.file else { return };
+        let check = file.check.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(seen) = self.lock().seen.clone() else {
+            return;
+        };
+
+        let content = [FILE_HEADER.as_bytes(), seen.text.as_bytes(), b"\n"].concat();
+        if fs::read(&file.path).is_ok_and(|current| current == content) {
+            return;
+        }
+        match luthier_env::replace_file(&file.path, &content) {
+            Ok(()) => check.passed(),
+            Err(error) => check.failed(error),
+        }
+    }
+
+    fn refusal(&self, fault: Fault, cause: String) -> kube::Error {
+        let file = self.0.file.as_ref().map(|file| file.path.clone());
+        kube::Error::Service(Box::new(Refusal { fault, cause, file }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Position {
+    fn parse(text: &str) -> Option<Self> {
+        let mut fields = text.split(';');
+        Some(Self {
+            text: HeaderValue::from_str(text).ok()?,
+            cluster: fields.next()?.to_owned(),
+            order: (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?),
+            timeline: fields.next()?.to_owned(),
+        })
+    }
+
+    fn load(path: &Path) -> Option<Self> {
+        let cause = match fs::read_to_string(path) {
+            Ok(text) => {
+                let line = text
+                    .strip_prefix(FILE_HEADER)
+                    .and_then(|l| l.strip_suffix('\n'));
+                if let Some(position) = line.and_then(Self::parse) {
+                    return Some(position);
+                }
+                "it is damaged or of a newer version".to_owned()
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(error) => error.to_string(),
+        };
+        warn!(
+            "cannot read {}: {cause}. It is written anew from the first server that responds",
+            path.display()
+        );
+        None
+    }
+}
+
+/// The error of a request that a server has rejected because of the client's position.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) fault: Fault,
+    pub(crate) cause: String,
+    file: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    OtherCluster,
+    WentBack,
+}
+
+impl Refusal {
+    pub(crate) fn of(error: &kube::Error) -> Option<&Self> {
+        match error {
+            kube::Error::Service(error) => error.downcast_ref(),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}, so it is not used. Join it to the cluster again, or restore a snapshot there. To \
+             accept its data, which stops the pods that it lacks, ",
+            self.cause
+        )?;
+        match (self.fault, &self.file) {
+            (Fault::WentBack, _) => f.write_str("start it once with --change-setting history"),
+            (Fault::OtherCluster, None) => f.write_str("restart this process"),
+            (Fault::OtherCluster, Some(file)) => {
+                write!(f, "remove {} and restart this process", file.display())
+            }
+        }
+    }
+}
+
+impl std::error::Error for Refusal {}

@@ -1,0 +1,208 @@
+//! The check that a server's store holds the cluster which its data directory remembers.
+//!
+//! Without it, a server that lost its store would serve an empty cluster under the old CA.
+
+use super::{Options, Setting, datastore::Choice, settings, store};
+use crate::{
+    DataDir, Error, ErrorKind,
+    data_dir::{CLUSTER_ID_FILE, remove_file},
+    error::Wording,
+    remote::{
+        ClusterGuard,
+        guard::{Fault, POSITION_FILE, Refusal},
+    },
+};
+use kube::Client;
+use luthier_apiserver::timelines::{self, Mismatch};
+use luthier_env::Env;
+use luthier_store::Store;
+
+/// The file that a restore leaves, until a server has announced the restore to its clients.
+pub(crate) const RESTORED_FILE: &str = "restored";
+
+/// The traces of earlier runs in a data directory, as they were before this start.
+pub(crate) struct Remembered {
+    data: DataDir,
+    choice: Choice,
+    /// Whether a Raft store was opened here.
+    had_store: bool,
+    /// Whether an API server ran here. A first start may have ended before that.
+    had_cluster: bool,
+    /// Whether the operator has asked for this store, whichever cluster it holds.
+    is_replaced: bool,
+    is_restored: bool,
+}
+
+impl Remembered {
+    pub(crate) fn read(data: &DataDir, choice: &Choice, options: &Options) -> Result<Self, Error> {
+        let exists = |file: &str| data.join(file).exists();
+        let is_replaced = options.changes.contains(&Setting::Datastore);
+        let mut this = Self {
+            data: data.clone(),
+            choice: choice.clone(),
+            had_store: false,
+            had_cluster: false,
+            is_replaced,
+            is_restored: exists(RESTORED_FILE) || options.changes.contains(&Setting::History),
+        };
+        if is_replaced {
+            return Ok(this);
+        }
+
+        // Earlier releases left no position, and the first one did not record its datastore.
+        let recorded = Choice::recorded(data.path())?;
+        this.had_store = match &recorded {
+            Some(recorded) => *recorded == Choice::Raft,
+            None => *choice == Choice::Raft && exists(CLUSTER_ID_FILE),
+        };
+        this.had_cluster = exists(POSITION_FILE)
+            || matches!(recorded, Some(Choice::Etcd(_) | Choice::Custom))
+            || (this.had_store && exists("kubeconfig"));
+        Ok(this)
+    }
+
+    /// Rejects a start that would create a Raft store in place of a lost one. Call it unless the
+    /// server is joining.
+    pub(crate) fn check_store_exists(&self) -> Result<(), Error> {
+        if self.choice != Choice::Raft || self.data.has_store() {
+            return Ok(());
+        }
+        if self.had_store || self.had_cluster {
+            return Err(self.lost("is missing or incomplete"));
+        }
+        remove_file(&self.data.join(CLUSTER_ID_FILE))
+    }
+
+    /// Rejects a store that has become empty. Call it before anything is written to it.
+    pub(crate) async fn check_content(&mut self, store: &dyn Store) -> Result<(), Error> {
+        if !self.had_cluster || settings::has_cluster(store).await? {
+            return Ok(());
+        }
+
+        // A program may keep only its keys on disk, and start each run with a new cluster.
+        if self.choice == Choice::Custom && store.is_volatile() && !self.had_store {
+            self.is_replaced = true;
+            return Ok(());
+        }
+        Err(self.lost("holds no cluster"))
+    }
+
+    /// Begins this server's timeline, and returns the guard for its own node.
+    pub(crate) async fn begin_timeline(
+        &self,
+        env: &Env,
+        store: &dyn Store,
+    ) -> Result<ClusterGuard, Error> {
+        if self.is_replaced {
+            remove_file(&self.data.join(POSITION_FILE))?;
+        }
+        if self.choice == Choice::Memory {
+            return Ok(ClusterGuard::new()); // each start is meant to be a new cluster
+        }
+
+        let guard = ClusterGuard::saved_in(env, self.data.path());
+        if let Some(position) = guard.position() {
+            self.check_history(env, store, &position).await?;
+        }
+
+        let begun = if self.is_restored {
+            timelines::begin_after_restore(env, store).await
+        } else {
+            timelines::begin(env, store).await
+        };
+        match begun {
+            Ok(()) => remove_file(&self.data.join(RESTORED_FILE))?,
+            // Not fatal: only a running server can free space.
+            Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => warn!(
+                "cannot record this start in the store: {error}. After a restore, free some space \
+                 and restart, or agents do not accept this server"
+            ),
+            Err(error) => return Err(Error::caused(ErrorKind::Store, &error)),
+        }
+        Ok(guard)
+    }
+
+    /// Rejects a store that lacks what this server has seen, before any controller acts on it.
+    async fn check_history(
+        &self,
+        env: &Env,
+        store: &dyn Store,
+        position: &str,
+    ) -> Result<(), Error> {
+        let mismatch = timelines::verify(env, store, position).await;
+        match mismatch.map_err(|e| Error::caused(ErrorKind::Store, &e))? {
+            None => Ok(()),
+            Some(Mismatch::WentBack) if self.is_restored => Ok(()),
+            Some(Mismatch::WentBack) => {
+                Err(self.changed(Fault::WentBack, "it went back in time without a restore"))
+            }
+            Some(_) => Err(self.changed(Fault::OtherCluster, "it belongs to another cluster")),
+        }
+    }
+
+    /// Saves the position in the new timeline, or fails if the server would refuse its own node.
+    /// Call it before the API's port is served.
+    pub(crate) async fn check_position(
+        &self,
+        guard: &ClusterGuard,
+        admin: Client,
+    ) -> Result<(), Error> {
+        let Err(error) = guard.client(admin).apiserver_version().await else {
+            guard.save();
+            return Ok(());
+        };
+        let Some(refusal) = Refusal::of(&error) else {
+            return Err(Error::caused(ErrorKind::Request, &error));
+        };
+        Err(self.changed(refusal.fault, &refusal.cause))
+    }
+
+    fn changed(&self, fault: Fault, cause: &str) -> Error {
+        let setting = match fault {
+            Fault::OtherCluster => Setting::Datastore,
+            Fault::WentBack => Setting::History,
+        };
+        Error::worded(ErrorKind::Settings, |w| {
+            format!(
+                "{} is not as this server left it: {}. {}. To go on with its data, which stops the \
+                 pods that it lacks, {} once",
+                self.store_name(),
+                cause,
+                self.remedy(w),
+                setting.how_to_change(w)
+            )
+        })
+    }
+
+    fn lost(&self, fault: &str) -> Error {
+        Error::worded(ErrorKind::Settings, |w| {
+            format!(
+                "{} {fault}, but this data directory remembers a cluster. {}. To give that cluster \
+                 up and start an empty one, {} once",
+                self.store_name(),
+                self.remedy(w),
+                Setting::Datastore.how_to_change(w)
+            )
+        })
+    }
+
+    fn store_name(&self) -> String {
+        match &self.choice {
+            Choice::Raft => format!("the store in {}", self.data.join("store").display()),
+            Choice::Etcd(etcd) => etcd.to_string(),
+            Choice::Memory => "a store in memory".to_owned(),
+            Choice::Custom => "the program's store".to_owned(),
+        }
+    }
+
+    fn remedy(&self, w: Wording) -> String {
+        match &self.choice {
+            Choice::Raft | Choice::Memory => store::remedy(self.data.path(), w),
+            Choice::Etcd(_) => format!(
+                "Correct {}, or restore the etcd with `--bump-revision 1000000000 --mark-compacted`",
+                w.pick("the endpoints", "--datastore-endpoint")
+            ),
+            Choice::Custom => "Pass the store of the last run to `with_store`".to_owned(),
+        }
+    }
+}

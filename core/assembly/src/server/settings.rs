@@ -1,0 +1,590 @@
+//! The settings that all servers of a cluster must share. They are recorded in the store at the
+//! first start and checked at every later one.
+
+pub(crate) mod publish;
+#[cfg(test)]
+mod tests;
+
+use super::{Options, keyring::Keyring, keys};
+use crate::{
+    ClusterNetwork, Error, ErrorKind, cluster_network,
+    error::Wording,
+    published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
+};
+use ipnet::IpNet;
+use luthier_env::Env;
+use luthier_pki::PkiDir;
+use luthier_store::{self as store, RangeRequest, Revision, Store, StoreExt};
+use luthier_store_raft::DataDirReport;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, path::Path};
+
+/// The key of the [`Record`]. It is outside `/registry/`, so the API cannot change it.
+const KEY: &str = "/luthier/settings";
+const VERSION: u32 = 1;
+
+/// The prefix lengths of the IPv4 and the IPv6 range that a node gets by default.
+const NODE_PREFIX_BITS: (u8, u8) = (24, 64);
+
+/// The settings that have a value, with their defaults.
+const DEFAULTS: [(Setting, &str); 4] = [
+    (Setting::ServiceCidr, "10.43.0.0/16"),
+    (Setting::ServiceNodePortRange, "30000-32767"),
+    (Setting::ClusterCidr, DEFAULT_CLUSTER_CIDR),
+    (Setting::ClusterDomain, DEFAULT_DOMAIN),
+];
+
+/// A recorded setting that [`with_changed_setting`](crate::Builder::with_changed_setting) can
+/// overwrite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Setting {
+    /// The Service IP ranges. Existing Services keep their addresses.
+    ServiceCidr,
+    /// The NodePort range. Existing Services keep their ports.
+    ServiceNodePortRange,
+    /// The pod IP ranges. Existing nodes keep their pod CIDRs.
+    ClusterCidr,
+    /// The cluster's DNS domain. Running pods keep their search domains.
+    ClusterDomain,
+    /// The keys in the `pki` directory. Secrets that they cannot decrypt are hidden from the API.
+    Keys,
+    /// The storage backend. No data is copied.
+    Datastore,
+    /// All settings of [`ClusterNetwork`]. Those that are not given return to their defaults. A
+    /// node follows when it is restarted.
+    Network,
+    /// The store's history, after it was replaced by an older copy in another way than by
+    /// restoring a snapshot. Nodes accept it, and stop the pods that it lacks.
+    History,
+}
+
+impl Setting {
+    /// Returns the name in the record, which is also that of the binary's flag.
+    fn name(self) -> &'static str {
+        match self {
+            Self::ServiceCidr => published::SERVICE_CIDR,
+            Self::ServiceNodePortRange => "service-node-port-range",
+            Self::ClusterCidr => published::CLUSTER_CIDR,
+            Self::ClusterDomain => published::CLUSTER_DOMAIN,
+            Self::Keys => "keys",
+            Self::Datastore => "datastore",
+            Self::Network => "network",
+            Self::History => "history",
+        }
+    }
+
+    /// Returns the method or the flag that gives the value.
+    fn option(self, w: Wording) -> String {
+        let name = self.name();
+        w.pick(
+            format!("`with_{}`", name.replace('-', "_")),
+            format!("--{name}"),
+        )
+    }
+
+    /// Returns the call or the flag that overwrites the recorded value.
+    fn change(self, w: Wording) -> String {
+        w.pick(
+            format!("`with_changed_setting(Setting::{self:?})`"),
+            format!("--change-setting {}", self.name()),
+        )
+    }
+
+    pub(super) fn how_to_change(self, w: Wording) -> String {
+        format!("{} {}", w.pick("call", "pass"), self.change(w))
+    }
+}
+
+/// Setting values in canonical form, keyed by setting name or key file name.
+pub(crate) type Values = BTreeMap<String, String>;
+
+#[derive(Debug, Deserialize, Serialize)]
+struct Record {
+    version: u32,
+    settings: Values,
+}
+
+/// The settings requested by a starting server.
+#[derive(Debug)]
+pub(crate) struct Request {
+    /// The values that were given.
+    given: Values,
+    changes: Vec<Setting>,
+    node_prefix_bits: (u8, u8),
+    /// The key files that were missing and have been generated.
+    pub(crate) missing_keys: Vec<&'static str>,
+    /// Whether other servers may be running with values that this one was not given.
+    pub(crate) has_peers: bool,
+}
+
+/// The effective settings of a server.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) services: Vec<IpNet>,
+    pub(crate) node_ports: RangeInclusive<u16>,
+    pub(crate) pods: Vec<IpNet>,
+    pub(crate) domain: String,
+    pub(crate) network: ClusterNetwork,
+    recorded: Values,
+}
+
+/// Returns whether an API server has ever initialized `store`.
+pub(crate) async fn has_cluster(store: &dyn Store) -> Result<bool, Error> {
+    let namespace = store.get("/registry/core/namespaces/default").await;
+    Ok(namespace.map_err(read_error)?.is_some())
+}
+
+impl Request {
+    /// Parses and validates the settings in `options`.
+    pub(crate) fn of(options: &Options) -> Result<Self, Error> {
+        let ports = options.node_ports.as_ref();
+        let ports = ports.map(|range| format!("{}-{}", range.start(), range.end()));
+        ports.as_deref().map(node_ports).transpose()?;
+        let given = [
+            (
+                Setting::ServiceCidr,
+                canonical_cidrs(Setting::ServiceCidr, &options.service_cidrs)?,
+            ),
+            (Setting::ServiceNodePortRange, ports),
+            (
+                Setting::ClusterCidr,
+                canonical_cidrs(Setting::ClusterCidr, &options.cluster_cidrs)?,
+            ),
+            (Setting::ClusterDomain, options.domain.clone()),
+        ];
+        let given = given
+            .into_iter()
+            .filter_map(|(setting, value)| Some((setting.name().to_owned(), value?)));
+        let network = options.network.clone().unwrap_or_default();
+        network.check()?;
+        Ok(Self {
+            given: given.chain(network.values()).collect(),
+            changes: options.changes.clone(),
+            node_prefix_bits: NODE_PREFIX_BITS,
+            missing_keys: vec![],
+            has_peers: false,
+        })
+    }
+
+    /// Takes over the pod ranges and the size of a node's range from the controllers' options.
+    #[cfg(feature = "controllers")]
+    pub(crate) fn adopt(&mut self, options: &luthier_controllers::Options) -> Result<(), Error> {
+        self.node_prefix_bits = (options.node_mask_v4, options.node_mask_v6);
+        let texts = Vec::from_iter(options.cluster_cidrs.iter().map(IpNet::to_string));
+        let Some(ranges) = canonical_cidrs(Setting::ClusterCidr, &texts)? else {
+            return Ok(());
+        };
+        let given = self.given.entry(Setting::ClusterCidr.name().to_owned());
+        match given.or_insert_with(|| ranges.clone()) {
+            given if *given == ranges => Ok(()),
+            given => Err(Error::message(
+                ErrorKind::Config,
+                format!(
+                    "`with_cluster_cidr` is {given}, but the options of `with_controllers` have \
+                     {ranges}: remove one of them"
+                ),
+            )),
+        }
+    }
+
+    /// Resolves the settings of a server without a data directory, which records nothing.
+    pub(crate) async fn without_record(&self, store: &dyn Store) -> Result<Settings, Error> {
+        let is_new = !has_cluster(store).await?;
+        if !load(store).await?.0.is_empty() {
+            return Err(Error::message(
+                ErrorKind::Settings,
+                "the store belongs to a cluster whose keys are in a data directory: pass that \
+                 directory to `data_dir`",
+            ));
+        }
+        let existing = ExistingCluster::read(store, is_new).await?;
+        self.resolve(Values::new(), existing.as_ref())
+    }
+
+    /// Checks the request against the record, and saves new settings and requested changes.
+    pub(crate) async fn reconcile(
+        &self,
+        env: &Env,
+        store: &dyn Store,
+        pki: &PkiDir,
+        pki_dir: &Path,
+    ) -> Result<Settings, Error> {
+        let encryptor = Keyring::open(env, pki, pki_dir)?.encryptor();
+        let changes_keys = self.changes.contains(&Setting::Keys);
+        loop {
+            // The order matters: a new cluster's first server writes the record before any object.
+            let is_new = !has_cluster(store).await?;
+            let (recorded, revision) = load(store).await?;
+            let mut values = recorded.clone();
+            let mut foreign = vec![];
+            for (file, fingerprint) in keys::fingerprints(env, pki) {
+                match values.insert(file.to_owned(), fingerprint.clone()) {
+                    Some(old) if old != fingerprint => foreign.push(file),
+                    None if !is_new && self.missing_keys.contains(&file) => foreign.push(file),
+                    _ => {}
+                }
+            }
+            if !changes_keys && !foreign.is_empty() {
+                return Err(keys::refusal(pki_dir, &foreign));
+            }
+            if !changes_keys && recorded.is_empty() {
+                keys::check_secrets(store, &encryptor, pki_dir).await?;
+            }
+            let existing = ExistingCluster::read(store, is_new).await?;
+            let settings = self.resolve(values, existing.as_ref())?;
+            if self.changes.contains(&Setting::ServiceCidr) {
+                check_api_address(store, first_address(settings.services[0])).await?;
+            }
+            if settings.recorded != recorded && !save(store, &settings.recorded, revision).await? {
+                continue; // another server wrote the record first
+            }
+            if changes_keys {
+                let sorted = keys::quarantine_secrets(store, &encryptor).await;
+                sorted
+                    .map_err(|e| store_error(format!("cannot move undecryptable Secrets: {e}")))?;
+            }
+            return Ok(settings);
+        }
+    }
+
+    /// Resolves each setting's effective value. `existing` is `None` for a new cluster.
+    fn resolve(
+        &self,
+        mut recorded: Values,
+        existing: Option<&ExistingCluster>,
+    ) -> Result<Settings, Error> {
+        let mut effective = Values::new();
+        for (setting, default) in DEFAULTS {
+            let name = setting.name();
+            let (given, is_change) = (self.given.get(name), self.changes.contains(&setting));
+            let (value, is_certain) = match (recorded.get(name), given, existing) {
+                (_, None, _) if is_change => {
+                    return Err(Error::worded(ErrorKind::Config, |w| {
+                        format!("{} requires {}", setting.change(w), setting.option(w))
+                    }));
+                }
+                (Some(old), Some(new), _) if old != new && !is_change => {
+                    return Err(mismatch(setting, |w| setting.option(w), old, new));
+                }
+                (Some(old), given, _) => (given.unwrap_or(old).clone(), true),
+                // Earlier releases recorded nothing. A wrong guess would lock out the right value.
+                (None, given, Some(existing)) if setting == Setting::ServiceCidr => {
+                    let value = given
+                        .or(existing.service_cidr.as_ref())
+                        .map_or(default, |v| v);
+                    (value.to_owned(), is_change || existing.is_in_use(value))
+                }
+                (None, Some(new), _) => (new.clone(), true),
+                (None, None, _) => (default.to_owned(), existing.is_none() || !self.has_peers),
+            };
+            if is_certain {
+                recorded.insert(name.to_owned(), value.clone());
+            }
+            effective.insert(name.to_owned(), value);
+        }
+        let network = self.resolve_network(&mut recorded, existing.is_none())?;
+        let value = |setting: Setting| effective[setting.name()].as_str();
+        let settings = Settings {
+            services: cidrs(Setting::ServiceCidr, value(Setting::ServiceCidr).split(','))?,
+            node_ports: node_ports(value(Setting::ServiceNodePortRange))?,
+            pods: cidrs(Setting::ClusterCidr, value(Setting::ClusterCidr).split(','))?,
+            domain: value(Setting::ClusterDomain).to_owned(),
+            network,
+            recorded,
+        };
+        settings.warn_of_unused_ranges();
+        (settings.network).check_ranges(&settings.pods, &settings.services)?;
+        let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
+        if existing.is_none() || self.changes.iter().any(changes_ranges) {
+            settings.check_ranges(self.node_prefix_bits)?;
+        }
+        Ok(settings)
+    }
+
+    /// Adds the given network settings to `recorded`, and returns those in force.
+    fn resolve_network(
+        &self,
+        recorded: &mut Values,
+        is_new: bool,
+    ) -> Result<ClusterNetwork, Error> {
+        let is_change = self.changes.contains(&Setting::Network);
+        let mut unrecorded = Values::new();
+        for key in ClusterNetwork::keys() {
+            match (recorded.get(key), self.given.get(key)) {
+                (Some(old), Some(new)) if old != new && !is_change => {
+                    let option = |w| ClusterNetwork::option(key, w);
+                    return Err(mismatch(Setting::Network, option, old, new));
+                }
+                // The pods of other nodes would lose the address that their resolv.conf names.
+                (None, Some(new)) if key == cluster_network::DNS && !is_new && !is_change => {
+                    warn!(
+                        "--cluster-dns applies to this server's node only, because the cluster was \
+                         created without it. --change-setting network (in a program: \
+                         `Setting::Network`) gives it to all nodes"
+                    );
+                    unrecorded.insert(key.to_owned(), new.clone());
+                }
+                (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
+                (Some(_), None) if is_change => drop(recorded.remove(key)),
+                // A user who removes such a flag expects the component to run again.
+                (Some(old), None) if old == "true" => warn!(
+                    "the cluster has recorded {}, which stays in force until --change-setting \
+                     network (in a program: `Setting::Network`)",
+                    ClusterNetwork::option(key, Wording::CommandLine)
+                ),
+                (_, None) => {}
+            }
+        }
+        unrecorded.extend(recorded.clone());
+        ClusterNetwork::from_values(&unrecorded).map_err(|e| {
+            Error::worded(ErrorKind::Settings, |w| {
+                let how = Setting::Network.how_to_change(w);
+                format!(
+                    "{}. To replace what the cluster has recorded, {how}",
+                    e.text(w)
+                )
+            })
+        })
+    }
+}
+
+impl Settings {
+    /// Returns the addresses of the Service `kube-dns`. One that was not recorded is for this
+    /// server's node alone.
+    pub(crate) fn cluster_dns(&self) -> Vec<IpAddr> {
+        if self.recorded.contains_key(cluster_network::DNS) {
+            return self.network.dns.clone();
+        }
+        cluster_network::dns_addresses(&[], &self.services)
+    }
+
+    /// Returns the Service range of the second IP family.
+    pub(crate) fn secondary_services(&self) -> Option<IpNet> {
+        let is_ipv6 = self.services.first()?.addr().is_ipv6();
+        let mut ranges = self.services.iter().copied();
+        ranges.find(|range| range.addr().is_ipv6() != is_ipv6)
+    }
+
+    fn warn_of_unused_ranges(&self) {
+        for range in &self.services {
+            let is_ipv6 = range.addr().is_ipv6();
+            if *range != self.services[0] && Some(*range) != self.secondary_services() {
+                warn!(
+                    "--service-cidr: Services get addresses from the first range of each IP family \
+                     only, not from {range} (in a program: `with_service_cidr`)"
+                );
+            } else if !self
+                .pods
+                .iter()
+                .any(|pods| pods.addr().is_ipv6() == is_ipv6)
+            {
+                warn!(
+                    "pods have no range of the IP family of {range}, so they can neither reach nor \
+                     back its Services: add one to --cluster-cidr (in a program: `with_cluster_cidr`)"
+                );
+            }
+        }
+    }
+
+    fn check_ranges(&self, node_prefix_bits: (u8, u8)) -> Result<(), Error> {
+        for pods in &self.pods {
+            let bits = match pods {
+                IpNet::V4(_) => node_prefix_bits.0,
+                IpNet::V6(_) => node_prefix_bits.1,
+            };
+            if pods.prefix_len() > bits {
+                return Err(Error::worded(ErrorKind::Config, |w| {
+                    let option = Setting::ClusterCidr.option(w);
+                    format!("{option}: {pods} is smaller than the /{bits} that one node gets")
+                }));
+            }
+            let overlaps = |services: &&IpNet| pods.contains(*services) || services.contains(pods);
+            if let Some(services) = self.services.iter().find(overlaps) {
+                return Err(Error::worded(ErrorKind::Config, |w| {
+                    let options = [Setting::ClusterCidr, Setting::ServiceCidr].map(|s| s.option(w));
+                    format!("{} {pods} overlaps {} {services}", options[0], options[1])
+                }));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn mismatch(setting: Setting, option: impl Fn(Wording) -> String, old: &str, new: &str) -> Error {
+    Error::worded(ErrorKind::Settings, |w| {
+        format!(
+            "{} is {new}, but the cluster has recorded {old}. Remove the {}, or add {} to change \
+             the setting and then restart the other servers",
+            option(w),
+            w.pick("call", "flag"),
+            setting.change(w)
+        )
+    })
+}
+
+/// The Service range of an existing cluster, as inferred from its objects.
+#[derive(Debug)]
+struct ExistingCluster {
+    /// From the ServiceCIDR `kubernetes`, if it agrees with `api_address`.
+    service_cidr: Option<String>,
+    /// The address of the Service `kubernetes`, which is the first of the range.
+    api_address: Option<IpAddr>,
+}
+
+impl ExistingCluster {
+    async fn read(store: &dyn Store, is_new: bool) -> Result<Option<Self>, Error> {
+        if is_new {
+            return Ok(None);
+        }
+        let service = "/registry/core/services/default/kubernetes";
+        let address = read_field(store, service, "/spec/clusterIP").await?;
+        let service_cidr = "/registry/networking.k8s.io/servicecidrs/kubernetes";
+        let range = read_field(store, service_cidr, "/spec/cidrs/0").await?;
+        let mut existing = Self {
+            service_cidr: None,
+            api_address: address.and_then(|address| address.parse().ok()),
+        };
+        existing.service_cidr = range.filter(|range| existing.is_in_use(range));
+        Ok(Some(existing))
+    }
+
+    fn is_in_use(&self, ranges: &str) -> bool {
+        let first = ranges
+            .split(',')
+            .next()
+            .and_then(|r| r.parse::<IpNet>().ok());
+        match (first, self.api_address) {
+            (Some(range), Some(address)) => first_address(range) == address,
+            _ => true,
+        }
+    }
+}
+
+/// Rejects a new address for the Service `kubernetes` that another Service has. No server could
+/// start with it, so there would be no API through which to delete that Service.
+async fn check_api_address(store: &dyn Store, address: IpAddr) -> Result<(), Error> {
+    let key = format!("/registry/networking.k8s.io/ipaddresses/{address}");
+    let Some(name) = read_field(store, &key, "/spec/parentRef/name").await? else {
+        return Ok(());
+    };
+    let namespace = read_field(store, &key, "/spec/parentRef/namespace").await?;
+    let holder = format!("{}/{name}", namespace.unwrap_or_default());
+    if holder == "default/kubernetes" {
+        return Ok(());
+    }
+
+    Err(Error::worded(ErrorKind::Settings, |w| {
+        format!(
+            "{}: the Service default/kubernetes needs the first address, {address}, which the \
+             Service {holder} has. Choose another range, or start without the change and delete \
+             that Service",
+            Setting::ServiceCidr.option(w)
+        )
+    }))
+}
+
+async fn read_field(store: &dyn Store, key: &str, pointer: &str) -> Result<Option<String>, Error> {
+    let kv = store.get(key.to_owned()).await.map_err(read_error)?;
+    let object = kv.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
+    Ok(object.and_then(|o| Some(o.pointer(pointer)?.as_str()?.to_owned())))
+}
+
+/// Returns the address of the Service `kubernetes` in a service range.
+pub(crate) fn first_address(range: IpNet) -> IpAddr {
+    match range.network() {
+        IpAddr::V4(network) => IpAddr::V4(u32::from(network).saturating_add(1).into()),
+        IpAddr::V6(network) => IpAddr::V6(u128::from(network).saturating_add(1).into()),
+    }
+}
+
+async fn load(store: &dyn Store) -> Result<(Values, Revision), Error> {
+    let Some(kv) = store.get(KEY).await.map_err(read_error)? else {
+        return Ok(Default::default());
+    };
+    Ok((decode(&kv.value)?, kv.modified))
+}
+
+/// Returns the values in the store of a stopped server.
+pub(crate) fn recorded_in(report: &DataDirReport) -> Result<Values, Error> {
+    let found = report.state.range(&RangeRequest::new(KEY));
+    let record = found.map_err(read_error)?.kvs.pop();
+    record.map_or(Ok(Values::new()), |kv| decode(&kv.value))
+}
+
+fn decode(json: &[u8]) -> Result<Values, Error> {
+    match serde_json::from_slice::<Record>(json) {
+        Ok(record) if record.version <= VERSION => Ok(record.settings),
+        Ok(_) => Err(store_error(format!(
+            "{KEY} in the store was written by a newer release: run that release"
+        ))),
+        Err(e) => Err(store_error(format!(
+            "{KEY} in the store is corrupt: {e}. Restore a snapshot"
+        ))),
+    }
+}
+
+/// Returns `false` if the record has changed since `revision`.
+async fn save(store: &dyn Store, settings: &Values, revision: Revision) -> Result<bool, Error> {
+    let record = Record {
+        version: VERSION,
+        settings: settings.clone(),
+    };
+    let json = serde_json::to_vec(&record).map_err(|e| store_error(e.to_string()))?;
+    match store.update(KEY, revision, json).await {
+        Ok(written) => Ok(written.is_some()),
+        // Not fatal: only a running server can free space.
+        Err(e) if *e.kind() == store::ErrorKind::NoSpace => {
+            warn!("the cluster's settings are not recorded until the next start: {e}");
+            Ok(true)
+        }
+        Err(e) => Err(store_error(format!(
+            "cannot record the cluster's settings: {e}"
+        ))),
+    }
+}
+
+fn read_error(error: store::Error) -> Error {
+    store_error(format!("cannot read the cluster's settings: {error}"))
+}
+
+fn store_error(text: String) -> Error {
+    Error::message(ErrorKind::Store, text)
+}
+
+/// Returns the ranges as they are recorded, or `None` if there are none.
+fn canonical_cidrs(setting: Setting, texts: &[String]) -> Result<Option<String>, Error> {
+    let ranges = cidrs(setting, texts.iter().map(String::as_str))?;
+    let texts = Vec::from_iter(ranges.iter().map(|range| range.trunc().to_string()));
+    Ok((!texts.is_empty()).then(|| texts.join(",")))
+}
+
+fn cidrs<'a>(setting: Setting, texts: impl Iterator<Item = &'a str>) -> Result<Vec<IpNet>, Error> {
+    let parse = |text: &str| {
+        let range = text.trim().parse();
+        range.map_err(|_| invalid(setting, text, "a CIDR, such as 10.42.0.0/16"))
+    };
+    texts.map(parse).collect()
+}
+
+fn node_ports(text: &str) -> Result<RangeInclusive<u16>, Error> {
+    let parts = text
+        .split_once('-')
+        .and_then(|(from, to)| Some((from.trim().parse().ok()?, to.trim().parse().ok()?)));
+    match parts {
+        Some((from, to)) if 0 < from && from <= to => Ok(from..=to),
+        _ => Err(invalid(
+            Setting::ServiceNodePortRange,
+            text,
+            "a port range, such as 30000-32767",
+        )),
+    }
+}
+
+fn invalid(setting: Setting, text: &str, expected: &str) -> Error {
+    Error::worded(ErrorKind::Config, |w| {
+        let option = setting.option(w);
+        format!("invalid value `{text}` for {option}: expected {expected}")
+    })
+}

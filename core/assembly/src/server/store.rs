@@ -1,0 +1,190 @@
+//! The Raft store in a data directory.
+
+use crate::{
+    DataDir, Error, ErrorKind,
+    data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, remove_file, write_atomically},
+    error::Wording,
+};
+use luthier_env::{Env, RealDisk, error_chain};
+use luthier_store::{self as store, Limits, MemberRefusal};
+use luthier_store_raft::{DataDirReport, Network, Options, RaftStore};
+use std::{path::Path, sync::Arc};
+
+/// The quota of a server's store, unless the builder sets another.
+pub(crate) const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+
+/// History limit in a cluster with several servers. Watches on a server that was disconnected
+/// resume only if the history still covers the gap.
+const REPLICATED_HISTORY_BYTES: u64 = 128 << 20;
+
+/// Returns the store's limits. No client compacts a server's store, so history is capped at a
+/// quarter of the quota and cannot raise the NOSPACE alarm by itself.
+pub(crate) fn limits(quota: Option<u64>, replicated: bool) -> Limits {
+    let limits = Limits::default();
+    let history = match replicated {
+        true => REPLICATED_HISTORY_BYTES,
+        false => limits.history,
+    };
+    match quota {
+        Some(bytes) => limits
+            .with_quota(bytes)
+            .with_history(history.min(bytes / 4)),
+        None => limits.with_history(history),
+    }
+}
+
+/// Opens the Raft store in `data`, checks its cluster ID and serves it on the admin socket.
+pub(crate) async fn open(
+    env: &Env,
+    data: &DataDir,
+    mut options: Options,
+    network: Option<Network>,
+) -> Result<Arc<RaftStore>, Error> {
+    let (dir, record) = (data.join("store"), data.join(CLUSTER_ID_FILE));
+    if data.has_store() {
+        options.cluster = recorded_cluster(&record);
+    } else {
+        let has_peers = |network: &Network| network.join.iter().any(|at| *at != network.address);
+        if record.exists() && !network.as_ref().is_some_and(has_peers) {
+            return Err(Error::worded(ErrorKind::Store, |w| {
+                format!(
+                    "the store in {} is missing or incomplete, but this data directory remembers a \
+                     cluster. {}. To start an empty store, remove {}",
+                    dir.display(),
+                    remedy(data.path(), w),
+                    record.display()
+                )
+            }));
+        }
+        // The cluster that it joins may have got a new ID in a restore.
+        remove_file(&record)?;
+    }
+    let opened = match network {
+        None => RaftStore::open(env, &dir, options).await,
+        Some(network) => {
+            let disk = RealDisk::new(&dir).map_err(|e| explain(&dir, &e))?;
+            RaftStore::open_member(env, Arc::new(disk), options, network).await
+        }
+    };
+    let store = Arc::new(opened.map_err(|e| {
+        Error::worded(ErrorKind::Store, |w| {
+            let advice = match e.kind() {
+                store::ErrorKind::Foreign if options.cluster.is_some() => format!(
+                    ". If the whole store was replaced on purpose, remove {}",
+                    record.display()
+                ),
+                store::ErrorKind::Member(MemberRefusal::Removed) => format!(
+                    ". To rejoin, move {} away and start with {}",
+                    dir.display(),
+                    w.pick(
+                        "`join` and the token of a new invitation",
+                        "the flags that `luthier member add` or `etcdctl member add` prints"
+                    )
+                ),
+                store::ErrorKind::Corrupt => format!(". {}", remedy(data.path(), w)),
+                store::ErrorKind::Foreign => format!(". {}", remedy(data.path(), w)),
+                store::ErrorKind::Unsupported => ". Run the release that wrote it".to_owned(),
+                _ => String::new(),
+            };
+            format!("cannot open the store: {}{advice}", error_chain(&e))
+        })
+    })?);
+    if let Err(why) = write_atomically(&record, &format!("{:x}\n", store.cluster())) {
+        // Not fatal: on a full disk, only a running store can free space.
+        error!("cannot save the cluster ID, which detects a swapped store: {why}");
+    }
+    if let Err(why) = crate::server::socket::serve(env, data, store.clone()) {
+        // Not fatal: some file systems do not support Unix sockets.
+        error!("no admin socket, so snapshots require a stopped store: {why}");
+    }
+    Ok(store)
+}
+
+/// Returns the sentences that follow the report of a damaged or lost store in `dir`.
+pub(super) fn remedy(dir: &Path, w: Wording) -> String {
+    let join = w.pick(
+        "start with `join` and the token of a new invitation",
+        "start with the flags that `luthier member add` prints on another server",
+    );
+    let restore = w.pick(
+        "restore a `Backup` or a `Snapshot`".to_owned(),
+        format!(
+            "run `luthier backup restore BACKUP --data-dir {0}`, or pick a file from `luthier \
+             snapshot list` and run `luthier snapshot restore FILE --data-dir {0} \
+             --bump-revision 1000000000`",
+            dir.display()
+        ),
+    );
+    let store = dir.join("store");
+    let first = if store.exists() {
+        format!("To recover, move {} away. ", store.display())
+    } else {
+        String::new()
+    };
+    format!("{first}If the cluster has other servers, {join}. Otherwise, {restore}")
+}
+
+/// Converts a failure to read or recover the store in the data directory `dir`.
+pub(crate) fn offline_error(dir: &Path, cause: &store::Error) -> Error {
+    Error::worded(ErrorKind::Store, |w| match cause.kind() {
+        store::ErrorKind::InUse => {
+            let pid = DataDir::lock_holder(dir);
+            let holder = pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
+            format!(
+                "the store in {} is in use by {holder}: stop that server first{}",
+                dir.display(),
+                w.pick("", ". `luthier status` shows the health of one that runs")
+            )
+        }
+        store::ErrorKind::Corrupt => format!("{}. {}", error_chain(cause), remedy(dir, w)),
+        _ => error_chain(cause),
+    })
+}
+
+/// Returns a function that converts the cause of a failure of the operation `op`.
+pub(crate) fn failed<E: std::error::Error>(
+    kind: ErrorKind,
+    op: &'static str,
+) -> impl Fn(E) -> Error + Copy {
+    move |cause| Error::caused(kind, &cause).with_op(op)
+}
+
+/// Reads and verifies the whole store in a stopped server's data directory. Changes nothing.
+///
+/// # Errors
+/// Fails if the store is missing, in use or corrupt, or belongs to another cluster than the rest of
+/// the directory.
+pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Error> {
+    const OP: &str = "check";
+    let dir = dir.as_ref();
+    let (store, record) = (dir.join("store"), dir.join(CLUSTER_ID_FILE));
+    let invalid = |text: String| Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
+    if record.exists() && !store.join("identity").exists() {
+        let lost = Error::worded(ErrorKind::DataDir, |w| {
+            let store = store.display();
+            format!(
+                "the store in {store} is missing or incomplete. {}",
+                remedy(dir, w)
+            )
+        });
+        return Err(lost.with_op(OP));
+    }
+    if !store.is_dir() {
+        return invalid(format!(
+            "{} is not a server's data directory",
+            dir.display()
+        ));
+    }
+    let found = RaftStore::read(env, store).await;
+    let found = found.map_err(|e| offline_error(dir, &e).with_op(OP))?;
+    match recorded_cluster(&record).filter(|own| *own != found.cluster) {
+        None => Ok(found),
+        Some(own) => invalid(format!(
+            "the store in {} belongs to another cluster: {:x}, not {own:x}. If the whole store was \
+             replaced on purpose, remove {}",
+            dir.display(),
+            found.cluster,
+            record.display()
+        )),
+    }
+}

@@ -1,0 +1,475 @@
+//! A real node: container runtime, kubelet, network and local storage. See [`Worker`].
+
+mod addresses;
+mod builder;
+mod join;
+#[cfg(feature = "server")]
+mod local;
+mod network;
+mod parts;
+mod purge;
+mod runtime;
+mod settings;
+mod storage;
+#[cfg(test)]
+mod tests;
+
+pub use builder::Builder;
+pub use runtime::{BuiltInRuntime, RuntimeKind};
+pub use settings::{Event, NetworkKind};
+
+use crate::{
+    ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind,
+    data_dir::{Claim, remove_file},
+    error::Wording,
+    machine::{latest::Latest, node_name},
+};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, Client, runtime::wait::await_condition};
+use luthier_core::{Runner, ShutdownReport};
+use luthier_env::{Cancel, Env, Task, error_chain};
+use luthier_kube::Informers;
+use luthier_kubelet::{Kubelet, NodeAddresses};
+use luthier_pki::ServerIdentity;
+use luthier_runtime::ContainerRuntime;
+use network::Network;
+use settings::Settings;
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::net::TcpListener;
+
+/// Grace period for containers when the worker is shut down.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Subdirectory of the data directory that holds the kubelet's state.
+const KUBELET_DIR: &str = "agent";
+const STANDARD_KUBELET_PORT: u16 = 10250;
+/// The role in which a worker claims its data directory.
+const ROLE: &str = "worker";
+
+/// A running node, as `luthier agent` runs it: a container runtime, the kubelet, the pod network,
+/// Services, cluster DNS and the volumes of the StorageClass `local-path`.
+///
+/// [`Worker::builder`] joins a cluster by URL and token. `ControlPlane::local_worker` returns the
+/// same builder for a node in the control plane's own process.
+///
+/// ```no_run
+/// use luthier::{Worker, env::Env};
+///
+/// fn main() -> Result<(), Box<dyn std::error::Error>> {
+///     luthier::run_if_asked();
+///     let token = std::fs::read_to_string("token")?.trim().parse()?;
+///     tokio::runtime::Runtime::new()?.block_on(async {
+///         let builder = Worker::builder(Env::real()).data_dir("node-data");
+///         let worker = builder.join("https://server:6443").with_token(token).start().await?;
+///         tokio::signal::ctrl_c().await?;
+///         worker.stop().await;
+///         Ok(())
+///     })
+/// }
+/// ```
+///
+/// # Defaults
+/// | | runtime | network |
+/// |---|---|---|
+/// | as root, with the features `oci` and `net-linux` | [containers](RuntimeKind::Oci) | [an address for each pod](NetworkKind::Ptp) |
+/// | as root, with the feature `oci` | containers | [the host's](NetworkKind::Host) |
+/// | otherwise | [host programs](RuntimeKind::Process) | the host's |
+///
+/// What a default leaves out is reported as an [`Event::Note`]. To get an error instead, name the
+/// kind that you need.
+///
+/// # Guarantees
+/// - Pods outlive the worker, unless it is [shut down](Self::shutdown). The next worker on the same
+///   data directory adopts them. Dropping a worker stops it.
+/// - So does the cluster DNS of a built-in network, in a program that calls
+///   [`run_if_asked`](crate::run_if_asked).
+/// - A worker that has joined renews its certificates, and needs its token only once.
+/// - A worker that was given no address follows the machine's, without restarting a container.
+///
+/// # Assumptions
+/// With a built-in runtime, `main` calls [`run_if_asked`](crate::run_if_asked) first.
+#[must_use = "dropping it stops the worker"]
+pub struct Worker {
+    env: Env,
+    addresses: Latest<Vec<IpAddr>>,
+    client: Client,
+    kubelet: Kubelet,
+    runtimes: purge::Runtimes,
+    network: Network,
+    loops: Loops,
+    following: Loops,
+    has_certificate: Cancel,
+    claim: Claim,
+    data: DataDir,
+}
+
+impl fmt::Debug for Worker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut s = f.debug_struct("Worker");
+        s.field("name", &self.name())
+            .field("address", &self.address())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Worker {
+    /// Returns a builder for a node that joins a cluster. It needs [`data_dir`](Builder::data_dir)
+    /// and [`join`](Builder::join).
+    pub fn builder(env: Env) -> Builder {
+        Builder::new(env)
+    }
+
+    /// Returns the name of the Node.
+    pub fn name(&self) -> &str {
+        self.kubelet.node_name()
+    }
+
+    /// Returns the node's current IP address.
+    pub fn address(&self) -> IpAddr {
+        self.addresses.get()[0]
+    }
+
+    /// Returns a client with the permissions of this node.
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Returns whether a network plugin gives pods addresses of their own.
+    pub fn has_pod_network(&self) -> bool {
+        self.network.attaches_pods()
+    }
+
+    /// Waits, without a time limit, until the Node is Ready and has the certificate with which it
+    /// serves logs and exec.
+    ///
+    /// # Errors
+    /// Fails if the Node cannot be watched.
+    pub async fn ready(&self) -> Result<(), Error> {
+        let is_ready = |node: Option<&Node>| {
+            let conditions = node.and_then(|n| n.status.as_ref()?.conditions.as_ref());
+            let mut conditions = conditions.into_iter().flatten();
+            conditions.any(|c| c.type_ == "Ready" && c.status == "True")
+        };
+        let ready = await_condition(Api::all(self.client()), self.name(), is_ready).await;
+        ready.map_err(|e| Error::caused(ErrorKind::Request, &e).with_op("watch"))?;
+        self.has_certificate.cancelled().await;
+        Ok(())
+    }
+
+    /// Stops the worker. Its pods keep running, and the kernel keeps forwarding their traffic.
+    pub async fn stop(self) {
+        self.kubelet.stop().await;
+        self.network.stop().await;
+        self.following.stop().await;
+        self.loops.stop().await;
+    }
+
+    /// Stops the worker and its pods, and removes their containers, mounts and network from this
+    /// machine. Containers have 10 s to exit.
+    ///
+    /// The API is not updated, so the next worker on this data directory runs the same pods again.
+    /// Call it while the control plane still runs.
+    ///
+    /// # Errors
+    /// Fails if something cannot be removed. The rest is still removed, and
+    /// [`purge`](Self::purge) tries again.
+    pub async fn shutdown(self) -> Result<(), Error> {
+        self.kubelet.drain(SHUTDOWN_GRACE_PERIOD).await;
+        self.following.stop().await;
+        self.loops.stop().await;
+        let network = self.network.tear_down().await;
+        let purged = purge::purge(&self.env, &self.data, &self.runtimes).await;
+        drop(self.claim);
+        purged.and(network).map_err(|e| e.with_op("shut down"))
+    }
+
+    /// Kills the containers that stopped workers have left for a data directory, and removes their
+    /// mounts and network, as `luthier down` does. The directory's data and images are kept.
+    ///
+    /// It knows only the built-in runtimes and networks. Without any leftovers it does nothing.
+    ///
+    /// # Errors
+    /// Fails if the path is not a data directory, a worker is using it, or something cannot be
+    /// removed.
+    pub async fn purge(env: &Env, data_dir: impl Into<DataDirSource>) -> Result<(), Error> {
+        let source = data_dir.into();
+        let purged = async {
+            if !source.path().join("id").exists() {
+                let path = source.path().display();
+                let message = format!("{path} is not a Luthier data directory");
+                return Err(Error::message(ErrorKind::DataDir, message));
+            }
+            let data = source.open()?;
+            let _claim = data.claim(ROLE)?;
+            purge::purge(env, &data, &purge::Runtimes::BUILT_IN).await
+        };
+        purged.await.map_err(|e| e.with_op("purge"))
+    }
+
+    /// Starts the node's components, once it has access to its cluster.
+    async fn start(
+        cx: Context,
+        addresses: addresses::Addresses,
+        claim: Claim,
+        attachment: runtime::Attachment,
+        hooks: Vec<builder::Hook>,
+    ) -> Result<Self, Error> {
+        let Context { env, settings, .. } = &cx;
+        let is_foreign = |ip: &&IpAddr| std::net::UdpSocket::bind((**ip, 0)).is_err();
+        for address in cx.addresses.iter().filter(is_foreign) {
+            warn!(
+                "{} {} is not an address of this machine: logs, exec and node ports work only if it \
+                 is forwarded here",
+                settings.wording.pick("the node's address", "--node-ip"),
+                address
+            );
+        }
+        // From now on, because the kubelet of an agent that starts offline waits for its server.
+        let of_kubelet = NodeAddresses::new(cx.addresses.clone());
+        let connection = cx.access.certificates.connection();
+        let follow = addresses.follow(
+            env.clone(),
+            of_kubelet.clone(),
+            connection,
+            settings.wording,
+        );
+        let mut runner = Runner::new(env.clone());
+        add_service(&mut runner, "addresses", follow);
+        let following = Loops::spawn(env, "addresses", runner);
+
+        let mut runner = Runner::new(env.clone());
+        storage::add(&cx, &mut runner)?;
+        let has_certificate = Cancel::new();
+        let network = Network::start(&cx, attachment).await?;
+        let kubelet = async {
+            let runtime = runtime::open(&cx, &network).await?;
+            let builder = kubelet_builder(&cx, runtime).await?;
+            let builder = network.configure(&cx, builder.changing_addresses(of_kubelet));
+            let builder = hooks
+                .into_iter()
+                .fold(builder, |builder, hook| hook(builder));
+            builder
+                .start()
+                .await
+                .map_err(|e| kubelet_error(&e, &cx.data))
+        };
+        let kubelet = match kubelet.await {
+            Ok(kubelet) => kubelet,
+            Err(error) => {
+                network.abandon(&cx).await;
+                return Err(error);
+            }
+        };
+        if let Err(error) = node_name::record(cx.data.path(), kubelet.node_name()) {
+            warn!("cannot save the node's name for the next start: {error}");
+        }
+        if let Err(error) = remove_file(&cx.data.join(node_name::TAKEOVER_FILE)) {
+            warn!("the next start may take over the Node again: {error}");
+        }
+
+        let (env, addresses) = (cx.env.clone(), cx.latest_addresses.clone());
+        match cx.access.certificates {
+            Certificates::Requested(renewal) => {
+                let installed = has_certificate.clone();
+                let work = renewal.keep_valid(env, addresses, cx.access.serving, installed);
+                add_service(&mut runner, "certificates", work);
+            }
+            #[cfg(feature = "server")]
+            Certificates::Local(serving) => {
+                let work = local::follow_addresses(env, serving, addresses);
+                add_service(&mut runner, "certificates", work);
+                has_certificate.cancel();
+            }
+        }
+        Ok(Self {
+            loops: Loops::spawn(&cx.env, "worker", runner),
+            env: cx.env,
+            addresses: cx.latest_addresses,
+            following,
+            client: cx.access.client,
+            kubelet,
+            runtimes: purge::Runtimes::of(&cx.settings),
+            network,
+            has_certificate,
+            claim,
+            data: cx.data,
+        })
+    }
+}
+
+/// The inputs of a node's components.
+struct Context {
+    env: Env,
+    settings: Settings,
+    name: String,
+    /// The first of `addresses`.
+    address: IpAddr,
+    /// The addresses at the start, the primary one first.
+    addresses: Vec<IpAddr>,
+    latest_addresses: Latest<Vec<IpAddr>>,
+    /// The cluster's network settings, with this node's overrides.
+    network: ClusterNetwork,
+    data: DataDir,
+    access: Access,
+    informers: Informers,
+}
+
+/// The credentials and cluster settings that a node runs with.
+struct Access {
+    client: Client,
+    authority_pem: String,
+    /// The kubelet's serving certificate.
+    serving: ServerIdentity,
+    certificates: Certificates,
+    /// The API server address for pods on the host's network, which has no ClusterIPs.
+    api: Option<SocketAddr>,
+    /// The same for pods on another network without ClusterIPs.
+    advertised_api: Option<SocketAddr>,
+    ranges: KnownRanges,
+    /// The cluster DNS domain.
+    domain: String,
+    /// The addresses of the Service `kube-dns`.
+    #[cfg_attr(not(feature = "net-linux"), allow(dead_code))]
+    cluster_dns: Vec<IpAddr>,
+    network: ClusterNetwork,
+}
+
+/// The source of a node's certificates.
+enum Certificates {
+    /// The cluster that the node has joined signs them.
+    Requested(Box<join::Renewal>),
+    /// The control plane in this process issues them.
+    #[cfg(feature = "server")]
+    Local(Box<crate::https::ChangingIdentity>),
+}
+
+impl Certificates {
+    /// Returns the connection of a node that has joined.
+    fn connection(&self) -> Option<crate::remote::Failover> {
+        match self {
+            Self::Requested(renewal) => Some(renewal.connection()),
+            #[cfg(feature = "server")]
+            Self::Local(_) => None,
+        }
+    }
+}
+
+/// The Service and pod CIDRs from a server's settings. Empty if the API server publishes none.
+#[derive(Debug, Default)]
+struct KnownRanges {
+    services: Vec<IpNet>,
+    pods: Vec<IpNet>,
+}
+
+/// Running control loops. Dropping it stops them.
+#[derive(Debug)]
+struct Loops {
+    stop: Cancel,
+    task: Task<ShutdownReport>,
+}
+
+impl Loops {
+    fn spawn(env: &Env, name: &'static str, runner: Runner) -> Self {
+        let stop = Cancel::new();
+        Self {
+            task: env.spawn(name, runner.run(stop.clone())),
+            stop,
+        }
+    }
+
+    async fn stop(mut self) {
+        self.stop.cancel();
+        if let Err(error) = (&mut self.task).await {
+            error!("a part of the worker stopped unexpectedly: {error}");
+        }
+    }
+}
+
+impl Drop for Loops {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+/// Runs `work` until it ends or the runner stops. The service itself ends only with the runner.
+fn add_service(
+    runner: &mut Runner,
+    name: &'static str,
+    work: impl Future<Output = ()> + Send + 'static,
+) {
+    runner.service(name, |_, stop| async move {
+        luthier_env::select! {
+            () = stop.cancelled() => {}
+            () = work => stop.cancelled().await,
+        }
+    });
+}
+
+async fn kubelet_builder(
+    cx: &Context,
+    runtime: Arc<dyn ContainerRuntime>,
+) -> Result<luthier_kubelet::Builder, Error> {
+    let Context {
+        settings, access, ..
+    } = cx;
+    let listener = kubelet_listener(cx).await?;
+    let tls = luthier_pki::ServerTls::new(&cx.env, &access.serving, &access.authority_pem);
+    let tls = tls.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
+    let mut builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
+        .node_name(&cx.name)
+        .root_dir(cx.data.join(KUBELET_DIR))
+        .labels(settings.labels.clone())
+        .taints(settings.taints.clone())
+        .allowed_unsafe_sysctls(settings.unsafe_sysctls.clone())
+        .serve_https(listener, tls);
+    if cx.data.join(node_name::TAKEOVER_FILE).exists() {
+        builder = builder.take_over_node();
+    }
+    Ok(match settings.max_pods {
+        Some(count) => builder.max_pods(count),
+        None => builder,
+    })
+}
+
+async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
+    let settings = &cx.settings;
+    let any: IpAddr = match cx.address {
+        IpAddr::V4(_) => [0; 4].into(),
+        IpAddr::V6(_) => [0; 16].into(),
+    };
+    if settings.kubelet_port.is_none() && settings.wording == Wording::CommandLine {
+        match TcpListener::bind((any, STANDARD_KUBELET_PORT)).await {
+            Ok(listener) => return Ok(listener),
+            // Several nodes on one machine are normal.
+            Err(e) => settings.note(format!(
+                "the kubelet takes a free port in place of {STANDARD_KUBELET_PORT}, unless \
+                 --kubelet-port sets one: {e}"
+            )),
+        }
+    }
+    let port = settings.kubelet_port.unwrap_or(0);
+    TcpListener::bind((any, port)).await.map_err(|e| {
+        let message = format!("cannot bind the kubelet's port {port}: {e}");
+        Error::message(ErrorKind::Listen, message)
+    })
+}
+
+fn kubelet_error(error: &luthier_kubelet::Error, data: &DataDir) -> Error {
+    Error::worded(ErrorKind::Node, |w| {
+        let hint = match error.kind() {
+            luthier_kubelet::ErrorKind::NameTaken => format!(
+                " ({} sets the name). If this machine replaces that node, create the file {} to \
+                 keep the Node and its volumes",
+                w.pick("`with_name` or `local_worker`", "--node-name"),
+                data.join(node_name::TAKEOVER_FILE).display()
+            ),
+            _ => String::new(),
+        };
+        format!("{}{hint}", error_chain(error))
+    })
+}

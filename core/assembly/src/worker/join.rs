@@ -1,0 +1,288 @@
+//! A worker that joins over the network: credentials, their renewal, and the cluster's settings.
+
+use super::{
+    Access, Certificates, Event, KnownRanges,
+    addresses::{Addresses, Given, Servers},
+    settings::Settings,
+};
+use crate::{
+    ClusterNetwork, DataDir, Error, ErrorKind, Join, Joined,
+    cluster_network::dns_addresses,
+    data_dir::write_atomically,
+    join::{
+        check_authority,
+        expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
+        server_list,
+    },
+    machine::{follower::RECORD_FILE, latest::Latest, survey::Survey},
+    published,
+    remote::Failover,
+};
+use futures::future::select_ok;
+use kube::Client;
+use luthier_env::{Cancel, Check, Env, Impact, WallTime, error_chain};
+use luthier_pki::{ServerIdentity, Validity};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    time::Duration,
+};
+use tokio::net::TcpStream;
+
+/// Delay between attempts to reach the server at the first start.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest delay between renewals while each new certificate is due at once, as it is when this
+/// machine's clock is ahead or the CA is about to expire.
+const MAX_RENEWAL_DELAY: Duration = Duration::from_secs(600);
+/// Time limit for reading the cluster's settings: a node must start its pods even if the API is
+/// down.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for a node that has never read the settings, and so would run with the wrong ones.
+const FIRST_SETTINGS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Name of the file that caches the cluster domain, in a data directory without `published::CACHE_FILE`.
+const DOMAIN_FILE: &str = "cluster-domain";
+
+/// Joins the cluster, or reconnects with the stored certificate.
+pub(super) async fn access(
+    env: &Env,
+    join: Join,
+    given: Given,
+    data: &DataDir,
+    settings: &Settings,
+) -> Result<(Access, Addresses), Error> {
+    let server = join.server.clone();
+    settings.report(Event::Joining {
+        server: server.clone(),
+    });
+    if let Some(token) = &join.token {
+        // A failed join leaves a CA certificate behind. Only a node certificate ties the directory
+        // to a cluster. The token replaces a CA certificate that is damaged.
+        let authority = std::fs::read_to_string(join.folder.join(published::AUTHORITY));
+        let has_authority = authority.is_ok_and(|pem| Validity::of_pem(&pem).is_ok());
+        if has_authority && join.folder.join(format!("node-{}", join.node)).exists() {
+            check_authority(&join.folder, token)?;
+        } else {
+            wait_until_listening(env, &join).await;
+        }
+    }
+    // Before joining, which takes the node's name for good.
+    let servers = server_list::resolve(&server);
+    given.check(&servers, &Survey::take(&[]))?;
+    let joined = join.run(env).await.map_err(|e| {
+        Error::worded(ErrorKind::Join, |w| {
+            format!("{} {server}: {}", w.pick("joining", "--server"), e.text(w))
+        })
+    })?;
+    let node = join.node.clone();
+    settings.report(Event::Joined { server, node });
+    let recorded = recorded_settings(env, &joined.client, data).await?;
+    let api = resolve(&joined.connection.server());
+    let cidrs = |key| {
+        let texts = recorded.get(key).into_iter().flat_map(|all| all.split(','));
+        texts.filter_map(|text| text.parse().ok()).collect()
+    };
+    let ranges = KnownRanges {
+        services: cidrs(published::SERVICE_CIDR),
+        pods: cidrs(published::CLUSTER_CIDR),
+    };
+    let survey = Survey::take(&servers);
+    let record = Some(data.join(RECORD_FILE));
+    let addresses = given.complete(&ranges, Servers::At(servers), record, survey)?;
+    let network = ClusterNetwork::from_values(&recorded)?;
+    let access = Access {
+        client: joined.client.clone(),
+        authority_pem: joined.authority_pem.clone(),
+        serving: ServerIdentity::pending(),
+        api,
+        advertised_api: api,
+        cluster_dns: dns_addresses(&network.dns, &ranges.services),
+        ranges,
+        domain: domain(recorded.get(published::CLUSTER_DOMAIN), settings),
+        network,
+        certificates: Certificates::Requested(Box::new(Renewal { join, joined })),
+    };
+    Ok((access, addresses))
+}
+
+/// Waits until a server accepts connections. Returns immediately if a URL is invalid or none
+/// resolves; the join reports that error.
+async fn wait_until_listening(env: &Env, join: &Join) {
+    let (server, urls) = (&join.server, join.servers().unwrap_or_default());
+    let resolved = urls.iter().filter(|url| resolve(url).is_some());
+    let addresses = Vec::from_iter(resolved.filter_map(|url| server_list::address(url).ok()));
+    if addresses.is_empty() {
+        return;
+    }
+    let check = env.check(
+        "api-connection",
+        format!("waiting for {server}"),
+        Impact::Unready,
+    );
+    let check = check.with_grace(Duration::ZERO);
+    loop {
+        let attempts = Vec::from_iter(
+            addresses
+                .iter()
+                .map(|to| Box::pin(TcpStream::connect(to.clone()))),
+        );
+        match env.timeout(CONNECT_TIMEOUT, select_ok(attempts)).await {
+            Ok(Ok(_)) => return check.passed(),
+            Ok(Err(error)) => check.failed(error),
+            Err(error) => check.failed(error),
+        }
+        env.sleep(CONNECT_INTERVAL).await;
+    }
+}
+
+fn resolve(server: &str) -> Option<SocketAddr> {
+    server
+        .trim_start_matches("https://")
+        .to_socket_addrs()
+        .ok()?
+        .next()
+}
+
+/// Returns the settings that the cluster publishes, or the last known ones if the API is down.
+async fn recorded_settings(
+    env: &Env,
+    client: &Client,
+    data: &DataDir,
+) -> Result<BTreeMap<String, String>, Error> {
+    let file = data.join(published::CACHE_FILE);
+    let cached = std::fs::read(&file).ok();
+    let cached = cached
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .or_else(|| {
+            let domain = std::fs::read_to_string(data.join(DOMAIN_FILE)).ok()?;
+            Some(BTreeMap::from([(
+                published::CLUSTER_DOMAIN.to_owned(),
+                domain,
+            )]))
+        });
+    let limit = match cached {
+        Some(_) => SETTINGS_TIMEOUT,
+        None => FIRST_SETTINGS_TIMEOUT,
+    };
+    let Ok(Ok(values)) = env.timeout(limit, published::read(client)).await else {
+        if cached.is_none() {
+            warn!(
+                "cannot read the cluster's settings: this node uses the defaults until it is restarted"
+            );
+        }
+        return Ok(cached.unwrap_or_default());
+    };
+    write_atomically(&file, &serde_json::json!(values).to_string())?;
+    Ok(values)
+}
+
+/// Returns the node's cluster domain: its setting, or else the one that the cluster has recorded.
+fn domain(recorded: Option<&String>, settings: &Settings) -> String {
+    if let Some((own, recorded)) = settings.domain.as_ref().zip(recorded)
+        && own != recorded
+    {
+        warn!(
+            "{} is {own}, but the cluster has recorded {recorded}: pods on this node use a \
+             different DNS domain from the rest of the cluster",
+            settings
+                .wording
+                .pick("`with_cluster_domain`", "--cluster-domain")
+        );
+    }
+    let domain = settings.domain.as_ref().or(recorded);
+    domain
+        .map_or(published::DEFAULT_DOMAIN, |domain| domain)
+        .to_owned()
+}
+
+/// The means to renew a node's client and serving certificates.
+pub(super) struct Renewal {
+    join: Join,
+    joined: Joined,
+}
+
+impl Renewal {
+    pub(super) fn connection(&self) -> Failover {
+        self.joined.connection.clone()
+    }
+
+    /// Renews both whenever they are due, and the serving certificate when `addresses` change. It
+    /// signals `installed` once `serving` has a certificate.
+    pub(super) async fn keep_valid(
+        mut self,
+        env: Env,
+        addresses: Latest<Vec<IpAddr>>,
+        serving: ServerIdentity,
+        installed: Cancel,
+    ) {
+        loop {
+            self.join.addresses = addresses.get();
+            // A request for former addresses would never be signed, so it is not awaited.
+            luthier_env::select! {
+                _ = addresses.other_than(&self.join.addresses) => {}
+                () = self.run(&env, &serving, &installed) => {}
+            }
+        }
+    }
+
+    async fn run(&self, env: &Env, serving: &ServerIdentity, installed: &Cancel) {
+        let check = |subject| env.check("certificates", subject, Impact::Unhealthy);
+        let client = check("the node's client certificate, required to access the API server");
+        let server = check("the node's serving certificate, required for logs and exec");
+        let report = |check: &Check, renewed: Result<WallTime, Error>| {
+            match &renewed {
+                Ok(_) => check.passed(),
+                Err(error) => check.failed(error_chain(
+                    std::error::Error::source(error).unwrap_or(error),
+                )),
+            }
+            renewed.ok()
+        };
+        let (request, mut delay) = (self.join.folder.join(ROTATE_FILE), RETRY_INTERVAL);
+        loop {
+            let is_forced = request.exists();
+            let is_due = |validity| is_forced || expiry::early_renewal(validity) <= env.wall();
+            let renewed = self.join.renew_if(env, &self.joined, is_due).await;
+            let valid_from = renewed
+                .as_ref()
+                .map_or(WallTime(0), |validity| validity.from);
+            let client_due = report(&client, renewed.map(expiry::early_renewal));
+            let renewed = self.renew_serving(env, serving, is_forced).await;
+            let serving_due = report(&server, renewed.inspect(|_| installed.cancel()));
+            let Some(due) = client_due.zip(serving_due).map(|(a, b)| a.min(b)) else {
+                env.sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            if is_forced && let Err(error) = std::fs::remove_file(&request) {
+                warn!("cannot remove {}: {error}", request.display());
+                env.sleep(MAX_RENEWAL_DELAY).await;
+            }
+            if !(valid_from..due).contains(&env.wall()) {
+                env.sleep(delay).await;
+                delay = MAX_RENEWAL_DELAY.min(2 * delay);
+                continue;
+            }
+            delay = RETRY_INTERVAL;
+            while (valid_from..due).contains(&env.wall()) && !request.exists() {
+                env.sleep(CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Installs a current serving certificate, which logs, exec and port-forward need. Returns the
+    /// time at which its renewal is due.
+    async fn renew_serving(
+        &self,
+        env: &Env,
+        serving: &ServerIdentity,
+        is_forced: bool,
+    ) -> Result<WallTime, Error> {
+        let signed = self
+            .join
+            .renew_serving(env, &self.joined.client, is_forced)
+            .await?;
+        let validity = serving.replace(&signed).and_then(|()| signed.validity());
+        let validity = validity.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
+        Ok(validity.renew_at())
+    }
+}

@@ -1,0 +1,160 @@
+//! A worker in the process of its control plane.
+
+use super::{
+    Access, Builder, Certificates, KnownRanges, Worker,
+    addresses::{Addresses, Given, Servers},
+    settings::Settings,
+};
+use crate::{
+    ClusterGuard, ClusterNetwork, ControlPlane, DataDir, DataDirSource, Error,
+    https::{ChangingIdentity, Pki, certificate_error},
+    join::expiry::RETRY_INTERVAL,
+    machine::{latest::Latest, survey::Survey},
+};
+use luthier_apiserver::{ApiServer, Identity};
+use luthier_env::{Env, Impact, error_chain};
+use luthier_pki::CertificateTemplate;
+use std::net::{IpAddr, SocketAddr};
+
+impl ControlPlane {
+    /// Returns a builder for a real node called `name` in this process, like that of
+    /// `luthier server`. It needs no token, and shares the control plane's data directory.
+    ///
+    /// The control plane must have been given `data_dir` or `listen`. For a bare kubelet, as in a
+    /// simulation, use `worker`.
+    ///
+    /// ```no_run
+    #[doc = include_str!("../../../cluster/examples/real-cluster.rs")]
+    /// ```
+    pub fn local_worker(&self, name: impl Into<String>) -> Builder {
+        let name = name.into();
+        self.keep_role_label(name.clone());
+        let local = self.served().map(|served| Local {
+            api: self.api().clone(),
+            guard: served.guard.clone(),
+            pki: served.pki.clone(),
+            address: served.address,
+            advertised: served.advertised(),
+            node_address: served.node_address.clone(),
+            is_address_followed: served.is_address_followed,
+            data: served.data.clone(),
+            ranges: KnownRanges {
+                services: served.settings.services.clone(),
+                pods: served.settings.pods.clone(),
+            },
+            domain: served.settings.domain.clone(),
+            network: served.settings.network.clone(),
+            cluster_dns: served.settings.cluster_dns(),
+        });
+        let local = local.ok_or_else(|| {
+            "`local_worker` needs a control plane with certificates: call `data_dir` or `listen` on \
+             its builder"
+                .to_owned()
+        });
+        let builder = Worker::builder(self.env().clone());
+        builder.with_name(name).in_process(local)
+    }
+}
+
+/// The parts of a control plane that its worker uses.
+pub(super) struct Local {
+    api: ApiServer,
+    guard: ClusterGuard,
+    pki: Pki,
+    address: Option<SocketAddr>,
+    advertised: Option<SocketAddr>,
+    node_address: Latest<IpAddr>,
+    is_address_followed: bool,
+    data: Option<DataDir>,
+    ranges: KnownRanges,
+    domain: String,
+    network: ClusterNetwork,
+    cluster_dns: Vec<IpAddr>,
+}
+
+impl Local {
+    pub(super) fn node_address(&self) -> IpAddr {
+        self.node_address.get()
+    }
+
+    /// Fills in the control plane's data directory, and its address if that never changes.
+    pub(super) fn complete(
+        &self,
+        data: Option<DataDirSource>,
+        address: Option<IpAddr>,
+    ) -> (Option<DataDirSource>, Option<IpAddr>) {
+        let is_shared = |source: &DataDirSource| {
+            let path = source.path().canonicalize().ok();
+            (self.data.as_ref()).is_some_and(|own| path.as_deref() == Some(own.path()))
+        };
+        // Opening the control plane's directory again would fail on its lock.
+        let data = data.filter(|source| !is_shared(source));
+        let data = data.or_else(|| self.data.as_ref().map(Into::into));
+        let fixed = (!self.is_address_followed).then(|| self.node_address());
+        (data, address.or(fixed))
+    }
+
+    pub(super) fn access(
+        self,
+        name: &str,
+        given: Given,
+        data: &DataDir,
+        settings: &Settings,
+    ) -> Result<(Access, Addresses), Error> {
+        let servers = Servers::InProcess(self.node_address);
+        let addresses = given.complete(&self.ranges, servers, None, Survey::take(&[]))?;
+        let ips = addresses.latest().get();
+        if let Some(api) = self.advertised.map(|api| api.ip())
+            && api.is_loopback()
+            && !ips[0].is_loopback()
+        {
+            warn!(
+                "pods cannot reach the API at {api}: listen on the node's address too, or pass {} {api}",
+                settings.wording.pick("`with_address`", "--node-ip")
+            );
+        }
+        let template = CertificateTemplate::kubelet_server(name, [name, "127.0.0.1"]);
+        // The certificates of all local workers are kept with the control plane's keys.
+        let file = match self.data.is_some_and(|own| own.path() == data.path()) {
+            true => "kubelet-serving".to_owned(),
+            false => format!("kubelet-serving-{name}"),
+        };
+        let serving = self.pki.for_nodes();
+        let serving = serving.and_then(|pki| pki.changing_identity(&file, template, &ips));
+        let serving = serving.map_err(certificate_error)?;
+        let user = Identity::new(format!("system:node:{name}")).group("system:nodes");
+        let access = Access {
+            client: self.guard.client(self.api.client(user)),
+            authority_pem: self.pki.authority().certificate_pem().to_owned(),
+            serving: serving.identity().clone(),
+            certificates: Certificates::Local(Box::new(serving)),
+            api: self.address,
+            advertised_api: self.advertised,
+            ranges: self.ranges,
+            domain: settings.domain.clone().unwrap_or(self.domain),
+            network: self.network,
+            cluster_dns: self.cluster_dns,
+        };
+        Ok((access, addresses))
+    }
+}
+
+/// Keeps the kubelet's certificate valid for the node's addresses.
+pub(super) async fn follow_addresses(
+    env: Env,
+    mut serving: Box<ChangingIdentity>,
+    addresses: Latest<Vec<IpAddr>>,
+) {
+    let subject = "the node's serving certificate, required for logs and exec";
+    let check = env.check("certificates", subject, Impact::Unhealthy);
+    loop {
+        let current = addresses.get();
+        if let Err(error) = serving.set_addresses(&current) {
+            check.failed(error_chain(&error));
+            env.sleep(RETRY_INTERVAL).await;
+        } else {
+            check.passed();
+            addresses.other_than(&current).await;
+        }
+    }
+}

@@ -1,0 +1,460 @@
+//! The choice of the network plugin and the Service dataplane, and their controllers.
+
+#[cfg(feature = "net-linux")]
+mod beside;
+#[cfg(feature = "net-linux")]
+#[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
+mod cni;
+#[cfg(feature = "cri")]
+mod cri;
+#[cfg(feature = "net-linux")]
+mod dns;
+#[cfg(feature = "net-linux")]
+mod faults;
+mod ipam;
+#[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
+mod linux;
+#[cfg(feature = "net-linux")]
+mod overlay;
+mod own;
+#[cfg(feature = "net-linux")]
+mod traffic;
+#[cfg(feature = "net-linux")]
+mod uplink;
+
+#[cfg(feature = "cri")]
+pub(super) use cri::purge_cri;
+pub(super) use linux::purge;
+
+use super::{
+    Context, Loops, NetworkKind,
+    runtime::Attachment,
+    settings::{Settings, invalid},
+};
+use crate::{Error, ErrorKind, error::Wording};
+use ipnet::IpNet;
+use luthier_core::{Options, Runner};
+use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
+use luthier_net_kube::{Announcements, NodeConditions, RoutedRanges, Services, UnenforcedPolicies};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    ops::RangeInclusive,
+    sync::Arc,
+};
+
+/// Subdirectory of the data directory that holds the built-in pod network's state.
+const DIRECTORY: &str = "network";
+/// Subdirectory of the data directory that holds the records of CNI attachments.
+#[cfg(feature = "net-linux")]
+const CNI_DIRECTORY: &str = "cni";
+/// The valid MTUs: from the size that every IPv4 host accepts to a veth's maximum.
+const MTU_BYTES: RangeInclusive<u32> = 576..=65_535;
+const MIN_IPV6_MTU_BYTES: u32 = 1280;
+/// The conditions that a Node has while its pod network does not work in full.
+const DATAPLANE_UNAVAILABLE: &str = "DataplaneUnavailable";
+const FIREWALL_BLOCKS_PODS: &str = "FirewallBlocksPods";
+const ATTACHABLE_RUNTIME: &str = "a runtime with `NetworkOwner::Agent`, or `RuntimeKind::Oci`";
+
+#[derive(Debug)]
+pub(super) struct Network {
+    pods: Option<PodNetwork>,
+    own: own::Installed,
+    loops: Loops,
+    /// Whether a CRI daemon has been connected.
+    #[cfg(feature = "cri")]
+    has_cri: std::sync::atomic::AtomicBool,
+}
+
+/// A network on which pods have addresses of their own.
+#[derive(Debug)]
+struct PodNetwork {
+    plugin: Arc<dyn NetworkPlugin>,
+    /// The dataplane that comes with the plugin and serves its ClusterIPs.
+    dataplane: Option<Arc<dyn ServiceDataplane>>,
+    /// Whether that dataplane is in nftables.
+    has_nftables: bool,
+    /// The cluster's own service ranges, as opposed to further ServiceCIDRs.
+    own_services: Vec<IpNet>,
+    routed: RoutedRanges,
+    /// The name servers of pods.
+    dns: Vec<IpAddr>,
+    /// The addresses at which the node itself serves DNS.
+    served_dns: Vec<IpAddr>,
+    /// The reason why the node does not enforce NetworkPolicies.
+    unenforced: Option<&'static str>,
+    /// Whether it has the built-in node-level network, whichever plugin attaches the pods.
+    is_built_in: bool,
+    /// Whether this start has created it, so that no pod can be using it yet.
+    is_new: bool,
+}
+
+/// Checks that the chosen network fits the runtime and this process.
+pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), Error> {
+    check_options(settings)?;
+    own::check(settings)?;
+    let has_plugin = settings.parts.plugin.is_some();
+    if has_plugin && attachment == Attachment::Impossible {
+        return Err(invalid(format!(
+            "`with_network` requires {ATTACHABLE_RUNTIME}, which needs root and the feature `oci`"
+        )));
+    }
+    if let Some(kind) = settings.network.filter(|kind| *kind != NetworkKind::Host) {
+        let why = obstacle(settings, kind, attachment);
+        return why.map_or(Ok(()), |why| Err(kind_error(kind, ErrorKind::Config, &why)));
+    }
+    if has_plugin {
+        return Ok(());
+    }
+    if attachment == Attachment::Required {
+        return Err(invalid(
+            "the runtime leaves the pods' network to the agent: call `with_network`, or \
+             `with_network_kind(NetworkKind::Ptp)`",
+        ));
+    }
+
+    let why_on_host = match built_in_kind(settings) {
+        Some(kind) => obstacle(settings, kind, attachment),
+        None => Some("call `with_network`, or `with_network_kind(NetworkKind::Ptp)`".into()),
+    };
+    match settings.parts.first_of_pod_network().zip(why_on_host) {
+        Some((method, why)) => Err(invalid(format!(
+            "{method} has no effect on the host's network: {why}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the built-in network to start, or `None` if the machine's is to be left alone.
+fn built_in_kind(settings: &Settings) -> Option<NetworkKind> {
+    match settings.network {
+        Some(NetworkKind::Host) => None,
+        None if settings.has_own_runtime() => None,
+        chosen => Some(chosen.unwrap_or(NetworkKind::Ptp)),
+    }
+}
+
+/// Rejects settings that the chosen network would ignore.
+fn check_options(settings: &Settings) -> Result<(), Error> {
+    // The kind whose plugin attaches the pods.
+    let kind = match settings.parts.plugin {
+        Some(_) => None,
+        None => Some(settings.network.unwrap_or(NetworkKind::Ptp)),
+    };
+    let refuse = |method: &str, flag: &str, why: &dyn Fn(Wording) -> String| {
+        Err(Error::worded(ErrorKind::Config, |w| {
+            format!("{} {}", w.pick(method, flag), why(w))
+        }))
+    };
+    // With CRI, the directories are where the node installs its own plugin.
+    let installs_plugin = settings.uses_cri() && kind != Some(NetworkKind::Host);
+    for (is_given, method, flag) in [
+        (
+            settings.cni_conf_dir.is_some() && !installs_plugin,
+            "`with_cni_conf_dir`",
+            "--cni-conf-dir",
+        ),
+        (
+            !settings.cni_bin_dirs.is_empty() && !installs_plugin,
+            "`with_cni_bin_dir`",
+            "--cni-bin-dir",
+        ),
+        (
+            settings.cni_timeout.is_some(),
+            "`with_cni_timeout`",
+            "--cni-timeout",
+        ),
+    ] {
+        if is_given && kind != Some(NetworkKind::Cni) {
+            return refuse(method, flag, &|w| {
+                format!("requires {}", NetworkKind::Cni.option(w))
+            });
+        }
+    }
+    if settings.cni_timeout.is_some_and(|limit| limit.is_zero()) {
+        return Err(invalid("`with_cni_timeout`: expected more than zero"));
+    }
+    if settings.dataplane.is_some() && settings.own_network().no_proxy {
+        return Err(invalid(
+            "`with_service_dataplane` conflicts with `without_service_proxy`: remove one of them",
+        ));
+    }
+    if settings.node_port_addresses.is_some() && settings.own_network().no_proxy {
+        return refuse("`with_node_port_addresses`", "--nodeport-addresses", &|w| {
+            let other = w.pick("`without_service_proxy`", "--disable-kube-proxy");
+            format!("conflicts with {other}: configure the program that serves node ports instead")
+        });
+    }
+    let why = match (settings.mtu, kind) {
+        (Some(_), None | Some(NetworkKind::Host | NetworkKind::Cni)) => {
+            "applies to the networks ptp, bridge and macvlan only; a plugin has its own setting"
+                .into()
+        }
+        (Some(mtu), _) if !MTU_BYTES.contains(&mtu) => {
+            format!(
+                "is {mtu}: expected {} to {}",
+                MTU_BYTES.start(),
+                MTU_BYTES.end()
+            )
+        }
+        _ => return Ok(()),
+    };
+    refuse("`with_mtu`", "--mtu", &|_| why.clone())
+}
+
+/// Rejects an MTU that is too small for the cluster's IP families.
+fn check_mtu(cx: &Context) -> Result<(), Error> {
+    let has_ipv6 = cx.access.ranges.pods.iter().any(|r| r.addr().is_ipv6());
+    match cx.settings.mtu {
+        Some(mtu) if has_ipv6 && mtu < MIN_IPV6_MTU_BYTES => {
+            Err(Error::worded(ErrorKind::Config, |w| {
+                let option = w.pick("`with_mtu`", "--mtu");
+                format!("{option} is {mtu}: IPv6 requires at least {MIN_IPV6_MTU_BYTES}")
+            }))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the reason, if any, why the build, the user or the runtime rule out the built-in pod
+/// network.
+fn obstacle(settings: &Settings, kind: NetworkKind, attachment: Attachment) -> Option<String> {
+    let missing = if !cfg!(feature = "net-linux") {
+        "the feature `net-linux` of luthier"
+    } else if kind == NetworkKind::Cni && !cfg!(feature = "net-cni") {
+        "the feature `net-cni` of luthier"
+    } else if !nix::unistd::geteuid().is_root() {
+        "root"
+    } else if attachment == Attachment::Impossible {
+        settings.wording.pick(ATTACHABLE_RUNTIME, "--runtime oci")
+    } else {
+        return None;
+    };
+    Some(format!("a pod network requires {missing}"))
+}
+
+fn kind_error(network: NetworkKind, kind: ErrorKind, why: &dyn std::fmt::Display) -> Error {
+    Error::worded(kind, |w| format!("{}: {why}", network.option(w)))
+}
+
+/// Returns the name of the Service dataplane, as `/proxyMode` reports it.
+fn proxy_mode(settings: &Settings, pods: Option<&PodNetwork>) -> &'static str {
+    if settings.dataplane.is_some() {
+        "custom"
+    } else if pods.is_some_and(|pods| pods.has_nftables) {
+        "nftables"
+    } else {
+        "userspace"
+    }
+}
+
+impl Network {
+    /// Sets up the network and starts its controllers. Call it before starting the runtime and the
+    /// kubelet.
+    pub(super) async fn start(cx: &Context, attachment: Attachment) -> Result<Self, Error> {
+        let Context { env, settings, .. } = cx;
+        check_mtu(cx)?;
+        let mut addresses = cx.addresses.clone();
+        if !cx.address.is_loopback() {
+            addresses.push(Ipv4Addr::LOCALHOST.into());
+        }
+        let mut runner = Runner::new(env.clone());
+        #[cfg(feature = "cri")]
+        let listener = cri::listen(cx)?;
+        let conditions = NodeConditions::new(&cx.informers, &cx.name);
+        let pods = start_pods(cx, attachment, &addresses, &conditions, &mut runner).await?;
+        #[cfg(feature = "cri")]
+        let pods = pods.map(|pods| cri::relay(env, pods, listener, &mut runner));
+        let is_built_in = pods.as_ref().is_some_and(|pods| pods.is_built_in);
+        runner.add(conditions, Options::default());
+        let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
+        let userspace = || {
+            let is_wanted = !cx.network.no_proxy;
+            is_wanted.then(|| Arc::new(UserspaceProxy::new(env, addresses.clone())) as _)
+        };
+        if let Some(dataplane) = settings.dataplane.clone().or(of_plugin).or_else(userspace) {
+            let mut services = Services::new(&cx.informers, dataplane, addresses.clone());
+            if let Some(pods) = &pods {
+                services = services
+                    .on_node(&cx.name, addresses)
+                    .with_topology(cx.informers.all())
+                    .with_overlap_guard(cx.informers.all(), pods.own_services.clone())
+                    .with_routed_ranges(pods.routed.clone())
+                    .with_cluster_dns(pods.served_dns.clone());
+            }
+            let choice = settings.node_port_addresses.clone().unwrap_or_default();
+            let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);
+            let mode = proxy_mode(settings, pods.as_ref());
+            let services = services.with_proxy_health(cx.informers.all(), &cx.name, mode);
+            runner.add(services, Options::default());
+        }
+        add_announcements(cx, is_built_in, &mut runner);
+        let on_host = Some("its pods share the machine's network");
+        if let Some(why) = pods.as_ref().map_or(on_host, |pods| pods.unenforced) {
+            let reporter = UnenforcedPolicies::new(env, &cx.informers, &cx.name, why);
+            runner.add(reporter, Options::default());
+        }
+        Ok(Self {
+            pods,
+            own: own::Installed::of(settings),
+            loops: Loops::spawn(env, "network", runner),
+            #[cfg(feature = "cri")]
+            has_cri: false.into(),
+        })
+    }
+
+    /// Returns whether pods get network namespaces of their own.
+    pub(super) fn attaches_pods(&self) -> bool {
+        self.pods.is_some()
+    }
+
+    /// Configures the kubelet's network plugin, its DNS settings and the API's address for pods.
+    pub(super) fn configure(
+        &self,
+        cx: &Context,
+        mut kubelet: luthier_kubelet::Builder,
+    ) -> luthier_kubelet::Builder {
+        let Context {
+            settings, access, ..
+        } = cx;
+        if let Some(path) = &settings.resolv_conf {
+            kubelet = kubelet.resolv_conf(path);
+        }
+        let (dns, api) = match &self.pods {
+            Some(pods) => {
+                kubelet = kubelet.network(pods.plugin.clone());
+                (
+                    pods.dns.clone(),
+                    access.advertised_api.filter(|_| !pods.is_built_in),
+                )
+            }
+            None => (cx.network.dns.clone(), access.api),
+        };
+        // Without ClusterIPs, pods cannot reach the Service `kubernetes`.
+        if let Some(api) = api.filter(|_| self.own.services.is_none()) {
+            kubelet = kubelet.api_address(api);
+        }
+        kubelet.cluster_dns(dns, &access.domain)
+    }
+
+    /// Stops the controllers. The kernel keeps forwarding pod traffic.
+    pub(super) async fn stop(self) {
+        self.loops.stop().await;
+    }
+
+    /// Stops the controllers, and lets the plugin and the embedder's parts revert their changes.
+    pub(super) async fn tear_down(self) -> Result<(), Error> {
+        self.loops.stop().await;
+        let mut result = Ok(());
+        // Unlike `purge`, `teardown` waits for attachments in progress.
+        if let Some(pods) = &self.pods {
+            match pods.plugin.teardown().await {
+                // `purge` follows, and reports what it cannot remove.
+                Err(e) if !self.own.has_plugin => warn!("{e}"),
+                other => result = other,
+            }
+        }
+        result = result.and(self.own.tear_down().await);
+        result.map_err(|e| Error::caused(ErrorKind::Network, &e))
+    }
+
+    /// Stops after a failed start, and removes the network if this start has created it.
+    pub(super) async fn abandon(self, cx: &Context) {
+        if !self.pods.as_ref().is_some_and(|pods| pods.is_new) {
+            return self.stop().await;
+        }
+        // The embedder's plugin may hold the pods of a run without the node-level network.
+        if cx.settings.parts.plugin.is_some() {
+            self.stop().await;
+        } else if let Err(error) = self.tear_down().await {
+            warn!("{error}");
+        }
+        remove_stale_network(cx).await;
+    }
+}
+
+/// Starts the pod network with as much of the built-in one as the settings and the machine allow.
+/// Returns `None` for the host's network.
+async fn start_pods(
+    cx: &Context,
+    attachment: Attachment,
+    addresses: &[IpAddr],
+    conditions: &NodeConditions,
+    runner: &mut Runner,
+) -> Result<Option<PodNetwork>, Error> {
+    let settings = &cx.settings;
+    let mut missing = None;
+    let mut has_failed = false;
+    if let Some(kind) = built_in_kind(settings) {
+        missing = obstacle(settings, kind, attachment);
+        if missing.is_none() {
+            match linux::start(cx, kind, addresses, conditions, runner).await? {
+                Ok(pods) => return Ok(Some(pods)),
+                Err(why) => missing = Some(why),
+            }
+            has_failed = true;
+        }
+    }
+    remove_stale_network(cx).await;
+
+    let plugin = settings.parts.plugin.clone();
+    let consequence = match plugin {
+        Some(_) => {
+            "the network plugin runs without routes to other nodes, ClusterIPs or cluster DNS"
+        }
+        None => "pods share the machine's network",
+    };
+    let failure = missing.as_ref().filter(|_| has_failed);
+    let message = failure.map(|why| format!("{consequence}: {why}"));
+    conditions.report(DATAPLANE_UNAVAILABLE, "NoPodNetwork", message);
+    conditions.report(FIREWALL_BLOCKS_PODS, "", None);
+
+    if let Some(plugin) = plugin {
+        if let Some(why) = missing {
+            settings.note(format!("{consequence}: {why}"));
+        }
+        let pods = own::start_alone(cx, plugin, runner).await;
+        return pods
+            .map(Some)
+            .map_err(|e| Error::caused(ErrorKind::Network, &e));
+    }
+    match (missing, settings.parts.first_of_pod_network()) {
+        (None, _) => {}
+        (Some(why), Some(method)) => {
+            let message = format!("{method} requires a pod network: {why}");
+            return Err(Error::message(ErrorKind::Network, message));
+        }
+        (Some(why), None) => settings.note(format!(
+            "pods share this machine's network, without addresses of their own, ClusterIPs or \
+             cluster DNS: {why}"
+        )),
+    }
+    Ok(None)
+}
+
+/// Adds the loop for the embedder's announcer, or for a node that announces nothing. The built-in
+/// network has added that of its own.
+fn add_announcements(cx: &Context, is_built_in: bool, runner: &mut Runner) {
+    let announcements = match &cx.settings.parts.announcer {
+        _ if cx.network.no_load_balancers => Announcements::disabled(&cx.informers, &cx.name),
+        Some(own) => Announcements::new(&cx.informers, &cx.name, own.clone()),
+        None if is_built_in => return,
+        None => Announcements::disabled(&cx.informers, &cx.name),
+    };
+    runner.add(announcements, Options::default());
+}
+
+/// Lets CNI plugins delete their attachments while the pods' namespaces still exist, without which
+/// some leave their firewall rules behind. [`purge`] tries again, and reports a failure.
+#[cfg(feature = "net-cni")]
+pub(super) async fn release_plugins(env: &luthier_env::Env, data: &crate::DataDir) {
+    if let Err(error) = cni::purge(env, data).await {
+        debug!("{error}");
+    }
+}
+
+/// Removes the built-in network of an earlier run, whose nftables table would divert NodePorts.
+async fn remove_stale_network(cx: &Context) {
+    if let Err(error) = purge(&cx.env, &cx.data).await {
+        warn!("{}", error.text(cx.settings.wording));
+    }
+}

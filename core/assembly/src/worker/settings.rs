@@ -1,0 +1,203 @@
+//! The settings of a worker, and the checks that need no cluster.
+
+use super::{BuiltInRuntime, parts::Parts};
+use crate::{ClusterNetwork, Error, ErrorKind, error::Wording};
+use k8s_openapi::api::core::v1::Taint;
+use luthier_net::ServiceDataplane;
+use luthier_runtime::{ContainerRuntime, Shim};
+use std::{collections::BTreeMap, fmt, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+
+/// A built-in pod network.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NetworkKind {
+    /// A routed veth pair for each pod, routes to other nodes, ClusterIPs, cluster DNS and
+    /// NetworkPolicy. Requires root, the feature `net-linux` and a runtime that creates network
+    /// namespaces.
+    Ptp,
+    /// Pods use the host's network, and a userspace proxy serves NodePorts. The host's network
+    /// configuration is not changed.
+    Host,
+    /// As [`Ptp`](Self::Ptp), with the pods of a node on one Linux bridge.
+    Bridge,
+    /// As [`Ptp`](Self::Ptp), with a macvlan interface on the node's link for each pod.
+    /// NetworkPolicies are not enforced.
+    Macvlan,
+    /// As [`Ptp`](Self::Ptp), with pods attached by
+    /// [CNI plugins](super::Builder::with_cni_conf_dir). NetworkPolicies are left to them. Also
+    /// requires the feature `net-cni`.
+    Cni,
+}
+
+impl NetworkKind {
+    /// Returns the variant or the flag that selects this network.
+    pub(super) fn option(self, w: Wording) -> String {
+        let flag = match self {
+            Self::Ptp => "ptp",
+            Self::Host => "none",
+            Self::Bridge => "bridge",
+            Self::Macvlan => "macvlan",
+            Self::Cni => "cni",
+        };
+        w.pick(
+            format!("`NetworkKind::{self:?}`"),
+            format!("--network {flag}"),
+        )
+    }
+}
+
+/// A step of a worker's start, for [`with_progress`](super::Builder::with_progress). It displays as
+/// a line for the user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Event {
+    /// The worker begins to join, and waits for the server if necessary.
+    #[non_exhaustive]
+    Joining {
+        /// The server's URL.
+        server: String,
+    },
+    /// The worker has its client certificate.
+    #[non_exhaustive]
+    Joined {
+        /// The server's URL.
+        server: String,
+        /// The name of the Node.
+        node: String,
+    },
+    /// Something that pods on this node lack, with the reason.
+    Note(String),
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Joining { server } => write!(f, "joining {server}"),
+            Self::Joined { server, node } => write!(f, "joined {server} as {node}"),
+            Self::Note(text) => f.write_str(text),
+        }
+    }
+}
+
+/// A built-in runtime, or the embedder's.
+pub(super) enum RuntimeChoice {
+    BuiltIn(BuiltInRuntime),
+    Own(Arc<dyn ContainerRuntime>),
+}
+
+/// The settings of a builder. `None` stands for the default.
+#[derive(Default)]
+pub(super) struct Settings {
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) taints: Vec<Taint>,
+    pub(super) max_pods: Option<u32>,
+    pub(super) kubelet_port: Option<u16>,
+    pub(super) unsafe_sysctls: Vec<String>,
+    pub(super) runtime: Option<RuntimeChoice>,
+    pub(super) handlers: BTreeMap<String, RuntimeChoice>,
+    pub(super) pause_image: Option<String>,
+    pub(super) shim: Option<Shim>,
+    pub(super) deny_host_programs: bool,
+    #[cfg(feature = "oci")]
+    pub(super) registries: Option<luthier_runtime_oci::Registries>,
+    pub(super) network: Option<NetworkKind>,
+    pub(super) parts: Parts,
+    pub(super) dataplane: Option<Arc<dyn ServiceDataplane>>,
+    pub(super) cluster_dns: Option<IpAddr>,
+    pub(super) cluster_network: Option<ClusterNetwork>,
+    pub(super) no_firewall_rules: bool,
+    pub(super) mtu: Option<u32>,
+    pub(super) node_port_addresses: Option<luthier_net_kube::NodePortAddresses>,
+    pub(super) cni_conf_dir: Option<PathBuf>,
+    pub(super) cni_bin_dirs: Vec<PathBuf>,
+    pub(super) cni_timeout: Option<Duration>,
+    pub(super) domain: Option<String>,
+    pub(super) resolv_conf: Option<PathBuf>,
+    pub(super) storage_path: Option<PathBuf>,
+    pub(super) listeners: Vec<Box<dyn Fn(Event) + Send + Sync>>,
+    pub(super) wording: Wording,
+}
+
+impl Settings {
+    pub(super) fn report(&self, event: Event) {
+        match &event {
+            Event::Note(note) if self.listeners.is_empty() => warn!("{note}"),
+            _ => debug!("{event}"),
+        }
+        for listener in &self.listeners {
+            listener(event.clone());
+        }
+    }
+
+    pub(super) fn note(&self, text: impl Into<String>) {
+        self.report(Event::Note(text.into()));
+    }
+
+    /// Returns the runtimes that were given, the default first.
+    pub(super) fn runtimes(&self) -> impl Iterator<Item = &RuntimeChoice> {
+        self.runtime.iter().chain(self.handlers.values())
+    }
+
+    pub(super) fn own_runtimes(&self) -> impl Iterator<Item = &Arc<dyn ContainerRuntime>> {
+        self.runtimes().filter_map(|choice| match choice {
+            RuntimeChoice::Own(own) => Some(own),
+            RuntimeChoice::BuiltIn(_) => None,
+        })
+    }
+
+    /// Returns whether the default runtime is the embedder's, whose pods may need nothing of this
+    /// machine's network.
+    pub(super) fn has_own_runtime(&self) -> bool {
+        matches!(self.runtime, Some(RuntimeChoice::Own(_)))
+    }
+
+    pub(super) fn uses_cri(&self) -> bool {
+        self.runtimes()
+            .any(|choice| matches!(choice, RuntimeChoice::BuiltIn(BuiltInRuntime::Cri(_))))
+    }
+
+    /// Returns the settings that this node uses instead of the cluster's.
+    pub(super) fn own_network(&self) -> ClusterNetwork {
+        let network = self.cluster_network.clone().unwrap_or_default();
+        (self.cluster_dns.into_iter()).fold(network, ClusterNetwork::with_dns)
+    }
+
+    /// Rejects values that no node can use.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        if self.max_pods == Some(0) {
+            return Err(invalid("`with_max_pods`: expected at least 1"));
+        }
+        if let Some(dns) = self.cluster_dns
+            && (dns.is_unspecified() || dns.is_multicast())
+        {
+            return Err(invalid(format!(
+                "`with_cluster_dns`: {dns} is not a unicast address"
+            )));
+        }
+        self.own_network().check()?;
+        let is_label = |label: &str| {
+            let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
+            (1..=63).contains(&label.len()) && label.bytes().all(is_allowed)
+        };
+        if let Some(domain) = &self.domain
+            && !domain.split('.').all(is_label)
+        {
+            return Err(invalid(format!(
+                "`with_cluster_domain`: `{domain}` is not a DNS name such as cluster.local"
+            )));
+        }
+        if let Some(path) = &self.resolv_conf
+            && let Err(e) = std::fs::read(path)
+        {
+            return Err(invalid(format!(
+                "`with_resolv_conf`: {}: {e}",
+                path.display()
+            )));
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> Error {
+    Error::message(ErrorKind::Config, message)
+}

@@ -1,0 +1,135 @@
+//! Applying manifests and typed objects.
+
+use super::{
+    Result, TestCluster, manifest,
+    report::{described, failure},
+};
+use kube::CustomResourceExt;
+use luthier_apimachinery::name::is_label;
+use luthier_assembly::kit::{
+    Applier, DEFINITION_KIND, Manifest, flatten, is_established, parse, rank,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use std::path::Path;
+
+const FIELD_MANAGER: &str = "luthier-test";
+
+impl TestCluster {
+    /// Applies the objects in a file, or in all `.yaml`, `.yml` and `.json` files of a folder and
+    /// its subfolders. Under `cargo test`, a relative path starts at the package's folder.
+    ///
+    /// A file may hold several documents and `List`s. Namespaces and CustomResourceDefinitions go
+    /// first, and the latter are awaited until they are established. Classes, accounts, roles,
+    /// ConfigMaps and Secrets follow, and then the rest in the order of file names. An object
+    /// without a namespace goes to `default`. Hidden files and folders are skipped. A folder with a
+    /// `kustomization.yaml` stands for the `resources` that it lists.
+    ///
+    /// Each object is written by a forced server-side apply, so applying it again updates it.
+    ///
+    /// # Errors
+    /// Fails, naming the file and the document, if a file cannot be parsed (then nothing is
+    /// applied), or if an object is rejected, as for an unknown field. Also fails if there is no
+    /// object at all, or if a kustomization would change objects, as by `patches` or `namePrefix`.
+    pub async fn apply(&self, path: impl AsRef<Path>) -> Result {
+        self.apply_in("default", path).await
+    }
+
+    /// Applies files like [`apply`](Self::apply), and puts the objects that name no namespace into
+    /// `namespace`, as `helm install --namespace` does. It must exist, or be among the objects.
+    ///
+    /// # Errors
+    /// As for [`apply`](Self::apply).
+    pub async fn apply_in(&self, namespace: &str, path: impl AsRef<Path>) -> Result {
+        let path = path.as_ref();
+        let manifests = manifest::read(path).map_err(failure)?;
+        self.apply_all(namespace, &path.display().to_string(), manifests)
+            .await
+    }
+
+    /// Applies the objects in YAML or JSON text, like [`apply`](Self::apply).
+    ///
+    /// # Errors
+    /// As for [`apply`](Self::apply).
+    pub async fn apply_yaml(&self, text: &str) -> Result {
+        self.apply_yaml_in("default", text).await
+    }
+
+    /// Applies the objects in YAML or JSON text, like [`apply_in`](Self::apply_in).
+    ///
+    /// # Errors
+    /// As for [`apply`](Self::apply).
+    pub async fn apply_yaml_in(&self, namespace: &str, text: &str) -> Result {
+        let manifests = parse("the text", text).map_err(failure)?;
+        self.apply_all(namespace, "the text", manifests).await
+    }
+
+    /// Applies an object like [`apply`](Self::apply), and returns it as it was stored.
+    ///
+    /// Any value that serializes with `apiVersion` and `kind` will do: a typed object of any
+    /// version of kube or k8s-openapi, a `DynamicObject` or JSON.
+    ///
+    /// # Errors
+    /// Fails if the object has no name, or is rejected.
+    pub async fn apply_object<K: Serialize + DeserializeOwned>(&self, object: &K) -> Result<K> {
+        let mut manifests = vec![];
+        let value = serde_json::to_value(object)?;
+        flatten("the object".into(), value, &mut manifests).map_err(failure)?;
+        let manifest = manifests.first().ok_or("the object is an empty list")?;
+        let stored = self.apply_one(manifest, &mut self.applier()).await?;
+        Ok(serde_json::from_value(stored)?)
+    }
+
+    /// Applies the CustomResourceDefinition of `K`, and waits until it is established. For a type
+    /// of another version of kube, [`apply_object(&K::crd())`](Self::apply_object) does the same.
+    ///
+    /// # Errors
+    /// Fails if the definition is rejected, or its names are taken.
+    pub async fn install<K: CustomResourceExt>(&self) -> Result {
+        self.apply_object(&K::crd()).await.map(drop)
+    }
+
+    async fn apply_all(
+        &self,
+        namespace: &str,
+        source: &str,
+        mut manifests: Vec<Manifest>,
+    ) -> Result {
+        if !is_label(namespace) {
+            return Err(failure(format!(
+                "{namespace:?} is not the name of a namespace"
+            )));
+        }
+        if manifests.is_empty() {
+            return Err(failure(format!("{source} holds no objects to apply")));
+        }
+        manifests.sort_by_key(rank);
+        let mut applier = self.applier().with_default_namespace(namespace);
+        for manifest in &manifests {
+            self.apply_one(manifest, &mut applier).await?;
+        }
+        Ok(())
+    }
+
+    async fn apply_one(&self, manifest: &Manifest, applier: &mut Applier) -> Result<Value> {
+        let applied = async {
+            let stored = applier.write(manifest).await?;
+            if manifest.text("/kind") == DEFINITION_KIND {
+                let is_decided = |definition: &_| is_established(definition).unwrap_or(true);
+                is_established(
+                    &self
+                        .until(manifest.text("/metadata/name"), is_decided)
+                        .await?,
+                )?;
+            }
+            Result::Ok(stored)
+        };
+        applied
+            .await
+            .map_err(|error: super::Error| failure(manifest.failure(&described(&*error))))
+    }
+
+    fn applier(&self) -> Applier {
+        Applier::new(self.client(), FIELD_MANAGER)
+    }
+}

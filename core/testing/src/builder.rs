@@ -1,0 +1,264 @@
+//! The description of a test cluster, and its start.
+
+use super::{
+    Result, TestCluster,
+    node::{MAX_NODES, NodeOptions},
+    report::failure,
+    shared::{RESERVED_NAMES, Shared},
+};
+use luthier_controllers::Options;
+use luthier_env::Env;
+use luthier_sim::Network;
+use luthier_store::{MemoryStore, Store};
+use std::{fmt, sync::Arc, time::Duration};
+
+const MAX_MASTERS: usize = 9;
+/// Long enough for the eviction of pods from a dead node, which takes six minutes.
+const VIRTUAL_TIMEOUT: Duration = Duration::from_secs(600);
+const REAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+type Configure<T> = Arc<dyn Fn(T) -> T + Send + Sync>;
+
+/// A builder for a [`TestCluster`]. One builder can start any number of clusters.
+///
+/// Settings that contradict each other are an error at the start.
+///
+/// ```
+/// use k8s_openapi::api::core::v1::Node;
+/// use luthier::testing::{NodeOptions, TestCluster};
+///
+/// let gpu = NodeOptions::new("gpu").with_capacity("example.com/gpu", "2");
+/// TestCluster::builder().with_nodes(2).with_node(gpu).run(1, async |c| {
+///     assert_eq!(c.api::<Node>().list(&Default::default()).await?.items.len(), 3);
+///     Ok(())
+/// });
+/// ```
+#[derive(Clone, Default)]
+#[must_use = "nothing runs before start() or run()"]
+pub struct Builder {
+    masters: Option<usize>,
+    numbered_nodes: Option<usize>,
+    named_nodes: Vec<NodeOptions>,
+    api_only: bool,
+    without_load_balancer: bool,
+    timeout: Option<Duration>,
+    store: Option<Arc<dyn Fn(&Env) -> Arc<dyn Store> + Send + Sync>>,
+    control_plane: Vec<Configure<luthier_assembly::Builder>>,
+    controllers: Vec<Configure<Options>>,
+    conflicts: Vec<String>,
+    pub(super) run: super::run::Options,
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("masters", &self.masters)
+            .field("numbered_nodes", &self.numbered_nodes)
+            .field("named_nodes", &self.named_nodes)
+            .field("api_only", &self.api_only)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The validated settings of a cluster.
+pub(super) struct Plan {
+    pub(super) masters: Vec<String>,
+    pub(super) nodes: Vec<NodeOptions>,
+    pub(super) api_only: bool,
+    pub(super) load_balancer: bool,
+    pub(super) control_plane: Vec<Configure<luthier_assembly::Builder>>,
+    pub(super) controllers: Vec<Configure<Options>>,
+}
+
+impl Builder {
+    /// Sets the number of nodes, which are named `node-1`, `node-2` and so on. The default is one,
+    /// or none if [`with_node`](Self::with_node) is used.
+    pub fn with_nodes(mut self, count: usize) -> Self {
+        let earlier = self.numbered_nodes.replace(count);
+        self.set_once("with_nodes", earlier, count)
+    }
+
+    /// Adds a node with its own name, labels, taints or capacity. If the name is among those of
+    /// [`with_nodes`](Self::with_nodes), the options describe that node.
+    pub fn with_node(mut self, node: NodeOptions) -> Self {
+        self.named_nodes.push(node);
+        self
+    }
+
+    /// Sets the number of masters, from 1 (the default) to 9. They are named `master-1`, `master-2`
+    /// and so on, share one store, and elect the one that runs the controllers and the scheduler.
+    pub fn with_masters(mut self, count: usize) -> Self {
+        let earlier = self.masters.replace(count);
+        self.set_once("with_masters", earlier, count)
+    }
+
+    /// Runs only the API server, as envtest does: no built-in controllers, scheduler or nodes. Pods
+    /// are accepted and stay `Pending`, and nothing is garbage collected.
+    #[doc(alias = "envtest")]
+    pub fn api_only(mut self) -> Self {
+        self.api_only = true;
+        self
+    }
+
+    /// Leaves Services of type `LoadBalancer` without an address. By default each one that has no
+    /// `loadBalancerClass` gets one at once.
+    pub fn without_load_balancer(mut self) -> Self {
+        self.without_load_balancer = true;
+        self
+    }
+
+    /// Sets the time after which the cluster's waits, such as [`until`](TestCluster::until), fail.
+    /// The default is 10 minutes in virtual time and 60 seconds in real time.
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        let earlier = self.timeout.replace(timeout);
+        self.set_once("with_timeout", earlier, timeout)
+    }
+
+    /// Customizes each master: admission rules, own control loops, the scheduler, the API server.
+    /// `configure` is called at every start and restart of a master. Calls add up.
+    ///
+    /// The cluster sets the store, and the election if it has several masters. To replace the
+    /// store, use [`with_store`](Self::with_store) of this builder.
+    pub fn with_control_plane(
+        mut self,
+        configure: impl Fn(luthier_assembly::Builder) -> luthier_assembly::Builder
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self {
+        self.control_plane.push(Arc::new(configure));
+        self
+    }
+
+    /// Customizes each master's API server, for example with the traits in
+    /// [`extend`](luthier_apiserver::extend). Calls add up.
+    pub fn with_api(
+        self,
+        configure: impl Fn(luthier_apiserver::Builder) -> luthier_apiserver::Builder
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self {
+        let configure = Arc::new(configure);
+        self.with_control_plane(move |builder| {
+            let configure = configure.clone();
+            builder.with_api(move |api| configure(api))
+        })
+    }
+
+    /// Changes the options of the built-in controllers. Calls add up.
+    pub fn with_controllers(
+        mut self,
+        configure: impl Fn(Options) -> Options + Send + Sync + 'static,
+    ) -> Self {
+        self.controllers.push(Arc::new(configure));
+        self
+    }
+
+    /// Replaces the memory store. `create` is called once for each cluster, and its store outlives
+    /// every master.
+    pub fn with_store<S: Store>(
+        mut self,
+        create: impl Fn(&Env) -> S + Send + Sync + 'static,
+    ) -> Self {
+        let create = Arc::new(move |env: &Env| Arc::new(create(env)) as Arc<dyn Store>);
+        if self.store.replace(create).is_some() {
+            self.conflicts.push("with_store was called twice".into());
+        }
+        self
+    }
+
+    /// Starts the cluster in real time on the current tokio runtime, as under `#[tokio::test]`.
+    ///
+    /// Returns once every node is Ready and the namespace `default` has its ServiceAccount.
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid or contradict each other.
+    pub async fn start(self) -> Result<TestCluster> {
+        let env = Env::real();
+        let network = Network::new(env.node("network", None));
+        self.start_in(env, network).await
+    }
+
+    pub(crate) async fn start_in(self, env: Env, network: Network) -> Result<TestCluster> {
+        let plan = self
+            .plan()
+            .map_err(|why| failure(format!("cannot start the test cluster: {why}")))?;
+        let env = env.node("test cluster", None);
+        let default_timeout = match env.is_simulated() {
+            true => VIRTUAL_TIMEOUT,
+            false => REAL_TIMEOUT,
+        };
+        let store = match &self.store {
+            Some(create) => create(&env),
+            None => Arc::new(MemoryStore::new(&env)),
+        };
+        // The handle exists first, so that a failed or abandoned start leaves nothing running.
+        let cluster = TestCluster::new(Shared::new(env, network, store, plan)?, default_timeout);
+        Box::pin(cluster.boot()).await?;
+        Ok(cluster.with_timeout(self.timeout.unwrap_or(default_timeout)))
+    }
+
+    pub(super) fn set_once<T: PartialEq + fmt::Debug>(
+        mut self,
+        method: &str,
+        earlier: Option<T>,
+        value: T,
+    ) -> Self {
+        if let Some(earlier) = earlier.filter(|earlier| *earlier != value) {
+            let conflict = format!("{method}({value:?}) contradicts {method}({earlier:?})");
+            self.conflicts.push(conflict);
+        }
+        self
+    }
+
+    fn plan(&self) -> Result<Plan, String> {
+        if let Some(conflict) = self.conflicts.first() {
+            return Err(conflict.clone());
+        }
+        let count = self.masters.unwrap_or(1);
+        if !(1..=MAX_MASTERS).contains(&count) {
+            return Err(format!(
+                "with_masters({count}): expected 1 to {MAX_MASTERS}"
+            ));
+        }
+        let masters: Vec<_> = (1..=count).map(|n| format!("master-{n}")).collect();
+        let nodes = self.nodes(&masters)?;
+        if self.api_only && !(nodes.is_empty() && self.controllers.is_empty()) {
+            return Err("api_only() contradicts with_nodes, with_node and with_controllers".into());
+        }
+        Ok(Plan {
+            masters,
+            nodes,
+            api_only: self.api_only,
+            load_balancer: !self.api_only && !self.without_load_balancer,
+            control_plane: self.control_plane.clone(),
+            controllers: self.controllers.clone(),
+        })
+    }
+
+    fn nodes(&self, masters: &[String]) -> Result<Vec<NodeOptions>, String> {
+        let by_default = usize::from(!self.api_only && self.named_nodes.is_empty());
+        let count = self.numbered_nodes.unwrap_or(by_default);
+        if count.saturating_add(self.named_nodes.len()) > MAX_NODES {
+            return Err(format!("a cluster has at most {MAX_NODES} nodes"));
+        }
+        let numbered = (1..=count).map(|n| NodeOptions::new(format!("node-{n}")));
+        let mut nodes: Vec<_> = numbered.collect();
+        for (index, node) in self.named_nodes.iter().enumerate() {
+            let name = &node.name;
+            if self.named_nodes[..index].iter().any(|n| n.name == *name) {
+                return Err(format!("with_node was called twice for {name:?}"));
+            }
+            if masters.contains(name) || RESERVED_NAMES.contains(&name.as_str()) {
+                return Err(format!("the name {name:?} is taken; rename the node"));
+            }
+            node.machine()?;
+            match nodes.iter_mut().find(|n| n.name == *name) {
+                Some(numbered) => *numbered = node.clone(),
+                None => nodes.push(node.clone()),
+            }
+        }
+        Ok(nodes)
+    }
+}

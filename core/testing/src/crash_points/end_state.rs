@@ -1,0 +1,278 @@
+//! The objects of a cluster, without what may differ between two correct runs.
+
+use super::masks::Masks;
+use crate::{Result, TestCluster, shared::lock};
+use k8s_openapi::ByteString;
+use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Resources that record the course of a run, not its result.
+const HISTORY: [(&str, &str); 3] = [
+    ("", "events"),
+    ("events.k8s.io", "events"),
+    ("coordination.k8s.io", "leases"),
+];
+/// The labels of the endpoints that the cluster derives from pods.
+const DERIVED: [(&str, &str); 3] = [
+    ("endpoints.kubernetes.io/managed-by", "endpoint-controller"),
+    (SLICE_MANAGER, "endpointslice-controller.k8s.io"),
+    (SLICE_MANAGER, "endpointslicemirroring-controller.k8s.io"),
+];
+const SLICE_MANAGER: &str = "endpointslice.kubernetes.io/managed-by";
+/// Fields that count writes, or that the cluster allocates, at any depth.
+const VOLATILE: [&str; 5] = [
+    "generation",
+    "healthCheckNodePort",
+    "managedFields",
+    "nodePort",
+    "resourceVersion",
+];
+/// Lists whose order has no meaning, at any depth.
+const UNORDERED: [&str; 6] = [
+    "addresses",
+    "conditions",
+    "endpoints",
+    "finalizers",
+    "notReadyAddresses",
+    "ownerReferences",
+];
+
+/// Objects by kind and name. Those with generated names share a key.
+pub(crate) type Objects = BTreeMap<String, Vec<Value>>;
+
+#[derive(Debug)]
+pub(super) struct EndState {
+    pub(super) objects: Objects,
+    pub(super) masks: Masks,
+}
+
+impl EndState {
+    /// Reads every object, and leaves out the `ignored` pairs of kind and JSON pointer.
+    pub(super) async fn read(cluster: &TestCluster, ignored: &[(String, String)]) -> Result<Self> {
+        let kinds = cluster.faults().kinds();
+        for (name, pointer) in ignored {
+            let call = format!("with_ignored_field({name:?}, {pointer:?})");
+            if !kinds.iter().any(|kind| kind.kind == *name) {
+                return Err(
+                    format!("{call}: unknown kind; expected one such as \"Secret\"").into(),
+                );
+            }
+            if !pointer.is_empty() && !pointer.starts_with('/') {
+                return Err(format!("{call}: expected a pointer such as \"/data/key\"").into());
+            }
+        }
+        let (mut all, mut listed) = (vec![], BTreeSet::from(HISTORY));
+        // Kinds that cannot be watched are computed from the others.
+        for kind in kinds.iter().filter(|kind| kind.verbs.contains("watch")) {
+            if listed.contains(&(&*kind.group, &*kind.plural)) {
+                continue;
+            }
+            let root = if kind.group.is_empty() { "api" } else { "apis" };
+            let path = format!("/{root}/{}/{}", kind.api_version(), kind.plural);
+            let request = http::Request::get(&path).body(vec![])?;
+            let mut list: Value = match cluster.client().request(request).await {
+                Ok(list) => list,
+                // A master that was killed may remember a definition that is gone.
+                Err(kube::Error::Api(status)) if status.code == 404 => continue,
+                Err(error) => {
+                    return Err(format!("cannot read the end state: {path}: {error}").into());
+                }
+            };
+            listed.insert((&kind.group, &kind.plural));
+            for mut object in list["items"]
+                .as_array_mut()
+                .map(std::mem::take)
+                .unwrap_or_default()
+            {
+                object["kind"] = json!(kind.kind);
+                object["apiVersion"] = json!(kind.api_version());
+                all.push(object);
+            }
+        }
+        let ledgers = cluster.faults().traffic().lock().processes.clone();
+        let generated = ledgers
+            .values()
+            .flat_map(|l| lock(l).generated_names.clone());
+        Ok(Self::new(all, &Vec::from_iter(generated), ignored))
+    }
+
+    fn new(all: Vec<Value>, generated: &[String], ignored: &[(String, String)]) -> Self {
+        let (masks, mut objects) = (Masks::new(&all, generated), Objects::new());
+        for mut object in all {
+            let kind = object["kind"].as_str().unwrap_or_default().to_owned();
+            let pointers = ignored.iter().filter(|(name, _)| *name == kind);
+            let pointers: Vec<_> = pointers.map(|(_, pointer)| &**pointer).collect();
+            let labels = &object["metadata"]["labels"];
+            if pointers.contains(&"") || DERIVED.iter().any(|(key, value)| labels[key] == *value) {
+                continue;
+            }
+            pointers
+                .iter()
+                .for_each(|pointer| remove(&mut object, pointer));
+            let name = object["metadata"]["name"].as_str().unwrap_or_default();
+            let is_core = object["apiVersion"] == "v1";
+            let name = match &*kind {
+                "Node" if is_core => name.to_owned(),
+                _ => masks.apply(name),
+            };
+            let key = match object["metadata"]["namespace"].as_str() {
+                Some(namespace) => format!("{kind} {}/{name}", masks.apply(namespace)),
+                None => format!("{kind} {name}"),
+            };
+            if is_core {
+                simplify(&kind, &mut object);
+            }
+            let generation = object["metadata"]["generation"].clone();
+            objects
+                .entry(key)
+                .or_default()
+                .push(normalize(object, &generation, &masks));
+        }
+        Self { objects, masks }
+    }
+}
+
+/// Reduces an object of the core group to the parts that do not depend on timing.
+fn simplify(kind: &str, object: &mut Value) {
+    match kind {
+        "Node" => remove(object, "/status"),
+        "Pod" => {
+            let conditions = object["status"]["conditions"].as_array();
+            let ready = conditions
+                .into_iter()
+                .flatten()
+                .find(|c| c["type"] == "Ready");
+            let ready = ready.map(|condition| &condition["status"]);
+            object["status"] = json!({ "phase": object["status"]["phase"], "ready": ready });
+        }
+        "Secret" => {
+            if object["type"] == "kubernetes.io/service-account-token" {
+                remove(object, "/data/token");
+            }
+            // Decoded, so that the masks apply.
+            let data = object.get_mut("data").and_then(Value::as_object_mut);
+            for value in data.into_iter().flat_map(Map::values_mut) {
+                let bytes = serde_json::from_value::<ByteString>(value.clone()).ok();
+                if let Some(text) = bytes.and_then(|bytes| String::from_utf8(bytes.0).ok()) {
+                    *value = text.into();
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
+    match value {
+        Value::String(text) => masks.apply(&text).into(),
+        Value::Array(items) => {
+            let items = items.into_iter();
+            items
+                .map(|item| normalize(item, generation, masks))
+                .collect()
+        }
+        Value::Object(fields) => {
+            let mut kept = Map::new();
+            for (key, value) in fields {
+                let mut value = match &*key {
+                    key if VOLATILE.contains(&key) => continue,
+                    "observedGeneration" if value == *generation => "<current>".into(),
+                    "observedGeneration" => "<outdated>".into(),
+                    _ => normalize(value, generation, masks),
+                };
+                if let Some(items) = value.as_array_mut().filter(|_| UNORDERED.contains(&&*key)) {
+                    items.sort_by_cached_key(Value::to_string);
+                }
+                // Two keys may have the same mask.
+                let mut key = masks.apply(&key);
+                while kept.contains_key(&key) {
+                    key.push('\'');
+                }
+                kept.insert(key, value);
+            }
+            kept.into()
+        }
+        other => other,
+    }
+}
+
+pub(super) fn remove(object: &mut Value, pointer: &str) {
+    let Some((parent, key)) = pointer.rsplit_once('/') else {
+        return;
+    };
+    if let Some(Value::Object(fields)) = object.pointer_mut(parent) {
+        fields.remove(&key.replace("~1", "/").replace("~0", "~"));
+    } else if let Some(item) = object.pointer_mut(pointer) {
+        *item = Value::Null;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::diff, *};
+
+    /// Returns a node, a pod on it, and a custom object that refers to the pod.
+    fn cluster(n: u8, suffix: &str, observed: u8) -> Vec<Value> {
+        let uid = format!("0000000{n}-0000-4000-8000-00000000000a");
+        let (name, ip) = (format!("web-{suffix}"), format!("10.42.{n}.2"));
+        let mut conditions = vec![json!({ "type": "A" }), json!({ "type": "B" })];
+        conditions.rotate_left(usize::from(n % 2));
+        let node =
+            |name| json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name } });
+        vec![
+            node("node-1"),
+            node("node-2"),
+            json!({
+                "apiVersion": "v1", "kind": "Pod",
+                "metadata": { "name": name, "generateName": "web-", "uid": uid, "resourceVersion": n },
+                "spec": { "nodeName": format!("node-{n}") },
+                "status": { "phase": "Running", "podIP": ip },
+            }),
+            json!({
+                "apiVersion": "example.com/v1", "kind": "Site",
+                "metadata": { "name": "shop", "generation": n },
+                "status": {
+                    "observedGeneration": observed,
+                    "message": format!("{name} ({uid}) at {ip}:80 since 2026-01-01T00:00:0{n}.5Z"),
+                    "conditions": conditions,
+                },
+            }),
+        ]
+    }
+
+    fn differences(
+        left: Vec<Value>,
+        right: Vec<Value>,
+        ignored: &[(String, String)],
+    ) -> Vec<String> {
+        let [left, right] = [left, right].map(|all| EndState::new(all, &[], ignored).objects);
+        diff::objects(&left, &right)
+    }
+
+    #[test]
+    fn uids_names_addresses_times_and_placement_make_no_difference() {
+        let found = differences(cluster(1, "bcdfg", 1), cluster(2, "x2z4q", 2), &[]);
+        assert_eq!(found, [""; 0]);
+    }
+
+    #[test]
+    fn outdated_status_is_a_difference_unless_ignored() {
+        let pair = || (cluster(1, "bcdfg", 1), cluster(2, "bcdfg", 1));
+        assert_eq!(
+            differences(pair().0, pair().1, &[]),
+            [r#"Site shop: /status/observedGeneration: "<current>" -> "<outdated>""#]
+        );
+        for pointer in ["/status/observedGeneration", ""] {
+            let ignored = [("Site".to_owned(), pointer.to_owned())];
+            assert_eq!(differences(pair().0, pair().1, &ignored), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn second_object_with_a_generated_name_is_a_difference() {
+        let mut twice = cluster(1, "bcdfg", 1);
+        twice.push(cluster(2, "x2z4q", 2).swap_remove(2));
+        let found = differences(cluster(1, "bcdfg", 1), twice, &[]);
+        assert_eq!(found, ["Pod web-*****: 1 -> 2 objects"]);
+    }
+}

@@ -1,0 +1,178 @@
+//! The RBAC rights that processes lacked, and those that they never used.
+
+use crate::{
+    crash_points::Objects,
+    faults::{Trace, TracedRequest},
+};
+#[allow(deprecated, reason = "the server's own matching has no other path")]
+use luthier_apiserver::authorization::Rule;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Describes each right that RBAC refused, such as `"op" may not patch resource "events" ...`.
+pub(super) fn missing(trace: &Trace) -> BTreeSet<String> {
+    let mut refused = BTreeMap::new();
+    for request in &trace.requests {
+        let info = &request.info;
+        let key = (&request.actor, &info.verb, &info.path);
+        if let Some(right) = refused_right(request) {
+            refused.insert(key, format!("{:?} may not {right}", request.actor));
+        } else if request.is_success() {
+            // The scenario may bind the role after it has started the process.
+            refused.remove(&key);
+        }
+    }
+    refused.into_values().collect()
+}
+
+/// Takes the right from the message, since admission answers 403 too, and since an apply that
+/// creates its object needs another verb than its own.
+fn refused_right(request: &TracedRequest) -> Option<&str> {
+    let (_, refusal) = request.message.split_once("User \"")?;
+    let (_, right) = refusal.split_once("\" cannot ")?;
+    let right = right.split_once(": ").map_or(right, |(right, _)| right);
+    (request.status == Some(403)).then_some(right)
+}
+
+/// One verb on one resource that a role grants.
+#[derive(Debug)]
+struct Grant {
+    /// The kind and name of the role.
+    role: String,
+    /// The resource with its group, or a path.
+    target: String,
+    verb: String,
+    rule: Rule,
+    process: String,
+    /// The namespace of the binding, or `None` for the whole cluster.
+    namespace: Option<String>,
+    is_used: bool,
+}
+
+/// The rights that bindings give to the users of processes by name. Those of a group are left out,
+/// since its other members may need them.
+#[derive(Debug)]
+pub(super) struct Grants(Vec<Grant>);
+
+impl Grants {
+    /// `users` holds the user of each process.
+    pub(super) fn new(objects: &Objects, users: &BTreeMap<String, String>) -> Self {
+        let mut grants = vec![];
+        let is_binding =
+            |o: &&Value| o["kind"] == "RoleBinding" || o["kind"] == "ClusterRoleBinding";
+        for binding in objects.values().flatten().filter(is_binding) {
+            let namespace = binding["metadata"]["namespace"].as_str();
+            let name = text(&binding["roleRef"]["name"]);
+            let role = match (text(&binding["roleRef"]["kind"]), namespace) {
+                ("Role", Some(namespace)) => format!("Role {namespace}/{name}"),
+                _ => format!("ClusterRole {name}"),
+            };
+            let found = objects.get(&role).into_iter().flatten();
+            let rules = found.flat_map(|role| items(&role["rules"]));
+            let parts: Vec<_> = rules.flat_map(parts).collect();
+
+            for (process, _) in users.iter().filter(|(_, user)| binds(binding, user)) {
+                grants.extend(parts.iter().map(|(target, rule)| Grant {
+                    role: role.clone(),
+                    target: target.clone(),
+                    verb: rule.verbs.concat(),
+                    rule: rule.clone(),
+                    process: process.clone(),
+                    namespace: namespace.map(str::to_owned),
+                    is_used: false,
+                }));
+            }
+        }
+        Self(grants)
+    }
+
+    pub(super) fn mark_used(&mut self, trace: &Trace) {
+        for request in &trace.requests {
+            let mut infos = vec![request.info.clone()];
+            // An apply or update that creates its object is authorized a second time.
+            if request.status == Some(201) {
+                infos.push(request.info.clone());
+                infos[1].verb = "create".to_owned();
+            }
+            let own = self.0.iter_mut().filter(|g| g.process == request.actor);
+            for grant in own {
+                let namespace = grant.namespace.as_ref();
+                grant.is_used |= namespace.is_none_or(|own| *own == request.info.namespace)
+                    && infos.iter().any(|info| grant.rule.allows(info));
+            }
+        }
+    }
+
+    /// Returns one line for each role and resource, with the verbs that no process used.
+    pub(super) fn unused(&self) -> Vec<String> {
+        let mut verbs = BTreeMap::<_, BTreeMap<&str, bool>>::new();
+        for grant in &self.0 {
+            let of_target = verbs.entry((&grant.role, &grant.target)).or_default();
+            *of_target.entry(&grant.verb).or_default() |= grant.is_used;
+        }
+        let mut lines = vec![];
+        for ((role, target), mut verbs) in verbs {
+            verbs.retain(|_, is_used| !*is_used);
+            if !verbs.is_empty() {
+                let verbs = Vec::from_iter(verbs.into_keys()).join(", ");
+                lines.push(format!("{role}: {verbs} on {target}"));
+            }
+        }
+        lines
+    }
+}
+
+/// Splits a `PolicyRule` into one rule for each verb and target.
+fn parts(rule: &Value) -> Vec<(String, Rule)> {
+    let list = |field: &str| Vec::from_iter(items(&rule[field]).map(|v| text(v).to_owned()));
+    let mut targets = vec![];
+    for group in list("apiGroups") {
+        for resource in list("resources") {
+            let target = match (&*group, resource.split_once('/')) {
+                ("", _) => resource.clone(),
+                (_, Some((plural, subresource))) => format!("{plural}.{group}/{subresource}"),
+                (_, None) => format!("{resource}.{group}"),
+            };
+            let mut part = Rule::default();
+            part.groups.push(group.clone());
+            part.resources.push(resource);
+            part.names = list("resourceNames");
+            targets.push((target, part));
+        }
+    }
+    for path in list("nonResourceURLs") {
+        let mut part = Rule::default();
+        part.paths.push(path.clone());
+        targets.push((path, part));
+    }
+
+    let mut parts = vec![];
+    for verb in list("verbs") {
+        for (target, mut part) in targets.iter().cloned() {
+            part.verbs.push(verb.clone());
+            parts.push((target, part));
+        }
+    }
+    parts
+}
+
+fn binds(binding: &Value, user: &str) -> bool {
+    items(&binding["subjects"]).any(|subject| {
+        let name = text(&subject["name"]);
+        let namespace = subject["namespace"].as_str();
+        let namespace = namespace.unwrap_or(text(&binding["metadata"]["namespace"]));
+        match text(&subject["kind"]) {
+            "User" => name == user,
+            "ServiceAccount" => format!("system:serviceaccount:{namespace}:{name}") == user,
+            _ => false,
+        }
+    })
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

@@ -1,0 +1,94 @@
+//! The record of what processes send and receive, in the order in which the rules count it.
+
+use crate::requests::Call;
+use http::StatusCode;
+use luthier_apiserver::request::Info;
+use serde_json::Value;
+
+/// The number of requests, and of events, that a trace keeps.
+const MAX_TRACED: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Trace {
+    pub(crate) requests: Vec<TracedRequest>,
+    /// The process and resource of each watch event.
+    pub(crate) events: Vec<(String, String)>,
+    /// The number of writes that the test itself has sent.
+    pub(crate) phase: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct TracedRequest {
+    pub(crate) actor: String,
+    pub(crate) info: Info,
+    pub(crate) summary: String,
+    pub(crate) is_write: bool,
+    pub(crate) phase: usize,
+    pub(crate) status: Option<u16>,
+    /// The resource version that a write left, unless its object is an Event.
+    pub(crate) version: String,
+    /// The message of an error.
+    pub(crate) message: String,
+}
+
+impl Trace {
+    /// Adds a request and returns its index, unless the trace is full.
+    pub(super) fn add_request(&mut self, actor: &str, call: &Call) -> Option<usize> {
+        let index = self.requests.len();
+        if index == MAX_TRACED {
+            return None;
+        }
+        self.requests.push(TracedRequest {
+            actor: actor.to_owned(),
+            info: call.info.clone(),
+            summary: call.to_string(),
+            is_write: call.is_write(),
+            phase: self.phase,
+            status: None,
+            version: String::new(),
+            message: String::new(),
+        });
+        Some(index)
+    }
+
+    pub(super) fn add_response(
+        &mut self,
+        index: usize,
+        call: &Call,
+        status: StatusCode,
+        object: &Value,
+    ) {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let request = &mut self.requests[index];
+        request.status = Some(status.as_u16());
+        if !status.is_success() {
+            request.message = text(&object["message"]);
+        } else if !call.is_event() {
+            request.version = text(&object["metadata"]["resourceVersion"]);
+        }
+    }
+
+    pub(super) fn add_event(&mut self, actor: &str, info: &Info) {
+        if self.events.len() < MAX_TRACED {
+            self.events.push((actor.to_owned(), resource_of(info)));
+        }
+    }
+}
+
+impl TracedRequest {
+    pub(crate) fn is_success(&self) -> bool {
+        self.status.is_some_and(|status| status < 300)
+    }
+}
+
+/// Returns the resource as a rule names it, such as `sites.example.com/status`.
+pub(crate) fn resource_of(info: &Info) -> String {
+    let mut text = info.resource.clone();
+    for (separator, part) in [('.', &info.group), ('/', &info.subresource)] {
+        if !part.is_empty() {
+            text.push(separator);
+            text.push_str(part);
+        }
+    }
+    text
+}

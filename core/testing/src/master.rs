@@ -1,0 +1,171 @@
+//! A master: a control plane whose connections to the store and to the nodes can be cut.
+
+use super::{
+    Result,
+    cluster::WeakCluster,
+    links::{is_cut, until_cut_is},
+    report::{described, failure},
+    shared::{Boot, STORE, Shared},
+};
+use async_trait::async_trait;
+use futures::StreamExt;
+use luthier_apiserver::{
+    authentication::Authenticator,
+    nodes::{NodeAddress, NodeDialer, NodeStream},
+};
+use luthier_assembly::{ControlPlane, kit::adjust_controllers};
+use luthier_env::{Env, select};
+use luthier_store::{
+    self as store, Leases, RangeRequest, RangeResponse, Revision, Store, StoreStatus, Txn,
+    TxnResponse, WatchRequest, WatchStream,
+};
+use std::{io, sync::Arc, time::Duration};
+
+const LEASE_DURATION: Duration = Duration::from_secs(15);
+/// The time after which a call to a partitioned store fails.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+const PIPE_BYTES: usize = 64 << 10;
+
+/// Starts the control plane of the master `name`, and returns it once it serves.
+pub(super) async fn start(
+    cluster: WeakCluster,
+    shared: &Arc<Shared>,
+    name: &str,
+    boot: &Boot,
+) -> Result<ControlPlane> {
+    let plan = &shared.plan;
+    until_cut_is(&shared.network, name, STORE, false).await;
+    let store = Arc::new(RemoteStore {
+        shared: shared.clone(),
+        master: name.to_owned(),
+    });
+    let dialer = Dialer {
+        shared: shared.clone(),
+        master: name.to_owned(),
+        env: boot.env.clone(),
+    };
+    let authenticator = Authenticator::new(shared.token_key.clone());
+    let services = shared.services.clone();
+    let mut builder = ControlPlane::builder(boot.env.clone())
+        .with_store(store)
+        .with_api(|api| {
+            api.with_token_authenticator(authenticator)
+                .with_dialer(dialer)
+                .with_local_services(services)
+                .without_pod_proxy()
+        });
+    if plan.api_only {
+        builder = builder.without_controllers().without_scheduler();
+    } else {
+        builder = adjust_controllers(builder, |options| options.with_local_storage(true));
+        for configure in plan.controllers.iter().cloned() {
+            builder = adjust_controllers(builder, move |options| configure(options));
+        }
+    }
+    if plan.masters.len() > 1 {
+        builder = builder.with_election(name, LEASE_DURATION);
+    }
+    let builder = plan.control_plane.iter().fold(builder, |b, f| f(b));
+    let started = builder.start().await;
+    let control_plane = started.map_err(|e| failure(format!("{name}: {}", described(&e))))?;
+    if let Some(cluster) = cluster.upgrade() {
+        cluster.faults().add_server(control_plane.api());
+    }
+    let api = control_plane.api().clone();
+    shared.update_boot(name, boot, |boot| boot.api = Some(api));
+    Ok(control_plane)
+}
+
+/// The store as one master sees it. It is subject to partitions, but not to latency or loss: a
+/// master makes hundreds of calls when it starts.
+#[derive(Debug)]
+struct RemoteStore {
+    shared: Arc<Shared>,
+    master: String,
+}
+
+impl RemoteStore {
+    async fn connect(&self, op: &'static str) -> store::Result<&dyn Store> {
+        let shared = &self.shared;
+        if shared.is_isolated(&self.master) {
+            let healed = until_cut_is(&shared.network, &self.master, STORE, false);
+            let healed = shared.env.timeout(STORE_TIMEOUT, healed).await;
+            healed.map_err(|_| store::Error::new(store::ErrorKind::Unavailable, op))?;
+        }
+        Ok(&*shared.store)
+    }
+}
+
+#[async_trait]
+impl Store for RemoteStore {
+    async fn range(&self, request: RangeRequest) -> store::Result<RangeResponse> {
+        self.connect("range").await?.range(request).await
+    }
+
+    async fn txn(&self, txn: Txn) -> store::Result<TxnResponse> {
+        self.connect("txn").await?.txn(txn).await
+    }
+
+    async fn watch(&self, request: WatchRequest) -> store::Result<WatchStream> {
+        let changes = self.connect("watch").await?.watch(request).await?;
+        let (network, master) = (self.shared.network.clone(), self.master.clone());
+        Ok(Box::pin(changes.then(move |item| {
+            let (network, master) = (network.clone(), master.clone());
+            async move {
+                until_cut_is(&network, &master, STORE, false).await;
+                item
+            }
+        })))
+    }
+
+    async fn compact(&self, revision: Revision) -> store::Result<()> {
+        self.connect("compact").await?.compact(revision).await
+    }
+
+    async fn status(&self) -> store::Result<StoreStatus> {
+        self.connect("status").await?.status().await
+    }
+
+    async fn progress(&self) -> store::Result<()> {
+        self.connect("progress").await?.progress().await
+    }
+
+    fn leases(&self) -> Option<&dyn Leases> {
+        self.shared.store.leases()
+    }
+}
+
+/// A master's connections to the kubelets, for logs, exec, attach and port-forward.
+#[derive(Debug)]
+struct Dialer {
+    shared: Arc<Shared>,
+    master: String,
+    env: Env,
+}
+
+#[async_trait]
+impl NodeDialer for Dialer {
+    async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
+        let (network, master) = (self.shared.network.clone(), self.master.clone());
+        let node = node.name.clone();
+        if is_cut(&network, &master, &node) {
+            let message = format!("no route to host: {node} is cut off from {master}");
+            return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
+        }
+        let boot = self.shared.state().boots.get(&node).cloned();
+        let Some(kubelet) = boot.and_then(|boot| boot.kubelet) else {
+            let message = format!("connection refused: {node} is not running");
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message));
+        };
+        let mut remote = kubelet.connect();
+        let (near, mut far) = tokio::io::duplex(PIPE_BYTES);
+        let relay = async move {
+            select! {
+                () = until_cut_is(&network, &master, &node, true) => {}
+                _ = tokio::io::copy_bidirectional(&mut far, &mut remote) => {}
+            }
+        };
+        self.env.spawn("connection to a node", relay).detach();
+        Ok(Box::new(near))
+    }
+}

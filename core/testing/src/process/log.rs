@@ -1,0 +1,120 @@
+//! The output of the processes of one cluster.
+
+use crate::{TestCluster, shared::lock};
+use luthier_env::Env;
+use std::{
+    cell::RefCell,
+    collections::VecDeque,
+    fmt::{self, Write},
+    sync::{Arc, LazyLock, Mutex},
+};
+use tracing::{
+    Dispatch, Event, Level, Metadata, Subscriber,
+    dispatcher::{self, DefaultGuard},
+    field::Field,
+    level_filters::LevelFilter,
+    span,
+    subscriber::NoSubscriber,
+};
+
+const MAX_LINES: usize = 10_000;
+
+/// While only one subscriber exists, tracing lets the first thread to reach a callsite decide for
+/// all, even a thread without a subscriber (tracing-core, src/callsite.rs). Hence the second.
+static CAPTURE: LazyLock<[Dispatch; 2]> =
+    LazyLock::new(|| [Dispatch::new(Capture), Dispatch::new(Capture)]);
+
+thread_local! {
+    /// The log of the run on this thread, which ends with the run.
+    static CAPTURED: RefCell<Option<(Arc<Log>, DefaultGuard)>> = const { RefCell::new(None) };
+}
+
+pub(crate) struct Log {
+    env: Env,
+    lines: Mutex<VecDeque<String>>,
+}
+
+impl TestCluster {
+    /// Returns the latest 10,000 lines that processes have logged, each with its time and source.
+    ///
+    /// It has the standard output and error of [`process_main`](Self::process_main). In virtual
+    /// time it also has the `tracing` events of other processes from the level `INFO`, and
+    /// Luthier's own from `WARN`, unless the test has a subscriber or `RUST_LOG` is set.
+    pub fn log(&self) -> Vec<String> {
+        lock(&self.shared().log.lines).iter().cloned().collect()
+    }
+}
+
+impl Log {
+    pub(crate) fn new(env: Env) -> Arc<Self> {
+        Arc::new(Self {
+            env,
+            lines: Mutex::default(),
+        })
+    }
+
+    pub(super) fn push(&self, source: &str, text: &str) {
+        let line = format!("{:.3}s {source}: {text}", self.env.now().0.as_secs_f64());
+        let mut lines = lock(&self.lines);
+        if lines.len() == MAX_LINES {
+            lines.pop_front();
+        }
+        lines.push_back(line);
+    }
+
+    /// Collects the events of this thread, and so those of every task that a process spawns.
+    pub(super) fn capture_events(self: &Arc<Self>) {
+        // With the variable, the test may be about to install a subscriber, which this would hide.
+        let is_wanted_elsewhere = std::env::var_os("RUST_LOG").is_some()
+            || dispatcher::get_default(|current| !current.is::<NoSubscriber>());
+        if self.env.is_simulated() && !is_wanted_elsewhere {
+            let guard = dispatcher::set_default(&CAPTURE[0]);
+            CAPTURED.set(Some((self.clone(), guard)));
+        }
+    }
+}
+
+/// A subscriber that writes events to the log of the current thread, and ignores spans.
+struct Capture;
+
+impl Subscriber for Capture {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        let name = metadata.target().split("::").next().unwrap_or_default();
+        let is_own = name == "luthier" || name.starts_with("luthier_");
+        let least = if is_own { Level::WARN } else { Level::INFO };
+        metadata.is_event() && *metadata.level() <= least
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(LevelFilter::INFO)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut text = event.metadata().level().to_string();
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            // Only a faulty `Debug` fails, and then the line is short.
+            let _ = match field.name() {
+                "message" => write!(text, " {value:?}"),
+                name => write!(text, " {name}={value:?}"),
+            };
+        });
+        // The thread may be ending.
+        let _ = CAPTURED.try_with(|captured| {
+            if let Some((log, _)) = &*captured.borrow() {
+                log.push(event.metadata().target(), &text);
+            }
+        });
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
+}
