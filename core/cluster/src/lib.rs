@@ -54,6 +54,7 @@
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
 //! | `fleet` | `orchestrator::fleet`: servers on Raft, agents and a client, without Kubernetes types |
 //! | `testing` | [`testing`] |
+//! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
 //! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `console` | the web [`console`], which a server then serves |
@@ -84,13 +85,13 @@ pub use luthier_assembly::admin;
 pub use luthier_assembly::cni;
 #[cfg(any(feature = "server", feature = "worker"))]
 pub use luthier_assembly::machine;
-#[cfg(any(feature = "server", feature = "testing"))]
+#[cfg(any(feature = "server", feature = "testing-api"))]
 pub use luthier_assembly::manifests;
 #[cfg(feature = "server")]
 pub use luthier_assembly::server;
 #[cfg(feature = "worker")]
 pub use luthier_assembly::worker;
-#[cfg(feature = "testing")]
+#[cfg(feature = "testing-api")]
 #[doc(inline)]
 pub use luthier_testing as testing;
 
@@ -160,7 +161,7 @@ pub use luthier_runtime_oci as runtime_oci;
 pub use luthier_sched as sched;
 #[cfg(feature = "scheduler")]
 pub use luthier_sched_kube as sched_kube;
-#[cfg(feature = "simulated")]
+#[cfg(any(feature = "simulated", feature = "testing-api"))]
 pub use luthier_sim as sim;
 pub use luthier_store as store;
 #[cfg(feature = "etcd")]

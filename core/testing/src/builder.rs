@@ -6,6 +6,7 @@ use super::{
     report::failure,
     shared::{RESERVED_NAMES, Shared},
 };
+#[cfg(feature = "nodes")]
 use luthier_controllers::Options;
 use luthier_env::Env;
 use luthier_sim::Network;
@@ -44,6 +45,7 @@ pub struct Builder {
     timeout: Option<Duration>,
     store: Option<Arc<dyn Fn(&Env) -> Arc<dyn Store> + Send + Sync>>,
     control_plane: Vec<Configure<luthier_assembly::Builder>>,
+    #[cfg(feature = "nodes")]
     controllers: Vec<Configure<Options>>,
     conflicts: Vec<String>,
     pub(super) run: super::run::Options,
@@ -67,6 +69,7 @@ pub(super) struct Plan {
     pub(super) api_only: bool,
     pub(super) load_balancer: bool,
     pub(super) control_plane: Vec<Configure<luthier_assembly::Builder>>,
+    #[cfg(feature = "nodes")]
     pub(super) controllers: Vec<Configure<Options>>,
 }
 
@@ -94,6 +97,8 @@ impl Builder {
 
     /// Runs only the API server, as envtest does: no built-in controllers, scheduler or nodes. Pods
     /// are accepted and stay `Pending`, and nothing is garbage collected.
+    ///
+    /// The feature `testing-api` is enough for such a cluster. Any other needs `testing`.
     #[doc(alias = "envtest")]
     pub fn api_only(mut self) -> Self {
         self.api_only = true;
@@ -147,6 +152,7 @@ impl Builder {
     }
 
     /// Changes the options of the built-in controllers. Calls add up.
+    #[cfg(feature = "nodes")]
     pub fn with_controllers(
         mut self,
         configure: impl Fn(Options) -> Options + Send + Sync + 'static,
@@ -173,7 +179,7 @@ impl Builder {
     /// Returns once every node is Ready and the namespace `default` has its ServiceAccount.
     ///
     /// # Errors
-    /// Fails if the settings are invalid or contradict each other.
+    /// Fails if the settings are invalid, contradict each other, or need the feature `testing`.
     pub async fn start(self) -> Result<TestCluster> {
         let env = Env::real();
         let network = Network::new(env.node("network", None));
@@ -216,6 +222,13 @@ impl Builder {
         if let Some(conflict) = self.conflicts.first() {
             return Err(conflict.clone());
         }
+        if !self.api_only && !cfg!(feature = "nodes") {
+            return Err(
+                "its controllers, scheduler and nodes were not built: enable the feature \
+                 `testing` of luthier in place of `testing-api`, or call api_only()"
+                    .into(),
+            );
+        }
         let count = self.masters.unwrap_or(1);
         if !(1..=MAX_MASTERS).contains(&count) {
             return Err(format!(
@@ -224,7 +237,10 @@ impl Builder {
         }
         let masters: Vec<_> = (1..=count).map(|n| format!("master-{n}")).collect();
         let nodes = self.nodes(&masters)?;
-        if self.api_only && !(nodes.is_empty() && self.controllers.is_empty()) {
+        let needs_more_than_api = !nodes.is_empty();
+        #[cfg(feature = "nodes")]
+        let needs_more_than_api = needs_more_than_api || !self.controllers.is_empty();
+        if self.api_only && needs_more_than_api {
             return Err("api_only() contradicts with_nodes, with_node and with_controllers".into());
         }
         Ok(Plan {
@@ -233,6 +249,7 @@ impl Builder {
             api_only: self.api_only,
             load_balancer: !self.api_only && !self.without_load_balancer,
             control_plane: self.control_plane.clone(),
+            #[cfg(feature = "nodes")]
             controllers: self.controllers.clone(),
         })
     }
@@ -253,6 +270,7 @@ impl Builder {
             if masters.contains(name) || RESERVED_NAMES.contains(&name.as_str()) {
                 return Err(format!("the name {name:?} is taken; rename the node"));
             }
+            #[cfg(feature = "nodes")]
             node.machine()?;
             match nodes.iter_mut().find(|n| n.name == *name) {
                 Some(numbered) => *numbered = node.clone(),

@@ -1,7 +1,7 @@
 //! Starting, killing and partitioning masters and nodes.
 
 use super::{
-    Result, TestCluster, is_node_ready, load_balancer, master, node,
+    Result, TestCluster, is_node_ready, load_balancer, master,
     report::{described, failure},
     transport::STOPPED,
 };
@@ -280,8 +280,9 @@ fn start(cluster: &TestCluster, name: &str) -> oneshot::Receiver<Result> {
     let (shared, name, boot) = (shared.clone(), name.to_owned(), shared.power_on(name));
     let env = boot.env.clone();
     let work = async move {
+        #[cfg(feature = "nodes")]
         if let Some(index) = shared.plan.nodes.iter().position(|n| n.name == name) {
-            return report(node::start(&shared, index, &boot).await);
+            return report(super::node::agent::start(&shared, index, &boot).await);
         }
         match master::start(cluster, &shared, &name, &boot).await {
             Ok(_running) => {

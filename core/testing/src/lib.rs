@@ -34,6 +34,11 @@
 //! | make API requests fail | [`TestCluster::faults`] |
 //! | find mistakes in an operator | [`Builder::explore`], [`Builder::each_crash_point`], [`TestCluster::always`], [`TestCluster::assert_no_writes`] |
 //!
+//! # Features
+//! The feature `testing` of `luthier` has all of this. `testing-api` builds only what a cluster
+//! with [`Builder::api_only`] runs, and so lacks [`TestCluster::image`] and
+//! [`Builder::with_controllers`].
+//!
 //! # Caveats
 //! No image is run, and pods exchange no traffic. So a webhook or an aggregated API exists only if
 //! it is among [`TestCluster::services`]. All masters share one store, which never fails.
@@ -45,6 +50,7 @@ mod crash_points;
 mod explore;
 mod faults;
 mod host;
+#[cfg(feature = "nodes")]
 mod images;
 mod kind;
 mod links;
@@ -69,6 +75,7 @@ pub use crash_points::CrashPoint;
 pub use explore::{Disturbance, Exploration, Explorer, Finding, Snapshot};
 pub use faults::{Fault, Faults, Selection};
 pub use host::Host;
+#[cfg(feature = "nodes")]
 pub use images::Image;
 pub use kind::Kind;
 pub use luthier_apiserver::Identity;

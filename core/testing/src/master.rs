@@ -13,7 +13,7 @@ use luthier_apiserver::{
     authentication::Authenticator,
     nodes::{NodeAddress, NodeDialer, NodeStream},
 };
-use luthier_assembly::{ControlPlane, kit::adjust_controllers};
+use luthier_assembly::ControlPlane;
 use luthier_env::{Env, select};
 use luthier_store::{
     self as store, Leases, RangeRequest, RangeResponse, Revision, Store, StoreStatus, Txn,
@@ -56,7 +56,10 @@ pub(super) async fn start(
         });
     if plan.api_only {
         builder = builder.without_controllers().without_scheduler();
-    } else {
+    }
+    #[cfg(feature = "nodes")]
+    if !plan.api_only {
+        use luthier_assembly::kit::adjust_controllers;
         builder = adjust_controllers(builder, |options| options.with_local_storage(true));
         for configure in plan.controllers.iter().cloned() {
             builder = adjust_controllers(builder, move |options| configure(options));
@@ -152,12 +155,10 @@ impl NodeDialer for Dialer {
             let message = format!("no route to host: {node} is cut off from {master}");
             return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
         }
-        let boot = self.shared.state().boots.get(&node).cloned();
-        let Some(kubelet) = boot.and_then(|boot| boot.kubelet) else {
+        let Some(mut remote) = connect_to_kubelet(&self.shared, &node) else {
             let message = format!("connection refused: {node} is not running");
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message));
         };
-        let mut remote = kubelet.connect();
         let (near, mut far) = tokio::io::duplex(PIPE_BYTES);
         let relay = async move {
             select! {
@@ -168,4 +169,16 @@ impl NodeDialer for Dialer {
         self.env.spawn("connection to a node", relay).detach();
         Ok(Box::new(near))
     }
+}
+
+/// Opens a connection to the kubelet of `node`, if it runs.
+#[cfg(feature = "nodes")]
+fn connect_to_kubelet(shared: &Shared, node: &str) -> Option<NodeStream> {
+    let kubelet = shared.state().boots.get(node)?.kubelet.clone()?;
+    Some(Box::new(kubelet.connect()))
+}
+
+#[cfg(not(feature = "nodes"))]
+fn connect_to_kubelet(_: &Shared, _: &str) -> Option<NodeStream> {
+    None
 }

@@ -46,6 +46,7 @@ impl TestCluster {
         if !events.is_empty() {
             text.push_str(&format!("\nlast events:\n  {}", events.join("\n  ")));
         }
+        #[cfg(feature = "nodes")]
         for pattern in self.shared().scripts.unmatched() {
             text.push_str(&format!("\nno image has matched the pattern {pattern:?}"));
         }

@@ -1,11 +1,9 @@
 //! The state that all handles, clients and hosts of one cluster share.
 
-use super::{Result, builder::Plan, images::Scripts, process::Log, run::Transcript, settle::Tally};
+use super::{Result, builder::Plan, process::Log, run::Transcript, settle::Tally};
 use luthier_apiserver::{ApiServer, LocalServices};
 use luthier_env::{Cancel, Env, Task, WallTime};
-use luthier_kubelet::Kubelet;
 use luthier_pki::TokenKey;
-use luthier_runtime::Simulated;
 use luthier_sim::Network;
 use luthier_store::Store;
 use std::{
@@ -29,7 +27,8 @@ pub(super) struct Shared {
     pub(super) network: Network,
     pub(super) store: Arc<dyn Store>,
     pub(super) plan: Plan,
-    pub(super) scripts: Scripts,
+    #[cfg(feature = "nodes")]
+    pub(super) scripts: super::images::Scripts,
     pub(super) services: LocalServices,
     /// Signs service account tokens, which therefore outlive a master.
     pub(super) token_key: Arc<TokenKey>,
@@ -69,9 +68,11 @@ pub(super) struct Boot {
     /// A master's API server, once it serves.
     pub(super) api: Option<ApiServer>,
     /// A node's runtime.
-    pub(super) runtime: Option<Simulated>,
+    #[cfg(feature = "nodes")]
+    pub(super) runtime: Option<luthier_runtime::Simulated>,
     /// A node's agent, once it has registered.
-    pub(super) kubelet: Option<Arc<Kubelet>>,
+    #[cfg(feature = "nodes")]
+    pub(super) kubelet: Option<Arc<luthier_kubelet::Kubelet>>,
 }
 
 impl Boot {
@@ -103,7 +104,8 @@ impl Shared {
         network.add_node(STORE);
         plan.masters.iter().for_each(|name| network.add_node(name));
         Ok(Arc::new(Self {
-            scripts: Scripts::default(),
+            #[cfg(feature = "nodes")]
+            scripts: super::images::Scripts::default(),
             services: LocalServices::default(),
             token_key: Arc::new(TokenKey::generate()?),
             started_at: env.wall(),
@@ -143,7 +145,9 @@ impl Shared {
             env: self.new_env(name),
             dead: self.stopped.child(),
             api: None,
+            #[cfg(feature = "nodes")]
             runtime: None,
+            #[cfg(feature = "nodes")]
             kubelet: None,
         };
         self.replace_boot(name, Some(boot.clone()));

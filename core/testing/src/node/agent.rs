@@ -1,0 +1,121 @@
+//! The machine of a simulated node, and the kubelet that runs on it.
+
+use super::{NodeOptions, pod_range};
+use crate::{
+    Result,
+    report::{described, failure},
+    shared::{Boot, Shared},
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use luthier_apiserver::Identity;
+use luthier_controllers::LocalDirectories;
+use luthier_core::{Options, Runner};
+use luthier_kube::Informers;
+use luthier_kubelet::{Kubelet, Machine};
+use luthier_net::MemoryIpam;
+use luthier_runtime::{NetworkOwner, Simulated};
+use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
+
+/// Each pod needs an address from the node's range.
+const MAX_PODS: u32 = 1000;
+const FIRST_NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+/// Nothing answers there, but without an address every pod gets the warning `MissingClusterDNS`.
+const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+
+/// Starts the node at `index` with no containers, and returns once its agent has registered.
+pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Result {
+    let (options, env) = (&shared.plan.nodes[index], &boot.env);
+    let name = &options.name;
+    let (programs, pulls) = (shared.scripts.clone(), shared.scripts.clone());
+    let runtime = Simulated::new(env.clone())
+        .with_network(NetworkOwner::Agent)
+        .with_shell()
+        .with_programs(move |container| programs.program(container.image.as_str()))
+        .with_pull_failures(move |image| pulls.pull_failure(image));
+    shared.update_boot(name, boot, |boot| boot.runtime = Some(runtime.clone()));
+
+    let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
+    let client = shared.client(name, identity);
+    let address = Ipv4Addr::from_bits(FIRST_NODE_ADDRESS.to_bits() + index as u32);
+    let addresses = Arc::new(MemoryIpam::new([pod_range(index).into()]));
+    let labels = options.labels.iter().filter(|(key, _)| is_own_label(key));
+    let builder = Kubelet::builder(env.clone(), client.clone(), Arc::new(runtime))
+        .node_name(name)
+        .addresses([address.into()])
+        .cluster_dns([CLUSTER_DNS.into()], "cluster.local")
+        .labels(labels.cloned())
+        .taints(options.taints.clone())
+        .machine(options.machine()?)
+        .network(Arc::new(luthier_net::Simulated::new(addresses)));
+    let started = builder.start().await;
+    let kubelet = started.map_err(|e| failure(format!("{name}: {}", described(&e))))?;
+    shared.update_boot(name, boot, |boot| boot.kubelet = Some(Arc::new(kubelet)));
+
+    let mut runner = Runner::new(env.clone());
+    let directories = LocalDirectories::simulated(&Informers::new(env.clone(), client), name);
+    runner.add(directories, Options::default());
+    env.spawn("local storage", runner.run(boot.dead.clone()))
+        .detach();
+    Ok(())
+}
+
+impl NodeOptions {
+    /// Checks the options, and returns the machine that they describe.
+    pub(crate) fn machine(&self) -> Result<Machine, String> {
+        let invalid = |why: String| format!("node {:?}: {why}", self.name);
+        for pairs in [&self.labels, &self.capacity] {
+            let mut seen = BTreeMap::new();
+            for (key, value) in pairs {
+                if let Some(earlier) = seen.insert(key, value).filter(|earlier| *earlier != value) {
+                    return Err(invalid(format!("{key} is both {earlier:?} and {value:?}")));
+                }
+            }
+        }
+        let mut machine = Machine::simulated(16_000, 64 << 30, 110);
+        for (resource, quantity) in &self.capacity {
+            set_capacity(&mut machine, resource, quantity)
+                .map_err(|why| invalid(format!("capacity {resource}={quantity}: {why}")))?;
+        }
+        Ok(machine)
+    }
+}
+
+fn set_capacity(machine: &mut Machine, resource: &str, quantity: &str) -> Result<(), String> {
+    let nano = luthier_apimachinery::quantity::parse(quantity).and_then(|q| q.checked_nano());
+    let milli = nano.and_then(|nano| u64::try_from(nano.div_euclid(1_000_000)).ok());
+    let milli = milli.ok_or("expected a quantity such as 4, 500m or 8Gi")?;
+    match resource {
+        "cpu" => machine.cpu = milli,
+        "memory" => machine.memory = milli / 1000,
+        "ephemeral-storage" => machine.storage = milli / 1000,
+        "pods" => {
+            let pods = u32::try_from(milli / 1000).ok().filter(|n| *n <= MAX_PODS);
+            machine.pods = pods.ok_or(format!("expected at most {MAX_PODS}"))?;
+        }
+        _ if resource.contains('/') || resource.starts_with("hugepages-") => {
+            let quantity = Quantity(quantity.to_owned());
+            machine.extended.insert(resource.to_owned(), quantity);
+        }
+        _ => {
+            let known = "cpu, memory, ephemeral-storage, pods, hugepages-SIZE or DOMAIN/NAME";
+            return Err(format!("unknown resource, expected {known}"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the NodeRestriction admission rule lets a kubelet set this label.
+fn is_own_label(key: &str) -> bool {
+    let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+    let is_under = |root: &str| domain == root || domain.ends_with(&format!(".{root}"));
+    !(is_under("kubernetes.io") || is_under("k8s.io"))
+        || is_under("node.kubernetes.io")
+        || matches!(
+            key,
+            "kubernetes.io/hostname"
+                | "kubernetes.io/os"
+                | "kubernetes.io/arch"
+                | "topology.kubernetes.io/zone"
+                | "topology.kubernetes.io/region"
+        )
+}
