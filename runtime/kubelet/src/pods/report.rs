@@ -91,14 +91,19 @@ pub(super) fn status(
         if matches!(&state.sent, Some((sent, at)) if *sent == status && *at == version_of(&**pod)) {
             return StatusSync::Synced;
         }
-        let now = pod_sync.agent.env.now();
-        let period = match is_replacing {
-            true => MAX_BATCH_PERIOD,
-            false => BATCH_PERIOD * (Arc::strong_count(&pods.busy) as u32 - 1).max(1),
+
+        // Most deleted pods end at once, and the final status follows when the sandbox has stopped.
+        let is_deleted = pod.metadata.deletion_timestamp.is_some();
+        let is_ending = is_deleted && pod_sync.cx.running("sandbox");
+        let awaits_exit = is_deleted && !changes_containers(pod, &status);
+        let period = if is_replacing || is_ending || awaits_exit {
+            MAX_BATCH_PERIOD
+        } else {
+            BATCH_PERIOD * (Arc::strong_count(&pods.busy) as u32 - 1).max(1)
         };
+
+        let now = pod_sync.agent.env.now();
         let until = *state.stale.get_or_insert(now) + period.min(MAX_BATCH_PERIOD);
-        // The final status follows as soon as the sandbox has stopped.
-        let is_ending = pod.metadata.deletion_timestamp.is_some() && pod_sync.cx.running("sandbox");
         let is_urgent = state.progress >= Progress::Ended
             || (!is_replacing && !is_ending && changes_phase_or_readiness(pod, &status));
         if now < until && !is_urgent {
@@ -181,6 +186,14 @@ pub(super) async fn delete_now(api: ApiServer<'_>, pod: &Pod) -> kube::Result<()
         Err(e) if !e.is_not_found() => Err(e),
         _ => Ok(()),
     }
+}
+
+fn changes_containers(pod: &Pod, new: &PodStatus) -> bool {
+    pod.status.as_ref().is_none_or(|old| {
+        old.container_statuses != new.container_statuses
+            || old.init_container_statuses != new.init_container_statuses
+            || old.ephemeral_container_statuses != new.ephemeral_container_statuses
+    })
 }
 
 fn changes_phase_or_readiness(pod: &Pod, new: &PodStatus) -> bool {

@@ -53,6 +53,23 @@ async fn pod_runs_and_is_removed_after_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deleted_pod_that_soon_exits_gets_only_its_final_status() {
+    let node = TestNode::new(1, |runtime| {
+        runtime.with_programs(|_| Program::new().with_stop(Some((Duration::from_secs(1), 0))))
+    });
+    node.add(pod("a", one("web")));
+    node.after(1.0).await;
+    let writes = node.writes();
+
+    // The API server also raises the generation of a pod that it marks as deleted.
+    node.delete("a", 30);
+    node.update("a", |_| {});
+    node.after(1.5).await;
+    assert_eq!(node.summary("a"), "gone");
+    assert_eq!(node.writes() - writes, 2, "a status and the deletion");
+}
+
+#[tokio::test(start_paused = true)]
 async fn idle_node_writes_no_pod_status() {
     let node = test_node();
     node.add(pod("a", one("web")));
