@@ -205,5 +205,5 @@ impl ControlLoop for PodWorkers {
 fn is_undeleted(records: &RecordStore, pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_none()
         && !is_terminal(pod)
-        && records.get(uid_of(pod)).life.end_cause() == Some(&EndCause::Deleted)
+        && records.end_cause(uid_of(pod)) == Some(EndCause::Deleted)
 }

@@ -4,7 +4,7 @@
 //! volume can hold for minutes.
 
 use crate::{
-    lifecycle::record::{Life, PodRecord},
+    lifecycle::record::{EndCause, Life, PodRecord},
     locks::lock,
     spec::{is_static_uid, uid_of},
 };
@@ -101,6 +101,12 @@ impl RecordStore {
         self.entry(uid)
             .map(|entry| lock(&entry.current).clone())
             .unwrap_or_default()
+    }
+
+    /// Returns why a pod ends, if it does.
+    pub(crate) fn end_cause(&self, uid: &str) -> Option<EndCause> {
+        let entry = self.entry(uid)?;
+        lock(&entry.current).life.end_cause().cloned()
     }
 
     /// Changes a pod's record in memory.

@@ -143,8 +143,7 @@ impl PodSync<'_> {
 
     /// Returns whether the pod is known to end, and so needs no admission and no new resources.
     fn is_ending(&self, pod: &Pod) -> bool {
-        let record = self.agent.records.get(&self.view.pod_uid);
-        record.life.end_cause().is_some()
+        self.agent.records.end_cause(&self.view.pod_uid).is_some()
             || is_terminal(pod)
             || pod.metadata.deletion_timestamp.is_some()
             || lock(&self.state).termination.is_some()
