@@ -117,26 +117,27 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns a container's newest run, if that is in the current sandbox.
+    fn in_sandbox(&self, name: &str) -> Option<&RuntimeContainerStatus> {
+        let last = self.view.container(name);
+        last.filter(|c| Some(&c.sandbox) == self.sandbox)
+    }
+
     /// Adds the actions for init containers and sidecars. Returns whether main containers may run.
     fn plan_init_containers(&mut self, pod_containers: &[PodContainer<'_>]) -> bool {
-        let in_sandbox = |m: &PodContainer<'_>| {
-            self.view
-                .container(m.name())
-                .filter(|c| Some(&c.sandbox) == self.sandbox)
-        };
         // A main container in the current sandbox proves that initialization finished, even if the
         // init containers were removed since. One in an earlier sandbox does not: the node may have
         // rebooted.
         let initialized = pod_containers
             .iter()
-            .any(|m| m.role == ContainerRole::Main && in_sandbox(m).is_some());
+            .any(|m| m.role == ContainerRole::Main && self.in_sandbox(m.name()).is_some());
         let inits: Vec<_> = pod_containers
             .iter()
             .filter(|m| matches!(m.role, ContainerRole::Init | ContainerRole::Sidecar))
             .collect();
         let reached = inits
             .iter()
-            .rposition(|m| in_sandbox(m).is_some())
+            .rposition(|m| self.in_sandbox(m.name()).is_some())
             .unwrap_or(0);
         for (i, pod_container) in inits.iter().enumerate() {
             let passed = initialized || i < reached;
@@ -363,16 +364,11 @@ impl Planner<'_> {
     /// Limits the starts to those that a failed postStart hook has held up, if there are any.
     /// `SyncPod` goes on with them, and only the next sync restarts the hook's container.
     fn continue_after_failed_hook(&mut self, pod_containers: &[PodContainer<'_>]) {
-        let in_sandbox = |name: &str| {
-            let last = self.view.container(name);
-            last.filter(|c| Some(&c.sandbox) == self.sandbox)
-        };
-
         // The time at which the newest failed run among the earlier containers was created.
         let mut held_since = None;
         let mut held_up = Vec::new();
         for name in pod_containers.iter().map(PodContainer::name) {
-            let last = in_sandbox(name);
+            let last = self.in_sandbox(name);
             let exited = last.and_then(|c| c.state.exit()).map(|exit| exit.finished);
             if held_since.is_some() && exited <= held_since {
                 held_up.push(name);
