@@ -22,9 +22,16 @@ use std::{
 /// Whether this binary has `interpose!()`.
 pub(crate) static IS_INTERPOSED: AtomicBool = AtomicBool::new(false);
 
+/// A guest that reads the clock this often without a wait is taken to spin until it moves, as
+/// quanta does to calibrate itself. From then on each read takes [`SPIN_STEP_NANOS`].
+const MAX_FREE_READS: u64 = 100_000;
+const SPIN_STEP_NANOS: u64 = 1000;
+
 thread_local! {
     /// Without a destructor, whose registration would allocate.
     static CURRENT: Cell<Option<ManuallyDrop<Arc<Ambient>>>> = const { Cell::new(None) };
+    /// The run from whose threads this one descends. It has the system's clock and entropy.
+    static ANCESTOR: Cell<Option<ManuallyDrop<Arc<Ambient>>>> = const { Cell::new(None) };
 }
 
 /// The time and the random numbers of one run.
@@ -40,6 +47,8 @@ pub(crate) struct Ambient {
     elapsed_nanos: AtomicU64,
     /// The number of draws at the present instant.
     draws: AtomicU64,
+    /// The number of a guest's reads of the clock in its present turn.
+    reads: AtomicU64,
 }
 
 /// A guard that keeps the current thread in a run.
@@ -59,10 +68,19 @@ impl Ambient {
         Duration::from_nanos(self.elapsed_nanos.load(Relaxed))
     }
 
+    /// Moves the clock to `elapsed`, unless a guest has spun past that.
     pub(crate) fn advance_to(&self, elapsed: Duration) {
         let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
-        if self.elapsed_nanos.swap(nanos, Relaxed) != nanos {
+        if self.elapsed_nanos.fetch_max(nanos, Relaxed) < nanos {
             self.draws.store(0, Relaxed);
+        }
+        self.reads.store(0, Relaxed);
+    }
+
+    /// Counts a guest's read of the clock, and moves the clock if the guest spins.
+    pub(crate) fn count_read(&self) {
+        if self.reads.fetch_add(1, Relaxed) >= MAX_FREE_READS {
+            self.elapsed_nanos.fetch_add(SPIN_STEP_NANOS, Relaxed);
         }
     }
 
@@ -112,4 +130,20 @@ pub(crate) fn with_current<T>(read: impl FnOnce(&Ambient) -> T) -> Option<T> {
     let result = read(&current);
     CURRENT.set(Some(current));
     Some(result)
+}
+
+/// Records the run from which the current thread descends, or with `None` forgets it.
+pub(crate) fn set_ancestor(run: Option<Arc<Ambient>>) {
+    let earlier = ANCESTOR.replace(run.map(ManuallyDrop::new));
+    drop(earlier.map(ManuallyDrop::into_inner));
+}
+
+/// Returns the run of the current thread, or else the one from which it descends.
+pub(crate) fn enclosing() -> Option<Arc<Ambient>> {
+    [&CURRENT, &ANCESTOR].into_iter().find_map(|slot| {
+        let run = slot.take()?;
+        let shared = Arc::clone(&run);
+        slot.set(Some(run));
+        Some(shared)
+    })
 }

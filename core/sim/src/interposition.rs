@@ -7,11 +7,13 @@
 //! | caller | behaviour |
 //! |---|---|
 //! | a thread of a simulation | the run's clock and entropy, and no sockets |
+//! | a thread that descends from one | no sockets |
 //! | a *guest*: a copy of the binary that runs a [`Main`] | also its threads, waits and sockets |
 //! | any other thread | the C library's |
 
 #![allow(unsafe_code, reason = "replaces functions of the C library")]
 
+mod descendant;
 mod guest;
 pub mod hooks;
 mod program;
@@ -36,8 +38,11 @@ pub use socket::Socket;
 /// Other threads, such as those of other tests, keep the real clock, entropy and sockets.
 ///
 /// # Caveats
-/// A thread from `std::thread::spawn` is outside the run. The keys of a std `HashMap` also depend on
-/// the number of maps that its thread has created, which a lazy static changes in one run only.
+/// - A thread that the run starts with `std::thread::spawn` keeps the real clock and entropy. The
+///   rules for sockets, the kubeconfig and `exit` apply to it, for as long as it lives.
+/// - No rule applies to a subprocess.
+/// - The keys of a std `HashMap` also depend on the number of maps that its thread has created,
+///   which a lazy static changes in one run only.
 #[macro_export]
 macro_rules! interpose {
     () => {

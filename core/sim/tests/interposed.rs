@@ -153,6 +153,24 @@ fn socket_fails_a_run_that_may_install_signal_handlers() {
 }
 
 #[test]
+fn thread_that_descends_from_a_run_has_no_sockets_and_no_kubeconfig() {
+    fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+        thread::spawn(work).join().unwrap()
+    }
+    let path = run(1, async |_| on_thread(|| std::env::var("KUBECONFIG")));
+    assert!(path.unwrap().contains("has no kubeconfig"));
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let address = listener.local_addr().unwrap();
+    let connect = async move |_| on_thread(move || on_thread(move || TcpStream::connect(address)));
+    let failure = Simulation::new(1).try_run(connect).unwrap_err();
+    assert_eq!(failure.kind(), FailureKind::Socket, "{failure}");
+    assert!(listener.accept().is_err());
+    Simulation::new(1).with_real_io().run(connect).unwrap();
+}
+
+#[test]
 fn exit_inside_a_run_prints_the_seed_and_is_never_a_success() {
     let main = || run::<()>(7, async |_| std::process::exit(0));
     let (status, host) = execute(1, Main::new(main));
@@ -282,4 +300,36 @@ fn signal_reaches_the_handler_of_a_program_or_ends_it() {
 
     let (status, _) = execute(1, Main::new(|| thread::sleep(Duration::MAX)));
     assert_eq!(status.signal(), Some(libc::SIGTERM));
+}
+
+#[test]
+fn panic_of_a_task_on_the_main_thread_is_reported_and_that_of_main_is_an_exit() {
+    #[tokio::main(flavor = "current_thread")]
+    async fn main() {
+        assert!(tokio::spawn(async { panic!("of a task") }).await.is_err());
+        panic!("of main");
+    }
+    let (status, host) = execute(1, Main::new(main));
+    assert_eq!(status.code(), Some(101));
+    assert_eq!(host.panics.len(), 1, "{:?}", host.panics);
+    assert!(host.panics[0].ends_with(":\nof a task"));
+}
+
+#[test]
+fn clock_moves_for_a_program_that_spins_on_it_and_never_goes_back() {
+    let program = Main::new(|| {
+        let started = Instant::now();
+        while started.elapsed() < SECOND / 5 {
+            std::hint::spin_loop();
+        }
+        // The answer arrives at the instant at which the program started.
+        let mut stream = TcpStream::connect("echo:7").unwrap();
+        stream.shutdown(Shutdown::Write).unwrap();
+        stream.read_to_end(&mut vec![]).unwrap();
+        assert_eq!(started.elapsed().as_millis(), 200);
+        thread::sleep(SECOND);
+        assert_eq!(unix_seconds(), START + 1);
+    });
+    let (status, host) = execute(1, program);
+    assert!(status.success(), "{:?}", host.lines);
 }

@@ -25,6 +25,7 @@ use std::{
 /// The exit status of a Rust program that panics.
 pub(super) const PANIC_STATUS: i32 = 101;
 const MAIN_STACK_BYTES: usize = 16 << 20;
+const MAX_STANDARD_SIGNAL: i32 = 31;
 
 /// A function that calls the `main` at an address, and returns the exit status.
 pub(super) type Caller = unsafe fn(usize) -> i32;
@@ -59,6 +60,10 @@ unsafe fn run(start: Start) -> io::Result<()> {
     unsafe {
         env::remove_var(START_VARIABLE);
         move_variables_to_files()?;
+        // A test inherits ignored signals: SIGINT in the background of a script, SIGHUP from nohup.
+        for signal in 1..=MAX_STANDARD_SIGNAL {
+            libc::signal(signal, libc::SIG_DFL);
+        }
         libc::signal(libc::SIGPIPE, libc::SIG_IGN);
     }
     control::open()?;
@@ -66,7 +71,7 @@ unsafe fn run(start: Start) -> io::Result<()> {
     let ambient = AMBIENT.get_or_init(|| Ambient::new(start.seed, start.wall_start, None));
     ambient.advance_to(start.elapsed);
     threads::start(start.seed)?;
-    report_panics_of_other_threads();
+    report_panics_of_tasks();
 
     // SAFETY: The simulation took both addresses from the same binary.
     let caller =
@@ -112,11 +117,13 @@ pub(super) fn memory_file() -> io::Result<File> {
 }
 
 /// A runtime catches the panic of a task, and the program would go on without that task.
-fn report_panics_of_other_threads() {
+fn report_panics_of_tasks() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         print(info);
-        if threads::is_scheduled() && thread::current().name() != Some("main") {
+        // A runtime with one thread, such as actix's, runs its tasks on that of `main`.
+        let is_main = thread::current().name() == Some("main") && tokio::task::try_id().is_none();
+        if threads::is_scheduled() && !is_main {
             control::send(&Report::Panic(info.to_string()));
         }
     }));

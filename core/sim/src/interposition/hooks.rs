@@ -10,6 +10,7 @@
 pub use super::real::{Main, Routine};
 
 use super::{
+    descendant,
     guest::{self, sockets, threads},
     real::{self, fail},
 };
@@ -78,9 +79,11 @@ fn seed_ahash() {
 
 pub unsafe fn exit(status: c_int) -> ! {
     // std lets only one thread of a process reach this, once, so the program cannot go on.
-    let Some((seed, elapsed)) = ambient::with_current(|run| (run.seed, run.elapsed())) else {
+    let Some(run) = ambient::enclosing() else {
         real::exit(status)
     };
+    let seed = run.seed;
+    let elapsed = run.elapsed();
     // Not `eprintln`, whose output the test harness holds back.
     let _ = writeln!(
         std::io::stderr(),
@@ -91,15 +94,18 @@ pub unsafe fn exit(status: c_int) -> ! {
 }
 
 pub unsafe fn getenv(name: *const c_char) -> *mut c_char {
-    let replaced = ambient::with_current(|_| match CStr::from_ptr(name).to_bytes() {
+    let replaced = ambient::enclosing().and_then(|_| match CStr::from_ptr(name).to_bytes() {
         b"KUBECONFIG" => Some(NO_KUBECONFIG.as_ptr().cast_mut()),
         b"KUBERNETES_SERVICE_HOST" | b"KUBERNETES_SERVICE_PORT" => Some(ptr::null_mut()),
         _ => None,
     });
-    replaced.flatten().unwrap_or_else(|| real::getenv(name))
+    replaced.unwrap_or_else(|| real::getenv(name))
 }
 
 pub unsafe fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
+    if let Some(run) = guest::ambient() {
+        run.count_read();
+    }
     let now = with_run(|run| Some(clock_start(run, clock)? + run.elapsed()));
     let Some(now) = now.flatten() else {
         return real::clock_gettime(clock, time);
@@ -174,7 +180,10 @@ pub unsafe fn pthread_create(
     if threads::is_scheduled() {
         return threads::create(thread, attributes, routine, argument);
     }
-    real::pthread_create(thread, attributes, routine, argument)
+    match ambient::enclosing() {
+        Some(run) => descendant::create(run, thread, attributes, routine, argument),
+        None => real::pthread_create(thread, attributes, routine, argument),
+    }
 }
 
 pub unsafe fn pthread_join(thread: pthread_t, result: *mut *mut c_void) -> c_int {
@@ -369,7 +378,7 @@ fn with_run<T>(read: impl Fn(&Ambient) -> T) -> Option<T> {
 
 /// Fails the simulation of this thread, if it may not use sockets.
 fn is_forbidden(action: impl FnOnce() -> String) -> bool {
-    let Some(monitor) = ambient::with_current(|run| run.confined.clone()).flatten() else {
+    let Some(monitor) = ambient::enclosing().and_then(|run| run.confined.clone()) else {
         return false;
     };
     let message = format!(

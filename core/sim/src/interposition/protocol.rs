@@ -41,7 +41,7 @@ pub(super) enum Report {
     Idle(Option<Duration>),
     /// The connection that has just arrived is for this `host:port`.
     Connect(String),
-    /// A thread other than the main one has panicked.
+    /// A task, or a thread other than the main one, has panicked.
     Panic(String),
 }
 
@@ -95,7 +95,7 @@ impl Report {
             // A time beyond 584 years is as good as none.
             ("idle", time) => Some(Self::Idle(parse_time(time))),
             ("connect", host) => Some(Self::Connect(host.to_owned())),
-            ("panic", message) => Some(Self::Panic(message.to_owned())),
+            ("panic", message) => Some(Self::Panic(message.replace('\0', "\n"))),
             _ => None,
         }
     }
@@ -107,7 +107,7 @@ impl fmt::Display for Report {
             Self::Idle(Some(time)) => write!(f, "idle {}", time.as_nanos()),
             Self::Idle(None) => write!(f, "idle forever"),
             Self::Connect(host) => write!(f, "connect {host}"),
-            Self::Panic(message) => write!(f, "panic {}", message.replace('\n', " ")),
+            Self::Panic(message) => write!(f, "panic {}", message.replace('\n', "\0")),
         }
     }
 }

@@ -338,7 +338,8 @@ impl Gate {
         let departing = DEPARTING.swap(0, SeqCst);
         // SAFETY: Signal 0 only checks that the thread exists.
         unsafe {
-            let (process, thread) = (libc::getpid() as usize, departing as usize);
+            let process = libc::getpid() as usize;
+            let thread = departing as usize;
             while thread != 0 && real::syscall(libc::SYS_tgkill, process, thread, 0, 0, 0, 0) == 0 {
                 real::sched_yield();
             }
