@@ -1,8 +1,11 @@
 //! Scripts for the containers of simulated nodes, chosen by image.
 
 use super::{TestCluster, shared::lock};
-use luthier_runtime::{ExecOutput, Program};
+use async_trait::async_trait;
+use luthier_runtime::{ExecOutput, ImageService, ImageWrapper, Program};
 use std::{
+    fmt,
+    path::Path,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -97,6 +100,12 @@ impl Image {
         self.add(Step::FailPull(message.into()))
     }
 
+    /// Makes the images present on every node without a pull, as `kind load` does. A container with
+    /// `imagePullPolicy: Never` needs this.
+    pub fn preload(&self) -> &Self {
+        self.add(Step::Preload)
+    }
+
     /// Adds a line to the log of containers.
     pub fn log(&self, line: impl Into<String>) -> &Self {
         let line = line.into();
@@ -167,6 +176,7 @@ struct Rule {
 enum Step {
     Change(Arc<dyn Fn(Program) -> Program + Send + Sync>),
     FailPull(String),
+    Preload,
     Reset,
 }
 
@@ -175,7 +185,7 @@ impl Scripts {
         let steps = self.steps(image).into_iter();
         steps.fold(Program::new(), |program, step| match step {
             Step::Change(change) => change(program),
-            Step::FailPull(_) => program,
+            Step::FailPull(_) | Step::Preload => program,
             Step::Reset => Program::new(),
         })
     }
@@ -183,9 +193,18 @@ impl Scripts {
     pub(super) fn pull_failure(&self, image: &str) -> Option<String> {
         let steps = self.steps(image).into_iter();
         steps.fold(None, |failure, step| match step {
-            Step::Change(_) => failure,
+            Step::Change(_) | Step::Preload => failure,
             Step::FailPull(message) => Some(message),
             Step::Reset => None,
+        })
+    }
+
+    fn is_preloaded(&self, image: &str) -> bool {
+        let steps = self.steps(image).into_iter();
+        steps.fold(false, |is_preloaded, step| match step {
+            Step::Change(_) | Step::FailPull(_) => is_preloaded,
+            Step::Preload => true,
+            Step::Reset => false,
         })
     }
 
@@ -208,6 +227,40 @@ impl Scripts {
             rule.step.clone()
         });
         steps.collect()
+    }
+}
+
+/// The images of a node: those that it has pulled, and those of [`Image::preload`].
+pub(super) struct NodeImages {
+    pub(super) pulled: Arc<dyn ImageService>,
+    pub(super) scripts: Scripts,
+}
+
+impl fmt::Debug for NodeImages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeImages").finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl ImageWrapper for NodeImages {
+    fn inner(&self) -> &dyn ImageService {
+        &*self.pulled
+    }
+
+    async fn status(&self, image: &str) -> luthier_runtime::Result<Option<luthier_runtime::Image>> {
+        if self.scripts.is_preloaded(image) {
+            let present = luthier_runtime::Image::new(image).with_tags([image.to_owned()]);
+            return Ok(Some(present));
+        }
+        self.pulled.status(image).await
+    }
+
+    async fn mount(&self, image: &str, target: &Path) -> luthier_runtime::Result<()> {
+        if self.scripts.is_preloaded(image) {
+            return Ok(());
+        }
+        self.pulled.mount(image, target).await
     }
 }
 

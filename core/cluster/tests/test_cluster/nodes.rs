@@ -96,6 +96,20 @@ fn pod_waits_for_its_secret_and_config_map_and_gets_its_claim() {
 }
 
 #[test]
+fn pod_that_never_pulls_runs_once_its_image_is_preloaded() {
+    TestCluster::builder().run(1, async |c| {
+        let main = json!({ "name": "main", "image": "dev.local/a:1", "imagePullPolicy": "Never" });
+        c.apply_object(&pod("a", "", json!({ "containers": [main] })))
+            .await?;
+        c.until("a", waits_for("ErrImageNeverPull")).await?;
+
+        c.image("dev.local/*").fail_pull("no registry").preload();
+        c.until("a", is_pod_ready).await?;
+        Ok(())
+    });
+}
+
+#[test]
 fn scripts_decide_readiness_exits_and_pulls() {
     TestCluster::builder().run(1, async |c| {
         c.image("slow:*").ready_after(secs(20));

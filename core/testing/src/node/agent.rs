@@ -3,6 +3,7 @@
 use super::{NodeOptions, pod_range};
 use crate::{
     Result,
+    images::NodeImages,
     report::{described, failure},
     shared::{Boot, Shared},
 };
@@ -13,7 +14,7 @@ use luthier_core::{Options, Runner};
 use luthier_kube::Informers;
 use luthier_kubelet::{Kubelet, Machine};
 use luthier_net::MemoryIpam;
-use luthier_runtime::{NetworkOwner, Simulated};
+use luthier_runtime::{NetworkOwner, Simulated, wrap_images};
 use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
 
 /// Each pod needs an address from the node's range.
@@ -33,13 +34,15 @@ pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
         .with_programs(move |container| programs.program(container.image.as_str()))
         .with_pull_failures(move |image| pulls.pull_failure(image));
     shared.update_boot(name, boot, |boot| boot.runtime = Some(runtime.clone()));
+    let scripts = shared.scripts.clone();
+    let runtime = wrap_images(runtime, |pulled| NodeImages { pulled, scripts })?;
 
     let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
     let client = shared.client(name, identity);
     let address = Ipv4Addr::from_bits(FIRST_NODE_ADDRESS.to_bits() + index as u32);
     let addresses = Arc::new(MemoryIpam::new([pod_range(index).into()]));
     let labels = options.labels.iter().filter(|(key, _)| is_own_label(key));
-    let builder = Kubelet::builder(env.clone(), client.clone(), Arc::new(runtime))
+    let builder = Kubelet::builder(env.clone(), client.clone(), runtime)
         .node_name(name)
         .addresses([address.into()])
         .cluster_dns([CLUSTER_DNS.into()], "cluster.local")
