@@ -3,7 +3,7 @@
 use http::request::Parts;
 use luthier_apiserver::request::{Info, Query};
 use serde_json::Value;
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// Subresources that stream or proxy, and store nothing.
 const STREAMS: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
@@ -49,6 +49,31 @@ impl fmt::Display for Request {
             .iter()
             .try_for_each(|error| write!(f, " {error}"))
     }
+}
+
+/// Returns lines for the last `limit` different `requests`, the oldest first. Many operators meet
+/// the same 404 or 409 at every reconcile, which would crowd out the failure that matters.
+pub(super) fn latest_distinct<'a>(
+    requests: impl Iterator<Item = &'a Request>,
+    limit: usize,
+) -> Vec<String> {
+    let mut latest = BTreeMap::<_, (usize, &Request, usize)>::new();
+    for (position, request) in requests.enumerate() {
+        let target = (&request.resource, &request.namespace, &request.name);
+        let outcome = (request.status, &request.error);
+        let key = (&request.actor, &request.verb, target, outcome);
+        let times = latest.get(&key).map_or(1, |&(_, _, times)| times + 1);
+        latest.insert(key, (position, request, times));
+    }
+
+    let mut latest = Vec::from_iter(latest.into_values());
+    latest.sort_by_key(|(position, ..)| *position);
+    let kept = &latest[latest.len().saturating_sub(limit)..];
+    let lines = kept.iter().map(|(_, request, times)| match times {
+        1 => request.to_string(),
+        _ => format!("{request} ({times} times)"),
+    });
+    lines.collect()
 }
 
 /// The verb and target of a request.

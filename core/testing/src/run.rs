@@ -7,7 +7,8 @@ pub use failure::{Failure, FailureKind};
 pub(super) use replay::{Transcript, with_replay};
 
 use super::{
-    Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described, shared::lock,
+    Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described,
+    requests::latest_distinct, shared::lock,
 };
 use futures::FutureExt;
 use luthier_sim::{Network, Sim, Simulation};
@@ -244,15 +245,14 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn of(cluster: &TestCluster) -> Self {
-        let mut requests = cluster.requests();
-        requests.retain(|request| request.error.is_some());
-        let latest = &requests[requests.len().saturating_sub(REPORTED_LINES)..];
+        let requests = cluster.requests();
+        let failed = requests.iter().filter(|request| request.error.is_some());
         let mut log = cluster.log();
         Self {
             log: log.split_off(log.len().saturating_sub(REPORTED_LOG_LINES)),
             unfired: cluster.faults().traffic().unfired(),
             events: (cluster.recent_events(REPORTED_LINES).now_or_never()).unwrap_or_default(),
-            failed_requests: latest.iter().map(ToString::to_string).collect(),
+            failed_requests: latest_distinct(failed, REPORTED_LINES),
         }
     }
 }
