@@ -12,7 +12,7 @@ use http_body_util::StreamBody;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{ResourceExt, client::Body};
 use luthier::testing::{
-    Builder, Failure, FailureKind, Identity, Main, Process, Result, TestCluster, secs,
+    Builder, Disturbance, Failure, FailureKind, Identity, Main, Process, Result, TestCluster, secs,
 };
 use std::{
     convert::Infallible,
@@ -141,6 +141,47 @@ fn each_crash_point_finds_the_repeated_call_of_main() {
         Ok(calls.lock().unwrap().len())
     });
     assert_failure(result, FailureKind::EndStateDiffers, &["1 -> 2"]);
+}
+
+/// Reads a quota and creates a bucket, each until the cloud confirms it.
+fn retry_blindly() -> std::io::Result<()> {
+    use std::io::Write;
+
+    let calls = [
+        ("kubernetes.default.svc:80", "GET /version"),
+        ("cloud.test:80", "POST /quota"),
+        ("cloud.test:80", "POST /buckets"),
+    ];
+    for (host, call) in calls {
+        loop {
+            let mut stream = std::net::TcpStream::connect(host)?;
+            write!(stream, "{call} HTTP/1.1\r\nConnection: close\r\n\r\n")?;
+            if std::io::read_to_string(stream).is_ok_and(|text| text.starts_with("HTTP/1.1 200")) {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn search_loses_the_response_to_each_different_call_of_a_host() {
+    let explorer = api_only().explore(async |c| {
+        let calls = mock_cloud(&c);
+        c.process_main("op", Identity::admin(), Main::new(retry_blindly))
+            .allow_exit();
+        c.settle().await?;
+        let calls = calls.lock().expect("no holder panics");
+        Ok(calls.iter().filter(|path| *path == "/buckets").count())
+    });
+    let explorer = explorer.with_disturbances([Disturbance::LostResponse]);
+    let report = explorer.try_run().unwrap();
+    assert_eq!(report.runs(), 2, "{report}");
+    let [finding] = report.findings() else {
+        panic!("{report}")
+    };
+    assert!(finding.message().contains("1 -> 2"), "{report}");
+    assert!(finding.steps()[0].ends_with("/proxy #2"), "{report}");
 }
 
 #[test]

@@ -7,6 +7,7 @@ use super::{
 use crate::{
     CrashPoint,
     faults::{Trace, TracedRequest, resource_of},
+    process::Moment,
 };
 use luthier_env::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,17 +21,47 @@ const STEPS_PER_COMBINATION: usize = 5;
 /// A process, a verb and a resource.
 pub(super) type RequestKind = (String, String, String);
 
+/// The chance that the disturbance of a write does lasting harm, the greatest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Risk {
+    /// The run sent it once, so it has a condition, which may not hold at the next attempt.
+    SentOnce,
+    /// A status or an Event, which mostly follows from what the other writes have done.
+    Report,
+    /// The run sent the same again, so the next reconcile is likely to make up for it.
+    Repeated,
+}
+
+/// The number of times that a run sent each request, by its fingerprint.
+struct Repeats(BTreeMap<u64, usize>);
+
+impl Repeats {
+    fn new(trace: &Trace) -> Self {
+        let mut counts = BTreeMap::new();
+        for request in &trace.requests {
+            count(&mut counts, request.fingerprint);
+        }
+        Self(counts)
+    }
+
+    fn risk(&self, write: &TracedRequest) -> Risk {
+        if self.0[&write.fingerprint] > 1 {
+            Risk::Repeated
+        } else if write.is_event || write.info.subresource == "status" {
+            Risk::Report
+        } else {
+            Risk::SentOnce
+        }
+    }
+}
+
 /// Returns every single step for an undisturbed run, with the kinds of disturbance taking turns.
+/// Each kind takes the writes in the order of their [`Risk`].
 pub(super) fn single_steps(points: &[CrashPoint], trace: &Trace, edits: &[Step]) -> Vec<Step> {
-    let crashes = points.iter().map(|point| {
-        let crash = Action::Crash {
-            moment: point.moment,
-            number: point.number(),
-        };
-        Step::new(point.process(), crash)
-    });
-    let steps = crashes
-        .chain(request_steps(trace))
+    let repeats = Repeats::new(trace);
+    let steps = crash_steps(points, trace, &repeats)
+        .into_iter()
+        .chain(request_steps(trace, &repeats))
         .chain(event_steps(trace))
         .chain(edits.iter().cloned());
 
@@ -42,7 +73,35 @@ pub(super) fn single_steps(points: &[CrashPoint], trace: &Trace, edits: &[Step])
     turns.into_iter().map(|(_, step)| step).collect()
 }
 
-fn request_steps(trace: &Trace) -> Vec<Step> {
+fn crash_steps(points: &[CrashPoint], trace: &Trace, repeats: &Repeats) -> Vec<Step> {
+    let mut counts = BTreeMap::new();
+    let mut risks = BTreeMap::new();
+    for write in trace.requests.iter().filter(|request| request.is_write) {
+        let number = count(&mut counts, &write.actor);
+        risks.insert((&*write.actor, number), repeats.risk(write));
+    }
+
+    let mut steps = vec![];
+    let mut risk = None;
+    for point in points {
+        let moment = point.moment;
+        let number = point.number();
+        // The point after a write counts only accepted ones, but follows the point before it.
+        if moment == Moment::Before {
+            risk = risks.get(&(point.process(), number)).copied();
+        }
+        let step = Step::new(point.process(), Action::Crash { moment, number });
+        steps.push((risk.unwrap_or(Risk::Repeated), step));
+    }
+    riskiest_first(steps)
+}
+
+fn riskiest_first(mut steps: Vec<(Risk, Step)>) -> Vec<Step> {
+    steps.sort_by_key(|(risk, _)| *risk);
+    steps.into_iter().map(|(_, step)| step).collect()
+}
+
+fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
     let mut distinct = BTreeSet::new();
     let mut kinds = BTreeSet::new();
     let mut writes = vec![];
@@ -50,21 +109,25 @@ fn request_steps(trace: &Trace) -> Vec<Step> {
     for (traced, request) in numbered(trace) {
         // An operator repeats its reads and idle writes at every reconcile. They are worth another
         // try once the scenario has given it something new to do.
-        let outcome = (traced.status, &traced.version);
+        // All calls to one host have the same summary, and none has a version.
+        let call = (traced.info.subresource == "proxy").then_some(traced.fingerprint);
+        let outcome = (traced.status, &traced.version, call);
         if !distinct.insert((&traced.actor, &traced.summary, outcome, traced.phase)) {
             continue;
         }
-        if !traced.is_write {
+        if !has_effect(traced) {
             others.extend(faults(traced, request));
             continue;
         }
-        writes.extend(faults(traced, request.clone()));
+        let risk = repeats.risk(traced);
+        let steps = faults(traced, request.clone()).into_iter();
+        writes.extend(steps.map(|step| (risk, step)));
         if kinds.insert(kind_of(traced)) {
             let times = OUTAGE_ATTEMPTS;
             others.push(Step::new(&traced.actor, Action::Fail { request, times }));
         }
     }
-    [writes, others].concat()
+    [riskiest_first(writes), others].concat()
 }
 
 fn event_steps(trace: &Trace) -> Vec<Step> {
@@ -125,11 +188,15 @@ fn faults(traced: &TracedRequest, request: NthRequest) -> Vec<Step> {
         times: 1,
     }];
     // Without an effect, a lost response is just another failure.
-    if traced.is_write && traced.is_success() {
+    if has_effect(traced) && traced.is_success() {
         actions.push(Action::Lose { request });
     }
     let steps = actions.into_iter();
     steps.map(|fault| Step::new(&traced.actor, fault)).collect()
+}
+
+fn has_effect(traced: &TracedRequest) -> bool {
+    traced.is_write || traced.is_outside_write
 }
 
 /// Returns the requests that a rule can select, each with its position among those of its kind.

@@ -9,6 +9,9 @@ use luthier_apiserver::authorization::Rule;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The group and plural of each resource that a cluster serves.
+pub(super) type Resources = BTreeSet<(String, String)>;
+
 /// Describes each right that RBAC refused, such as `"op" may not patch resource "events" ...`.
 pub(super) fn missing(trace: &Trace) -> BTreeSet<String> {
     let mut refused = BTreeMap::new();
@@ -56,7 +59,11 @@ pub(super) struct Grants(Vec<Grant>);
 
 impl Grants {
     /// `users` holds the user of each process.
-    pub(super) fn new(objects: &Objects, users: &BTreeMap<String, String>) -> Self {
+    pub(super) fn new(
+        objects: &Objects,
+        users: &BTreeMap<String, String>,
+        served: &Resources,
+    ) -> Self {
         let mut grants = vec![];
         let is_binding =
             |o: &&Value| o["kind"] == "RoleBinding" || o["kind"] == "ClusterRoleBinding";
@@ -69,7 +76,7 @@ impl Grants {
             };
             let found = objects.get(&role).into_iter().flatten();
             let rules = found.flat_map(|role| items(&role["rules"]));
-            let parts: Vec<_> = rules.flat_map(parts).collect();
+            let parts: Vec<_> = rules.flat_map(|rule| parts(rule, served)).collect();
 
             for (process, _) in users.iter().filter(|(_, user)| binds(binding, user)) {
                 grants.extend(parts.iter().map(|(target, rule)| Grant {
@@ -123,12 +130,19 @@ impl Grants {
 }
 
 /// Splits a `PolicyRule` into one rule for each verb and target.
-fn parts(rule: &Value) -> Vec<(String, Rule)> {
+fn parts(rule: &Value, served: &Resources) -> Vec<(String, Rule)> {
     let list = |field: &str| Vec::from_iter(items(&rule[field]).map(|v| text(v).to_owned()));
     let mut targets = vec![];
-    for group in list("apiGroups") {
+    let groups = list("apiGroups");
+    for group in &groups {
         for resource in list("resources") {
-            let target = match (&*group, resource.split_once('/')) {
+            // A rule with several groups also spells pairs such as `configmaps.apps`.
+            let plural = resource.split('/').next().unwrap_or_default();
+            let exists = served.contains(&(group.clone(), plural.to_owned()));
+            if groups.len() > 1 && !exists && group != "*" && plural != "*" {
+                continue;
+            }
+            let target = match (group.as_str(), resource.split_once('/')) {
                 ("", _) => resource.clone(),
                 (_, Some((plural, subresource))) => format!("{plural}.{group}/{subresource}"),
                 (_, None) => format!("{resource}.{group}"),

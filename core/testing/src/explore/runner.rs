@@ -11,6 +11,7 @@ use crate::{
     crash_points::{LONG_TAIL, Rollouts, TAIL, Trial, conclude, shorten},
     faults::Trace,
     process::{Moment, Outcome, Write},
+    requests::latest_distinct,
     run::Plan,
     shared::lock,
 };
@@ -69,6 +70,8 @@ pub(super) struct Record {
     pub(super) failed_requests: Vec<String>,
     /// The user of each process.
     pub(super) users: BTreeMap<String, String>,
+    /// The resources that were served at the end. Only an undisturbed run has them.
+    pub(super) resources: rights::Resources,
     /// The possible changes of specs. Only an undisturbed run has them.
     pub(super) spec_changes: Vec<Step>,
     /// Whether the API refused the plan's change of a spec, so that the run means nothing.
@@ -98,6 +101,7 @@ struct Probe {
     detour: Option<Arc<Detour>>,
     faults: Vec<Option<Fault>>,
     trial: Option<Trial<Returned>>,
+    resources: rights::Resources,
     spec_changes: Vec<Step>,
 }
 
@@ -247,6 +251,11 @@ fn run(
         if steps.is_empty() {
             let changes = detour.spec_changes(&settings.fixed_fields).await?;
             lock(&inside).spec_changes = changes;
+            let kinds = c.faults().kinds();
+            let resources = kinds
+                .iter()
+                .map(|k| (k.group.to_string(), k.plural.to_string()));
+            lock(&inside).resources = resources.collect();
         }
         Ok(())
     });
@@ -284,9 +293,8 @@ impl Probe {
         // That an object is not there yet is the answer to a question, and would hide the rest.
         let is_failure =
             |r: &&Request| r.error.is_some() && (r.verb != "get" || r.status != Some(404));
-        let failed: Vec<_> = state.log.iter().filter(is_failure).collect();
-        let latest = &failed[failed.len().saturating_sub(REPORTED_REQUESTS)..];
-        let failed_requests = latest.iter().map(ToString::to_string).collect();
+        let failed = state.log.iter().filter(is_failure);
+        let failed_requests = latest_distinct(failed, REPORTED_REQUESTS);
         let mut users = state.users.clone();
         users.retain(|actor, _| state.processes.contains_key(actor));
         Record {
@@ -294,6 +302,7 @@ impl Probe {
             hits,
             failed_requests,
             users,
+            resources: self.resources,
             spec_changes: self.spec_changes,
             is_void,
         }

@@ -70,7 +70,7 @@ impl<'a> Search<'a> {
             baseline,
             exploration: Exploration::new(explorer.builder.crash_seed()),
             explained: BTreeMap::new(),
-            grants: Grants::new(baseline.trial.objects(), &record.users),
+            grants: Grants::new(baseline.trial.objects(), &record.users, &record.resources),
             known_requests: BTreeSet::new(),
             follow_ups: vec![],
             harmless: vec![],

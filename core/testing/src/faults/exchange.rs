@@ -88,7 +88,7 @@ async fn exchange(
 
     let traced = if actor.is_process {
         traffic
-            .trace(|trace| trace.add_request(&actor.name, &call))
+            .trace(|trace| trace.add_request(&actor.name, &call, &parts, &body))
             .flatten()
     } else {
         None

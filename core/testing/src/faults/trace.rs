@@ -1,9 +1,10 @@
 //! The record of what processes send and receive, in the order in which the rules count it.
 
 use crate::requests::Call;
-use http::StatusCode;
+use http::{StatusCode, request::Parts};
 use luthier_apiserver::request::Info;
 use serde_json::Value;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// The number of requests, and of events, that a trace keeps.
 const MAX_TRACED: usize = 10_000;
@@ -22,7 +23,12 @@ pub(crate) struct TracedRequest {
     pub(crate) actor: String,
     pub(crate) info: Info,
     pub(crate) summary: String,
+    /// A hash of the method, the URL and the body.
+    pub(crate) fingerprint: u64,
     pub(crate) is_write: bool,
+    pub(crate) is_event: bool,
+    /// Whether it asks a mock or a proxied server for a change.
+    pub(crate) is_outside_write: bool,
     pub(crate) phase: usize,
     pub(crate) status: Option<u16>,
     /// The resource version that a write left, unless its object is an Event.
@@ -33,16 +39,26 @@ pub(crate) struct TracedRequest {
 
 impl Trace {
     /// Adds a request and returns its index, unless the trace is full.
-    pub(super) fn add_request(&mut self, actor: &str, call: &Call) -> Option<usize> {
+    pub(super) fn add_request(
+        &mut self,
+        actor: &str,
+        call: &Call,
+        request: &Parts,
+        body: &[u8],
+    ) -> Option<usize> {
         let index = self.requests.len();
         if index == MAX_TRACED {
             return None;
         }
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
         self.requests.push(TracedRequest {
             actor: actor.to_owned(),
             info: call.info.clone(),
             summary: call.to_string(),
+            fingerprint: hasher.hash_one((&request.method, &request.uri, body)),
             is_write: call.is_write(),
+            is_event: call.is_event(),
+            is_outside_write: call.info.subresource == "proxy" && !request.method.is_safe(),
             phase: self.phase,
             status: None,
             version: String::new(),

@@ -15,7 +15,10 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response, uri::Authority};
 use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
 use kube::{Client, client::Body};
-use std::sync::{Arc, Mutex};
+use std::{
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    sync::{Arc, Mutex},
+};
 use tower::{Service, ServiceExt};
 
 const GROUP: &str = "mocks.luthier.test";
@@ -84,9 +87,12 @@ pub(super) async fn call(instance: Arc<Instance>, host: String, request: Request
     (supervisor.shared).transcribe(&supervisor.name, &summary, request.body());
     let mock = supervisor.shared.state().mocks.get(&host).cloned();
     let mock = mock.ok_or(STOPPED)?;
+    // A search tells the calls to one host apart by their URLs and bodies.
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let hash = hasher.hash_one((request.uri(), request.body()));
     let stand_in = Request::builder()
         .method(request.method())
-        .uri(format!("/apis/{GROUP}/v1/hosts/{host}/proxy"))
+        .uri(format!("/apis/{GROUP}/v1/hosts/{host}/proxy/{hash}"))
         .extension(Origin {
             instance,
             jitter: None,

@@ -216,6 +216,80 @@ fn outage_is_shrunk_to_the_fewest_failures_that_do_harm() {
     assert_eq!(steps, ["op: fail create configmaps #1 for 2 attempts"]);
 }
 
+/// Applies ten ConfigMaps in each of three passes, and ignores the failure of a single write after
+/// the first pass. Each pass also deletes a ConfigMap that does not exist.
+async fn mostly_idempotent(client: kube::Client) -> kube::Result<()> {
+    let maps = Api::<ConfigMap>::default_namespaced(client);
+    let params = kube::api::PatchParams::apply("op");
+    let is_new = maps.get_opt("m9").await?.is_none();
+    for pass in 0..3 {
+        for name in (0..10).map(|number| format!("m{number}")) {
+            maps.patch(&name, &params, &Patch::Apply(config_map(&name, 1)))
+                .await?;
+        }
+        if is_new && pass == 0 {
+            drop(
+                maps.create(&Default::default(), &config_map("once", 1))
+                    .await,
+            );
+        }
+        drop(maps.delete("legacy", &Default::default()).await);
+    }
+    pending().await
+}
+
+#[test]
+fn write_that_is_sent_once_is_disturbed_before_those_that_every_pass_repeats() {
+    let explorer = api_only().explore(async |c| {
+        c.process("op", Identity::admin(), mostly_idempotent)
+            .restart_on_exit();
+        Ok(())
+    });
+    for (disturbance, step) in [
+        (Disturbance::Crash, "op: crash before write 11"),
+        (Disturbance::FailedRequest, "op: fail create configmaps #1"),
+    ] {
+        let first = explorer
+            .clone()
+            .with_disturbances([disturbance])
+            .with_max_runs(1);
+        let parts = [
+            step,
+            "ConfigMap default/once",
+            "\"legacy\" not found (3 times)",
+        ];
+        assert_reports(&first.try_run().unwrap(), &parts);
+    }
+}
+
+#[test]
+fn unused_rights_leave_out_the_pairs_that_a_rule_with_several_groups_only_spells() {
+    let explorer = api_only().explore(async |c| {
+        c.apply_yaml(
+            "{ apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: { name: op }, rules:
+               [{ apiGroups: ['', apps], resources: [configmaps, deployments], verbs: [create] }] }",
+        )
+        .await?;
+        c.apply_yaml(
+            "{ apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: { name: op },
+               roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: op },
+               subjects: [{ kind: ServiceAccount, name: op }] }",
+        )
+        .await?;
+        c.process("op", c.service_account("default", "op"), |client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            drop(maps.create(&Default::default(), &config_map("a", 1)).await);
+            pending::<()>().await;
+        });
+        Ok(())
+    });
+    let exploration = explorer.with_max_runs(1).run();
+    assert_eq!(
+        exploration.unused_rights(),
+        ["Role default/op: create on deployments.apps"]
+    );
+}
+
 #[test]
 fn search_or_replay_that_would_test_nothing_is_an_error() {
     let nothing = impatient(1).with_disturbances([Disturbance::SpecChange]);
