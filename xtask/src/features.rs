@@ -5,7 +5,13 @@ use luthier_lab::output;
 use std::{collections::BTreeSet, path::Path, process::Command};
 
 /// Members that are built without luthier-features, to start quickly or because they have no tests.
-const EXEMPT: &[&str] = &["xtask", "luthier-features", "luthier-fuzz", "luthier-lab"];
+const EXEMPT: &[&str] = &[
+    "xtask",
+    "luthier-features",
+    "luthier-fuzz",
+    "luthier-lab",
+    "luthier-macros",
+];
 
 /// The features that the workspace enables in the facade's dependencies.
 const MEMBER_FEATURES: &[(&str, &[&str])] = &[

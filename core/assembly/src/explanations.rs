@@ -1,9 +1,9 @@
 //! The computed `PodExplanation` resource.
 
-use async_trait::async_trait;
 use kube::Client;
 use luthier_apiserver::{Computed, Identity};
 use luthier_env::Env;
+use luthier_macros::async_impl;
 use luthier_sched_kube::{ClusterSnapshot, PodExplanation, Profiles};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ impl Explanations {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Computed for Explanations {
     fn definition(&self) -> &str {
         PodExplanation::DEFINITION

@@ -7,7 +7,6 @@ use super::{
     report::{described, failure},
     shared::{Boot, STORE, Shared},
 };
-use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_apiserver::{
     authentication::Authenticator,
@@ -15,6 +14,7 @@ use luthier_apiserver::{
 };
 use luthier_assembly::ControlPlane;
 use luthier_env::{Env, select};
+use luthier_macros::async_impl;
 use luthier_store::{
     self as store, Leases, RangeRequest, RangeResponse, Revision, Store, StoreStatus, Txn,
     TxnResponse, WatchRequest, WatchStream,
@@ -99,7 +99,7 @@ impl RemoteStore {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Store for RemoteStore {
     async fn range(&self, request: RangeRequest) -> store::Result<RangeResponse> {
         self.connect("range").await?.range(request).await
@@ -146,7 +146,7 @@ struct Dialer {
     env: Env,
 }
 
-#[async_trait]
+#[async_impl]
 impl NodeDialer for Dialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
         let (network, master) = (self.shared.network.clone(), self.master.clone());

@@ -10,7 +10,7 @@ use crate::{
     request::Request,
     response::{ApiResponse, Incoming},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{Result, Status},
     tree::Tree,
@@ -72,7 +72,7 @@ struct Connector {
     pages: Arc<PageBuffers>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Handler for Connector {
     async fn call(
         &self,

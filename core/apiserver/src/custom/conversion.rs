@@ -8,7 +8,7 @@ use crate::{
     offload,
     validation::{Errors, Field, metadata},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     limits::{MAX_OBJECT_BYTES, out_of_range},
@@ -115,7 +115,7 @@ impl Webhook {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Converter for Webhook {
     async fn convert(
         &self,

@@ -4,6 +4,7 @@ use super::timeouts::{self, NEXT_ADDRESS_DELAY, NODE_DIAL_TIMEOUT};
 use async_trait::async_trait;
 use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
+use luthier_macros::async_impl;
 use luthier_object::tree::Tree;
 use luthier_pki::{CertificateAuthority, Subject, explain_tls_error};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
@@ -140,7 +141,7 @@ impl NodeCaDialer {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl NodeDialer for NodeCaDialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
         let mut node = node.clone();
@@ -163,7 +164,7 @@ impl TimedDialer {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl NodeDialer for TimedDialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
         let dialed = self.env.timeout(NODE_DIAL_TIMEOUT, self.inner.dial(node));
@@ -196,7 +197,7 @@ impl fmt::Debug for TlsDialer {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl NodeDialer for TlsDialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
         self.open(node)

@@ -8,8 +8,8 @@ use crate::{
     request::{DeleteOptions, Request, Write},
     storage::Claims,
 };
-use async_trait::async_trait;
 use futures::{FutureExt, future::BoxFuture};
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     status::{FieldError, Result, Status},
@@ -163,7 +163,7 @@ impl Strategy for Checked {
 
 struct ConvertEach(Box<dyn Fn(&Kind, &Tree) -> Result<Tree> + Send + Sync>);
 
-#[async_trait]
+#[async_impl]
 impl Converter for ConvertEach {
     async fn convert(&self, _: &Context, to: &Kind, objects: &mut [&mut Tree]) -> Result<()> {
         for object in objects {
@@ -179,7 +179,7 @@ impl Converter for ConvertEach {
 type Pending = BoxFuture<'static, Result<Tree>>;
 struct Action(Box<dyn Fn(Arc<Context>, Request, &Tree) -> Result<Pending> + Send + Sync>);
 
-#[async_trait]
+#[async_impl]
 impl Handler for Action {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
         let object = input.object.ok_or_else(Status::method_not_allowed)?;

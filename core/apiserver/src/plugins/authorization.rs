@@ -34,7 +34,7 @@ use crate::{
     request::{Identity, Info},
     storage::{Object, Observer},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{kinds::Table, status::Result, tree::Tree};
 use std::sync::{Arc, LazyLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -238,7 +238,7 @@ impl Authorizer {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl extend::Authorizer for Authorizer {
     fn try_now(&self, attributes: &Attributes<'_>) -> Option<extend::Decision> {
         Some(self.evaluate(attributes))

@@ -6,6 +6,7 @@ use crate::{
     request::{Identity, Request},
 };
 use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::{Kind, Verbs},
     status::{Result, Status},
@@ -117,7 +118,7 @@ struct Getter {
     source: Box<dyn Computed>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Handler for Getter {
     async fn call(&self, cx: &Arc<Context>, request: &Request, _: Input) -> Result<Outcome> {
         let (source, namespace, name) = (&self.source, &request.info.namespace, &request.info.name);

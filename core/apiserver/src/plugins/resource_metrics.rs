@@ -14,7 +14,7 @@ use crate::{
     request::{Info, Request, Selector},
     storage::{Object, Scope, View},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     status::{Result, Status},
@@ -45,7 +45,7 @@ struct Reader {
     scraper: Arc<Scraper>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Handler for Reader {
     async fn call(&self, cx: &Arc<Context>, request: &Request, _: Input) -> Result<Outcome> {
         let view = cx.view();

@@ -8,7 +8,7 @@ use crate::{
     request::Info,
     validation::Field,
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{FieldError, Result, Status},
     tree::Tree,
@@ -18,7 +18,7 @@ use luthier_object::{
 /// authorizer.
 pub(super) struct ParamAccess;
 
-#[async_trait]
+#[async_impl]
 impl Admission for ParamAccess {
     fn name(&self) -> &str {
         "AdmissionPolicyParamAccess"

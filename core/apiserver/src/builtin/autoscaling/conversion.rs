@@ -3,7 +3,7 @@
 
 use super::{GROUP, PLURAL};
 use crate::extend::{Context, Converter, restore};
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     body::{self, Validation},
     kinds::{Kind, Table},
@@ -30,7 +30,7 @@ const DEFAULT_CPU_PERCENT: i64 = 80;
 
 pub(super) struct Versions;
 
-#[async_trait]
+#[async_impl]
 impl Converter for Versions {
     async fn convert(&self, _: &Context, to: &Kind, objects: &mut [&mut Tree]) -> Result<()> {
         for object in objects {

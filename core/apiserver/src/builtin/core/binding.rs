@@ -6,7 +6,7 @@ use crate::{
     request::{Operation, Request},
     validation::{self, Errors, Field},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     status::{Result, Status, aggregate},
@@ -28,7 +28,7 @@ pub(super) fn install(extensions: &mut Extensions) {
 /// The handler, with the kind Binding.
 struct Binder(Arc<Kind>);
 
-#[async_trait]
+#[async_impl]
 impl Handler for Binder {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
         let mut binding = input.object.ok_or_else(Status::method_not_allowed)?;

@@ -6,8 +6,8 @@ use crate::{
     storage::cache::check_selectable,
     tables::{Column, Row},
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     status::{Result, Status},
@@ -39,7 +39,7 @@ pub(super) fn resource(kind: Arc<Kind>) -> Resource {
 
 struct Components;
 
-#[async_trait]
+#[async_impl]
 impl Handler for Components {
     async fn call(&self, cx: &Arc<Context>, request: &Request, _: Input) -> Result<Outcome> {
         match &*request.info.name {

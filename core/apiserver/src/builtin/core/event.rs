@@ -2,10 +2,11 @@
 
 use crate::{
     builtin::Rules,
-    extend::{Context, Converter, Extensions, Resource, async_trait},
+    extend::{Context, Converter, Extensions, Resource},
     tables::{Column, Row},
     validation::{Errors, Field, name},
 };
+use luthier_macros::async_impl;
 use luthier_object::{kinds::BUILTIN, kinds::Kind, status::Result, tree::Tree};
 use std::{sync::Arc, time::Duration};
 
@@ -81,7 +82,7 @@ fn resource(kind: Arc<Kind>, rules: Rules) -> Resource {
 /// The conversion between the two groups.
 struct Groups;
 
-#[async_trait]
+#[async_impl]
 impl Converter for Groups {
     async fn convert(&self, _: &Context, to: &Kind, objects: &mut [&mut Tree]) -> Result<()> {
         for object in objects {

@@ -6,8 +6,8 @@ use crate::{
     registry::Call,
     request::{DeleteOptions, Request, Selector},
 };
-use async_trait::async_trait;
 use bytes::Bytes;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::subresource_kind,
     status::{Cause, Result, Status},
@@ -36,7 +36,7 @@ pub(super) fn install(extensions: &mut Extensions) {
 
 struct Evictor;
 
-#[async_trait]
+#[async_impl]
 impl Handler for Evictor {
     // The first version of Eviction has the same fields.
     fn adapt_body(&self, body: Bytes) -> Bytes {

@@ -7,7 +7,7 @@ use crate::{
     request::Write,
     storage::Object,
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{Result, Status},
     tree::{NodeId, SyntaxError, Tree, Value},
@@ -26,7 +26,7 @@ pub(super) struct Accounts {
     pub(super) are_optional: bool,
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for Accounts {
     fn name(&self) -> &str {
         "ServiceAccount"

@@ -7,7 +7,7 @@ use crate::{
     request::{Operation, Write},
     storage::Object,
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{Cause, Result, Status},
     tree::Tree,
@@ -18,7 +18,7 @@ const IMMORTAL: [&str; 3] = ["default", "kube-public", "kube-system"];
 
 pub(super) struct Lifecycle;
 
-#[async_trait]
+#[async_impl]
 impl Admission for Lifecycle {
     fn name(&self) -> &str {
         "NamespaceLifecycle"

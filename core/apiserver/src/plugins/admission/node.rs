@@ -10,7 +10,7 @@ use crate::{
     plugins::authorization::node_of,
     request::{Operation, Write},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{Result, Status, go_quote},
     tree::{Tree, Value},
@@ -41,7 +41,7 @@ pub(super) const TAINT: Plugin = Plugin::new("TaintNodesByCondition", |write| {
 
 pub(super) struct Restriction;
 
-#[async_trait]
+#[async_impl]
 impl Admission for Restriction {
     fn name(&self) -> &str {
         "NodeRestriction"

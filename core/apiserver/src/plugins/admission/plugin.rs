@@ -4,8 +4,8 @@ use crate::{
     extend::{Admission, Context, Reinvocation, Review},
     request::{Operation, Write},
 };
-use async_trait::async_trait;
 use futures::future::BoxFuture;
+use luthier_macros::async_impl;
 use luthier_object::{status::Result, tree::Tree};
 
 type Mutation = fn(&Context, &Write<'_>, &mut Tree);
@@ -48,7 +48,7 @@ impl Plugin {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for Plugin {
     fn name(&self) -> &str {
         self.name

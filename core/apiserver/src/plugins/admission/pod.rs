@@ -5,7 +5,7 @@ use crate::{
     extend::{Admission, Context, Reinvocation, Review},
     request::Write,
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::Result,
     tree::{NodeId, Tree, Value},
@@ -41,7 +41,7 @@ impl Default for DefaultTolerations {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for DefaultTolerations {
     fn name(&self) -> &str {
         "DefaultTolerationSeconds"

@@ -5,7 +5,7 @@ use crate::{
     extend::{Admission, Context, Reinvocation, Review},
     storage::{Derived, Object},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{status::Result, tree::Tree};
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ struct Class {
     is_default: bool,
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for Priority {
     fn name(&self) -> &str {
         "Priority"

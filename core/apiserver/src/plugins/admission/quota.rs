@@ -16,7 +16,7 @@ use crate::{
     request::{Operation, Write},
     storage::{Claims, Commit, Committed, Encoded, Object},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     limits::Attempts,
     status::{Result, Status},
@@ -44,7 +44,7 @@ const REQUIRED_RESOURCES: [&str; 6] = [
 
 pub(super) struct ResourceQuota;
 
-#[async_trait]
+#[async_impl]
 impl Admission for ResourceQuota {
     fn name(&self) -> &str {
         "ResourceQuota"

@@ -10,7 +10,7 @@ use crate::{
     plugins::authorization::node_of,
     request::{Info, Operation, Write},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{status::Result, tree::Tree};
 use std::{collections::BTreeMap, fmt};
 
@@ -68,7 +68,7 @@ const FIRST_MEMBER: &str = "master-1";
 
 pub(super) struct ReservedMetadata;
 
-#[async_trait]
+#[async_impl]
 impl Admission for ReservedMetadata {
     fn name(&self) -> &str {
         "ReservedMetadata"

@@ -2,7 +2,7 @@
 
 use super::{creates_pod, forbidden, items, totals::quantities};
 use crate::extend::{Admission, Context, Reinvocation, Review};
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{Result, go_quote},
     tree::{NodeId, Tree},
@@ -14,7 +14,7 @@ const UNDEFINED: &str =
 
 pub(super) struct RuntimeClass;
 
-#[async_trait]
+#[async_impl]
 impl Admission for RuntimeClass {
     fn name(&self) -> &str {
         "RuntimeClass"

@@ -7,8 +7,8 @@ use crate::{
     plugins::access::file::{Result, Setting},
     request::Identity,
 };
-use async_trait::async_trait;
 use luthier_env::Env;
+use luthier_macros::async_impl;
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -77,7 +77,7 @@ fn anonymous_paths(anonymous: &Setting<'_>) -> Result<Option<AnonymousPaths>> {
 /// The only paths that need no credentials.
 struct AnonymousPaths(Vec<String>);
 
-#[async_trait]
+#[async_impl]
 impl Authenticator for AnonymousPaths {
     async fn authenticate(
         &self,

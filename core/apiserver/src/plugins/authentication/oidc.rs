@@ -16,9 +16,9 @@ use crate::{
     },
     request::Identity,
 };
-use async_trait::async_trait;
 use keys::KeySet;
 use luthier_env::{Env, MonotonicTime};
+use luthier_macros::async_impl;
 use mapping::Mapping;
 use serde_json::Value;
 use std::{sync::Arc, time::Duration};
@@ -39,7 +39,7 @@ pub(super) struct Issuer {
     cache: Cache<(MonotonicTime, Identity)>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Authenticator for Issuer {
     async fn authenticate(
         &self,

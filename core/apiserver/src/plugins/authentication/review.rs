@@ -6,8 +6,8 @@ use crate::{
     plugins::access::strings,
     request::Request,
 };
-use async_trait::async_trait;
 use http::HeaderMap;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     managed_fields::{self, Manager},
@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 pub(super) struct Reviews(pub(super) Authenticator, pub(super) Arc<Kind>);
 
-#[async_trait]
+#[async_impl]
 impl Handler for Reviews {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
         let mut body = input.object.ok_or_else(Status::method_not_allowed)?;

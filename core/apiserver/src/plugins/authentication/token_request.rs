@@ -9,7 +9,7 @@ use crate::{
     extend::{Context, Handler, Input, Outcome},
     request::Request,
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     managed_fields::{self, Manager},
@@ -29,7 +29,7 @@ fn text(tree: &Tree, at: NodeId, field: &str) -> String {
 
 pub(super) struct Tokens(pub(super) Authenticator, pub(super) Arc<Kind>);
 
-#[async_trait]
+#[async_impl]
 impl Handler for Tokens {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
         let mut body = input.object.ok_or_else(Status::method_not_allowed)?;

@@ -6,10 +6,10 @@ use crate::{
     plugins::access::{Cache, Remote, read_user, strings},
     request::Identity,
 };
-use async_trait::async_trait;
 use bytes::Bytes;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewStatus};
 use luthier_env::MonotonicTime;
+use luthier_macros::async_impl;
 use luthier_object::{status::Result, tree::Tree};
 use serde_json::json;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) struct TokenWebhook {
     pub(crate) cache: Cache<(MonotonicTime, Result<Option<Authenticated>>)>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Authenticator for TokenWebhook {
     async fn authenticate(
         &self,

@@ -6,7 +6,7 @@ use crate::{
     offload,
     request::{Info, Request},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{Result, Status, go_quote},
     tree::Tree,
@@ -21,7 +21,7 @@ const COMBINATION_COST: u64 = 20;
 /// The admission plugin that rejects a role or binding with permissions that its writer lacks.
 pub(crate) struct Escalation(pub(crate) Authorizer);
 
-#[async_trait]
+#[async_impl]
 impl Admission for Escalation {
     fn name(&self) -> &str {
         "RBACEscalation"

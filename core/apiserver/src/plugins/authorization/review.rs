@@ -6,7 +6,7 @@ use crate::{
     plugins::access::read_user,
     request::{Identity, Info, Request},
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     managed_fields::{self, Manager},
@@ -21,7 +21,7 @@ pub(super) const GROUP: &str = "authorization.k8s.io";
 /// The handler of one of the three kinds of access review.
 pub(super) struct AccessReviews(pub(super) Arc<Kind>);
 
-#[async_trait]
+#[async_impl]
 impl Handler for AccessReviews {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
         let mut review = input.object.ok_or_else(Status::method_not_allowed)?;
@@ -41,7 +41,7 @@ impl Handler for AccessReviews {
 /// The handler of SelfSubjectRulesReviews.
 pub(super) struct RulesReviews(pub(super) Authorizer);
 
-#[async_trait]
+#[async_impl]
 impl Handler for RulesReviews {
     async fn call(&self, cx: &Arc<Context>, request: &Request, input: Input) -> Result<Outcome> {
         let review = input.object.ok_or_else(Status::method_not_allowed)?;

@@ -6,10 +6,10 @@ use crate::{
     plugins::access::{Cache, Remote},
     request::Selector,
 };
-use async_trait::async_trait;
 use bytes::Bytes;
 use k8s_openapi::api::authorization::v1::{SubjectAccessReview, SubjectAccessReviewStatus};
 use luthier_env::MonotonicTime;
+use luthier_macros::async_impl;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(crate) struct AccessWebhook {
     pub(crate) cache: Cache<(MonotonicTime, Decision)>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Authorizer for AccessWebhook {
     async fn authorize(&self, cx: &Context, attributes: &Attributes<'_>) -> Decision {
         self.try_authorize(cx, attributes)

@@ -11,7 +11,7 @@ use crate::{
     extend::{Admission, Context, Reinvocation, Review, restore},
     plugins::admission::forbidden,
 };
-use async_trait::async_trait;
+use luthier_macros::async_impl;
 use luthier_object::{
     body::Validation,
     managed_fields::{self, Manager},
@@ -33,7 +33,7 @@ impl MutatingPolicies {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for MutatingPolicies {
     fn name(&self) -> &str {
         "MutatingAdmissionPolicy"

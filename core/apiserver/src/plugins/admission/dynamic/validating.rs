@@ -10,8 +10,8 @@ use crate::{
     plugins::admission::forbidden,
     request::Request,
 };
-use async_trait::async_trait;
 use luthier_cel::{Budget, REQUEST_COST_BUDGET};
+use luthier_macros::async_impl;
 use luthier_object::{
     status::{Cause, Status},
     tree::Tree,
@@ -49,7 +49,7 @@ impl ValidatingPolicies {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for ValidatingPolicies {
     fn name(&self) -> &str {
         NAME

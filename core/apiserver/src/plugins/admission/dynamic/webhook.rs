@@ -16,9 +16,9 @@ use crate::{
     plugins::admission::items,
     storage::Object,
 };
-use async_trait::async_trait;
 use futures::future::join_all;
 use luthier_env::{Check, Impact};
+use luthier_macros::async_impl;
 use luthier_object::{
     body::Validation,
     patch,
@@ -48,7 +48,7 @@ struct Webhook {
     health: Check,
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for Webhooks {
     fn name(&self) -> &str {
         if self.mutates {

@@ -10,8 +10,8 @@ use crate::{
     request::{Operation, Write},
     storage::resource_of,
 };
-use async_trait::async_trait;
 use futures::FutureExt;
+use luthier_macros::async_impl;
 use luthier_object::{
     kinds::Kind,
     status::{Result, Status},
@@ -64,7 +64,7 @@ struct Hooks {
     server: Arc<OnceLock<Weak<Context>>>,
 }
 
-#[async_trait]
+#[async_impl]
 impl Admission for Hooks {
     fn name(&self) -> &str {
         if self.mutates {
