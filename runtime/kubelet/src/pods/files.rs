@@ -25,7 +25,6 @@ use luthier_env::Env;
 use luthier_kube::{ObjectKey, Objects};
 use luthier_runtime::ContainerRuntime;
 use std::{
-    net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -67,11 +66,12 @@ pub(super) enum RunHistory {
 /// Prepares the volumes and references for starting containers. Volumes are set up once, and
 /// [`follow`] keeps them current, so a container restarts without the API and after its ConfigMap
 /// was deleted. Also returns whether containers must take their environment from their checkpoints.
+///
+/// The references lack the pod's addresses, which may not be known yet.
 pub(super) async fn prepare(
     pod_files: PodFiles<'_>,
     state: &Mutex<PodWorkerState>,
     pod: &Pod,
-    addresses: Vec<IpAddr>,
     history: RunHistory,
 ) -> Result<(References, bool), String> {
     let mount = async {
@@ -98,7 +98,6 @@ pub(super) async fn prepare(
         config_maps: fetched.config_maps.clone(),
         secrets: fetched.secrets.clone(),
         services,
-        pod_ips: addresses,
         ..node_references(pod_files.addresses, pod_files.allocatable, pod)
     };
     Ok((refs, from_checkpoint))

@@ -19,6 +19,7 @@ use crate::{
     spec::containers::pod_container,
     volumes,
 };
+use futures::{FutureExt, TryFutureExt};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{ContainerStatus, NetworkOwner, PodStatus, SandboxStatus};
 use std::{net::IpAddr, path::Path, sync::Mutex, time::Duration};
@@ -79,16 +80,14 @@ async fn steps(
         return Ok(());
     };
     let is_in_use = view.containers.iter().any(|c| c.sandbox == ready.id);
-    let attached = attach(agent, pod, ready, is_in_use).await.map_err(|e| {
+    let attaching = attach(agent, pod, ready, is_in_use).map_err(|e| {
         let note = format!("Failed to set up the pod's network: {e}");
         ("FailedCreatePodSandBox", note)
-    })?;
-    let Some(addresses) = attached else {
-        return Ok(()); // the pod may have changed meanwhile, so the next sync continues
-    };
+    });
     if actions.start.is_empty() {
-        return Ok(());
+        return attaching.await.map(drop);
     }
+
     let history = if actions.start.iter().any(|s| has_run(view, &s.name)) {
         RunHistory::SameContainer
     } else if is_in_use {
@@ -97,9 +96,18 @@ async fn steps(
         RunHistory::Nothing
     };
     tracing::debug!(reason = "a container is due", "preparing the volumes");
-    let (refs, from_checkpoint) = files::prepare(agent.pod_files(), state, pod, addresses, history)
-        .await
-        .map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
+    let preparing = files::prepare(agent.pod_files(), state, pod, history);
+
+    // Volumes need no address, so they are set up meanwhile. Their failure does not interrupt the
+    // network plugin.
+    let (attached, prepared) = futures::try_join!(attaching, preparing.map(Ok))?;
+    let Some(addresses) = attached else {
+        return Ok(()); // the pod may have changed meanwhile, so the next sync continues
+    };
+    let (mut refs, from_checkpoint) =
+        prepared.map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
+    refs.pod_ips = addresses;
+
     checkpoint::save_pod(&agent.handlers, &agent.directories, pod, &refs.pod_ips).await;
     let context = SandboxContext {
         launcher: agent.launcher(),
