@@ -1,6 +1,7 @@
 //! The [`ControlLoop`] trait and the types of a reconcile.
 
 pub(crate) mod children;
+pub(crate) mod erased;
 
 use crate::key::Key;
 use async_trait::async_trait;
@@ -112,7 +113,7 @@ impl Ctx {
         name: impl Into<String>,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> bool {
-        self.children.start(self, name.into(), work)
+        self.children.start(self, name.into(), Box::pin(work))
     }
 
     /// Returns whether this key has a running child task called `name`.

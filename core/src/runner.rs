@@ -1,8 +1,11 @@
 //! The [`Runner`]: drives control loops and services, and shuts them down.
 
 use crate::{
-    ControlLoop, Ctx, Metrics, Next, Retry, Sources,
-    control_loop::children::{AbortOnDrop, Children},
+    ControlLoop, Ctx, Key, Metrics, Next, Retry, Sources,
+    control_loop::{
+        children::{AbortOnDrop, Children},
+        erased::ErasedLoop,
+    },
     error_chain,
     observer::{Observer, ReconcileEvent, ReconcileOutcome},
     panic_message,
@@ -147,6 +150,14 @@ impl Runner {
 
     /// Adds a loop.
     pub fn add<L: ControlLoop>(&mut self, control: L, options: Options) -> &mut Self {
+        self.add_erased(Arc::new(control), options)
+    }
+
+    fn add_erased<K: Key>(
+        &mut self,
+        control: Arc<dyn ErasedLoop<K>>,
+        options: Options,
+    ) -> &mut Self {
         let name = control.name();
         let start: StartFn = Box::new(move |env, cancel, instrumentation| {
             Box::pin(supervise(control, options, env, cancel, instrumentation))
@@ -242,16 +253,16 @@ struct Instrumentation {
     metrics: Metrics,
 }
 
-struct LoopState<L: ControlLoop> {
-    control: Arc<L>,
+struct LoopState<K> {
+    control: Arc<dyn ErasedLoop<K>>,
     options: Options,
     env: Env,
     cancel: Cancel,
     instrumentation: Instrumentation,
     queue: Queue,
     recorder: QueueRecorder,
-    slots: HashMap<L::Key, u32>,
-    keys: Vec<Option<L::Key>>,
+    slots: HashMap<K, u32>,
+    keys: Vec<Option<K>>,
     free: Vec<u32>,
     children: Arc<Children>,
     /// The slots whose last reconcile failed.
@@ -267,8 +278,8 @@ struct Completion {
 
 /// Runs a loop. A panic outside `reconcile`, such as in a source's mapping, ends the loop, so it
 /// fails a health check until shutdown.
-async fn supervise<L: ControlLoop>(
-    control: L,
+async fn supervise<K: Key>(
+    control: Arc<dyn ErasedLoop<K>>,
     options: Options,
     env: Env,
     cancel: Cancel,
@@ -291,8 +302,8 @@ async fn supervise<L: ControlLoop>(
     }
 }
 
-async fn run<L: ControlLoop>(
-    control: L,
+async fn run<K: Key>(
+    control: Arc<dyn ErasedLoop<K>>,
     options: Options,
     env: Env,
     cancel: Cancel,
@@ -308,7 +319,7 @@ async fn run<L: ControlLoop>(
     let queues = &instrumentation.metrics.queues;
     let mut state = LoopState {
         recorder: queues.recorder(control.name(), env.clock()),
-        control: Arc::new(control),
+        control,
         options,
         env,
         cancel,
@@ -362,8 +373,8 @@ async fn run<L: ControlLoop>(
     }
 }
 
-impl<L: ControlLoop> LoopState<L> {
-    fn add(&mut self, key: L::Key) {
+impl<K: Key> LoopState<K> {
+    fn add(&mut self, key: K) {
         let priority = self.control.priority(&key);
         let slot = match self.slots.get(&key) {
             Some(slot) => *slot,
@@ -380,7 +391,7 @@ impl<L: ControlLoop> LoopState<L> {
         self.queue.add(slot, priority);
     }
 
-    fn job(&self, slot: u32, attempt: u32) -> impl Future<Output = Completion> + Send + use<L> {
+    fn job(&self, slot: u32, attempt: u32) -> impl Future<Output = Completion> + Send + use<K> {
         let key = self.keys[slot as usize]
             .clone()
             .expect("a queued slot should have a key");
@@ -407,12 +418,12 @@ impl<L: ControlLoop> LoopState<L> {
                 Ok(Ok(Ok(Next::Done))) => (Requeue::Done, ReconcileOutcome::Done),
                 Ok(Ok(Ok(Next::After(d)))) => (Requeue::After(d), ReconcileOutcome::Done),
                 Ok(Ok(Err(e))) => {
-                    let end = match control.on_error(&key, &e) {
+                    let end = match control.on_error(&key, &*e) {
                         Retry::Backoff => Requeue::Backoff,
                         Retry::After(d) => Requeue::RetryAfter(d),
                         Retry::Terminal => Requeue::Terminal,
                     };
-                    (end, ReconcileOutcome::Error(error_chain(&e)))
+                    (end, ReconcileOutcome::Error(error_chain(&*e)))
                 }
                 Ok(Err(panic)) => (
                     Requeue::Backoff,
@@ -468,7 +479,7 @@ impl<L: ControlLoop> LoopState<L> {
 
     /// Logs the outcome and updates the key's health check. The check is advisory, because one key
     /// must not make the process unhealthy.
-    fn report(&mut self, slot: u32, key: &L::Key, end: Requeue, outcome: &ReconcileOutcome) {
+    fn report(&mut self, slot: u32, key: &K, end: Requeue, outcome: &ReconcileOutcome) {
         let name = self.control.name();
         let cause = match outcome {
             ReconcileOutcome::Done => {

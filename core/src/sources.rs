@@ -55,6 +55,15 @@ impl<K: Key> Sources<K> {
         deltas: BoxStream<'static, Delta<T>>,
         map: impl Fn(&T) -> Vec<K> + Send + Sync + 'static,
     ) -> &mut Self {
+        self.deltas_boxed(deltas, Box::new(map))
+    }
+
+    /// Compiled once for a type of object, not for each closure.
+    fn deltas_boxed<T: Send + Sync + 'static>(
+        &mut self,
+        deltas: BoxStream<'static, Delta<T>>,
+        map: Box<dyn Fn(&T) -> Vec<K> + Send + Sync>,
+    ) -> &mut Self {
         self.unsynced += 1;
         let triggers = deltas.map(move |delta| match delta {
             Delta::Synced => Trigger::Synced,

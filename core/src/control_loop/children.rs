@@ -1,7 +1,7 @@
 //! The tasks that a reconcile leaves running for its key.
 
 use crate::{Ctx, sync::lock};
-use futures::FutureExt;
+use futures::{FutureExt, future::BoxFuture};
 use luthier_env::Task;
 use std::{
     collections::BTreeMap,
@@ -28,12 +28,7 @@ impl Children {
         lock(&self.tasks)
     }
 
-    pub(crate) fn start(
-        &self,
-        cx: &Ctx,
-        name: String,
-        work: impl Future<Output = ()> + Send + 'static,
-    ) -> bool {
+    pub(crate) fn start(&self, cx: &Ctx, name: String, work: BoxFuture<'static, ()>) -> bool {
         let mut tasks = self.lock();
         if tasks.contains_key(&(cx.slot, name.clone())) {
             return false;
