@@ -18,7 +18,6 @@ use crate::{
     time::{api_time, now},
     writer::{Writer, post_params},
 };
-use async_trait::async_trait;
 use behavior::History;
 use k8s_openapi::api::{
     autoscaling::{
@@ -35,6 +34,7 @@ use kube::{
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{Env, MonotonicTime, error_chain};
 use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder};
+use luthier_macros::async_impl;
 use proposal::Evaluator;
 use replicas::Calculator;
 use report::{ABLE_TO_SCALE, Report, SCALING_ACTIVE, SCALING_LIMITED};
@@ -72,7 +72,7 @@ struct State {
     pods: BTreeSet<String>,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for AutoscalerController {
     type Key = ObjectKey;
     type Error = Error;

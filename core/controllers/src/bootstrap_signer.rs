@@ -10,11 +10,11 @@ use crate::{
     token_cleaner::expires,
     writer::{Writer, subject},
 };
-use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::Objects;
+use luthier_macros::async_impl;
 use ring::hmac;
 use serde_json::json;
 
@@ -62,7 +62,7 @@ fn sign(content: &str, id: &str, secret: &[u8]) -> String {
     )
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for BootstrapSigner {
     type Key = ();
     type Error = Error;

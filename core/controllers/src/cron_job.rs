@@ -10,7 +10,6 @@ use crate::{
     time::{now, until},
     writer::{DeleteOptions, Writer, subject},
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::{ResourceExt, api::PropagationPolicy};
@@ -18,6 +17,7 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, controller_of, owned_by, version_of,
 };
+use luthier_macros::async_impl;
 use std::sync::Arc;
 
 /// The controller that creates each CronJob's Jobs when they are due and trims its history.
@@ -31,7 +31,7 @@ pub(crate) struct CronJobController {
     pub(crate) expectations: (Expectations<ObjectKey>, Expectations<ObjectKey>),
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for CronJobController {
     type Key = ObjectKey;
     type Error = Error;

@@ -17,7 +17,6 @@ use crate::{
     time::{add_seconds, now, until},
     writer::{Writer, subject},
 };
-use async_trait::async_trait;
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::{
@@ -30,6 +29,7 @@ use luthier_env::HashMap;
 use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, VersionedField, key_of, owned_by, version_of,
 };
+use luthier_macros::async_impl;
 use placement::Eligibility;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -152,7 +152,7 @@ fn affects_placement(change: &Delta<Node>) -> bool {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for DaemonSetController {
     type Key = ObjectKey;
     type Error = Error;

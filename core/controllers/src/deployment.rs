@@ -14,7 +14,6 @@ use crate::{
     time::{now, until},
     writer::{DeleteOptions, Kind, Writer},
 };
-use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{
     apps::v1::{Deployment, ReplicaSet},
@@ -26,6 +25,7 @@ use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of, owned_by,
     version_of,
 };
+use luthier_macros::async_impl;
 use plan::{Change, Plan, size};
 use status::{PROGRESSING, condition};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub(crate) struct DeploymentController {
     pub(crate) expectations: (Expectations<ObjectKey>, Expectations<ObjectKey>),
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for DeploymentController {
     type Key = ObjectKey;
     type Error = Error;

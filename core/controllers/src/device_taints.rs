@@ -7,7 +7,6 @@ use crate::{
     time::{add_seconds, now, until},
     writer::Writer,
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::{
     core::v1::Pod,
@@ -18,6 +17,7 @@ use k8s_openapi::api::{
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of};
+use luthier_macros::async_impl;
 use std::{sync::Arc, time::Duration};
 
 /// The retry delay for a consumer that is not bound or cached yet, and for a stale cache.
@@ -86,7 +86,7 @@ fn deadline(claim: &ResourceClaim, slice: &ResourceSlice, started: Timestamp) ->
     deadlines.into_iter().min()
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for DeviceTaintEvictionController {
     /// The key of a ResourceClaim.
     type Key = ObjectKey;

@@ -12,7 +12,6 @@ use crate::{
     time::{add_seconds, api_time, now, until},
     writer::{Kind, Writer},
 };
-use async_trait::async_trait;
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -29,6 +28,7 @@ use k8s_openapi::{
 use kube::{Api, ResourceExt, api::DynamicObject, core::Selector};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of};
+use luthier_macros::async_impl;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The time within which an evicted pod must start terminating, or it counts as healthy again.
@@ -63,7 +63,7 @@ fn budget_selector(budget: &PodDisruptionBudget) -> Option<Selector> {
     selector(from).or_else(|| Selector::try_from(from.clone()).ok())
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for DisruptionController {
     type Key = Key;
     type Error = Error;

@@ -34,7 +34,7 @@ pub(crate) async fn release<K: Kind>(
     writer: &Writer,
     object: &K,
     finalizer: &str,
-    unused: impl Fn(&K) -> bool,
+    unused: impl Fn(&K) -> bool + Sync,
 ) -> Result<()> {
     let released = writer.update(object, "it is no longer in use", |o| {
         o.finalizers_mut().retain(|f| f != finalizer);

@@ -18,7 +18,6 @@ use crate::{
     sync::lock,
     writer::Writer,
 };
-use async_trait::async_trait;
 use decision::{
     Decision, ORPHAN, Owner, decide, has_finalizer, is_deleting_dependents, is_orphaning,
 };
@@ -30,6 +29,7 @@ use futures::{
 use kinds::{Kinds, Object};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
 use luthier_kube::{Informers, ObjectKey, Recorder};
+use luthier_macros::async_impl;
 use owners::Coordinates;
 use recent::RecentSet;
 use std::{
@@ -81,7 +81,7 @@ pub(crate) struct GarbageCollector {
     new_sources: Mutex<Option<mpsc::Sender<Keys>>>,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for GarbageCollector {
     type Key = Key;
     type Error = Error;

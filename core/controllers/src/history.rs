@@ -69,8 +69,7 @@ impl Revisioned for StatefulSet {
 
 /// Returns a revision's data: the strategic merge patch that restores `template`.
 fn snapshot(template: &PodTemplateSpec) -> Value {
-    let mut template =
-        serde_json::to_value(template).expect("API objects always serialize to JSON");
+    let mut template = crate::json::to_value(template).expect("a template comes from a response");
     template["$patch"] = json!("replace");
     json!({ "spec": { "template": template } })
 }
@@ -89,7 +88,7 @@ pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSp
         .get("template")?
         .clone();
     template.as_object_mut()?.remove("$patch");
-    serde_json::from_value(template).ok()
+    crate::json::from_value(&template).ok()
 }
 
 impl History {

@@ -17,7 +17,6 @@ use crate::{
     time::{now, until},
     writer::{Writer, subject},
 };
-use async_trait::async_trait;
 use backoff::Backoff;
 use futures::{StreamExt, future::join_all};
 use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
@@ -25,6 +24,7 @@ use kube::{ResourceExt, core::Selector};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::HashMap;
 use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, owned_by, version_of};
+use luthier_macros::async_impl;
 pub(crate) use plan::is_finished;
 pub(crate) use pods::TRACKING_FINALIZER;
 use pods::is_tracked;
@@ -116,7 +116,7 @@ fn adopters(pod: &Pod, jobs: &Objects<Job>) -> Vec<ObjectKey> {
     })
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for JobController {
     type Key = Key;
     type Error = Error;

@@ -78,6 +78,7 @@ mod garbage_collector;
 mod history;
 mod int_or_percent;
 mod job;
+mod json;
 mod live;
 mod local_path;
 mod namespace;

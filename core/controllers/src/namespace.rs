@@ -11,7 +11,6 @@ use crate::{
     time::{api_time, now},
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::{
     api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus, Pod},
     apimachinery::pkg::apis::meta::v1::Time,
@@ -23,6 +22,7 @@ use kube::{
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::MonotonicTime;
 use luthier_kube::{ApiError, KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 /// The finalizer of `spec.finalizers` that stands for a namespace's content.
@@ -46,7 +46,7 @@ pub(crate) struct NamespaceController {
     pub(crate) seen: Mutex<BTreeMap<ObjectKey, (Option<String>, MonotonicTime)>>,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for NamespaceController {
     type Key = ObjectKey;
     type Error = Error;

@@ -7,11 +7,11 @@ use crate::{
     pod_status::is_terminal,
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, PodGroup};
+use luthier_macros::async_impl;
 use std::time::Duration;
 
 const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";
@@ -37,7 +37,7 @@ fn group_of(pod: &Pod) -> Option<ObjectKey> {
     (!is_terminal(pod)).then(|| ObjectKey::new(pod.namespace().unwrap_or_default(), name))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for PodGroupProtectionController {
     type Key = ObjectKey;
     type Error = Error;

@@ -10,7 +10,6 @@ use crate::{
     time::now,
     writer::Writer,
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{
@@ -22,6 +21,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{Informers, KubeSources, ObjectKey, Objects, ParsedQuantity, key_of};
+use luthier_macros::async_impl;
 use reservations::Reservations;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -43,7 +43,7 @@ pub(crate) struct ResourceQuotaController {
     pub(crate) reservations: Reservations,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for ResourceQuotaController {
     type Key = ObjectKey;
     type Error = Error;

@@ -13,7 +13,6 @@ use crate::{
     time::{api_time, debounce, now, until},
     writer::{Kind, Writer},
 };
-use async_trait::async_trait;
 use counts::Counts;
 use k8s_openapi::{
     api::{
@@ -31,6 +30,7 @@ use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of, owned_by,
     version_of,
 };
+use luthier_macros::async_impl;
 use std::{fmt::Debug, sync::Arc};
 
 /// A kind that maintains a number of identical pods.
@@ -114,7 +114,7 @@ impl<K: Replicated> ReplicaSetController<K> {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
     type Key = ObjectKey;
     type Error = Error;

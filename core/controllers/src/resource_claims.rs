@@ -7,7 +7,6 @@ use crate::{
     template::hash,
     writer::{DeleteOptions, Writer, subject},
 };
-use async_trait::async_trait;
 use k8s_openapi::api::{
     core::v1::{Pod, PodResourceClaim, PodResourceClaimStatus},
     resource::v1::{
@@ -18,6 +17,7 @@ use k8s_openapi::api::{
 use kube::{Resource, ResourceExt};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of};
+use luthier_macros::async_impl;
 
 /// The finalizer on claims that a scheduler allocated. Other allocations are left to their
 /// creators.
@@ -124,7 +124,7 @@ fn from_template(
     claim
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for ResourceClaimController {
     type Key = Key;
     type Error = Error;

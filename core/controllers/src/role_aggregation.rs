@@ -4,11 +4,11 @@ use crate::{
     error::{Error, Result},
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use kube::core::Selector;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, key_of};
+use luthier_macros::async_impl;
 use std::sync::Arc;
 
 /// The controller that sets an aggregated ClusterRole's rules to those of the roles it selects.
@@ -18,7 +18,7 @@ pub(crate) struct ClusterRoleAggregationController {
     pub(crate) writer: Writer,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for ClusterRoleAggregationController {
     type Key = ObjectKey;
     type Error = Error;

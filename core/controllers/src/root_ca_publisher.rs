@@ -5,7 +5,6 @@ use crate::{
     error::{Error, Result},
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::{
     api::core::v1::{ConfigMap, Namespace},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -13,6 +12,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 
 /// The name of the ConfigMap.
 pub(crate) const NAME: &str = "kube-root-ca.crt";
@@ -33,7 +33,7 @@ pub(crate) struct RootCaPublisher {
     pub(crate) writer: Writer,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for RootCaPublisher {
     type Key = ObjectKey;
     type Error = Error;

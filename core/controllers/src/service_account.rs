@@ -11,7 +11,6 @@ use crate::{
     root_ca_publisher::{ignore_create_race, is_active},
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::{
     api::core::v1::{Namespace, ServiceAccount},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -19,6 +18,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 
 /// The controller that creates the `default` ServiceAccount in each namespace that lacks it.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct ServiceAccountController {
     pub(crate) writer: Writer,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for ServiceAccountController {
     type Key = ObjectKey;
     type Error = Error;

@@ -10,7 +10,6 @@ use crate::{
     time::{add_seconds, api_time, now, until},
     writer::Writer,
 };
-use async_trait::async_trait;
 use ipnet::IpNet;
 use k8s_openapi::{
     api::networking::v1::{IPAddress, ServiceCIDR},
@@ -19,6 +18,7 @@ use k8s_openapi::{
 use kube::{Resource, ResourceExt, core::PartialObjectMeta};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 use std::{net::IpAddr, time::Duration};
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
@@ -64,7 +64,7 @@ fn contains(cidr: &ServiceCIDR, address: IpAddr) -> bool {
     })
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for ServiceCidrController {
     type Key = ObjectKey;
     type Error = Error;

@@ -14,7 +14,6 @@ use crate::{
     time::{now, until},
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, StatefulSet},
     core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec},
@@ -24,6 +23,7 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, VersionedField, key_of, owned_by, version_of,
 };
+use luthier_macros::async_impl;
 pub(crate) use plan::REVISION;
 use plan::{NewPod, Plan, RevisionNames, ordinal};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,7 +67,7 @@ impl StatefulSetController {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for StatefulSetController {
     type Key = ObjectKey;
     type Error = Error;

@@ -1,10 +1,10 @@
 //! The construction of pods from a template, and the template hash.
 
+use crate::json;
 use k8s_openapi::{
     api::core::v1::{Pod, PodTemplateSpec},
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
-use std::io;
 
 /// Builds a pod from `template`, with `<prefix>-` as its `generateName`.
 pub(crate) fn pod(
@@ -32,32 +32,23 @@ pub(crate) fn pod(
 /// Returns a short hash of `value`. A different `collisions` count gives a different hash. The
 /// result uses the alphabet of Kubernetes' generated names, which has no vowels.
 pub(crate) fn hash(value: &impl serde::Serialize, collisions: i32) -> String {
-    let mut fnv = Fnv(0x811c_9dc5);
-    serde_json::to_writer(&mut fnv, value).expect("API objects always serialize to JSON");
+    let mut bytes = json::to_bytes(value);
     if collisions != 0 {
-        io::Write::write_all(&mut fnv, &collisions.to_le_bytes()).expect("hashing does not fail");
+        bytes.extend(collisions.to_le_bytes());
     }
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-    fnv.0
+    fnv1a(&bytes)
         .to_string()
         .bytes()
         .map(|b| char::from(ALPHABET[usize::from(b) % ALPHABET.len()]))
         .collect()
 }
 
-/// A 32-bit FNV-1a hasher.
-struct Fnv(u32);
-
-impl io::Write for Fnv {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        for b in bytes {
-            self.0 = (self.0 ^ u32::from(*b)).wrapping_mul(0x0100_0193);
-        }
-        Ok(bytes.len())
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+/// Returns the 32-bit FNV-1a hash of `bytes`.
+fn fnv1a(bytes: &[u8]) -> u32 {
+    bytes.iter().fold(0x811c_9dc5, |hash, byte| {
+        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+    })
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use crate::{
     time::{now, until},
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 
 /// The field selector for bootstrap token Secrets.
 pub(crate) const TOKEN_SELECTOR: &str =
@@ -33,7 +33,7 @@ pub(crate) fn expires(token: &Secret) -> Option<Timestamp> {
     Some(time.unwrap_or(Timestamp::MIN))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for TokenCleaner {
     type Key = ObjectKey;
     type Error = Error;

@@ -5,12 +5,12 @@ use crate::{
     time::{add_seconds, now, until},
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::PropagationPolicy;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 
 /// The controller that deletes a finished Job when its TTL expires.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ fn expires(job: &Job) -> Option<Timestamp> {
     ))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for TtlAfterFinishedController {
     type Key = ObjectKey;
     type Error = Error;

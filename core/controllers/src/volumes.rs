@@ -19,7 +19,6 @@ use crate::{
     finalizers::ignore_obsolete,
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::api::{
     core::v1::{
         ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus,
@@ -29,6 +28,7 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of, version_of};
+use luthier_macros::async_impl;
 use matching::{find_best_match, has_no_class, is_bound_to, mismatch};
 use std::cmp::Reverse;
 
@@ -85,7 +85,7 @@ pub(crate) fn volume_named_by(claim: &PersistentVolumeClaim) -> Option<&str> {
     name.filter(|name| !name.is_empty())
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for PersistentVolumeBinder {
     type Key = Key;
     type Error = Error;

@@ -7,6 +7,7 @@ mod merge_patch;
 use crate::{
     accounts::MissingVerbs,
     error::{Error, Result},
+    json,
 };
 use kube::{
     Client, Resource, ResourceExt,
@@ -18,7 +19,7 @@ use kube::{
 };
 use luthier_kube::version_of;
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::fmt::Debug;
 
 /// A Kubernetes resource type whose group, version and kind are known at compile time.
@@ -104,7 +105,7 @@ impl Writer {
         let name = || subject(object);
         tracing::debug!(object = name(), reason, "creating");
 
-        let body = serde_json::to_vec(object).expect("API objects always serialize to JSON");
+        let body = json::to_bytes(object);
         let request = requests::<K>(object.namespace().as_deref())
             .create(&post_params(), body)
             .map_err(|e| Error::api("create", name(), kube::Error::BuildRequest(e)))?;
@@ -183,9 +184,9 @@ impl Writer {
         &self,
         cached: &K,
         reason: &str,
-        change: impl Fn(&mut K) -> bool,
+        change: impl Fn(&mut K) -> bool + Sync,
     ) -> Result<K> {
-        self.put(cached, Target::Object, reason, change).await
+        self.put(cached, Target::Object, reason, &change).await
     }
 
     /// Updates an object through its `status` subresource, with the retries of
@@ -193,7 +194,7 @@ impl Writer {
     pub(crate) async fn update_status<K: Kind>(
         &self,
         cached: &K,
-        change: impl Fn(&mut K),
+        change: impl Fn(&mut K) + Sync,
     ) -> Result<K> {
         self.update_subresource(cached, "status", STALE_STATUS, change)
             .await
@@ -203,9 +204,9 @@ impl Writer {
     pub(crate) async fn update_status_if<K: Kind>(
         &self,
         cached: &K,
-        change: impl Fn(&mut K) -> bool,
+        change: impl Fn(&mut K) -> bool + Sync,
     ) -> Result<K> {
-        self.put(cached, Target::Subresource("status"), STALE_STATUS, change)
+        self.put(cached, Target::Subresource("status"), STALE_STATUS, &change)
             .await
     }
 
@@ -215,32 +216,35 @@ impl Writer {
         cached: &K,
         target: &'static str,
         reason: &str,
-        change: impl Fn(&mut K),
+        change: impl Fn(&mut K) + Sync,
     ) -> Result<K> {
-        self.put(cached, Target::Subresource(target), reason, |k| {
+        self.put(cached, Target::Subresource(target), reason, &|k| {
             change(k);
             true
         })
         .await
     }
 
+    /// `change` is a trait object, so that this is compiled once for a kind, not for each caller.
     async fn put<K: Kind>(
         &self,
         cached: &K,
         target: Target,
         reason: &str,
-        change: impl Fn(&mut K) -> bool,
+        change: &(dyn Fn(&mut K) -> bool + Sync),
     ) -> Result<K> {
         let must_patch = self.missing.update.contains(&&*K::plural(&()));
         let mut copy = cached.clone();
         for left in (0..MAX_UPDATE_ATTEMPTS).rev() {
-            let base = must_patch.then(|| json!(copy));
-            let logged = tracing::enabled!(tracing::Level::DEBUG).then(|| json!(copy));
+            let base = must_patch.then(|| value_of(&copy)).transpose()?;
+            let logged = tracing::enabled!(tracing::Level::DEBUG)
+                .then(|| value_of(&copy))
+                .transpose()?;
             if !change(&mut copy) {
                 return Err(Error::conflict("update", subject(cached)));
             }
             if let Some(old) = logged {
-                let fields = changes::changed_fields(&old, &json!(copy));
+                let fields = changes::changed_fields(&old, &value_of(&copy)?);
                 tracing::debug!(object = subject(cached), reason, fields, "updating");
             }
 
@@ -265,13 +269,13 @@ impl Writer {
         let at = requests::<K>(object.namespace().as_deref());
         let name = object.name_any();
         let request = if let Some(base) = base {
-            let patch = Patch::Merge(merge_patch::conditional(&base, &json!(object)));
+            let patch = Patch::Merge(merge_patch::conditional(&base, &value_of(object)?));
             match target {
                 Target::Object => at.patch(&name, &patch_params(), &patch),
                 Target::Subresource(s) => at.patch_subresource(s, &name, &patch_params(), &patch),
             }
         } else {
-            let body = serde_json::to_vec(object).expect("API objects always serialize to JSON");
+            let body = json::to_bytes(object);
             match target {
                 Target::Object => at.replace(&name, &post_params(), body),
                 Target::Subresource(s) => at.replace_subresource(s, &name, &post_params(), body),
@@ -380,6 +384,11 @@ pub(crate) fn patch_params() -> PatchParams {
         field_manager: Some(FIELD_MANAGER.into()),
         ..Default::default()
     }
+}
+
+fn value_of<K: Kind>(object: &K) -> Result<Value> {
+    json::to_value(object)
+        .map_err(|e| Error::api("update", subject(object), kube::Error::SerdeError(e)))
 }
 
 fn requests<K: Kind>(namespace: Option<&str>) -> Request {

@@ -1,7 +1,6 @@
 //! The conditions by which a Node reports the faults of its network.
 
 use crate::sync::lock;
-use async_trait::async_trait;
 use futures::stream;
 use k8s_openapi::{
     api::core::v1::Node,
@@ -14,6 +13,7 @@ use kube::{
 use luthier_core::{ControlLoop, Ctx, Key, Next, Sources};
 use luthier_env::Env;
 use luthier_kube::{Informers, ObjectKey, Objects, time};
+use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind};
 use std::{
     collections::BTreeMap,
@@ -146,7 +146,7 @@ impl NodeConditions {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for NodeConditions {
     type Key = ();
     type Error = Error;

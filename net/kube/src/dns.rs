@@ -1,11 +1,11 @@
 //! The loop that fills the cluster DNS zone from Services and EndpointSlices.
 
 use crate::sync::lock;
-use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{Informers, ObjectKey, Objects, key_of};
+use luthier_macros::async_impl;
 use luthier_net_dns::{self as dns, Endpoint, Port, Zone};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,7 @@ impl DnsRecords {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for DnsRecords {
     /// One key for the zone: the index records which Services changed.
     type Key = ();

@@ -11,7 +11,6 @@ mod tests;
 pub use announcements::Announcements;
 pub use pool::AddressPool;
 
-use async_trait::async_trait;
 use cluster::Cluster;
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, Service};
@@ -19,6 +18,7 @@ use kube::{Api, Client, api::PostParams};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
 use luthier_env::Cancel;
 use luthier_kube::{ApiError, Informers, Parts, Recorder, key_of, version_of};
+use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, Protocol};
 use plan::{Outcome, Settings};
 use std::{fmt, time::Duration};
@@ -131,7 +131,7 @@ impl LoadBalancers {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for LoadBalancers {
     /// One key, because Services compete for addresses and ports.
     type Key = ();

@@ -6,7 +6,6 @@ use crate::{
     routed::{RoutedRanges, SharedRanges},
     sync::lock,
 };
-use async_trait::async_trait;
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, ready},
@@ -22,6 +21,7 @@ use kube::{
 };
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
 use luthier_kube::{Informers, Objects};
+use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NodeRanges, NodeRoute, Overlay};
 use std::{
     collections::BTreeMap,
@@ -222,7 +222,7 @@ impl Ranges {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for Ranges {
     type Key = ();
     type Error = Error;
@@ -343,7 +343,7 @@ impl Routes {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for Routes {
     type Key = ();
     type Error = Error;

@@ -11,12 +11,12 @@ pub use unenforced::UnenforcedPolicies;
 
 use crate::conditions::NodeConditions;
 use crate::sync::lock;
-use async_trait::async_trait;
 use enforcer::Enforcer;
 use futures::stream;
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_env::Env;
 use luthier_kube::Informers;
+use luthier_macros::async_impl;
 use luthier_net::{Error, NetworkPlugin, PolicyDataplane, Wrapped};
 use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 use unenforced::condition;
@@ -122,7 +122,7 @@ impl Policies {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for Policies {
     type Key = PolicyKey;
     type Error = Error;

@@ -12,7 +12,6 @@ use crate::{
     tracker::ChangeTracker,
 };
 use addresses::Follower;
-use async_trait::async_trait;
 use futures::StreamExt;
 use ipnet::IpNet;
 use k8s_openapi::api::{
@@ -22,6 +21,7 @@ use k8s_openapi::api::{
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
 use luthier_env::MonotonicTime;
 use luthier_kube::{Informers, Objects};
+use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, NodeAddresses, ServiceDataplane};
 use std::{
     net::IpAddr,
@@ -229,7 +229,7 @@ impl Services {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for Services {
     type Key = SyncKey;
     type Error = Error;

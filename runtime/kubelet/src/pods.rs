@@ -49,11 +49,11 @@ use crate::{
     locks::lock,
     spec::{is_mirror, is_terminal, uid_of},
 };
-use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_kube::{Objects, key_of};
+use luthier_macros::async_impl;
 use luthier_runtime::{Error, Hint};
 use pod_sync::PodSync;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl PodWorkers {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for PodWorkers {
     type Key = String;
     type Error = Error;

@@ -227,7 +227,7 @@ impl Extender {
     ) -> Result<Vec<PreemptionCandidate>, String> {
         let victim = |pod: &Arc<PodInfo>| match self.file.node_cache_capable {
             true => Some(json!({ "UID": *pod.uid.0 })),
-            false => cx.caches.pod(pod).map(|pod| json!(*pod)),
+            false => cx.caches.pod(pod).map(|pod| to_value(&*pod)),
         };
         let mut offered = Map::new();
         for candidate in rooms {
@@ -276,7 +276,7 @@ impl Extender {
             return json!({ "Pod": cx.pod, "Nodes": null, "NodeNames": names.collect::<Value>() });
         }
         let nodes = names.filter_map(|name| cx.caches.nodes.get(&ObjectKey::new("", name)));
-        let nodes: Value = nodes.map(|node| json!(*node)).collect();
+        let nodes: Value = nodes.map(|node| to_value(&*node)).collect();
         json!({ "Pod": cx.pod, "Nodes": { "metadata": {}, "items": nodes }, "NodeNames": null })
     }
 
@@ -304,4 +304,11 @@ fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
+}
+
+/// Converts a cached object through text. `json!` would compile a second encoder for every type
+/// within a pod and a node.
+fn to_value(object: &impl serde::Serialize) -> Value {
+    let text = serde_json::to_string(object).expect("API objects always serialize to JSON");
+    serde_json::from_str(&text).expect("a cached object was decoded from JSON as deep as this")
 }

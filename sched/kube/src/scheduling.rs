@@ -6,13 +6,13 @@ use crate::{
     pod_info,
     sync::lock,
 };
-use async_trait::async_trait;
 use executor::Executor;
 use futures::stream;
 use kube::Client;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{Env, MonotonicTime};
 use luthier_kube::Informers;
+use luthier_macros::async_impl;
 use luthier_sched::PodUid;
 use session::{Session, Wakeup};
 use std::{
@@ -176,7 +176,7 @@ impl Scheduling {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for Scheduling {
     type Key = SchedulingKey;
     type Error = Infallible;

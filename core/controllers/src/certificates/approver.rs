@@ -11,7 +11,6 @@ use crate::{
     time::{api_time, now},
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::api::{
     authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
     certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition},
@@ -20,6 +19,7 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects};
+use luthier_macros::async_impl;
 use luthier_pki::SigningRequest;
 use std::net::IpAddr;
 
@@ -46,7 +46,7 @@ pub(crate) enum Key {
     NodeName(String),
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for CsrApprover {
     type Key = Key;
     type Error = Error;

@@ -6,11 +6,11 @@ use crate::{
     time::{add_seconds, now, until},
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 
 /// The controller that deletes CSRs some time after they were decided, or if they stay pending.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ fn expires(r: &CertificateSigningRequest) -> Option<Timestamp> {
     })
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for CsrCleaner {
     type Key = ObjectKey;
     type Error = Error;

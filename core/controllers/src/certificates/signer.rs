@@ -9,13 +9,13 @@ use crate::{
     time::{api_time, now},
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::{
     ByteString,
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition},
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 use luthier_pki::CertificateAuthority;
 use std::{sync::Arc, time::Duration};
 
@@ -32,7 +32,7 @@ pub(crate) struct CsrSigner {
     pub(crate) writer: Writer,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for CsrSigner {
     type Key = ObjectKey;
     type Error = Error;

@@ -14,7 +14,6 @@ use crate::{
     time::debounce,
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use k8s_openapi::{
     api::core::v1::{
         EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
@@ -24,6 +23,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, key_of, version_of};
+use luthier_macros::async_impl;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 pub(super) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -50,7 +50,7 @@ fn is_managed(e: &Endpoints) -> bool {
     e.labels().get(MANAGED_BY).is_some_and(|m| m == MANAGER)
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for EndpointsController {
     type Key = ObjectKey;
     type Error = Error;

@@ -7,7 +7,6 @@ use super::{
     slice_control::SliceControl,
 };
 use crate::error::{Error, Result};
-use async_trait::async_trait;
 use k8s_openapi::{
     api::{
         core::v1::{EndpointAddress, Endpoints, Service},
@@ -18,6 +17,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, owned_by};
+use luthier_macros::async_impl;
 use std::{collections::BTreeMap, net::IpAddr};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -37,7 +37,7 @@ pub(crate) struct MirroringController {
     pub(crate) slices: SliceControl,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for MirroringController {
     type Key = ObjectKey;
     type Error = Error;

@@ -14,7 +14,6 @@ use crate::{
     pod_status::{is_ready, node},
     time::debounce,
 };
-use async_trait::async_trait;
 use k8s_openapi::{
     api::{
         core::v1::{Node, ObjectReference, Pod, Service},
@@ -28,6 +27,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, controller_of, owned_by};
+use luthier_macros::async_impl;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The maximum number of endpoints in one slice.
@@ -45,7 +45,7 @@ pub(crate) struct EndpointSliceController {
     pub(crate) slices: SliceControl,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for EndpointSliceController {
     type Key = ObjectKey;
     type Error = Error;

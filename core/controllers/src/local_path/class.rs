@@ -6,11 +6,11 @@ use crate::{
     volumes::{DEFAULT_CLASS, is_default},
     writer::{Kind, Writer},
 };
-use async_trait::async_trait;
 use k8s_openapi::api::{core::v1::ConfigMap, storage::v1::StorageClass};
 use kube::api::ObjectMeta;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::Objects;
+use luthier_macros::async_impl;
 
 const CLASS_NAME: &str = "local-path";
 /// A ConfigMap in kube-system records that the class was created, so that it stays deleted if a
@@ -23,7 +23,7 @@ pub(crate) struct StorageClassInstaller {
     pub(crate) writer: Writer,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for StorageClassInstaller {
     type Key = ();
     type Error = Error;

@@ -9,10 +9,10 @@ use crate::{
     sync::lock,
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Node;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{Informers, ObjectKey, Objects};
+use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
     path::PathBuf,
@@ -97,7 +97,7 @@ impl LocalDirectories {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for LocalDirectories {
     /// The name of a volume.
     type Key = String;

@@ -12,7 +12,6 @@ use crate::{
     volumes::{SELECTED_NODE, class_of, volume_named_by},
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{
     core::v1::{Node, PersistentVolume, PersistentVolumeClaim},
@@ -21,6 +20,7 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, version_of};
+use luthier_macros::async_impl;
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ fn wanted_volume(claim: &PersistentVolumeClaim) -> Option<String> {
     waits.then(|| volume_name(claim))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for Provisioner {
     /// The name of a volume, which may not exist yet or any longer.
     type Key = String;

@@ -9,13 +9,13 @@ use crate::{
     time::{api_time, now},
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, Taint, Toleration};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{HashMap, MonotonicTime};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of, rules::tolerates};
+use luthier_macros::async_impl;
 use std::{sync::Mutex, time::Duration};
 
 /// The retry delay when the API server contradicts the caches.
@@ -53,7 +53,7 @@ fn tolerated_for(tolerations: &[Toleration], node: &Node) -> Option<Duration> {
     Some(Duration::from_secs(each.min()?.try_into().unwrap_or(0)))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for TaintEvictionController {
     type Key = ObjectKey;
     type Error = Error;

@@ -6,11 +6,11 @@ use crate::{
     sync::lock,
     writer::Writer,
 };
-use async_trait::async_trait;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{Objects, Recorder, version_of};
+use luthier_macros::async_impl;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Mutex,
@@ -54,7 +54,7 @@ fn first_free_subnet(range: IpNet, prefix: u8, taken: &BTreeSet<IpNet>) -> Optio
     range.subnets(prefix).ok()?.find(|subnet| !overlaps(subnet))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for NodeIpamController {
     type Key = ();
     type Error = Error;

@@ -16,7 +16,6 @@ use crate::{
     time::{api_time, now},
     writer::Writer,
 };
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::{
@@ -29,6 +28,7 @@ use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::MonotonicTime;
 use luthier_kube::{Informers, ObjectKey, Objects, Recorder};
+use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -70,7 +70,7 @@ pub(crate) struct NodeLifecycleController {
     last_zone_pass: Mutex<Option<MonotonicTime>>,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for NodeLifecycleController {
     type Key = Key;
     type Error = Error;

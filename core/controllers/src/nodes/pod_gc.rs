@@ -14,7 +14,6 @@ use crate::{
     time::now,
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -22,6 +21,7 @@ use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::MonotonicTime;
 use luthier_kube::{ObjectKey, Objects, key_of};
+use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -56,7 +56,7 @@ pub(crate) struct PodGcController {
     pub(crate) missing: Arc<Mutex<BTreeMap<String, MonotonicTime>>>,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for PodGcController {
     type Key = Key;
     type Error = Error;

@@ -6,12 +6,12 @@ use crate::{
     live::concurrently,
     writer::{Writer, patch_params},
 };
-use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, ResourceExt, api::Patch};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{ApiError, Objects, version_of};
+use luthier_macros::async_impl;
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -48,7 +48,7 @@ fn ttl(node: &Node) -> Option<&str> {
     node.annotations().get(ANNOTATION).map(String::as_str)
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for TtlController {
     type Key = ();
     type Error = Error;

@@ -12,12 +12,12 @@ use crate::{
     time::{add_seconds, now},
     writer::{DeleteOptions, Writer},
 };
-use async_trait::async_trait;
 use jiff::{Timestamp, civil::Date, tz::Offset};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_macros::async_impl;
 use std::time::Duration;
 
 const TRACKING: &str = "kube-apiserver-legacy-service-account-token-tracking";
@@ -49,7 +49,7 @@ fn is_unused(secret: &Secret, limit: Timestamp) -> bool {
         && (secret.labels().get(LAST_USED)).is_none_or(|day| is_before(day, limit))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for LegacyTokenCleaner {
     type Key = ObjectKey;
     type Error = Error;
@@ -115,7 +115,8 @@ impl LegacyTokenCleaner {
         }
         // Any string in the spec counts, which covers every field that can name a Secret.
         let quoted = format!("\"{}\"", key.name);
-        let names_it = |pod: &Pod| serde_json::json!(pod.spec).to_string().contains(&quoted);
+        let names_it =
+            |pod: &Pod| serde_json::to_string(&pod.spec).is_ok_and(|spec| spec.contains(&quoted));
         Ok(live::list(self.writer.manager(), namespace, names_it)
             .await?
             .is_empty())

@@ -8,7 +8,6 @@ use crate::{
     finalizers::ignore_obsolete,
     writer::{DeleteOptions, Writer, subject},
 };
-use async_trait::async_trait;
 use k8s_openapi::{
     ByteString,
     api::{
@@ -19,6 +18,7 @@ use k8s_openapi::{
 use kube::{Api, ResourceExt, api::PostParams, core::PartialObjectMeta};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, key_of};
+use luthier_macros::async_impl;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn field<'a>(secret: &'a Secret, name: &str) -> &'a [u8] {
     value.map_or(&[], |value| &value.0)
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for TokensController {
     type Key = Key;
     type Error = Error;

@@ -4,11 +4,11 @@ use crate::{
     error::{Error, Result},
     writer::{Writer, subject},
 };
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate, Pod};
 use kube::{ResourceExt, api::ObjectMeta};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, owned_by};
+use luthier_macros::async_impl;
 
 #[derive(Debug)]
 pub(crate) struct EphemeralVolumeController {
@@ -39,7 +39,7 @@ pub(super) fn is_owner(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     controller_of(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for EphemeralVolumeController {
     /// The key of a pod.
     type Key = ObjectKey;

@@ -9,7 +9,6 @@ use crate::{
     pod_status::node,
     writer::Writer,
 };
-use async_trait::async_trait;
 use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     storage::v1::VolumeAttributesClass,
@@ -17,6 +16,7 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, key_of};
+use luthier_macros::async_impl;
 use std::time::Duration;
 
 /// The interval between checks of a terminating object that is in use. A short-lived user of the
@@ -65,7 +65,7 @@ pub(crate) struct PvcProtectionController {
     pub(crate) writer: Writer,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for PvcProtectionController {
     type Key = ObjectKey;
     type Error = Error;
@@ -107,7 +107,7 @@ pub(crate) struct PvProtectionController {
     pub(crate) writer: Writer,
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for PvProtectionController {
     type Key = ObjectKey;
     type Error = Error;
@@ -171,7 +171,7 @@ fn named_by_volume(volume: &PersistentVolume) -> Vec<ObjectKey> {
     named.map(|n| ObjectKey::new("", n)).collect()
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for VacProtectionController {
     type Key = ObjectKey;
     type Error = Error;

@@ -3,7 +3,6 @@ use super::{
     cluster::{self, ANNOUNCER_ANNOTATION, Cluster, Host},
     status::{self, Origin},
 };
-use async_trait::async_trait;
 use ipnet::IpNet;
 use k8s_openapi::{
     api::core::v1::{Node, Service},
@@ -15,6 +14,7 @@ use kube::{
 };
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_kube::{Informers, ObjectKey};
+use luthier_macros::async_impl;
 use luthier_net::{Announcer, Error, ErrorKind, IpFamily};
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
@@ -101,7 +101,7 @@ impl Announcements {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for Announcements {
     type Key = ();
     type Error = Error;

@@ -1,4 +1,5 @@
 use super::*;
+use async_trait::async_trait;
 use luthier_core::{MemoryCache, Options, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{ObjectKey, key_of};

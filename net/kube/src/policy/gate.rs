@@ -5,11 +5,11 @@ use super::{
     pods::Sandbox,
 };
 use crate::sync::lock;
-use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, api::ListParams};
 use luthier_kube::{ObjectKey, Objects, key_of, version_of};
+use luthier_macros::async_impl;
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, NetworkPlugin, NetworkWrapper, Result,
 };
@@ -84,7 +84,7 @@ async fn until<K>(cache: &Objects<K>, condition: impl Fn() -> bool) {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl NetworkWrapper for Gate {
     fn inner(&self) -> &dyn NetworkPlugin {
         &*self.plugin

@@ -2,11 +2,11 @@
 
 use super::PolicyKey;
 use crate::{conditions::NodeConditions, sync::lock};
-use async_trait::async_trait;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::Env;
 use luthier_kube::{Informers, ObjectKey, Objects, Recorder, key_of};
+use luthier_macros::async_impl;
 use luthier_net::Error;
 use std::{collections::BTreeSet, sync::Mutex};
 
@@ -47,7 +47,7 @@ impl UnenforcedPolicies {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for UnenforcedPolicies {
     type Key = PolicyKey;
     type Error = Error;

@@ -9,8 +9,8 @@ use crate::{
     locks::lock,
     spec::{claim_name, environment::References, fetched::Fetched, quantity::whole},
 };
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
+use luthier_macros::async_impl;
 use nix::unistd::geteuid;
 use std::{
     fs, io,
@@ -26,7 +26,7 @@ const RESTRICTING_MOUNT_OPTIONS: [&str; 5] = ["ro", "nodev", "noexec", "nosuid",
 #[derive(Debug)]
 pub(super) struct BuiltIn;
 
-#[async_trait]
+#[async_impl]
 impl VolumePlugin for BuiltIn {
     fn name(&self) -> &str {
         "built-in"

@@ -8,7 +8,6 @@ use crate::{
 use k8s_openapi::{
     api::core::v1::{Container, Pod, Toleration},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
-    serde::Deserialize,
 };
 use luthier_object::{limits::MAX_VALUES, wire::read_manifests};
 use ring::digest::{SHA256, digest};
@@ -25,8 +24,7 @@ pub(super) fn parse(bytes: &[u8], node_name: &str) -> Result<(Pod, Vec<String>),
         return Err("expected apiVersion: v1 and kind: Pod".to_owned());
     }
     quote_quantities(&mut document["spec"], false);
-    let given =
-        Pod::deserialize(&document).map_err(|e| format!("{}: {e}", faulty_field(&document)))?;
+    let given = pod_of(&document).map_err(|e| format!("{}: {e}", faulty_field(&document)))?;
     let mut warnings = Vec::new();
     find_unknown_fields(&document["spec"], &json!(given.spec), "spec", &mut warnings);
 
@@ -119,9 +117,7 @@ fn faulty_field(document: &Value) -> String {
         };
         let faulty = children.into_iter().find_map(|(token, step, alone)| {
             *document.pointer_mut(&pointer)? = alone;
-            Pod::deserialize(&document)
-                .is_err()
-                .then_some((token, step))
+            pod_of(&document).is_err().then_some((token, step))
         });
         let Some((token, step)) = faulty else {
             return path.trim_start_matches('.').to_owned();
@@ -129,6 +125,16 @@ fn faulty_field(document: &Value) -> String {
         pointer.extend(["/", &token]);
         path.push_str(&step);
     }
+}
+
+/// Decodes through text, as the informers do. Decoding the `Value` would compile a second decoder
+/// for every type within a pod.
+fn pod_of(document: &Value) -> Result<Pod, String> {
+    serde_json::from_str(&document.to_string()).map_err(|error| {
+        // The position is not one in the file.
+        let position = format!(" at line {} column {}", error.line(), error.column());
+        error.to_string().trim_end_matches(&position).to_owned()
+    })
 }
 
 fn find_unknown_fields(given: &Value, parsed: &Value, path: &str, warnings: &mut Vec<String>) {

@@ -8,12 +8,12 @@ use crate::{
     pods::report,
     spec::{MIRROR_ANNOTATION, annotation, is_mirror, is_terminal, uid_of},
 };
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::{Api, Client, Resource, api::PostParams};
 use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
 use luthier_env::Env;
 use luthier_kube::{ApiError, ObjectKey, key_of, version_of};
+use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -109,7 +109,7 @@ fn is_mirror_of(mirror: &Pod, pod: &Pod) -> bool {
         && (is_terminal(pod) || !is_terminal(mirror))
 }
 
-#[async_trait]
+#[async_impl]
 impl ControlLoop for MirrorPods {
     type Key = ObjectKey;
     type Error = kube::Error;

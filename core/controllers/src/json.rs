@@ -1,0 +1,20 @@
+//! Conversions between API objects and JSON.
+//!
+//! They all go through text, whose codecs the requests need anyway. `json!` and `from_value` would
+//! each compile another codec for every type within the object.
+
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+pub(crate) fn to_bytes(object: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(object).expect("API objects always serialize to JSON")
+}
+
+/// Fails if the object is nested more deeply than a response may be.
+pub(crate) fn to_value(object: &impl Serialize) -> serde_json::Result<Value> {
+    serde_json::from_str(&serde_json::to_string(object)?)
+}
+
+pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
+    serde_json::from_str(&value.to_string())
+}
