@@ -1,6 +1,9 @@
 //! The copy of a tree that a pod may be changing.
 
-use crate::walk::{Entry, Event, Next, walk};
+use crate::{
+    event::{Entry, Event, Next},
+    walk::walk,
+};
 use nix::{
     errno::Errno,
     fcntl::{AT_FDCWD, OFlag, openat, readlinkat},

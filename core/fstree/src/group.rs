@@ -2,7 +2,8 @@
 
 use crate::{
     directory::{open_entry, path_of, set_mode},
-    walk::{Event, Next, walk},
+    event::{Event, Next},
+    walk::walk,
 };
 use nix::{
     fcntl::{AtFlags, OFlag, open},

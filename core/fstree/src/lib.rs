@@ -26,6 +26,9 @@
 //! # Caveats
 //! Before Linux 5.6, only [`remove()`] recognizes a bind mount from the same file system.
 //!
+//! Other systems run no pods. There [`remove()`] is that of `std`, and the other functions fail
+//! with `Unsupported` or do not exist.
+//!
 //! # Bounds
 //! | what | bound | at the bound |
 //! |---|---|---|
@@ -34,18 +37,38 @@
 //! | files with several names that [`usage()`] remembers | 262,144 | each name counts for its share |
 //! | paths of such files that [`copy()`] remembers | 64 MiB | each name gets a copy |
 
+mod amount;
+#[cfg(target_os = "linux")]
 mod copy;
+#[cfg(target_os = "linux")]
 mod directory;
+mod event;
+#[cfg(target_os = "linux")]
 mod group;
+#[cfg(target_os = "linux")]
 mod remove;
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;
+#[cfg(target_os = "linux")]
 mod usage;
+#[cfg(target_os = "linux")]
 mod walk;
+#[cfg(not(target_os = "linux"))]
+mod without_linux;
 
-pub use copy::{copy, copy_data, set_mode_and_times};
-pub use directory::is_mount_point;
-pub use group::{is_shared_with_group, share_with_group};
-pub use remove::remove;
-pub use usage::{Usage, usage};
-pub use walk::{Entry, Event, Next, walk};
+pub use amount::Usage;
+pub use event::{Entry, Event, Next};
+#[cfg(not(target_os = "linux"))]
+pub use without_linux::{
+    copy, is_mount_point, is_shared_with_group, remove, share_with_group, usage, walk,
+};
+#[cfg(target_os = "linux")]
+pub use {
+    copy::{copy, copy_data, set_mode_and_times},
+    directory::is_mount_point,
+    group::{is_shared_with_group, share_with_group},
+    remove::remove,
+    usage::usage,
+    walk::walk,
+};

@@ -2,7 +2,8 @@
 
 use crate::{
     directory::{DIRECTORY, open_entry, set_mode},
-    walk::{Entry, Event, MAX_DEPTH, Next, Resume, Walk},
+    event::{Entry, Event, Next},
+    walk::{MAX_DEPTH, Resume, Walk},
 };
 use nix::{
     errno::Errno,

@@ -1,41 +1,15 @@
 //! The storage that a tree takes, as du(1) counts it.
 
-use crate::walk::{Entry, Event, MAX_DEPTH, Next, Resume, Walk};
+use crate::{
+    amount::Usage,
+    event::{Entry, Event, Next},
+    walk::{MAX_DEPTH, Resume, Walk},
+};
 use nix::sys::statvfs::fstatvfs;
-use std::{collections::BTreeSet, fs, io, ops::Add, path::Path};
+use std::{collections::BTreeSet, io, path::Path};
 
 /// The maximum number of files with several names that are remembered.
 const MAX_LINKED_FILES: usize = 1 << 18;
-
-/// An amount of storage.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// The space in bytes.
-    pub bytes: u64,
-    /// The number of files of any type.
-    pub inodes: u64,
-}
-
-impl Usage {
-    /// Returns the usage of one file, by its length.
-    pub fn of_file(file: &fs::Metadata) -> Self {
-        Self {
-            bytes: file.len(),
-            inodes: 1,
-        }
-    }
-}
-
-impl Add for Usage {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            bytes: self.bytes.saturating_add(other.bytes),
-            inodes: self.inodes.saturating_add(other.inodes),
-        }
-    }
-}
 
 /// Returns the storage allocated below `root`, and stops once that exceeds `limit_bytes`.
 ///

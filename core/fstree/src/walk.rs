@@ -1,6 +1,9 @@
 //! The traversal: depth first, without recursion, and without a list of any directory's entries.
 
-use crate::directory::{DIRECTORY, Directory, open_entry};
+use crate::{
+    directory::{DIRECTORY, Directory, open_entry},
+    event::{Entry, Event, Next},
+};
 use nix::{
     errno::Errno,
     fcntl::{AtFlags, open, openat},
@@ -11,7 +14,7 @@ use std::{
     ffi::OsStr,
     io,
     os::{
-        fd::{AsFd, BorrowedFd, OwnedFd},
+        fd::{AsFd, OwnedFd},
         unix::ffi::OsStrExt,
     },
     path::{Path, PathBuf},
@@ -34,61 +37,7 @@ pub fn walk(root: &Path, visit: impl FnMut(Event<'_>) -> io::Result<Next>) -> io
     Walk::new(Resume::AfterEntry, MAX_DEPTH).run(root, visit)
 }
 
-/// A step of a [`walk`].
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub enum Event<'a> {
-    /// An entry of any type. A directory comes before its content.
-    Found(Entry<'a>),
-    /// A directory after its content. There is none for one that was not entered.
-    Left(Entry<'a>),
-    /// A directory that was found, and is not entered because the walk has reached its bound.
-    TooDeep(Entry<'a>),
-    /// The loss of the rest of a directory, because the way back to it was renamed.
-    Lost,
-}
-
-/// The response of a visitor to an [`Event`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Next {
-    /// Continues, with the content if a directory was found.
-    Continue,
-    /// Continues without the content of the directory that was found.
-    Skip,
-    /// Ends the walk.
-    Stop,
-}
-
-/// A name in an open directory.
-#[derive(Clone, Copy, Debug)]
-pub struct Entry<'a> {
-    parent: BorrowedFd<'a>,
-    path: &'a Path,
-    is_dir: bool,
-}
-
-impl<'a> Entry<'a> {
-    /// Returns the directory that has the entry, for the `*at` system calls.
-    pub fn parent(&self) -> BorrowedFd<'a> {
-        self.parent
-    }
-
-    /// Returns its name in the [parent](Self::parent).
-    pub fn name(&self) -> &'a OsStr {
-        self.path.file_name().unwrap_or_default()
-    }
-
-    /// Returns its path relative to the root. Open it only in a tree that nothing else changes.
-    pub fn path(&self) -> &'a Path {
-        self.path
-    }
-
-    /// Returns whether it was a directory when it was listed.
-    pub fn is_dir(&self) -> bool {
-        self.is_dir
-    }
-
+impl Entry<'_> {
     /// Returns its own metadata, or `None` if it is gone.
     pub(crate) fn stat(&self) -> nix::Result<Option<FileStat>> {
         match fstatat(self.parent, self.name(), AtFlags::AT_SYMLINK_NOFOLLOW) {

@@ -6,6 +6,12 @@ use std::{error::Error as StdError, fmt, sync::Arc};
 /// A `Result` with this crate's [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// Returns the error of a feature that only Linux has.
+pub(crate) fn needs_linux(feature: &str) -> std::io::Error {
+    let why = format!("{feature} needs Linux");
+    std::io::Error::new(std::io::ErrorKind::Unsupported, why)
+}
+
 /// An error that prevents a kubelet from starting, or its volumes from being unmounted.
 ///
 /// `Display` omits the cause, which [`source`](std::error::Error::source) returns.

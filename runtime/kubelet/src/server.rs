@@ -109,7 +109,10 @@ fn not_allowed(why: &str) -> HttpError {
 /// Sets the options of a connection, so that an idle one ends if its client vanishes.
 fn configure(stream: &TcpStream) -> io::Result<()> {
     setsockopt(stream, sockopt::KeepAlive, &true)?;
+    #[cfg(not(target_vendor = "apple"))]
     setsockopt(stream, sockopt::TcpKeepIdle, &KEEPALIVE_SECONDS)?;
+    #[cfg(target_vendor = "apple")]
+    setsockopt(stream, sockopt::TcpKeepAlive, &KEEPALIVE_SECONDS)?;
     setsockopt(stream, sockopt::TcpKeepInterval, &KEEPALIVE_SECONDS)?;
     stream.set_nodelay(true)
 }

@@ -27,9 +27,12 @@ mod propagation;
 pub(crate) mod record;
 mod sharing;
 pub(crate) mod simulated;
+#[cfg(target_os = "linux")]
 mod sub_path;
 mod tmpfs;
 mod unmount;
+#[cfg(not(target_os = "linux"))]
+mod without_linux;
 
 #[cfg(test)]
 mod tests;
@@ -58,6 +61,11 @@ use std::{
     sync::Mutex,
 };
 use tmpfs::Tmpfs;
+#[cfg(not(target_os = "linux"))]
+use without_linux as sub_path;
+
+/// The subdirectory of a pod's directory that holds the bind mounts of subPaths.
+const SUB_PATHS_DIRECTORY: &str = "parts";
 
 /// The services that set up a pod's volumes and mounts.
 #[derive(Copy, Clone)]

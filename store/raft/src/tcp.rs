@@ -255,13 +255,24 @@ async fn with_timeout<T>(env: &Env, work: impl Future<Output = io::Result<T>>) -
 /// Configures the socket so that the kernel detects a dead peer within [`CONNECTION_TIMEOUT`], even
 /// on an idle connection.
 fn configure(stream: &TcpStream) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
     setsockopt(
         stream,
         sockopt::TcpUserTimeout,
         &(CONNECTION_TIMEOUT.as_millis() as u32),
     )?;
+    // Other systems count the unanswered probes instead.
+    #[cfg(not(target_os = "linux"))]
+    setsockopt(
+        stream,
+        sockopt::TcpKeepCount,
+        &(CONNECTION_TIMEOUT.as_secs() as u32),
+    )?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
+    #[cfg(not(target_vendor = "apple"))]
     setsockopt(stream, sockopt::TcpKeepIdle, &1)?;
+    #[cfg(target_vendor = "apple")]
+    setsockopt(stream, sockopt::TcpKeepAlive, &1)?;
     setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
     stream.set_nodelay(true)
 }

@@ -297,6 +297,8 @@ fn copy_entry(from: &Path, to: &Path) -> io::Result<u64> {
     let staging = to.with_file_name(STAGING);
     luthier_fstree::remove(&staging)?;
     let left_out = luthier_fstree::copy(&from, &staging)?;
+    // On other systems, the copy has failed.
+    #[cfg(target_os = "linux")]
     nix::unistd::syncfs(File::open(&staging)?)?;
     #[allow(clippy::disallowed_methods, reason = "a directory, which is synced")]
     fs::rename(staging, to)?;

@@ -91,6 +91,10 @@ pub(crate) async fn request_peers(dir: &Path) -> Option<Result<(), Error>> {
 
 fn listen(data: &DataDir, name: &str) -> Result<UnixListener, Error> {
     let path = data.join(DIRECTORY);
+    if cfg!(not(target_os = "linux")) {
+        let why = "a server with a data directory needs Linux, for its admin socket";
+        return Err(Error::message(ErrorKind::DataDir, why));
+    }
     let bind = || {
         fs::create_dir_all(&path)?;
         let directory = File::open(&path)?;

@@ -7,16 +7,8 @@ use crate::{
 };
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use luthier_env::{Cancel, Env};
-use nix::sys::socket::{MsgFlags, MultiHeaders, SockaddrStorage, sendmmsg};
-use std::{
-    io::{self, IoSlice},
-    net::SocketAddr,
-    os::fd::AsRawFd,
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
-use tokio::{io::Interest, net::UdpSocket};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use tokio::net::UdpSocket;
 
 const MAX_PENDING: usize = 2048;
 const MAX_PENDING_PER_CLIENT: usize = 256;
@@ -84,18 +76,34 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, resolver: Arc<Resolver>, 
 /// Sends each response to its client, and skips one that the kernel rejects.
 async fn send(socket: &UdpSocket, mut responses: &[(Vec<u8>, SocketAddr)]) {
     while let [(_, client), ..] = responses {
-        let sent = socket.async_io(Interest::WRITABLE, || {
-            let (packets, clients): (Vec<_>, Vec<_>) = (responses.iter())
-                .map(|(packet, to)| ([IoSlice::new(packet)], Some(SockaddrStorage::from(*to))))
-                .unzip();
-            let mut headers = MultiHeaders::preallocate(packets.len(), None);
-            let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
-            Ok(sendmmsg(fd, &mut headers, &packets, clients, [], flags)?.count())
-        });
-        let done = sent.await.unwrap_or_else(|error| {
+        let done = send_some(socket, responses).await.unwrap_or_else(|error| {
             tracing::debug!(%client, "a DNS response was not sent: {error}");
             1
         });
         responses = &responses[done..];
     }
+}
+
+/// Sends the first response and as many more as one system call can, and returns their number.
+#[cfg(target_os = "linux")]
+async fn send_some(socket: &UdpSocket, responses: &[(Vec<u8>, SocketAddr)]) -> io::Result<usize> {
+    use nix::sys::socket::{MsgFlags, MultiHeaders, SockaddrStorage, sendmmsg};
+    use std::{io::IoSlice, os::fd::AsRawFd};
+    use tokio::io::Interest;
+
+    let sent = socket.async_io(Interest::WRITABLE, || {
+        let (packets, clients): (Vec<_>, Vec<_>) = (responses.iter())
+            .map(|(packet, to)| ([IoSlice::new(packet)], Some(SockaddrStorage::from(*to))))
+            .unzip();
+        let mut headers = MultiHeaders::preallocate(packets.len(), None);
+        let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
+        Ok(sendmmsg(fd, &mut headers, &packets, clients, [], flags)?.count())
+    });
+    sent.await
+}
+
+#[cfg(not(target_os = "linux"))]
+async fn send_some(socket: &UdpSocket, responses: &[(Vec<u8>, SocketAddr)]) -> io::Result<usize> {
+    let (packet, client) = &responses[0];
+    socket.send_to(packet, client).await.map(|_| 1)
 }

@@ -151,7 +151,8 @@ impl Builder {
     /// Sets the directory for volumes, logs and the agent's identity.
     ///
     /// Without it nothing is written to disk, which suits simulations. Pods then have volumes and
-    /// logs only if the runtime has a [memory disk](ContainerRuntime::memory_disk).
+    /// logs only if the runtime has a [memory disk](ContainerRuntime::memory_disk). With it, the
+    /// kubelet starts only on Linux.
     pub fn root_dir(mut self, root: impl Into<PathBuf>) -> Self {
         self.root = Some(root.into());
         self

@@ -44,6 +44,11 @@ impl Builder {
         self.options.validate()?;
         let credentials = ImageCredentials::new(self.env.clone(), &self.options)?;
         if let Some(root) = &self.root {
+            if cfg!(not(target_os = "linux")) {
+                let why = crate::error::needs_linux("a kubelet with a root directory");
+                let root = root.display().to_string();
+                return Err(Error::new(ErrorKind::InvalidConfig, "use", root).with_source(why));
+            }
             volumes::protect_pods_directory(root).map_err(|e| {
                 Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
             })?;

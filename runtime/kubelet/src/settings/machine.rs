@@ -73,7 +73,8 @@ impl Machine {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let trimmed = |path: &str| text(path).trim().to_owned();
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let disk = statvfs(root).map_or(0, |s| s.blocks() * s.fragment_size());
+        #[allow(clippy::useless_conversion, reason = "the count has 32 bits on macOS")]
+        let disk = statvfs(root).map_or(0, |s| u64::from(s.blocks()) * s.fragment_size());
         let kernel = uname().ok();
         let kernel = kernel.map(|u| u.release().to_string_lossy().into_owned());
         let system = text("/etc/os-release");

@@ -117,7 +117,7 @@ async fn tear_down(
     let plugin = plugin.ok_or_else(missing)?;
     // The binds of subPaths would keep the volume busy.
     directory
-        .run(|path| unmount::below(&path.join(super::sub_path::MOUNTS_DIRECTORY)))
+        .run(|path| unmount::below(&path.join(super::SUB_PATHS_DIRECTORY)))
         .await?;
     let path = directory.volume(&volume.name);
     let done = plugin.tear_down(uid, VolumeSource::new(volume, bound.as_ref()), &path);

@@ -1,8 +1,11 @@
 //! Mount propagation through an `emptyDir` on a node whose mounts are private, as without systemd.
 
 use super::unmount::unescape;
+#[cfg(not(target_os = "linux"))]
+use super::without_linux::make_shared;
 use crate::spec::containers::pod_containers;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+#[cfg(target_os = "linux")]
 use nix::mount::{MsFlags, mount};
 use std::{fs, io, path::Path};
 
@@ -37,9 +40,14 @@ pub(super) fn share(directory: &Path) -> io::Result<()> {
     if let Some((_, true)) = around.max_by_key(|(point, _)| point.as_os_str().len()) {
         return Ok(());
     }
+    make_shared(&directory)
+}
+
+#[cfg(target_os = "linux")]
+fn make_shared(directory: &Path) -> io::Result<()> {
     let none: Option<&str> = None;
-    if !luthier_fstree::is_mount_point(&directory)? {
-        mount(Some(&directory), &directory, none, MsFlags::MS_BIND, none)?;
+    if !luthier_fstree::is_mount_point(directory)? {
+        mount(Some(directory), directory, none, MsFlags::MS_BIND, none)?;
     }
-    Ok(mount(none, &directory, none, MsFlags::MS_SHARED, none)?)
+    Ok(mount(none, directory, none, MsFlags::MS_SHARED, none)?)
 }

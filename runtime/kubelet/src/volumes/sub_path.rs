@@ -4,7 +4,7 @@
 //! The opened file is then bind-mounted at a path that no container can write to, so a symlink can
 //! never be swapped in.
 
-use super::unmount;
+use super::{SUB_PATHS_DIRECTORY, unmount};
 use nix::{
     errno::Errno,
     fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2},
@@ -16,9 +16,6 @@ use std::{
     os::fd::{AsFd, AsRawFd, OwnedFd},
     path::{Path, PathBuf},
 };
-
-/// The subdirectory of a pod's directory that holds the bind mounts.
-pub(super) const MOUNTS_DIRECTORY: &str = "parts";
 
 /// Opens the subPath `part` of `volume`. Missing components are created as directories with the
 /// volume's mode.
@@ -76,7 +73,7 @@ pub(super) fn bind(
     index: usize,
 ) -> io::Result<PathBuf> {
     let source = open(volume, part)?;
-    let directory = pod_dir.join(MOUNTS_DIRECTORY).join(container);
+    let directory = pod_dir.join(SUB_PATHS_DIRECTORY).join(container);
     fs::create_dir_all(&directory)?;
     let mount_point = directory.join(index.to_string());
     remove_mount_point(&mount_point)?; // left by the container's previous attempt

@@ -1,5 +1,8 @@
 //! Memory-backed volumes: tmpfs and hugetlbfs.
 
+#[cfg(not(target_os = "linux"))]
+use super::without_linux::mount_new;
+#[cfg(target_os = "linux")]
 use nix::{
     errno::Errno,
     mount::{MsFlags, mount},
@@ -55,13 +58,19 @@ impl Tmpfs {
         let mut options = format!("mode={:o}{more_options}", self.mode);
         options.extend(self.group.map(|group| format!(",gid={group}")));
         options.extend(self.size_bytes.map(|size| format!(",size={size}")));
-        let (name, flags) = (Some(kind), MsFlags::empty());
-        match mount(name, at, name, flags, Some(options.as_str())) {
-            Ok(()) => Ok(true),
-            Err(Errno::EPERM | Errno::EACCES) => fs::remove_dir(at).map(|()| false),
-            Err(e) => Err(io::Error::other(format!(
-                "cannot mount a {kind} with {options}: {e}"
-            ))),
-        }
+        mount_new(at, kind, &options)
+    }
+}
+
+/// Mounts a new file system. If this process may not, removes the mount point and returns false.
+#[cfg(target_os = "linux")]
+fn mount_new(at: &Path, kind: &str, options: &str) -> io::Result<bool> {
+    let (name, flags) = (Some(kind), MsFlags::empty());
+    match mount(name, at, name, flags, Some(options)) {
+        Ok(()) => Ok(true),
+        Err(Errno::EPERM | Errno::EACCES) => fs::remove_dir(at).map(|()| false),
+        Err(e) => Err(io::Error::other(format!(
+            "cannot mount a {kind} with {options}: {e}"
+        ))),
     }
 }

@@ -1,6 +1,9 @@
 //! Removal of the mounts below a directory.
 
+#[cfg(not(target_os = "linux"))]
+use super::without_linux::detach;
 use crate::error::{Error, ErrorKind, Result};
+#[cfg(target_os = "linux")]
 use nix::{
     errno::Errno,
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -52,6 +55,7 @@ pub(super) fn below(directory: &Path) -> io::Result<()> {
 }
 
 /// Detaches the mount at `point` with its submounts. Does nothing if there is none.
+#[cfg(target_os = "linux")]
 pub(super) fn detach(point: &Path) -> io::Result<()> {
     // A recursive bind shares its submounts with their originals, which would be unmounted too.
     let none: Option<&str> = None;

@@ -11,20 +11,11 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 use luthier_runtime::ContainerRuntime;
-use nix::{
-    errno::Errno,
-    fcntl::{OFlag, OpenHow, ResolveFlag, openat2},
-    sys::stat::Mode,
-};
 use std::{
     fs::File,
     io::{self, Cursor},
-    os::fd::AsRawFd,
     path::Path,
 };
-
-/// openat2(2) asks for a retry when any mount or rename on the machine races with a `..`.
-const MAX_OPEN_ATTEMPTS: usize = 64;
 
 /// Reads the files that the container's variables name. Its pod's volumes must be set up.
 ///
@@ -73,7 +64,18 @@ pub(super) async fn read(
 
 /// Opens a regular file as if the volume were the root of the file system. The kernel resolves the
 /// path, so no link that a container makes or changes leads out of the volume.
+#[cfg(target_os = "linux")]
 fn open_in_volume(volume: &Path, path: &Path) -> io::Result<File> {
+    use nix::{
+        errno::Errno,
+        fcntl::{OFlag, OpenHow, ResolveFlag, openat2},
+        sys::stat::Mode,
+    };
+    use std::os::fd::AsRawFd;
+
+    /// openat2(2) asks for a retry when any mount or rename on the machine races with a `..`.
+    const MAX_OPEN_ATTEMPTS: usize = 64;
+
     let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
     let root = nix::fcntl::open(volume, flags, Mode::empty())?;
     let how = OpenHow::new()
@@ -90,9 +92,15 @@ fn open_in_volume(volume: &Path, path: &Path) -> io::Result<File> {
     File::open(format!("/proc/self/fd/{}", found.as_raw_fd()))
 }
 
+#[cfg(not(target_os = "linux"))]
+fn open_in_volume(_: &Path, _: &Path) -> io::Result<File> {
+    Err(crate::error::needs_linux("an env file on disk"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nix::sys::stat::Mode;
     use std::{fs, os::unix::fs::symlink};
 
     #[test]

@@ -28,18 +28,20 @@ pub(crate) struct FileSystem {
 
 impl FileSystem {
     /// Measures the file system that holds `path`. Blocks.
+    #[allow(clippy::useless_conversion, reason = "counts have 32 bits on macOS")]
     pub(super) fn of(path: &Path) -> Option<Self> {
         let fs = statvfs(path).ok()?;
+        let bytes = |blocks| u64::from(blocks).saturating_mul(fs.fragment_size());
         Some(Self {
             bytes: Level {
-                available: fs.blocks_available().saturating_mul(fs.fragment_size()),
-                capacity: fs.blocks().saturating_mul(fs.fragment_size()),
+                available: bytes(fs.blocks_available()),
+                capacity: bytes(fs.blocks()),
             },
             inodes: Level {
-                available: fs.files_free(),
-                capacity: fs.files(),
+                available: fs.files_free().into(),
+                capacity: fs.files().into(),
             },
-            used: fs.blocks().saturating_sub(fs.blocks_free()) * fs.fragment_size(),
+            used: bytes(fs.blocks().saturating_sub(fs.blocks_free())),
             device: Some(path.metadata().ok()?.dev()),
         })
     }

@@ -1,0 +1,58 @@
+//! The functions on a system other than Linux, for the crates that also run without containers.
+
+use crate::{
+    amount::Usage,
+    event::{Event, Next},
+};
+use std::{fs, io, path::Path};
+
+/// Removes a file, a link, or a directory with its content, if it exists.
+///
+/// # Errors
+/// Returns the first file system error.
+#[allow(clippy::disallowed_methods, reason = "no pod has shaped a tree here")]
+pub fn remove(path: impl AsRef<Path>) -> io::Result<()> {
+    // A trailing `/` or `/.` would make a symbolic link resolve.
+    let path = path.as_ref().components().as_path();
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Fails, because it needs Linux.
+pub fn walk(root: &Path, _: impl FnMut(Event<'_>) -> io::Result<Next>) -> io::Result<()> {
+    needs_linux("walking", root)
+}
+
+/// Fails, because it needs Linux.
+pub fn copy(from: &Path, _to: &Path) -> io::Result<u64> {
+    needs_linux("copying", from)
+}
+
+/// Fails, because it needs Linux.
+pub fn usage(root: &Path, _limit_bytes: u64) -> io::Result<Usage> {
+    needs_linux("measuring", root)
+}
+
+/// Fails, because it needs Linux.
+pub fn is_mount_point(path: &Path) -> io::Result<bool> {
+    needs_linux("looking for a mount on", path)
+}
+
+/// Fails, because it needs Linux.
+pub fn share_with_group(root: &Path, _group: u32) -> io::Result<()> {
+    needs_linux("changing the group of", root)
+}
+
+/// Fails, because it needs Linux.
+pub fn is_shared_with_group(root: &Path, _group: u32) -> io::Result<bool> {
+    needs_linux("checking the group of", root)
+}
+
+fn needs_linux<T>(action: &str, path: &Path) -> io::Result<T> {
+    let why = format!("{action} {} needs Linux", path.display());
+    Err(io::Error::new(io::ErrorKind::Unsupported, why))
+}
