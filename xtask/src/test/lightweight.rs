@@ -1,4 +1,4 @@
-//! The check that the trait crates stay small.
+//! The checks that the trait crates stay small, and that tests of the API alone build no node.
 
 use crate::Outcome;
 use std::path::Path;
@@ -62,5 +62,42 @@ pub(super) fn check(root: &Path) -> Outcome {
         Ok(())
     } else {
         Err(violations.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use luthier_lab::output;
+
+    /// The starts of the names of the crates that an `api_only` test cluster does not run.
+    const BEYOND_THE_API: [&str; 6] = [
+        "luthier-controllers",
+        "luthier-kubelet",
+        "luthier-net",
+        "luthier-runtime",
+        "luthier-sched",
+        "luthier-streams",
+    ];
+
+    /// Returns those of `BEYOND_THE_API` that a feature of the facade builds.
+    fn built_by(feature: &str) -> Vec<&'static str> {
+        let mut cargo = crate::cargo();
+        cargo.args([
+            "tree",
+            "--edges=normal",
+            "--prefix=none",
+            "--package=luthier",
+        ]);
+        cargo.args(["--no-default-features", "--features", feature]);
+        let tree = output(cargo.current_dir(crate::process::root())).unwrap();
+
+        let is_built = |name: &&str| tree.lines().any(|package| package.starts_with(name));
+        BEYOND_THE_API.into_iter().filter(is_built).collect()
+    }
+
+    #[test]
+    fn feature_testing_api_builds_no_kubelet_controllers_or_scheduler() {
+        assert_eq!(built_by("testing"), BEYOND_THE_API);
+        assert_eq!(built_by("testing-api"), [""; 0]);
     }
 }
