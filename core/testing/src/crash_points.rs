@@ -11,7 +11,7 @@ pub(super) use end_state::Objects;
 use super::{
     Builder, Failure, FailureKind, Result, TestCluster,
     process::{Moment, Outcome, Write},
-    run::{History, Plan, add_history, or_panic},
+    run::{History, Plan, Transcript, add_history, or_panic, with_replay},
     shared::lock,
 };
 use end_state::EndState;
@@ -94,6 +94,7 @@ pub(super) struct Trial<T> {
     pub(super) points: Vec<CrashPoint>,
     has_crashed: bool,
     history: History,
+    transcript: Transcript,
 }
 
 /// Whether a comparison includes the record of earlier specs, such as old ReplicaSets.
@@ -157,7 +158,7 @@ impl Builder {
     ///
     /// # Panics
     /// Panics if any run fails, if an end state differs, or if no process writes. The report names
-    /// the crash point, its write and the differences.
+    /// the crash point, its write and the differences, and whether a second run repeated them.
     #[track_caller]
     pub fn each_crash_point<T: PartialEq + Debug + Send + 'static>(
         &self,
@@ -174,56 +175,62 @@ impl Builder {
         &self,
         scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
     ) -> Result<Vec<CrashPoint>, Failure> {
-        let (seed, scenario) = (self.crash_seed(), Arc::new(scenario));
-        let attempt_for = |crash: Option<CrashPoint>, rest: Duration| {
-            let (scenario, ignored) = (scenario.clone(), self.run.ignored_fields.clone());
+        let seed = self.crash_seed();
+        let scenario = Arc::new(scenario);
+        let attempt = |crash: Option<&CrashPoint>, rest: Duration, transcript: Transcript| {
+            let scenario = scenario.clone();
+            let ignored = self.run.ignored_fields.clone();
             let is_clean = crash.is_none();
             let plan = Plan {
                 seed,
-                crash,
+                crash: crash.cloned(),
                 extra_time: TAIL * 2 + rest,
+                transcript,
             };
             self.execute(plan, async move |c: TestCluster| {
                 let returned = scenario(c.clone()).await?;
                 conclude(&c, returned, is_clean, rest, &ignored).await
             })
         };
-        let attempt = |crash| attempt_for(crash, TAIL);
-        let fail = |kind, message: String, trial: &Trial<T>| {
-            add_history(Failure::new(seed, kind, message), &trial.history)
-        };
 
-        let clean = attempt(None)?;
+        let clean = with_replay(|transcript| attempt(None, TAIL, transcript))?;
         let mut tested = vec![];
         for point in &clean.points {
-            let trial = attempt(Some(point.clone()))?;
-            if let Some(differences) = clean.compare(&trial) {
-                let kind = FailureKind::EndStateDiffers;
-                clean.check_repeats(&attempt(None)?, seed)?;
-                let mut message = format!(
-                    "the end state differs (without a crash -> with the crash):\n{differences}"
-                );
-                // Still a failure: a duplicate that expires would also leave no trace in the end.
-                let later = |crash| attempt_for(crash, LONG_TAIL).ok();
-                if let Some((clean, trial)) = later(None).zip(later(Some(point.clone())))
-                    && clean.compare(&trial).is_none()
-                {
-                    message.push_str(&format!(
-                        "\nThe difference is gone {LONG_TAIL:?} later. If a run only waited for \
-                         a requeue, end the scenario with `settle_for` and a longer time."
-                    ));
+            let checked = with_replay(|transcript| {
+                let trial = attempt(Some(point), TAIL, transcript)?;
+                clean.check_crash(&trial, point, seed)?;
+                Ok(trial.has_crashed)
+            });
+            let failure = match checked {
+                Ok(has_crashed) => {
+                    // A process that reads the system clock may write less often than at first.
+                    tested.extend(has_crashed.then(|| point.clone()));
+                    continue;
                 }
-                return Err(fail(kind, message, &trial).with_crash_point(Some(point.clone())));
+                Err(failure) => failure,
+            };
+
+            if failure.kind() != FailureKind::EndStateDiffers {
+                return Err(failure);
             }
-            // A process that reads the system clock may write less often than in the first run.
-            if trial.has_crashed {
-                tested.push(point.clone());
+            // The scenario itself may be at fault, as with a mock that outlives its run.
+            clean.check_repeats(seed, |transcript| attempt(None, TAIL, transcript))?;
+
+            // Still a failure: a duplicate that expires would also leave no trace in the end.
+            let later = |crash| attempt(crash, LONG_TAIL, Transcript::default()).ok();
+            let continued = later(None).zip(later(Some(point)));
+            if continued.is_some_and(|(clean, trial)| clean.compare(&trial).is_none()) {
+                return Err(failure.with_note(&format!(
+                    "The difference is gone {LONG_TAIL:?} later. If a run only waited for a \
+                     requeue, end the scenario with `settle_for` and a longer time."
+                )));
             }
+            return Err(failure);
         }
         if tested.is_empty() {
             let message = "there is no crash point, because no process wrote anything. Start the \
                 operator with `TestCluster::process`, and give it something to do";
-            return Err(fail(FailureKind::Untested, message.to_owned(), &clean));
+            return Err(clean.failure(seed, FailureKind::Untested, message.to_owned()));
         }
         Ok(tested)
     }
@@ -242,7 +249,8 @@ pub(super) async fn conclude<T>(
     let mut points = vec![];
     for (process, ledger) in ledgers().iter().filter(|_| is_clean) {
         let ledger = lock(ledger);
-        let (sent, kept) = (ledger.sent, ledger.writes.len());
+        let sent = ledger.sent;
+        let kept = ledger.writes.len();
         if sent > kept {
             return Err(
                 format!("{process:?} made {sent} writes; at most {kept} can be tested").into(),
@@ -259,6 +267,7 @@ pub(super) async fn conclude<T>(
             .values()
             .any(|ledger| lock(ledger).has_planned_crash()),
         history: History::of(cluster),
+        transcript: Transcript::of(cluster),
     })
 }
 
@@ -266,7 +275,9 @@ fn crash_points<'a>(
     process: &str,
     writes: impl Iterator<Item = &'a Write>,
 ) -> Result<Vec<CrashPoint>, String> {
-    let (mut points, mut idle, mut changes) = (vec![], BTreeSet::new(), BTreeMap::new());
+    let mut points = vec![];
+    let mut idle = BTreeSet::new();
+    let mut changes = BTreeMap::new();
     for write in writes {
         let summary = &write.summary;
         if let Outcome::Accepted { changed: true, .. } = write.outcome {
@@ -301,17 +312,40 @@ impl<T: PartialEq + Debug> Trial<T> {
         &self.state.objects
     }
 
-    /// Checks that `again`, a second run without a crash, has ended as this one.
-    pub(super) fn check_repeats(&self, again: &Self, seed: u64) -> Result<(), Failure> {
-        let Some(differences) = self.compare(again) else {
+    /// Checks that a second run without a crash, which `run` makes, ends as this one.
+    pub(super) fn check_repeats(
+        &self,
+        seed: u64,
+        run: impl FnOnce(Transcript) -> Result<Self, Failure>,
+    ) -> Result<(), Failure> {
+        let second = Transcript::default();
+        let again = run(second.clone());
+        let again = again.map_err(|f| second.compare(f, &self.transcript.course(None)))?;
+        let Some(differences) = self.compare(&again) else {
             return Ok(());
         };
         let message = format!(
             "two runs without a crash end in different states. Create mocks inside the scenario, \
              and leave random values out with `with_ignored_field`:\n{differences}"
         );
-        let failure = Failure::new(seed, FailureKind::EndStateDiffers, message);
-        Err(add_history(failure, &self.history))
+        let failure = self.failure(seed, FailureKind::EndStateDiffers, message);
+        Err(failure.with_replay(self.transcript.explain(&second.course(None))))
+    }
+
+    /// Checks that `crashed`, a run with a crash at `point`, has ended as this one.
+    fn check_crash(&self, crashed: &Self, point: &CrashPoint, seed: u64) -> Result<(), Failure> {
+        let Some(differences) = self.compare(crashed) else {
+            return Ok(());
+        };
+        let message =
+            format!("the end state differs (without a crash -> with the crash):\n{differences}");
+        let failure = crashed.failure(seed, FailureKind::EndStateDiffers, message);
+        Err(failure.with_crash_point(Some(point.clone())))
+    }
+
+    /// Creates a failure whose report has the history of this run.
+    fn failure(&self, seed: u64, kind: FailureKind, message: String) -> Failure {
+        add_history(Failure::new(seed, kind, message), &self.history)
     }
 
     /// Describes how `other` ended differently, if it did.

@@ -2,6 +2,7 @@
 
 mod failure;
 mod replay;
+mod rerun;
 
 pub use failure::{Failure, FailureKind};
 pub(super) use replay::{Transcript, with_replay};
@@ -12,6 +13,7 @@ use super::{
 };
 use futures::FutureExt;
 use luthier_sim::{Network, Sim, Simulation};
+use rerun::Call;
 use std::{
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
@@ -41,6 +43,7 @@ pub(super) struct Plan {
     pub(super) crash: Option<CrashPoint>,
     /// Virtual time that the run may take beyond its limit.
     pub(super) extra_time: Duration,
+    pub(super) transcript: Transcript,
 }
 
 impl Builder {
@@ -85,6 +88,12 @@ impl Builder {
     /// It blocks, so call it from a plain `#[test]`. The scenario runs on a thread of its own: use
     /// `async move` to capture variables. The first call extends the process-wide panic hook.
     ///
+    /// # Caveats
+    /// After a failure, the report shows whether a second run repeated it or where it diverged.
+    /// Since `scenario` can be called only once, a new process runs the calling test again, up to
+    /// this call. [`try_run`](Self::try_run) does not do that, and [`seeds`](Self::seeds) needs no
+    /// process.
+    ///
     /// # Panics
     /// Panics with a report if the run fails for any reason in [`FailureKind`].
     #[track_caller]
@@ -93,10 +102,14 @@ impl Builder {
         seed: u64,
         scenario: impl AsyncFnOnce(TestCluster) -> Result<T> + Send + 'static,
     ) -> T {
-        or_panic(self.try_run(seed, scenario))
+        let call = Call::next(seed);
+        let transcript = Transcript::default();
+        let result = self.execute(Plan::new(seed, transcript.clone()), scenario);
+        call.report_if_requested(&transcript, result.as_ref().err());
+        or_panic(result.map_err(|failure| call.run_again(&transcript, failure)))
     }
 
-    /// Runs `scenario` as [`run`](Self::run) does.
+    /// Runs `scenario` as [`run`](Self::run) does, but only once.
     ///
     /// # Errors
     /// Returns the failure instead of panicking.
@@ -105,12 +118,8 @@ impl Builder {
         seed: u64,
         scenario: impl AsyncFnOnce(TestCluster) -> Result<T> + Send + 'static,
     ) -> Result<T, Failure> {
-        let plan = Plan {
-            seed,
-            ..Plan::default()
-        };
-        let unchecked = || format!("To learn whether it repeats, use `seeds([{seed}], ..)`.");
-        (self.execute(plan, scenario)).map_err(|failure| failure.with_replay(unchecked()))
+        let result = self.execute(Plan::new(seed, Transcript::default()), scenario);
+        result.map_err(|failure| rerun::unchecked(failure, ""))
     }
 
     /// Runs `scenario` once for each of `seeds`, in order, each time on a new cluster. A seed that
@@ -137,7 +146,8 @@ impl Builder {
         seeds: impl IntoIterator<Item = u64>,
         scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
     ) -> Result<(), Failure> {
-        let (scenario, mut seeds) = (Arc::new(scenario), seeds.into_iter().peekable());
+        let scenario = Arc::new(scenario);
+        let mut seeds = seeds.into_iter().peekable();
         if seeds.peek().is_none() {
             let message = "the range of seeds is empty".to_owned();
             return Err(Failure::new(0, FailureKind::Untested, message));
@@ -145,10 +155,8 @@ impl Builder {
         seeds.try_for_each(|seed| {
             let run = |transcript: Transcript| {
                 let scenario = scenario.clone();
-                self.try_run(seed, async move |c| {
-                    transcript.follow(&c);
-                    scenario(c).await
-                })
+                let plan = Plan::new(seed, transcript);
+                self.execute(plan, async move |c| scenario(c).await)
             };
             with_replay(run).map(drop)
         })
@@ -161,7 +169,10 @@ impl Builder {
     ) -> Result<T, Failure> {
         // The report needs the cluster even if its thread has panicked or never returns.
         let started = Arc::new(Mutex::new(None));
-        let (builder, slot, crash) = (self.clone(), started.clone(), plan.crash.clone());
+        let slot = started.clone();
+        let builder = self.clone();
+        let crash = plan.crash.clone();
+        let transcript = plan.transcript.clone();
         let seed = plan.seed;
         let outcome = self.run.simulation(&plan).try_run(async move |sim: Sim| {
             // Not `sim.network`, whose own check for unused nodes would hide the scenario's error.
@@ -170,6 +181,7 @@ impl Builder {
                 let cluster = builder.start_in(sim.env.clone(), network).await;
                 let cluster = cluster.map_err(|error| (FailureKind::Error, described(&*error)))?;
                 *lock(&slot) = Some(cluster.clone());
+                transcript.follow(&cluster);
                 supervise(cluster, crash, scenario).await
             };
             let failed = |(kind, message)| Failure::new(seed, kind, message).at(sim.env.now().0);
@@ -185,6 +197,17 @@ impl Builder {
         let result = result.map_err(|failure| add_history(failure, &History::of(&cluster)));
         cluster.shut_down();
         result
+    }
+}
+
+impl Plan {
+    /// Creates the plan of a run without a crash.
+    fn new(seed: u64, transcript: Transcript) -> Self {
+        Self {
+            seed,
+            transcript,
+            ..Self::default()
+        }
     }
 }
 
@@ -247,9 +270,8 @@ impl History {
     pub(super) fn of(cluster: &TestCluster) -> Self {
         let requests = cluster.requests();
         let failed = requests.iter().filter(|request| request.error.is_some());
-        let mut log = cluster.log();
         Self {
-            log: log.split_off(log.len().saturating_sub(REPORTED_LOG_LINES)),
+            log: cluster.shared().log.last(REPORTED_LOG_LINES),
             unfired: cluster.faults().traffic().unfired(),
             events: (cluster.recent_events(REPORTED_LINES).now_or_never()).unwrap_or_default(),
             failed_requests: latest_distinct(failed, REPORTED_LINES),

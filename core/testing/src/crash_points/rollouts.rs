@@ -55,7 +55,8 @@ fn forget_messages(deployment: &mut Value) {
 
 /// Returns whether `claim`, a name and a namespace, belongs to a replica that `set` no longer has.
 fn retains(set: &Value, claim: &Value) -> bool {
-    let (metadata, spec) = (&set["metadata"], &set["spec"]);
+    let metadata = &set["metadata"];
+    let spec = &set["spec"];
     let first = spec["ordinals"]["start"].as_u64().unwrap_or(0);
     let current = first..first + spec["replicas"].as_u64().unwrap_or(1);
     let ordinal = |template: &Value| {

@@ -202,7 +202,9 @@ fn has_effect(traced: &TracedRequest) -> bool {
 /// Returns the requests that a rule can select, each with its position among those of its kind.
 fn numbered(trace: &Trace) -> impl Iterator<Item = (&TracedRequest, NthRequest)> {
     let mut counts = BTreeMap::new();
-    let selectable = trace.requests.iter().filter(|r| r.info.is_resource);
+    // A method such as OPTIONS has no verb.
+    let is_selectable = |r: &&TracedRequest| r.info.is_resource && !r.info.verb.is_empty();
+    let selectable = trace.requests.iter().filter(is_selectable);
     selectable.map(move |traced| {
         let request = NthRequest {
             verb: traced.info.verb.clone(),

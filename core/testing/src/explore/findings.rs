@@ -23,9 +23,11 @@ pub struct Finding {
     hits: Vec<Option<String>>,
     message: String,
     failed_requests: Vec<String>,
+    log: Vec<String>,
     /// The number of other runs with the same symptom.
     pub(super) repeats: usize,
-    pub(super) is_repeatable: bool,
+    /// The outcome of a second run of the same steps.
+    pub(super) second_run: Option<String>,
 }
 
 impl Exploration {
@@ -76,8 +78,9 @@ impl Finding {
             hits: record.hits.clone(),
             message,
             failed_requests: record.failed_requests.clone(),
+            log: record.log.clone(),
             repeats: 0,
-            is_repeatable: true,
+            second_run: None,
         }
     }
 }
@@ -93,10 +96,7 @@ impl fmt::Display for Exploration {
         for (index, finding) in self.findings.iter().enumerate() {
             writeln!(f, "\n{}. {finding}", index + 1)?;
         }
-        if !self.unused_rights.is_empty() {
-            writeln!(f, "\nrights that no run used:")?;
-        }
-        (self.unused_rights.iter()).try_for_each(|line| writeln!(f, "  {line}"))
+        section(f, "\nrights that no run used", &self.unused_rights)
     }
 }
 
@@ -112,25 +112,28 @@ impl fmt::Display for Finding {
                 _ => writeln!(f, "  {step}")?,
             }
         }
-        if !self.failed_requests.is_empty() {
-            writeln!(f, "last failed requests:")?;
-        }
-        (self.failed_requests.iter()).try_for_each(|line| writeln!(f, "  {line}"))?;
+        section(f, "last failed requests", &self.failed_requests)?;
+        section(f, "last lines of the log", &self.log)?;
 
         if self.repeats > 0 {
             writeln!(f, "other runs that showed the same: {}", self.repeats)?;
         }
-        if !self.is_repeatable {
-            writeln!(
-                f,
-                "A second run did not show it: the seed does not fix all."
-            )?;
+        if let Some(outcome) = &self.second_run {
+            writeln!(f, "{outcome}")?;
         }
         if self.steps.is_empty() {
             return write!(f, "Every run shows it, without a disturbance.");
         }
         write!(f, "To replay it, add `.replay({:?})`.", self.steps)
     }
+}
+
+/// Writes a title and indented lines, unless there are none.
+fn section(f: &mut fmt::Formatter<'_>, title: &str, lines: &[String]) -> fmt::Result {
+    if !lines.is_empty() {
+        writeln!(f, "{title}:")?;
+    }
+    lines.iter().try_for_each(|line| writeln!(f, "  {line}"))
 }
 
 impl fmt::Debug for Exploration {

@@ -10,9 +10,9 @@ use crate::{
     Failure, FailureKind, Fault, Request, Result, TestCluster,
     crash_points::{LONG_TAIL, Rollouts, TAIL, Trial, conclude, shorten},
     faults::Trace,
-    process::{Moment, Outcome, Write},
+    process::{Log, Moment, Outcome, Write},
     requests::latest_distinct,
-    run::Plan,
+    run::{Plan, Transcript, with_replay},
     shared::lock,
 };
 use futures::future::LocalBoxFuture;
@@ -28,6 +28,7 @@ use std::{
 /// operator that waits five minutes after each error.
 const PATIENCE: Duration = LONG_TAIL.saturating_mul(2);
 const REPORTED_REQUESTS: usize = 5;
+const REPORTED_LOG_LINES: usize = 15;
 
 pub(super) type Scenario =
     Arc<dyn Fn(TestCluster) -> LocalBoxFuture<'static, Result<Returned>> + Send + Sync>;
@@ -68,6 +69,9 @@ pub(super) struct Record {
     /// For each step, the write or object that it met, or `None` if it did not take place.
     pub(super) hits: Vec<Option<String>>,
     pub(super) failed_requests: Vec<String>,
+    /// The last lines that the processes logged.
+    pub(super) log: Vec<String>,
+    pub(super) transcript: Transcript,
     /// The user of each process.
     pub(super) users: BTreeMap<String, String>,
     /// The resources that were served at the end. Only an undisturbed run has them.
@@ -93,12 +97,15 @@ pub(super) enum SymptomKind {
     Failure,
     /// Two runs have shown it, since the second was to see whether it would pass.
     Difference,
+    /// A difference that had no chance to pass.
+    EarlyDifference,
 }
 
 /// The parts of a run that are needed even if its thread panics.
 #[derive(Default)]
 struct Probe {
     detour: Option<Arc<Detour>>,
+    log: Option<Arc<Log>>,
     faults: Vec<Option<Fault>>,
     trial: Option<Trial<Returned>>,
     resources: rights::Resources,
@@ -112,15 +119,17 @@ pub(super) struct Baseline<'a> {
     pub(super) record: Record,
     missing_rights: BTreeSet<String>,
     /// The same run, continued for [`PATIENCE`].
-    later: OnceLock<Option<Trial<Returned>>>,
+    later: OnceLock<Result<Trial<Returned>, Failure>>,
 }
 
 impl<'a> Baseline<'a> {
     pub(super) fn new(explorer: &'a Explorer) -> Result<Self, Failure> {
-        let (trial, record) = run(explorer, &[], TAIL);
-        let trial = trial?;
-        let again = run(explorer, &[], TAIL).0?;
-        trial.check_repeats(&again, explorer.builder.crash_seed())?;
+        let (trial, record) = with_replay(|transcript| {
+            let (trial, record) = run(explorer, &[], TAIL, transcript);
+            Ok((trial?, record))
+        })?;
+        let again = |transcript| run(explorer, &[], TAIL, transcript).0;
+        trial.check_repeats(explorer.builder.crash_seed(), again)?;
         Ok(Self {
             explorer,
             trial,
@@ -137,7 +146,7 @@ impl<'a> Baseline<'a> {
 
     /// Runs `plan`, and returns the symptoms that the undisturbed run lacks.
     pub(super) fn judge(&self, plan: &[Step]) -> (Vec<Symptom>, Record) {
-        let (result, record) = run(self.explorer, plan, TAIL);
+        let (result, mut record) = self.run(plan, TAIL);
         if record.is_void {
             return (vec![], record);
         }
@@ -145,13 +154,20 @@ impl<'a> Baseline<'a> {
         let new = missing.difference(&self.missing_rights);
         let mut symptoms: Vec<_> = new.map(|right| missing_right(right)).collect();
         symptoms.extend(match result {
-            Ok(trial) => self.lasting_difference(plan, &trial),
+            Ok(trial) => self.lasting_difference(plan, &trial, &mut record),
             Err(failure) => Some(failed(&failure)),
         });
         (symptoms, record)
     }
 
-    fn lasting_difference(&self, plan: &[Step], trial: &Trial<Returned>) -> Option<Symptom> {
+    /// Compares `trial` with the undisturbed run. If they differ, it continues both, and if the
+    /// disturbed one then fails, replaces `record` by that of the failure.
+    fn lasting_difference(
+        &self,
+        plan: &[Step],
+        trial: &Trial<Returned>,
+        record: &mut Record,
+    ) -> Option<Symptom> {
         // After another spec, or after one that the operator never saw, the past rightly differs.
         let is_crash = |step: &Step| step.disturbance() == Disturbance::Crash;
         let rollouts = if plan.iter().all(is_crash) {
@@ -159,27 +175,54 @@ impl<'a> Baseline<'a> {
         } else {
             Rollouts::Ignored
         };
-        let mut lines = self.trial.differences(trial, rollouts);
+        let lines = self.trial.differences(trial, rollouts);
         if lines.is_empty() {
             return None;
         }
 
-        let undisturbed = || run(self.explorer, &[], PATIENCE).0.ok();
-        if let Some(later) = self.later.get_or_init(undisturbed) {
-            lines = match run(self.explorer, plan, PATIENCE).0 {
-                Ok(trial) => later.differences(&trial, rollouts),
-                Err(failure) => return Some(failed(&failure)),
-            };
+        let later = match self.later.get_or_init(|| self.run(&[], PATIENCE).0) {
+            Ok(later) => later,
+            Err(failure) => return Some(early_difference(lines, failure)),
+        };
+        match self.run(plan, PATIENCE) {
+            (Ok(trial), _) => {
+                let lines = later.differences(&trial, rollouts);
+                (!lines.is_empty()).then(|| difference(lines))
+            }
+            (Err(failure), longer) => {
+                *record = longer;
+                Some(failed(&failure))
+            }
         }
-        (!lines.is_empty()).then(|| Symptom {
-            kind: SymptomKind::Difference,
-            signature: lines.iter().map(|line| place(line)).collect(),
-            message: format!(
-                "the end state differs (undisturbed -> disturbed):\n{}",
-                shorten(lines)
-            ),
-        })
     }
+
+    fn run(&self, plan: &[Step], rest: Duration) -> (Result<Trial<Returned>, Failure>, Record) {
+        run(self.explorer, plan, rest, Transcript::default())
+    }
+}
+
+fn difference(lines: Vec<String>) -> Symptom {
+    Symptom {
+        kind: SymptomKind::Difference,
+        signature: lines.iter().map(|line| place(line)).collect(),
+        message: format!(
+            "the end state differs (undisturbed -> disturbed):\n{}",
+            shorten(lines)
+        ),
+    }
+}
+
+/// Describes a difference that was not followed further, since the undisturbed run then fails.
+fn early_difference(lines: Vec<String>, failure: &Failure) -> Symptom {
+    let mut symptom = difference(lines);
+    symptom.kind = SymptomKind::EarlyDifference;
+    symptom.message = format!(
+        "{}\nIt may pass with time. That was not checked, because the undisturbed run fails when \
+         it is continued for {PATIENCE:?}:\n  {}",
+        symptom.message,
+        failure.message().replace('\n', "\n  ")
+    );
+    symptom
 }
 
 fn missing_right(right: &str) -> Symptom {
@@ -221,6 +264,7 @@ fn run(
     explorer: &Explorer,
     plan: &[Step],
     rest: Duration,
+    transcript: Transcript,
 ) -> (Result<Trial<Returned>, Failure>, Record) {
     // Each setback may cost a correct operator its longest backoff.
     let setbacks: usize = plan.iter().map(Step::setbacks).sum();
@@ -229,6 +273,7 @@ fn run(
         seed: explorer.builder.crash_seed(),
         crash: plan.iter().find_map(Step::crash_point),
         extra_time: TAIL * 2 + rest + LONG_TAIL * setbacks,
+        transcript: transcript.clone(),
     };
     let probe = Arc::<Mutex<Probe>>::default();
     let inside = probe.clone();
@@ -239,6 +284,7 @@ fn run(
         c.faults().traffic().start_trace();
         let detour = Detour::install(&c, &steps);
         lock(&inside).detour = Some(detour.clone());
+        lock(&inside).log = Some(c.shared().log.clone());
         let faults = steps.iter().map(|step| step.arm(c.faults()));
         let faults = faults.collect::<Result<_>>()?;
         lock(&inside).faults = faults;
@@ -272,11 +318,11 @@ fn run(
         (Err(failure), _) => Err(failure),
         (Ok(()), None) => unreachable!("a run that succeeds has stored its end state"),
     };
-    (result, probe.into_record(plan))
+    (result, probe.into_record(plan, transcript))
 }
 
 impl Probe {
-    fn into_record(self, plan: &[Step]) -> Record {
+    fn into_record(self, plan: &[Step], transcript: Transcript) -> Record {
         let Some(detour) = self.detour else {
             return Record::default();
         };
@@ -301,6 +347,8 @@ impl Probe {
             trace: state.trace.take().unwrap_or_default(),
             hits,
             failed_requests,
+            log: self.log.map_or(vec![], |log| log.last(REPORTED_LOG_LINES)),
+            transcript,
             users,
             resources: self.resources,
             spec_changes: self.spec_changes,

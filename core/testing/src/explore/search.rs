@@ -188,11 +188,20 @@ impl<'a> Search<'a> {
         }
 
         let mut finding = Finding::new(plan, record, symptom.message.clone());
+        finding.second_run = Some(self.confirm(plan, symptom, record));
+        self.exploration.findings.push(finding);
+    }
+
+    /// Describes whether a second run of `plan` shows `symptom` too, or else where it diverges.
+    fn confirm(&self, plan: &[Step], symptom: &Symptom, record: &Record) -> String {
         if symptom.kind != SymptomKind::Difference {
-            let (again, _) = self.baseline.judge(plan);
-            finding.is_repeatable = again.iter().any(|other| is_alike(symptom, other));
+            let (again, second) = self.baseline.judge(plan);
+            if !again.iter().any(|other| is_alike(symptom, other)) {
+                let explanation = record.transcript.explain(&second.transcript.course(None));
+                return format!("A second run did not show it.\n{explanation}");
+            }
         }
-        findings.push(finding);
+        "A second run showed it too.".to_owned()
     }
 
     /// Returns the simplest plan that still shows the bug, unless that is `plan` itself.

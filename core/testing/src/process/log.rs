@@ -41,7 +41,7 @@ impl TestCluster {
     /// time it also has the `tracing` events of other processes from the level `INFO`, and
     /// Luthier's own from `WARN`, unless the test has a subscriber or `RUST_LOG` is set.
     pub fn log(&self) -> Vec<String> {
-        lock(&self.shared().log.lines).iter().cloned().collect()
+        self.shared().log.last(MAX_LINES)
     }
 }
 
@@ -51,6 +51,13 @@ impl Log {
             env,
             lines: Mutex::default(),
         })
+    }
+
+    /// Returns the latest `count` lines.
+    pub(crate) fn last(&self, count: usize) -> Vec<String> {
+        let lines = lock(&self.lines);
+        let latest = lines.range(lines.len().saturating_sub(count)..);
+        latest.cloned().collect()
     }
 
     pub(super) fn push(&self, source: &str, text: &str) {

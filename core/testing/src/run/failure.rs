@@ -1,6 +1,7 @@
 //! The report of a failed run.
 
 use crate::CrashPoint;
+use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
 /// The reason why a run failed. `Display` and `Debug` both write the whole report: the seed, the
@@ -18,6 +19,14 @@ struct Details {
     sections: Vec<(&'static str, Vec<String>)>,
     /// The outcome of a second run.
     replay: Option<String>,
+}
+
+/// The part of a [`Failure`] that a second run must repeat.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ending {
+    kind: String,
+    elapsed: Option<Duration>,
+    pub(super) message: String,
 }
 
 /// The category of a [`Failure`].
@@ -92,15 +101,23 @@ impl Failure {
         self
     }
 
-    pub(super) fn with_replay(mut self, outcome: String) -> Self {
+    pub(crate) fn with_replay(mut self, outcome: String) -> Self {
         self.0.replay = Some(outcome);
         self
     }
 
-    /// Returns whether both runs failed at the same time for the same reason.
-    pub(super) fn has_ending_of(&self, other: &Self) -> bool {
-        let (own, other) = (&self.0, &other.0);
-        own.kind == other.kind && own.elapsed == other.elapsed && own.message == other.message
+    /// Adds a line to the cause.
+    pub(crate) fn with_note(mut self, note: &str) -> Self {
+        self.0.message = format!("{}\n{note}", self.0.message);
+        self
+    }
+
+    pub(super) fn ending(&self) -> Ending {
+        Ending {
+            kind: format!("{:?}", self.0.kind),
+            elapsed: self.0.elapsed,
+            message: self.0.message.clone(),
+        }
     }
 
     pub(crate) fn with_crash_point(mut self, point: Option<CrashPoint>) -> Self {

@@ -1,10 +1,11 @@
 //! The second run of a seed that has failed, which shows whether the seed determines the run.
 
-use super::{Failure, FailureKind};
+use super::{Failure, FailureKind, failure::Ending};
 use crate::{
     TestCluster,
     shared::{Shared, lock},
 };
+use serde::{Deserialize, Serialize};
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
     sync::{Arc, Mutex},
@@ -12,6 +13,8 @@ use std::{
 
 /// Later requests are not compared.
 const MAX_STEPS: usize = 100_000;
+
+pub(super) const STALLED: &str = "It was not run again, since its thread may still be running.";
 
 /// The requests of the processes of one run, in the order in which they were sent.
 #[derive(Clone, Debug, Default)]
@@ -25,16 +28,67 @@ struct Recorded {
     has_own_main: bool,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Step {
     summary: String,
     body_hash: u64,
 }
 
+/// A run that has ended, in a form that another process can send.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Course {
+    steps: Vec<Step>,
+    /// `None` if it passed.
+    ending: Option<Ending>,
+}
+
 impl Transcript {
+    /// Returns the transcript of the run that `cluster` belongs to.
+    pub(crate) fn of(cluster: &TestCluster) -> Self {
+        let transcript = cluster.shared().transcript.get();
+        transcript.cloned().unwrap_or_default()
+    }
+
     /// Records the requests of `cluster` from now on.
-    pub(crate) fn follow(self, cluster: &TestCluster) {
+    pub(super) fn follow(self, cluster: &TestCluster) {
         cluster.shared().transcript.get_or_init(|| self);
+    }
+
+    /// Returns the course of this run, which has passed or ended with `failure`.
+    pub(crate) fn course(&self, failure: Option<&Failure>) -> Course {
+        Course {
+            steps: lock(&self.0).steps.clone(),
+            ending: failure.map(Failure::ending),
+        }
+    }
+
+    /// Adds to `failure`, the end of this run, whether `other` has repeated it.
+    pub(crate) fn compare(&self, failure: Failure, other: &Course) -> Failure {
+        let has_same_ending = other.ending == Some(failure.ending());
+        if has_same_ending && lock(&self.0).steps == other.steps {
+            return failure.with_replay("A second run repeated it exactly.".to_owned());
+        }
+        let outcome = match &other.ending {
+            Some(_) if has_same_ending => "failed likewise, on another path".to_owned(),
+            Some(ending) => {
+                let cause = ending.message.lines().next().unwrap_or_default();
+                format!("failed otherwise or at another time ({cause})")
+            }
+            None => "passed".to_owned(),
+        };
+        let explanation = self.explain(other);
+        failure.with_replay(format!(
+            "The seed does not determine this run: another one {outcome}.\n{explanation}"
+        ))
+    }
+
+    /// Describes where `other`, a run with the same seed, left this one, and what may be the cause.
+    pub(crate) fn explain(&self, other: &Course) -> String {
+        let recorded = lock(&self.0);
+        let place = divergence(&recorded.steps, &other.steps);
+        let place = place.unwrap_or_else(|| "The processes sent the same requests.".to_owned());
+        let sources = sources(&recorded).join("\n  ");
+        format!("{place}\nThe difference may come from:\n  {sources}")
     }
 }
 
@@ -66,49 +120,18 @@ impl Shared {
     }
 }
 
-/// Calls `run`, whose scenario must [`follow`](Transcript::follow) the transcript. If that fails, calls it
-/// again, and adds the comparison to the first failure.
+/// Calls `run` with a transcript for its plan. If that fails, calls it again, and adds the
+/// comparison to the first failure.
 pub(crate) fn with_replay<T>(run: impl Fn(Transcript) -> Result<T, Failure>) -> Result<T, Failure> {
-    let (first, second) = (Transcript::default(), Transcript::default());
-    let failure = match run(first.clone()) {
-        Ok(value) => return Ok(value),
-        Err(failure) => failure,
-    };
-    if failure.kind() == FailureKind::Stall {
-        let verdict = "It was not run again, since its thread may still be running.";
-        return Err(failure.with_replay(verdict.to_owned()));
-    }
-    let again = run(second.clone()).err();
-    let verdict = compare(&failure, again.as_ref(), &lock(&first.0), &lock(&second.0));
-    Err(failure.with_replay(verdict))
-}
-
-fn compare(
-    failure: &Failure,
-    again: Option<&Failure>,
-    first: &Recorded,
-    second: &Recorded,
-) -> String {
-    let divergence = divergence(&first.steps, &second.steps);
-    let ending = match again {
-        Some(again) if again.has_ending_of(failure) && divergence.is_none() => {
-            return "A second run repeated it exactly.".to_owned();
+    let first = Transcript::default();
+    run(first.clone()).map_err(|failure| {
+        if failure.kind() == FailureKind::Stall {
+            return failure.with_replay(STALLED.to_owned());
         }
-        Some(again) if again.has_ending_of(failure) => {
-            "failed likewise, on another path".to_owned()
-        }
-        Some(again) => {
-            let cause = again.message().lines().next().unwrap_or_default();
-            format!("failed otherwise or at another time ({cause})")
-        }
-        None => "passed".to_owned(),
-    };
-    let place = divergence.unwrap_or_else(|| "The processes sent the same requests.".to_owned());
-    let sources = sources(first).join("\n  ");
-    format!(
-        "The seed does not determine this run: a second one {ending}.\n{place}\n\
-         The difference may come from:\n  {sources}"
-    )
+        let second = Transcript::default();
+        let again = run(second.clone()).err();
+        first.compare(failure, &second.course(again.as_ref()))
+    })
 }
 
 /// Describes the first request in which two runs differ.
@@ -129,7 +152,9 @@ fn sources(run: &Recorded) -> Vec<&'static str> {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     use luthier_sim::interposition::{has_fixed_addresses, is_interposed};
     #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-    let (has_fixed_addresses, is_interposed) = (|| false, || false);
+    let is_interposed = || false;
+    #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+    let has_fixed_addresses = || false;
 
     let candidates = [
         (

@@ -34,6 +34,7 @@ fn operator_that_creates_twice_after_a_crash_is_caught_and_passes_once_mended() 
         r#"before write 2 of "op" (patch buckets/status default/a)"#,
         r#"["a"] -> ["a", "a"]"#,
         "crash_before_write(2)",
+        "A second run repeated it exactly.",
     ];
     let result = crash_everywhere(Mistake::CreatesTwice, false);
     assert_failure(result, FailureKind::EndStateDiffers, &parts);
@@ -128,6 +129,7 @@ fn value_that_differs_in_every_run_is_not_blamed_on_a_crash_and_can_be_ignored()
     let parts = [
         "two runs without a crash",
         "ConfigMap default/key: /data/key",
+        "diverged in the body of request 1",
     ];
     let result = api_only().try_each_crash_point(scenario);
     assert_failure(result, FailureKind::EndStateDiffers, &parts);

@@ -13,7 +13,10 @@ use operator::{Bug, Cloud, Site, locked};
 use serde_json::json;
 use std::{
     future::pending,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
 };
 
 const SPEC: &str = "{ image: 'web:1', port: 80, tier: Free, hosts: [www] }";
@@ -111,6 +114,7 @@ fn crash_that_leaves_a_service_unannotated_is_found_and_replays_cleanly_once_men
         "Service default/shop: /metadata/annotations: ",
         "op: crash after write 2 (patch services default/shop)",
         r#".replay(["op: crash after write 2"])"#,
+        "A second run showed it too.",
     ];
     let found = assert_finds(Bug::AnnotatesOnlyAfterCreate, Disturbance::Crash, &parts);
     explorer(Bug::None)
@@ -288,6 +292,47 @@ fn unused_rights_leave_out_the_pairs_that_a_rule_with_several_groups_only_spells
         exploration.unused_rights(),
         ["Role default/op: create on deployments.apps"]
     );
+}
+
+#[test]
+fn difference_is_marked_as_unchecked_if_the_undisturbed_run_fails_later() {
+    let explorer = api_only().explore(async |c| {
+        c.process_with_env("op", Identity::admin(), |env, client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            drop(maps.create(&Default::default(), &config_map("a", 1)).await);
+            env.sleep(secs(600)).await;
+        });
+        Ok(())
+    });
+    let exploration = explorer.replay(["op: fail create configmaps #1"]).try_run();
+    let parts = ["exists -> absent", "not checked", r#""op" ended"#];
+    assert_reports(&exploration.unwrap(), &parts);
+}
+
+#[test]
+fn failure_that_the_seed_does_not_determine_is_reported_with_the_first_different_request() {
+    // The program gives up in the run with the given number, from 0.
+    let search = |unlucky: u32| {
+        let runs = AtomicU32::new(0);
+        let explorer = api_only().explore(async move |c| {
+            let is_unlucky = runs.fetch_add(1, Relaxed) == unlucky;
+            c.process("op", Identity::admin(), move |client| async move {
+                let maps = Api::<ConfigMap>::default_namespaced(client);
+                drop(maps.get_opt("first").await);
+                if !is_unlucky {
+                    drop(maps.get_opt("second").await);
+                    pending::<()>().await;
+                }
+            });
+            Ok(())
+        });
+        explorer.with_threads(1).with_max_runs(1).try_run()
+    };
+    let parts = ["another one passed", "diverged at request 2"];
+    assert_failure(search(0), FailureKind::ProcessEnded, &parts);
+    assert_failure(search(1), FailureKind::ProcessEnded, &parts);
+    let parts = ["A second run did not show it", "diverged at request 2"];
+    assert_reports(&search(2).unwrap(), &parts);
 }
 
 #[test]

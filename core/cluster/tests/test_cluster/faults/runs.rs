@@ -12,6 +12,7 @@ use luthier::testing::secs;
 use serde_json::json;
 use std::{
     future::{pending, ready},
+    panic::catch_unwind,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -148,6 +149,31 @@ fn report_of_a_seed_that_does_not_repeat_names_the_first_different_request() {
     assert_failure(result, FailureKind::Error, &parts);
     let result = report(|run| config_map("a", run));
     assert_failure(result, FailureKind::Error, &["the body of request 2"]);
+}
+
+#[test]
+fn failed_run_is_repeated_in_a_new_process_of_its_test_and_compared() {
+    let report = |name: String| {
+        let run = || {
+            api_only().run::<()>(1, async move |c| {
+                c.process("op", Identity::admin(), move |client| {
+                    let maps = Api::<ConfigMap>::default_namespaced(client);
+                    let name = name.clone();
+                    async move { maps.get_opt(&name).await }
+                });
+                pending().await
+            });
+        };
+        catch_unwind(run).unwrap_err().downcast::<String>()
+    };
+    // Both come first, because the new process runs this test too.
+    let constant = report("a".to_owned());
+    let varying = report(format!("of-{}", std::process::id()));
+
+    let constant = constant.unwrap();
+    assert!(constant.ends_with("repeated it exactly."), "{constant}");
+    let varying = varying.unwrap();
+    assert!(varying.contains("diverged at request 1"), "{varying}");
 }
 
 #[test]
