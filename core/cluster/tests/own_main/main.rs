@@ -2,6 +2,7 @@
 //! line affects a whole binary, so these tests have their own.
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
+mod explore;
 mod operator;
 
 use bytes::Bytes;
@@ -247,6 +248,16 @@ fn report_names_a_host_that_has_no_mock() {
     });
     let parts = ["refused a connection to cloud.test:80"];
     assert_failure(result, FailureKind::Error, &parts);
+}
+
+#[test]
+fn exec_of_main_is_rejected_and_the_report_gives_the_reason() {
+    let result = api_only().try_run(1, async |c| {
+        c.process_main("op", Identity::admin(), Main::new(operator::exec));
+        c.settle().await
+    });
+    let parts = ["501", "cannot use exec"];
+    assert_failure(result, FailureKind::ProcessEnded, &parts);
 }
 
 #[test]

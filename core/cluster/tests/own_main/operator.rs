@@ -8,7 +8,10 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http_body_util::{BodyExt, Empty};
 use hyper_util::{client::legacy, rt::TokioExecutor};
-use k8s_openapi::{api::core::v1::ConfigMap, jiff::Timestamp};
+use k8s_openapi::{
+    api::core::v1::{ConfigMap, Pod},
+    jiff::Timestamp,
+};
 use kube::{
     Api, Client, ResourceExt,
     api::Patch,
@@ -97,4 +100,12 @@ pub(super) async fn publish_trailer() -> Result<(), Error> {
     let maps = Api::<ConfigMap>::default_namespaced(Client::try_default().await?);
     maps.create(&Default::default(), &map).await?;
     pending().await
+}
+
+/// Runs a command in the pod `db`.
+#[tokio::main]
+pub(super) async fn exec() -> Result<(), Error> {
+    let pods = Api::<Pod>::default_namespaced(Client::try_default().await?);
+    pods.exec("db", ["id"], &Default::default()).await?;
+    Ok(())
 }

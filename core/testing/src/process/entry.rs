@@ -1,7 +1,7 @@
 //! A program that runs from its own `main`, in a process of the operating system.
 
 use super::{Instance, Process, instance::Supervisor, server};
-use crate::{TestCluster, shared::lock};
+use crate::{FailureKind, TestCluster, shared::lock};
 use futures::FutureExt;
 use kube::Client;
 use luthier_apiserver::Identity;
@@ -31,10 +31,11 @@ impl TestCluster {
     /// - Its TCP connections reach the API and the [mocks](Self::mock_host). All others are
     ///   refused, and so is UDP. It can listen on any port, but nothing connects to it.
     /// - Its output is in the [`log`](Self::log).
-    /// - A panic of its main thread is an exit with an error. Any other panic fails the test.
+    /// - A panic of `main` is an exit with an error. One of a task or thread fails the test.
     ///
     /// # Caveats
-    /// - It shares the machine's files, and has no `/var/run/secrets`, so `Config::incluster` fails.
+    /// - It shares the machine's files. Without `/var/run/secrets`, `Config::incluster` fails.
+    /// - Exec, attach and port-forward get the status 501.
     /// - A thread that waits other than through std, mio or parking_lot stops the clock, as with
     ///   the locks of C libraries, or with smol. So does a subprocess, until it ends.
     ///
@@ -93,7 +94,8 @@ async fn run(main: Main, instance: Arc<Instance>, client: Client) -> Option<Stri
         // Not the program's fault, so `restart_on_exit` must not hide it.
         Err(error) => {
             let name = &supervisor.name;
-            instance.report(format!("cannot run the process {name:?}: {error}"));
+            let message = format!("cannot run the process {name:?}: {error}");
+            instance.report(FailureKind::ProcessEnded, message);
             pending().await
         }
     }
@@ -126,9 +128,9 @@ impl Instance {
     }
 
     /// Fails the test, unless the cluster has stopped.
-    fn report(&self, message: String) {
+    fn report(&self, kind: FailureKind, message: String) {
         if !self.supervisor.shared.stopped.is_cancelled() {
-            self.supervisor.traffic.report_exit(message);
+            self.supervisor.traffic.report(kind, message);
         }
     }
 }
@@ -150,7 +152,8 @@ impl Host for Surroundings {
 
     fn panicked(&mut self, message: &str) {
         let name = &self.instance.supervisor.name;
-        (self.instance).report(format!("a task of the process {name:?} {message}"));
+        let message = format!("a task of the process {name:?} {message}");
+        self.instance.report(FailureKind::Panic, message);
     }
 
     fn poll_signal(&mut self, cx: &mut Context<'_>) -> Poll<i32> {

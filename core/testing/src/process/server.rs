@@ -8,20 +8,21 @@ use super::{
 use crate::faults::BoxError;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use http::{Request, header};
+use http::{Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
     service::TowerToHyperService,
 };
-use kube::Client;
+use kube::{Client, client::Body};
 use luthier_sim::interposition::Socket;
 use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 /// The first byte of a TLS handshake (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
+const NO_UPGRADE: &str = "a program of `process_main` cannot use exec, attach or port-forward";
 
 /// The destination of a connection.
 #[derive(Clone)]
@@ -85,6 +86,12 @@ impl Peer {
                 let call = mocks::call(self.instance, self.host, Request::from_parts(parts, body));
                 return env.spawn("mock", call).await?;
             };
+            if parts.headers.contains_key(header::UPGRADE) {
+                // kube reports only the status.
+                self.instance.note(NO_UPGRADE);
+                let response = Response::builder().status(StatusCode::NOT_IMPLEMENTED);
+                return erase(response.body(Body::from(Bytes::from(NO_UPGRADE))));
+            }
             // The faults read the responses.
             parts.headers.remove(header::ACCEPT_ENCODING);
             erase(api.send(Request::from_parts(parts, body.into())).await)
