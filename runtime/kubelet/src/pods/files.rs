@@ -74,6 +74,7 @@ pub(super) async fn prepare(
     pod: &Pod,
     history: RunHistory,
 ) -> Result<(References, bool), String> {
+    tracing::debug!(reason = "a container is due", "preparing the volumes");
     let mount = async {
         if history == RunHistory::Nothing && !lock(state).mounted {
             refresh(pod_files, state, pod, true).await?;

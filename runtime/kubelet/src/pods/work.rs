@@ -19,7 +19,7 @@ use crate::{
     spec::containers::pod_container,
     volumes,
 };
-use futures::{FutureExt, TryFutureExt};
+use futures::TryFutureExt;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{ContainerStatus, NetworkOwner, PodStatus, SandboxStatus};
 use std::{net::IpAddr, path::Path, sync::Mutex, time::Duration};
@@ -95,14 +95,20 @@ async fn steps(
     } else {
         RunHistory::Nothing
     };
-    tracing::debug!(reason = "a container is due", "preparing the volumes");
     let preparing = files::prepare(agent.pod_files(), state, pod, history);
 
-    // Volumes need no address, so they are set up meanwhile. Their failure does not interrupt the
-    // network plugin.
-    let (attached, prepared) = futures::try_join!(attaching, preparing.map(Ok))?;
-    let Some(addresses) = attached else {
-        return Ok(()); // the pod may have changed meanwhile, so the next sync continues
+    // Volumes need no address, so they are set up meanwhile. During a wait for the node's network
+    // they would grow stale, and `SyncPod` in pkg/kubelet/kubelet.go mounts none either.
+    let (attached, prepared) = if is_network_ready(agent, ready) {
+        futures::join!(attaching, preparing)
+    } else {
+        match attaching.await? {
+            Some(addresses) => (Ok(Some(addresses)), preparing.await),
+            None => return Ok(()), // the pod may have changed meanwhile, so the next sync continues
+        }
+    };
+    let Some(addresses) = attached? else {
+        return Ok(());
     };
     let (mut refs, from_checkpoint) =
         prepared.map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
@@ -239,6 +245,12 @@ async fn create_sandbox(
     created.map(drop).map_err(|e| e.to_string())
 }
 
+/// Returns whether the sandbox has its addresses, or can get them without a wait for the node.
+fn is_network_ready(agent: &Agent, sandbox: &SandboxStatus) -> bool {
+    network::addresses(&agent.network, &agent.addresses, sandbox).is_some()
+        || agent.network.is_ready()
+}
+
 /// Returns the sandbox's addresses, or `None` after waiting for the node's network.
 async fn attach(
     agent: &Agent,
@@ -248,8 +260,7 @@ async fn attach(
 ) -> Result<Option<Vec<IpAddr>>, String> {
     let env = &agent.env;
     let network = &agent.network;
-    if network::addresses(&agent.network, &agent.addresses, sandbox).is_some() || network.is_ready()
-    {
+    if is_network_ready(agent, sandbox) {
         return network::attach(agent.networking(), pod, sandbox, is_in_use)
             .await
             .map(Some);
