@@ -21,10 +21,18 @@ impl ControlPlane {
     /// `luthier server`. It needs no token, and shares the control plane's data directory.
     ///
     /// The control plane must have been given `data_dir` or `listen`. For a bare kubelet, as in a
-    /// simulation, use `worker`.
+    /// simulation, use `worker`. The program's `main` must begin with
+    /// [`run_if_asked`](crate::run_if_asked), as in the example `real-cluster`.
     ///
     /// ```no_run
-    #[doc = include_str!("../../../cluster/examples/real-cluster.rs")]
+    /// # use luthier::{ControlPlane, env::Env, worker::NetworkKind};
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let master = ControlPlane::builder(Env::real()).data_dir("luthier-data");
+    /// let master = master.listen("0.0.0.0:6443").start().await?;
+    /// let worker = master.local_worker("node-1");
+    /// let worker = worker.with_network_kind(NetworkKind::Ptp).start().await?;
+    /// # Ok(())
+    /// # }
     /// ```
     pub fn local_worker(&self, name: impl Into<String>) -> Builder {
         let name = name.into();
