@@ -9,6 +9,10 @@ use source::{Source, Use};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
+/// The one crate with cycles. Its modules add methods to `TestCluster` and its builder, which in
+/// turn hold their state.
+const TEST_KIT: &str = "core/testing/src/lib.rs";
+
 /// For each module, the modules that it imports from, with the names.
 type Graph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
@@ -116,7 +120,9 @@ fn no_crate_has_an_import_cycle_between_top_level_modules() {
     let mut report = String::new();
     for root in roots {
         let imports = cyclic_imports(&root);
-        if !imports.is_empty() {
+        if root.ends_with(TEST_KIT) {
+            assert!(!imports.is_empty(), "{TEST_KIT} needs no exception");
+        } else if !imports.is_empty() {
             report += &format!("{}\n  {}\n", root.display(), imports.join("\n  "));
         }
     }
