@@ -21,7 +21,7 @@ impl ControlPlane {
     /// `luthier server`. It needs no token, and shares the control plane's data directory.
     ///
     /// The control plane must have been given `data_dir` or `listen`. For a bare kubelet, as in a
-    /// simulation, use `worker`. The program's `main` must begin with
+    /// simulation, use `kubelet`. The program's `main` must begin with
     /// [`run_if_asked`](crate::run_if_asked), as in the example `real-cluster`.
     ///
     /// ```no_run
