@@ -87,7 +87,7 @@ pub(super) async fn call(instance: Arc<Instance>, host: String, request: Request
     (supervisor.shared).transcribe(&supervisor.name, &summary, request.body());
     let mock = supervisor.shared.state().mocks.get(&host).cloned();
     let mock = mock.ok_or(STOPPED)?;
-    // A search tells the calls to one host apart by their URLs and bodies.
+    // `explore` identifies a call to a mock host by its URL and body.
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let hash = hasher.hash_one((request.uri(), request.body()));
     let stand_in = Request::builder()

@@ -65,7 +65,7 @@ impl Call {
             return;
         }
         let course = serde_json::json!(transcript.course(failure));
-        // Not `println`, whose output the test harness holds back. Without a reader, nobody asks.
+        // The test harness captures `println`. The write fails only if the parent has gone.
         let _ = writeln!(io::stdout(), "\n{MARKER}{course}");
         // Unlike `exit`, this lets the test remove its files.
         resume_unwind(Box::new("the second run has been reported"));
