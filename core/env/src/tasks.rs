@@ -1,6 +1,7 @@
 //! The [`Env`] handle and the tasks it spawns.
 
 mod background;
+mod timeout;
 
 use crate::{
     Check, Clock, Health, Impact, MonotonicTime, Rng, SystemClock, VirtualClock, WallTime,
@@ -16,6 +17,7 @@ use std::{
     task::{Context, Poll, Waker},
     time::Duration,
 };
+use timeout::Timeout;
 use tokio::{sync::oneshot, task::AbortHandle};
 
 /// A node's access to time, random numbers and tasks. Clones refer to the same node.
@@ -169,15 +171,12 @@ impl Env {
     ///
     /// # Errors
     /// Returns [`Elapsed`] and drops `work` if the limit is reached first.
-    pub async fn timeout<T>(
+    pub fn timeout<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = T>,
-    ) -> Result<T, Elapsed> {
-        crate::select! {
-            done = work => Ok(done),
-            () = self.sleep(limit) => Err(Elapsed),
-        }
+    ) -> impl Future<Output = Result<T, Elapsed>> {
+        Timeout::new(self, limit, work)
     }
 
     /// Returns the random stream `name`. Every call restarts the same stream, so keep the generator
@@ -218,6 +217,8 @@ impl Env {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
         let (tx, done) = oneshot::channel();
+        // Boxed first, because the block would hold it twice: as a capture and while awaiting it.
+        let work = Box::pin(work);
         let work = Box::pin(async move {
             let _ = tx.send(work.await);
         });
@@ -510,6 +511,25 @@ mod tests {
         let forever = env.thread("forever", std::future::pending::<()>());
         env.kill();
         assert_eq!(forever.await, Err(TaskError));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_holds_its_work_once_and_drops_it_when_it_expires() {
+        let env = Env::simulated(1);
+        let held = Arc::new(());
+        let state = (held.clone(), [0u8; 4096]);
+        let work = async move {
+            std::future::pending::<()>().await;
+            drop(state);
+        };
+        let work_bytes = size_of_val(&work);
+
+        let timeout = env.timeout(Duration::from_secs(1), work);
+        assert!(size_of_val(&timeout) < work_bytes + 100);
+
+        let mut timeout = std::pin::pin!(timeout);
+        assert_eq!(timeout.as_mut().await, Err(Elapsed));
+        assert_eq!(Arc::strong_count(&held), 1);
     }
 
     #[tokio::test(start_paused = true)]
