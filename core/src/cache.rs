@@ -1,5 +1,7 @@
 //! Indexed in-memory caches with change subscriptions.
 
+mod index;
+mod subscriber;
 mod untyped;
 
 use crate::Key;
@@ -8,8 +10,10 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
+use index::Object;
 use std::{collections::BTreeSet, fmt::Debug, marker::PhantomData, sync::Arc};
-use untyped::{Notification, Object, UntypedCache};
+use subscriber::Notification;
+use untyped::UntypedCache;
 
 const WRONG_TYPE: &str = "a cache should hold objects of one type";
 
@@ -50,6 +54,11 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     /// Returns the objects that `index` maps to `value`, sorted by key. An unknown index is a
     /// mistake of the caller: [`MemoryCache`] logs it at `error` and yields none.
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>>;
+    /// Returns the number of objects that `index` maps to `value`. [`MemoryCache`] and informers
+    /// do not visit them for that.
+    fn count(&self, index: &str, value: &str) -> usize {
+        self.by_index(index, value).len()
+    }
     /// Streams the current objects, then [`Delta::Synced`], then every change. A slow subscriber
     /// blocks no writer and misses no key.
     fn subscribe(&self) -> BoxStream<'static, Delta<T>>;
@@ -106,7 +115,8 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
         cache
     }
 
-    /// Adds the index `name`. `values` returns the index values of an object.
+    /// Adds the index `name`. `values` returns the index values of an object, and must depend on
+    /// the object alone. The index is built at its first use, and costs nothing before.
     pub fn with_index(
         self,
         name: &'static str,
@@ -168,7 +178,7 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
     /// Streams the current keys, then `None` to mark the initial sync, then each changed key.
     pub(crate) fn changed_keys(&self) -> impl Stream<Item = Option<K>> + Send + use<K, T> {
         self.untyped.subscription(None).map(|change| match change {
-            Notification::Changed(key, ..) => Some(key),
+            Notification::Changed(key, ..) => Some(K::clone(&key)),
             Notification::Synced => None,
         })
     }
@@ -185,6 +195,10 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for MemoryCache<K, T> {
 
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>> {
         all_typed(self.untyped.by_index(index, value))
+    }
+
+    fn count(&self, index: &str, value: &str) -> usize {
+        self.untyped.count(index, value)
     }
 
     fn subscribe(&self) -> BoxStream<'static, Delta<T>> {
@@ -256,6 +270,7 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for () {
 mod tests {
     use super::*;
     use futures::FutureExt;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     fn next<T>(s: &mut BoxStream<'static, Delta<T>>) -> Option<Delta<T>> {
         s.next().now_or_never().flatten()
@@ -299,6 +314,31 @@ mod tests {
         assert!(matches!(next(&mut s), Some(Delta::Delete(o)) if *o == 10));
         c.put(1, 13);
         assert!(next(&mut s).is_none());
+    }
+
+    #[test]
+    fn index_is_built_at_its_first_use_and_then_follows_changes() {
+        let calls = Arc::new(AtomicUsize::new(0));
+        let counted = calls.clone();
+        let cache = MemoryCache::<u8, u32>::synced().with_index("digits", move |n| {
+            counted.fetch_add(1, Relaxed);
+            n.to_string().chars().map(String::from).collect()
+        });
+        let with = |digit| Vec::from_iter(cache.by_index("digits", digit).iter().map(|n| **n));
+
+        cache.put(2, 11);
+        cache.put(1, 12);
+        assert_eq!(calls.load(Relaxed), 0);
+        assert_eq!(with("1"), [12, 11]);
+
+        cache.put(1, 21);
+        assert_eq!(with("2"), [21]);
+
+        cache.put(2, 23);
+        cache.remove(&1);
+        assert_eq!(with("2"), [23]);
+        assert_eq!(cache.count("digits", "1"), 0);
+        assert_eq!(cache.count("digits", "3"), 1);
     }
 
     #[tokio::test]

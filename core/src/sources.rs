@@ -3,9 +3,10 @@
 use crate::{Cache, Delta, Key, MemoryCache};
 use futures::{
     Stream, StreamExt,
+    future::ready,
     stream::{self, BoxStream},
 };
-use std::fmt::Debug;
+use std::{collections::BTreeSet, fmt::Debug};
 
 pub(crate) enum Trigger<K> {
     Keys(Vec<K>),
@@ -70,14 +71,17 @@ impl<K: Key> Sources<K> {
             Delta::Delete(old) => Trigger::Keys(map(&old)),
             Delta::Upsert { old, new } => {
                 let mut keys = old.as_deref().map(&map).unwrap_or_default();
-                for key in map(&new) {
-                    if !keys.contains(&key) {
-                        keys.push(key);
-                    }
+                let now = map(&new);
+                if now != keys {
+                    let mut seen = BTreeSet::from_iter(keys.iter().cloned());
+                    keys.extend(now.into_iter().filter(|key| seen.insert(key.clone())));
                 }
                 Trigger::Keys(keys)
             }
         });
+        // Most changes concern few of the loops that watch them.
+        let is_idle = |trigger: &Trigger<K>| matches!(trigger, Trigger::Keys(k) if k.is_empty());
+        let triggers = triggers.filter(move |trigger| ready(!is_idle(trigger)));
         self.streams.push(triggers.boxed());
         self
     }

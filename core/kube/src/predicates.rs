@@ -118,6 +118,10 @@ impl<K: Resource + Send + Sync + 'static> Cache<ObjectKey, K> for Filtered<K> {
         self.objects.by_index(index, value)
     }
 
+    fn count(&self, index: &str, value: &str) -> usize {
+        self.objects.count(index, value)
+    }
+
     fn subscribe(&self) -> BoxStream<'static, Delta<K>> {
         self.filter(self.objects.subscribe())
     }

@@ -302,6 +302,10 @@ impl<T: Send + Sync + 'static> Cache<String, Record<T>> for Mirror<T> {
         self.shared.cache.by_index(index, value)
     }
 
+    fn count(&self, index: &str, value: &str) -> usize {
+        self.shared.cache.count(index, value)
+    }
+
     fn subscribe(&self) -> BoxStream<'static, Delta<Record<T>>> {
         self.watching(self.shared.cache.subscribe())
     }

@@ -3,11 +3,14 @@
 //! A program caches dozens of types under one type of key. They share one compiled copy of the maps
 //! in this module.
 
+use super::{
+    index::{Index, IndexFn, Object, Slot, Slots, missing_from},
+    subscriber::{Notification, Subscriber},
+};
 use crate::{Key, sync::lock};
-use futures::{Stream, future::BoxFuture, task::AtomicWaker};
+use futures::{Stream, future::BoxFuture};
 use std::{
-    any::Any,
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     pin::Pin,
     sync::{Arc, Mutex, Weak},
@@ -15,17 +18,14 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-pub(super) type Object = Arc<dyn Any + Send + Sync>;
-type IndexFn = Box<dyn Fn(&dyn Any) -> Vec<String> + Send + Sync>;
-
 pub(super) struct UntypedCache<K> {
     state: Arc<Mutex<State<K>>>,
 }
 
 struct State<K> {
-    objects: BTreeMap<K, Object>,
+    objects: Slots<K>,
     type_name: &'static str,
-    indexes: BTreeMap<&'static str, (IndexFn, BTreeMap<String, BTreeSet<K>>)>,
+    indexes: BTreeMap<&'static str, Index<K>>,
     /// Whether an unknown index has been logged. Later ones are not, to bound the log.
     logged_unknown_index: bool,
     all_subscribers: Vec<Weak<Subscriber<K>>>,
@@ -68,14 +68,7 @@ impl<K: Key> UntypedCache<K> {
     }
 
     pub(super) fn add_index(&self, name: &'static str, values: IndexFn) {
-        let mut state = lock(&self.state);
-        let mut indexed: BTreeMap<String, BTreeSet<K>> = BTreeMap::new();
-        for (key, object) in &state.objects {
-            for value in values(&**object) {
-                indexed.entry(value).or_default().insert(key.clone());
-            }
-        }
-        state.indexes.insert(name, (values, indexed));
+        lock(&self.state).indexes.insert(name, Index::new(values));
     }
 
     pub(super) fn has_index(&self, name: &str) -> bool {
@@ -90,8 +83,8 @@ impl<K: Key> UntypedCache<K> {
         let deleted: Vec<K> = lock(&self.state)
             .objects
             .keys()
-            .filter(|k| !keys.contains(k))
-            .cloned()
+            .filter(|key| !keys.contains(&***key))
+            .map(|key| K::clone(key))
             .collect();
         for key in deleted {
             self.change(key, None);
@@ -106,8 +99,8 @@ impl<K: Key> UntypedCache<K> {
             }
             (state.subscribers(), state.reached())
         };
-        for s in woken {
-            s.push(Notification::Synced);
+        for subscriber in woken {
+            subscriber.push_synced();
         }
         wake(released);
     }
@@ -134,131 +127,67 @@ impl<K: Key> UntypedCache<K> {
     }
 
     pub(super) fn change(&self, key: K, new: Option<Object>) {
+        // Subscribers are told under the lock, so that they get the changes to a key in order.
         let mut state = lock(&self.state);
-        let old = match &new {
-            Some(o) => state.objects.insert(key.clone(), o.clone()),
-            None => state.objects.remove(&key),
-        };
-        if old.is_none() && new.is_none() {
+        let Some(change) = state.store(key, new) else {
             return;
-        }
-        let mut deliveries: Vec<(Arc<Subscriber<K>>, Option<Object>, Option<Object>)> = vec![];
-        state.all_subscribers.retain(|w| {
-            w.upgrade()
-                .map(|s| deliveries.push((s, old.clone(), new.clone())))
-                .is_some()
+        };
+
+        state.all_subscribers.retain(|subscriber| {
+            let Some(subscriber) = subscriber.upgrade() else {
+                return false;
+            };
+            subscriber.push(&change.key, change.old.as_ref(), change.new.as_ref());
+            true
         });
-        let State {
-            indexes,
-            index_subscribers,
-            ..
-        } = &mut *state;
-        for (&name, (values, indexed)) in indexes.iter_mut() {
-            let before: BTreeSet<String> = old
-                .as_deref()
-                .map(|o| values(o))
-                .unwrap_or_default()
-                .into_iter()
-                .collect();
-            let after: BTreeSet<String> = new
-                .as_deref()
-                .map(|o| values(o))
-                .unwrap_or_default()
-                .into_iter()
-                .collect();
-            for value in before.difference(&after) {
-                if let Some(keys) = indexed.get_mut(value) {
-                    keys.remove(&key);
-                    if keys.is_empty() {
-                        indexed.remove(value);
-                    }
-                }
-            }
-            for value in after.difference(&before) {
-                indexed
-                    .entry(value.clone())
-                    .or_default()
-                    .insert(key.clone());
-            }
-            if index_subscribers.is_empty() {
-                continue;
-            }
-            for value in before.union(&after) {
-                let index_key = (name, value.clone());
-                let Some(list) = index_subscribers.get_mut(&index_key) else {
-                    continue;
-                };
-                let (was, is) = (before.contains(value), after.contains(value));
-                list.retain(|w| {
-                    let Some(s) = w.upgrade() else { return false };
-                    deliveries.push((s, old.clone().filter(|_| was), new.clone().filter(|_| is)));
-                    true
-                });
-                if list.is_empty() {
-                    index_subscribers.remove(&index_key);
-                }
-            }
-        }
-        // Push while holding the lock, so that subscribers receive the changes to a key in order.
-        for (s, old, new) in deliveries {
-            s.push(Notification::Changed(key.clone(), old, new));
-        }
+        state.update_indexes(&change);
     }
 
     pub(super) fn subscription(&self, only: Option<(&'static str, &str)>) -> Subscription<K> {
-        let s = Arc::new(Subscriber {
-            pending: Mutex::default(),
-            waker: AtomicWaker::new(),
-        });
         let mut state = lock(&self.state);
-        let index_key = only.map(|(index, value)| (index, value.to_owned()));
-        let initial: Vec<(K, Object)> = match &index_key {
-            None => state
-                .objects
-                .iter()
-                .map(|(k, o)| (k.clone(), o.clone()))
-                .collect(),
-            Some((index, value)) => state
-                .check_index(index)
-                .indexed(index, value)
-                .map(|(k, o)| (k.clone(), o.clone()))
-                .collect(),
-        };
-        for (key, object) in initial {
-            s.push(Notification::Changed(key, None, Some(object)));
-        }
+        let subscriber = Arc::new(match only {
+            None => Subscriber::new(&state.objects),
+            Some((index, value)) => {
+                Subscriber::new(state.indexed(index, value).unwrap_or(&Slots::new()))
+            }
+        });
         if state.synced {
-            s.push(Notification::Synced);
+            subscriber.push_synced();
         }
-        match index_key {
-            None => state.all_subscribers.push(Arc::downgrade(&s)),
-            Some(index_key) => state
-                .index_subscribers
-                .entry(index_key)
-                .or_default()
-                .push(Arc::downgrade(&s)),
-        }
+
+        let subscribers = match only {
+            None => &mut state.all_subscribers,
+            Some((index, value)) => {
+                let subscribers = state.index_subscribers.entry((index, value.to_owned()));
+                subscribers.or_default()
+            }
+        };
+        subscribers.push(Arc::downgrade(&subscriber));
+
         // Subscribers keep the cache alive, because an ended stream would look like an idle one.
         Subscription {
-            subscriber: s,
+            subscriber,
             _cache: self.state.clone(),
         }
     }
 
     pub(super) fn get(&self, key: &K) -> Option<Object> {
-        lock(&self.state).objects.get(key).cloned()
+        lock(&self.state).objects.get(key).map(Slot::get)
     }
 
     pub(super) fn list(&self) -> Vec<Object> {
-        lock(&self.state).objects.values().cloned().collect()
+        lock(&self.state).objects.values().map(Slot::get).collect()
     }
 
     pub(super) fn by_index(&self, index: &str, value: &str) -> Vec<Object> {
-        lock(&self.state)
-            .check_index(index)
-            .indexed(index, value)
-            .map(|(_, o)| o.clone())
-            .collect()
+        let mut state = lock(&self.state);
+        let slots = state.indexed(index, value);
+        slots.map_or_else(Vec::new, |slots| slots.values().map(Slot::get).collect())
+    }
+
+    pub(super) fn count(&self, index: &str, value: &str) -> usize {
+        let mut state = lock(&self.state);
+        state.indexed(index, value).map_or(0, Slots::len)
     }
 
     pub(super) fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
@@ -297,92 +226,96 @@ impl<K: Key> State<K> {
             .collect()
     }
 
-    fn check_index(&mut self, index: &str) -> &Self {
+    /// Returns the objects that `index` maps to `value`. Logs the first unknown index.
+    fn indexed(&mut self, index: &str, value: &str) -> Option<&Slots<K>> {
         if !self.indexes.contains_key(index) && !self.logged_unknown_index {
             self.logged_unknown_index = true;
-            let (objects, known) = (self.type_name, self.indexes.keys());
+            let objects = self.type_name;
+            let known = self.indexes.keys();
             tracing::error!("the cache of {objects} has no index {index:?}, only {known:?}");
         }
-        self
+        self.indexes.get_mut(index)?.find(&self.objects, value)
     }
 
-    fn indexed(&self, index: &str, value: &str) -> impl Iterator<Item = (&K, &Object)> {
-        let keys = self
-            .indexes
-            .get(index)
-            .and_then(|(_, indexed)| indexed.get(value));
-        keys.into_iter()
-            .flatten()
-            .filter_map(|k| self.objects.get_key_value(k))
+    /// Sets or removes the object of `key`. Returns `None` if there was nothing to remove.
+    fn store(&mut self, key: K, new: Option<Object>) -> Option<Change<K>> {
+        let Some(object) = new.clone() else {
+            let (key, slot) = self.objects.remove_entry(&key)?;
+            let old = Some(slot.get());
+            return Some(Change {
+                key,
+                slot,
+                old,
+                new,
+            });
+        };
+
+        if let Some((key, slot)) = self.objects.get_key_value(&key) {
+            return Some(Change {
+                key: key.clone(),
+                slot: slot.clone(),
+                old: Some(slot.replace(object)),
+                new,
+            });
+        }
+
+        let key = Arc::new(key);
+        let slot = Slot::new(object);
+        self.objects.insert(key.clone(), slot.clone());
+        Some(Change {
+            key,
+            slot,
+            old: None,
+            new,
+        })
     }
+
+    /// Applies a change to the indexes in use, and tells the subscribers of their values.
+    fn update_indexes(&mut self, change: &Change<K>) {
+        let in_use = self.indexes.iter_mut();
+        for (&name, index) in in_use.filter(|(_, index)| index.is_built()) {
+            let before = index.values_of(change.old.as_ref());
+            let after = index.values_of(change.new.as_ref());
+            if before != after {
+                index.update(&change.key, &change.slot, &before, &after);
+            }
+            if self.index_subscribers.is_empty() {
+                continue;
+            }
+
+            for value in before.iter().chain(missing_from(&before, &after)) {
+                let topic = (name, value.clone());
+                let Some(subscribers) = self.index_subscribers.get_mut(&topic) else {
+                    continue;
+                };
+                let old = change.old.as_ref().filter(|_| before.contains(value));
+                let new = change.new.as_ref().filter(|_| after.contains(value));
+                subscribers.retain(|subscriber| {
+                    let Some(subscriber) = subscriber.upgrade() else {
+                        return false;
+                    };
+                    subscriber.push(&change.key, old, new);
+                    true
+                });
+                if subscribers.is_empty() {
+                    self.index_subscribers.remove(&topic);
+                }
+            }
+        }
+    }
+}
+
+/// A change of one key, with at least one of the two objects.
+struct Change<K> {
+    key: Arc<K>,
+    slot: Slot,
+    old: Option<Object>,
+    new: Option<Object>,
 }
 
 fn wake(waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>) {
     for one in waiters.into_values().flatten() {
         let _ = one.send(()); // the waiter may have been dropped
-    }
-}
-
-pub(super) enum Notification<K> {
-    /// A key with its old and new object, of which at least one is present.
-    Changed(K, Option<Object>, Option<Object>),
-    Synced,
-}
-
-struct Subscriber<K> {
-    pending: Mutex<Pending<K>>,
-    waker: AtomicWaker,
-}
-
-/// A subscriber's undelivered changes: at most one per key, in order of first change. `None` in
-/// `order` represents [`Notification::Synced`].
-struct Pending<K> {
-    order: VecDeque<Option<K>>,
-    changes: BTreeMap<K, (Option<Object>, Option<Object>)>,
-}
-
-impl<K> Default for Pending<K> {
-    fn default() -> Self {
-        Self {
-            order: VecDeque::new(),
-            changes: BTreeMap::new(),
-        }
-    }
-}
-
-impl<K: Key> Subscriber<K> {
-    fn push(&self, notification: Notification<K>) {
-        {
-            let mut p = lock(&self.pending);
-            match notification {
-                Notification::Synced => p.order.push_back(None),
-                Notification::Changed(key, old, new) => match p.changes.get_mut(&key) {
-                    Some((_, newest)) => *newest = new,
-                    None => {
-                        p.changes.insert(key.clone(), (old, new));
-                        p.order.push_back(Some(key));
-                    }
-                },
-            }
-        }
-        self.waker.wake();
-    }
-
-    fn pop(&self) -> Option<Notification<K>> {
-        let mut p = lock(&self.pending);
-        loop {
-            let Some(key) = p.order.pop_front()? else {
-                return Some(Notification::Synced);
-            };
-            match p
-                .changes
-                .remove(&key)
-                .expect("a queued key should have a pending change")
-            {
-                (None, None) => {} // added and deleted before delivery
-                (old, new) => return Some(Notification::Changed(key, old, new)),
-            }
-        }
     }
 }
 
@@ -394,10 +327,6 @@ pub(super) struct Subscription<K> {
 impl<K: Key> Stream for Subscription<K> {
     type Item = Notification<K>;
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.subscriber.waker.register(cx.waker());
-        match self.subscriber.pop() {
-            Some(item) => Poll::Ready(Some(item)),
-            None => Poll::Pending,
-        }
+        self.subscriber.poll(cx).map(Some)
     }
 }
