@@ -1,21 +1,30 @@
 //! Asynchronous recording of Kubernetes events.
 
+mod spam;
+#[cfg(test)]
+mod tests;
+
 use crate::{
-    ApiError, key_of,
+    ApiError,
+    informer::lock,
+    key_of,
     reflector::{describe, with_timeout},
     time,
 };
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use kube::{
-    Api, Client, Resource,
+    Client, Resource,
     api::{Patch, PatchParams, PostParams},
+    core::{Request, request},
 };
 use luthier_env::{Env, Impact, Task};
+use spam::SpamFilter;
 use std::{
     collections::BTreeMap,
     fmt::Debug,
+    hash::{DefaultHasher, Hash, Hasher},
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -35,7 +44,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 /// is also logged at `debug`, in the caller's span.
 #[derive(Clone, Debug)]
 pub struct Recorder {
-    events: mpsc::Sender<PendingEvent>,
+    env: Env,
+    events: mpsc::Sender<Box<PendingEvent>>,
+    spam_filter: Option<Arc<Mutex<SpamFilter>>>,
     dropped: Arc<AtomicU64>,
     _writer: Arc<Writer>,
 }
@@ -49,7 +60,7 @@ impl Drop for Writer {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Hash)]
 struct PendingEvent {
     namespace: String,
     uid: String,
@@ -77,10 +88,21 @@ impl Recorder {
             write(env.clone(), client, source, queue),
         );
         Self {
+            env: env.clone(),
             events,
+            spam_filter: None,
             dropped: Arc::default(),
             _writer: Arc::new(Writer(task)),
         }
+    }
+
+    /// Limits the events about one object as Kubernetes' components do: 25 `Normal` and 25
+    /// `Warning` ones, then one of each in five minutes. Further ones are only logged.
+    ///
+    /// Use it in a loop that records an event for each child of a large parent.
+    pub fn with_spam_filter(mut self) -> Self {
+        self.spam_filter.get_or_insert_default();
+        self
     }
 
     /// Records a `Normal` event. `reason` is a short CamelCase word and `note` a human-readable
@@ -150,62 +172,115 @@ impl Recorder {
             reason: reason.to_owned(),
             note,
         };
-        if self.events.try_send(pending).is_err() {
+        self.enqueue(pending);
+    }
+
+    fn enqueue(&self, event: PendingEvent) {
+        if let Some(filter) = &self.spam_filter {
+            let object = [&event.kind, &event.namespace, &event.name, &event.uid];
+            let subject = digest(&(object, event.warning));
+            if !lock(filter).admits(subject, self.env.now()) {
+                return;
+            }
+        }
+
+        if self.events.try_send(Box::new(event)).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
+}
+
+/// A hash of 128 bits, which stands for an event in a twentieth of its memory.
+type Digest = [u64; 2];
+
+fn digest(value: &impl Hash) -> Digest {
+    [0u8, 1].map(|half| {
+        let mut hasher = DefaultHasher::new();
+        (half, value).hash(&mut hasher);
+        hasher.finish()
+    })
+}
+
+/// An event that the server has.
+struct Written {
+    /// The end of its name.
+    suffix: u64,
+    count: i32,
 }
 
 async fn write(
     env: Env,
     client: Client,
     source: EventSource,
-    mut queue: mpsc::Receiver<PendingEvent>,
+    mut queue: mpsc::Receiver<Box<PendingEvent>>,
 ) {
-    let mut written: BTreeMap<PendingEvent, (String, i32)> = BTreeMap::new();
+    let mut written: BTreeMap<Digest, Written> = BTreeMap::new();
     let host = source.host.as_deref().unwrap_or_default();
     let mut rng = env.rng(&format!("events of {:?} {host}", source.component));
     let component = source.component.as_deref().unwrap_or_default();
     let check = env.check("events", format!("events of {component}"), Impact::Advisory);
+
     while let Some(mut pending) = queue.recv().await {
         let version = std::mem::take(&mut pending.version); // not part of the deduplication key
-        let api = Api::<Event>::namespaced(client.clone(), &pending.namespace);
-        if let Some((name, count)) = written.get_mut(&pending) {
-            *count += 1;
+        let key = digest(&pending);
+        let events = Request::new(Event::url_path(&(), Some(&pending.namespace)));
+
+        if let Some(Written { suffix, count }) = written.get_mut(&key) {
+            *count = count.saturating_add(1);
             let update = serde_json::json!({ "count": *count, "lastTimestamp": time(env.wall()) });
-            let (params, patch) = (PatchParams::default(), Patch::Merge(update));
-            match with_timeout(&env, WRITE_TIMEOUT, api.patch(name, &params, &patch)).await {
-                Ok(_) => {
+            let name = event_name(&pending, *suffix);
+            let request = events.patch(&name, &PatchParams::default(), &Patch::Merge(update));
+            match send(&env, &client, "patch", request).await {
+                Ok(()) => {
                     check.passed();
                     continue;
                 }
                 // The event has expired. Create a new one.
-                Err(e) if e.is_not_found() => drop(written.remove(&pending)),
+                Err(e) if e.is_not_found() => drop(written.remove(&key)),
                 Err(e) => {
                     check.failed(describe(&e));
                     continue;
                 }
             }
         }
+
         // Add jitter: in a simulation, several recorders can write about one object in the same
         // nanosecond.
         let suffix = env.wall().0.wrapping_add(rng.below(1 << 20));
-        let event = event(&env, &source, &pending, version, suffix);
-        let name = event.metadata.name.clone().unwrap_or_default();
-        let params = PostParams::default();
-        match with_timeout(&env, WRITE_TIMEOUT, api.create(&params, &event)).await {
-            Ok(_) => {
+        let request = serde_json::to_vec(&event(&env, &source, &pending, version, suffix))
+            .map_err(request::Error::SerializeBody)
+            .and_then(|body| events.create(&PostParams::default(), body));
+        match send(&env, &client, "create", request).await {
+            Ok(()) => {
                 check.passed();
                 if written.len() >= MAX_REMEMBERED_EVENTS {
                     written.clear();
                 }
-                written.insert(pending, (name, 1));
+                written.insert(key, Written { suffix, count: 1 });
             }
             // The namespace is terminating or deleted.
             Err(e) if e.is_terminating() || e.is_not_found() => {}
             Err(e) => check.failed(describe(&e)),
         }
     }
+}
+
+/// Sends a write without decoding the event in its response.
+async fn send(
+    env: &Env,
+    client: &Client,
+    verb: &'static str,
+    request: Result<http::Request<Vec<u8>>, request::Error>,
+) -> Result<(), kube::Error> {
+    let mut request = request.map_err(kube::Error::BuildRequest)?;
+    request.extensions_mut().insert(verb);
+    // Boxed, so that an idle recorder is small: each node has one.
+    let response = Box::pin(client.request_text(request));
+    with_timeout(env, WRITE_TIMEOUT, response).await.map(drop)
+}
+
+fn event_name(pending: &PendingEvent, suffix: u64) -> String {
+    format!("{}.{suffix:016x}", pending.name)
 }
 
 fn event(
@@ -219,7 +294,7 @@ fn event(
     let non_empty = |s: &str| Some(s.to_owned()).filter(|s| !s.is_empty());
     Event {
         metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
-            name: Some(format!("{}.{suffix:016x}", pending.name)),
+            name: Some(event_name(pending, suffix)),
             namespace: Some(pending.namespace.clone()),
             ..Default::default()
         },
