@@ -3,12 +3,11 @@
 use crate::{
     ObjectKey,
     collection::Collection,
-    controller_of,
+    indexes::indexed,
     reflector::Reflector,
     sink::{CachedResource, Sink, Writer},
 };
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
-use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache};
 use luthier_env::{Check, Env, Impact, Task};
@@ -35,10 +34,14 @@ const METADATA_PREFIX: &str = "metadata ";
 /// - `namespace`: the object's namespace.
 /// - `owner`: the UID of each owner reference.
 /// - `orphan`: the namespace, for objects without a controller.
-/// - `node`: `spec.nodeName`, for Pods only.
+/// - `luthier/uid`: the object's UID.
+/// - `luthier/label`: `NAMESPACE/KEY=VALUE` for each label. [`SelectExt`](crate::SelectExt) matches
+///   whole selectors.
+/// - For Pods only, `node`: `spec.nodeName`; and `luthier/claim`: `NAMESPACE/NAME` of each
+///   PersistentVolumeClaim, generic ephemeral ones included.
 /// - Those added with [`InformerBuilder::index`](crate::InformerBuilder::index).
 ///
-/// An unknown index panics in a cache from [`Informers::of`]. In the others it yields no objects,
+/// An index is built at its first use. An unknown index panics in a cache from [`Informers::of`]. In the others it yields no objects,
 /// is logged, and fails the health check `unknown-index`.
 ///
 /// [`Cache::observed`] takes a `resourceVersion`, such as that of an object just written.
@@ -144,6 +147,11 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<K>> {
         self.check_index(index);
         self.objects.by_index(index, value)
+    }
+
+    fn count(&self, index: &str, value: &str) -> usize {
+        self.check_index(index);
+        self.objects.count(index, value)
     }
 
     fn subscribe(&self) -> BoxStream<'static, Delta<K>> {
@@ -348,33 +356,4 @@ fn metadata_name(resource: &ApiResource) -> String {
 
 fn name_of<K: CachedResource<DynamicType = ()>>(fields: &str, labels: &str) -> String {
     format!("{}?{fields}&{labels}", K::url_path(&(), None))
-}
-
-pub(crate) fn indexed<K: CachedResource>() -> MemoryCache<ObjectKey, K> {
-    let cache = MemoryCache::new()
-        .with_index("namespace", |o: &K| {
-            o.meta().namespace.iter().cloned().collect()
-        })
-        .with_index("owner", |o: &K| {
-            o.meta()
-                .owner_references
-                .iter()
-                .flatten()
-                .map(|r| r.uid.clone())
-                .collect()
-        })
-        .with_index("orphan", |o: &K| {
-            let namespace = o.meta().namespace.iter();
-            let orphan = controller_of(o).is_none();
-            namespace.filter(|_| orphan).cloned().collect()
-        });
-    if std::any::TypeId::of::<K>() != std::any::TypeId::of::<Pod>() {
-        return cache;
-    }
-    cache.with_index("node", |o: &K| {
-        let pod = (o as &dyn Any).downcast_ref::<Pod>();
-        pod.and_then(|p| p.spec.as_ref()?.node_name.clone())
-            .into_iter()
-            .collect()
-    })
 }

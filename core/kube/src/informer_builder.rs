@@ -3,15 +3,17 @@
 use crate::{
     Informers, ObjectKey, Objects,
     collection::Collection,
-    informer::indexed,
+    indexes::indexed,
     key_of,
     kind::{KnownKind, MayBeNamespaced},
+    selectors::{self, SELECTOR_INDEX, Selects, selector_values},
     sink::CachedResource,
 };
 use kube::{core::DynamicObject, discovery::ApiResource};
 use luthier_apimachinery::name::is_label;
 use luthier_core::MemoryCache;
 use std::{
+    any::TypeId,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
@@ -124,6 +126,21 @@ impl<K: CachedResource + KnownKind> InformerBuilder<K> {
             })
         }));
         self
+    }
+
+    /// Adds the index that [`selecting`](crate::SelectExt::selecting) reads. The built-in kinds
+    /// have it already.
+    #[track_caller]
+    pub fn index_selectors(self) -> Self
+    where
+        K: Selects,
+    {
+        if selectors::is_built_in(TypeId::of::<K>()) {
+            return self;
+        }
+        self.index(SELECTOR_INDEX, |object| {
+            selector_values(object.meta(), object.selector())
+        })
     }
 
     /// Allows a kind that the server may not serve. While it is not served, the cache is empty and

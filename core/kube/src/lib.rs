@@ -6,6 +6,7 @@
 //! | make a loop from a function | [`Controller`] |
 //! | cache objects, by namespace, selector and index | [`Informers`], [`InformerBuilder`] |
 //! | do both for a kind that is known only at run time | [`Informers::dynamic`] |
+//! | match label selectors, in both directions | [`SelectExt`] |
 //! | select the changes that wake a loop | [`ObjectsExt::when`], [`KubeSources`] |
 //! | apply owned objects and statuses, keep a finalizer | [`Writer`] |
 //! | report | [`conditions`], [`Recorder`], [`Monitoring`] |
@@ -92,6 +93,7 @@ mod error;
 mod events;
 mod fence;
 mod finalizer;
+mod indexes;
 mod informer;
 mod informer_builder;
 #[cfg(test)]
@@ -109,6 +111,9 @@ mod repair;
 mod requests;
 #[doc(hidden)]
 pub mod rules;
+#[cfg(test)]
+mod selector_tests;
+mod selectors;
 mod sink;
 mod sources;
 mod versions;
@@ -121,6 +126,8 @@ pub use crds::install_crds;
 pub use error::{ApiError, Error, ErrorKind};
 pub use events::Recorder;
 pub use fence::{LEADER_HEADER, fenced};
+#[doc(hidden)]
+pub use indexes::indexed;
 pub use informer::{Informers, Objects};
 pub use informer_builder::InformerBuilder;
 pub use key::{ObjectKey, controller_of, key_of, owned_by, time, version_of};
@@ -130,6 +137,7 @@ pub use operator::{Operator, Parts};
 pub use pod_group::PodGroup;
 pub use predicates::{ObjectsExt, annotations_changed, generation_changed, labels_changed};
 pub use quantity::ParsedQuantity;
+pub use selectors::{SelectExt, Selects};
 pub use sources::KubeSources;
 pub use versions::VersionedField;
 pub use writer::Writer;
