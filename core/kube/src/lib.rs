@@ -116,6 +116,7 @@ mod selector_tests;
 mod selectors;
 mod sink;
 mod sources;
+mod trim;
 mod versions;
 mod writer;
 

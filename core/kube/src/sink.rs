@@ -1,6 +1,7 @@
 //! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
 
-use crate::{ObjectKey, key_of, repair, version_of};
+use crate::{ObjectKey, key_of, repair, trim, version_of};
+use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Resource,
     core::{DynamicObject, TypeMeta},
@@ -39,6 +40,9 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
         object.meta_mut().managed_fields = None;
         if let Some(dynamic) = (&mut object as &mut dyn Any).downcast_mut::<DynamicObject>() {
             dynamic.types.get_or_insert_with(|| types.clone());
+        }
+        if let Some(pod) = (&mut object as &mut dyn Any).downcast_mut::<Pod>() {
+            trim::shrink_pod(pod);
         }
         let (key, version) = (key_of(&object), version_of(&object));
         // After a relist most objects are unchanged and must not trigger a reconcile. Comparing
@@ -126,7 +130,7 @@ impl Writer {
     /// its previous version, because a loop would treat a missing object as deleted.
     pub(crate) fn put(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
         let put = |json: &str| self.sink.put(json, &self.types);
-        let stored = put(json).or_else(|_| {
+        let stored = put(&trim::without_managed_fields(json)).or_else(|_| {
             let repaired = repair::text(json);
             put(&repaired).or_else(|_| put(&repair::transition_times(&repaired)?))
         });
