@@ -119,7 +119,7 @@ pub use sandbox::{Dns, IdRange, PortMapping, Sandbox, SandboxConfig, SandboxId, 
 #[cfg(feature = "process")]
 pub use shim::Shim;
 #[cfg(feature = "simulated")]
-pub use simulated::{Program, Simulated};
+pub use simulated::{EnvironmentPool, Program, Simulated};
 pub use status::{
     ContainerStats, ContainerStatus, ContainerUser, Exit, Hint, PodStats, PodStatus, SandboxStatus,
     State,

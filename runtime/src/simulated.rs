@@ -1,5 +1,6 @@
 //! An in-memory runtime for simulations and tests.
 
+mod environment;
 mod exec;
 mod images;
 mod process;
@@ -9,12 +10,14 @@ mod runtime_impl;
 mod script;
 mod shell;
 
+pub use environment::EnvironmentPool;
 pub use program::Program;
 
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, Exit, Feature,
     HintBroadcaster, MemoryDisk, NetworkOwner, PodStatus, Resources, SandboxId, State, sync::lock,
 };
+use environment::Environment;
 use images::Images;
 use luthier_env::{Cancel, Env, MonotonicTime, WallTime};
 use process::{Place, Process};
@@ -64,6 +67,7 @@ pub struct Simulated {
     id_prefix: String,
     images: Images,
     disk: Option<MemoryDisk>,
+    environments: EnvironmentPool,
     inner: Arc<Inner>,
 }
 
@@ -95,7 +99,9 @@ struct SimulatedContainer {
     /// The time of the last change of program, and the CPU nanoseconds used until then.
     cpu_checkpoint: Option<(MonotonicTime, u64)>,
     stop_requested: Option<MonotonicTime>,
+    /// The configuration without its variables, which are in `environment`.
     config: Arc<ContainerConfig>,
+    environment: Environment,
     /// The files and streams, in a runtime with a shell.
     process: Option<Arc<Process>>,
     /// The exit code of the command, once it has ended.
@@ -152,6 +158,7 @@ impl Simulated {
             images,
             id_prefix: String::new(),
             disk: None,
+            environments: EnvironmentPool::default(),
             programs: Arc::new(|_| Program::new()),
             inner: Arc::default(),
         }
@@ -251,6 +258,14 @@ impl Simulated {
     #[must_use]
     pub fn with_shell(mut self) -> Self {
         self.disk.get_or_insert_default();
+        self
+    }
+
+    /// Stores the containers' environment variables in `pool`, which the runtimes of many nodes
+    /// can share to save memory. By default each runtime has its own.
+    #[must_use]
+    pub fn with_environment_pool(mut self, pool: EnvironmentPool) -> Self {
+        self.environments = pool;
         self
     }
 

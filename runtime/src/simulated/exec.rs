@@ -129,9 +129,10 @@ impl Simulated {
                     open = message.is_some();
                     let message = message.unwrap_or(Command::Close);
                     if let Some(process) = &process
+                        && let Some(input) = &process.input
                         && (message != Command::Close || process.config.stdin_once)
                     {
-                        let _ = process.input.send(message).await;
+                        let _ = input.send(message).await;
                     }
                 }
                 std::future::pending::<()>().await;

@@ -2,6 +2,7 @@
 
 use super::{
     Program,
+    environment::Environment,
     shell::{Files, Gap, Purpose, Shell, Sink, Stdin, is_shell, program_name},
 };
 use crate::{
@@ -45,10 +46,11 @@ impl Place {
 pub(super) struct Process {
     pub(super) env: Env,
     pub(super) config: Arc<ContainerConfig>,
+    pub(super) environment: Environment,
     pub(super) hostname: String,
     pub(super) files: Files,
-    /// The input of attached sessions.
-    pub(super) input: mpsc::Sender<Command>,
+    /// The input of attached sessions, if the container has stdin or a TTY.
+    pub(super) input: Option<mpsc::Sender<Command>>,
     stdin: Mutex<Option<mpsc::Receiver<Command>>>,
     attached: Mutex<Vec<mpsc::WeakSender<Output>>>,
     log: Option<PathBuf>,
@@ -63,17 +65,21 @@ impl Process {
         place: &Place,
         id: &ContainerId,
         config: &Arc<ContainerConfig>,
+        environment: &Environment,
     ) -> Arc<Self> {
-        let (input, stdin) = mpsc::channel(Session::CHANNEL_CAPACITY);
+        let has_input = config.stdin || config.tty;
+        let channel = has_input.then(|| mpsc::channel(Session::CHANNEL_CAPACITY));
+        let (input, stdin) = channel.unzip();
         let log = [&place.log_directory, &config.log_path];
         let has_log = log.iter().all(|part| !part.as_os_str().is_empty());
         Arc::new(Self {
             env: env.clone(),
             config: config.clone(),
+            environment: environment.clone(),
             hostname: place.hostname.clone(),
             files: Files::new(disk.clone(), id, config.mounts.clone()),
             input,
-            stdin: Mutex::new(Some(stdin)),
+            stdin: Mutex::new(stdin),
             attached: Mutex::default(),
             log: has_log.then(|| log.iter().collect()),
             opaque: AtomicBool::new(command(config).is_none()),
@@ -86,8 +92,7 @@ impl Process {
 
     /// Runs the command. Returns its exit code, or `None` if it stands for a server.
     pub(super) async fn run(self: Arc<Self>) -> Option<i32> {
-        let open = self.config.stdin || self.config.tty;
-        let input = lock(&self.stdin).take().filter(|_| open);
+        let input = lock(&self.stdin).take();
         if let Some(command) = command(&self.config) {
             let stdin = input.map(|input| Stdin::from_session(input, self.config.tty));
             let [stdout, stderr] = [false, true].map(|stderr| Sink::Log(self.clone(), stderr));

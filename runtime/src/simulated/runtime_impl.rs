@@ -55,6 +55,7 @@ impl ContainerRuntime for Simulated {
         view.name.clone_from(&config.name);
         view.labels.clone_from(&config.labels);
         view.annotations.clone_from(&config.annotations);
+        pod.sandboxes.reserve_exact(1); // most pods have one
         pod.sandboxes.push(view);
         pod.sandboxes.sort_by_key(|s| s.attempt);
         pods.changes += 1;
@@ -188,21 +189,26 @@ impl ContainerRuntime for Simulated {
             groups,
         ));
 
+        pod.containers.reserve_exact(1);
         pod.containers.push(view);
         pods.changes += 1;
         pod.generation = pods.changes;
+
+        let program = (self.programs)(&config);
+        let environment = self.environments.store(&std::mem::take(&mut config.env));
         let config = Arc::new(config);
         let ended = Cancel::new();
         let process = self.disk.as_ref().zip(pods.places.get(sandbox));
-        let process =
-            process.map(|(disk, place)| Process::new(&self.env, disk, place, &id, &config));
+        let process = process
+            .map(|(disk, place)| Process::new(&self.env, disk, place, &id, &config, &environment));
         let running = SimulatedContainer {
             pod: uid.clone(),
-            program: (self.programs)(&config),
+            program,
             started: None,
             cpu_checkpoint: None,
             stop_requested: None,
             config,
+            environment,
             process,
             command_exit: None,
             logged: Vec::new(),

@@ -2,6 +2,7 @@
 
 use super::{Simulated, SimulatedContainer, exited, out_of_memory};
 use crate::{ContainerId, Exit};
+use std::sync::Arc;
 
 impl Simulated {
     /// Calls the function of [`with_programs`](Self::with_programs) again for each container that
@@ -13,9 +14,12 @@ impl Simulated {
             let pods = self.inner.lock();
             let live = pods.containers.iter();
             let live = live.filter(|(_, c)| !c.ended.is_cancelled());
-            live.map(|(id, c)| (id.clone(), c.config.clone())).collect()
+            live.map(|(id, c)| (id.clone(), c.config.clone(), c.environment.clone()))
+                .collect()
         };
-        for (id, config) in live {
+        for (id, config, environment) in live {
+            let mut config = Arc::unwrap_or_clone(config);
+            config.env = environment.variables().cloned().collect();
             let program = (self.programs)(&config);
             match self.inner.lock().containers.get_mut(&id) {
                 Some(c) if c.program != program => c.set_program(program, self.env.now()),

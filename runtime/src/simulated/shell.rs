@@ -99,13 +99,15 @@ impl Shell {
         program: Program,
         (stdin, stdout, stderr): (Stdin, Sink, Sink),
     ) -> Self {
+        process.files.create_root();
         let config = &process.config;
         let standard = [
             ("HOME", "/root"),
             ("HOSTNAME", &process.hostname),
             ("PATH", DEFAULT_PATH),
         ];
-        let own = config.env.iter().map(|(name, value)| (&**name, &**value));
+        let own = process.environment.variables();
+        let own = own.map(|(name, value)| (&**name, &**value));
         let export = |(name, value): (&str, &str)| (name.to_owned(), (value.to_owned(), true));
         let scope = Scope {
             variables: standard.into_iter().chain(own).map(export).collect(),

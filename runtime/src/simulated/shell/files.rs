@@ -2,7 +2,10 @@
 
 use super::{Flow, Gap, Leave, Purpose, Shell, Sink};
 use crate::{ContainerId, MemoryDisk, Mount};
-use std::path::{Component, Path, PathBuf};
+use std::{
+    path::{Component, Path, PathBuf},
+    sync::Once,
+};
 
 /// The directories that every image is taken to have.
 const STANDARD_DIRECTORIES: [&str; 5] = ["etc", "root", "tmp", "usr", "var"];
@@ -12,6 +15,7 @@ pub(in crate::simulated) struct Files {
     pub(in crate::simulated) disk: MemoryDisk,
     /// The directory with the files that are in no mount.
     root: PathBuf,
+    root_created: Once,
     mounts: Vec<Mount>,
 }
 
@@ -21,14 +25,25 @@ impl Files {
         id: &ContainerId,
         mounts: Vec<Mount>,
     ) -> Self {
-        let root = Path::new("/containers").join(&id.0);
-        for name in STANDARD_DIRECTORIES {
-            disk.create_directory(root.join(name));
+        Self {
+            disk,
+            root: Path::new("/containers").join(&id.0),
+            root_created: Once::new(),
+            mounts,
         }
-        Self { disk, root, mounts }
+    }
+
+    /// Creates the standard directories for the first shell. Most containers never run one.
+    pub(super) fn create_root(&self) {
+        self.root_created.call_once(|| {
+            for name in STANDARD_DIRECTORIES {
+                self.disk.create_directory(self.root.join(name));
+            }
+        });
     }
 
     pub(in crate::simulated) fn remove_root(&self) {
+        self.root_created.call_once(|| {}); // a late shell must not create it again
         self.disk.remove(&self.root);
     }
 
