@@ -49,7 +49,7 @@ use std::{
     net::SocketAddr,
     sync::{Arc, Mutex},
 };
-use watches::Watches;
+use watches::VolumeWatches;
 
 /// All services of one kubelet.
 ///
@@ -86,7 +86,7 @@ pub(crate) struct Agent {
     pub(crate) dns: ClusterDns,
     pub(crate) resolv_conf: ResolvConf,
     pub(crate) id_ranges: Arc<IdRanges>,
-    pub(crate) watches: Arc<Watches>,
+    pub(crate) watches: VolumeWatches,
     /// The API server address to give to pods in place of the `kubernetes` Service's.
     pub(crate) api_address: Option<SocketAddr>,
 }

@@ -130,7 +130,7 @@
 //! | termination messages | 4 KiB each, 12 KiB a pod | the tail is kept |
 //! | a call to the network plugin | 60 s | it fails and is retried |
 //! | the age of the plugin's status | 1 s | |
-//! | watches | one for each mounted ConfigMap and Secret | |
+//! | watches | one for each mounted ConfigMap and Secret, in [`VolumeWatches`] | |
 //! | the age of mounted files when a watch fails; when it goes silent | 60 s; 6 min | |
 //! | a pod's `resolv.conf` | 3 servers, 32 search domains in 2,048 bytes | truncated, with an event |
 //! | pods with a user namespace | 12,288 | the sandbox is not created |
@@ -181,6 +181,7 @@ mod test_fixtures;
 mod test_node;
 
 pub use agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource};
+pub use agent::watches::VolumeWatches;
 #[allow(deprecated)]
 pub use compat::*;
 pub use error::{Error, ErrorKind, Result};

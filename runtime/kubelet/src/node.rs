@@ -35,7 +35,7 @@ use kube::{
     api::{GetParams, Patch, PatchParams, PostParams},
 };
 use luthier_env::{Cancel, Check, Env, Impact, MonotonicTime};
-use luthier_kube::ApiError;
+use luthier_kube::{ApiError, version_of};
 use luthier_runtime::ContainerRuntime;
 use serde_json::json;
 use status::{ADDRESS_UNAVAILABLE, RUNTIME_LIMITED};
@@ -52,6 +52,9 @@ const INITIAL_RENEW_PERIODS: [Duration; 2] = [Duration::from_secs(1), Duration::
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The interval at which an unchanged status is written again.
 const STATUS_REPORT_PERIOD: Duration = Duration::from_secs(300);
+/// The time after a missed heartbeat for which the watch of the Node is not relied on. An informer
+/// notices a silent connection after 75 s, and may then back off.
+const WATCH_RECOVERY_TIME: Duration = Duration::from_secs(120);
 /// The time for which registration retries a 401 or 403 for reading the Node. An API server that is
 /// starting returns those until it has loaded its rules.
 const MAX_DENIED_TIME: Duration = Duration::from_secs(30);
@@ -231,7 +234,7 @@ impl NodeManager {
 
     /// Renews the Lease every 10 s, or more often if the cluster shortened its duration. Writes the
     /// status when it changes, and at least every 5 minutes. Registers a deleted Node again.
-    pub(crate) async fn run(self, node: Node, mut written: NodeStatus, cancel: Cancel) {
+    pub(crate) async fn run(self, uid: String, mut written: NodeStatus, cancel: Cancel) {
         let mut at = self.context.env.now();
         let heartbeat = self.check("heartbeat", Impact::Unhealthy);
         let reported = self.check("node-status", Impact::Unhealthy);
@@ -239,18 +242,28 @@ impl NodeManager {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
             name: self.context.node.name.clone(),
-            uid: node.metadata.uid.clone().unwrap_or_default(),
+            uid,
             ..OwnerReference::default()
         };
         let rounds = async {
             let mut first = INITIAL_RENEW_PERIODS.into_iter();
+            let mut expires = None;
+            let mut distrusted_until = at;
             loop {
                 let begun = self.context.env.now();
                 let duration = self.renew(&owner, &heartbeat).await;
+                let now = self.context.env.now();
+                if duration.is_none() || expires.is_some_and(|expires| now > expires) {
+                    distrusted_until = now + WATCH_RECOVERY_TIME;
+                }
+                expires = duration.map(|duration| begun + duration);
+
                 let period = duration.map(|duration| first.next().unwrap_or(duration / 4));
                 let next = begun + period.unwrap_or(RENEW_RETRY_DELAY);
                 loop {
-                    match self.report(&mut written, &mut at, &mut owner).await {
+                    let trusts_watch = now >= distrusted_until;
+                    let report = self.report(&mut written, &mut at, &mut owner, trusts_watch);
+                    match Box::pin(report).await {
                         Ok(()) => reported.passed(),
                         Err(cause) => reported.failed(cause),
                     }
@@ -270,6 +283,7 @@ impl NodeManager {
         written: &mut NodeStatus,
         at: &mut MonotonicTime,
         owner: &mut OwnerReference,
+        trusts_watch: bool,
     ) -> Result<(), String> {
         let context = &self.context;
         let now = context.env.now();
@@ -279,8 +293,19 @@ impl NodeManager {
         // The status below includes every change so far.
         context.node_state.changed.notified().now_or_never();
         let status = status::compute(context, self.port).await;
-        // After missed heartbeats the node controller sets Ready to Unknown. Only a status write
-        // resets it, so read the Node to detect that.
+        let is_recent = status == *written && now - *at < STATUS_REPORT_PERIOD;
+
+        // An idle node needs no request (`tryUpdateNodeStatus` in pkg/kubelet/kubelet_node_status.go).
+        if let Some(node) = context.node.watched().filter(|_| trusts_watch && is_recent)
+            && node.metadata.uid.as_ref() == Some(&owner.uid)
+            && !needs_repair(&node, &status)
+        {
+            if version_of(&*node) >= version_of(&*context.node.last_read()) {
+                context.node.set_last_read(node); // one copy in place of two
+            }
+            return Ok(());
+        }
+
         let api = Api::<Node>::all(context.client.clone());
         let node = match context
             .api()
@@ -307,22 +332,11 @@ impl NodeManager {
         };
         owner.uid = node.metadata.uid.clone().unwrap_or_default();
         context.node.set_last_read(node.clone());
-        let existing = &node.status;
-        let is_unknown = |s: &NodeStatus| {
-            let mut all = s.conditions.iter().flatten();
-            all.any(|c| c.type_ == "Ready" && c.status == "Unknown")
-        };
-        let lacks_resources =
-            |s: &NodeStatus| !status::extended_resource_changes(&status, s).is_empty();
-        if status == *written
-            && now - *at < STATUS_REPORT_PERIOD
-            && !existing.as_ref().is_some_and(is_unknown)
-            && !existing.as_ref().is_some_and(lacks_resources)
-        {
+        if is_recent && !needs_repair(&node, &status) {
             return Ok(());
         }
         let done = self
-            .write(&status, existing.as_ref().or(Some(written)))
+            .write(&status, node.status.as_ref().or(Some(written)))
             .await;
         context
             .node
@@ -426,6 +440,16 @@ impl NodeManager {
             .call(api.patch_status(name, &params, &patch))
             .await
     }
+}
+
+/// Returns whether another client has changed a Node so that its `own` status must be written again.
+///
+/// After missed heartbeats the node controller sets Ready to Unknown, which only a write resets.
+fn needs_repair(node: &Node, own: &NodeStatus) -> bool {
+    node.status.as_ref().is_some_and(|stored| {
+        find_condition(Some(stored), "Ready").is_some_and(|ready| ready.status == "Unknown")
+            || !status::extended_resource_changes(own, stored).is_empty()
+    })
 }
 
 /// A failed registration attempt.

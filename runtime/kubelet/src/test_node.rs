@@ -91,6 +91,7 @@ impl TestNode {
         let recorder = Recorder::new(&env, client.clone(), "kubelet", "node");
         let agent = Arc::new(Agent {
             env: env.clone(),
+            watches: crate::VolumeWatches::new(env.clone(), client.clone()),
             client,
             runtime: Arc::new(runtime.clone()),
             handlers: RuntimeHandlers::new(Arc::new(runtime.clone())),
@@ -98,7 +99,6 @@ impl TestNode {
             network: Arc::new(PodNetwork::new(plugin.clone())),
             resolv_conf: ResolvConf::Empty,
             id_ranges: Arc::default(),
-            watches: Arc::default(),
             events: Events::new(Some(recorder), local_node.clone()),
             services,
             node: local_node,

@@ -16,14 +16,18 @@ pub(crate) struct ApiServer<'a> {
 
 impl ApiServer<'_> {
     /// Awaits a request with a timeout, so that a dead connection cannot block it forever.
-    pub(crate) async fn call<T>(
+    pub(crate) fn call<T>(
         self,
         request: impl Future<Output = kube::Result<T>>,
-    ) -> kube::Result<T> {
-        let response = self.env.timeout(REQUEST_TIMEOUT, request).await;
-        response.unwrap_or_else(|_| {
-            let why = format!("no response from the API within {REQUEST_TIMEOUT:?}");
-            Err(kube::Error::Service(why.into()))
-        })
+    ) -> impl Future<Output = kube::Result<T>> {
+        // Boxed, or every task that may send a request would keep kilobytes for it while it sleeps.
+        let request = Box::pin(request);
+        async move {
+            let response = self.env.timeout(REQUEST_TIMEOUT, request).await;
+            response.unwrap_or_else(|_| {
+                let why = format!("no response from the API within {REQUEST_TIMEOUT:?}");
+                Err(kube::Error::Service(why.into()))
+            })
+        }
     }
 }

@@ -28,20 +28,17 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 
 impl Fetched {
-    /// Returns the resourceVersion of an object, empty if it does not exist.
-    pub(crate) fn version(&self, source: &Source) -> &str {
-        let meta = match source {
-            Source::ConfigMap(name) => self
-                .config_maps
-                .get(name)
-                .and_then(|o| Some(&o.as_ref()?.metadata)),
-            Source::Secret(name) => self
-                .secrets
-                .get(name)
-                .and_then(|o| Some(&o.as_ref()?.metadata)),
-        };
-        meta.and_then(|m| m.resource_version.as_deref())
-            .unwrap_or_default()
+    /// Returns the resourceVersion of each object that exists.
+    pub(crate) fn versions(&self) -> Vec<(Source, String)> {
+        let config_maps = self.config_maps.iter().filter_map(|(name, found)| {
+            let version = found.as_ref()?.metadata.resource_version.clone()?;
+            Some((Source::ConfigMap(name.clone()), version))
+        });
+        let secrets = self.secrets.iter().filter_map(|(name, found)| {
+            let version = found.as_ref()?.metadata.resource_version.clone()?;
+            Some((Source::Secret(name.clone()), version))
+        });
+        config_maps.chain(secrets).collect()
     }
 
     /// Returns whether it has a result for each object that the pod's environment refers to.

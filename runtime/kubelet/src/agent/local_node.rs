@@ -24,8 +24,12 @@ impl LocalNode {
 
     /// Returns the watched Node, or the one that was last read while the watch lacks it.
     pub(crate) fn get(&self) -> Arc<Node> {
-        let watched = self.watched.get(&ObjectKey::new("", &*self.name));
-        watched.unwrap_or_else(|| self.last_read())
+        self.watched().unwrap_or_else(|| self.last_read())
+    }
+
+    /// Returns the Node as the watch last reported it.
+    pub(crate) fn watched(&self) -> Option<Arc<Node>> {
+        self.watched.get(&ObjectKey::new("", &*self.name))
     }
 
     /// Returns the Node as last read from the API.

@@ -1,13 +1,17 @@
 //! The in-memory state of one pod's worker.
 
 use crate::{
+    agent::watches::Source,
     lifecycle::{
         actions::PodSyncState,
         probes::{ProbeType, ProbeWorker},
         record::Termination,
         stops::StopAction,
     },
-    spec::{fetched::Fetched, rejection::Rejection},
+    spec::{
+        fetched::{Fetched, Token},
+        rejection::Rejection,
+    },
 };
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
 use luthier_env::{Check, Env, Impact, MonotonicTime};
@@ -35,7 +39,7 @@ pub(crate) struct PodWorkerState {
     pub(crate) termination: Option<Termination>,
     pub(crate) progress: Progress,
     pub(crate) cleanup: Cleanup,
-    /// The image of the last attempt to start each container, by container name.
+    /// The image of the failed attempt to start each container, by container name.
     pub(crate) tried_images: BTreeMap<String, String>,
     pub(crate) resize: Resize,
     pub(crate) sync_state: PodSyncState,
@@ -53,8 +57,9 @@ pub(crate) struct PodWorkerState {
     pub(crate) messages: BTreeMap<ContainerId, String>,
     /// The containers whose back-off was recorded as an event.
     pub(crate) back_off_reported: BTreeSet<ContainerId>,
-    /// The status that was last written, and the pod's resource version after that write.
-    pub(crate) sent: Option<(PodStatus, u64)>,
+    /// The status that was last written, and the pod's resource version after that write, until the
+    /// cache shows both.
+    pub(crate) sent: Option<Box<(PodStatus, u64)>>,
     /// The time since which the status in the API has been out of date.
     pub(crate) stale: Option<MonotonicTime>,
     /// The objects from which containers last got their environment.
@@ -99,13 +104,31 @@ pub(crate) enum Cleanup {
 /// The inputs of the last update of a pod's volumes.
 #[derive(Debug)]
 pub(crate) struct Refreshed {
-    pub(crate) fetched: Arc<Fetched>,
-    pub(crate) generation: Option<i64>,
-    pub(crate) labels: Option<BTreeMap<String, String>>,
-    pub(crate) annotations: Option<BTreeMap<String, String>>,
+    /// The resourceVersion of each mounted object that exists.
+    pub(crate) versions: Vec<(Source, String)>,
+    /// The tokens, by the volume's name and the path in it.
+    pub(crate) tokens: Vec<((String, String), Token)>,
+    /// Whether the pod has changed since, in a field that a volume can show.
+    pub(crate) is_outdated: bool,
+}
+
+impl Refreshed {
+    /// Returns the resourceVersion of an object, empty if it does not exist.
+    pub(crate) fn version(&self, source: &Source) -> &str {
+        let found = self.versions.iter().find(|(known, _)| known == source);
+        found.map_or("", |(_, version)| version)
+    }
 }
 
 impl PodWorkerState {
+    /// Requests an update of the volumes, because the pod has changed.
+    pub(crate) fn outdate_files(&mut self) {
+        if let Some(refreshed) = &mut self.refreshed {
+            refreshed.is_outdated = true;
+        }
+        self.files_changed.notify_one();
+    }
+
     /// Records the outcome of an activity. One that keeps failing is logged, and fails the node's
     /// advisory health check `name`.
     pub(crate) fn record(&mut self, env: &Env, name: &'static str, failure: Option<&str>) {
@@ -163,7 +186,7 @@ pub(crate) struct Resize {
     /// A version of the pod whose resources are allocated.
     pub(crate) allocated: Option<Arc<Pod>>,
     /// The resources in force, by container name.
-    pub(crate) in_force: BTreeMap<String, InForce>,
+    pub(crate) in_force: BTreeMap<String, Box<InForce>>,
     pub(crate) sandbox: SandboxInForce,
     /// The generation whose resources are allocated but not yet in force.
     pub(crate) started: Option<i64>,

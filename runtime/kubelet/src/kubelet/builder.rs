@@ -5,6 +5,7 @@ use crate::{
     agent::{
         config::{ClusterDns, PodConfig, ResolvConf},
         volume_plugin::VolumePlugin,
+        watches::VolumeWatches,
     },
     server::AccessPolicy,
     settings::{
@@ -73,6 +74,7 @@ pub struct Builder {
     pub(super) identity: Option<String>,
     pub(super) takes_over: bool,
     pub(super) informers: Option<Informers>,
+    pub(super) volume_watches: Option<VolumeWatches>,
     pub(super) network: Option<Arc<dyn NetworkPlugin>>,
     pub(super) events: bool,
     pub(super) dns: ClusterDns,
@@ -126,6 +128,7 @@ impl Builder {
             identity: None,
             takes_over: false,
             informers: None,
+            volume_watches: None,
             network: None,
             events: true,
             dns: ClusterDns::default(),
@@ -233,6 +236,13 @@ impl Builder {
     /// only what a node is authorized to read.
     pub fn informers(mut self, informers: Informers) -> Self {
         self.informers = Some(informers);
+        self
+    }
+
+    /// Uses watches of mounted ConfigMaps and Secrets that are shared within this process. By
+    /// default the agent has its own.
+    pub fn volume_watches(mut self, watches: VolumeWatches) -> Self {
+        self.volume_watches = Some(watches);
         self
     }
 

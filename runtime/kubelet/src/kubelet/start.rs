@@ -5,7 +5,7 @@ use crate::{
     agent::{
         Agent, config::Policy, directories::Directories, events::Events, id_ranges::IdRanges,
         local_node::LocalNode, pod_manager::PodManager, pod_network::PodNetwork,
-        records::RecordStore, runtime_class::RuntimeHandlers,
+        records::RecordStore, runtime_class::RuntimeHandlers, watches::VolumeWatches,
     },
     containers::logs,
     error::{Error, ErrorKind, Result},
@@ -116,6 +116,9 @@ impl Builder {
             .then(|| Recorder::new(&self.env, self.client.clone(), "kubelet", &self.name));
         let node = LocalNode::new(self.name.clone(), nodes);
         let id_ranges = self.root.as_deref().map(IdRanges::load).unwrap_or_default();
+        let watches = self
+            .volume_watches
+            .unwrap_or_else(|| VolumeWatches::new(self.env.clone(), self.client.clone()));
         let agent = Arc::new(Agent {
             started: self.env.wall(),
             pods: Arc::new(PodManager::new(
@@ -133,7 +136,7 @@ impl Builder {
             network: Arc::new(PodNetwork::new(self.network)),
             resolv_conf: self.resolv_conf,
             id_ranges: Arc::new(id_ranges),
-            watches: Arc::default(),
+            watches,
             events: Events::new(events, node.clone()),
             services: informers.all(),
             node,
@@ -184,7 +187,8 @@ impl Builder {
             .with_workers(16)
             .with_limit(Duration::from_secs(10));
         runner.add(PodWorkers::new(agent.clone(), pods), options);
-        runner.service("node", |_, cancel| node_manager.run(node, status, cancel));
+        let uid = node.metadata.uid.unwrap_or_default();
+        runner.service("node", |_, cancel| node_manager.run(uid, status, cancel));
         runner.service("static pods", |_, cancel| static_pods.run(cancel));
         if let Some(Server { listener, tls }) = self.server {
             let api = KubeletServer::new(Arc::new(agent.server_context()));

@@ -8,7 +8,7 @@ use crate::{
         fetch,
         local_node::LocalNode,
         qos,
-        watches::{self, Watches},
+        watches::{VolumeWatches, Watch},
         worker_state::{PodWorkerState, Refreshed},
     },
     locks::lock,
@@ -21,7 +21,7 @@ use crate::{
     volumes::{self, Storage},
 };
 use k8s_openapi::api::core::v1::{Pod, Service};
-use luthier_env::Env;
+use luthier_env::{Env, WallTime};
 use luthier_kube::{ObjectKey, Objects};
 use luthier_runtime::ContainerRuntime;
 use std::{
@@ -49,7 +49,6 @@ pub(crate) struct PodFiles<'a> {
     pub(crate) services: &'a Objects<Service>,
     pub(crate) addresses: &'a NodeAddresses,
     pub(crate) allocatable: &'a ResourceList,
-    pub(crate) watches: &'a Watches,
     pub(crate) is_simulated: bool,
     pub(crate) storage: Storage<'a>,
 }
@@ -104,69 +103,92 @@ pub(super) async fn prepare(
     Ok((refs, from_checkpoint))
 }
 
-/// Keeps the pod's mounted files current for as long as it is polled.
-pub(super) async fn follow(pod_files: PodFiles<'_>, state: &Mutex<PodWorkerState>, first: &Pod) {
+/// Returns whether two versions of a pod are equal in what a volume can show of them.
+pub(super) fn show_the_same(a: &Pod, b: &Pod) -> bool {
+    a.metadata.generation == b.metadata.generation
+        && a.metadata.labels == b.metadata.labels
+        && a.metadata.annotations == b.metadata.annotations
+}
+
+/// Returns the watches of the objects that the pod mounts, for [`follow`].
+pub(super) fn subscribe(
+    watches: &VolumeWatches,
+    state: &Mutex<PodWorkerState>,
+    pod: &Pod,
+) -> Vec<Arc<Watch>> {
     let changed = lock(state).files_changed.clone();
-    let subscribe = |source| {
-        let watch = watches::subscribe(
-            pod_files.watches,
-            pod_files.api,
-            namespace(first),
-            &source,
-            &changed,
-        );
-        (source, watch)
-    };
-    let watches: Vec<_> = fetch::sources(first).into_iter().map(subscribe).collect();
-    let is_stale = |state: &PodWorkerState| {
-        let (Some(last), Some(pod)) = (&state.refreshed, &state.pod) else {
-            return true;
-        };
-        let mut watches = watches.iter();
-        last.generation != pod.metadata.generation
-            || last.labels != pod.metadata.labels
-            || last.annotations != pod.metadata.annotations
-            || watches.any(|(source, watch)| watch.differs_from(last.fetched.version(source)))
-    };
-    let needs_no_poll = |state: &PodWorkerState| {
-        !is_stale(state)
-            && !state.is_failing("volume-refresh")
-            && watches.iter().all(|(_, watch)| watch.is_live())
-            && (state.refreshed.iter()).all(|last| {
-                last.fetched
-                    .tokens
-                    .values()
-                    .all(|token| token.renew > pod_files.env.wall())
-            })
-    };
-    let mut due = pod_files.env.now() + REFRESH_PERIOD;
+    let sources = fetch::sources(pod).into_iter();
+    sources
+        .map(|source| watches.subscribe(namespace(pod), source, &changed))
+        .collect()
+}
+
+/// Keeps the pod's mounted files current for as long as it is polled.
+///
+/// Nearly every pod has this task for all its life, so it holds no version of the pod, and its
+/// updates are boxed.
+pub(super) async fn follow(
+    pod_files: PodFiles<'_>,
+    state: &Mutex<PodWorkerState>,
+    watches: &[Arc<Watch>],
+) {
+    let env = pod_files.env;
+    let changed = lock(state).files_changed.clone();
+    let mut due = env.now() + REFRESH_PERIOD;
     changed.notify_one();
     loop {
         let hinted = luthier_env::select! {
-            () = pod_files.env.sleep_until(due) => false,
+            () = env.sleep_until(due) => false,
             () = changed.notified() => true,
         };
-        if hinted && !is_stale(&lock(state)) {
+        if hinted && !is_stale(&lock(state), watches) {
             continue;
         }
-        if needs_no_poll(&lock(state)) {
-            due = pod_files.env.now() + REFRESH_PERIOD;
+        if is_current(&lock(state), watches, env.wall()) {
+            due = env.now() + REFRESH_PERIOD;
             continue;
         }
-        let pod = lock(state).pod.clone();
-        let pod = pod.as_deref().unwrap_or(first);
-        let (wait, failure) = match refresh(pod_files, state, pod, false).await {
-            Ok(stale) => (REFRESH_PERIOD, stale),
-            Err(e) => {
-                let note = format!("Unable to update volumes: {e}");
-                pod_files.events.about_pod(pod, true, "FailedMount", note);
-                (REFRESH_RETRY, Some(e))
-            }
-        };
-        lock(state).record(pod_files.env, "volume-refresh", failure.as_deref());
-        due = pod_files.env.now() + wait;
-        pod_files.env.sleep(MIN_REFRESH_GAP).await;
+
+        let wait = Box::pin(update(pod_files, state)).await;
+        due = env.now() + wait;
+        env.sleep(MIN_REFRESH_GAP).await;
     }
+}
+
+/// Returns whether the files are known to be out of date.
+fn is_stale(state: &PodWorkerState, watches: &[Arc<Watch>]) -> bool {
+    state.refreshed.as_ref().is_none_or(|last| {
+        let has_changed = |watch: &Arc<Watch>| watch.differs_from(last.version(watch.source()));
+        last.is_outdated || watches.iter().any(has_changed)
+    })
+}
+
+/// Returns whether the files are known to be up to date.
+fn is_current(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> bool {
+    state.refreshed.as_ref().is_some_and(|last| {
+        let is_confirmed = |watch: &Arc<Watch>| watch.confirms(last.version(watch.source()));
+        !last.is_outdated
+            && !state.is_failing("volume-refresh")
+            && watches.iter().all(is_confirmed)
+            && last.tokens.iter().all(|(_, token)| token.renew > now)
+    })
+}
+
+/// Updates the files of a running pod. Returns the time until they are checked again.
+async fn update(pod_files: PodFiles<'_>, state: &Mutex<PodWorkerState>) -> Duration {
+    let Some(pod) = lock(state).pod.clone() else {
+        return REFRESH_RETRY;
+    };
+    let (wait, failure) = match refresh(pod_files, state, &pod, false).await {
+        Ok(stale) => (REFRESH_PERIOD, stale),
+        Err(e) => {
+            let note = format!("Unable to update volumes: {e}");
+            pod_files.events.about_pod(&pod, true, "FailedMount", note);
+            (REFRESH_RETRY, Some(e))
+        }
+    };
+    lock(state).record(pod_files.env, "volume-refresh", failure.as_deref());
+    wait
 }
 
 /// Sets up `all` volumes, or only those with files from the API. Returns the cause if a volume kept
@@ -183,15 +205,13 @@ async fn refresh(
         }
         return Ok(None);
     }
-    let before = lock(state).refreshed.as_ref().map(|r| r.fetched.clone());
-    let fetched = fetch::for_volumes(
-        pod_files.api,
-        &pod_files.node.get(),
-        pod,
-        &before.unwrap_or_default(),
-        all,
-    )
-    .await?;
+    let tokens = lock(state).refreshed.as_ref().map(|r| r.tokens.clone());
+    let before = Fetched {
+        tokens: tokens.into_iter().flatten().collect(),
+        ..Fetched::default()
+    };
+    let fetched =
+        fetch::for_volumes(pod_files.api, &pod_files.node.get(), pod, &before, all).await?;
     let stale = volumes::prepare(
         pod_files.storage,
         pod,
@@ -200,12 +220,16 @@ async fn refresh(
         all,
     )
     .await?;
-    lock(state).refreshed = Some(Refreshed {
-        fetched: Arc::new(fetched),
-        generation: pod.metadata.generation,
-        labels: pod.metadata.labels.clone(),
-        annotations: pod.metadata.annotations.clone(),
+
+    let mut state = lock(state);
+    state.refreshed = Some(Refreshed {
+        versions: fetched.versions(),
+        tokens: fetched.tokens.into_iter().collect(),
+        is_outdated: false,
     });
+    if (state.pod.as_ref()).is_none_or(|newest| !show_the_same(newest, pod)) {
+        state.outdate_files();
+    }
     Ok(stale)
 }
 

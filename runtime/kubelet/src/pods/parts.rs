@@ -150,7 +150,6 @@ impl Agent {
             services: &self.services,
             addresses: &self.addresses,
             allocatable: &self.allocatable,
-            watches: &self.watches,
             is_simulated: self.is_simulated,
             storage: self.storage(),
         }

@@ -154,8 +154,8 @@ impl PodSync<'_> {
     fn observe(&self, pod: &Arc<Pod>) -> PodSyncState {
         let state = &mut *lock(&self.state);
         let before = state.pod.replace(pod.clone());
-        if before.is_none_or(|before| !Arc::ptr_eq(&before, pod)) {
-            state.files_changed.notify_one();
+        if before.is_none_or(|before| !files::show_the_same(&before, pod)) {
+            state.outdate_files();
         }
 
         // As in Kubernetes, a back-off belongs to one image.
@@ -314,12 +314,12 @@ impl PodSync<'_> {
         let has_files = self.agent.directories.has_files(&*self.agent.runtime)
             && volumes(pod).any(is_projected);
         if started && has_files && !self.cx.running("refresh") {
-            let pod = pod.clone();
+            let subscriptions = files::subscribe(&self.agent.watches, &self.state, pod);
             self.spawn(
                 "refresh",
                 "volumes have files from the API",
                 |agent, state| async move {
-                    files::follow(agent.pod_files(), &state, &pod).await;
+                    files::follow(agent.pod_files(), &state, &subscriptions).await;
                 },
             );
         }

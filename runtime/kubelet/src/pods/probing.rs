@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Env;
 use luthier_runtime::{ContainerId, ContainerRuntime, State};
 use std::{
+    ops::ControlFlow,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -58,10 +59,9 @@ pub(super) fn sync_probes(
                 .entry(key.clone())
                 .or_insert(worker);
 
-            let pod = pod.clone();
             let name = container.name.clone();
             pod_sync.spawn(&child, "the probe is due", |agent, state| async move {
-                run(agent.prober(), &state, &pod, &name, &id, probe_type).await;
+                run(agent.prober(), &state, &name, &id, probe_type).await;
             });
         }
     }
@@ -72,20 +72,15 @@ fn child_name((id, probe_type): &(ContainerId, ProbeType)) -> String {
 }
 
 /// Runs a probe periodically until its result changes. Returning triggers a sync of the pod.
+///
+/// Between two runs the task holds neither a version of the pod nor the state of a run.
 async fn run(
     prober: Prober<'_>,
     state: &Mutex<PodWorkerState>,
-    pod: &Pod,
     name: &str,
     id: &ContainerId,
     probe_type: ProbeType,
 ) {
-    let Some(pod_container) = pod_container(pod, name) else {
-        return;
-    };
-    let Some(probe) = probe_type.of(&pod_container.container) else {
-        return;
-    };
     let key = (id.clone(), probe_type);
     loop {
         let Some(next) = lock(state)
@@ -96,45 +91,64 @@ async fn run(
             return;
         };
         prober.env.sleep_until(next).await;
-
-        // The period counts from the start of a run, like the ticker in prober/worker.go.
-        let started = prober.env.now();
-        let mut outcome = run_once(
-            prober.runtime,
-            prober.dialer,
-            pod,
-            &pod_container.container,
-            id,
-            probe,
-        )
-        .await;
-        // Probes pass through the runtime, whose outage must not get a healthy container killed.
-        if matches!(outcome, Outcome::Failure(_))
-            && !runtime_calls::is_responsive(prober.env, prober.runtime).await
+        if Box::pin(probe_once(prober, state, name, &key))
+            .await
+            .is_break()
         {
-            outcome = Outcome::Skipped;
-        }
-        if let Some((reason, note)) = outcome.event(probe_type) {
-            prober
-                .events
-                .about_container(pod, &pod_container, true, reason, note);
-        }
-
-        let mut state = lock(state);
-        let Some(worker) = state.probe_workers.get_mut(&key) else {
-            return; // the container is gone
-        };
-        let Some(has_succeeded) = outcome.result() else {
-            worker.skip(probe, started);
-            continue;
-        };
-        let result = worker.record_result(probe, has_succeeded, started);
-        let results = state.sync_state.probes.entry(id.clone()).or_default();
-        let before = probe_type.result_mut(results);
-        if result.is_some() && *before != result {
-            tracing::debug!(container = name, %probe_type, ?result, "a probe has a new result");
-            *before = result;
             return;
         }
     }
+}
+
+/// Runs a probe and records its result. Breaks if that has changed, or the container is gone.
+async fn probe_once(
+    prober: Prober<'_>,
+    state: &Mutex<PodWorkerState>,
+    name: &str,
+    key: &(ContainerId, ProbeType),
+) -> ControlFlow<()> {
+    let (id, probe_type) = key;
+    let Some(pod) = lock(state).pod.clone() else {
+        return ControlFlow::Break(());
+    };
+    let Some(pod_container) = pod_container(&pod, name) else {
+        return ControlFlow::Break(());
+    };
+    let container = &pod_container.container;
+    let Some(probe) = probe_type.of(container) else {
+        return ControlFlow::Break(());
+    };
+
+    // The period counts from the start of a run, like the ticker in prober/worker.go.
+    let started = prober.env.now();
+    let mut outcome = run_once(prober.runtime, prober.dialer, &pod, container, id, probe).await;
+    // Probes pass through the runtime, whose outage must not get a healthy container killed.
+    if matches!(outcome, Outcome::Failure(_))
+        && !runtime_calls::is_responsive(prober.env, prober.runtime).await
+    {
+        outcome = Outcome::Skipped;
+    }
+    if let Some((reason, note)) = outcome.event(*probe_type) {
+        prober
+            .events
+            .about_container(&pod, &pod_container, true, reason, note);
+    }
+
+    let mut state = lock(state);
+    let Some(worker) = state.probe_workers.get_mut(key) else {
+        return ControlFlow::Break(()); // the container is gone
+    };
+    let Some(has_succeeded) = outcome.result() else {
+        worker.skip(probe, started);
+        return ControlFlow::Continue(());
+    };
+    let result = worker.record_result(probe, has_succeeded, started);
+    let results = state.sync_state.probes.entry(id.clone()).or_default();
+    let before = probe_type.result_mut(results);
+    if result.is_none() || *before == result {
+        return ControlFlow::Continue(());
+    }
+    tracing::debug!(container = name, %probe_type, ?result, "a probe has a new result");
+    *before = result;
+    ControlFlow::Break(())
 }

@@ -10,11 +10,13 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::{
-    Api,
+    Resource,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
+    core::Request,
 };
 use luthier_env::{Env, WallTime};
 use luthier_kube::{ApiError, key_of, version_of};
+use serde::Deserialize;
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
@@ -69,6 +71,7 @@ pub(super) fn status(
     if has_status(pod.status.as_ref(), &status) {
         let mut state = lock(&pod_sync.state);
         state.stale = None;
+        state.sent.take_if(|sent| sent.1 <= version_of(&**pod));
         if pod.metadata.deletion_timestamp.is_none() {
             state.record(&pod_sync.agent.env, "pod-status", None);
         }
@@ -88,7 +91,10 @@ pub(super) fn status(
         let mut state = lock(&pod_sync.state);
         // The API stores a normalized form. At another version, another client may have overwritten
         // the status, as the node lifecycle controller does.
-        if matches!(&state.sent, Some((sent, at)) if *sent == status && *at == version_of(&**pod)) {
+        if let Some((sent, at)) = state.sent.as_deref()
+            && *sent == status
+            && *at == version_of(&**pod)
+        {
             return StatusSync::Synced;
         }
 
@@ -118,13 +124,13 @@ pub(super) fn status(
         |agent, state| async move {
             match write_status(agent.api(), &pod, &status).await {
                 Ok(version) => {
-                    let sent = lock(&state).sent.clone().map(|(sent, _)| sent);
+                    let sent = lock(&state).sent.as_ref().map(|sent| sent.0.clone());
                     let earlier = [pod.status.as_ref(), sent.as_ref()];
                     agent
                         .node_state
                         .counters
                         .count_terminations(&earlier, &status);
-                    lock(&state).sent = Some((status, version));
+                    lock(&state).sent = Some(Box::new((status, version)));
                     lock(&state).record(&agent.env, "pod-status", None);
                     until_cached(&agent.env, &agent.pods, version).await;
 
@@ -157,14 +163,31 @@ pub(super) async fn write_status(
     pod: &Pod,
     status: &PodStatus,
 ) -> kube::Result<u64> {
-    let pods = Api::<Pod>::namespaced(api.client.clone(), namespace(pod));
+    /// The part of the response that is needed. Decoding the whole pod costs as much as the write.
+    #[derive(Deserialize)]
+    struct Written {
+        metadata: Version,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Version {
+        #[serde(default)]
+        resource_version: String,
+    }
+
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let patch = status_patch(pod.status.as_ref(), status);
     let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": patch});
     let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
-    Ok(version_of(
-        &api.call(pods.patch_status(name, &params, &patch)).await?,
-    ))
+    let request = requests_for(pod).patch_subresource("status", name, &params, &patch);
+    let request = request.map_err(kube::Error::BuildRequest)?;
+    let written: Written = api.call(api.client.request(request)).await?;
+    Ok(written.metadata.resource_version.parse().unwrap_or(0))
+}
+
+/// Returns the builder of requests for the pods in the namespace of `pod`.
+fn requests_for(pod: &Pod) -> Request {
+    Request::new(Pod::url_path(&(), Some(namespace(pod))))
 }
 
 /// Waits a limited time for the cache of pods to have a write.
@@ -175,14 +198,15 @@ pub(super) async fn until_cached(env: &Env, pods: &PodManager, version: u64) {
 
 /// Deletes exactly this pod without a grace period. It is no error if the pod is gone.
 pub(super) async fn delete_now(api: ApiServer<'_>, pod: &Pod) -> kube::Result<()> {
-    let pods = Api::<Pod>::namespaced(api.client.clone(), namespace(pod));
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let same = Preconditions {
         uid: pod.metadata.uid.clone(),
         resource_version: None,
     };
     let now = DeleteParams::default().grace_period(0).preconditions(same);
-    match api.call(pods.delete(name, &now)).await {
+    let request = requests_for(pod).delete(name, &now);
+    let request = request.map_err(kube::Error::BuildRequest)?;
+    match api.call(api.client.request_text(request)).await {
         Err(e) if !e.is_not_found() => Err(e),
         _ => Ok(()),
     }

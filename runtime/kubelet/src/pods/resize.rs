@@ -47,7 +47,8 @@ impl Resize {
             of_pod: pod_requirements(pod).clone(),
             is_certain: true,
         };
-        self.in_force.insert(container.name.clone(), in_force);
+        self.in_force
+            .insert(container.name.clone(), Box::new(in_force));
     }
 
     /// Records that the sandbox has the resources of this version of its pod.
@@ -111,10 +112,6 @@ pub(super) fn allocate(
             .about_pod(pod, false, "ResizeStarted", summary(pod, "started", None));
         agent.pods.requests_changed.notify_one();
         (resize.started, resize.error) = (pod.metadata.generation, None);
-        if let Some(refreshed) = &mut state.refreshed {
-            refreshed.generation = None; // downward API volumes show the allocated resources
-            state.files_changed.notify_one();
-        }
     }
     if let Some(Rejection { reason, message }) = &pending
         && resize.pending.as_ref().map(|old| &old.reason) != Some(reason)
@@ -127,6 +124,9 @@ pub(super) fn allocate(
         );
     }
     (resize.allocated, resize.pending) = (Some(allocated.clone()), pending);
+    if is_granted {
+        state.outdate_files(); // downward API volumes show the allocated resources
+    }
     (allocated, is_deferred.then_some(RETRY_PERIOD))
 }
 

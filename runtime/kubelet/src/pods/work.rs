@@ -138,8 +138,10 @@ async fn steps(
         let done = context.start(&pod_container, start, before.as_ref()).await;
         let mut state = lock(state);
         let awaits_hook = done.is_ok() && pod_container.post_start().is_some();
-        let image = pod_container.container.image.clone().unwrap_or_default();
-        state.tried_images.insert(start.name.clone(), image);
+        if done.is_err() {
+            let image = pod_container.container.image.clone().unwrap_or_default();
+            state.tried_images.insert(start.name.clone(), image);
+        }
         let failures = &mut state.sync_state.failures;
         match done {
             Ok(()) => drop(failures.remove(&start.name)),

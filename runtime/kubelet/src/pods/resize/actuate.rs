@@ -159,7 +159,7 @@ pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
                 of_pod: resize.sandbox.requirements.clone(),
                 is_certain: !may_be_resized(&pod_sync.agent.handlers, pod),
             };
-            resize.in_force.insert(c.name.clone(), adopted);
+            resize.in_force.insert(c.name.clone(), Box::new(adopted));
         }
         let in_force = &resize.in_force[&c.name];
         let old = |name| effective(&in_force.requirements, &in_force.of_pod, name);
