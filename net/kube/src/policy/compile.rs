@@ -207,7 +207,7 @@ impl Rule<'_> {
 }
 
 /// An absent selector matches everything. Returns `None` for an invalid one.
-fn selector(selector: Option<&LabelSelector>) -> Option<Selector> {
+pub(super) fn selector(selector: Option<&LabelSelector>) -> Option<Selector> {
     selector.cloned().unwrap_or_default().try_into().ok()
 }
 

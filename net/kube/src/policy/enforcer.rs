@@ -2,6 +2,7 @@
 
 use super::{
     compile::compile,
+    interest::Interest,
     pods::{PodFacts, pod_facts},
     saved::{Sandboxes, Saved},
 };
@@ -13,7 +14,7 @@ use k8s_openapi::api::{
 };
 use luthier_core::Delta;
 use luthier_env::{Env, MonotonicTime, Task};
-use luthier_kube::{Informers, Objects, key_of};
+use luthier_kube::{Informers, ObjectKey, Objects, key_of};
 use luthier_net::{Error, ErrorKind, PolicyDataplane, PolicyState, Result};
 use std::{
     net::IpAddr,
@@ -29,6 +30,8 @@ use tokio::sync::Notify;
 const NETWORK_VIEW: &str = "luthier.view=network";
 /// The name of the peer set that holds the addresses of the cluster DNS.
 pub(super) const CLUSTER_DNS: &str = "cluster-dns";
+/// The index of pods by each of their addresses.
+const BY_ADDRESS: &str = "address";
 const API_TIMEOUT: Duration = Duration::from_secs(20);
 /// The resync interval for a dataplane that cannot verify its state.
 const FALLBACK_RESYNC_PERIOD: Duration = Duration::from_secs(30);
@@ -68,7 +71,16 @@ pub(super) struct Changes {
 pub(super) struct Peers {
     pub(super) pods: Objects<Pod>,
     namespaces: Objects<Namespace>,
+    interest: Arc<Mutex<Interest>>,
     follower: Task<()>,
+}
+
+/// The filter for the changes of pods that call for a compilation.
+struct PodFilter {
+    node: String,
+    pods: Objects<Pod>,
+    namespaces: Objects<Namespace>,
+    interest: Arc<Mutex<Interest>>,
 }
 
 #[derive(Debug)]
@@ -184,6 +196,16 @@ impl Enforcer {
             }
             sandboxes.clone()
         };
+
+        // Set before the pods are read, so that a change is either read here or passes the filter.
+        let policies = self.policies.list();
+        let bound = peers.pods.by_index("node", &self.node);
+        let bound = bound.iter().map(|pod| key_of(&**pod).namespace);
+        let attached = sandboxes
+            .values()
+            .map(|sandbox| sandbox.pod.namespace.clone());
+        *lock(&peers.interest) = Interest::new(&policies, &bound.chain(attached).collect());
+
         let mut pods = pod_facts(&self.node, sandboxes.values(), peers.pods.list());
         self.save(sandboxes).await;
         let dns = lock(&self.settings).cluster_dns.clone();
@@ -193,7 +215,7 @@ impl Enforcer {
             let labels = namespace.metadata.labels.clone();
             (key_of(&*namespace).name, labels.unwrap_or_default())
         });
-        let state = compile(&self.policies.list(), &namespaces.collect(), &pods);
+        let state = compile(&policies, &namespaces.collect(), &pods);
         Ok(state.with_peers(CLUSTER_DNS, dns_set))
     }
 
@@ -224,25 +246,21 @@ impl Enforcer {
         let fields = if whole_pods { "" } else { NETWORK_VIEW };
         // A cache with an index of its own is not shared, so its watch ends with its last user.
         let pods = self.informers.of::<Pod>().fields(fields);
-        let pods = pods.index("unshared", |_| None).start();
+        let addresses = |pod: &Pod| {
+            let addresses = PodFacts::of(pod, "").addresses.into_iter();
+            addresses.map(|address| address.to_string())
+        };
+        let pods = pods.index(BY_ADDRESS, addresses).start();
         let namespaces = self.informers.of::<Namespace>();
         let namespaces = namespaces.index("unshared", |_| None).start();
-        let node = self.node.clone();
-        let facts = move |pod: &Pod| {
-            let is_deleted = pod.metadata.deletion_timestamp.is_some();
-            (
-                PodFacts::of(pod, &node),
-                pod.metadata.uid.clone(),
-                is_deleted,
-            )
+        let interest = Arc::<Mutex<Interest>>::default();
+        let filter = PodFilter {
+            node: self.node.clone(),
+            pods: pods.clone(),
+            namespaces: namespaces.clone(),
+            interest: interest.clone(),
         };
-        let of_pods = pods.subscribe().map(move |delta| match delta {
-            Delta::Upsert {
-                old: Some(old),
-                new,
-            } => facts(&old) != facts(&new),
-            _ => true,
-        });
+        let of_pods = pods.subscribe().map(move |delta| filter.passes(&delta));
         let mut relevant = stream::select(of_pods, namespaces.subscribe().map(|_| true));
         let changes = self.changes.clone();
         let follower = self.env.spawn("network policy peers", async move {
@@ -255,8 +273,44 @@ impl Enforcer {
         Peers {
             pods,
             namespaces,
+            interest,
             follower,
         }
+    }
+}
+
+impl PodFilter {
+    fn passes(&self, delta: &Delta<Pod>) -> bool {
+        let view = |pod: &Pod| {
+            let is_deleted = pod.metadata.deletion_timestamp.is_some();
+            let uid = pod.metadata.uid.clone();
+            (PodFacts::of(pod, &self.node), uid, is_deleted)
+        };
+        match delta {
+            Delta::Upsert {
+                old: Some(old),
+                new,
+            } => view(old) != view(new) && (self.matters(old) || self.matters(new)),
+            Delta::Upsert { old: None, new } => self.matters(new),
+            Delta::Delete(old) => self.matters(old),
+            _ => true,
+        }
+    }
+
+    /// Returns whether this node's rules can depend on a version of a pod.
+    fn matters(&self, pod: &Pod) -> bool {
+        let facts = PodFacts::of(pod, &self.node);
+        let namespace = self.namespaces.get(&ObjectKey::new("", &facts.namespace));
+        let labels = namespace.as_ref().and_then(|n| n.metadata.labels.as_ref());
+        if facts.is_local || lock(&self.interest).includes(&facts, labels) {
+            return true;
+        }
+
+        // An address belongs to one pod, so this one may take it from a peer or give it back.
+        facts.addresses.iter().any(|address| {
+            let holders = self.pods.by_index(BY_ADDRESS, &address.to_string());
+            holders.iter().any(|other| key_of(&**other) != key_of(pod))
+        })
     }
 }
 

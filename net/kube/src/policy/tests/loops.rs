@@ -4,7 +4,7 @@ use super::{api::Server, lab::ip};
 use crate::{Policies, UnenforcedPolicies, policy::compile::block};
 use futures::FutureExt;
 use k8s_openapi::api::networking::v1::IPBlock;
-use luthier_core::{Options, Runner};
+use luthier_core::{Metrics, Options, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;
 use luthier_net::{
@@ -25,6 +25,7 @@ struct Harness {
     server: Server,
     dataplane: Arc<MemoryPolicies>,
     plugin: Arc<dyn NetworkPlugin>,
+    metrics: Metrics,
 }
 
 impl Harness {
@@ -41,7 +42,9 @@ impl Harness {
         let addresses = MemoryIpam::new(["10.42.0.0/24".parse().unwrap()]);
         let plugin = policies.gate(Arc::new(Simulated::new(Arc::new(addresses))));
         let mut runner = Runner::new(env.clone());
+        let metrics = Metrics::default();
         runner.add(policies, Options::default());
+        runner.count_into(metrics.clone());
         env.spawn("loops", runner.run(Cancel::new())).detach();
         settle(&env).await;
         Self {
@@ -49,6 +52,7 @@ impl Harness {
             server,
             dataplane,
             plugin,
+            metrics,
         }
     }
 
@@ -313,4 +317,49 @@ async fn pod_that_the_api_has_lost_stays_isolated_across_a_restart() {
     policies.gate(plugin).gc(&[].into()).await.unwrap();
     assert!(!policies.enforcer.sync().await.unwrap());
     std::fs::remove_dir(&directory).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn remote_pod_that_no_rule_selects_causes_no_work_until_it_takes_a_peers_address() {
+    let h = Harness::start().await;
+    h.write(POLICIES, "ADDED", web_to_db()).await;
+    h.write("pods", "ADDED", pod("db", "a", Some(DB))).await;
+    h.write("pods", "ADDED", pod("web", "b", Some(REMOTE)))
+        .await;
+    let reconciles = || h.metrics.snapshot()["network-policies"].done;
+
+    let before = reconciles();
+    let other = pod("other", "b", Some("10.42.1.9"));
+    h.write("pods", "ADDED", pod("other", "b", None)).await;
+    h.write("pods", "MODIFIED", other.clone()).await;
+    h.write("pods", "DELETED", other).await;
+    assert_eq!(reconciles(), before);
+    assert!(h.allows(REMOTE, DB));
+
+    let mut newer = pod("newer", "b", Some(REMOTE));
+    newer["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:00Z");
+    h.write("pods", "ADDED", newer.clone()).await;
+    assert!(!h.allows(REMOTE, DB));
+    h.write("pods", "DELETED", newer).await;
+    assert!(h.allows(REMOTE, DB));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_remote_pod_is_allowed_by_its_namespace_or_its_named_port() {
+    let h = Harness::start().await;
+    let of_x = json!({ "matchLabels": { "kubernetes.io/metadata.name": "x" } });
+    let ingress = json!({ "ingress": [{ "from": [{ "namespaceSelector": of_x }] }] });
+    h.write(POLICIES, "ADDED", policy("p", ingress)).await;
+    h.write("pods", "ADDED", pod("db", "a", Some(DB))).await;
+    let mut web = pod("web", "b", Some(REMOTE));
+    h.write("pods", "ADDED", web.clone()).await;
+    assert!(h.allows(REMOTE, DB));
+
+    let egress = json!({ "egress": [{ "ports": [{ "port": "http" }] }] });
+    h.write(POLICIES, "MODIFIED", policy("p", egress)).await;
+    assert!(!h.allows(DB, REMOTE));
+    let ports = json!([{ "name": "http", "containerPort": 80 }]);
+    web["spec"]["containers"] = json!([{ "name": "c", "ports": ports }]);
+    h.write("pods", "MODIFIED", web).await;
+    assert!(h.allows(DB, REMOTE));
 }
