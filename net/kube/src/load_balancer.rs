@@ -15,13 +15,13 @@ use cluster::Cluster;
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, Client, api::PostParams};
-use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
+use luthier_core::{Cache, ControlLoop, Ctx, Delta, MemoryCache, Next, Retry, Sources};
 use luthier_env::Cancel;
-use luthier_kube::{ApiError, Informers, Parts, Recorder, key_of, version_of};
+use luthier_kube::{ApiError, Informers, ObjectKey, Objects, Parts, Recorder, key_of, version_of};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, Protocol};
 use plan::{Outcome, Settings};
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,6 +49,8 @@ pub struct LoadBalancers {
     cluster: Cluster,
     /// Cancelled once a Service needs the host ports of pods. Until then no pod is cached.
     needs_pods: Cancel,
+    /// The few pods that have host ports, so that a plan does not go through all.
+    port_holders: Arc<MemoryCache<ObjectKey, Pod>>,
     client: Client,
     recorder: Recorder,
     settings: Settings,
@@ -72,6 +74,7 @@ impl LoadBalancers {
         Self {
             cluster: Cluster::new(&parts.informers),
             needs_pods: Cancel::new(),
+            port_holders: Arc::default(),
             client: parts.client.clone(),
             recorder: Recorder::new(&parts.env, parts.client.clone(), "load-balancer", ""),
             settings: Settings::default(),
@@ -152,22 +155,16 @@ impl ControlLoop for LoadBalancers {
             needs_pods.cancelled().await;
             informers.all::<Pod>().subscribe()
         };
-        let has_ports = |pod: &Pod| cluster::host_ports(pod).next().is_some();
-        sources.stream(pods.flatten_stream().map(move |delta| {
-            let is_relevant = match delta {
-                Delta::Upsert { old, new } => {
-                    has_ports(&new) || old.as_deref().is_some_and(has_ports)
-                }
-                Delta::Delete(old) => has_ports(&old),
-                _ => true,
-            };
-            Vec::from_iter(is_relevant.then_some(()))
-        }));
+        let holders = self.port_holders.clone();
+        sources.stream(
+            pods.flatten_stream()
+                .map(move |delta| Vec::from_iter(follow_ports(&holders, delta).then_some(()))),
+        );
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
-        let pods =
-            plan::needs_pods(&self.settings, &self.cluster).then(|| self.informers.all::<Pod>());
+        let pods = plan::needs_pods(&self.settings, &self.cluster)
+            .then(|| self.port_holders.clone() as Objects<Pod>);
         if let Some(pods) = &pods {
             self.needs_pods.cancel();
             pods.ready().await;
@@ -184,4 +181,26 @@ impl ControlLoop for LoadBalancers {
     fn on_error(&self, (): &(), _: &Error) -> Retry {
         Retry::After(RETRY_INTERVAL)
     }
+}
+
+/// Applies a change of a pod to the `holders` of host ports. Returns whether a plan is due.
+fn follow_ports(holders: &MemoryCache<ObjectKey, Pod>, delta: Delta<Pod>) -> bool {
+    let (key, new) = match delta {
+        Delta::Upsert { new, .. } => (key_of(&*new), Some(new)),
+        Delta::Delete(old) => (key_of(&*old), None),
+        Delta::Synced => {
+            holders.set_synced();
+            return true;
+        }
+        _ => return true,
+    };
+
+    let ports = |pod: &Arc<Pod>| Vec::from_iter(cluster::host_ports(pod));
+    let before = holders.get(&key).as_ref().map(ports).unwrap_or_default();
+    let after = new.as_ref().map(ports).unwrap_or_default();
+    match new {
+        Some(pod) if !after.is_empty() => holders.put_arc(key, pod),
+        _ => holders.remove(&key),
+    }
+    before != after
 }

@@ -333,3 +333,25 @@ fn pool_survives_printing_and_rejects_malformed_ranges() {
         assert!(text.parse::<AddressPool>().is_err(), "{text}");
     }
 }
+
+#[test]
+fn only_pods_with_host_ports_are_kept_and_only_a_change_of_ports_is_planned() {
+    let holders = MemoryCache::new();
+    let is_planned = |phase: &str, host_port: Option<u16>| {
+        let ports = json!([{ "containerPort": 8080, "hostPort": host_port }]);
+        let pod = json!({
+            "metadata": { "namespace": "x", "name": format!("{host_port:?}") },
+            "spec": { "nodeName": "n1", "containers": [{ "name": "c", "ports": ports }] },
+            "status": { "phase": phase },
+        });
+        let new = Arc::new(serde_json::from_value(pod).unwrap());
+        follow_ports(&holders, Delta::Upsert { old: None, new })
+    };
+
+    assert!(!is_planned("Running", None));
+    assert!(is_planned("Pending", Some(80)));
+    assert!(!is_planned("Running", Some(80)));
+    assert_eq!(holders.list().len(), 1);
+    assert!(is_planned("Succeeded", Some(80)));
+    assert!(holders.list().is_empty());
+}
