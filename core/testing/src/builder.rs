@@ -10,10 +10,12 @@ use super::{
 use luthier_controllers::Options;
 use luthier_env::Env;
 use luthier_sim::Network;
-use luthier_store::{MemoryStore, Store};
+use luthier_store::{Limits, MemoryStore, Store};
 use std::{fmt, sync::Arc, time::Duration};
 
 const MAX_MASTERS: usize = 9;
+/// The history above which the store compacts what the masters have read.
+const EARLY_COMPACTION_BYTES: u64 = 8 << 20;
 /// Long enough for the eviction of pods from a dead node, which takes six minutes.
 const VIRTUAL_TIMEOUT: Duration = Duration::from_secs(600);
 const REAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,6 +44,7 @@ pub struct Builder {
     named_nodes: Vec<NodeOptions>,
     api_only: bool,
     without_load_balancer: bool,
+    shared_caches: bool,
     timeout: Option<Duration>,
     store: Option<Arc<dyn Fn(&Env) -> Arc<dyn Store> + Send + Sync>>,
     control_plane: Vec<Configure<luthier_assembly::Builder>>,
@@ -68,6 +71,7 @@ pub(super) struct Plan {
     pub(super) nodes: Vec<NodeOptions>,
     pub(super) api_only: bool,
     pub(super) load_balancer: bool,
+    pub(super) shared_caches: bool,
     pub(super) control_plane: Vec<Configure<luthier_assembly::Builder>>,
     #[cfg(feature = "nodes")]
     pub(super) controllers: Vec<Configure<Options>>,
@@ -85,6 +89,21 @@ impl Builder {
     /// [`with_nodes`](Self::with_nodes), the options describe that node.
     pub fn with_node(mut self, node: NodeOptions) -> Self {
         self.named_nodes.push(node);
+        self
+    }
+
+    /// Lets the kubelets read Pods, Nodes and Services from the master's caches, and share their
+    /// watches of mounted objects. Use it for hundreds of nodes or more: by default each node
+    /// receives and keeps its own copy of its pods and of every Service.
+    ///
+    /// Each kubelet still writes, and reads ConfigMaps and Secrets, under its own identity.
+    ///
+    /// # Caveats
+    /// The nodes are then part of the master, and not on the [network](TestCluster::network). They
+    /// can be killed and restarted, but not partitioned. There is one master, which can be neither
+    /// killed nor partitioned.
+    pub fn with_shared_caches(mut self) -> Self {
+        self.shared_caches = true;
         self
     }
 
@@ -197,7 +216,10 @@ impl Builder {
         };
         let store = match &self.store {
             Some(create) => create(&env),
-            None => Arc::new(MemoryStore::new(&env)),
+            None => {
+                let limits = Limits::default().with_early_compaction(EARLY_COMPACTION_BYTES);
+                Arc::new(MemoryStore::with_limits(&env, limits))
+            }
         };
         // The handle exists first, so that a failed or abandoned start leaves nothing running.
         let cluster = TestCluster::new(Shared::new(env, network, store, plan)?, default_timeout);
@@ -235,6 +257,11 @@ impl Builder {
                 "with_masters({count}): expected 1 to {MAX_MASTERS}"
             ));
         }
+        if self.shared_caches && count > 1 {
+            return Err(format!(
+                "with_shared_caches() contradicts with_masters({count})"
+            ));
+        }
         let masters: Vec<_> = (1..=count).map(|n| format!("master-{n}")).collect();
         let nodes = self.nodes(&masters)?;
         let needs_more_than_api = !nodes.is_empty();
@@ -248,6 +275,7 @@ impl Builder {
             nodes,
             api_only: self.api_only,
             load_balancer: !self.api_only && !self.without_load_balancer,
+            shared_caches: self.shared_caches,
             control_plane: self.control_plane.clone(),
             #[cfg(feature = "nodes")]
             controllers: self.controllers.clone(),

@@ -16,6 +16,8 @@ use std::future::pending;
 use tokio::sync::oneshot;
 
 const NOT_READY_TAINT: &str = "node.kubernetes.io/not-ready";
+/// The number of nodes that start at once. Each has the cluster's timeout from its own start.
+const MAX_STARTING_NODES: usize = 100;
 
 /// A master or a node of a [`TestCluster`], as the target of faults.
 ///
@@ -57,7 +59,14 @@ impl Host {
     ///
     /// A master's requests and watches fail, and its control loops stop. Clients go to another
     /// master, or get "connection refused" if there is none. The store keeps all objects.
+    ///
+    /// # Panics
+    /// Panics for a master that [shares its caches](super::Builder::with_shared_caches).
+    #[track_caller]
     pub fn kill(&self) {
+        if let Some(refusal) = self.refusal_to_stop() {
+            panic!("{refusal}");
+        }
         let shared = self.cluster.shared();
         shared.note(format!("the test killed {}", self.name));
         shared.power_off(&self.name);
@@ -70,11 +79,15 @@ impl Host {
     /// the host completes its start when it can.
     ///
     /// # Errors
-    /// Fails if the host does not start within the cluster's timeout.
+    /// Fails if the host does not start within the cluster's timeout, and for a master that
+    /// [shares its caches](super::Builder::with_shared_caches).
     pub async fn restart(&self) -> Result {
         let (shared, name) = (self.cluster.shared(), &self.name);
         if shared.stopped.is_cancelled() {
             return Err(failure(STOPPED));
+        }
+        if let Some(refusal) = self.refusal_to_stop() {
+            return Err(failure(refusal));
         }
         shared.note(format!("the test restarted {name}"));
         let started = start(&self.cluster, name);
@@ -103,6 +116,15 @@ impl Host {
     /// Ends a [`partition`](Self::partition).
     pub fn heal(&self) {
         self.cluster.heal(&self.name);
+    }
+
+    /// Returns the reason if the host must keep running, because the nodes read its caches.
+    fn refusal_to_stop(&self) -> Option<String> {
+        let shared = self.cluster.shared();
+        let name = &self.name;
+        (shared.plan.shared_caches && shared.is_master(name)).then(|| {
+            format!("cannot stop {name} in a cluster with_shared_caches(); build it without")
+        })
     }
 }
 
@@ -168,7 +190,8 @@ impl TestCluster {
     /// Its requests and watches wait for the partition to end, and fail after 30 seconds.
     ///
     /// # Panics
-    /// Panics if nothing has that name, because the partition would test nothing.
+    /// Panics if nothing has that name, because the partition would test nothing, and for a master
+    /// or node that [shares caches](super::Builder::with_shared_caches).
     #[track_caller]
     pub fn partition(&self, name: &str) {
         self.shared().set_isolated(name, true);
@@ -208,9 +231,14 @@ impl TestCluster {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             other => drop(other.map_err(|e| not_created("the default ServiceAccount", &e))?),
         }
-        let nodes = shared.plan.nodes.iter().enumerate();
-        let nodes = nodes.map(|(index, node)| self.add_node(node.object(index), &node.name));
-        futures::future::try_join_all(nodes).await?;
+        let nodes = Vec::from_iter(shared.plan.nodes.iter().enumerate());
+        for batch in nodes.chunks(MAX_STARTING_NODES) {
+            let mut starting = Vec::new();
+            for (index, node) in batch {
+                starting.push(self.add_node(node.object(*index), &node.name));
+            }
+            futures::future::try_join_all(starting).await?;
+        }
         if shared.plan.load_balancer {
             load_balancer::start(shared);
         }

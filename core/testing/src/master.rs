@@ -74,6 +74,12 @@ pub(super) async fn start(
     if let Some(cluster) = cluster.upgrade() {
         cluster.faults().add_server(control_plane.api());
     }
+    #[cfg(feature = "nodes")]
+    if plan.shared_caches {
+        let informers = control_plane.informers().clone();
+        let watches = luthier_kubelet::VolumeWatches::new(boot.env.clone(), control_plane.admin());
+        shared.update_boot(name, boot, |boot| boot.caches = Some((informers, watches)));
+    }
     let api = control_plane.api().clone();
     shared.update_boot(name, boot, |boot| boot.api = Some(api));
     Ok(control_plane)

@@ -29,6 +29,8 @@ pub(super) struct Shared {
     pub(super) plan: Plan,
     #[cfg(feature = "nodes")]
     pub(super) scripts: super::images::Scripts,
+    #[cfg(feature = "nodes")]
+    pub(super) environments: luthier_runtime::EnvironmentPool,
     pub(super) services: LocalServices,
     /// Signs service account tokens, which therefore outlive a master.
     pub(super) token_key: Arc<TokenKey>,
@@ -67,6 +69,9 @@ pub(super) struct Boot {
     pub(super) dead: Cancel,
     /// A master's API server, once it serves.
     pub(super) api: Option<ApiServer>,
+    /// The caches that a master shares with the kubelets, if it does.
+    #[cfg(feature = "nodes")]
+    pub(super) caches: Option<(luthier_kube::Informers, luthier_kubelet::VolumeWatches)>,
     /// A node's runtime.
     #[cfg(feature = "nodes")]
     pub(super) runtime: Option<luthier_runtime::Simulated>,
@@ -106,6 +111,8 @@ impl Shared {
         Ok(Arc::new(Self {
             #[cfg(feature = "nodes")]
             scripts: super::images::Scripts::default(),
+            #[cfg(feature = "nodes")]
+            environments: luthier_runtime::EnvironmentPool::default(),
             services: LocalServices::default(),
             token_key: Arc::new(TokenKey::generate()?),
             started_at: env.wall(),
@@ -145,6 +152,8 @@ impl Shared {
             env: self.new_env(name),
             dead: self.stopped.child(),
             api: None,
+            #[cfg(feature = "nodes")]
+            caches: None,
             #[cfg(feature = "nodes")]
             runtime: None,
             #[cfg(feature = "nodes")]

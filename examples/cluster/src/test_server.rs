@@ -37,9 +37,12 @@ pub(crate) async fn run(args: TestServer) -> Outcome {
 }
 
 async fn start(args: &TestServer) -> Outcome<Served> {
-    let builder = match args.api_only {
-        true => TestCluster::builder().api_only(),
-        false => TestCluster::builder().with_nodes(args.nodes.into()),
+    let builder = TestCluster::builder();
+    let builder = if args.api_only {
+        builder.api_only()
+    } else {
+        // No client of the port can partition a node or stop the master.
+        builder.with_nodes(args.nodes.into()).with_shared_caches()
     };
     let cluster = builder.start().await?;
     for ImageScript { pattern, steps } in &args.image {

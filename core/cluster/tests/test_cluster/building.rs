@@ -104,6 +104,10 @@ async fn invalid_or_contradictory_settings_fail_the_start() {
             new().with_nodes(1).with_nodes(2),
             "contradicts with_nodes(1)",
         ),
+        (
+            new().with_masters(2).with_shared_caches(),
+            "contradicts with_masters(2)",
+        ),
         (new().with_nodes(usize::MAX), "at most 5000"),
         (new().with_nodes(1).api_only(), "api_only() contradicts"),
         (new().with_node(node()).with_node(node()), "twice"),

@@ -9,4 +9,5 @@ mod hosts;
 mod kit;
 mod nodes;
 mod real_time;
+mod scale;
 mod waiting;

@@ -31,6 +31,7 @@ pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
     let runtime = Simulated::new(env.clone())
         .with_network(NetworkOwner::Agent)
         .with_shell()
+        .with_environment_pool(shared.environments.clone())
         .with_programs(move |container| programs.program(container.image.as_str()))
         .with_pull_failures(move |image| pulls.pull_failure(image));
     shared.update_boot(name, boot, |boot| boot.runtime = Some(runtime.clone()));
@@ -38,11 +39,16 @@ pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
     let runtime = wrap_images(runtime, |pulled| NodeImages { pulled, scripts })?;
 
     let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
-    let client = shared.client(name, identity);
+    let master = shared.state().boots.get(&shared.plan.masters[0]).cloned();
+    let (api, caches) = master.and_then(|m| m.api.zip(m.caches)).unzip();
+    let client = match api {
+        Some(api) => api.client(identity),
+        None => shared.client(name, identity),
+    };
     let address = Ipv4Addr::from_bits(FIRST_NODE_ADDRESS.to_bits() + index as u32);
     let addresses = Arc::new(MemoryIpam::new([pod_range(index).into()]));
     let labels = options.labels.iter().filter(|(key, _)| is_own_label(key));
-    let builder = Kubelet::builder(env.clone(), client.clone(), runtime)
+    let mut builder = Kubelet::builder(env.clone(), client.clone(), runtime)
         .node_name(name)
         .addresses([address.into()])
         .cluster_dns([CLUSTER_DNS.into()], "cluster.local")
@@ -50,6 +56,9 @@ pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
         .taints(options.taints.clone())
         .machine(options.machine()?)
         .network(Arc::new(luthier_net::Simulated::new(addresses)));
+    if let Some((informers, watches)) = caches {
+        builder = builder.informers(informers).volume_watches(watches);
+    }
     let started = builder.start().await;
     let kubelet = started.map_err(|e| failure(format!("{name}: {}", described(&e))))?;
     shared.update_boot(name, boot, |boot| boot.kubelet = Some(Arc::new(kubelet)));

@@ -1,0 +1,125 @@
+//! The work of simulated nodes and their pods, and clusters whose nodes share caches.
+
+use crate::fixtures::{assert_fails, at, config_map, exec, has, pod};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use luthier::testing::{Result, TestCluster, is_node_ready, is_pod_ready, secs};
+use serde_json::json;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Returns the sum of an API server's metric over the series with this verb and resource.
+async fn metric(c: &TestCluster, name: &str, verb: &str, resource: &str) -> Result<f64> {
+    let request = http::Request::get("/metrics").body(vec![])?;
+    let text = c.client().request_text(request).await?;
+    let labels = [format!("verb={verb:?}"), format!("resource={resource:?}")];
+
+    let mut sum = 0.0;
+    for line in text.lines().filter(|line| line.starts_with(name)) {
+        if labels.iter().all(|label| line.contains(label)) {
+            sum += line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?;
+        }
+    }
+    Ok(sum)
+}
+
+/// Starts the pod `on-<node>`, which mounts the ConfigMap `settings` at `/settings`.
+async fn start_pod(c: &TestCluster, node: &str) -> Result<Pod> {
+    let name = format!("on-{node}");
+    let mount = json!({ "name": "settings", "mountPath": "/settings" });
+    let spec = json!({
+        "nodeName": node,
+        "containers": [{ "name": "main", "image": "web", "volumeMounts": [mount] }],
+        "volumes": [{ "name": "settings", "configMap": { "name": "settings" } }],
+    });
+    c.apply_object(&pod(&name, "web", spec)).await?;
+    c.until::<Pod>(&name, is_pod_ready).await
+}
+
+#[test]
+fn node_and_pod_at_rest_read_and_write_nothing_but_the_lease() {
+    TestCluster::builder().run(1, async |c| {
+        c.apply_object(&config_map("settings", "old")).await?;
+        start_pod(&c, "node-1").await?;
+        c.sleep(secs(10)).await;
+        let requests = async || -> Result<Vec<f64>> {
+            let mut counts = Vec::new();
+            for verb in ["GET", "PATCH"] {
+                for resource in ["configmaps", "nodes", "pods"] {
+                    counts.push(metric(&c, "apiserver_request_total", verb, resource).await?);
+                }
+            }
+            Ok(counts)
+        };
+
+        // The Node's status is due after five minutes.
+        let before = requests().await?;
+        assert!(before[0] > 0.0, "the kubelet has read the ConfigMap");
+        c.sleep(secs(200)).await;
+        assert_eq!(requests().await?, before);
+        Ok(())
+    });
+}
+
+#[test]
+fn nodes_with_shared_caches_add_no_watch_and_see_each_change() {
+    let builder = TestCluster::builder().with_nodes(8).with_shared_caches();
+    builder.run(1, async |c| {
+        c.apply_object(&config_map("settings", "old")).await?;
+        c.apply_yaml(
+            "{ apiVersion: v1, kind: Service, metadata: { name: db },
+               spec: { ports: [{ port: 5432 }] } }",
+        )
+        .await?;
+        let service = c.api::<Service>().get("db").await?;
+        for node in c.nodes() {
+            start_pod(&c, node.name()).await?;
+        }
+        c.apply_object(&config_map("settings", "new")).await?;
+        c.sleep(secs(5)).await;
+
+        for resource in ["configmaps", "pods", "services"] {
+            let watches = metric(&c, "apiserver_longrunning_requests", "WATCH", resource).await?;
+            assert!((1.0..8.0).contains(&watches), "{watches} of {resource}");
+        }
+        for node in c.nodes() {
+            let name = format!("on-{}", node.name());
+            assert_eq!(exec(&c, &name, &["cat", "/settings/key"]).await?, "new");
+            let host = exec(&c, &name, &["printenv", "DB_SERVICE_HOST"]).await?;
+            assert_eq!(at(&service, "/spec/clusterIP"), host.trim());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn node_with_shared_caches_can_be_killed_and_other_faults_are_refused() {
+    let builder = TestCluster::builder().with_nodes(2).with_shared_caches();
+    builder.run(1, async |c| {
+        c.apply_object(&config_map("settings", "old")).await?;
+        start_pod(&c, "node-1").await?;
+        start_pod(&c, "node-2").await?;
+        c.node("node-1").kill();
+        c.until::<Node>("node-1", |n| !is_node_ready(n)).await?;
+
+        // The killed node had started the watch of the ConfigMap.
+        c.apply_object(&config_map("settings", "new")).await?;
+        c.sleep(secs(1)).await;
+        let mounted = exec(&c, "on-node-2", &["cat", "/settings/key"]).await?;
+        assert_eq!(mounted, "new");
+
+        c.node("node-1").restart().await?;
+        let is_restarted = has("/status/containerStatuses/0/restartCount", 1);
+        c.until::<Pod>("on-node-1", |pod| is_restarted(pod) && is_pod_ready(pod))
+            .await?;
+
+        let refusal = |call: &dyn Fn()| {
+            let panic = catch_unwind(AssertUnwindSafe(call));
+            panic.map_err(|panic| luthier::core::panic_message(&*panic).to_string())
+        };
+        let cause = ["with_shared_caches"];
+        assert_fails(refusal(&|| c.node("node-1").partition()), &cause);
+        assert_fails(refusal(&|| c.master().partition()), &cause);
+        assert_fails(refusal(&|| c.master().kill()), &cause);
+        assert_fails(c.master().restart().await, &cause);
+        Ok(())
+    });
+}
