@@ -47,7 +47,7 @@
 //! |---|---|---|
 //! | Transaction size | [`Limits::txn`] | `TooLarge` |
 //! | State size | [`Limits::quota`] | `NoSpace` until the alarm is disarmed; see [`Quota`] |
-//! | History size | [`Limits::history`] | The older half is compacted |
+//! | History size | [`Limits::history`], [`Limits::early_compaction`] | The older half is compacted |
 //! | Unread watch | One cursor into the history | `Compacted` once compaction passes the cursor |
 
 mod compat;

@@ -115,6 +115,12 @@ pub struct Limits {
     pub txn: usize,
     /// Maximum bytes of history, above which the older half is compacted. Defaults to 64 MiB.
     pub history: u64,
+    /// Bytes of history above which a store without other members compacts early. Unset by default.
+    ///
+    /// The older half is then compacted once the history also exceeds a quarter of the size of the
+    /// current keys and values, and every open watch has read that half. This suits a store whose
+    /// only client keeps its own log of changes, as the API server does.
+    pub early_compaction: Option<u64>,
     /// Maximum bytes of the whole state, including history; see [`Quota`]. Unlimited by default.
     pub quota: Option<u64>,
 }
@@ -124,6 +130,7 @@ impl Default for Limits {
         Self {
             txn: 4 << 20,
             history: 64 << 20,
+            early_compaction: None,
             quota: None,
         }
     }
@@ -143,6 +150,11 @@ impl Limits {
     /// Sets the maximum size of the history, in bytes.
     pub fn with_history(mut self, bytes: u64) -> Self {
         self.history = bytes;
+        self
+    }
+    /// Sets [`early_compaction`](Self::early_compaction), in bytes.
+    pub fn with_early_compaction(mut self, bytes: u64) -> Self {
+        self.early_compaction = Some(bytes);
         self
     }
 }
@@ -312,9 +324,19 @@ impl<S: Sequencer> Inner<S> {
         (ids.next_u64() ^ self.env.wall().0) as u32
     }
 
+    fn compaction_target(&self) -> Option<Revision> {
+        if let Some(target) = self.machine.compaction_target(self.limits.history) {
+            return Some(target);
+        }
+        // The watches of other members are not known here.
+        let is_alone = self.sequencer.leads().is_none();
+        let min_bytes = self.limits.early_compaction.filter(|_| is_alone)?;
+        self.machine.early_compaction_target(min_bytes)
+    }
+
     /// Compacts the older half of the history in the background if the history exceeds its limit.
     fn compact_if_over_limit(self: &Arc<Self>) {
-        let Some(midpoint) = self.machine.compaction_target(self.limits.history) else {
+        let Some(midpoint) = self.compaction_target() else {
             return;
         };
         if self.compacting.swap(true, Ordering::AcqRel) {
@@ -531,8 +553,13 @@ impl MemoryStore {
     /// Creates an empty store. Must be called inside a tokio runtime, because a task of `env`
     /// expires leases.
     pub fn new(env: &Env) -> Self {
+        Self::with_limits(env, Limits::default())
+    }
+
+    /// Creates an empty store like [`new`](Self::new), with other limits.
+    pub fn with_limits(env: &Env, limits: Limits) -> Self {
         let machine = StateMachine::default();
-        Self::with(env, machine.clone(), InMemory(machine), Limits::default())
+        Self::with(env, machine.clone(), InMemory(machine), limits)
     }
 }
 
@@ -624,5 +651,60 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!((3..20).contains(&compactions.len()), "{compactions:?}");
+    }
+
+    const EARLY_BYTES: u64 = 64 << 10;
+
+    /// Writes 1 KiB `times` times to `keys` keys in turn, and returns the size of the history.
+    async fn churn<S: Sequencer>(store: &LocalStore<S>, keys: usize, times: usize) -> u64 {
+        for i in 0..times {
+            let key = format!("k{}", i % keys);
+            store.put(key, vec![0; 1024]).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+        store.machine().state().history_bytes()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn early_compaction_waits_for_open_watches_and_grows_with_the_state() {
+        let limits = Limits::default().with_early_compaction(EARLY_BYTES);
+        let store = MemoryStore::with_limits(&Env::simulated(1), limits);
+        assert!(churn(&store, 1, 500).await < 2 * EARLY_BYTES);
+
+        let request = WatchRequest::new(crate::KeyRange::all());
+        let mut watch = store.watch(request).await.unwrap();
+        assert!(churn(&store, 1, 500).await > 500 << 10);
+        for _ in 0..500 {
+            let next = futures::StreamExt::next(&mut watch).await;
+            assert_eq!(next.unwrap().unwrap().events.len(), 1);
+        }
+        drop(watch);
+        assert!(churn(&store, 1, 500).await < 2 * EARLY_BYTES);
+
+        let kept = churn(&store, 2000, 4000).await;
+        assert!((250 << 10..700 << 10).contains(&kept), "{kept}");
+    }
+
+    /// A sequencer that is one of several members.
+    #[derive(Debug)]
+    struct Leader(StateMachine);
+
+    #[async_trait]
+    impl Sequencer for Leader {
+        async fn submit(&self, command: Command) -> Result<ApplyResult> {
+            self.0.apply(&command)
+        }
+
+        fn leads(&self) -> Option<bool> {
+            Some(true)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn store_with_other_members_does_not_compact_early() {
+        let (env, machine) = (Env::simulated(1), StateMachine::default());
+        let limits = Limits::default().with_early_compaction(EARLY_BYTES);
+        let store = LocalStore::with(&env, machine.clone(), Leader(machine), limits);
+        assert!(churn(&store, 1, 500).await > 500 << 10);
     }
 }

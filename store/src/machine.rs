@@ -59,6 +59,8 @@ const PRUNED_PER_ADDED_CHANGE: u64 = 2;
 /// Number of history chunks freed in one background job. Small, because Linux may run the job to
 /// completion while a writer waits for that CPU.
 const RECLAIM_BATCH_CHUNKS: usize = 2;
+/// A larger state keeps more history, because reading it in pages takes longer.
+const LIVE_BYTES_PER_HISTORY_BYTE: u64 = 4;
 /// Limits on one batch that a watch copies: changes examined, and bytes copied.
 const WATCH_BATCH_LIMITS: (usize, u64) = (1024, 256 << 10);
 
@@ -196,6 +198,18 @@ impl StateMachine {
     pub fn compaction_target(&self, limit: u64) -> Option<Revision> {
         let core = self.lock();
         (core.state.history_bytes() > limit).then(|| core.state.history_midpoint())?
+    }
+
+    /// Returns the revision to compact to if the history exceeds both `min_bytes` and its share of
+    /// the keys' size, unless that would end a watch.
+    pub(crate) fn early_compaction_target(&self, min_bytes: u64) -> Option<Revision> {
+        let core = self.lock();
+        let share = core.state.versions.live().bytes() / LIVE_BYTES_PER_HISTORY_BYTE;
+        if core.state.history_bytes() <= min_bytes.max(share) {
+            return None;
+        }
+        let midpoint = core.state.history_midpoint()?;
+        (!core.watchers.has_unread(midpoint)).then_some(midpoint)
     }
 
     /// Replaces the state. A watch continues if the new history reaches back to its cursor, and

@@ -108,6 +108,12 @@ impl Watchers {
         self.all.get(&id)?.cursor
     }
 
+    /// Returns whether a watcher has yet to read a change at or before `revision`.
+    pub(crate) fn has_unread(&self, revision: Revision) -> bool {
+        let mut cursors = self.all.values().filter_map(|w| w.cursor);
+        cursors.any(|cursor| cursor <= revision)
+    }
+
     pub(crate) fn set_cursor(&mut self, id: u64, cursor: Option<Revision>) {
         if let Some(w) = self.all.get_mut(&id) {
             w.cursor = cursor;
