@@ -34,6 +34,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 pub(super) const MAX_WORKING_BYTES: usize = 4 << 20;
 /// The watches and the aggregated or mounted requests of one user.
 pub(super) const MAX_STREAMS: usize = 10_000;
+/// A node with no more streams than this is never refused for those of other nodes. Every node
+/// needs some watches, however many nodes there are.
+pub(super) const FREE_NODE_STREAMS: usize = 1000;
 /// The logs, exec, attach, port-forward and proxies of one user. Each has a connection with buffers
 /// to a node or pod.
 pub(super) const MAX_RELAYS: usize = 1000;
@@ -45,7 +48,7 @@ pub(super) const MAX_UNSENT_BYTES: usize = 48 << 20;
 const MAX_IMMEDIATE_BYTES: usize = 32 << 20;
 /// A user with fewer unread bytes is never held back by the unread bytes of others.
 const FREE_UNSENT_BYTES: usize = 1 << 20;
-/// Accounts that are no longer used are removed when the map has this many.
+/// Accounts that are no longer used are removed when the map has at least this many.
 const MIN_SWEPT_ACCOUNTS: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +89,8 @@ struct Class {
     held_back: AtomicUsize,
     sent: Notify,
     threads: OnceLock<Pool>,
+    /// The streams that a member may have beyond the budget of the class.
+    free_streams: usize,
 }
 
 impl Default for Class {
@@ -95,12 +100,13 @@ impl Default for Class {
             held_back: AtomicUsize::new(0),
             sent: Notify::new(),
             threads: OnceLock::new(),
+            free_streams: 0,
         }
     }
 }
 
 /// The budgets of one server.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Flow {
     control_plane: Members,
     nodes: Members,
@@ -108,28 +114,56 @@ pub(crate) struct Flow {
     others: Members,
 }
 
+impl Default for Flow {
+    fn default() -> Self {
+        let nodes = Class {
+            free_streams: FREE_NODE_STREAMS,
+            ..Class::default()
+        };
+        Self {
+            control_plane: Members::default(),
+            nodes: Members {
+                class: Arc::new(nodes),
+                accounts: Mutex::default(),
+            },
+            anonymous: Members::default(),
+            others: Members::default(),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Members {
     class: Arc<Class>,
-    accounts: Mutex<HashMap<String, Arc<Account>>>,
+    accounts: Mutex<Accounts>,
+}
+
+#[derive(Debug, Default)]
+struct Accounts {
+    by_name: HashMap<String, Arc<Account>>,
+    /// The number that the last sweep left. The next is due at twice that, so that sweeps cost a
+    /// constant for each new account.
+    in_use: usize,
 }
 
 impl Members {
     fn account(&self, name: &str) -> Arc<Account> {
         let Self { class, accounts } = self;
-        let mut accounts = accounts.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(account) = accounts.get(name) {
+        let mut guard = accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        let Accounts { by_name, in_use } = &mut *guard;
+        if let Some(account) = by_name.get(name) {
             return account.clone();
         }
-        if accounts.len() >= MIN_SWEPT_ACCOUNTS {
-            accounts.retain(|_, account| Arc::strong_count(account) > 1);
+        if by_name.len() >= MIN_SWEPT_ACCOUNTS.max(2 * *in_use) {
+            by_name.retain(|_, account| Arc::strong_count(account) > 1);
+            *in_use = by_name.len();
         }
         let account = Arc::new(Account {
             class: class.clone(),
             budget: Budget::new(MAX_WORKING_BYTES),
             threads: OnceLock::new(),
         });
-        accounts.insert(name.to_owned(), account.clone());
+        by_name.insert(name.to_owned(), account.clone());
         account
     }
 }
@@ -283,10 +317,11 @@ impl Account {
     /// Counts a long-running request. Fails with 429 if there are too many.
     pub(crate) fn open_stream(self: &Arc<Self>) -> Result<Charge> {
         let mut charge = self.charge(Gauge::Streams);
-        match charge.try_add(1, MAX_STREAMS, 0) {
-            true => Ok(charge),
-            false => Err(too_many("watches and streams of one user", MAX_STREAMS)),
+        let [own, class] = charge.add(1);
+        if own <= self.class.free_streams || own <= MAX_STREAMS && class <= 2 * MAX_STREAMS {
+            return Ok(charge);
         }
+        Err(too_many("watches and streams of one user", MAX_STREAMS))
     }
 
     /// Counts a stream from a node or pod. Fails with 429 if there are too many.

@@ -6,7 +6,7 @@ use super::{
     Body, Router,
     connection::Activity,
     execute::catch_panic,
-    flow::{MAX_RELAYS, MAX_STREAMS, MAX_WORKING_BYTES},
+    flow::{FREE_NODE_STREAMS, Flow, MAX_RELAYS, MAX_STREAMS, MAX_WORKING_BYTES},
     handle::Peer,
     serve::converse,
 };
@@ -194,6 +194,18 @@ async fn watch_past_the_limit_on_streams_gets_429() {
     assert_eq!(timed(&server, "a", &line, false).await, (429, 0));
     drop(last);
     assert_eq!(timed(&server, "a", &line, false).await, (200, 0));
+}
+
+#[test]
+fn each_of_5000_nodes_gets_its_watches_and_a_greedy_one_is_refused() {
+    let flow = Flow::default();
+    let node = |n| flow.account(&Identity::new(format!("system:node:{n}")).group("system:nodes"));
+    let open = |i| node(i / 10).open_stream().unwrap();
+    let _held = Vec::from_iter((0..50_000).map(open));
+
+    let greedy = node(5000);
+    let granted = Vec::from_iter(std::iter::from_fn(|| greedy.open_stream().ok()));
+    assert_eq!(granted.len(), FREE_NODE_STREAMS);
 }
 
 #[tokio::test(start_paused = true)]
