@@ -24,9 +24,7 @@ use bytes::Bytes;
 use encryption::Encryptor;
 use luthier_env::{Check, Env, Impact};
 use luthier_object::status::{Cause, Result, Status};
-use luthier_store::{
-    ErrorKind, KeyRange, KeyValue, LeaseId, RangeRequest, Revision, Store, StoreExt,
-};
+use luthier_store::{ErrorKind, KeyRange, KeyValue, RangeRequest, Revision, Store, StoreExt};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -50,8 +48,8 @@ pub(crate) struct Storage {
     pub(crate) timelines: Derived<timelines::Record>,
     observers: Vec<Arc<dyn Observer>>,
     in_flight: commit::InFlight,
-    /// For each time to live, the lease of new objects and the time until which it is used.
-    leases: Mutex<BTreeMap<Duration, (LeaseId, Duration)>>,
+    /// For each time to live, the lease of new objects.
+    leases: Mutex<BTreeMap<Duration, commit::SharedLease>>,
     /// Fails from a write that the store has no space for until one that it accepts.
     space: space::Space,
     /// Fails while writes are acknowledged before the cache has them.

@@ -22,6 +22,16 @@ use std::{
 const LEASES: &str = "coordination.k8s.io/leases";
 /// Expiring objects that are written within this time share a lease of the store.
 const LEASE_REUSE: Duration = Duration::from_secs(60);
+/// The objects of a lease expire at once, which blocks writers and can overrun watchers.
+/// Kubernetes has the same limit (`etcd3/lease_manager.go`).
+const MAX_LEASE_OBJECTS: usize = 1000;
+
+/// A lease of the store that further objects may get.
+pub(super) struct SharedLease {
+    id: LeaseId,
+    until: Duration,
+    objects: usize,
+}
 
 /// A change to one object.
 pub(crate) struct Commit<'a> {
@@ -201,13 +211,22 @@ impl Storage {
             return Ok(LeaseId::NONE);
         };
         let now = self.env.now().0;
-        let shared = lock(&self.leases).get(&ttl).copied();
-        if let Some((id, _)) = shared.filter(|(_, until)| now < *until) {
-            return Ok(id);
+        if let Some(shared) = lock(&self.leases).get_mut(&ttl)
+            && now < shared.until
+            && shared.objects < MAX_LEASE_OBJECTS
+        {
+            shared.objects += 1;
+            return Ok(shared.id);
         }
+
         let lease = leases.grant(ttl + LEASE_REUSE, None).await;
         let lease = lease.map_err(|error| self.write_failed(error))?;
-        lock(&self.leases).insert(ttl, (lease.id, now + LEASE_REUSE));
+        let shared = SharedLease {
+            id: lease.id,
+            until: now + LEASE_REUSE,
+            objects: 1,
+        };
+        lock(&self.leases).insert(ttl, shared);
         Ok(lease.id)
     }
 }

@@ -259,3 +259,20 @@ async fn quiet_watcher_outlives_changes_elsewhere_and_a_slow_one_expires() {
     }
     assert!(slow.iter_mut().all(|watcher| watcher.take(64).is_err()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn at_most_1000_events_share_a_lease() {
+    let api = simulated().await;
+    for n in 0..1001 {
+        let about = json!({"kind": "Pod", "namespace": "default", "name": "p"});
+        let event = json!({"metadata": {"name": format!("e{n}")}, "involvedObject": about});
+        write(&api, "POST /api/v1/namespaces/default/events", event).await;
+    }
+    let leases = api.server().store.leases().unwrap();
+    let mut sizes = Vec::new();
+    for id in leases.list().await.unwrap() {
+        sizes.push(leases.lease(id).await.unwrap().keys.len());
+    }
+    sizes.sort_unstable();
+    assert_eq!(sizes, [1, 1000]);
+}
