@@ -1,10 +1,11 @@
 //! The garbage collector: deletes objects whose owners are gone, and carries out foreground and
 //! orphaning deletions.
 //!
-//! It watches the metadata of every kind that can be deleted. The caches only identify candidates.
+//! It has a cache of every kind that can be deleted. The caches only identify candidates.
 //! Before it acts, the collector confirms with the API server that an owner is gone or waiting for
 //! its dependents, or that it has no dependents left.
 
+mod caches;
 mod decision;
 mod finalize;
 mod kinds;
@@ -27,10 +28,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kinds::{Kinds, Object};
-use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
+use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_kube::{Informers, ObjectKey, Recorder};
 use luthier_macros::async_impl;
-use owners::Coordinates;
+use owners::{Coordinates, Lookups};
 use recent::RecentSet;
 use std::{
     sync::{
@@ -70,6 +71,7 @@ pub(crate) struct GarbageCollector {
     kinds: Kinds,
     /// The owners found absent, so that many dependents cost one request.
     absent: RecentSet<Coordinates>,
+    lookups: Lookups,
     /// The UIDs of the dependents that have got the event `OwnerRefInvalidNamespace`.
     reported: RecentSet<String>,
     finalizing: FinalizationState,
@@ -106,7 +108,7 @@ impl ControlLoop for GarbageCollector {
                 Some(owner)
                     if is_orphaning(owner.meta()) || is_deleting_dependents(owner.meta()) =>
                 {
-                    self.prepare(owner).await.map(|()| Next::Done)
+                    self.prepare(owner).await
                 }
                 Some(dependent) => self.collect(cx, &dependent).await,
                 None => Ok(Next::Done),
@@ -131,6 +133,7 @@ impl GarbageCollector {
             informers,
             kinds: Kinds::default(),
             absent: RecentSet::default(),
+            lookups: Lookups::default(),
             reported: RecentSet::default(),
             finalizing: FinalizationState::default(),
             definitions_changed: Arc::default(),
@@ -151,11 +154,11 @@ impl GarbageCollector {
             let defines_kinds =
                 kind.served.name() == "customresourcedefinitions.apiextensions.k8s.io";
             let (kinds, changed) = (self.kinds.clone(), self.definitions_changed.clone());
-            let deltas = objects.subscribe().take_until(kind.stop.cancelled());
+            let changes = objects.changes().take_until(kind.stop.cancelled());
             let kind = kind.clone();
-            let keys = deltas.map(move |delta| {
-                let mut keys = kinds.affected(&kind, &delta);
-                if defines_kinds && !matches!(delta, Delta::Synced) {
+            let keys = changes.map(move |change| {
+                let mut keys = kinds.affected(&kind, &change);
+                if defines_kinds {
                     changed.store(true, Relaxed);
                     keys.push(Key::Kinds);
                 }

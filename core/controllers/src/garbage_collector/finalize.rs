@@ -9,7 +9,7 @@
 use super::{
     GarbageCollector, Key, LAG_INTERVAL,
     decision::{FOREGROUND, ORPHAN, is_orphaning},
-    kinds::{Object, is_collected},
+    kinds::{FEW_DEPENDENTS, Object, is_collected},
     recent::RecentSet,
 };
 use crate::{
@@ -33,6 +33,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 /// does not block all deletions.
 const MAX_FAILURE_TIME: Duration = Duration::from_secs(30);
 const MAX_FAILED_ROUNDS: u32 = 3;
+/// The number of patches that are prepared at once.
+const MAX_BATCH_PATCHES: usize = 256;
 
 /// Objects by UID.
 type Owners = BTreeMap<String, Object>;
@@ -59,7 +61,7 @@ struct ListFailure {
 impl GarbageCollector {
     /// Processes an owner's cached dependents, and queues the owner for a round once none blocks
     /// it.
-    pub(super) async fn prepare(&self, owner: Object) -> Result<()> {
+    pub(super) async fn prepare(&self, owner: Object) -> Result<Next> {
         let (keys, dependents): (Vec<_>, Vec<_>) =
             self.kinds.dependents(owner.uid()).into_iter().unzip();
         if is_orphaning(owner.meta()) {
@@ -72,7 +74,10 @@ impl GarbageCollector {
             let keys = keys.map(|(key, _)| key).collect();
             self.queue(keys).await;
             if dependents.iter().any(|d| self.kinds.is_blocking(d, &owner)) {
-                return Ok(());
+                if dependents.len() > FEW_DEPENDENTS {
+                    return Ok(Next::After(LAG_INTERVAL));
+                }
+                return Ok(Next::Done);
             }
         }
         let namespace = owner.key().namespace;
@@ -80,7 +85,7 @@ impl GarbageCollector {
             .or_default()
             .insert(owner.uid().to_owned(), owner);
         self.queue(vec![Key::Finalize(namespace)]).await;
-        Ok(())
+        Ok(Next::Done)
     }
 
     /// Runs a round for a namespace. The empty namespace stands for cluster-scoped owners.
@@ -136,14 +141,20 @@ impl GarbageCollector {
             self.remove_finalizer(owner, FOREGROUND).await?;
             return Ok(true);
         }
-        // Once a cache shows a blocking dependent, its deletion enqueues the owner.
+        // Once a cache shows a blocking dependent, its deletion enqueues the owner, or the next
+        // sweep does.
         let cached = self.kinds.dependents(owner.uid());
         Ok(cached.iter().any(|(_, d)| self.kinds.is_blocking(d, owner)))
     }
 
     async fn orphan(&self, owner: &Object, dependents: &[Object]) -> Result<()> {
-        let patches = Vec::from_iter(dependents.iter().map(|d| self.remove_owner(d, owner.uid())));
-        concurrently(patches).await.into_iter().collect()
+        let mut outcome = Ok(());
+        for batch in dependents.chunks(MAX_BATCH_PATCHES) {
+            let patches = Vec::from_iter(batch.iter().map(|d| self.remove_owner(d, owner.uid())));
+            let results = concurrently(patches).await;
+            outcome = results.into_iter().fold(outcome, Result::and);
+        }
+        outcome
     }
 
     /// Lists the dependents of `owners` from the API. Returns `None` while a kind that fails is
@@ -176,8 +187,10 @@ impl GarbageCollector {
                 vec![]
             });
             for object in list {
-                let (served, object) = (served.clone(), Arc::new(object));
-                let dependent = Object { served, object };
+                let dependent = Object {
+                    served: served.clone(),
+                    object: Arc::new(object),
+                };
                 for uid in BTreeSet::from_iter(dependent.owners().iter().map(|r| &r.uid)) {
                     dependents
                         .entry(uid.clone())

@@ -2,6 +2,7 @@
 
 use super::{
     Key,
+    caches::{self, Change, Metadata, MetadataCache},
     decision::{is_deleting_dependents, is_orphaning},
     owners::Coordinates,
     recent::RecentSet,
@@ -9,14 +10,16 @@ use super::{
 use crate::discovery::{DiscoveryResult, ServedKind, group_of};
 use futures::FutureExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use kube::core::PartialObjectMeta;
-use luthier_core::Delta;
 use luthier_env::{Cancel, MonotonicTime};
-use luthier_kube::{Informers, ObjectKey, Objects, key_of};
+use luthier_kube::{Informers, ObjectKey};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
 };
+
+/// The deletion of a dependent enqueues a waiting owner only if it has no more than these left. One
+/// with more is checked at intervals, since each check visits all its dependents.
+pub(super) const FEW_DEPENDENTS: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Kind {
@@ -24,8 +27,8 @@ pub(super) struct Kind {
     /// kind.
     number: u32,
     pub(super) served: Arc<ServedKind>,
-    /// The metadata cache, or `None` for a kind that can own objects but is not collected itself.
-    pub(super) objects: Option<Objects<PartialObjectMeta>>,
+    /// The cache, or `None` for a kind that can own objects but is not collected itself.
+    pub(super) objects: Option<Box<dyn MetadataCache>>,
     pub(super) watched_since: MonotonicTime,
     /// Stops the kind's event stream when cancelled.
     pub(super) stop: Cancel,
@@ -50,9 +53,9 @@ impl Kind {
     }
 
     /// Returns the cached object at `key` if it has this UID.
-    pub(super) fn get(&self, key: &ObjectKey, uid: &str) -> Option<Arc<PartialObjectMeta>> {
+    pub(super) fn get(&self, key: &ObjectKey, uid: &str) -> Option<Arc<dyn Metadata>> {
         let object = self.objects.as_ref()?.get(key)?;
-        (object.metadata.uid.as_deref() == Some(uid)).then_some(object)
+        (object.metadata().uid.as_deref() == Some(uid)).then_some(object)
     }
 
     pub(super) fn is_synced(&self) -> bool {
@@ -71,16 +74,16 @@ pub(super) fn is_collected(served: &ServedKind) -> bool {
 #[derive(Clone, Debug)]
 pub(super) struct Object {
     pub(super) served: Arc<ServedKind>,
-    pub(super) object: Arc<PartialObjectMeta>,
+    pub(super) object: Arc<dyn Metadata>,
 }
 
 impl Object {
     pub(super) fn meta(&self) -> &ObjectMeta {
-        &self.object.metadata
+        self.object.metadata()
     }
 
     pub(super) fn key(&self) -> ObjectKey {
-        key_of(&*self.object)
+        self.object.key()
     }
 
     pub(super) fn uid(&self) -> &str {
@@ -155,7 +158,7 @@ impl Kinds {
             let kind = Arc::new(Kind {
                 number: table.next_number,
                 served: Arc::new(served.clone()),
-                objects: is_collected(served).then(|| informers.metadata(&served.resource)),
+                objects: is_collected(served).then(|| caches::of(informers, &served.resource)),
                 watched_since: now,
                 stop: Cancel::new(),
             });
@@ -196,7 +199,7 @@ impl Kinds {
         for kind in self.table().by_number.values() {
             for object in kind.objects.iter().flat_map(|o| o.by_index("owner", uid)) {
                 let served = kind.served.clone();
-                let key = Key::Object(kind.number, key_of(&*object));
+                let key = Key::Object(kind.number, object.key());
                 found.push((key, Object { served, object }));
             }
         }
@@ -225,29 +228,55 @@ impl Kinds {
     }
 
     /// Returns the keys that a change of an object of this kind affects.
-    pub(super) fn affected(&self, kind: &Kind, delta: &Delta<PartialObjectMeta>) -> Vec<Key> {
-        match delta {
-            Delta::Upsert { old, new } => {
-                let mut keys = vec![];
-                let old = old.as_ref().map(|o| &o.metadata);
-                if needs_attention(old, &new.metadata) {
-                    keys.push(Key::Object(kind.number, key_of(&**new)));
-                }
-                match old {
-                    // A deletion and a creation under one name can arrive as one change.
-                    Some(old) if old.uid != new.metadata.uid => {
-                        keys.extend(self.removed(kind, old));
-                    }
-                    Some(old) if old.owner_references != new.metadata.owner_references => {
-                        keys.extend(self.waiting_owners(old));
-                    }
-                    _ => {}
-                }
-                keys
-            }
-            Delta::Delete(old) => self.removed(kind, &old.metadata),
-            _ => vec![],
+    pub(super) fn affected(&self, kind: &Kind, change: &Change) -> Vec<Key> {
+        let old = change.old.as_ref().map(|old| old.metadata());
+        let Some(object) = &change.new else {
+            return old.map(|old| self.removed(kind, old)).unwrap_or_default();
+        };
+
+        let new = object.metadata();
+        let mut keys = vec![];
+        if !old.is_some_and(|old| has_same_gc_fields(old, new)) && self.needs_attention(new) {
+            keys.push(Key::Object(kind.number, object.key()));
         }
+        match old {
+            // A deletion and a creation under one name can arrive as one change.
+            Some(old) if old.uid != new.uid => keys.extend(self.removed(kind, old)),
+            Some(old) if old.owner_references != new.owner_references => {
+                keys.extend(self.waiting_owners(old));
+            }
+            _ => {}
+        }
+        keys
+    }
+
+    /// Returns whether an object can give the collector work. Most cannot: their owners are cached,
+    /// and the event that deletes one enqueues them.
+    fn needs_attention(&self, meta: &ObjectMeta) -> bool {
+        if meta.deletion_timestamp.is_some() {
+            return is_deleting_dependents(meta) || is_orphaning(meta);
+        }
+        meta.owner_references.iter().flatten().any(|r| {
+            let owner = self.cached_owner(meta, r);
+            owner.is_none_or(|(_, owner)| owner.metadata().deletion_timestamp.is_some())
+        })
+    }
+
+    /// Returns the number of the kind of an owner that is cached, and the owner.
+    fn cached_owner(
+        &self,
+        dependent: &ObjectMeta,
+        reference: &OwnerReference,
+    ) -> Option<(u32, Arc<dyn Metadata>)> {
+        let kind = self.resolve(reference)?;
+        let key = kind.locate(dependent, &reference.name)?;
+        Some((kind.number, kind.get(&key, &reference.uid)?))
+    }
+
+    fn count_dependents(&self, uid: &str) -> usize {
+        let table = self.table();
+        let caches = table.by_number.values().flat_map(|kind| &kind.objects);
+        caches.map(|objects| objects.count("owner", uid)).sum()
     }
 
     fn removed(&self, kind: &Kind, old: &ObjectMeta) -> Vec<Key> {
@@ -268,10 +297,10 @@ impl Kinds {
 
     fn waiting_owners(&self, of: &ObjectMeta) -> Vec<Key> {
         let owners = of.owner_references.iter().flatten().filter_map(|r| {
-            let kind = self.resolve(r)?;
-            let key = kind.locate(of, &r.name)?;
-            let owner = kind.get(&key, &r.uid)?;
-            is_deleting_dependents(&owner.metadata).then_some(Key::Object(kind.number, key))
+            let (number, owner) = self.cached_owner(of, r)?;
+            let is_due = is_deleting_dependents(owner.metadata())
+                && self.count_dependents(&r.uid) <= FEW_DEPENDENTS;
+            is_due.then(|| Key::Object(number, owner.key()))
         });
         owners.collect()
     }
@@ -283,12 +312,12 @@ impl Kinds {
         let (mut keys, mut unresolved) = (vec![], vec![]);
         for kind in kinds {
             for object in kind.objects.iter().flat_map(|o| o.list()) {
-                let meta = &object.metadata;
+                let meta = object.metadata();
                 let mut suspect = is_deleting_dependents(meta) || is_orphaning(meta);
                 let references = meta.owner_references.iter().flatten();
                 for r in references.filter(|_| meta.deletion_timestamp.is_none()) {
                     let Some(owner) = self.resolve(r) else {
-                        let (name, key) = (kind.served.name(), key_of(&*object));
+                        let (name, key) = (kind.served.name(), object.key());
                         unresolved.push(format!("{} {} in {name} {key}", r.api_version, r.kind));
                         continue;
                     };
@@ -296,19 +325,12 @@ impl Kinds {
                     suspect |= key.is_some_and(|key| owner.get(&key, &r.uid).is_none());
                 }
                 if suspect {
-                    keys.push(Key::Object(kind.number, key_of(&*object)));
+                    keys.push(Key::Object(kind.number, object.key()));
                 }
             }
         }
         (keys, unresolved)
     }
-}
-
-/// Returns whether a change can give the collector work. Most changes cannot.
-fn needs_attention(old: Option<&ObjectMeta>, new: &ObjectMeta) -> bool {
-    let owned = new.owner_references.as_ref().is_some_and(|r| !r.is_empty());
-    (owned || is_deleting_dependents(new) || is_orphaning(new))
-        && !old.is_some_and(|old| has_same_gc_fields(old, new))
 }
 
 /// Returns whether two versions of an object agree in every field that the collector reads.

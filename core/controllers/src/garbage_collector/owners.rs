@@ -5,11 +5,20 @@ use super::{
     decision::{Owner, is_deleting_dependents},
     kinds::{Kind, Object},
 };
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    sync::lock,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::core::PartialObjectMeta;
 use luthier_core::Ctx;
 use luthier_kube::ObjectKey;
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+use tokio::sync::OnceCell;
 
 /// The maximum wait for a new cache to sync. After it, owners are read individually from the API.
 const MAX_CACHE_WAIT: Duration = Duration::from_secs(5);
@@ -34,6 +43,35 @@ impl Coordinates {
             name: reference.name.clone(),
             dependent_namespace: dependent.namespace.clone(),
         }
+    }
+}
+
+/// The reads of owners that are in progress. Dependents that ask at the same time share one.
+#[derive(Debug, Default)]
+pub(super) struct Lookups(Mutex<BTreeMap<Coordinates, Weak<OnceCell<Lookup>>>>);
+
+/// The state of an owner at the API server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lookup {
+    Found,
+    WaitingForDependents,
+    Absent,
+    /// The server does not serve this version, so the owner may still exist.
+    Unserved,
+}
+
+impl Lookups {
+    /// Returns the result of the read that is in progress, or a cell for a new one.
+    fn join(&self, coordinates: &Coordinates) -> Arc<OnceCell<Lookup>> {
+        let mut all = lock(&self.0);
+        // At most one for each worker is left.
+        all.retain(|_, cell| cell.upgrade().is_some_and(|cell| !cell.initialized()));
+        if let Some(cell) = all.get(coordinates).and_then(Weak::upgrade) {
+            return cell;
+        }
+        let cell = Arc::default();
+        all.insert(coordinates.clone(), Arc::downgrade(&cell));
+        cell
     }
 }
 
@@ -67,33 +105,62 @@ impl GarbageCollector {
         let cached = kind.get(&key, &reference.uid);
         if cached
             .as_ref()
-            .is_some_and(|owner| !is_deleting_dependents(&owner.metadata))
+            .is_some_and(|owner| !is_deleting_dependents(owner.metadata()))
         {
             return Ok(Owner::Exists);
         }
         if !self.absent.contains(&coordinates) {
-            match self.api(&kind.served, &key).get_metadata(&key.name).await {
-                Ok(owner) if owner.metadata.uid.as_ref() != Some(&reference.uid) => {}
-                Ok(owner) if is_deleting_dependents(&owner.metadata) => {
-                    return Ok(Owner::WaitingForDependents);
+            match self.look_up(&kind, &key, &coordinates).await? {
+                Lookup::Found if cached.is_none() && kind.is_synced() => {
+                    return Ok(Owner::ExistsUncached);
                 }
-                Ok(_) if cached.is_none() && kind.is_synced() => return Ok(Owner::ExistsUncached),
-                Ok(_) => return Ok(Owner::Exists),
-                // A 404 that does not name the object refers to the path: the server does not serve
-                // this version, so the owner may still exist.
-                Err(kube::Error::Api(status)) if status.code == 404 => {
-                    if status.details.is_none_or(|d| d.name != key.name) {
-                        return Ok(if_unserved);
-                    }
-                }
-                Err(e) => return Err(Error::api("read the owner", &key, e)),
+                Lookup::Found => return Ok(Owner::Exists),
+                Lookup::WaitingForDependents => return Ok(Owner::WaitingForDependents),
+                Lookup::Unserved => return Ok(if_unserved),
+                Lookup::Absent => self.absent.insert(coordinates),
             }
-            self.absent.insert(coordinates);
         }
         if !seen_deleted && is_in_other_namespace(&kind, &key, &reference.uid) {
             self.report_namespace(dependent, reference);
         }
         Ok(Owner::Gone)
+    }
+
+    /// Reads an owner from the API server, or waits for a read that is in progress.
+    async fn look_up(&self, kind: &Kind, key: &ObjectKey, at: &Coordinates) -> Result<Lookup> {
+        let cell = self.lookups.join(at);
+        let mut is_own = false;
+        let read = cell.get_or_try_init(|| {
+            is_own = true;
+            self.read_owner(kind, key, &at.uid)
+        });
+        let found = *read.await?;
+
+        // Another's read may be older than the event that enqueued this dependent. If it were the
+        // reason to keep the dependent, no further event would correct that.
+        if is_own || matches!(found, Lookup::Absent | Lookup::WaitingForDependents) {
+            return Ok(found);
+        }
+        self.read_owner(kind, key, &at.uid).await
+    }
+
+    async fn read_owner(&self, kind: &Kind, key: &ObjectKey, uid: &str) -> Result<Lookup> {
+        match self.api(&kind.served, key).get_metadata(&key.name).await {
+            Ok(owner) if owner.metadata.uid.as_deref() != Some(uid) => Ok(Lookup::Absent),
+            Ok(owner) if is_deleting_dependents(&owner.metadata) => {
+                Ok(Lookup::WaitingForDependents)
+            }
+            Ok(_) => Ok(Lookup::Found),
+            Err(kube::Error::Api(status)) if status.code == 404 => {
+                // A 404 that does not name the object refers to the path.
+                if status.details.is_some_and(|d| d.name == key.name) {
+                    Ok(Lookup::Absent)
+                } else {
+                    Ok(Lookup::Unserved)
+                }
+            }
+            Err(e) => Err(Error::api("read the owner", key, e)),
+        }
     }
 
     /// Records the event `OwnerRefInvalidNamespace`, once for each dependent.
@@ -109,17 +176,20 @@ impl GarbageCollector {
              namespace {namespace:?}",
             reference.api_version, reference.kind, reference.name, reference.uid
         );
-        let (object, kind) = (&*dependent.object, &dependent.served.resource);
+        let object: PartialObjectMeta = PartialObjectMeta {
+            types: None,
+            metadata: dependent.meta().clone(),
+            _phantom: std::marker::PhantomData,
+        };
+        let kind = &dependent.served.resource;
         self.recorder
-            .about_kind(object, kind, "", true, "OwnerRefInvalidNamespace", message);
+            .about_kind(&object, kind, "", true, "OwnerRefInvalidNamespace", message);
     }
 }
 
 fn is_in_other_namespace(kind: &Kind, expected: &ObjectKey, uid: &str) -> bool {
-    let mut objects = kind.objects.iter().flat_map(|objects| objects.list());
+    let caches = kind.objects.iter();
+    let mut objects = caches.flat_map(|objects| objects.by_index("luthier/uid", uid));
     kind.served.namespaced
-        && objects.any(|o| {
-            o.metadata.uid.as_deref() == Some(uid)
-                && o.metadata.namespace.as_ref() != Some(&expected.namespace)
-        })
+        && objects.any(|o| o.metadata().namespace.as_ref() != Some(&expected.namespace))
 }

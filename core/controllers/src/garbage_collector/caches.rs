@@ -1,0 +1,121 @@
+//! The collector's view of a cache: the metadata of its objects, whatever their type.
+
+use futures::{
+    StreamExt,
+    future::{self, BoxFuture},
+    stream::BoxStream,
+};
+use k8s_openapi::{
+    api::{
+        apps::v1::{Deployment, ReplicaSet},
+        batch::v1::Job,
+        core::v1::{Endpoints, Node, Pod, Service},
+        discovery::v1::EndpointSlice,
+    },
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
+use kube::{Resource, discovery::ApiResource};
+use luthier_core::Delta;
+use luthier_kube::{Informers, ObjectKey, Objects, key_of};
+use std::{fmt::Debug, sync::Arc};
+
+/// An object of any kind.
+pub(super) trait Metadata: Debug + Send + Sync {
+    fn metadata(&self) -> &ObjectMeta;
+    fn key(&self) -> ObjectKey;
+}
+
+/// A cache of any kind. See [`luthier_core::Cache`].
+pub(super) trait MetadataCache: Debug + Send + Sync {
+    fn get(&self, key: &ObjectKey) -> Option<Arc<dyn Metadata>>;
+    fn list(&self) -> Vec<Arc<dyn Metadata>>;
+    fn by_index(&self, index: &str, value: &str) -> Vec<Arc<dyn Metadata>>;
+    fn count(&self, index: &str, value: &str) -> usize;
+    fn changes(&self) -> BoxStream<'static, Change>;
+    fn ready(&self) -> BoxFuture<'static, ()>;
+}
+
+/// The creation, update or deletion of an object.
+pub(super) struct Change {
+    pub(super) old: Option<Arc<dyn Metadata>>,
+    pub(super) new: Option<Arc<dyn Metadata>>,
+}
+
+/// Returns the cache of a kind.
+///
+/// Other controllers cache these kinds, which have many objects or many writes, as a whole. A watch
+/// of their metadata would decode and keep each a second time.
+pub(super) fn of(informers: &Informers, resource: &ApiResource) -> Box<dyn MetadataCache> {
+    match (&*resource.api_version, &*resource.plural) {
+        ("v1", "endpoints") => erase(informers.all::<Endpoints>()),
+        ("v1", "nodes") => erase(informers.all::<Node>()),
+        ("v1", "pods") => erase(informers.all::<Pod>()),
+        ("v1", "services") => erase(informers.all::<Service>()),
+        ("apps/v1", "deployments") => erase(informers.all::<Deployment>()),
+        ("apps/v1", "replicasets") => erase(informers.all::<ReplicaSet>()),
+        ("batch/v1", "jobs") => erase(informers.all::<Job>()),
+        ("discovery.k8s.io/v1", "endpointslices") => erase(informers.all::<EndpointSlice>()),
+        _ => erase(informers.metadata(resource)),
+    }
+}
+
+impl<K: Resource + Debug + Send + Sync> Metadata for K {
+    fn metadata(&self) -> &ObjectMeta {
+        self.meta()
+    }
+
+    fn key(&self) -> ObjectKey {
+        key_of(self)
+    }
+}
+
+#[derive(Debug)]
+struct Erased<K>(Objects<K>);
+
+fn erase<K: Metadata + 'static>(objects: Objects<K>) -> Box<dyn MetadataCache> {
+    Box::new(Erased(objects))
+}
+
+fn as_metadata<K: Metadata + 'static>(object: Arc<K>) -> Arc<dyn Metadata> {
+    object
+}
+
+impl<K: Metadata + 'static> MetadataCache for Erased<K> {
+    fn get(&self, key: &ObjectKey) -> Option<Arc<dyn Metadata>> {
+        self.0.get(key).map(as_metadata)
+    }
+
+    fn list(&self) -> Vec<Arc<dyn Metadata>> {
+        self.0.list().into_iter().map(as_metadata).collect()
+    }
+
+    fn by_index(&self, index: &str, value: &str) -> Vec<Arc<dyn Metadata>> {
+        let objects = self.0.by_index(index, value);
+        objects.into_iter().map(as_metadata).collect()
+    }
+
+    fn count(&self, index: &str, value: &str) -> usize {
+        self.0.count(index, value)
+    }
+
+    fn changes(&self) -> BoxStream<'static, Change> {
+        let changes = self.0.subscribe().filter_map(|delta| {
+            future::ready(match delta {
+                Delta::Upsert { old, new } => Some(Change {
+                    old: old.map(as_metadata),
+                    new: Some(as_metadata(new)),
+                }),
+                Delta::Delete(old) => Some(Change {
+                    old: Some(as_metadata(old)),
+                    new: None,
+                }),
+                _ => None,
+            })
+        });
+        changes.boxed()
+    }
+
+    fn ready(&self) -> BoxFuture<'static, ()> {
+        self.0.ready()
+    }
+}
