@@ -12,6 +12,9 @@ pub(crate) const STANDALONE: &[(&str, &str, &str)] = &[
     ("store", "luthier-store-etcd", "beside-etcd"),
 ];
 
+/// Benchmarks that run Kubernetes' own programs.
+const WITH_TOOLS: [&str; 3] = ["api-peer", "cluster", "pods"];
+
 pub(crate) fn run(args: &[String]) -> Outcome {
     let cargo = |args: &[&str]| {
         let mut command = crate::cargo();
@@ -30,7 +33,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         // everything.
         let mut run = Command::new(root().join("target/release/luthier-bench"));
         run.args(args);
-        if args.iter().any(|name| name == "pods") {
+        if args.iter().any(|name| WITH_TOOLS.contains(&name.as_str())) {
             run.env("LUTHIER_TOOLS", tools::install(&root().join("target")).dir);
         }
         vec![

@@ -120,6 +120,16 @@ fn reduce(invocation: &Invocation) -> Reduced {
                     &words[3..],
                     &["--workload", "basic"],
                 ),
+                ("api-peer", _) => with(
+                    built("luthier-bench"),
+                    &words[3..],
+                    &["--listed-pods", "600", "--round-millis", "100"],
+                ),
+                ("cluster", _) => with(
+                    built("luthier-bench"),
+                    &words[3..],
+                    &["--nodes", "3", "--service-endpoints", "10", "--jobs", "10"],
+                ),
                 ("pods", _) => {
                     let small = [
                         "--pods",

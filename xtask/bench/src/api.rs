@@ -4,6 +4,7 @@
 //! the cores with the server.
 
 pub(crate) mod flood;
+pub(crate) mod peer;
 pub(crate) mod rules;
 pub(crate) mod scale;
 

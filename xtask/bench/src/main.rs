@@ -2,6 +2,7 @@
 
 mod api;
 mod availability;
+mod cluster;
 mod inprocess;
 mod measurements;
 mod net;
@@ -11,6 +12,8 @@ mod pods;
 mod process;
 mod requests;
 mod scheduling;
+mod server;
+mod systems;
 mod test_server;
 mod up;
 
@@ -99,11 +102,21 @@ const PODS: (&str, &str) = (
     "pod start, deletion, memory and idle CPU, beside Kubernetes' kubelet (needs root)",
 );
 
+const CLUSTER: (&str, &str) = (
+    "cluster",
+    "a whole control plane under the load test of Kubernetes' SIG Scalability, beside Kubernetes",
+);
+
+const API_PEER: (&str, &str) = (
+    "api-peer",
+    "CPU time of gets, writes and lists, and memory of a pod, beside kube-apiserver with etcd",
+);
+
 /// Run benchmarks on this machine. Set LUTHIER to measure another `luthier` binary
 #[derive(Debug, Parser)]
-#[command(bin_name = "cargo xtask bench")]
+#[command(bin_name = "cargo xtask bench", after_long_help = cluster::DESCRIPTION)]
 struct Args {
-    /// Benchmarks to run; by default, all that do not need root
+    /// Benchmarks to run; by default, all that do not need root, except `cluster` and `api-peer`
     #[arg(value_parser = names())]
     names: Vec<String>,
     /// Run only this scheduler workload, or this part of `net`
@@ -116,12 +129,16 @@ struct Args {
     size: Size,
     #[command(flatten)]
     pod_sizes: pods::Sizes,
+    #[command(flatten)]
+    api_rounds: api::peer::Rounds,
+    #[command(flatten)]
+    cluster: cluster::Options,
 }
 
 fn names() -> Vec<PossibleValue> {
     let scenarios = SCENARIOS.iter().map(|s| (s.0, s.1));
     let all = BENCHES.iter().map(|b| (b.0, b.1)).chain(scenarios);
-    let all = all.chain([NET, PODS]);
+    let all = all.chain([API_PEER, CLUSTER, NET, PODS]);
     all.map(|(name, about)| PossibleValue::new(name).help(about))
         .collect()
 }
@@ -154,6 +171,15 @@ fn main() -> ExitCode {
                 runtime.block_on(run(&mut measurements, args.workload.as_deref())),
             );
         }
+    }
+    if named(API_PEER.0) {
+        eprintln!("{}: {} ...", API_PEER.0, API_PEER.1);
+        let comparison = api::peer::run(&mut measurements, &args.api_rounds);
+        ended(API_PEER.0, runtime.block_on(comparison));
+    }
+    if named(CLUSTER.0) {
+        eprintln!("{}: {} ...", CLUSTER.0, CLUSTER.1);
+        ended(CLUSTER.0, cluster::run(&mut measurements, &args.cluster));
     }
     if named(PODS.0) {
         eprintln!("{}: {} ...", PODS.0, PODS.1);

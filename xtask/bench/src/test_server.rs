@@ -6,9 +6,10 @@ use crate::{
     measurements::{Measurements, median},
     objects::STEP_TIMEOUT,
     process::{cpu_time, program},
+    server::{Server, client, free_addresses, get},
 };
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{Api, Client, api::PostParams, config::Kubeconfig};
+use kube::{Api, Client, api::PostParams};
 use luthier::{
     env::Env,
     pki::{self, CertificateAuthority, CertificateTemplate},
@@ -16,17 +17,13 @@ use luthier::{
 use luthier_lab::find_program;
 use serde_json::json;
 use std::{
-    fs::{self, File},
-    io,
-    net::{Ipv4Addr, SocketAddr, TcpListener},
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    fs, io,
+    path::Path,
+    process::{Command, Stdio},
     time::Duration,
 };
 
 const RUNS: usize = 5;
-/// Pause between two attempts. envtest pauses for 100 ms, which would count against its servers.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The configurations of `luthier test-server`: a suffix for the name, and the flags.
 const VARIANTS: [(&str, &[&str]); 2] = [("", &[]), (" --api-only", &["--api-only"])];
@@ -158,69 +155,4 @@ async fn first_write(env: &Env, server: &mut Server, client: Client) -> Outcome 
     let params = PostParams::default();
     let create = || async { Ok(maps.create(&params, &map).await.map(drop)?) };
     server.until_ok(env, create).await
-}
-
-async fn get(client: &Client, path: &str) -> Outcome {
-    let request = http::Request::get(path).body(vec![])?;
-    Ok(client.request_text(request).await.map(drop)?)
-}
-
-fn client(kubeconfig: &str) -> Outcome<Client> {
-    let mut config = kube::Config::try_from(Kubeconfig::from_yaml(kubeconfig)?)?;
-    config.default_retry = false; // its pauses would be measured
-    config.proxy_url = None;
-    Ok(Client::try_from(config)?)
-}
-
-fn free_addresses<const N: usize>() -> Outcome<[SocketAddr; N]> {
-    let listeners = [(); N].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
-    let mut addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); N];
-    let listeners = listeners.into_iter().collect::<io::Result<Vec<_>>>()?;
-    for (address, listener) in addresses.iter_mut().zip(&listeners) {
-        *address = listener.local_addr()?;
-    }
-    Ok(addresses)
-}
-
-/// A process with a log file. It is killed when dropped.
-struct Server {
-    child: Child,
-    name: String,
-    log: PathBuf,
-}
-
-impl Server {
-    fn start(command: &mut Command, log: PathBuf) -> Outcome<Self> {
-        let name = command.get_program().display().to_string();
-        let child = command.stdin(Stdio::null()).stderr(File::create(&log)?);
-        let child = child.spawn().map_err(|e| format!("{name}: {e}"))?;
-        Ok(Self { child, name, log })
-    }
-
-    /// Repeats `request` until it succeeds. Fails if the process exits, or at the time limit.
-    async fn until_ok<F>(&mut self, env: &Env, request: impl Fn() -> F) -> Outcome
-    where
-        F: Future<Output = Outcome>,
-    {
-        let started = env.now();
-        while let Err(why) = env.timeout(STEP_TIMEOUT, request()).await? {
-            if self.child.try_wait()?.is_some() || env.now() - started > STEP_TIMEOUT {
-                return Err(self.failure(&format!("did not become ready ({why})")));
-            }
-            env.sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    }
-
-    fn failure(&self, what: &str) -> Box<dyn std::error::Error + Send + Sync> {
-        let log = fs::read_to_string(&self.log).unwrap_or_else(|e| e.to_string());
-        format!("{} {what}:\n{log}", self.name).into()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }

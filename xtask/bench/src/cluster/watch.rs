@@ -1,0 +1,192 @@
+//! A list and watch that outlasts broken connections and expired versions.
+
+use super::{
+    client::{Client, Request, is_transient},
+    latencies::Verb,
+    object::{List, Object},
+    observed::Change,
+};
+use crate::Outcome;
+use http::StatusCode;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use luthier::core::error_chain;
+use serde::{Deserialize, de::IgnoredAny};
+use std::{collections::BTreeSet, io::BufRead, mem};
+
+#[derive(Deserialize)]
+struct Event<T> {
+    #[serde(rename = "type")]
+    kind: EventKind,
+    object: T,
+}
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "UPPERCASE")]
+enum EventKind {
+    Added,
+    Modified,
+    Deleted,
+    Bookmark,
+    Error,
+}
+
+/// Passes each change of a collection to `handle`, without end. `query` is empty or a selector.
+pub(super) async fn follow(
+    client: &Client,
+    resource: &'static str,
+    path: &str,
+    query: &str,
+    handle: impl FnMut(Change),
+) -> Outcome {
+    let mut position = Position::new(handle);
+    loop {
+        let Some(version) = &position.version else {
+            // Version 0 lets the server respond from its cache, as for an informer.
+            let list = format!("{path}?resourceVersion=0&{query}");
+            let list = client
+                .call(Request::new(Verb::List, resource, list))
+                .await?;
+            position.replace(list.decode()?);
+            continue;
+        };
+
+        let options = format!("watch=1&allowWatchBookmarks=true&resourceVersion={version}");
+        let request = Request::new(Verb::List, resource, format!("{path}?{options}&{query}"));
+        let cause = match client.open(&request).await {
+            Ok(response) if response.status().is_success() => {
+                position.read(response.into_body()).await?;
+                "ended".to_owned()
+            }
+            Ok(response) if response.status() == StatusCode::GONE => {
+                position.version = None;
+                "expired".to_owned()
+            }
+            Ok(response) if is_transient(response.status()) => response.status().to_string(),
+            Ok(response) => return Err(format!("watch {path}: {}", response.status()).into()),
+            Err(why) => error_chain(&*why),
+        };
+        client.back_off(format!("watch {path}: {cause}")).await;
+    }
+}
+
+/// The progress of a watch.
+struct Position<F> {
+    handle: F,
+    /// The version from which to resume, or `None` if a list is needed.
+    version: Option<String>,
+    /// The objects that exist, so that a new list shows which were deleted meanwhile.
+    uids: BTreeSet<String>,
+    /// The start of an event whose end has not arrived.
+    line: Vec<u8>,
+}
+
+impl<F: FnMut(Change)> Position<F> {
+    fn new(handle: F) -> Self {
+        Self {
+            handle,
+            version: None,
+            uids: BTreeSet::new(),
+            line: Vec::new(),
+        }
+    }
+
+    fn replace(&mut self, list: List) {
+        let mut missing = mem::take(&mut self.uids);
+        for object in list.items.unwrap_or_default() {
+            missing.remove(&object.metadata.uid);
+            self.apply(object);
+        }
+        for uid in missing {
+            (self.handle)(Change::Deleted { uid });
+        }
+        self.version = Some(list.metadata.resource_version);
+    }
+
+    /// Handles events until the response ends or breaks off.
+    async fn read(&mut self, mut body: Incoming) -> Outcome {
+        self.line.clear();
+        while self.version.is_some()
+            && let Some(Ok(frame)) = body.frame().await
+        {
+            if let Some(data) = frame.data_ref() {
+                self.feed(data)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn feed(&mut self, mut data: &[u8]) -> Outcome {
+        while data.read_until(b'\n', &mut self.line)? > 0 && self.line.ends_with(b"\n") {
+            let line = mem::take(&mut self.line);
+            self.handle_event(&line)?;
+        }
+        Ok(())
+    }
+
+    fn handle_event(&mut self, line: &[u8]) -> Outcome {
+        let Event { kind, object } = match serde_json::from_slice::<Event<Object>>(line) {
+            Ok(event) => event,
+            // The object of an error is a Status, whose field `status` has another type.
+            Err(why) => match serde_json::from_slice::<Event<IgnoredAny>>(line)?.kind {
+                EventKind::Error => Event {
+                    kind: EventKind::Error,
+                    object: Object::default(),
+                },
+                _ => return Err(why.into()),
+            },
+        };
+
+        self.version = Some(object.metadata.resource_version.clone());
+        match kind {
+            EventKind::Added | EventKind::Modified => self.apply(object),
+            EventKind::Deleted => {
+                let uid = object.metadata.uid;
+                self.uids.remove(&uid);
+                (self.handle)(Change::Deleted { uid });
+            }
+            EventKind::Bookmark => {}
+            EventKind::Error => self.version = None,
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, object: Object) {
+        self.uids.insert(object.metadata.uid.clone());
+        (self.handle)(Change::Applied(Box::new(object)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_after_an_expired_watch_reports_the_objects_deleted_meanwhile() {
+        let events = concat!(
+            r#"{"type":"ADDED","object":{"metadata":{"uid":"a","resourceVersion":"1"}}}"#,
+            "\n",
+            r#"{"type":"ADDED","object":{"metadata":{"uid":"b","resourceVersion":"2"}}}"#,
+            "\n",
+            r#"{"type":"ERROR","object":{"metadata":{},"status":"Failure","code":410}}"#,
+            "\n",
+        );
+        let list = r#"{"metadata":{"resourceVersion":"9"},"items":[{"metadata":{"uid":"b"}}]}"#;
+
+        for frame_bytes in [1, 50, events.len()] {
+            let mut seen = Vec::new();
+            let mut position = Position::new(|change| match change {
+                Change::Applied(object) => seen.push(format!("+{}", object.metadata.uid)),
+                Change::Deleted { uid } => seen.push(format!("-{uid}")),
+            });
+            for frame in events.as_bytes().chunks(frame_bytes) {
+                position.feed(frame).unwrap();
+            }
+            assert_eq!(position.version, None);
+
+            position.replace(serde_json::from_str(list).unwrap());
+            assert_eq!(position.version.as_deref(), Some("9"));
+            assert_eq!(seen, ["+a", "+b", "+b", "-a"]);
+        }
+    }
+}
