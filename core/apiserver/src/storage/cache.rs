@@ -5,6 +5,7 @@
 //! resource, not a queue: a slow one falls behind until its position is dropped, and does not delay
 //! the others.
 
+mod delta;
 mod fields;
 mod follow;
 mod layout;
@@ -13,6 +14,7 @@ mod log;
 mod object;
 mod rewind;
 mod scan;
+mod version;
 mod view;
 
 pub use fields::check_selectable;
@@ -24,7 +26,7 @@ pub use object::{Object, encode};
 pub use view::{Collection, View};
 
 use super::lock;
-use log::Log;
+use log::{Log, Unpacked};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
@@ -50,6 +52,7 @@ struct State {
     removed: u64,
     /// The size of all logs.
     logged_bytes: usize,
+    unpacked: Unpacked,
 }
 
 #[derive(Debug, Default)]

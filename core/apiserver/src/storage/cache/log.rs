@@ -1,10 +1,14 @@
 //! The log of a resource's recent changes, and its watchers.
 
-use super::{Cache, Collection, Object, State, View, view::INDEXED_BY_NODE};
+use super::{
+    Cache, Collection, Object, State, View,
+    version::{Packer, Version},
+    view::INDEXED_BY_NODE,
+};
 use crate::{request::Selector, storage::key_of};
 use luthier_env::MonotonicTime;
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -41,7 +45,7 @@ pub struct Lagged {
     pub oldest: u64,
 }
 
-/// The size of a resource's log, counted in bytes of the objects that only the log holds.
+/// The size of a resource's log, counted in bytes of the replaced objects before they are packed.
 const MAX_BYTES: usize = 8 << 20;
 /// Changes younger than this have a larger byte budget: a client whose server hangs needs time to
 /// notice and to resume at another server.
@@ -53,6 +57,9 @@ const MAX_TOTAL_BYTES: usize = 128 << 20;
 const MAX_AGE: Duration = Duration::from_secs(300);
 /// Charged for each change besides its old object.
 const CHANGE_BYTES: usize = 256;
+/// The size of the latest changes of all resources, whose old objects are not packed yet. Most
+/// watchers read only these.
+const MAX_UNPACKED_BYTES: usize = 4 << 20;
 /// A watcher takes no further change once it has this many bytes of objects.
 const MAX_TAKEN_BYTES: usize = 256 << 10;
 /// The number of revisions of a resource that are kept for paged lists.
@@ -63,8 +70,8 @@ const TOKEN_REUSE_SECONDS: u64 = 10;
 pub(super) struct Log {
     /// Number of the first change that is kept.
     first: u64,
-    /// The changes, each with the time at which it was published.
-    changes: VecDeque<(MonotonicTime, Change)>,
+    changes: VecDeque<Entry>,
+    packer: Packer,
     bytes: usize,
     /// Revision of the last change that was dropped.
     dropped: u64,
@@ -73,6 +80,23 @@ pub(super) struct Log {
     /// The collections of paged lists and their times, by revision. Each goes with the first change
     /// after it, so that it holds no object which the log has dropped.
     kept: BTreeMap<u64, (Collection, u64)>,
+}
+
+/// A [`Change`] in a log.
+#[derive(Clone, Debug)]
+struct Entry {
+    published: MonotonicTime,
+    revision: u64,
+    old: Option<Version>,
+    new: Option<Version>,
+}
+
+/// The changes whose old object has yet to be packed.
+#[derive(Debug, Default)]
+pub(super) struct Unpacked {
+    /// The resource, number and size of each, the oldest first.
+    changes: VecDeque<(Arc<str>, u64, usize)>,
+    bytes: usize,
 }
 
 /// The watchers of one scope.
@@ -104,9 +128,21 @@ impl Watchers {
     }
 }
 
-impl Change {
+impl Entry {
     fn logged_bytes(&self) -> usize {
-        CHANGE_BYTES + self.old.as_ref().map_or(0, |old| old.stored().len())
+        CHANGE_BYTES + self.old.as_ref().map_or(0, Version::stored_bytes)
+    }
+
+    fn versions(&self) -> impl Iterator<Item = &Version> {
+        self.old.iter().chain(&self.new)
+    }
+
+    fn unpack(self) -> Change {
+        Change {
+            revision: self.revision,
+            old: self.old.map(Version::unpack),
+            new: self.new.map(Version::unpack),
+        }
     }
 }
 
@@ -121,6 +157,15 @@ impl State {
 
     /// Appends changes to a resource's log, and wakes their watchers.
     pub(super) fn append(&mut self, resource: Arc<str>, changes: Vec<Change>, now: MonotonicTime) {
+        let first = self.log(resource.clone()).end();
+        for (number, change) in (first..).zip(&changes) {
+            if let Some(old) = &change.old {
+                let bytes = CHANGE_BYTES + old.stored().len();
+                self.unpacked.bytes += bytes;
+                (self.unpacked.changes).push_back((resource.clone(), number, bytes));
+            }
+        }
+
         let log = self.log(resource);
         let before = log.bytes;
         changes.into_iter().for_each(|change| log.push(change, now));
@@ -136,6 +181,15 @@ impl State {
         {
             self.logged_bytes -= largest.drop_oldest();
         }
+
+        while self.unpacked.bytes > MAX_UNPACKED_BYTES
+            && let Some((resource, number, bytes)) = self.unpacked.changes.pop_front()
+        {
+            self.unpacked.bytes -= bytes;
+            if let Some(log) = self.logs.get_mut(&resource) {
+                log.pack(number);
+            }
+        }
     }
 
     /// Records that changes up to `revision` were missed, which expires every watcher.
@@ -149,6 +203,9 @@ impl State {
         self.logs.retain(|resource, log| {
             log.trim(now);
             log.changes.shrink_to(2 * log.changes.len());
+            if log.changes.is_empty() {
+                log.packer = Packer::default();
+            }
             let is_used = !log.changes.is_empty() || !log.waiting.is_empty() || is_served(resource);
             if !is_used {
                 self.removed = self.removed.max(log.dropped);
@@ -157,14 +214,24 @@ impl State {
             is_used
         });
         self.logged_bytes = self.logs.values().map(|log| log.bytes).sum();
+
+        let unpacked = &mut self.unpacked;
+        unpacked.changes.retain(|(resource, number, _)| {
+            (self.logs.get(resource)).is_some_and(|log| log.first <= *number)
+        });
+        unpacked.bytes = unpacked.changes.iter().map(|(.., bytes)| bytes).sum();
     }
 }
 
 impl Log {
     fn trim(&mut self, now: MonotonicTime) {
-        while let Some((published, _)) = self.changes.front() {
-            let max_bytes = match now - *published {
+        while let Some(oldest) = self.changes.front() {
+            // The store's history may be too short for the later pages of a list, also of one whose
+            // collection has made room for those of newer lists.
+            let is_paged = !self.kept.is_empty();
+            let max_bytes = match now - oldest.published {
                 age if age < RECENT_AGE => MAX_RECENT_BYTES,
+                age if age < MAX_AGE && is_paged => MAX_RECENT_BYTES,
                 age if age < MAX_AGE => MAX_BYTES,
                 _ => 0,
             };
@@ -175,9 +242,35 @@ impl Log {
         }
     }
 
+    /// Packs the old object of a change, there and in the change that wrote it.
+    fn pack(&mut self, number: u64) {
+        let Some(index) = number.checked_sub(self.first) else {
+            return;
+        };
+        let Some(change) = self.changes.get_mut(index as usize) else {
+            return;
+        };
+        let Some(Version::Whole(object)) = change.old.clone() else {
+            return;
+        };
+        let Some(packed) = self.packer.pack(&object) else {
+            return;
+        };
+        change.old = Some(packed.clone());
+
+        let revision = object.revision();
+        let start = self.changes.partition_point(|c| c.revision < revision);
+        let later = self.changes.range_mut(start..);
+        let mut written = later.take_while(|c| c.revision == revision);
+        let is_same = |new: &Version| matches!(new, Version::Whole(o) if Arc::ptr_eq(o, &object));
+        if let Some(change) = written.find(|c| c.new.as_ref().is_some_and(is_same)) {
+            change.new = Some(packed);
+        }
+    }
+
     /// Drops one change, and returns its size.
     fn drop_oldest(&mut self) -> usize {
-        let Some((_, change)) = self.changes.pop_front() else {
+        let Some(change) = self.changes.pop_front() else {
             return 0;
         };
         self.first += 1;
@@ -209,6 +302,12 @@ impl Log {
 
     /// Appends a change, and wakes its watchers other than those of [`Scope::All`].
     fn push(&mut self, change: Change, now: MonotonicTime) {
+        let change = Entry {
+            published: now,
+            revision: change.revision,
+            old: change.old.map(Version::Whole),
+            new: change.new.map(Version::Whole),
+        };
         let number = self.end();
         for scope in self.narrow_scopes(&change) {
             if let Some(watchers) = self.waiting.get_mut(&scope) {
@@ -217,15 +316,14 @@ impl Log {
             }
         }
         self.bytes += change.logged_bytes();
-        self.changes.push_back((now, change));
+        self.changes.push_back(change);
     }
 
     /// Returns the scopes besides [`Scope::All`] that have a change. Some without watchers are left
     /// out.
-    fn narrow_scopes(&self, change: &Change) -> Vec<Scope> {
-        let objects = [&change.old, &change.new].map(|o| o.as_deref());
+    fn narrow_scopes(&self, change: &Entry) -> Vec<Scope> {
         let narrowest = self.waiting.keys().next_back();
-        let any = objects[1].or(objects[0]);
+        let any = change.versions().next();
         let Some(any) = any.filter(|_| narrowest > Some(&Scope::All)) else {
             return Vec::new();
         };
@@ -235,10 +333,7 @@ impl Log {
         }
         // Looking for the field would scan objects that are not pods.
         if matches!(narrowest, Some(Scope::Node(_))) {
-            let nodes = objects
-                .into_iter()
-                .flatten()
-                .map(|o| o.field("spec.nodeName"));
+            let nodes = change.versions().map(Version::node);
             scopes.extend(nodes.map(|node| Scope::Node((&*node).into())));
             scopes.dedup();
         }
@@ -270,13 +365,12 @@ impl Scope {
         }
     }
 
-    fn has(&self, change: &Change) -> bool {
-        let mut objects = change.old.iter().chain(&change.new);
-        objects.any(|o| match self {
+    fn has(&self, change: &Entry) -> bool {
+        change.versions().any(|o| match self {
             Self::All => true,
             Self::Namespace(ns) => o.namespace() == &**ns,
             Self::Object(key) => o.key() == key,
-            Self::Node(node) => o.field("spec.nodeName") == **node,
+            Self::Node(node) => o.node() == **node,
         })
     }
 }
@@ -322,7 +416,7 @@ impl Cache {
         if revision < oldest {
             return Err(Lagged { oldest });
         }
-        let seen = log.changes.partition_point(|(_, c)| c.revision <= revision);
+        let seen = log.changes.partition_point(|c| c.revision <= revision);
         let next = log.first + seen as u64;
         Ok(self.register(log, resource, scope, next))
     }
@@ -368,6 +462,40 @@ impl Cache {
         Some(state.logs.get(resource)?.kept.get(&revision)?.0.clone())
     }
 
+    /// Returns a collection in which the objects of `namespace`, or of all if it is empty, are as of
+    /// a revision that the cache has reached. It undoes the later changes, if the log has them all.
+    pub(crate) fn undo_to(
+        &self,
+        resource: &str,
+        namespace: &str,
+        revision: u64,
+    ) -> Option<Collection> {
+        let state = self.lock();
+        let (resource, log) = state.logs.get_key_value(resource)?;
+        if revision < state.floor.max(log.dropped) {
+            return None;
+        }
+        let start = log.changes.partition_point(|c| c.revision <= revision);
+        let scope = match namespace {
+            "" => Scope::All,
+            _ => Scope::Namespace(namespace.into()),
+        };
+        let later = log.changes.range(start..).filter(|c| scope.has(c));
+        let later = Vec::from_iter(later.cloned());
+        let resource = resource.clone();
+        let mut view = state.view.clone();
+        drop(state);
+
+        let mut undone = BTreeSet::new();
+        for change in later {
+            let key = change.versions().next()?.key().clone();
+            if undone.insert(key.clone()) {
+                view.change(&resource, &key, revision, change.old.map(Version::unpack));
+            }
+        }
+        Some(view.collection(&resource).clone())
+    }
+
     fn register(
         self: &Arc<Self>,
         log: &mut Log,
@@ -409,6 +537,12 @@ impl Watcher {
     /// # Errors
     /// [`Lagged`] if this watcher was too slow.
     pub fn take(&mut self, most: usize) -> Result<(Vec<Change>, u64), Lagged> {
+        let (entries, revision) = self.take_entries(most)?;
+        // Outside of the lock
+        Ok((entries.into_iter().map(Entry::unpack).collect(), revision))
+    }
+
+    fn take_entries(&mut self, most: usize) -> Result<(Vec<Entry>, u64), Lagged> {
         let state = self.cache.lock();
         let revision = state.view.revision();
         let Some(log) = state.logs.get(&self.resource) else {
@@ -425,7 +559,7 @@ impl Watcher {
         let (mut found, mut bytes) = (Vec::new(), 0);
         loop {
             self.next = watchers.seek(self.next).unwrap_or(log.end());
-            let Some((_, change)) = log.changes.get((self.next - log.first) as usize) else {
+            let Some(change) = log.changes.get((self.next - log.first) as usize) else {
                 break;
             };
             if found.len() == most || bytes >= MAX_TAKEN_BYTES {
@@ -433,8 +567,8 @@ impl Watcher {
             }
             self.next += 1;
             if self.scope.has(change) {
-                let objects = change.old.iter().chain(&change.new);
-                bytes += objects.map(|o| o.stored().len()).max().unwrap_or(0);
+                let sizes = change.versions().map(Version::stored_bytes);
+                bytes += sizes.max().unwrap_or(0);
                 found.push(change.clone());
             }
         }
@@ -461,3 +595,6 @@ impl Drop for Watcher {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -110,6 +110,15 @@ impl Object {
         self
     }
 
+    /// Returns a copy with another text. Until it has the original text again, only its key and
+    /// revision may be read.
+    pub(super) fn with_text(&self, text: Bytes) -> Self {
+        Self {
+            text,
+            ..self.clone()
+        }
+    }
+
     /// Returns whether the stored object has a value that clients could not decode and that is
     /// therefore not served.
     pub(super) fn is_lossy(&self) -> bool {
