@@ -8,18 +8,23 @@ use super::{
 use crate::{
     extend::{Deletion, Outcome},
     request::{DeleteOptions, Operation, Policy},
-    storage::{Claims, Committed},
+    storage::{Claims, Committed, Object},
 };
 use bytes::Bytes;
+use futures::future::join_all;
 use luthier_object::{
     limits::Attempts,
     status::{Details, Result, Status},
     tree::Tree,
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
+
+/// The objects of a collection that are deleted at once, and their size.
+const MAX_BATCH_OBJECTS: usize = 32;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// The effect of a deletion on an object. With neither part, the object is already terminating.
 #[derive(Default)]
@@ -61,23 +66,16 @@ impl Call {
         let options = self.delete_options(&body)?;
         let (reply, objects) = self.collect().await?;
         let mut converts = true;
-        for object in objects {
-            let mut info = self.request.info.clone();
-            object.name().clone_into(&mut info.name);
-            if self.kind.namespaced {
-                object.namespace().clone_into(&mut info.namespace);
-            }
-            let call = Self::new(
-                self.cx.clone(),
-                self.request.retarget(info),
-                self.resource.clone(),
-            );
-            match call
-                .remove_in_any_version(object.name(), &options, true, &mut converts)
-                .await
-            {
-                Err(e) if e.code != 404 => return Err(e),
-                _ => {}
+        let mut rest = &objects[..];
+        while !rest.is_empty() {
+            let (batch, later) = rest.split_at(batch_len(rest, objects.len() - rest.len()));
+            rest = later;
+            let deletions = batch
+                .iter()
+                .map(|o| self.remove_member(o, &options, converts));
+            // All run to their end, so that a failure leaves no other object half deleted.
+            for still_converts in join_all(Vec::from_iter(deletions)).await {
+                converts &= still_converts?;
             }
         }
         // The list would have to wait for the converter again.
@@ -86,6 +84,30 @@ impl Call {
         } else {
             Reply::Outcome(Outcome::Success(Status::new(200, "", "")))
         })
+    }
+
+    /// Deletes one object of a collection, and returns whether the converter still works.
+    async fn remove_member(
+        &self,
+        object: &Object,
+        options: &DeleteOptions,
+        mut converts: bool,
+    ) -> Result<bool> {
+        let mut info = self.request.info.clone();
+        object.name().clone_into(&mut info.name);
+        if self.kind.namespaced {
+            object.namespace().clone_into(&mut info.namespace);
+        }
+        let call = Self::new(
+            self.cx.clone(),
+            self.request.retarget(info),
+            self.resource.clone(),
+        );
+        let removal = call.remove_in_any_version(object.name(), options, true, &mut converts);
+        match removal.await {
+            Err(e) if e.code != 404 => Err(e),
+            _ => Ok(converts),
+        }
     }
 
     fn delete_options(&self, body: &Bytes) -> Result<DeleteOptions> {
@@ -404,6 +426,21 @@ impl Call {
             new.remove(at, "finalizers");
         }
     }
+}
+
+/// Returns how many of the next objects of a collection are deleted at once, after `done` others.
+/// A batch shares the store's commits. The first objects go one by one, so that a request which
+/// admission denies stops at once, as in Kubernetes.
+fn batch_len(next: &[Arc<Object>], done: usize) -> usize {
+    if done < MAX_BATCH_OBJECTS {
+        return 1;
+    }
+    let mut bytes = 0;
+    let fitting = next.iter().take(MAX_BATCH_OBJECTS).take_while(|object| {
+        bytes += object.stored().len();
+        bytes <= MAX_BATCH_BYTES
+    });
+    fitting.count().max(1)
 }
 
 /// Kubernetes reads a negative grace period as one second.

@@ -31,6 +31,15 @@ struct Source {
     cached: Option<Collection>,
 }
 
+/// The revision at which a continue token resumes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pages {
+    /// That of the first page.
+    Consistent,
+    /// The latest. A deletion in pages thus keeps no snapshot of what it deletes, and never expires.
+    Latest,
+}
+
 /// The objects of a page.
 struct Selection {
     objects: Vec<Arc<Object>>,
@@ -42,12 +51,12 @@ struct Selection {
 
 impl Call {
     pub(crate) async fn list(&self) -> Result<Reply> {
-        self.page().await.map(Reply::List)
+        self.page(Pages::Consistent).await.map(Reply::List)
     }
 
-    /// Returns the reply to a list, together with its objects.
+    /// Returns the reply to the deletion of a collection, together with its objects.
     pub(crate) async fn collect(&self) -> Result<(Reply, Vec<Arc<Object>>)> {
-        let list = self.page().await?;
+        let list = self.page(Pages::Latest).await?;
         let objects = list.objects.clone();
         Ok((Reply::List(list), objects))
     }
@@ -98,15 +107,33 @@ impl Call {
                 && (self.namespace().is_empty() || object.namespace() == self.namespace())
     }
 
-    async fn page(&self) -> Result<List> {
+    async fn page(&self, pages: Pages) -> Result<List> {
         let options = self.list_options(false)?;
         let source = self.source(&options).await?;
         let Selection {
             objects,
             has_more,
             remaining,
-        } = self.select(&source, &options).await?;
+        } = match self.select(&source, &options).await {
+            Err(status) if status.code == 410 => self.select_from_log(&source, &options).await?,
+            selection => selection?,
+        };
         let next = objects.last().filter(|_| has_more).map(|last| {
+            let last = if self.namespace().is_empty() {
+                last.key()
+            } else {
+                last.name()
+            };
+            let mut token = ContinueToken {
+                revision: None,
+                start: format!("{last}\0"),
+                issued: None,
+                remaining,
+            };
+            if pages == Pages::Latest {
+                return token.write();
+            }
+
             let mut issued = self.unix_seconds();
             if let Some(all) = &source.cached {
                 issued = self.cx.storage.cache.keep(
@@ -116,23 +143,10 @@ impl Call {
                     issued,
                 );
             }
-            let last = if self.namespace().is_empty() {
-                last.key()
-            } else {
-                last.name()
-            };
-            let issued = options
-                .next
-                .as_ref()
-                .and_then(|token| token.issued)
-                .or(Some(issued));
-            ContinueToken {
-                revision: Some(source.revision),
-                start: format!("{last}\0"),
-                issued,
-                remaining,
-            }
-            .write()
+            let first_issued = options.next.as_ref().and_then(|token| token.issued);
+            token.issued = first_issued.or(Some(issued));
+            token.revision = Some(source.revision);
+            token.write()
         });
         Ok(List {
             objects,
@@ -170,6 +184,18 @@ impl Call {
             revision,
             cached: storage.cache.collection_at(resource, revision),
         })
+    }
+
+    /// Selects at a revision that the store has compacted. The log may reach back further.
+    async fn select_from_log(&self, source: &Source, options: &ListOptions) -> Result<Selection> {
+        offload::long_stage().await;
+        let cache = &self.cx.storage.cache;
+        let undone = cache.undo_to(&self.resource.collection, self.namespace(), source.revision);
+        let source = Source {
+            revision: source.revision,
+            cached: Some(undone.ok_or_else(|| self.too_old(options))?),
+        };
+        self.select(&source, options).await
     }
 
     async fn select(&self, source: &Source, options: &ListOptions) -> Result<Selection> {

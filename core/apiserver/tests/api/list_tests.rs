@@ -192,3 +192,54 @@ async fn watch_starts_where_its_options_ask_and_stays_in_its_scope() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn collection_is_deleted_in_pages_whose_tokens_do_not_expire() {
+    let api = simulated().await;
+    for n in 0..250 {
+        create(&api, &format!("m{n}"), 1).await;
+    }
+    let accept = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+    let mut token = String::new();
+    for (deleted, left) in [(100, 150), (100, 50), (50, 0)] {
+        let line = format!("DELETE {MAPS}?limit=100&continue={token}");
+        let page = json_of(&send(&api, &line, &[("accept", accept)], "").await);
+        assert_eq!(page["items"].as_array().unwrap().len(), deleted);
+        assert_eq!(page["items"][0]["kind"], "PartialObjectMetadata");
+        let all = get(&api, MAPS).await;
+        assert_eq!(all["items"].as_array().unwrap().len(), left);
+
+        token = text(&page, "continue").to_owned();
+        let pause = std::time::Duration::from_secs(400);
+        api.server().env.sleep(pause).await;
+    }
+    assert_eq!(token, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn exact_list_of_a_compacted_revision_is_served_while_the_log_reaches_back() {
+    let api = simulated().await;
+    for name in ["a", "b", "c"] {
+        create(&api, name, 1).await;
+    }
+    let before = get(&api, MAPS).await;
+    for value in ["1", "2"] {
+        let patch = json!({"data": {"a": value}});
+        write(&api, &format!("PATCH {MAPS}/a"), patch).await;
+    }
+    write(&api, &format!("DELETE {MAPS}/b"), json!({})).await;
+    create(&api, "d", 1).await;
+    let newest = luthier_store::Revision(api.server().view().revision());
+    api.server().store.compact(newest).await.unwrap();
+
+    let revision = text(&before, "resourceVersion");
+    let exact = format!("{MAPS}?resourceVersion={revision}&resourceVersionMatch=Exact");
+    assert_eq!(get(&api, &exact).await, before);
+    let first = get(&api, &format!("{exact}&limit=1")).await;
+    let rest = format!("{MAPS}?continue={}", text(&first, "continue"));
+    assert_eq!(names(&get(&api, &rest).await), "bc");
+
+    let pause = std::time::Duration::from_secs(320);
+    api.server().env.sleep(pause).await;
+    assert_eq!(names(&get(&api, &exact).await), "410");
+}
