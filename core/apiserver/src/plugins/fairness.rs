@@ -15,8 +15,8 @@ pub(crate) use objects::start;
 
 use crate::{
     extend::{Context, Extensions},
-    request::Request,
-    storage::{Derived, View},
+    request::{Request, Selector},
+    storage::{Derived, Scope, View},
 };
 use config::{Config, Schema};
 use http::{HeaderMap, HeaderName};
@@ -30,6 +30,8 @@ use std::sync::{
 pub(crate) const DEFAULT_SEATS: usize = 600;
 /// A list takes one more seat for each multiple of this size.
 const LIST_BYTES_PER_SEAT: usize = 16 << 10;
+/// A node's pods are counted up to this number, which is worth more seats than a request can get.
+const MAX_COUNTED_PODS: usize = 2000;
 const BORROWING_PERIOD_SECONDS: u64 = 10;
 
 const SCHEMAS: &str = "flowcontrol.apiserver.k8s.io/flowschemas";
@@ -134,16 +136,82 @@ fn width(cx: &Context, view: &View, Request { info, query, .. }: &Request) -> us
     let all = view.collection(&resource.collection);
     let is_filtered = !info.fields.is_empty() || query.some("labelSelector").is_some();
     let limit = query.get("limit").and_then(|limit| limit.parse().ok());
-    let limit = limit
-        .filter(|limit| *limit > 0 && !is_filtered && query.get("resourceVersion") != Some("0"));
-    let count = all.count(&info.namespace).min(limit.unwrap_or(usize::MAX));
-    let sample = all
-        .namespace(&info.namespace)
-        .take(4)
-        .map(|object| object.stored().len());
-    1 + count * sample.max().unwrap_or(0) / LIST_BYTES_PER_SEAT
+    let is_at_past_revision = info.verb != "watch"
+        && query.some("resourceVersion").is_some_and(|at| at != "0")
+        && match query.some("resourceVersionMatch") {
+            Some(matching) => matching == "Exact",
+            None => limit.is_some(),
+        };
+    let limit = limit.filter(|limit| {
+        let is_any_version = query.get("resourceVersion") == Some("0");
+        *limit > 0 && !is_filtered && !is_any_version && !is_at_past_revision
+    });
+
+    // A past revision may come from the store, which has no index. An invalid selector is rejected
+    // later.
+    let has_index = !is_at_past_revision && query.some("continue").is_none();
+    let fields = if has_index { &*info.fields } else { "" };
+    let selector = Selector::parse("", fields).unwrap_or_default();
+    let namespace = resource.kind.namespaced.then_some(&*info.namespace);
+    let scope = Scope::of(&resource.collection, namespace, &selector);
+    let count = match &scope {
+        Scope::All => all.len(),
+        Scope::Namespace(namespace) => all.count(namespace),
+        Scope::Object(_) | Scope::Node(_) => all.scan(&scope, "").take(MAX_COUNTED_PODS).count(),
+    };
+
+    let sample = all.scan(&scope, "").take(4);
+    let object_bytes = sample.map(|object| object.stored().len()).max();
+    1 + count.min(limit.unwrap_or(usize::MAX)) * object_bytes.unwrap_or(0) / LIST_BYTES_PER_SEAT
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        ApiServer, Identity,
+        request::{Info, Query},
+    };
+    use luthier_store::{MemoryStore, StoreExt};
+
+    #[tokio::test(start_paused = true)]
+    async fn list_of_one_nodes_pods_takes_seats_for_those_alone() {
+        let env = Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        let api = ApiServer::builder(env, store.clone())
+            .build()
+            .await
+            .unwrap();
+        let padding = "x".repeat(LIST_BYTES_PER_SEAT);
+        for n in 0..50 {
+            let node = n % 25;
+            let pod = format!(
+                r#"{{"kind":"Pod","apiVersion":"v1","metadata":{{}},"spec":{{"nodeName":"n{node}","hostname":"{padding}"}}}}"#
+            );
+            let key = format!("/registry/core/pods/default/p{n}");
+            store.put(key, pod).await.unwrap();
+        }
+
+        let cx = &api.server().cx;
+        let view = cx.storage.fresh().await.unwrap();
+        for (fields, seats) in [
+            ("", 51),
+            ("spec.nodeName%3Dn1", 3),
+            ("spec.nodeName%3Dx", 1),
+            ("spec.nodeName%3Dx&continue=a", 51),
+            ("spec.nodeName%3Dx&resourceVersion=9&limit=1", 51),
+            ("&resourceVersion=9&resourceVersionMatch=Exact&limit=1", 51),
+        ] {
+            let text = format!("fieldSelector={fields}");
+            let uri = format!("/api/v1/pods?{text}").parse().unwrap();
+            let query = Query::parse(&text);
+            let info = Info::new(&http::Method::GET, &uri, &query);
+            let request = Request::new(Identity::admin(), info, query, HeaderMap::new());
+            assert_eq!(width(cx, &view, &request), seats, "{fields}");
+        }
+    }
 }
