@@ -3,13 +3,13 @@
 use super::ControlPlane;
 #[cfg(feature = "operator")]
 use super::components::Components;
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, compaction::memory_store};
 use kube::Resource;
 use luthier_apiserver::{AdmissionHook, AdmissionRequest, ApiServer, Denial};
 use luthier_core::Metrics;
 use luthier_env::{Cancel, Env};
 use luthier_pki::CertificateAuthority;
-use luthier_store::{MemoryStore, Store};
+use luthier_store::Store;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{fmt, sync::Arc};
 
@@ -224,7 +224,7 @@ impl Builder {
         }
         let store = match self.store.take() {
             Some(store) => store,
-            None => Arc::new(MemoryStore::new(&self.env)),
+            None => Arc::new(memory_store(&self.env)),
         };
         let store = std::mem::take(&mut self.store_wrappers).wrap(store);
         let api = ApiServer::builder(self.env.clone(), store);

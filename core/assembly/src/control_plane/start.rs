@@ -3,6 +3,7 @@
 use super::builder::StoreWrappers;
 use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
+    compaction::memory_store,
     https::{Pki, ReservedPort, certificate_error},
     join::expiry,
     machine::{self, node_name},
@@ -26,7 +27,7 @@ use luthier_env::Env;
 use luthier_net::Protocol;
 use luthier_net_kube::LoadBalancers;
 use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
-use luthier_store::{MemoryStore, Store};
+use luthier_store::Store;
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 /// Duration of the leader-election Leases.
@@ -316,7 +317,7 @@ impl Starting {
                 let text = format!("this server uses {etcd}: enable the feature `etcd` of luthier");
                 return Err(Error::message(ErrorKind::Settings, text));
             }
-            (None, Choice::Memory | Choice::Custom) => Arc::new(MemoryStore::new(env)),
+            (None, Choice::Memory | Choice::Custom) => Arc::new(memory_store(env)),
         };
         let store = wrappers.wrap(store);
         remembered.check_content(&*store).await?;
@@ -346,7 +347,7 @@ impl Starting {
         authority: Option<Arc<pki::CertificateAuthority>>,
         request: Request,
     ) -> Result<State, Error> {
-        let store = own.unwrap_or_else(|| Arc::new(MemoryStore::new(&self.env)));
+        let store = own.unwrap_or_else(|| Arc::new(memory_store(&self.env)));
         let store = wrappers.wrap(store);
         Ok(State {
             settings: request.without_record(&*store).await?,

@@ -20,7 +20,7 @@ const REPLICATED_HISTORY_BYTES: u64 = 128 << 20;
 /// Returns the store's limits. No client compacts a server's store, so history is capped at a
 /// quarter of the quota and cannot raise the NOSPACE alarm by itself.
 pub(crate) fn limits(quota: Option<u64>, replicated: bool) -> Limits {
-    let limits = Limits::default();
+    let limits = crate::compaction::own_store_limits();
     let history = match replicated {
         true => REPLICATED_HISTORY_BYTES,
         false => limits.history,
