@@ -1,4 +1,10 @@
-//! The namespace controller: deletes the content of terminating namespaces, pods first.
+//! The namespace controller: deletes the content of terminating namespaces, pods first
+//! (`pkg/controller/namespace/deletion` of Kubernetes).
+//!
+//! A *pass* deletes the objects of every kind and finds out what remains. A large namespace takes
+//! several reconciles for one pass. While pods terminate, a pass reads only their cache.
+
+mod content;
 
 use crate::{
     conditions,
@@ -6,24 +12,25 @@ use crate::{
     error::{Error, Result},
     finalizers::ignore_obsolete,
     job::TRACKING_FINALIZER,
-    live::concurrently,
     sync::lock,
     time::{api_time, now},
     writer::Writer,
 };
+use content::{Content, Progress, Remaining, Unfinished};
 use k8s_openapi::{
     api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus, Pod},
     apimachinery::pkg::apis::meta::v1::Time,
 };
-use kube::{
-    Api, ResourceExt,
-    api::{DeleteParams, DynamicObject, ListParams},
-};
+use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::MonotonicTime;
-use luthier_kube::{ApiError, KubeSources, ObjectKey, Objects};
+use luthier_kube::{KubeSources, ObjectKey, Objects};
 use luthier_macros::async_impl;
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 /// The finalizer of `spec.finalizers` that stands for a namespace's content.
 const FINALIZER: &str = "kubernetes";
@@ -35,15 +42,37 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// begins after it may finalize the namespace.
 const PROPAGATION_TIME: Duration = Duration::from_secs(5);
 
+/// A reconcile asks for no further page after this time, and leaves the rest to the next one.
+const STEP_TIME: Duration = Duration::from_secs(5);
+
+const PODS: &str = "pods.";
+
 /// The controller that empties and finalizes terminating namespaces.
 #[derive(Debug)]
 pub(crate) struct NamespaceController {
     pub(crate) namespaces: Objects<Namespace>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) writer: Writer,
-    /// The UID of each terminating namespace, and the time at which it was first observed
-    /// terminating.
-    pub(crate) seen: Mutex<BTreeMap<ObjectKey, (Option<String>, MonotonicTime)>>,
+    /// The terminating namespaces.
+    pub(crate) seen: Mutex<BTreeMap<ObjectKey, Arc<Deletion>>>,
+}
+
+/// The state of one namespace's deletion. Losing it only repeats work.
+#[derive(Debug)]
+pub(crate) struct Deletion {
+    uid: Option<String>,
+    /// A pass that begins at this time or later may finalize the namespace.
+    propagated_at: MonotonicTime,
+    pass: Mutex<Pass>,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Pass {
+    /// The next pass is due at this time, or when no pod is left.
+    Due(MonotonicTime),
+    /// A pass began at this time.
+    Running(MonotonicTime),
 }
 
 #[async_impl]
@@ -81,32 +110,44 @@ impl ControlLoop for NamespaceController {
             lock(&self.seen).remove(key);
             return Ok(Next::Done);
         };
-        let wait = self.propagation_wait(key, &namespace, cx.env.now());
+        let start = cx.env.now();
+        let deletion = self.deletion(key, &namespace, start);
+        let pass = *lock(&deletion.pass);
+        let began_at = match pass {
+            Pass::Due(at) if start < at && self.has_pods(key) => {
+                return Ok(Next::After(at - start));
+            }
+            Pass::Due(_) => start,
+            Pass::Running(since) => since,
+        };
+        *lock(&deletion.pass) = Pass::Running(began_at);
+
         let discovery = discovery::discover(self.writer.client()).await?;
         // The name may belong to a new namespace by now, whose content must not be touched.
         let Some(namespace) = self.writer.get_live(&*namespace).await?.filter(held) else {
             return Ok(Next::Done);
         };
-        let at = api_time(now(&cx.env));
-        let mut found = Blockers::default();
-        let (pods, mut rest): (Vec<_>, Vec<_>) = discovery
-            .kinds
-            .into_iter()
-            .filter(|k| k.namespaced && k.supports(&["delete"]))
-            .partition(|k| k.resource.group.is_empty() && k.resource.plural == "pods");
-        self.delete_content(&key.name, &pods, &mut found).await;
-        if found.is_clear() {
-            self.delete_content(&key.name, &rest, &mut found).await;
-        } else if found.finalizers.contains_key(TRACKING_FINALIZER) {
-            // A Job with `backoffLimitPerIndex` keeps a failed pod until it has replaced it, which
-            // a terminating namespace does not allow.
-            rest.retain(|k| k.name() == "jobs.batch");
-            self.delete_content(&key.name, &rest, &mut found).await;
-        }
+        let content = Content {
+            env: &cx.env,
+            client: self.writer.client(),
+            namespace: &key.name,
+            progress: &deletion.progress,
+            until: start + STEP_TIME,
+        };
+        let Ok(mut found) = self.delete_content(&content, discovery.kinds).await else {
+            return Ok(Next::After(Duration::ZERO));
+        };
         found.undiscovered = Vec::from_iter(discovery.failed);
-        if found.is_clear() && !wait.is_zero() {
-            return Ok(Next::After(wait));
+
+        // Pods that are terminating need not be deleted again.
+        let terminating = self.has_pods(key).then_some(PODS);
+        deletion.progress.restart(terminating);
+        *lock(&deletion.pass) = Pass::Due(cx.env.now() + RECHECK_INTERVAL);
+        if found.is_clear() && began_at < deletion.propagated_at {
+            return Ok(Next::After(deletion.propagated_at - cx.env.now()));
         }
+
+        let at = api_time(now(&cx.env));
         let mut status = namespace.status.clone().unwrap_or_default();
         found.write_conditions(&mut status, &at);
         if found.is_clear() {
@@ -132,84 +173,58 @@ impl ControlLoop for NamespaceController {
 }
 
 impl NamespaceController {
-    /// Returns how much of [`PROPAGATION_TIME`] is left.
-    fn propagation_wait(
+    fn deletion(
         &self,
         key: &ObjectKey,
         namespace: &Namespace,
         now: MonotonicTime,
-    ) -> Duration {
+    ) -> Arc<Deletion> {
         let mut all = lock(&self.seen);
-        let seen = all.entry(key.clone()).or_insert((namespace.uid(), now));
-        if seen.0 != namespace.metadata.uid {
-            *seen = (namespace.uid(), now);
+        if let Some(known) = all.get(key).filter(|d| d.uid == namespace.metadata.uid) {
+            return known.clone();
         }
-        (seen.1 + PROPAGATION_TIME) - now
+        let new = Arc::new(Deletion {
+            uid: namespace.uid(),
+            propagated_at: now + PROPAGATION_TIME,
+            pass: Mutex::new(Pass::Due(now)),
+            progress: Progress::default(),
+        });
+        all.insert(key.clone(), new.clone());
+        new
     }
 
-    /// Deletes all objects of these kinds and records in `found` what remains.
-    async fn delete_content(&self, namespace: &str, kinds: &[ServedKind], found: &mut Blockers) {
-        let deletions = Vec::from_iter(kinds.iter().map(|k| self.delete_all(namespace, k)));
-        let left = concurrently(deletions).await;
-        for (kind, left) in kinds.iter().zip(left) {
-            match left {
-                Ok(left) if left.count > 0 => {
-                    for (finalizer, n) in left.finalizers {
-                        *found.finalizers.entry(finalizer).or_default() += n;
-                    }
-                    found.content.insert(kind.name(), left.count);
-                }
-                Ok(_) => {}
-                Err(kube::Error::Api(s)) if matches!(s.code, 404 | 405) => {}
-                Err(e) => found.failures.push(format!("{}: {e}", kind.name())),
-            }
-        }
+    fn has_pods(&self, namespace: &ObjectKey) -> bool {
+        self.pods.count("namespace", &namespace.name) > 0
     }
 
-    async fn delete_all(&self, namespace: &str, kind: &ServedKind) -> kube::Result<Remaining> {
-        let api: Api<DynamicObject> =
-            Api::namespaced_with(self.writer.client().clone(), namespace, &kind.resource);
-        let (all, params) = (ListParams::default(), DeleteParams::background());
-        if kind.supports(&["list"])
-            && api
-                .list_metadata(&all.clone().limit(1))
-                .await?
-                .items
-                .is_empty()
-        {
-            return Ok(Remaining::default());
+    /// Continues a pass, and returns what remains at its end.
+    async fn delete_content(
+        &self,
+        content: &Content<'_>,
+        mut kinds: Vec<ServedKind>,
+    ) -> std::result::Result<Blockers, Unfinished> {
+        kinds.retain(|k| k.namespaced && k.supports(&["delete"]));
+        // Both groups serve the same objects.
+        if kinds.iter().any(|k| k.name() == "events.") {
+            kinds.retain(|k| k.name() != "events.events.k8s.io");
         }
-        tracing::debug!(
-            resource = kind.resource.plural,
-            reason = "the namespace is terminating",
-            "deleting all"
-        );
-        if kind.supports(&["deletecollection"]) {
-            api.delete_collection(&params, &all).await?;
-        } else {
-            for object in api.list_metadata(&all).await?.items {
-                match api.delete(&object.name_any(), &params).await {
-                    Err(e) if !e.is_not_found() => return Err(e),
-                    _ => {}
-                }
-            }
-        }
-        let mut left = Remaining::default();
-        for object in api.list_metadata(&all).await?.items {
-            left.count += 1;
-            for finalizer in object.finalizers() {
-                *left.finalizers.entry(finalizer.clone()).or_default() += 1;
-            }
-        }
-        Ok(left)
-    }
-}
 
-/// The remaining objects of one kind.
-#[derive(Default)]
-struct Remaining {
-    count: usize,
-    finalizers: BTreeMap<String, usize>,
+        let mut found = Blockers::default();
+        if let Some(index) = kinds.iter().position(|k| k.name() == PODS) {
+            let pods = kinds.remove(index);
+            found.add(&pods, content.delete_pods(&pods, &self.pods).await?);
+        }
+        if !found.is_clear() {
+            // A Job with `backoffLimitPerIndex` keeps a failed pod until it has replaced it, which
+            // a terminating namespace does not allow.
+            let has_jobs = found.finalizers.contains_key(TRACKING_FINALIZER);
+            kinds.retain(|k| has_jobs && k.name() == "jobs.batch");
+        }
+        for (kind, left) in kinds.iter().zip(content.delete(&kinds).await?) {
+            found.add(kind, left);
+        }
+        Ok(found)
+    }
 }
 
 /// The reasons why a namespace cannot be finalized yet.
@@ -225,6 +240,18 @@ struct Blockers {
 }
 
 impl Blockers {
+    fn add(&mut self, kind: &ServedKind, left: Remaining) {
+        if left.count > 0 {
+            self.content.insert(kind.name(), left.count);
+        }
+        for (finalizer, n) in left.finalizers {
+            *self.finalizers.entry(finalizer).or_default() += n;
+        }
+        if let Some(cause) = left.failure {
+            self.failures.push(format!("{}: {cause}", kind.name()));
+        }
+    }
+
     fn is_clear(&self) -> bool {
         self.content.is_empty() && self.failures.is_empty() && self.undiscovered.is_empty()
     }

@@ -5,6 +5,8 @@ use kube::api::PropagationPolicy::{Foreground, Orphan};
 use luthier_controllers::Options;
 use serde_json::{Value, json};
 
+mod scale;
+
 const TEAM_MAPS: &str = "/api/v1/namespaces/team/configmaps";
 const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
 
