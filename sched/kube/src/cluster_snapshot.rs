@@ -13,7 +13,6 @@ use k8s_openapi::api::{
     storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment},
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams};
-use luthier_core::MemoryCache;
 use luthier_kube::{ApiError, ObjectKey, Objects, key_of};
 use luthier_sched::{NodeId, PodInfo, PodUid, Scheduler, Snapshot};
 use serde::de::DeserializeOwned;
@@ -76,10 +75,10 @@ where
 
 pub(crate) fn cache<K>(objects: Vec<K>) -> Objects<K>
 where
-    K: Resource + Send + Sync + 'static,
+    K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static,
 {
-    let index = |o: &K| o.meta().namespace.iter().cloned().collect();
-    let cache = MemoryCache::<ObjectKey, K>::synced().with_index("namespace", index);
+    let cache = luthier_kube::indexed::<K>();
+    cache.set_synced();
     for object in objects {
         cache.put(key_of(&object), object);
     }

@@ -4,7 +4,7 @@ use k8s_openapi::api::{
     core::v1::{Pod, ReplicationController, Service},
 };
 use luthier_core::{Key, Sources};
-use luthier_kube::{ObjectKey, Objects, VersionedField, controller_of};
+use luthier_kube::{ObjectKey, Objects, SelectExt, Selects, VersionedField, controller_of};
 use luthier_sched::{Operator, PodSelector, Requirement};
 use std::collections::BTreeMap;
 
@@ -49,42 +49,32 @@ impl Workloads {
     /// its controller.
     pub(crate) fn peers(&self, pod: &Pod) -> PodSelector {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let none = BTreeMap::new();
-        let labels = pod.metadata.labels.as_ref().unwrap_or(&none);
         let mut equal = BTreeMap::new();
-        for service in self.services.by_index("namespace", namespace) {
-            let selector = service.spec.as_ref().and_then(|s| s.selector.as_ref());
-            let Some(selector) = selector else {
-                continue;
-            };
-            if selector
-                .iter()
-                .all(|(key, value)| labels.get(key) == Some(value))
-            {
-                equal.extend(selector.clone());
-            }
+        for service in self.services.selecting(pod) {
+            equal.extend(
+                service
+                    .selector()
+                    .and_then(|s| s.match_labels)
+                    .into_iter()
+                    .flatten(),
+            );
         }
+
         let mut more = vec![];
         if let Some(owner) = controller_of(pod) {
             let key = ObjectKey::new(namespace, &*owner.name);
             match (&*owner.api_version, &*owner.kind) {
                 ("v1", "ReplicationController") => {
-                    let spec = self.controllers.get(&key).and_then(|c| c.spec.clone());
-                    equal.extend(spec.and_then(|s| s.selector).into_iter().flatten());
+                    let own = self.controllers.get(&key).and_then(|c| c.selector());
+                    equal.extend(own.and_then(|s| s.match_labels).into_iter().flatten());
                 }
                 ("apps/v1", "ReplicaSet") => {
-                    let spec = self
-                        .replica_sets
-                        .get(&key)
-                        .and_then(|c| c.spec.optional().cloned());
-                    more.extend(spec.map(|s| selector(Some(&s.selector)).requirements));
+                    let own = self.replica_sets.get(&key).and_then(|s| s.selector());
+                    more.extend(own.map(|s| selector(Some(&s)).requirements));
                 }
                 ("apps/v1", "StatefulSet") => {
-                    let spec = self
-                        .stateful_sets
-                        .get(&key)
-                        .and_then(|c| c.spec.optional().cloned());
-                    more.extend(spec.map(|s| selector(Some(&s.selector)).requirements));
+                    let own = self.stateful_sets.get(&key).and_then(|s| s.selector());
+                    more.extend(own.map(|s| selector(Some(&s)).requirements));
                 }
                 _ => {}
             }
