@@ -13,11 +13,14 @@ use kube::{
     Resource, ResourceExt,
     core::{Selector, SelectorExt},
 };
-use luthier_kube::{ObjectKey, Objects, controller_of, key_of, owned_by};
+use luthier_kube::{ObjectKey, Objects, SelectExt, Selects, controller_of, key_of, owned_by};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
+
+/// Up to this many orphans in a namespace are scanned, which spares the cache its label index.
+const MAX_SCANNED_ORPHANS: usize = 64;
 
 /// Returns whether `selector` matches the labels of `object`.
 pub(crate) fn matches<T: Resource>(selector: &Selector, object: &T) -> bool {
@@ -43,7 +46,7 @@ pub(crate) fn dependents<C: Kind>(cache: &Objects<C>, owner: &impl Resource) -> 
 }
 
 /// Classifies the cached objects that `parent` owns or could adopt and that `wanted` accepts.
-pub(crate) fn find<P: Kind, C: Kind>(
+pub(crate) fn find<P: Kind + Selects, C: Kind>(
     cache: &Objects<C>,
     parent: &P,
     selector: &Selector,
@@ -52,9 +55,14 @@ pub(crate) fn find<P: Kind, C: Kind>(
     let meta = parent.meta();
     // Orphans are read first: one whose adoption reaches the cache between the two reads is then
     // seen twice, not missed.
-    let mut orphans = cache.by_index("orphan", meta.namespace.as_deref().unwrap_or(""));
+    let namespace = meta.namespace.as_deref().unwrap_or("");
+    let mut orphans = if cache.count("orphan", namespace) <= MAX_SCANNED_ORPHANS {
+        cache.by_index("orphan", namespace)
+    } else {
+        cache.selected_by(parent)
+    };
     let mut owned = dependents(cache, parent);
-    orphans.retain(|c| wanted(c));
+    orphans.retain(|c| controller_of(&**c).is_none() && wanted(c));
     owned.retain(|c| wanted(c));
     if !orphans.is_empty() {
         let controlled = owned.iter().filter(|c| controller_of(&***c).is_some());
@@ -181,11 +189,12 @@ fn ignore_unclaimable(e: Error) -> Result<()> {
     }
 }
 
-/// Returns the parents to enqueue for a child: its controller, or all that could adopt it.
-pub(crate) fn parents<P: Kind, C: Kind>(
+/// Returns the parents to enqueue for a child: its controller, or all that select it and that
+/// `may_adopt` accepts.
+pub(crate) fn parents<P: Kind + Selects, C: Kind>(
     child: &C,
     parents: &Objects<P>,
-    selector: impl Fn(&P) -> Option<Selector>,
+    may_adopt: impl Fn(&P) -> bool,
 ) -> Vec<ObjectKey> {
     let meta = child.meta();
     let namespace = meta.namespace.clone().unwrap_or_default();
@@ -194,10 +203,8 @@ pub(crate) fn parents<P: Kind, C: Kind>(
         Some(_) => vec![],
         None if meta.labels.is_none() || meta.deletion_timestamp.is_some() => vec![],
         None => {
-            let in_namespace = parents.by_index("namespace", &namespace);
-            let adopters = in_namespace
-                .iter()
-                .filter(|p| selector(p).is_some_and(|s| matches(&s, child)));
+            let selecting = parents.selecting(child);
+            let adopters = selecting.iter().filter(|p| may_adopt(p));
             adopters.map(|p| key_of(&**p)).collect()
         }
     }

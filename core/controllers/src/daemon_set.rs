@@ -9,25 +9,28 @@ use crate::{
     expectations::Expectations,
     history::History,
     live::concurrently,
+    nodes::taints::taints_of,
+    pacing::Pacing,
     pod_control::{BURST_REPLICAS, Parent, PodControl},
-    pod_status::phase,
+    pod_status::{self, phase, replica_changed},
+    progress::STATUS_INTERVAL,
     stateful_set::REVISION,
     sync::lock,
     template,
-    time::{add_seconds, now, until},
+    time::{add_seconds, now, requeue, until},
     writer::{Writer, subject},
 };
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::{
-    apps::v1::{ControllerRevision, DaemonSet},
+    apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus},
     core::v1::{Node, Pod, PodSpec},
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::HashMap;
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, Recorder, VersionedField, key_of, owned_by, version_of,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, VersionedField, key_of, owned_by,
 };
 use luthier_macros::async_impl;
 use placement::Eligibility;
@@ -50,6 +53,7 @@ pub(crate) struct DaemonSetController {
     writer: Writer,
     recorder: Recorder,
     expectations: Expectations<ObjectKey>,
+    pacing: Pacing,
     failures: Mutex<HashMap<ObjectKey, FailedPodBackoff>>,
 }
 
@@ -79,6 +83,7 @@ impl DaemonSetController {
             writer,
             recorder,
             expectations: Expectations::new(),
+            pacing: Pacing::default(),
             failures: Mutex::default(),
         }
     }
@@ -108,6 +113,45 @@ impl DaemonSetController {
         Ok(())
     }
 
+    /// Writes the status, unless it is up to date or can wait. Returns the time for which it waits.
+    async fn report(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        set: &DaemonSet,
+        status: &DaemonSetStatus,
+    ) -> Result<Option<Duration>> {
+        if set.status.as_ref() == Some(status) {
+            return Ok(None);
+        }
+        if !plan::is_urgent(set, status)
+            && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
+        {
+            return Ok(Some(wait));
+        }
+
+        let written = self.writer.update_status_returning_version(set, |s| {
+            s.status = Some(status.clone());
+            true
+        });
+        self.expectations.record_write(key, written.await?);
+        self.pacing.record_write(cx, key);
+        Ok(None)
+    }
+
+    /// Resets the backoff when the spec changes, and for a node that has had no failure for twice
+    /// the maximum delay.
+    fn expire_backoffs(&self, key: &ObjectKey, set: &DaemonSet, at: Timestamp) {
+        let mut all = lock(&self.failures);
+        let failures = all.entry(key.clone()).or_default();
+        let spec = (set.uid(), set.metadata.generation);
+        let same = failures.spec == spec;
+        failures
+            .by_node
+            .retain(|_, (_, until)| same && add_seconds(*until, 2 * MAX_BACKOFF_SECONDS) >= at);
+        failures.spec = spec;
+    }
+
     /// Checks whether a failed pod on `node` may be replaced now. The error is the end of the
     /// backoff.
     fn check_backoff(
@@ -118,14 +162,6 @@ impl DaemonSetController {
     ) -> std::result::Result<(), Timestamp> {
         let mut all = lock(&self.failures);
         let failures = all.entry(key_of(set)).or_default();
-        let spec = (set.uid(), set.metadata.generation);
-        // The backoff resets when the spec changes, and for a node that has had no failure for
-        // twice the maximum delay.
-        let same = failures.spec == spec;
-        failures
-            .by_node
-            .retain(|_, (_, until)| same && add_seconds(*until, 2 * MAX_BACKOFF_SECONDS) >= at);
-        failures.spec = spec;
         let (count, until) = failures
             .by_node
             .entry(node.to_owned())
@@ -141,12 +177,11 @@ impl DaemonSetController {
 
 /// Returns whether a change of a node can affect placement. Heartbeats cannot.
 fn affects_placement(change: &Delta<Node>) -> bool {
-    let taints = |n: &Node| n.spec.as_ref().and_then(|s| s.taints.clone());
     match change {
         Delta::Upsert {
             old: Some(old),
             new,
-        } => old.metadata.labels != new.metadata.labels || taints(old) != taints(new),
+        } => old.metadata.labels != new.metadata.labels || taints_of(old) != taints_of(new),
         Delta::Synced => false,
         _ => true,
     }
@@ -165,10 +200,11 @@ impl ControlLoop for DaemonSetController {
         s.objects(&self.sets)
             .owned::<DaemonSet, _>(self.history.cache());
         let sets = self.sets.clone();
-        s.watch(&**self.pods.cache(), move |pod: &Pod| {
-            controller_ref::parents(pod, &sets, |s| {
-                controller_ref::selector(&s.spec.optional()?.selector)
-            })
+        let pods = self.pods.cache().when(|old, new| {
+            replica_changed(old, new) || pod_status::node(old) != pod_status::node(new)
+        });
+        s.watch(&*pods, move |pod: &Pod| {
+            controller_ref::parents(pod, &sets, |_| true)
         });
         let sets = self.sets.clone();
         s.stream(self.nodes.subscribe().map(move |change| {
@@ -182,12 +218,17 @@ impl ControlLoop for DaemonSetController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        if let Some(wait) = self.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         self.nodes.ready().await;
         self.sets.observed(self.expectations.last(key).0).await;
         let Some(set) = self.sets.get(key) else {
             self.pods.forget(key);
             self.history.forget(key);
             self.expectations.forget(key);
+            self.pacing.forget(key);
             lock(&self.failures).remove(key);
             return Ok(Next::Done);
         };
@@ -207,7 +248,8 @@ impl ControlLoop for DaemonSetController {
             owner: owned_by(&*set),
             selector: &selector,
         };
-        self.pods.catch_up(&parent).await?;
+        let is_caught_up = self.pods.is_caught_up(key);
+        self.pods.wait_for_own_writes(&parent).await?;
         let pods = self.pods.claim(&parent, |_| true).await?;
         let revisions = self
             .history
@@ -215,8 +257,14 @@ impl ControlLoop for DaemonSetController {
             .await?;
         let hash = self.history.hash_of(&revisions.latest);
         let at = now(&cx.env);
-        let mut plan = plan::plan(&set, &self.nodes.list(), &pods, hash, at);
+        let nodes = self.nodes.list();
+        let mut plan = plan::plan(&set, &nodes, &pods, hash, at);
+        if !is_caught_up && !plan.is_idle(&set) {
+            self.pods.catch_up(&parent).await?;
+            return Ok(Next::After(Duration::ZERO));
+        }
 
+        self.expire_backoffs(key, &set, at);
         for (node, pod) in std::mem::take(&mut plan.terminal) {
             if phase(&pod) == "Succeeded" {
                 let note = format!(
@@ -243,8 +291,15 @@ impl ControlLoop for DaemonSetController {
                 }
             }
         }
+
         plan.delete.truncate(BURST_REPLICAS);
-        if !plan.delete.is_empty() || !plan.create.is_empty() {
+        plan.create.truncate(BURST_REPLICAS);
+        let postponed = self.pods.postpone(&cx.env, &parent, &mut plan.create);
+        let writes = plan.delete.len() + plan.create.len();
+        self.pacing
+            .record_work(cx, key, nodes.len().max(pods.len()), writes);
+
+        if writes > 0 {
             self.writer.confirm(&*set).await?;
             let pod_spec = spec.template.spec.clone().unwrap_or_default();
             self.confirm_ineligible(pod_spec, &plan.delete).await?;
@@ -253,16 +308,13 @@ impl ControlLoop for DaemonSetController {
             .pods
             .delete(&parent, &plan.delete, "the plan has chosen it")
             .await;
-        let nodes = plan.create.iter().take(BURST_REPLICAS);
-        let new = nodes.map(|n| pod(&set, n, hash, &parent)).collect();
+        let new = plan
+            .create
+            .iter()
+            .map(|n| pod(&set, n, hash, &parent))
+            .collect();
         let (_, created) = self.pods.create(&cx.env, &parent, new).await;
-        if set.status.as_ref() != Some(&plan.status) {
-            let written = self
-                .writer
-                .update_status(&*set, |s| s.status = Some(plan.status.clone()));
-            self.expectations
-                .record_write(key, version_of(&written.await?));
-        }
+        let deferred = self.report(cx, key, &set, &plan.status).await?;
         deleted.and(created)?;
         let live: BTreeSet<&str> = pods
             .iter()
@@ -272,10 +324,10 @@ impl ControlLoop for DaemonSetController {
         self.history
             .trim::<DaemonSet>(&revisions.past, &live, spec.revision_history_limit)
             .await?;
-        Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
-            Some(wait) => Next::After(wait.max(Duration::from_millis(10))),
-            None => Next::Done,
-        })
+
+        let due = plan.requeue_at.and_then(|t| until(t, at));
+        let due = due.map(|wait| wait.max(Duration::from_millis(10)));
+        Ok(requeue([due, deferred, postponed]))
     }
 }
 

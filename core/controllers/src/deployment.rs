@@ -10,8 +10,10 @@ use crate::{
     conditions, controller_ref,
     error::{Error, ErrorKind, Result},
     expectations::Expectations,
+    pacing::Pacing,
     pod_status::is_terminal,
-    time::{now, until},
+    progress::STATUS_INTERVAL,
+    time::{now, requeue, until},
     writer::{DeleteOptions, Kind, Writer},
 };
 use futures::StreamExt;
@@ -28,7 +30,7 @@ use luthier_kube::{
 use luthier_macros::async_impl;
 use plan::{Change, Plan, size};
 use status::{PROGRESSING, condition};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// The controller that creates and scales the ReplicaSets of Deployments.
 #[derive(Debug)]
@@ -40,6 +42,7 @@ pub(crate) struct DeploymentController {
     pub(crate) recorder: Recorder,
     /// This controller's writes to ReplicaSets, and to Deployments.
     pub(crate) expectations: (Expectations<ObjectKey>, Expectations<ObjectKey>),
+    pub(crate) pacing: Pacing,
 }
 
 #[async_impl]
@@ -55,9 +58,7 @@ impl ControlLoop for DeploymentController {
         s.objects(&self.deployments);
         let deployments = self.deployments.clone();
         s.watch(&*self.sets, move |set: &ReplicaSet| {
-            controller_ref::parents(set, &deployments, |d| {
-                controller_ref::selector(&d.spec.optional()?.selector)
-            })
+            controller_ref::parents(set, &deployments, |_| true)
         });
         // Recreate waits for old pods to end. The status of their ReplicaSet need not report that,
         // or may do so before the pod cache does.
@@ -90,6 +91,7 @@ impl ControlLoop for DeploymentController {
         let Some(d) = self.deployments.get(key) else {
             self.expectations.0.forget(key);
             self.expectations.1.forget(key);
+            self.pacing.forget(key);
             return Ok(Next::Done);
         };
         let spec = d.spec.optional();
@@ -113,7 +115,7 @@ impl ControlLoop for DeploymentController {
                 .is_none_or(|(a, b)| !revision::equal_ignoring_hash(a, b))
         };
         self.pods.ready().await;
-        let old_pods = sets.iter().filter(is_old).any(|s| {
+        let has_pods = |s: &Arc<ReplicaSet>| {
             // A ReplicaSet that has not observed its scale-down may still be creating pods.
             let status = s.status.as_ref();
             status.and_then(|s| s.observed_generation) < s.metadata.generation
@@ -121,14 +123,13 @@ impl ControlLoop for DeploymentController {
                 || controller_ref::dependents(&self.pods, &**s)
                     .iter()
                     .any(|p| !is_terminal(p))
-        });
+        };
+        let old_pods = rollout::Limits::of(&d).recreate && sets.iter().filter(is_old).any(has_pods);
         let at = now(&cx.env);
         let plan = plan::plan(&d, sets, old_pods, owner, at);
-        self.apply(key, &d, &plan, at).await?;
-        Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
-            Some(wait) => Next::After(wait),
-            None => Next::Done,
-        })
+        let deferred = self.apply(cx, key, &d, &plan, at).await?;
+        let deadline = plan.requeue_at.and_then(|t| until(t, at));
+        Ok(requeue([deadline, deferred]))
     }
 }
 
@@ -142,13 +143,15 @@ fn controller<P: Kind>(child: &impl Kind, parents: &Objects<P>) -> Option<Arc<P>
 }
 
 impl DeploymentController {
+    /// Applies a plan. Returns the time for which the write of its status has to wait, if any.
     async fn apply(
         &self,
+        cx: &Ctx,
         key: &ObjectKey,
         d: &Deployment,
         plan: &Plan,
         at: jiff::Timestamp,
-    ) -> Result<()> {
+    ) -> Result<Option<Duration>> {
         if plan.create.is_some() || !plan.change.is_empty() || !plan.remove.is_empty() {
             self.writer.confirm(d).await?;
         }
@@ -164,7 +167,10 @@ impl DeploymentController {
                         self.record_scaling_event(d, &created, 0, size(&created));
                     }
                 }
-                Err(e) => return self.handle_create_error(key, d, set, e, at).await,
+                Err(e) => {
+                    self.handle_create_error(key, d, set, e, at).await?;
+                    return Ok(None);
+                }
             }
         }
         for change in &plan.change {
@@ -178,6 +184,17 @@ impl DeploymentController {
                 )
                 .await?;
         }
+        self.report(cx, key, d, plan).await
+    }
+
+    /// Writes the status and the revision, unless they are up to date or can wait.
+    async fn report(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        d: &Deployment,
+        plan: &Plan,
+    ) -> Result<Option<Duration>> {
         let revision = plan.revision.map(|n| n.to_string());
         let has = d
             .metadata
@@ -185,27 +202,36 @@ impl DeploymentController {
             .as_ref()
             .and_then(|a| a.get(revision::REVISION));
         let renumbered = revision.as_ref().is_some_and(|r| has != Some(r));
-        if renumbered || d.status.as_ref() != Some(&plan.status) {
-            let write = |live: &mut Deployment| {
-                let current = live.status == d.status;
-                live.status = Some(plan.status.clone());
-                if let Some(r) = &revision {
-                    live.annotations_mut()
-                        .insert(revision::REVISION.to_owned(), r.clone());
-                }
-                current
-            };
-            let written = self.writer.update_status_if(d, write).await?;
-            self.expectations.1.record_write(key, version_of(&written));
+        if !renumbered && d.status.as_ref() == Some(&plan.status) {
+            return Ok(None);
         }
-        Ok(())
+        if !renumbered
+            && !status::is_urgent(d, &plan.status)
+            && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
+        {
+            return Ok(Some(wait));
+        }
+
+        let write = |live: &mut Deployment| {
+            let current = live.status == d.status;
+            live.status = Some(plan.status.clone());
+            if let Some(r) = &revision {
+                live.annotations_mut()
+                    .insert(revision::REVISION.to_owned(), r.clone());
+            }
+            current
+        };
+        let written = self.writer.update_status_returning_version(d, write);
+        self.expectations.1.record_write(key, written.await?);
+        self.pacing.record_write(cx, key);
+        Ok(None)
     }
 
     async fn change(&self, key: &ObjectKey, d: &Deployment, change: &Change) -> Result<()> {
         let was = size(&change.set);
         let changed = self
             .writer
-            .update(
+            .update_returning_version(
                 &*change.set,
                 "the rollout needs another size or revision",
                 |s| {
@@ -225,7 +251,7 @@ impl DeploymentController {
                 },
             )
             .await?;
-        self.expectations.0.record_write(key, version_of(&changed));
+        self.expectations.0.record_write(key, changed);
         if change.replicas != was {
             self.record_scaling_event(d, &change.set, was, change.replicas);
         }

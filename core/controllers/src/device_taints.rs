@@ -4,6 +4,7 @@ use crate::{
     error::{Error, Result},
     nodes::evict,
     pod_status::{is_active, node},
+    source_index::SourceIndex,
     time::{add_seconds, now, until},
     writer::Writer,
 };
@@ -16,22 +17,34 @@ use k8s_openapi::api::{
     },
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of};
+use luthier_kube::{Informers, ObjectKey, Objects, Recorder, key_of};
 use luthier_macros::async_impl;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The retry delay for a consumer that is not bound or cached yet, and for a stale cache.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct DeviceTaintEvictionController {
-    pub(crate) claims: Objects<ResourceClaim>,
-    pub(crate) slices: Objects<ResourceSlice>,
-    pub(crate) pods: Objects<Pod>,
-    pub(crate) writer: Writer,
-    pub(crate) recorder: Recorder,
+    claims: Objects<ResourceClaim>,
+    claims_by_pool: SourceIndex<ResourceClaim>,
+    slices_by_pool: SourceIndex<ResourceSlice>,
+    pods: Objects<Pod>,
+    writer: Writer,
+    recorder: Recorder,
     /// The controller's start time. Time before it does not count against a toleration.
-    pub(crate) started: Timestamp,
+    started: Timestamp,
+}
+
+/// Returns the index value of a slice's pool.
+fn pool_of(slice: &ResourceSlice) -> String {
+    format!("{}/{}", slice.spec.driver, slice.spec.pool.name)
+}
+
+/// Returns the index values of the pools from which a claim has devices.
+fn pools_of(claim: &ResourceClaim) -> Vec<String> {
+    let pools = devices(claim).map(|device| format!("{}/{}", device.driver, device.pool));
+    BTreeSet::from_iter(pools).into_iter().collect()
 }
 
 fn devices(claim: &ResourceClaim) -> impl Iterator<Item = &Allocated> {
@@ -97,16 +110,16 @@ impl ControlLoop for DeviceTaintEvictionController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        let claims = self.claims.clone();
-        s.objects(&self.claims)
-            .watch(&*self.slices, move |slice: &ResourceSlice| {
-                if taints(slice).next().is_none() {
-                    return vec![];
-                }
-                let mut claims = claims.list();
-                claims.retain(|claim| devices(claim).any(|device| is_in_pool(device, slice)));
-                claims.iter().map(|claim| key_of(&**claim)).collect()
-            });
+        s.deltas(self.claims_by_pool.subscribe(), |claim| vec![key_of(claim)]);
+
+        let claims = self.claims_by_pool.clone();
+        s.deltas(self.slices_by_pool.subscribe(), move |slice| {
+            if taints(slice).next().is_none() {
+                return vec![];
+            }
+            let claims = claims.get(&pool_of(slice));
+            claims.iter().map(|claim| key_of(&**claim)).collect()
+        });
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
@@ -168,11 +181,28 @@ impl ControlLoop for DeviceTaintEvictionController {
 }
 
 impl DeviceTaintEvictionController {
+    pub(crate) fn new(
+        informers: &Informers,
+        writer: Writer,
+        recorder: Recorder,
+        started: Timestamp,
+    ) -> Self {
+        Self {
+            claims: informers.optional(),
+            claims_by_pool: SourceIndex::new(informers.optional(), pools_of),
+            slices_by_pool: SourceIndex::new(informers.optional(), |slice| vec![pool_of(slice)]),
+            pods: informers.all(),
+            writer,
+            recorder,
+            started,
+        }
+    }
+
     /// Returns a claim's earliest deadline and the slice that sets it. Only the newest generation
     /// of a pool counts.
     fn earliest(&self, claim: &ResourceClaim) -> Option<(Timestamp, Arc<ResourceSlice>)> {
-        devices(claim).next()?;
-        let slices = self.slices.list();
+        let pools = pools_of(claim);
+        let slices = Vec::from_iter(pools.iter().flat_map(|pool| self.slices_by_pool.get(pool)));
         let is_outdated = |old: &ResourceSlice| {
             slices.iter().any(|new| {
                 (&new.spec.driver, &new.spec.pool.name) == (&old.spec.driver, &old.spec.pool.name)

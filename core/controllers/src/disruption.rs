@@ -4,11 +4,11 @@
 mod stale_target;
 
 use crate::{
-    controller_ref::{matches, selector},
     discovery,
     error::{Error, ErrorKind, Result},
     int_or_percent::{Round, scaled_value},
-    pod_status::is_ready,
+    pacing::Pacing,
+    pod_status::{is_ready, replica_changed},
     time::{add_seconds, api_time, now, until},
     writer::{Kind, Writer},
 };
@@ -25,9 +25,12 @@ use k8s_openapi::{
         util::intstr::IntOrString,
     },
 };
-use kube::{Api, ResourceExt, api::DynamicObject, core::Selector};
+use kube::{Api, ResourceExt, api::DynamicObject};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of};
+use luthier_kube::{
+    ObjectKey, Objects, ObjectsExt, Recorder, SelectExt, Selects, VersionedField, controller_of,
+    key_of,
+};
 use luthier_macros::async_impl;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -55,12 +58,7 @@ pub(crate) struct DisruptionController {
     pub(crate) stateful_sets: Objects<StatefulSet>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
-}
-
-/// Returns a budget's selector. An empty selector matches all pods, and a missing one matches none.
-fn budget_selector(budget: &PodDisruptionBudget) -> Option<Selector> {
-    let from = budget.spec.as_ref()?.selector.as_ref()?;
-    selector(from).or_else(|| Selector::try_from(from.clone()).ok())
+    pub(crate) pacing: Pacing,
 }
 
 #[async_impl]
@@ -77,15 +75,14 @@ impl ControlLoop for DisruptionController {
             vec![Key::Budget(key_of(b))]
         });
         let budgets = self.budgets.clone();
-        s.watch(&*self.pods, move |pod: &Pod| {
-            let in_namespace = budgets.by_index("namespace", &pod.namespace().unwrap_or_default());
-            let of = in_namespace
-                .iter()
-                .filter(|b| budget_selector(b).is_some_and(|s| matches(&s, pod)));
+        let pods = self.pods.when(|old, new| {
+            replica_changed(old, new) || stale_target::expires(old) != stale_target::expires(new)
+        });
+        s.watch(&*pods, move |pod: &Pod| {
+            let selecting = budgets.selecting(pod);
+            let keys = selecting.iter().map(|b| Key::Budget(key_of(&**b)));
             let target = stale_target::expires(pod).map(|_| Key::Target(key_of(pod)));
-            of.map(|b| Key::Budget(key_of(&**b)))
-                .chain(target)
-                .collect()
+            keys.chain(target).collect()
         });
         self.watch_scale(s, &self.deployments);
         self.watch_scale(s, &self.replica_sets);
@@ -107,8 +104,9 @@ impl ControlLoop for DisruptionController {
 impl DisruptionController {
     /// Recomputes the budgets that may depend on a workload's scale when its spec changes. No pod
     /// event need follow, for instance if a quota rejects the new pods.
-    fn watch_scale<K: Kind>(&self, s: &mut Sources<Key>, workloads: &Objects<K>) {
+    fn watch_scale<K: Kind + Selects>(&self, s: &mut Sources<Key>, workloads: &Objects<K>) {
         let budgets = self.budgets.clone();
+        let pods = self.pods.clone();
         s.stream(workloads.subscribe().map(move |change| {
             let spec = |w: &K| (w.uid(), w.meta().generation);
             let workload = match change {
@@ -116,20 +114,31 @@ impl DisruptionController {
                 Delta::Delete(old) => old,
                 _ => return vec![],
             };
-            let in_namespace =
-                budgets.by_index("namespace", &workload.namespace().unwrap_or_default());
-            let affected = in_namespace.iter().filter(|b| needs_scale(b));
-            affected.map(|b| Key::Budget(key_of(&**b))).collect()
+            let namespace = workload.namespace().unwrap_or_default();
+            if budgets.count("namespace", &namespace) == 0 {
+                return vec![];
+            }
+
+            let mut selected = pods.selected_by(&*workload);
+            selected.dedup_by(|a, b| a.metadata.labels == b.metadata.labels);
+            let selecting = selected.iter().flat_map(|pod| budgets.selecting(&**pod));
+            let affected = selecting.filter(|b| needs_scale(b));
+            affected.map(|b| Key::Budget(key_of(&*b))).collect()
         }));
     }
 
     async fn sync_budget(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        if let Some(wait) = self.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         let Some(budget) = self.budgets.get(key) else {
+            self.pacing.forget(key);
             return Ok(Next::Done);
         };
-        let mut pods = self.pods.by_index("namespace", &key.namespace);
-        let budget_selector = budget_selector(&budget);
-        pods.retain(|p| budget_selector.as_ref().is_some_and(|s| matches(s, &**p)));
+        let pods = self.pods.selected_by(&*budget);
+        self.pacing.record_work(cx, key, pods.len(), 0);
+
         let at = now(&cx.env);
         let scale = match needs_scale(&budget) {
             true => self.scale(&budget, &pods).await,

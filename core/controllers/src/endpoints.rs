@@ -1,6 +1,7 @@
 //! The controllers that publish the backends of Services as EndpointSlices and as legacy Endpoints.
 
 mod backends;
+mod batching;
 mod legacy;
 mod mirroring;
 mod packing;

@@ -83,6 +83,11 @@ impl<K: Eq + Hash + Clone> Expectations<K> {
             .map_or((0, false), |w| (w.version, w.uncertain))
     }
 
+    /// Returns whether `version` is that of the latest write for `key`.
+    pub(crate) fn is_last_write(&self, key: &K, version: u64) -> bool {
+        version > 0 && self.last(key).0 == version
+    }
+
     /// Removes the objects that this controller has deleted from `cached`, and forgets the
     /// deletions that the cache has observed.
     pub(crate) fn remove_deleted<T>(&self, key: &K, cached: &mut Vec<T>, uid: impl Fn(&T) -> &str) {

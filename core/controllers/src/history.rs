@@ -6,6 +6,7 @@ use crate::{
     error::{Error, Result},
     expectations::Expectations,
     pod_control::Parent,
+    sync::lock,
     template::hash,
     writer::{DeleteOptions, Kind, Writer},
 };
@@ -17,9 +18,12 @@ use k8s_openapi::{
     apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
 };
 use kube::ResourceExt;
-use luthier_kube::{ObjectKey, Objects, VersionedField, version_of};
+use luthier_kube::{ObjectKey, Objects, Selects, VersionedField, version_of};
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+};
 
 /// The maximum length of the parent's name within the name of a revision.
 const MAX_PREFIX_BYTES: usize = 223;
@@ -32,6 +36,8 @@ pub(crate) struct History {
     expectations: Expectations<ObjectKey>,
     /// The label that holds a revision's hash.
     label: &'static str,
+    /// The UID of each parent's latest revision, with its template. A revision's data is immutable.
+    latest: Mutex<BTreeMap<ObjectKey, (Option<String>, Box<PodTemplateSpec>)>>,
 }
 
 /// The revisions of one parent.
@@ -44,7 +50,7 @@ pub(crate) struct Revisions {
 }
 
 /// A kind that has ControllerRevisions and a `status.collisionCount`.
-pub(crate) trait Revisioned: Kind {
+pub(crate) trait Revisioned: Kind + Selects {
     /// Whether past revisions that pods still run count against `revisionHistoryLimit`.
     const LIVE_REVISIONS_COUNT: bool;
 
@@ -102,6 +108,7 @@ impl History {
             writer,
             expectations: Expectations::new(),
             label,
+            latest: Mutex::default(),
         }
     }
 
@@ -112,6 +119,19 @@ impl History {
     /// Drops the state kept for a deleted parent.
     pub(crate) fn forget(&self, key: &ObjectKey) {
         self.expectations.forget(key);
+        lock(&self.latest).remove(key);
+    }
+
+    /// Returns whether an earlier sync found `template` in `revision`, which spares serializing it.
+    fn is_known_match(
+        &self,
+        key: &ObjectKey,
+        revision: &ControllerRevision,
+        template: &PodTemplateSpec,
+    ) -> bool {
+        let latest = lock(&self.latest);
+        let known = latest.get(key);
+        known.is_some_and(|(uid, known)| *uid == revision.metadata.uid && **known == *template)
     }
 
     /// Returns the revisions of `parent`, after making sure that `template` has a revision and that
@@ -145,6 +165,10 @@ impl History {
                 r.name_any(),
             )
         });
+        if let Some(latest) = all.pop_if(|r| self.is_known_match(key, r, template)) {
+            return Ok(Revisions { latest, past: all });
+        }
+
         let data = snapshot(template);
         let highest = all.last().map_or(0, |r| number(r));
         // Another controller manager may have serialized the same template differently.
@@ -173,6 +197,8 @@ impl History {
             ),
         };
         self.expectations.record_write(key, version_of(&*latest));
+        let known = (latest.uid(), Box::new(template.clone()));
+        lock(&self.latest).insert((*key).clone(), known);
         Ok(Revisions { latest, past: all })
     }
 

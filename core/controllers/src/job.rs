@@ -6,6 +6,7 @@ mod manage;
 mod plan;
 mod pods;
 mod policy;
+mod progress;
 #[cfg(test)]
 mod tests;
 
@@ -13,8 +14,11 @@ use crate::{
     controller_ref,
     error::{Error, Result},
     expectations::Expectations,
+    pacing::Pacing,
     pod_control::{Parent, PodControl},
-    time::{now, until},
+    pod_status::{is_active, replica_changed},
+    progress::STATUS_INTERVAL,
+    time::{now, requeue, until},
     writer::{Writer, subject},
 };
 use backoff::Backoff;
@@ -23,7 +27,9 @@ use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
 use kube::{ResourceExt, core::Selector};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::HashMap;
-use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, owned_by, version_of};
+use luthier_kube::{
+    ObjectKey, Objects, ObjectsExt, Recorder, controller_of, key_of, owned_by, version_of,
+};
 use luthier_macros::async_impl;
 pub(crate) use plan::is_finished;
 pub(crate) use pods::TRACKING_FINALIZER;
@@ -53,6 +59,7 @@ pub(crate) struct JobController {
     writer: Writer,
     recorder: Recorder,
     expectations: Expectations<ObjectKey>,
+    pacing: Pacing,
     /// Each Job's UID and backoff state.
     backoffs: Mutex<HashMap<ObjectKey, (String, Backoff)>>,
 }
@@ -71,6 +78,7 @@ impl JobController {
             writer,
             recorder,
             expectations: Expectations::new(),
+            pacing: Pacing::default(),
             backoffs: Mutex::default(),
         }
     }
@@ -112,8 +120,16 @@ fn selector(job: &Job) -> Option<Selector> {
 fn adopters(pod: &Pod, jobs: &Objects<Job>) -> Vec<ObjectKey> {
     controller_ref::parents(pod, jobs, |job: &Job| {
         let ended = job.metadata.deletion_timestamp.is_some() || is_finished(job);
-        selector(job).filter(|_| !ended && !is_managed_elsewhere(job))
+        !ended && !is_managed_elsewhere(job) && selector(job).is_some()
     })
+}
+
+/// Returns whether an update of a pod can change the plan of its Job.
+fn affects_job(old: &Pod, new: &Pod) -> bool {
+    !is_active(new)
+        || replica_changed(old, new)
+        || pods::restarts(old) != pods::restarts(new)
+        || old.metadata.annotations != new.metadata.annotations
 }
 
 #[async_impl]
@@ -128,7 +144,7 @@ impl ControlLoop for JobController {
     fn sources(&self, s: &mut Sources<Key>) {
         s.watch(&*self.jobs, |j: &Job| vec![Key::Job(key_of(j))]);
         let jobs = self.jobs.clone();
-        s.watch(&**self.pods.cache(), move |pod: &Pod| {
+        s.watch(&*self.pods.cache().when(affects_job), move |pod: &Pod| {
             let Some(job) = job_of(pod) else {
                 let stray = is_tracked(pod) && controller_of(pod).is_none();
                 let adopters = adopters(pod, &jobs).into_iter().map(Key::Job);
@@ -172,12 +188,17 @@ impl ControlLoop for JobController {
 
 impl JobController {
     async fn sync_job(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        if let Some(wait) = self.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         self.jobs.observed(self.expectations.last(key).0).await;
         let job = self.jobs.get(key);
         let job = job.filter(|j| !is_managed_elsewhere(j) && !is_finished(j));
         let Some((selector, job)) = job.and_then(|j| Some((selector(&j)?, j))) else {
             self.pods.forget(key);
             self.expectations.forget(key);
+            self.pacing.forget(key);
             self.backoffs().remove(key);
             return Ok(Next::Done);
         };
@@ -187,7 +208,8 @@ impl JobController {
             owner: owned_by(&*job),
             selector: &selector,
         };
-        self.pods.catch_up(&parent).await?;
+        let is_caught_up = self.pods.is_caught_up(key);
+        self.pods.wait_for_own_writes(&parent).await?;
         let pods = self.pods.claim(&parent, |_| true).await?;
         let at = now(&cx.env);
         let previous = self
@@ -198,9 +220,18 @@ impl JobController {
         let mut plan = plan::plan(&job, &pods, &mut backoff, at);
         self.backoffs()
             .insert(key.clone(), (parent.owner.uid.clone(), backoff));
+        if !is_caught_up && !plan.is_idle(&job) {
+            self.pods.catch_up(&parent).await?;
+            return Ok(Next::After(Duration::ZERO));
+        }
+
+        let planned = plan.create.len();
+        let postponed = self.pods.postpone(&cx.env, &parent, &mut plan.create);
+        let writes = plan.create.len() + plan.discard.len() + plan.delete.len();
+        self.pacing.record_work(cx, key, pods.len(), writes);
 
         // Counted pods are recorded in the status alone, so a stale Job would run them again.
-        if !(plan.create.is_empty() && plan.discard.is_empty() && plan.delete.is_empty()) {
+        if writes > 0 {
             let live = self.writer.get_live(&*job).await?;
             if live.is_none_or(|live| !same_state(&live, &job)) {
                 return Err(Error::conflict("reconcile", subject(&*job)));
@@ -212,35 +243,55 @@ impl JobController {
         } else {
             "the Job is finishing"
         };
-        let ended = [plan.discard, plan.delete].concat();
+        let ended = [&plan.discard[..], &plan.delete[..]].concat();
         self.pods.delete(&parent, &ended, reason).await?;
         let requests = plan.create.iter();
         let new = requests
             .map(|p| pods::pod(&job, *p, parent.owner.clone()))
             .collect();
         let (created, create_result) = self.pods.create(&cx.env, &parent, new).await;
-        let not_created = i32::try_from(plan.create.len() - created).unwrap_or(0);
+        let not_created = i32::try_from(planned - created).unwrap_or(0);
         plan.status.active = plan
             .status
             .active
             .map(|n| n - not_created)
             .filter(|n| *n > 0);
+        let deferred = self.report(cx, key, &job, &plan).await?;
+        create_result?;
+
+        let due = plan.requeue_at.and_then(|t| until(t, at));
+        Ok(requeue([due, deferred, postponed]))
+    }
+
+    /// Writes the status and releases the pods that it counts. If that can wait, returns for how
+    /// long. Until then the finalizers keep the pods, and each plan counts them again.
+    async fn report(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        job: &Job,
+        plan: &plan::Plan,
+    ) -> Result<Option<Duration>> {
         if job.status.as_ref() != Some(&plan.status) {
+            if !progress::is_urgent(job, plan)
+                && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
+            {
+                return Ok(Some(wait));
+            }
+
             let write = |live: &mut Job| {
-                let current = same_state(live, &job);
+                let current = same_state(live, job);
                 live.status = Some(plan.status.clone());
                 current
             };
-            let written = self.writer.update_status_if(&*job, write).await?;
+            let written = self.writer.update_status_if(job, write).await?;
             self.expectations.record_write(key, version_of(&written));
-            self.record_events(&job, &written);
+            self.pacing.record_write(cx, key);
+            self.record_events(job, &written);
         }
+
         self.remove_finalizers(key, &plan.remove_finalizers).await?;
-        create_result?;
-        Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
-            Some(wait) => Next::After(wait),
-            None => Next::Done,
-        })
+        Ok(None)
     }
 
     /// Removes the tracking finalizer from pods that have been counted or must not count.
@@ -248,13 +299,13 @@ impl JobController {
         let tracked = pods.iter().filter(|p| is_tracked(p));
         let responses = join_all(tracked.map(|p| {
             self.writer
-                .update(&**p, "the Job no longer tracks it", release)
+                .update_returning_version(&**p, "the Job no longer tracks it", release)
         }))
         .await;
         let mut result = Ok(());
         for response in responses {
             match response {
-                Ok(pod) => self.pods.record_write(job, version_of(&pod)),
+                Ok(version) => self.pods.record_write(job, version),
                 Err(e) if e.has_code(404) || e.is_obsolete() => {}
                 Err(e) => result = result.and(Err(e)),
             }
@@ -286,7 +337,7 @@ impl JobController {
         let unchanged = |now: &mut Pod| controller_of(now) == controller_of(&*pod) && release(now);
         match self
             .writer
-            .update(&*pod, "no running Job tracks it", unchanged)
+            .update_returning_version(&*pod, "no running Job tracks it", unchanged)
             .await
         {
             Err(e) if !e.has_code(404) && !e.is_obsolete() => Err(e),

@@ -47,9 +47,9 @@
 //!   daemon pod) is reset.
 //! - Before it deletes or evicts an object or removes a finalizer, a controller confirms the cached
 //!   state with the API server.
-//! - A cluster that has converged gets no writes. Discovery runs every 30 seconds. The only other
-//!   periodic requests come from autoscalers, from quotas on objects other than pods and from
-//!   blocked deletions.
+//! - A cluster that has converged gets no writes, also after a restart. Discovery runs every 30
+//!   seconds. The only other periodic requests come from autoscalers, from quotas on objects other
+//!   than pods and from blocked deletions.
 //!
 //! # Caveats
 //! The attach-detach controller and the volume expander are not implemented. `docs/controllers.md`
@@ -84,9 +84,11 @@ mod local_path;
 mod namespace;
 mod nodes;
 mod options;
+mod pacing;
 mod pod_control;
 mod pod_groups;
 mod pod_status;
+mod progress;
 mod quota;
 mod registry;
 mod replica_set;
@@ -95,6 +97,7 @@ mod role_aggregation;
 mod root_ca_publisher;
 mod service_account;
 mod service_cidrs;
+mod source_index;
 mod stateful_set;
 mod sync;
 mod template;

@@ -9,11 +9,12 @@ use crate::{
 use futures::{FutureExt, future::join_all};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::OwnerReference};
 use kube::{Api, ResourceExt, api::ListParams, core::Selector};
-use luthier_env::{Env, HashMap, Rng};
-use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, version_of};
+use luthier_env::{Env, HashMap, MonotonicTime, Rng};
+use luthier_kube::{ObjectKey, Objects, Recorder, Selects, controller_of, key_of, version_of};
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
 };
 
 /// The length of `generateName` that fits in a generated name, before the random suffix.
@@ -24,6 +25,9 @@ const SUFFIX_ALPHABET: &str = "bcdfghjklmnpqrstvwxz2456789";
 /// The maximum number of pods created or deleted for one parent in one reconcile, as in
 /// kube-controller-manager.
 pub(crate) const BURST_REPLICAS: usize = 500;
+
+/// The time for which a parent creates no pod after its namespace was reported as terminating.
+const TERMINATING_NAMESPACE_DELAY: Duration = Duration::from_secs(10);
 
 /// The manager of the pods of one controller's parents.
 #[derive(Debug)]
@@ -46,6 +50,8 @@ struct State {
     unconfirmed: HashMap<ObjectKey, Vec<String>>,
     /// The parents that `catch_up` has compared with the API server.
     compared: BTreeSet<ObjectKey>,
+    /// The UID of each parent in a terminating namespace, and when it may try to create pods again.
+    refused: HashMap<ObjectKey, (String, MonotonicTime)>,
 }
 
 /// The workload that controls the pods, such as a ReplicaSet or a Job.
@@ -90,6 +96,42 @@ impl PodControl {
         let mut state = self.state();
         state.unconfirmed.remove(key);
         state.compared.remove(key);
+        state.refused.remove(key);
+    }
+
+    /// Returns the time for which the parent should create no pod, because its namespace is
+    /// terminating. Otherwise it would try to replace each pod that is deleted with the namespace.
+    pub(crate) fn creation_delay<P>(&self, env: &Env, parent: &Parent<'_, P>) -> Option<Duration> {
+        let state = self.state();
+        let (uid, until) = state.refused.get(parent.key)?;
+        let wait = *until - env.now();
+        (*uid == parent.owner.uid && !wait.is_zero()).then_some(wait)
+    }
+
+    /// Empties `planned` if there is a [`creation_delay`](Self::creation_delay), and returns that.
+    pub(crate) fn postpone<P, T>(
+        &self,
+        env: &Env,
+        parent: &Parent<'_, P>,
+        planned: &mut Vec<T>,
+    ) -> Option<Duration> {
+        if planned.is_empty() {
+            return None;
+        }
+
+        let wait = self.creation_delay(env, parent)?;
+        planned.clear();
+        Some(wait)
+    }
+
+    /// Returns whether [`catch_up`](Self::catch_up) has nothing to wait for but own writes.
+    ///
+    /// Catching up may take requests, so a parent whose plan changes nothing goes without it. Ask
+    /// before reading the pods for that plan.
+    pub(crate) fn is_caught_up(&self, key: &ObjectKey) -> bool {
+        let has_observed = |start: &u64| self.pods.observed(*start).now_or_never().is_some();
+        let is_compared = self.state().compared.contains(key);
+        is_compared || self.start_version.get().is_some_and(has_observed)
     }
 
     /// Like [`wait_for_own_writes`](Self::wait_for_own_writes), but also waits for the writes of
@@ -152,7 +194,7 @@ impl PodControl {
 
     /// Adopts and releases pods by the parent's selector, and returns those that it then controls.
     /// Only pods that `wanted` accepts are considered. Pods known to be deleted are omitted.
-    pub(crate) async fn claim<P: Kind>(
+    pub(crate) async fn claim<P: Kind + Selects>(
         &self,
         parent: &Parent<'_, P>,
         wanted: impl Fn(&Pod) -> bool,
@@ -211,7 +253,11 @@ impl PodControl {
                             certain = false;
                             self.record_unconfirmed(parent.key, pod);
                         }
-                        if !e.is_namespace_terminating() {
+                        if e.is_namespace_terminating() {
+                            let until = env.now() + TERMINATING_NAMESPACE_DELAY;
+                            let refusal = (parent.owner.uid.clone(), until);
+                            self.state().refused.insert(parent.key.clone(), refusal);
+                        } else {
                             self.recorder.warning(
                                 parent.object,
                                 "FailedCreate",
@@ -278,10 +324,10 @@ impl PodControl {
     async fn create_one<P: Kind>(&self, parent: &Parent<'_, P>, pod: &Pod) -> Result<u64> {
         let conflict = match self
             .writer
-            .create_returning_metadata(pod, "its controller lacks a pod")
+            .create_returning_version(pod, "its controller lacks a pod")
             .await
         {
-            Ok(created) => return Ok(version_of(&created)),
+            Ok(version) => return Ok(version),
             Err(e) if e.has_code(409) => e,
             Err(e) => return Err(e),
         };

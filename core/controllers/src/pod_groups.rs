@@ -5,6 +5,7 @@ use crate::{
     finalizers::{is_waiting_for, protect, release},
     live,
     pod_status::is_terminal,
+    source_index::SourceIndex,
     writer::Writer,
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -20,9 +21,21 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct PodGroupProtectionController {
-    pub(crate) groups: Objects<PodGroup>,
-    pub(crate) pods: Objects<Pod>,
-    pub(crate) writer: Writer,
+    groups: Objects<PodGroup>,
+    /// The pods that are not terminal, by the key of their group.
+    members: SourceIndex<Pod>,
+    writer: Writer,
+}
+
+impl PodGroupProtectionController {
+    pub(crate) fn new(groups: Objects<PodGroup>, pods: Objects<Pod>, writer: Writer) -> Self {
+        let group = |pod: &Pod| Vec::from_iter(group_of(pod).map(|key| key.to_string()));
+        Self {
+            groups,
+            members: SourceIndex::new(pods, group),
+            writer,
+        }
+    }
 }
 
 /// Returns the group of a pod that is not terminal.
@@ -48,7 +61,9 @@ impl ControlLoop for PodGroupProtectionController {
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
         s.objects(&self.groups)
-            .watch(&*self.pods, |pod| Vec::from_iter(group_of(pod)));
+            .deltas(self.members.subscribe(), |pod| {
+                Vec::from_iter(group_of(pod))
+            });
     }
 
     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
@@ -60,7 +75,7 @@ impl ControlLoop for PodGroupProtectionController {
             return Ok(Next::Done);
         }
         let is_member = |pod: &Pod| group_of(pod).as_ref() == Some(key);
-        let cached = self.pods.by_index("namespace", &key.namespace);
+        let cached = self.members.get(&key.to_string());
         if cached.iter().any(|pod| is_member(pod))
             || !live::list(self.writer.client(), Some(&key.namespace), is_member)
                 .await?

@@ -69,6 +69,16 @@ pub(crate) fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) ->
     available_at(pod, min_ready_seconds).is_some_and(|t| t <= now)
 }
 
+/// Returns whether an update of a pod can change the controller that it belongs to, or the way in
+/// which that counts it. [`when`](luthier_kube::ObjectsExt::when) adds the pod's deletion.
+pub(crate) fn replica_changed(old: &Pod, new: &Pod) -> bool {
+    phase(old) != phase(new)
+        || is_ready(old) != is_ready(new)
+        || ready_since(old) != ready_since(new)
+        || old.metadata.labels != new.metadata.labels
+        || old.metadata.owner_references != new.metadata.owner_references
+}
+
 /// Returns the node that the pod is bound to, if any.
 pub(crate) fn node(pod: &Pod) -> Option<&str> {
     pod.spec

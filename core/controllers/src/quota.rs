@@ -7,6 +7,7 @@ mod usage;
 use crate::{
     discovery::{self, DiscoveryResult},
     error::{Error, Result},
+    pacing::Pacing,
     time::now,
     writer::Writer,
 };
@@ -20,7 +21,9 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{Informers, KubeSources, ObjectKey, Objects, ParsedQuantity, key_of};
+use luthier_kube::{
+    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity, key_of,
+};
 use luthier_macros::async_impl;
 use reservations::Reservations;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -30,6 +33,9 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The maximum time that a count waits for the cache of a newly watched kind to sync.
 const MAX_CACHE_WAIT: Duration = Duration::from_secs(5);
+
+/// The cost of a discovery, in the visits that [`Pacing`] counts.
+const VISITS_PER_DISCOVERY: usize = 2000;
 
 /// The controller that recomputes the usage of ResourceQuotas.
 #[derive(Debug)]
@@ -41,6 +47,7 @@ pub(crate) struct ResourceQuotaController {
     pub(crate) informers: Informers,
     pub(crate) writer: Writer,
     pub(crate) reservations: Reservations,
+    pub(crate) pacing: Pacing,
 }
 
 #[async_impl]
@@ -53,21 +60,42 @@ impl ControlLoop for ResourceQuotaController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
+        let quotas = self.quotas.clone();
+        let pods = self.pods.when(move |old, new| {
+            let namespace = new.metadata.namespace.as_deref().unwrap_or_default();
+            quotas.count("namespace", namespace) > 0 && usage::has_changed(old, new)
+        });
         s.objects(&self.quotas)
-            .watch(&*self.pods, self.in_same_namespace())
-            .watch(&*self.services, self.in_same_namespace())
-            .watch(&*self.claims, self.in_same_namespace());
+            .watch(&*pods, self.in_same_namespace(limits_pods))
+            .watch(&*self.services, self.in_same_namespace(|_| true))
+            .watch(&*self.claims, self.in_same_namespace(|_| true));
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(quota) = self.quotas.get(key) else {
             self.reservations.forget(key);
+            self.pacing.forget(key);
             return Ok(Next::Done);
         };
         let reserved_for = self.reservations.remaining(&quota, cx.env.now());
+
+        // Admission enforces the limits in the status, so new ones must not wait.
+        let enforced = quota.status.as_ref().and_then(|s| s.hard.as_ref());
+        let is_edited = enforced != quota.spec.as_ref().and_then(|s| s.hard.as_ref());
+        if !is_edited && let Some(wait) = self.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
-        let mut pods = self.pods.by_index("namespace", &key.namespace);
+        let mut pods = if limits_pods(&quota) {
+            self.pods.by_index("namespace", &key.namespace)
+        } else {
+            vec![]
+        };
+        let cached = pods.len()
+            + self.services.count("namespace", &key.namespace)
+            + self.claims.count("namespace", &key.namespace);
         pods.retain(|p| usage::matches_scopes(&spec, p));
         let at = now(&cx.env);
         let mut kinds = None;
@@ -88,6 +116,11 @@ impl ControlLoop for ResourceQuotaController {
             let quantity = amount.map(|a| usage::quantity(a, name)).or_else(previous);
             used.extend(quantity.map(|quantity| (name.clone(), quantity)));
         }
+
+        let discoveries = usize::from(kinds.is_some());
+        let visits = cached * hard.len() + discoveries * VISITS_PER_DISCOVERY;
+        self.pacing.record_work(cx, key, visits, 0);
+
         let lowers = old.used.iter().flatten().any(|(name, was)| {
             used.get(name)
                 .is_some_and(|is| ParsedQuantity::of(is) < ParsedQuantity::of(was))
@@ -121,6 +154,12 @@ impl ControlLoop for ResourceQuotaController {
             Next::After(RESYNC_INTERVAL)
         })
     }
+}
+
+/// Returns whether a quota limits a resource that pods use.
+fn limits_pods(quota: &ResourceQuota) -> bool {
+    let mut hard = quota.spec.iter().flat_map(|spec| &spec.hard).flatten();
+    hard.any(|(name, _)| pod_usage(name, &[], Timestamp::MIN).is_some())
 }
 
 /// Returns whether `name` is an extended resource, which ResourceClaims can use too.
@@ -164,12 +203,19 @@ fn pod_usage(name: &str, pods: &[Arc<Pod>], at: Timestamp) -> Option<ParsedQuant
 }
 
 impl ResourceQuotaController {
-    /// Returns a function from an object to the quotas of its namespace.
-    fn in_same_namespace<K: ResourceExt>(&self) -> impl Fn(&K) -> Vec<ObjectKey> + use<K> {
+    /// Returns a function from an object to the quotas of its namespace that `counts` accepts.
+    fn in_same_namespace<K: ResourceExt>(
+        &self,
+        counts: fn(&ResourceQuota) -> bool,
+    ) -> impl Fn(&K) -> Vec<ObjectKey> + use<K> {
         let quotas = self.quotas.clone();
         move |object| {
             let candidates = quotas.by_index("namespace", &object.namespace().unwrap_or_default());
-            candidates.iter().map(|q| key_of(&**q)).collect()
+            candidates
+                .iter()
+                .filter(|q| counts(q))
+                .map(|q| key_of(&**q))
+                .collect()
         }
     }
 

@@ -70,6 +70,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 writer: cx.writer(),
                 recorder: cx.recorder(name),
                 expectations: (Expectations::new(), Expectations::new()),
+                pacing: Default::default(),
             },
         );
     }),
@@ -129,6 +130,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 pods: i.all(),
                 nodes: i.all(),
                 slices: SliceControl::new(i.all(), cx.writer()),
+                batching: Default::default(),
             },
         );
     }),
@@ -141,6 +143,8 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 pods: i.all(),
                 endpoints: i.all(),
                 writer: cx.writer(),
+                batching: Default::default(),
+                expectations: Arc::new(Expectations::new()),
             },
         );
     }),
@@ -165,6 +169,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 cx.writer(),
                 cx.writer_as(LEASE_SHORTENER),
                 cx.recorder(name),
+                crate::time::now(&cx.env),
             ),
         );
     }),
@@ -211,6 +216,9 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                     nodes: cx.informers.all(),
                     ranges,
                     unconfirmed: Mutex::default(),
+                    is_cache_complete: Default::default(),
+                    reported: Mutex::default(),
+                    pacing: Default::default(),
                     writer: cx.writer(),
                     recorder: cx.recorder(name),
                 },
@@ -223,13 +231,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             let i = &cx.informers;
             add(
                 runner,
-                CsrApprover {
-                    requests: i.all(),
-                    claims: Default::default(),
-                    serving_writer: cx.writer_as(SERVING_APPROVER),
-                    nodes: i.all(),
-                    writer: cx.writer(),
-                },
+                CsrApprover::new(i, cx.writer(), cx.writer_as(SERVING_APPROVER)),
             );
         },
     ),
@@ -329,6 +331,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 replica_sets: i.all(),
                 controllers: i.all(),
                 stateful_sets: i.all(),
+                pacing: Default::default(),
                 writer: cx.writer(),
                 recorder: cx.recorder(name),
             },
@@ -351,6 +354,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             add(
                 runner,
                 PvcProtectionController {
+                    unused: Default::default(),
                     claims: i.all(),
                     pods: i.all(),
                     writer: cx.writer(),
@@ -362,13 +366,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         let i = &cx.informers;
         add(
             runner,
-            ResourceClaimController {
-                pods: i.all(),
-                claims: i.optional(),
-                templates: i.optional(),
-                writer: cx.writer(),
-                recorder: cx.recorder(name),
-            },
+            ResourceClaimController::new(i, cx.writer(), cx.recorder(name)),
         );
     }),
     ("persistentvolume-protection-controller", |cx, runner, _| {
@@ -406,13 +404,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     }),
     ("persistentvolume-binder-controller", |cx, runner, name| {
         let i = &cx.informers;
-        let binding = PersistentVolumeBinder {
-            claims: i.all(),
-            volumes: i.all(),
-            classes: i.all(),
-            writer: cx.writer(),
-            recorder: cx.recorder(name),
-        };
+        let binding = PersistentVolumeBinder::new(i, cx.writer(), cx.recorder(name));
         runner.add(binding, luthier_core::Options::default().with_workers(1));
     }),
     (local_path::CONTROLLER_NAME, |cx, runner, name| {
@@ -422,17 +414,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             writer: cx.writer(),
         };
         runner.add(class, luthier_core::Options::default());
-        add(
-            runner,
-            Provisioner {
-                claims: i.all(),
-                volumes: i.all(),
-                classes: i.all(),
-                nodes: i.all(),
-                writer: cx.writer(),
-                recorder: cx.recorder(name),
-            },
-        );
+        add(runner, Provisioner::new(i, cx.writer(), cx.recorder(name)));
     }),
     ("resourcequota-controller", |cx, runner, _| {
         let i = &cx.informers;
@@ -446,6 +428,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 informers: i.clone(),
                 writer: cx.writer(),
                 reservations: Default::default(),
+                pacing: Default::default(),
             },
         );
     }),
@@ -518,6 +501,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             nodes: cx.informers.all(),
             writer: cx.writer(),
             step: Default::default(),
+            pacing: Default::default(),
         };
         add(runner, ttl);
     }),
@@ -526,22 +510,18 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         add(runner, ServiceCidrController { cidrs, writer });
     }),
     ("device-taint-eviction-controller", |cx, runner, name| {
-        let eviction = DeviceTaintEvictionController {
-            claims: cx.informers.optional(),
-            slices: cx.informers.optional(),
-            pods: cx.informers.all(),
-            writer: cx.writer(),
-            recorder: cx.recorder(name),
-            started: crate::time::now(&cx.env),
-        };
+        let started = crate::time::now(&cx.env);
+        let eviction = DeviceTaintEvictionController::new(
+            &cx.informers,
+            cx.writer(),
+            cx.recorder(name),
+            started,
+        );
         add(runner, eviction);
     }),
     ("podgroup-protection-controller", |cx, runner, _| {
-        let protection = PodGroupProtectionController {
-            groups: cx.informers.optional(),
-            pods: cx.informers.all(),
-            writer: cx.writer(),
-        };
+        let i = &cx.informers;
+        let protection = PodGroupProtectionController::new(i.optional(), i.all(), cx.writer());
         add(runner, protection);
     }),
     ("horizontal-pod-autoscaler-controller", |cx, runner, _| {

@@ -7,10 +7,12 @@ use crate::{
     conditions, controller_ref,
     error::{Error, Result},
     expectations::Expectations,
+    pacing::Pacing,
     pod_control::{BURST_REPLICAS, Parent, PodControl},
-    pod_status::{is_active, is_terminating},
+    pod_status::{is_active, is_terminating, replica_changed},
+    progress::{Progress, STATUS_INTERVAL},
     template,
-    time::{api_time, debounce, now, until},
+    time::{api_time, debounce, now, requeue, until},
     writer::{Kind, Writer},
 };
 use counts::Counts;
@@ -24,22 +26,28 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
-use kube::core::Selector;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of, owned_by,
-    version_of,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, Selects, VersionedField, controller_of,
+    key_of, owned_by,
 };
 use luthier_macros::async_impl;
-use std::{fmt::Debug, sync::Arc};
+use std::{fmt::Debug, sync::Arc, time::Duration};
+
+/// The least time between two status writes that report more available pods during a rollout. Each
+/// lets the Deployment take a step.
+const ROLLOUT_STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A kind that maintains a number of identical pods.
-pub(crate) trait Replicated: Kind {
+pub(crate) trait Replicated: Kind + Selects {
     const CONTROLLER_NAME: &'static str;
     fn replicas(&self) -> i32;
     fn min_ready_seconds(&self) -> i32;
-    fn selector(&self) -> Option<Selector>;
     fn template(&self) -> Option<&PodTemplateSpec>;
+    /// Returns the counts in the status.
+    fn progress(&self) -> Progress;
+    /// Returns whether the status has the condition `ReplicaFailure`.
+    fn has_failure(&self) -> bool;
     /// Returns whether the status already reports these values for the current generation.
     fn status_matches(&self, counts: &Counts, failure: Option<&ReplicaFailure>) -> bool;
     fn set_status(
@@ -65,6 +73,7 @@ pub(crate) struct ReplicaSetController<K> {
     pods: PodControl,
     writer: Writer,
     expectations: Expectations<ObjectKey>,
+    pacing: Pacing,
 }
 
 impl<K: Replicated> ReplicaSetController<K> {
@@ -79,6 +88,7 @@ impl<K: Replicated> ReplicaSetController<K> {
             pods: PodControl::new(pods, writer.clone(), recorder),
             writer,
             expectations: Expectations::new(),
+            pacing: Pacing::default(),
         }
     }
 
@@ -99,18 +109,92 @@ impl<K: Replicated> ReplicaSetController<K> {
         counts::count(active, terminating, labels, set.min_ready_seconds(), at)
     }
 
-    /// Returns the pods of `set` and of all other sets with the same controller.
-    fn related(&self, set: &K) -> Vec<Arc<Pod>> {
-        let sets = match controller_of(set) {
+    /// Returns `set` and all other sets with the same controller.
+    fn siblings(&self, set: &K) -> Vec<Arc<K>> {
+        let mut sets = match controller_of(set) {
             Some(c) => self.sets.by_index("owner", &c.uid),
             None => self.sets.get(&key_of(set)).into_iter().collect(),
         };
-        let in_namespace = sets
-            .iter()
-            .filter(|s| s.meta().namespace == set.meta().namespace);
-        in_namespace
-            .flat_map(|s| controller_ref::dependents(self.pods.cache(), &**s))
-            .collect()
+        sets.retain(|s| s.meta().namespace == set.meta().namespace);
+        sets
+    }
+
+    /// Creates or deletes pods until `active` are as many as the set wants, up to a limit.
+    async fn scale(&self, cx: &Ctx, parent: &Parent<'_, K>, active: &[Arc<Pod>]) -> Result<()> {
+        let Parent { key, object, .. } = parent;
+        let want = usize::try_from(object.replicas()).unwrap_or(0);
+        let difference = want.abs_diff(active.len()).min(BURST_REPLICAS);
+
+        if active.len() > want {
+            let siblings = self.siblings(object);
+            let pods = |set: &Arc<K>| controller_ref::dependents(self.pods.cache(), &**set);
+            let related = Vec::from_iter(siblings.iter().flat_map(pods));
+            let surplus = ranking::pods_to_delete(active, &related, difference, now(&cx.env));
+            let reason = "more pods are active than replicas";
+            return self.pods.delete(parent, &surplus, reason).await;
+        }
+
+        let Some(template) = object.template() else {
+            return Ok(());
+        };
+        let pod = template::pod(template, &key.namespace, &key.name, parent.owner.clone());
+        let missing = vec![pod; difference];
+        self.pods.create(&cx.env, parent, missing).await.1
+    }
+
+    /// Writes the status, unless it is up to date or can wait. Returns the time for which it waits.
+    async fn report(
+        &self,
+        cx: &Ctx,
+        parent: &Parent<'_, K>,
+        counts: &Counts,
+        failure: Option<&ReplicaFailure>,
+    ) -> Result<Option<Duration>> {
+        let Parent { key, object, .. } = *parent;
+        if object.status_matches(counts, failure) {
+            return Ok(None);
+        }
+        if object.has_failure() == failure.is_some()
+            && let Some(interval) = self.status_interval(object, counts)
+            && let Some(wait) = self.pacing.write_delay(cx, key, interval)
+        {
+            debounce(cx).await;
+            return Ok(Some(wait));
+        }
+
+        let generation = object.meta().generation;
+        let written = self.writer.update_status_returning_version(object, |s| {
+            s.set_status(counts, failure, generation);
+            true
+        });
+        self.expectations.record_write(key, written.await?);
+        self.pacing.record_write(cx, key);
+        Ok(None)
+    }
+
+    /// Returns the time that must pass after the last write before `counts` are written, if any.
+    fn status_interval(&self, set: &K, counts: &Counts) -> Option<Duration> {
+        let old = set.progress();
+        let new = Progress {
+            observed_generation: set.meta().generation,
+            desired: set.replicas(),
+            replicas: counts.replicas,
+            updated: counts.replicas,
+            ready: counts.ready,
+            available: counts.available,
+            leaving: counts.terminating,
+        };
+        if new.is_urgent_after(&old) {
+            return None;
+        }
+
+        let is_other = |other: &Arc<K>| other.meta().uid != set.meta().uid && other.replicas() > 0;
+        if new.available == old.available || !self.siblings(set).iter().any(is_other) {
+            return Some(STATUS_INTERVAL);
+        }
+
+        // A rollout that counted on a lost pod would take too many others down.
+        (new.available > old.available).then_some(ROLLOUT_STATUS_INTERVAL)
     }
 }
 
@@ -126,19 +210,25 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
     fn sources(&self, s: &mut Sources<ObjectKey>) {
         s.objects(&self.sets);
         let sets = self.sets.clone();
-        s.watch(&**self.pods.cache(), move |pod: &Pod| {
-            controller_ref::parents(pod, &sets, K::selector)
-        });
+        s.watch(
+            &*self.pods.cache().when(replica_changed),
+            move |pod: &Pod| controller_ref::parents(pod, &sets, |_| true),
+        );
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        if let Some(wait) = self.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         self.sets.observed(self.expectations.last(key).0).await;
         let Some(set) = self.sets.get(key) else {
             self.pods.forget(key);
             self.expectations.forget(key);
+            self.pacing.forget(key);
             return Ok(Next::Done);
         };
-        let Some(selector) = set.selector() else {
+        let Some(selector) = set.selector().and_then(|s| controller_ref::selector(&s)) else {
             return Ok(Next::Done);
         };
         let parent = Parent {
@@ -150,70 +240,41 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
         self.pods.wait_for_own_writes(&parent).await?;
         let mut active = self.pods.claim(&parent, is_active).await?;
         let want = usize::try_from(set.replicas()).unwrap_or(0);
+        let found = active.len();
+        let postponed = self.pods.creation_delay(&cx.env, &parent);
+        let postponed = postponed.filter(|_| found < want);
+
         let mut result = Ok(());
-        if set.meta().deletion_timestamp.is_none() && active.len() != want {
+        if set.meta().deletion_timestamp.is_none() && found != want && postponed.is_none() {
             self.pods.catch_up(&parent).await?;
             self.writer.confirm(&*set).await?;
             active = self.pods.claim(&parent, is_active).await?;
-            result = if active.len() < want {
-                let missing = (want - active.len()).min(BURST_REPLICAS);
-                let Some(template) = set.template() else {
-                    return Ok(Next::Done);
-                };
-                let pod = template::pod(template, &key.namespace, &key.name, parent.owner.clone());
-                self.pods
-                    .create(&cx.env, &parent, vec![pod; missing])
-                    .await
-                    .1
-            } else if active.len() > want {
-                let surplus = (active.len() - want).min(BURST_REPLICAS);
-                let out =
-                    ranking::pods_to_delete(&active, &self.related(&set), surplus, now(&cx.env));
-                self.pods
-                    .delete(&parent, &out, "more pods are active than replicas")
-                    .await
-            } else {
-                Ok(())
-            };
-        }
-        let mut waited = false;
-        let (counts, at) = loop {
-            let at = now(&cx.env);
+            result = self.scale(cx, &parent, &active).await;
+
             self.pods.wait_for_own_writes(&parent).await?;
-            let active = self.pods.claim(&parent, is_active).await?;
-            let counts = self.count(&set, &parent, &active, at);
-            let failure = result.as_ref().err().map(|e| ReplicaFailure {
-                reason: if counts.replicas < set.replicas() {
-                    "FailedCreate"
-                } else {
-                    "FailedDelete"
-                },
-                message: e.message().to_owned(),
-                at: api_time(at),
-            });
-            if set.status_matches(&counts, failure.as_ref()) {
-                break (counts, at);
-            }
-            if !waited {
-                waited = true;
-                debounce(cx).await;
-                continue;
-            }
-            let generation = set.meta().generation;
-            let written = self
-                .writer
-                .update_status(&*set, |s| {
-                    s.set_status(&counts, failure.as_ref(), generation);
-                })
-                .await?;
-            self.expectations.record_write(key, version_of(&written));
-            break (counts, at);
-        };
+            active = self.pods.claim(&parent, is_active).await?;
+        }
+
+        let at = now(&cx.env);
+        let counts = self.count(&set, &parent, &active, at);
+        let visits = active.len() + usize::try_from(counts.terminating).unwrap_or(0);
+        let writes = active.len().abs_diff(found);
+        self.pacing.record_work(cx, key, visits, writes);
+
+        let failure = result.as_ref().err().map(|e| ReplicaFailure {
+            reason: if counts.replicas < set.replicas() {
+                "FailedCreate"
+            } else {
+                "FailedDelete"
+            },
+            message: e.message().to_owned(),
+            at: api_time(at),
+        });
+        let deferred = self.report(cx, &parent, &counts, failure.as_ref()).await?;
         result?;
-        Ok(match counts.next.and_then(|t| until(t, at)) {
-            Some(wait) => Next::After(wait),
-            None => Next::Done,
-        })
+
+        let next_available = counts.next.and_then(|t| until(t, at));
+        Ok(requeue([next_available, deferred, postponed]))
     }
 }
 
@@ -221,6 +282,26 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
 /// trait, and differ only in the field that counts terminating pods.
 macro_rules! status_methods {
     ($status:ident, $condition:ident $(, $terminating:ident)?) => {
+        fn progress(&self) -> Progress {
+            let Some(status) = &self.status else {
+                return Progress::default();
+            };
+            Progress {
+                observed_generation: status.observed_generation,
+                desired: self.replicas(),
+                replicas: status.replicas,
+                updated: status.replicas,
+                ready: status.ready_replicas.unwrap_or(0),
+                available: status.available_replicas.unwrap_or(0),
+                leaving: 0 $(+ status.$terminating.unwrap_or(0))?,
+            }
+        }
+
+        fn has_failure(&self) -> bool {
+            let all = self.status.as_ref().and_then(|s| s.conditions.as_deref());
+            conditions::is_true(all.unwrap_or(&[]), "ReplicaFailure")
+        }
+
         fn status_matches(&self, c: &Counts, failure: Option<&ReplicaFailure>) -> bool {
             self.status.as_ref().is_some_and(|s| {
                 s.replicas == c.replicas
@@ -229,8 +310,7 @@ macro_rules! status_methods {
                     && s.available_replicas.unwrap_or(0) == c.available
                     $(&& s.$terminating == Some(c.terminating))?
                     && s.observed_generation == self.metadata.generation
-                    && conditions::is_true(s.conditions.as_deref().unwrap_or(&[]), "ReplicaFailure")
-                        == failure.is_some()
+                    && self.has_failure() == failure.is_some()
             })
         }
 
@@ -283,9 +363,6 @@ impl Replicated for ReplicaSet {
             .and_then(|s| s.min_ready_seconds)
             .unwrap_or(0)
     }
-    fn selector(&self) -> Option<Selector> {
-        controller_ref::selector(&self.spec.optional()?.selector)
-    }
     fn template(&self) -> Option<&PodTemplateSpec> {
         self.spec.optional()?.template.as_ref()
     }
@@ -304,10 +381,6 @@ impl Replicated for ReplicationController {
             .as_ref()
             .and_then(|s| s.min_ready_seconds)
             .unwrap_or(0)
-    }
-    fn selector(&self) -> Option<Selector> {
-        let labels = self.spec.as_ref()?.selector.clone()?;
-        Some(Selector::from_iter(labels)).filter(|s| !s.selects_all())
     }
     fn template(&self) -> Option<&PodTemplateSpec> {
         self.spec.as_ref()?.template.as_ref()

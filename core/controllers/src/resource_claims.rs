@@ -4,6 +4,7 @@
 use crate::{
     error::{Error, Result},
     pod_status::{is_active, is_terminal, node},
+    source_index::SourceIndex,
     template::hash,
     writer::{DeleteOptions, Writer, subject},
 };
@@ -16,7 +17,9 @@ use k8s_openapi::api::{
 };
 use kube::{Resource, ResourceExt};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of};
+use luthier_kube::{
+    Informers, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of,
+};
 use luthier_macros::async_impl;
 
 /// The finalizer on claims that a scheduler allocated. Other allocations are left to their
@@ -35,11 +38,20 @@ pub(crate) enum Key {
 
 #[derive(Debug)]
 pub(crate) struct ResourceClaimController {
-    pub(crate) pods: Objects<Pod>,
-    pub(crate) claims: Objects<ResourceClaim>,
-    pub(crate) templates: Objects<ResourceClaimTemplate>,
-    pub(crate) writer: Writer,
-    pub(crate) recorder: Recorder,
+    pods: Objects<Pod>,
+    /// The pods by the keys of the claims and the templates that they name.
+    by_reference: SourceIndex<Pod>,
+    claims: Objects<ResourceClaim>,
+    templates: Objects<ResourceClaimTemplate>,
+    writer: Writer,
+    recorder: Recorder,
+}
+
+fn references(pod: &Pod) -> Vec<String> {
+    let fields =
+        entries(pod).flat_map(|e| [&e.resource_claim_name, &e.resource_claim_template_name]);
+    let keys = fields.flatten().map(|name| sibling_key(pod, name));
+    keys.map(|key| key.to_string()).collect()
 }
 
 fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
@@ -134,12 +146,12 @@ impl ControlLoop for ResourceClaimController {
     }
 
     fn sources(&self, s: &mut Sources<Key>) {
-        s.watch(&*self.pods, |pod| {
+        s.deltas(self.by_reference.subscribe(), |pod| {
             let own = entries(pod).next().map(|_| Key::Pod(key_of(pod)));
             let claims = entries(pod).filter_map(|entry| claim_key(pod, entry));
             claims.map(Key::Claim).chain(own).collect()
         });
-        let pods = self.pods.clone();
+        let pods = self.by_reference.clone();
         s.watch(&*self.claims, move |claim| {
             let key = key_of(claim);
             let mut keys = match owner_key(claim) {
@@ -150,7 +162,7 @@ impl ControlLoop for ResourceClaimController {
             keys.push(Key::Claim(key));
             keys
         });
-        let pods = self.pods.clone();
+        let pods = self.by_reference.clone();
         s.watch(&*self.templates, move |template| {
             pods_naming(&pods, &key_of(template), |e| {
                 &e.resource_claim_template_name
@@ -174,16 +186,27 @@ impl ControlLoop for ResourceClaimController {
 
 /// Returns the keys of the pods that name `object` in this field of a `resourceClaims` entry.
 fn pods_naming(
-    pods: &Objects<Pod>,
+    pods: &SourceIndex<Pod>,
     object: &ObjectKey,
     field: fn(&PodResourceClaim) -> &Option<String>,
 ) -> Vec<Key> {
-    let mut pods = pods.by_index("namespace", &object.namespace);
+    let mut pods = pods.get(&object.to_string());
     pods.retain(|pod| entries(pod).any(|entry| field(entry).as_ref() == Some(&object.name)));
     pods.iter().map(|pod| Key::Pod(key_of(&**pod))).collect()
 }
 
 impl ResourceClaimController {
+    pub(crate) fn new(informers: &Informers, writer: Writer, recorder: Recorder) -> Self {
+        Self {
+            pods: informers.all(),
+            by_reference: SourceIndex::new(informers.all(), references),
+            claims: informers.optional(),
+            templates: informers.optional(),
+            writer,
+            recorder,
+        }
+    }
+
     /// Creates a pod's claims from their templates, and reserves its claims if the pod was bound
     /// without a scheduler.
     async fn sync_pod(&self, key: &ObjectKey) -> Result<()> {

@@ -9,24 +9,30 @@ use crate::{
     error::{Error, Result},
     expectations::Expectations,
     history::{History, Revisions, template_of},
+    pacing::Pacing,
     pod_control::{Parent, PodControl},
+    pod_status::replica_changed,
+    progress::STATUS_INTERVAL,
     template,
-    time::{now, until},
+    time::{now, requeue, until},
     writer::Writer,
 };
 use k8s_openapi::api::{
-    apps::v1::{ControllerRevision, StatefulSet},
+    apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus},
     core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec},
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, Recorder, VersionedField, key_of, owned_by, version_of,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, VersionedField, owned_by, version_of,
 };
 use luthier_macros::async_impl;
 pub(crate) use plan::REVISION;
 use plan::{NewPod, Plan, RevisionNames, ordinal};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use volume_claims::VolumeClaims;
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -41,6 +47,7 @@ pub(crate) struct StatefulSetController {
     history: History,
     writer: Writer,
     expectations: Expectations<ObjectKey>,
+    pacing: Pacing,
 }
 
 impl StatefulSetController {
@@ -63,6 +70,7 @@ impl StatefulSetController {
             history: History::new(revisions, writer.clone(), "controller.kubernetes.io/hash"),
             writer,
             expectations: Expectations::new(),
+            pacing: Pacing::default(),
         }
     }
 }
@@ -81,25 +89,31 @@ impl ControlLoop for StatefulSetController {
             .owned::<StatefulSet, _>(self.history.cache());
         let sets = self.sets.clone();
         s.watch(&*self.claims.cache, move |claim: &PersistentVolumeClaim| {
-            let mut in_namespace =
-                sets.by_index("namespace", &claim.namespace().unwrap_or_default());
-            in_namespace.retain(|set| storage::claim_ordinal(set, claim).is_some());
-            in_namespace.iter().map(|set| key_of(&**set)).collect()
+            let mut keys = storage::possible_sets(claim);
+            keys.retain(|key| {
+                let set = sets.get(key);
+                set.is_some_and(|set| storage::claim_ordinal(&set, claim).is_some())
+            });
+            keys
         });
         let sets = self.sets.clone();
-        s.watch(&**self.pods.cache(), move |pod: &Pod| {
-            controller_ref::parents(pod, &sets, |s| {
-                controller_ref::selector(&s.spec.optional()?.selector)
-            })
-        });
+        s.watch(
+            &*self.pods.cache().when(replica_changed),
+            move |pod: &Pod| controller_ref::parents(pod, &sets, |_| true),
+        );
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        if let Some(wait) = self.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         self.sets.observed(self.expectations.last(key).0).await;
         let Some(set) = self.sets.get(key) else {
             self.pods.forget(key);
             self.history.forget(key);
             self.expectations.forget(key);
+            self.pacing.forget(key);
             return Ok(Next::Done);
         };
         let Some((spec, selector)) = set
@@ -115,7 +129,8 @@ impl ControlLoop for StatefulSetController {
             owner: owned_by(&*set),
             selector: &selector,
         };
-        self.pods.catch_up(&parent).await?;
+        let is_caught_up = self.pods.is_caught_up(key);
+        self.pods.wait_for_own_writes(&parent).await?;
         let pods = self
             .pods
             .claim(&parent, |p| ordinal(p, &key.name).is_some())
@@ -150,7 +165,15 @@ impl ControlLoop for StatefulSetController {
             current: &current,
             update: &update,
         };
-        let plan = plan::plan(&set, &pods, names, at);
+        let mut plan = plan::plan(&set, &pods, names, at);
+        if !is_caught_up && !plan.is_idle(&set) {
+            self.pods.catch_up(&parent).await?;
+            return Ok(Next::After(Duration::ZERO));
+        }
+
+        let postponed = self.pods.postpone(&cx.env, &parent, &mut plan.create);
+        let writes = plan.delete.len() + plan.create.len();
+        self.pacing.record_work(cx, key, pods.len(), writes);
 
         let new_pod = |new: NewPod| match new.updated {
             true => pod(&set, &spec.template, new, &update, &parent),
@@ -160,13 +183,7 @@ impl ControlLoop for StatefulSetController {
             }
         };
         let applied = self.apply(cx, &parent, &plan, new_pod).await;
-        if set.status.as_ref() != Some(&plan.status) {
-            let written = self
-                .writer
-                .update_status(&*set, |s| s.status = Some(plan.status.clone()));
-            self.expectations
-                .record_write(key, version_of(&written.await?));
-        }
+        let deferred = self.report(cx, key, &set, &plan.status).await?;
         retained.and(applied)?;
         if let Some(revisions) = &revisions {
             self.restore_identity(key, &by_ordinal).await?;
@@ -176,10 +193,9 @@ impl ControlLoop for StatefulSetController {
                 .trim::<StatefulSet>(&revisions.past, &live, spec.revision_history_limit)
                 .await?;
         }
-        Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
-            Some(wait) => Next::After(wait),
-            None => Next::Done,
-        })
+
+        let next_available = plan.requeue_at.and_then(|t| until(t, at));
+        Ok(requeue([next_available, deferred, postponed]))
     }
 }
 
@@ -222,6 +238,32 @@ impl StatefulSetController {
             (rest, size) = (later, size * 2);
         }
         result
+    }
+
+    /// Writes the status, unless it is up to date or can wait. Returns the time for which it waits.
+    async fn report(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        set: &StatefulSet,
+        status: &StatefulSetStatus,
+    ) -> Result<Option<Duration>> {
+        if set.status.as_ref() == Some(status) {
+            return Ok(None);
+        }
+        if !plan::is_urgent(set, status)
+            && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
+        {
+            return Ok(Some(wait));
+        }
+
+        let written = self.writer.update_status_returning_version(set, |s| {
+            s.status = Some(status.clone());
+            true
+        });
+        self.expectations.record_write(key, written.await?);
+        self.pacing.record_write(cx, key);
+        Ok(None)
     }
 
     /// Restores the labels by which Services select one pod of the set.

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use luthier_core::Ctx;
+use luthier_core::{Ctx, Next};
 use luthier_env::Env;
 use std::time::Duration;
 
@@ -12,9 +12,15 @@ pub(crate) fn now(env: &Env) -> Timestamp {
 }
 
 /// Sleeps for 2 ms so that a burst of changes is handled together: fifty pods that become ready
-/// then cause one status write, not fifty.
+/// then cause one more reconcile, not fifty.
 pub(crate) async fn debounce(cx: &Ctx) {
     cx.env.sleep(Duration::from_millis(2)).await;
+}
+
+/// Requeues after the shortest of `waits`, if there is one.
+pub(crate) fn requeue(waits: impl IntoIterator<Item = Option<Duration>>) -> Next {
+    let shortest = waits.into_iter().flatten().min();
+    shortest.map_or(Next::Done, Next::After)
 }
 
 /// Converts `at` to an API timestamp, which drops the fraction of a second.

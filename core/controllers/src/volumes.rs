@@ -7,6 +7,7 @@ mod ephemeral;
 mod matching;
 mod protection;
 mod reclaim;
+mod unused_claims;
 
 pub(crate) use ephemeral::EphemeralVolumeController;
 pub(crate) use matching::class_of;
@@ -17,6 +18,7 @@ pub(crate) use protection::{
 use crate::{
     error::{Error, Result},
     finalizers::ignore_obsolete,
+    source_index::SourceIndex,
     writer::Writer,
 };
 use k8s_openapi::api::{
@@ -27,7 +29,7 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, Recorder, key_of, version_of};
+use luthier_kube::{Informers, ObjectKey, Objects, Recorder, key_of, version_of};
 use luthier_macros::async_impl;
 use matching::{find_best_match, has_no_class, is_bound_to, mismatch};
 use std::cmp::Reverse;
@@ -42,6 +44,9 @@ const PROVISIONER: [&str; 2] = [
     "volume.beta.kubernetes.io/storage-provisioner",
 ];
 
+/// The index value of the claims that have no volume, and of the volumes that have no claim.
+const UNBOUND: &str = "";
+
 /// A key in the work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
@@ -55,11 +60,14 @@ pub(crate) enum Key {
 /// two volumes.
 #[derive(Debug)]
 pub(crate) struct PersistentVolumeBinder {
-    pub(crate) claims: Objects<PersistentVolumeClaim>,
-    pub(crate) volumes: Objects<PersistentVolume>,
-    pub(crate) classes: Objects<StorageClass>,
-    pub(crate) writer: Writer,
-    pub(crate) recorder: Recorder,
+    claims: Objects<PersistentVolumeClaim>,
+    unbound_claims: SourceIndex<PersistentVolumeClaim>,
+    volumes: Objects<PersistentVolume>,
+    /// The volumes by the key in their `claimRef`, or else [`UNBOUND`].
+    volumes_by_claim: SourceIndex<PersistentVolume>,
+    classes: Objects<StorageClass>,
+    writer: Writer,
+    recorder: Recorder,
 }
 
 pub(crate) fn is_default(class: &StorageClass) -> bool {
@@ -79,6 +87,18 @@ fn claim_of(volume: &PersistentVolume) -> Option<&ObjectReference> {
     volume.spec.as_ref()?.claim_ref.as_ref()
 }
 
+fn claim_key_of(volume: &PersistentVolume) -> Option<ObjectKey> {
+    let reference = claim_of(volume)?;
+    Some(ObjectKey::new(
+        reference.namespace.as_deref().unwrap_or_default(),
+        reference.name.as_deref().unwrap_or_default(),
+    ))
+}
+
+fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
+    !claim.annotations().contains_key(BIND_COMPLETED)
+}
+
 /// Returns the name of the volume that a claim is bound to or requests.
 pub(crate) fn volume_named_by(claim: &PersistentVolumeClaim) -> Option<&str> {
     let name = claim.spec.as_ref()?.volume_name.as_deref();
@@ -95,21 +115,18 @@ impl ControlLoop for PersistentVolumeBinder {
     }
 
     fn sources(&self, s: &mut Sources<Key>) {
-        s.watch(&*self.claims, |c: &PersistentVolumeClaim| {
-            // A provisioned volume must be released even if its claim is deleted before binding.
-            let provisioned = || format!("pvc-{}", c.uid().unwrap_or_default());
-            let volume =
-                ObjectKey::new("", volume_named_by(c).map_or_else(provisioned, Into::into));
-            vec![Key::Claim(key_of(c)), Key::Volume(volume)]
-        });
-        s.watch(&*self.volumes, |v: &PersistentVolume| {
-            let claim = claim_of(v).map(|r| {
-                let (namespace, name) = (r.namespace.clone(), r.name.clone());
-                Key::Claim(ObjectKey::new(
-                    namespace.unwrap_or_default(),
-                    name.unwrap_or_default(),
-                ))
-            });
+        s.deltas(
+            self.unbound_claims.subscribe(),
+            |c: &PersistentVolumeClaim| {
+                // A provisioned volume must be released even if its claim is deleted before binding.
+                let provisioned = || format!("pvc-{}", c.uid().unwrap_or_default());
+                let volume =
+                    ObjectKey::new("", volume_named_by(c).map_or_else(provisioned, Into::into));
+                vec![Key::Claim(key_of(c)), Key::Volume(volume)]
+            },
+        );
+        s.deltas(self.volumes_by_claim.subscribe(), |v: &PersistentVolume| {
+            let claim = claim_key_of(v).map(Key::Claim);
             vec![Key::Volume(key_of(v)), claim.unwrap_or(Key::Waiting)]
         });
         s.watch(&*self.classes, |_: &StorageClass| vec![Key::Waiting]);
@@ -130,8 +147,8 @@ impl ControlLoop for PersistentVolumeBinder {
             Key::Waiting => {
                 // A failure for one claim must not block the others.
                 let mut result = Ok(());
-                for claim in self.claims.list() {
-                    if !claim.annotations().contains_key(BIND_COMPLETED) {
+                for claim in self.unbound_claims.get(UNBOUND) {
+                    if is_unbound(&claim) {
                         result = result.and(self.sync_claim(&claim).await);
                     }
                 }
@@ -143,6 +160,22 @@ impl ControlLoop for PersistentVolumeBinder {
 }
 
 impl PersistentVolumeBinder {
+    pub(crate) fn new(informers: &Informers, writer: Writer, recorder: Recorder) -> Self {
+        Self {
+            claims: informers.all(),
+            unbound_claims: SourceIndex::new(informers.all(), |claim| {
+                Vec::from_iter(is_unbound(claim).then(|| UNBOUND.to_owned()))
+            }),
+            volumes: informers.all(),
+            volumes_by_claim: SourceIndex::new(informers.all(), |volume| {
+                vec![claim_key_of(volume).map_or(UNBOUND.to_owned(), |key| key.to_string())]
+            }),
+            classes: informers.all(),
+            writer,
+            recorder,
+        }
+    }
+
     async fn sync_claim(&self, claim: &PersistentVolumeClaim) -> Result<()> {
         let was_bound = claim.annotations().contains_key(BIND_COMPLETED);
         let Some(name) = volume_named_by(claim) else {
@@ -205,7 +238,10 @@ impl PersistentVolumeBinder {
             .and_then(|c| c.volume_binding_mode.as_deref())
             == Some("WaitForFirstConsumer");
         let has_selected_node = claim.annotations().contains_key(SELECTED_NODE);
-        if let Some(volume) = find_best_match(claim, &self.volumes.list(), delay_binding) {
+        // A volume that this controller has just taken may still be indexed as unbound.
+        let mut candidates = self.volumes_by_claim.get(&key_of(claim).to_string());
+        candidates.extend(self.volumes_by_claim.get(UNBOUND));
+        if let Some(volume) = find_best_match(claim, &candidates, delay_binding) {
             return self.bind(volume, claim).await;
         }
         if has_no_class(claim)

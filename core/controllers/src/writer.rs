@@ -3,6 +3,7 @@
 
 mod changes;
 mod merge_patch;
+mod response;
 
 use crate::{
     accounts::MissingVerbs,
@@ -15,9 +16,9 @@ use kube::{
         DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, Preconditions,
         PropagationPolicy,
     },
-    core::{ObjectList, PartialObjectMeta, Request},
+    core::{ObjectList, Request},
 };
-use luthier_kube::version_of;
+use response::Response;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::fmt::Debug;
@@ -89,19 +90,19 @@ impl Writer {
 
     /// Creates `object` in the namespace that its metadata names.
     pub(crate) async fn create<K: Kind>(&self, object: &K, reason: &str) -> Result<K> {
-        self.post(object, reason).await
+        self.post(object, reason).await?.object(object)
     }
 
-    /// Like [`create`](Self::create), but decodes only the metadata of the response.
-    pub(crate) async fn create_returning_metadata<K: Kind>(
+    /// Like [`create`](Self::create), but decodes only the resourceVersion of the response.
+    pub(crate) async fn create_returning_version<K: Kind>(
         &self,
         object: &K,
         reason: &str,
-    ) -> Result<PartialObjectMeta> {
-        self.post(object, reason).await
+    ) -> Result<u64> {
+        self.post(object, reason).await?.version(object)
     }
 
-    async fn post<K: Kind, T: DeserializeOwned>(&self, object: &K, reason: &str) -> Result<T> {
+    async fn post<K: Kind>(&self, object: &K, reason: &str) -> Result<Response> {
         let name = || subject(object);
         tracing::debug!(object = name(), reason, "creating");
 
@@ -109,8 +110,9 @@ impl Writer {
         let request = requests::<K>(object.namespace().as_deref())
             .create(&post_params(), body)
             .map_err(|e| Error::api("create", name(), kube::Error::BuildRequest(e)))?;
-        let response = self.client.request(request).await;
-        response.map_err(|e| Error::api("create", name(), e))
+        let text = self.client.request_text(request).await;
+        let text = text.map_err(|e| Error::api("create", name(), e))?;
+        Ok(Response::new("create", text))
     }
 
     /// Reads the current version of `cached` from the API server. Returns `None` if it was deleted
@@ -186,7 +188,19 @@ impl Writer {
         reason: &str,
         change: impl Fn(&mut K) -> bool + Sync,
     ) -> Result<K> {
-        self.put(cached, Target::Object, reason, &change).await
+        let response = self.put(cached, Target::Object, reason, &change).await?;
+        response.object(cached)
+    }
+
+    /// Like [`update`](Self::update), but decodes only the resourceVersion of the response.
+    pub(crate) async fn update_returning_version<K: Kind>(
+        &self,
+        cached: &K,
+        reason: &str,
+        change: impl Fn(&mut K) -> bool + Sync,
+    ) -> Result<u64> {
+        let response = self.put(cached, Target::Object, reason, &change).await?;
+        response.version(cached)
     }
 
     /// Updates an object through its `status` subresource, with the retries of
@@ -206,8 +220,21 @@ impl Writer {
         cached: &K,
         change: impl Fn(&mut K) -> bool + Sync,
     ) -> Result<K> {
-        self.put(cached, Target::Subresource("status"), STALE_STATUS, &change)
-            .await
+        let target = Target::Subresource("status");
+        let response = self.put(cached, target, STALE_STATUS, &change).await?;
+        response.object(cached)
+    }
+
+    /// Like [`update_status_if`](Self::update_status_if), but decodes only the resourceVersion of
+    /// the response.
+    pub(crate) async fn update_status_returning_version<K: Kind>(
+        &self,
+        cached: &K,
+        change: impl Fn(&mut K) -> bool + Sync,
+    ) -> Result<u64> {
+        let target = Target::Subresource("status");
+        let response = self.put(cached, target, STALE_STATUS, &change).await?;
+        response.version(cached)
     }
 
     /// Updates an object through a subresource, with the retries of [`update`](Self::update).
@@ -222,7 +249,8 @@ impl Writer {
             change(k);
             true
         })
-        .await
+        .await?
+        .object(cached)
     }
 
     /// `change` is a trait object, so that this is compiled once for a kind, not for each caller.
@@ -232,7 +260,7 @@ impl Writer {
         target: Target,
         reason: &str,
         change: &(dyn Fn(&mut K) -> bool + Sync),
-    ) -> Result<K> {
+    ) -> Result<Response> {
         let must_patch = self.missing.update.contains(&&*K::plural(&()));
         let mut copy = cached.clone();
         for left in (0..MAX_UPDATE_ATTEMPTS).rev() {
@@ -265,7 +293,7 @@ impl Writer {
         object: &K,
         base: Option<Value>,
         target: Target,
-    ) -> Result<K> {
+    ) -> Result<Response> {
         let at = requests::<K>(object.namespace().as_deref());
         let name = object.name_any();
         let request = if let Some(base) = base {
@@ -284,8 +312,9 @@ impl Writer {
 
         let request = request
             .map_err(|e| Error::api("update", subject(object), kube::Error::BuildRequest(e)))?;
-        let response = self.client.request(request).await;
-        response.map_err(|e| Error::api("update", subject(object), e))
+        let text = self.client.request_text(request).await;
+        let text = text.map_err(|e| Error::api("update", subject(object), e))?;
+        Ok(Response::new("update", text))
     }
 
     /// Deletes an object, with its UID as a precondition. Succeeds if it is already deleted or
@@ -334,12 +363,8 @@ impl Writer {
         let request = requests::<K>(object.namespace().as_deref())
             .delete(&object.name_any(), &params)
             .map_err(|e| Error::api("delete", subject(object), kube::Error::BuildRequest(e)))?;
-        let response = self
-            .client
-            .request_status::<PartialObjectMeta>(request)
-            .await;
-        match response {
-            Ok(object_or_status) => Ok(object_or_status.left().map_or(0, |e| version_of(&e))),
+        match self.client.request_text(request).await {
+            Ok(text) => Response::new("delete", text).version(object),
             Err(kube::Error::Api(s))
                 if s.code == 404 || (s.code == 409 && s.reason == "Conflict") =>
             {

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
+    source_index::SourceIndex,
     time::{api_time, now},
     writer::Writer,
 };
@@ -18,10 +19,14 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{ObjectKey, Objects};
+use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt};
 use luthier_macros::async_impl;
 use luthier_pki::SigningRequest;
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
+
+/// The interval at which a node's pending request is checked again. A change of its rights causes
+/// no event. Kubernetes retries with backoff (`pkg/controller/certificates/approver/sarapprove.go`).
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The controller that approves the CSRs that nodes submit for themselves.
 ///
@@ -31,12 +36,14 @@ use std::net::IpAddr;
 /// until the node has registered.
 #[derive(Debug)]
 pub(crate) struct CsrApprover {
-    pub(crate) requests: Objects<CertificateSigningRequest>,
-    pub(crate) nodes: Objects<Node>,
-    pub(crate) claims: NameClaims,
-    pub(crate) writer: Writer,
+    requests: Objects<CertificateSigningRequest>,
+    /// The requests by the node that has made them, and by the node name that they claim.
+    by_node: SourceIndex<CertificateSigningRequest>,
+    nodes: Objects<Node>,
+    claims: NameClaims,
+    writer: Writer,
     /// The writer that may approve serving certificates.
-    pub(crate) serving_writer: Writer,
+    serving_writer: Writer,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -57,20 +64,31 @@ impl ControlLoop for CsrApprover {
 
     fn sources(&self, s: &mut Sources<Key>) {
         let claims = self.claims.clone();
-        s.watch(&*self.requests, move |r: &CertificateSigningRequest| {
-            vec![match claims.of(r) {
-                Some(claim) => Key::NodeName(claim.node),
-                None => Key::Request(luthier_kube::key_of(r)),
-            }]
+        s.deltas(
+            self.by_node.subscribe(),
+            move |r: &CertificateSigningRequest| {
+                vec![match claims.of(r) {
+                    Some(claim) => Key::NodeName(claim.node),
+                    None => Key::Request(luthier_kube::key_of(r)),
+                }]
+            },
+        );
+
+        let by_node = self.by_node.clone();
+        let claims = self.claims.clone();
+        let nodes = self.nodes.when(|old, new| {
+            let addresses = |node: &Node| node.status.as_ref()?.addresses.clone();
+            addresses(old) != addresses(new)
         });
-        let (requests, claims) = (self.requests.clone(), self.claims.clone());
-        s.watch(&*self.nodes, move |n: &Node| {
-            let (name, all) = (n.name_any(), requests.list());
-            let user = format!("system:node:{name}");
+        s.watch(&*nodes, move |n: &Node| {
+            let name = n.name_any();
+            let all = by_node.get(&name);
             let pending = all
                 .iter()
-                .filter(|r| is_pending(r) && r.spec.username.as_ref() == Some(&user));
-            let released = claims.register(&name, &all).then_some(Key::NodeName(name));
+                .filter(|r| is_pending(r) && requesting_node(r) == Some(&name));
+            let released = claims
+                .register(&name, &all)
+                .then(|| Key::NodeName(name.clone()));
             pending
                 .map(|r| Key::Request(luthier_kube::key_of(&**r)))
                 .chain(released)
@@ -85,10 +103,12 @@ impl ControlLoop for CsrApprover {
                 Some(request) if self.claims.of(&request).is_none() => {
                     if let Some(message) = self.approval(&request).await? {
                         self.decide(cx, &request, APPROVED, message).await?;
+                    } else if is_pending(&request) && requesting_node(&request).is_some() {
+                        return Ok(Next::After(RETRY_INTERVAL));
                     }
                 }
                 Some(_) => {}
-                None => self.claims.retain(&self.requests.list()),
+                None => self.claims.prune(&self.requests),
             },
         }
         Ok(Next::Done)
@@ -106,7 +126,34 @@ fn is_pending(r: &CertificateSigningRequest) -> bool {
         && [NODE_CLIENT, NODE_SERVING].contains(&r.spec.signer_name.as_str())
 }
 
+fn requesting_node(request: &CertificateSigningRequest) -> Option<&str> {
+    request
+        .spec
+        .username
+        .as_deref()?
+        .strip_prefix("system:node:")
+}
+
 impl CsrApprover {
+    pub(crate) fn new(informers: &Informers, writer: Writer, serving_writer: Writer) -> Self {
+        let claims = NameClaims::default();
+        let parsed = claims.clone();
+        let nodes_of = move |request: &CertificateSigningRequest| {
+            let claimed = parsed.of(request).map(|claim| claim.node);
+            let requesting = requesting_node(request).map(String::from);
+            claimed.into_iter().chain(requesting).collect()
+        };
+
+        Self {
+            requests: informers.all(),
+            by_node: SourceIndex::new(informers.all(), nodes_of),
+            nodes: informers.all(),
+            claims,
+            writer,
+            serving_writer,
+        }
+    }
+
     /// Returns the approval message, or `None` if the request cannot be approved automatically.
     async fn approval(&self, request: &CertificateSigningRequest) -> Result<Option<&'static str>> {
         let (signer, usages) = (
@@ -134,8 +181,8 @@ impl CsrApprover {
 
     /// Approves or denies the requests that claim the name `node`.
     async fn claim_name(&self, cx: &Ctx, node: &str) -> Result<()> {
-        let mut cached = self.requests.list();
-        self.claims.retain(&cached);
+        self.claims.prune(&self.requests);
+        let mut cached = self.by_node.get(node);
         if self.nodes.get(&ObjectKey::new("", node)).is_some() {
             self.claims.register(node, &cached);
         }

@@ -8,9 +8,13 @@ use super::{has_condition, parse_csr, rules::NODE_CLIENT};
 use crate::sync::lock;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use kube::ResourceExt;
+use luthier_kube::Objects;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 /// The annotation that marks a request whose node has registered.
@@ -26,7 +30,11 @@ pub(super) struct NameClaim {
 
 /// A cache of claims by request UID. It exists because parsing a request verifies a signature.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NameClaims(Arc<Mutex<BTreeMap<String, Option<NameClaim>>>>);
+pub(crate) struct NameClaims {
+    by_uid: Arc<Mutex<BTreeMap<String, Option<NameClaim>>>>,
+    /// The number of entries that the last pruning left.
+    kept: Arc<AtomicUsize>,
+}
 
 impl NameClaims {
     /// Returns the claim of a request. A renewal, or a request by an administrator, makes none.
@@ -61,17 +69,25 @@ impl NameClaims {
         held
     }
 
-    /// Removes the entries of all requests except `requests`.
-    pub(super) fn retain(&self, requests: &[Arc<CertificateSigningRequest>]) {
+    /// Removes the entries of deleted requests. That takes a scan, so it waits until the entries
+    /// have doubled.
+    pub(super) fn prune(&self, requests: &Objects<CertificateSigningRequest>) {
+        if self.lock().len() <= 2 * self.kept.load(Relaxed) {
+            return;
+        }
+
+        let requests = requests.list();
         let uids: BTreeSet<_> = requests
             .iter()
             .filter_map(|r| r.metadata.uid.as_ref())
             .collect();
-        self.lock().retain(|uid, _| uids.contains(uid));
+        let mut by_uid = self.lock();
+        by_uid.retain(|uid, _| uids.contains(uid));
+        self.kept.store(by_uid.len(), Relaxed);
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<NameClaim>>> {
-        lock(&self.0)
+        lock(&self.by_uid)
     }
 }
 

@@ -5,6 +5,7 @@ use crate::{
     int_or_percent::{Round, scaled_value},
     pod_control::condemn,
     pod_status::{available_at, is_available, is_ready, is_terminal, node},
+    progress::Progress,
     stateful_set::REVISION,
 };
 use jiff::Timestamp;
@@ -32,6 +33,31 @@ pub(crate) struct Plan {
     pub(crate) status: DaemonSetStatus,
     /// The time at which the next pod becomes available.
     pub(crate) requeue_at: Option<Timestamp>,
+}
+
+impl Plan {
+    /// Returns whether the plan changes neither a pod nor the status.
+    pub(crate) fn is_idle(&self, set: &DaemonSet) -> bool {
+        self.create.is_empty()
+            && self.delete.is_empty()
+            && self.terminal.is_empty()
+            && set.status.as_ref() == Some(&self.status)
+    }
+}
+
+/// Returns whether `new` must replace the stored status at once.
+pub(crate) fn is_urgent(set: &DaemonSet, new: &DaemonSetStatus) -> bool {
+    let progress = |status: &DaemonSetStatus| Progress {
+        observed_generation: status.observed_generation,
+        desired: status.desired_number_scheduled,
+        replicas: status.current_number_scheduled,
+        updated: status.updated_number_scheduled.unwrap_or(0),
+        ready: status.number_ready,
+        available: status.number_available.unwrap_or(0),
+        leaving: status.number_misscheduled,
+    };
+    let old = set.status.as_ref();
+    old.is_none_or(|old| progress(new).is_urgent_after(&progress(old)))
 }
 
 /// The `maxSurge` and `maxUnavailable` of a rolling update, in pods.

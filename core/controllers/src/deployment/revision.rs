@@ -36,23 +36,19 @@ type StringMap = BTreeMap<String, String>;
 
 /// Returns whether two templates are equal apart from the [`HASH`] label.
 pub(crate) fn equal_ignoring_hash(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
-    let labels = |t: &PodTemplateSpec| {
-        let all = t
-            .metadata
-            .as_ref()
-            .and_then(|m| m.labels.clone())
-            .unwrap_or_default();
-        all.into_iter()
-            .filter(|(k, _)| k != HASH)
-            .collect::<StringMap>()
-    };
-    let set_annotations = |t: &PodTemplateSpec| {
-        t.metadata
-            .as_ref()
-            .and_then(|m| m.annotations.clone())
-            .unwrap_or_default()
-    };
-    a.spec == b.spec && labels(a) == labels(b) && set_annotations(a) == set_annotations(b)
+    labels_without_hash(a).eq(labels_without_hash(b))
+        && template_annotations(a).eq(template_annotations(b))
+        && a.spec == b.spec
+}
+
+fn labels_without_hash(template: &PodTemplateSpec) -> impl Iterator<Item = (&String, &String)> {
+    let all = template.metadata.iter().flat_map(|m| &m.labels).flatten();
+    all.filter(|(key, _)| *key != HASH)
+}
+
+fn template_annotations(template: &PodTemplateSpec) -> impl Iterator<Item = (&String, &String)> {
+    let all = template.metadata.iter().flat_map(|m| &m.annotations);
+    all.flatten()
 }
 
 /// Sorts ReplicaSets by creation time, oldest first, and then by name.

@@ -2,13 +2,14 @@
 
 use super::rollout::{Limits, total};
 use crate::{
-    conditions,
+    conditions::{self, Condition},
+    progress::Progress,
     time::{add_seconds, api_time},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 use luthier_kube::VersionedField;
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 pub(crate) const PROGRESSING: &str = "Progressing";
 const AVAILABLE: &str = "Available";
@@ -115,6 +116,37 @@ pub(crate) fn is_complete(d: &Deployment, limits: Limits, s: &DeploymentStatus) 
         && s.observed_generation >= d.metadata.generation
 }
 
+/// Returns whether `new` must replace the stored status at once.
+pub(crate) fn is_urgent(d: &Deployment, new: &DeploymentStatus) -> bool {
+    let Some(old) = &d.status else {
+        return true;
+    };
+
+    let progress = |status: &DeploymentStatus| Progress {
+        observed_generation: status.observed_generation,
+        desired: Limits::of(d).replicas,
+        replicas: status.replicas.unwrap_or(0),
+        updated: status.updated_replicas.unwrap_or(0),
+        ready: status.ready_replicas.unwrap_or(0),
+        available: status.available_replicas.unwrap_or(0),
+        leaving: status.terminating_replicas.unwrap_or(0),
+    };
+    progress(new).is_urgent_after(&progress(old)) || condition_states(new) != condition_states(old)
+}
+
+/// Returns the type, status and reason of each condition. The reasons of a rollout that is under
+/// way count as one.
+fn condition_states(status: &DeploymentStatus) -> BTreeSet<[&str; 3]> {
+    let all = status.conditions.iter().flatten();
+    all.map(|c| match c.reason() {
+        "NewReplicaSetCreated" | "FoundNewReplicaSet" => {
+            [c.kind(), c.status(), "ReplicaSetUpdated"]
+        }
+        reason => [c.kind(), c.status(), reason],
+    })
+    .collect()
+}
+
 /// Sets the `Progressing` and `ReplicaFailure` conditions in `status`. Returns the time at which to
 /// check the progress deadline if no event arrives.
 pub(crate) fn update_progress(
@@ -159,10 +191,7 @@ pub(crate) fn update_progress(
                     format!("{subject} is progressing."),
                     at,
                 );
-                if let Some(c) = current
-                    .as_ref()
-                    .filter(|c| conditions::Condition::status(*c) == "True")
-                {
+                if let Some(c) = current.as_ref().filter(|c| c.status() == "True") {
                     progressing.last_transition_time = c.last_transition_time.clone();
                 }
                 // Remove it first, so that `lastUpdateTime` changes even if the reason does not.

@@ -5,9 +5,8 @@ use k8s_openapi::{
     api::core::v1::{Pod, Service, ServicePort},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use kube::ResourceExt;
-use luthier_kube::{ObjectKey, Objects, key_of, rules::is_sidecar};
-use std::{net::IpAddr, sync::Arc};
+use luthier_kube::rules::is_sidecar;
+use std::net::IpAddr;
 
 /// Returns whether the controllers manage a Service's endpoints: it has a selector and is not of
 /// type `ExternalName`.
@@ -23,27 +22,9 @@ pub(crate) fn has_selector(service: &Service) -> bool {
     selector.is_some_and(|selector| !selector.is_empty())
 }
 
-/// Returns whether the selector of `service` matches `pod`.
-fn matches(service: &Service, pod: &Pod) -> bool {
-    let wanted = service.spec.as_ref().and_then(|s| s.selector.as_ref());
-    let has = |(k, v)| pod.metadata.labels.as_ref().and_then(|l| l.get(k)) == Some(v);
-    wanted.is_some_and(|w| w.iter().all(has))
-}
-
-/// Returns the pods that a Service selects, except terminal pods and those without an IP address.
-pub(crate) fn pods(service: &Service, pods: &Objects<Pod>) -> Vec<Arc<Pod>> {
-    let mut all = pods.by_index("namespace", &service.namespace().unwrap_or_default());
-    all.retain(|p| matches(service, p) && !is_terminal(p) && addresses(p).next().is_some());
-    all
-}
-
-/// Returns the Services that select a pod.
-pub(crate) fn services(pod: &Pod, services: &Objects<Service>) -> Vec<ObjectKey> {
-    let in_namespace = services.by_index("namespace", &pod.namespace().unwrap_or_default());
-    let of = in_namespace
-        .iter()
-        .filter(|s| has_managed_endpoints(s) && matches(s, pod));
-    of.map(|s| key_of(&**s)).collect()
+/// Returns whether a pod can be an endpoint: it has an IP address and is not terminal.
+pub(crate) fn is_backend(pod: &Pod) -> bool {
+    !is_terminal(pod) && addresses(pod).next().is_some()
 }
 
 /// Returns all IP addresses of a pod.

@@ -3,17 +3,17 @@
 
 use super::{
     HEADLESS,
-    backends::{
-        addresses, families, family, has_managed_endpoints, hostname, is_headless, pods, port,
-        services,
-    },
+    backends::{addresses, families, family, has_managed_endpoints, hostname, is_headless, port},
+    batching::Batching,
 };
 use crate::{
     error::{Error, Result},
+    expectations::Expectations,
     pod_status::{is_ready, node},
     time::debounce,
     writer::{DeleteOptions, Writer},
 };
+use futures::{StreamExt, future::ready};
 use k8s_openapi::{
     api::core::v1::{
         EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
@@ -21,10 +21,10 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::ResourceExt;
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, key_of, version_of};
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_kube::{ObjectKey, Objects, key_of, version_of};
 use luthier_macros::async_impl;
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, ops::ControlFlow, sync::Arc, time::Duration};
 
 pub(super) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 pub(super) const MANAGER: &str = "endpoint-controller";
@@ -43,6 +43,8 @@ pub(crate) struct EndpointsController {
     pub(crate) pods: Objects<Pod>,
     pub(crate) endpoints: Objects<Endpoints>,
     pub(crate) writer: Writer,
+    pub(crate) batching: Batching,
+    pub(crate) expectations: Arc<Expectations<ObjectKey>>,
 }
 
 /// Returns whether this controller created the object, as opposed to a user.
@@ -60,17 +62,31 @@ impl ControlLoop for EndpointsController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        let all = self.services.clone();
-        s.objects(&self.services)
-            .watch(&*self.pods, move |p: &Pod| services(p, &all))
-            .watch(&*self.endpoints, |e: &Endpoints| {
-                is_managed(e).then(|| key_of(e)).into_iter().collect()
-            });
+        self.batching.sources(s, &self.services, &self.pods);
+
+        let expectations = self.expectations.clone();
+        let is_own_write = move |delta: &Delta<Endpoints>| match delta {
+            Delta::Upsert { new, .. } => {
+                expectations.is_last_write(&key_of(&**new), version_of(&**new))
+            }
+            _ => false,
+        };
+        let changes = self.endpoints.subscribe();
+        let foreign = changes.filter(move |delta| ready(!is_own_write(delta)));
+        s.deltas(foreign.boxed(), |e: &Endpoints| {
+            is_managed(e).then(|| key_of(e)).into_iter().collect()
+        });
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        if let Some(wait) = self.batching.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
+            self.batching.forget(key);
+            self.expectations.forget(key);
             if let Some(e) = existing {
                 // The cache may be missing a new Service with the same name.
                 let live = self.writer.get::<Service>(Some(&key.namespace), &key.name);
@@ -86,7 +102,12 @@ impl ControlLoop for EndpointsController {
         if !has_managed_endpoints(&service) {
             return Ok(Next::Done);
         }
-        let mut subsets = subsets(&service, &pods(&service, &self.pods));
+        let pods = match self.batching.next_batch(cx, key, &service, &self.pods) {
+            ControlFlow::Continue(pods) => pods,
+            ControlFlow::Break(wait) => return Ok(Next::After(wait)),
+        };
+
+        let mut subsets = subsets(&service, &pods);
         let truncated = truncate(&mut subsets, MAX_ADDRESSES);
         let mut labels = service.metadata.labels.clone().unwrap_or_default();
         if is_headless(&service) {
@@ -110,10 +131,10 @@ impl ControlLoop for EndpointsController {
             };
             return match self
                 .writer
-                .create(&new, "the Service has no Endpoints")
+                .create_returning_version(&new, "the Service has no Endpoints")
                 .await
             {
-                Ok(created) => self.observe(&created).await,
+                Ok(version) => self.observe(cx, key, version).await,
                 // Another client created it, and only this controller's own objects enqueue the
                 // key.
                 Err(e) if e.has_code(409) => Ok(Next::After(CACHE_RETRY_DELAY)),
@@ -125,9 +146,10 @@ impl ControlLoop for EndpointsController {
             || old.metadata.labels.as_ref() != Some(&labels)
             || marked_truncated != truncated
         {
-            let put = self
-                .writer
-                .update(&*old, "the Service or its pods have changed", |e| {
+            let put = self.writer.update_returning_version(
+                &*old,
+                "the Service or its pods have changed",
+                |e| {
                     e.subsets.clone_from(&subsets);
                     e.metadata.labels = Some(labels.clone());
                     let annotations = e.annotations_mut();
@@ -136,12 +158,13 @@ impl ControlLoop for EndpointsController {
                         annotations.insert(OVER_CAPACITY.into(), "truncated".into());
                     }
                     true
-                });
-            let written = put.await?;
+                },
+            );
+            let next = self.observe(cx, key, put.await?).await;
             // Wait after the write, so that a single change is published at once and the rest of a
             // burst is batched.
             debounce(cx).await;
-            return self.observe(&written).await;
+            return next;
         }
         Ok(Next::Done)
     }
@@ -149,8 +172,10 @@ impl ControlLoop for EndpointsController {
 
 impl EndpointsController {
     /// Waits until the cache has a write, so that the next reconcile does not conflict with it.
-    async fn observe(&self, written: &Endpoints) -> Result<Next> {
-        self.endpoints.observed(version_of(written)).await;
+    async fn observe(&self, cx: &Ctx, key: &ObjectKey, version: u64) -> Result<Next> {
+        self.batching.pacing.record_write(cx, key);
+        self.expectations.record_write(key, version);
+        self.endpoints.observed(version).await;
         Ok(Next::Done)
     }
 }

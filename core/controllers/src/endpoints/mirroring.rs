@@ -16,7 +16,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, owned_by};
+use luthier_kube::{KubeSources, ObjectKey, Objects, key_of, owned_by};
 use luthier_macros::async_impl;
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -47,7 +47,15 @@ impl ControlLoop for MirroringController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.services).objects(&self.endpoints);
+        s.objects(&self.services);
+
+        // Most Endpoints belong to a Service with a selector, and change with each of its pods.
+        let services = self.services.clone();
+        s.watch(&*self.endpoints, move |endpoints: &Endpoints| {
+            let key = key_of(endpoints);
+            let is_generated = services.get(&key).is_some_and(|s| has_selector(&s));
+            Vec::from_iter((!is_generated).then_some(key))
+        });
         self.slices.source(s, MANAGER);
     }
 

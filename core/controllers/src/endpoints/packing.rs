@@ -56,6 +56,12 @@ pub(crate) struct SliceChanges {
     pub(crate) delete: Vec<Arc<EndpointSlice>>,
 }
 
+impl SliceChanges {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.create.is_empty() && self.update.is_empty() && self.delete.is_empty()
+    }
+}
+
 struct PlannedSlice {
     old: Option<Arc<EndpointSlice>>,
     new: EndpointSlice,
@@ -96,8 +102,12 @@ pub(crate) fn pack(
             continue;
         }
         let changed = left != had || !has_metadata(old, template);
-        let mut new = (**old).clone();
-        new.endpoints = Some(left);
+        let mut new = EndpointSlice {
+            address_type: old.address_type.clone(),
+            metadata: old.metadata.clone(),
+            ports: old.ports.clone(),
+            endpoints: Some(left),
+        };
         copy_metadata(template, &mut new);
         let old = Some(old.clone());
         planned

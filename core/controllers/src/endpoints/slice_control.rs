@@ -7,9 +7,10 @@ use crate::{
     sync::lock,
     writer::{DeleteOptions, Writer},
 };
+use futures::{StreamExt, future::ready};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::{Resource, ResourceExt};
-use luthier_core::{Next, Sources};
+use luthier_core::{Delta, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, version_of};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,7 @@ type Names = BTreeMap<ObjectKey, BTreeSet<String>>;
 pub(crate) struct SliceControl {
     slices: Objects<EndpointSlice>,
     writer: Writer,
-    expectations: Expectations<ObjectKey>,
+    expectations: Arc<Expectations<ObjectKey>>,
     /// The names of each Service's slices, so that a reconcile does not scan the namespace. A name
     /// that no longer applies is removed when it is next read.
     names: Arc<Mutex<Names>>,
@@ -42,15 +43,25 @@ impl SliceControl {
         Self {
             slices,
             writer,
-            expectations: Expectations::new(),
+            expectations: Arc::new(Expectations::new()),
             names: Arc::default(),
         }
     }
 
-    /// Enqueues a Service whenever one of its slices that `manager` manages changes.
+    /// Enqueues a Service whenever one of its slices that `manager` manages changes, unless the
+    /// change is this controller's latest write.
     pub(crate) fn source(&self, s: &mut Sources<ObjectKey>, manager: &'static str) {
+        let expectations = self.expectations.clone();
+        let is_own_write = move |delta: &Delta<EndpointSlice>| match delta {
+            Delta::Upsert { new, .. } => service(new, manager)
+                .is_some_and(|key| expectations.is_last_write(&key, version_of(&**new))),
+            _ => false,
+        };
+        let changes = self.slices.subscribe();
+        let foreign = changes.filter(move |delta| ready(!is_own_write(delta)));
+
         let names = self.names.clone();
-        s.watch(&*self.slices, move |slice| {
+        s.deltas(foreign.boxed(), move |slice| {
             let key = service(slice, manager);
             key.iter().for_each(|key| remember(&names, key, slice));
             key.into_iter().collect()
@@ -131,18 +142,19 @@ impl SliceControl {
         }
         for (old, new) in &changes.update {
             let version = old.metadata.resource_version.clone();
-            let written =
-                self.writer
-                    .update(&**old, "its endpoints, ports or labels have changed", |s| {
-                        let unchanged = s.metadata.resource_version == version;
-                        s.endpoints.clone_from(&new.endpoints);
-                        s.ports.clone_from(&new.ports);
-                        s.metadata.labels.clone_from(&new.metadata.labels);
-                        s.metadata.annotations.clone_from(&new.metadata.annotations);
-                        unchanged
-                    });
-            self.expectations
-                .record_write(key, version_of(&written.await?));
+            let written = self.writer.update_returning_version(
+                &**old,
+                "its endpoints, ports or labels have changed",
+                |s| {
+                    let unchanged = s.metadata.resource_version == version;
+                    s.endpoints.clone_from(&new.endpoints);
+                    s.ports.clone_from(&new.ports);
+                    s.metadata.labels.clone_from(&new.metadata.labels);
+                    s.metadata.annotations.clone_from(&new.metadata.annotations);
+                    unchanged
+                },
+            );
+            self.expectations.record_write(key, written.await?);
         }
         self.delete(key, changes.delete).await
     }

@@ -1,10 +1,8 @@
 //! The EndpointSlice controller, for Services with a selector.
 
 use super::{
-    backends::{
-        addresses, families, family, has_managed_endpoints, hostname, is_headless, pods, port,
-        services,
-    },
+    backends::{addresses, families, family, has_managed_endpoints, hostname, is_headless, port},
+    batching::Batching,
     packing::{Group, Groups, pack, port_key},
     slice_control::SliceControl,
     topology,
@@ -26,9 +24,9 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, controller_of, owned_by};
+use luthier_kube::{ObjectKey, Objects, controller_of, owned_by};
 use luthier_macros::async_impl;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
 
 /// The maximum number of endpoints in one slice.
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
@@ -43,6 +41,7 @@ pub(crate) struct EndpointSliceController {
     pub(crate) pods: Objects<Pod>,
     pub(crate) nodes: Objects<Node>,
     pub(crate) slices: SliceControl,
+    pub(crate) batching: Batching,
 }
 
 #[async_impl]
@@ -55,20 +54,27 @@ impl ControlLoop for EndpointSliceController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        let all = self.services.clone();
-        s.objects(&self.services)
-            .watch(&*self.pods, move |p: &Pod| services(p, &all));
+        self.batching.sources(s, &self.services, &self.pods);
         self.slices.source(s, MANAGER);
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        if let Some(wait) = self.batching.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
         let existing = self.slices.of(key, MANAGER).await;
         let Some(service) = self.services.get(key).filter(|s| has_managed_endpoints(s)) else {
             // The Service was deleted or no longer selects pods.
+            self.batching.forget(key);
             return self.slices.clear(key, existing).await;
         };
         self.nodes.ready().await;
-        let pods = pods(&service, &self.pods);
+        let pods = match self.batching.next_batch(cx, key, &service, &self.pods) {
+            ControlFlow::Continue(pods) => pods,
+            ControlFlow::Break(wait) => return Ok(Next::After(wait)),
+        };
+
         let zone = |p: &Pod| {
             let name = node(p).unwrap_or("");
             let node = self.nodes.get(&ObjectKey::new("", name))?;
@@ -90,8 +96,11 @@ impl ControlLoop for EndpointSliceController {
             families.contains(&s.address_type.as_str())
                 && controller_of(&**s).is_none_or(|o| Some(&o.uid) == service.metadata.uid.as_ref())
         });
-        let zones =
-            topology::is_requested(&service).then(|| topology::cpu_by_zone(&self.nodes.list()));
+        let zones = topology::is_requested(&service).then(|| {
+            let nodes = self.nodes.list();
+            self.batching.pacing.record_work(cx, key, nodes.len(), 0);
+            topology::cpu_by_zone(&nodes)
+        });
         let mut changes_by_family = vec![];
         for address_type in &families {
             let old: Vec<_> = existing
@@ -113,6 +122,9 @@ impl ControlLoop for EndpointSliceController {
         let updated = changes_by_family
             .iter()
             .any(|changes| !changes.update.is_empty());
+        if changes_by_family.iter().any(|changes| !changes.is_empty()) {
+            self.batching.pacing.record_write(cx, key);
+        }
         for changes in changes_by_family {
             self.slices.write(key, &*service, changes).await?;
         }

@@ -42,6 +42,17 @@ pub(crate) struct Plan {
     pub(crate) requeue_at: Option<Timestamp>,
 }
 
+impl Plan {
+    /// Returns whether the plan changes neither a pod nor the status.
+    pub(crate) fn is_idle(&self, job: &Job) -> bool {
+        self.discard.is_empty()
+            && self.delete.is_empty()
+            && self.create.is_empty()
+            && self.remove_finalizers.is_empty()
+            && job.status.as_ref() == Some(&self.status)
+    }
+}
+
 /// The outcome of a Job.
 #[derive(Clone, Debug)]
 struct Outcome {

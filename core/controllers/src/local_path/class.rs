@@ -77,7 +77,7 @@ impl StorageClassInstaller {
     async fn create(&self, object: &impl Kind) -> Result<()> {
         match self
             .writer
-            .create_returning_metadata(object, "the default StorageClass is being installed")
+            .create_returning_version(object, "the default StorageClass is being installed")
             .await
         {
             Err(error) if !error.has_code(409) => Err(error),

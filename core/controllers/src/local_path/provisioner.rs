@@ -9,6 +9,7 @@ use super::{
 use crate::{
     error::{Error, Result},
     finalizers::release,
+    source_index::SourceIndex,
     volumes::{SELECTED_NODE, class_of, volume_named_by},
     writer::{DeleteOptions, Writer},
 };
@@ -19,18 +20,21 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, Recorder, version_of};
+use luthier_kube::{Informers, ObjectKey, Objects, Recorder, version_of};
 use luthier_macros::async_impl;
 use std::sync::Arc;
 
 #[derive(Debug)]
 pub(crate) struct Provisioner {
-    pub(crate) claims: Objects<PersistentVolumeClaim>,
-    pub(crate) volumes: Objects<PersistentVolume>,
-    pub(crate) classes: Objects<StorageClass>,
-    pub(crate) nodes: Objects<Node>,
-    pub(crate) writer: Writer,
-    pub(crate) recorder: Recorder,
+    claims_by_wanted_volume: SourceIndex<PersistentVolumeClaim>,
+    volumes: Objects<PersistentVolume>,
+    volumes_by_node: SourceIndex<PersistentVolume>,
+    classes: Objects<StorageClass>,
+    nodes: Objects<Node>,
+    /// The nodes by the volumes for which they have a task.
+    nodes_by_task: SourceIndex<Node>,
+    writer: Writer,
+    recorder: Recorder,
 }
 
 /// Returns the name of the volume that a claim would get, if it has none.
@@ -51,18 +55,20 @@ impl ControlLoop for Provisioner {
     }
 
     fn sources(&self, sources: &mut Sources<String>) {
-        let claims = self.claims.clone();
-        let waiting = move || Vec::from_iter(claims.list().iter().filter_map(|c| wanted_volume(c)));
+        let claims = self.claims_by_wanted_volume.clone();
+        let waiting = move || claims.values();
         let after_class = waiting.clone();
         sources
-            .watch(&*self.claims, |c| Vec::from_iter(wanted_volume(c)))
-            .watch(&*self.volumes, |v: &PersistentVolume| {
+            .deltas(self.claims_by_wanted_volume.subscribe(), |c| {
+                Vec::from_iter(wanted_volume(c))
+            })
+            .deltas(self.volumes_by_node.subscribe(), |v: &PersistentVolume| {
                 Vec::from_iter(location(v).map(|_| v.name_any()))
             })
             .watch(&*self.classes, move |_| after_class())
-            .watch(&*self.nodes, task::volumes);
+            .deltas(self.nodes_by_task.subscribe(), task::volumes);
         // Claims and volumes may wait for a node to appear, to get its label, or to be deleted.
-        let volumes = self.volumes.clone();
+        let volumes = self.volumes_by_node.clone();
         sources.stream(self.nodes.subscribe().map(move |delta| {
             let node = match delta {
                 Delta::Upsert { old, new }
@@ -73,10 +79,12 @@ impl ControlLoop for Provisioner {
                 Delta::Delete(node) => node,
                 _ => return vec![],
             };
-            let (name, volumes) = (node.name_any(), volumes.list());
-            let on_node = volumes.iter();
-            let on_node = on_node.filter(|v| location(v).is_some_and(|(node, _)| node == name));
-            on_node.map(|v| v.name_any()).chain(waiting()).collect()
+            let on_node = volumes.get(&node.name_any());
+            on_node
+                .iter()
+                .map(|v| v.name_any())
+                .chain(waiting())
+                .collect()
         }));
     }
 
@@ -85,7 +93,7 @@ impl ControlLoop for Provisioner {
             Some(volume) => self.reclaim(&volume).await?,
             None => self.provision(name).await?,
         };
-        for node in self.nodes.list() {
+        for node in self.nodes_by_task.get(name) {
             if let Some(task) = Task::of(&node, name)
                 && busy != node.metadata.name
             {
@@ -97,9 +105,26 @@ impl ControlLoop for Provisioner {
 }
 
 impl Provisioner {
+    pub(crate) fn new(informers: &Informers, writer: Writer, recorder: Recorder) -> Self {
+        Self {
+            claims_by_wanted_volume: SourceIndex::new(informers.all(), |claim| {
+                Vec::from_iter(wanted_volume(claim))
+            }),
+            volumes: informers.all(),
+            volumes_by_node: SourceIndex::new(informers.all(), |volume| {
+                Vec::from_iter(location(volume).map(|(node, _)| node.to_owned()))
+            }),
+            classes: informers.all(),
+            nodes: informers.all(),
+            nodes_by_task: SourceIndex::new(informers.all(), task::volumes),
+            writer,
+            recorder,
+        }
+    }
+
     /// Takes the next step in provisioning a volume. Returns the node whose task is still needed.
     async fn provision(&self, name: &str) -> Result<Option<String>> {
-        let mut claims = self.claims.list().into_iter();
+        let mut claims = self.claims_by_wanted_volume.get(name).into_iter();
         let claim = claims.find(|claim| wanted_volume(claim).is_some_and(|v| v == name));
         let Some((claim, class)) = claim.and_then(|claim| self.with_class(claim)) else {
             return Ok(None);

@@ -3,17 +3,21 @@
 use crate::{
     error::{Error, Result},
     live,
+    pacing::Pacing,
     sync::lock,
     writer::Writer,
 };
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{Objects, Recorder, version_of};
+use luthier_kube::{Objects, ObjectsExt, Recorder, version_of};
 use luthier_macros::async_impl;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Mutex,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -28,6 +32,11 @@ pub(crate) struct NodeIpamController {
     pub(crate) recorder: Recorder,
     /// The CIDRs of writes that failed but may still take effect, by node UID.
     pub(crate) unconfirmed: Mutex<BTreeMap<String, Vec<IpNet>>>,
+    /// Whether the cache is known to have every assignment, by this leader and by earlier ones.
+    pub(crate) is_cache_complete: AtomicBool,
+    /// The UIDs of the nodes that have got the event `CIDRNotAvailable`.
+    pub(crate) reported: Mutex<BTreeSet<String>>,
+    pub(crate) pacing: Pacing<()>,
 }
 
 /// Returns the pod CIDRs of a node.
@@ -64,7 +73,8 @@ impl ControlLoop for NodeIpamController {
     }
 
     fn sources(&self, s: &mut Sources<()>) {
-        s.watch(&*self.nodes, |n: &Node| {
+        let nodes = self.nodes.when(|old, new| pod_cidrs(old) != pod_cidrs(new));
+        s.watch(&*nodes, |n: &Node| {
             if pod_cidrs(n).is_empty() {
                 vec![()]
             } else {
@@ -73,19 +83,34 @@ impl ControlLoop for NodeIpamController {
         });
     }
 
-    async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next> {
-        if self.nodes.list().iter().all(|n| !pod_cidrs(n).is_empty()) {
+    async fn reconcile(&self, cx: &Ctx, key: &()) -> Result<Next> {
+        if let Some(wait) = self.pacing.pause(cx, key).await {
+            return Ok(Next::After(wait));
+        }
+
+        let mut nodes = self.nodes.list();
+        if nodes.iter().all(|n| !pod_cidrs(n).is_empty()) {
+            self.pacing.record_work(cx, key, nodes.len(), 0);
             return Ok(Next::Done);
         }
-        // The cache may lack what an earlier leader assigned.
-        let nodes: Vec<Node> = live::list(self.writer.client(), None, |_| true).await?;
-        let mut taken: BTreeSet<IpNet> = nodes.iter().flat_map(pod_cidrs).collect();
-        let waiting = Vec::from_iter(nodes.iter().filter(|n| pod_cidrs(n).is_empty()));
+
+        // The flag stays unset if this reconcile fails or is cancelled.
+        if !self.is_cache_complete.swap(false, Relaxed) {
+            let listed: Vec<Node> = live::list(self.writer.client(), None, |_| true).await?;
+            nodes = listed.into_iter().map(Arc::new).collect();
+        }
+        let nodes = Vec::from_iter(nodes.iter().map(|node| &**node));
+        let mut taken: BTreeSet<IpNet> = nodes.iter().copied().flat_map(pod_cidrs).collect();
+        let waiting = Vec::from_iter(nodes.iter().copied().filter(|n| pod_cidrs(n).is_empty()));
         lock(&self.unconfirmed).retain(|uid, subnets| {
             taken.extend(subnets.iter());
             waiting.iter().any(|n| n.metadata.uid.as_ref() == Some(uid))
         });
-        let (mut written, mut exhausted) = (0, false);
+
+        let mut newest = nodes.iter().map(|n| version_of(*n)).max().unwrap_or(0);
+        let mut is_complete = true;
+        let mut assigned = 0;
+        let mut unserved = BTreeSet::new();
         for node in waiting {
             let uid = node.metadata.uid.clone().unwrap_or_default();
             let search = || {
@@ -95,15 +120,16 @@ impl ControlLoop for NodeIpamController {
                     .collect()
             };
             // Once the ranges are exhausted, do not search again for the remaining nodes.
+            let exhausted = !unserved.is_empty();
             let unconfirmed = lock(&self.unconfirmed).get(&uid).cloned();
             let subnets = unconfirmed.or_else(|| if exhausted { None } else { search() });
             let Some(subnets) = subnets else {
-                let note = format!(
-                    "Node {} status is now: CIDRNotAvailable",
-                    node.metadata.name.as_deref().unwrap_or("")
-                );
-                self.recorder.normal(node, "CIDRNotAvailable", note);
-                exhausted = true;
+                if !lock(&self.reported).contains(&uid) {
+                    let name = node.metadata.name.as_deref().unwrap_or("");
+                    let note = format!("Node {name} status is now: CIDRNotAvailable");
+                    self.recorder.normal(node, "CIDRNotAvailable", note);
+                }
+                unserved.insert(uid);
                 continue;
             };
             lock(&self.unconfirmed).insert(uid.clone(), subnets.clone());
@@ -116,14 +142,21 @@ impl ControlLoop for NodeIpamController {
                 unassigned
             });
             match update.await {
-                Ok(n) => written = written.max(version_of(&n)),
-                Err(e) if e.has_code(404) || e.is_obsolete() => {}
+                Ok(n) => newest = newest.max(version_of(&n)),
+                // Somebody else may have assigned a range.
+                Err(e) if e.has_code(404) || e.is_obsolete() => is_complete = false,
                 Err(e) => return Err(e),
             }
             lock(&self.unconfirmed).remove(&uid);
             taken.extend(subnets);
+            assigned += 1;
         }
-        self.nodes.observed(written).await;
+        self.pacing.record_work(cx, key, nodes.len(), assigned);
+
+        let exhausted = !unserved.is_empty();
+        *lock(&self.reported) = unserved;
+        self.nodes.observed(newest).await;
+        self.is_cache_complete.store(is_complete, Relaxed);
         Ok(if exhausted {
             Next::After(Duration::from_secs(30))
         } else {

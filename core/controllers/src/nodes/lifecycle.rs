@@ -3,7 +3,7 @@
 
 use super::{
     heartbeats::{Heartbeats, heartbeat},
-    taints::{self, desired_taints, is_evicting, readiness},
+    taints::{self, NOT_READY, desired_taints, is_evicting, readiness},
     zones::{Zone, ZoneCounts, ZoneRateLimiter, zone_of},
 };
 use crate::{
@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use k8s_openapi::{
     api::{
         coordination::v1::Lease,
-        core::v1::{Node, NodeCondition, Pod},
+        core::v1::{Node, NodeCondition, Pod, Taint},
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
@@ -37,6 +37,8 @@ use std::{
 
 /// The least time between two passes over all nodes. Each node that joins asks for several.
 const ZONE_PASS_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of nodes for which that time is extended by itself.
+const NODES_PER_ZONE_PASS_INTERVAL: usize = 500;
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// The time that a new node has to post its first status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -67,7 +69,8 @@ pub(crate) struct NodeLifecycleController {
     marked: Mutex<BTreeMap<String, MonotonicTime>>,
     /// The rate limiter of each zone, or `None` before the first pass over the zones.
     limiters: Mutex<Option<BTreeMap<Zone, ZoneRateLimiter>>>,
-    last_zone_pass: Mutex<Option<MonotonicTime>>,
+    next_zone_pass: Mutex<MonotonicTime>,
+    started: Time,
 }
 
 #[async_impl]
@@ -124,6 +127,7 @@ impl NodeLifecycleController {
         writer: Writer,
         lease_writer: Writer,
         recorder: Recorder,
+        started: Timestamp,
     ) -> Self {
         Self {
             nodes: informers.all(),
@@ -134,7 +138,8 @@ impl NodeLifecycleController {
             lease_writer,
             recorder,
             heartbeats: Mutex::default(),
-            last_zone_pass: Mutex::default(),
+            next_zone_pass: Mutex::default(),
+            started: api_time(started),
             marked: Mutex::default(),
             limiters: Mutex::default(),
         }
@@ -148,10 +153,18 @@ impl NodeLifecycleController {
         self.leases.get(&ObjectKey::new(LEASE_NAMESPACE, node))
     }
 
+    /// Returns whether no earlier leader has registered `node`. Admission gives a new node a taint,
+    /// which this controller removes. Kubernetes reports every node again after each start.
+    fn is_new(&self, node: &Node) -> bool {
+        let is_initial = |taint: &Taint| taint.key == NOT_READY && taint.time_added.is_none();
+        node.metadata.creation_timestamp.as_ref() >= Some(&self.started)
+            || taints::taints_of(node).iter().any(is_initial)
+    }
+
     fn silence(&self, cx: &Ctx, node: &Node, lease: Option<&Lease>) -> Duration {
         let mut heartbeats = lock(&self.heartbeats);
         let name = node.name_any();
-        if !heartbeats.contains(&name) {
+        if !heartbeats.contains(&name) && self.is_new(node) {
             let note = format!("Node {name} event: Registered Node {name} in Controller");
             self.recorder.normal(node, "RegisteredNode", note);
         }
@@ -263,12 +276,16 @@ impl NodeLifecycleController {
     }
 
     async fn taint_for_eviction(&self, cx: &Ctx) -> Result<Next> {
-        let elapsed = lock(&self.last_zone_pass).map(|at| cx.env.now() - at);
-        if let Some(elapsed) = elapsed.filter(|elapsed| *elapsed < ZONE_PASS_INTERVAL) {
-            return Ok(Next::After(ZONE_PASS_INTERVAL - elapsed));
+        let wait = *lock(&self.next_zone_pass) - cx.env.now();
+        if !wait.is_zero() {
+            return Ok(Next::After(wait));
         }
-        *lock(&self.last_zone_pass) = Some(cx.env.now());
+
         let nodes = self.nodes.list();
+        let intervals = u32::try_from(1 + nodes.len() / NODES_PER_ZONE_PASS_INTERVAL);
+        let interval = ZONE_PASS_INTERVAL.saturating_mul(intervals.unwrap_or(u32::MAX));
+        *lock(&self.next_zone_pass) = cx.env.now() + interval.min(self.period());
+
         let (taint, untaint) = self.choose(cx, &nodes);
         let taint = taint.iter().map(|node| self.set_taints(cx, node, |_| true));
         let mut writes = Vec::from_iter(taint);

@@ -14,7 +14,7 @@ use crate::{
     time::now,
     writer::{DeleteOptions, Writer},
 };
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt;
@@ -67,8 +67,12 @@ impl ControlLoop for PodGcController {
 
     fn sources(&self, s: &mut Sources<Key>) {
         s.once(Key::Over);
+
+        // Before the nodes are cached, every pod would seem to be on a missing one.
+        let pods = self.pods.clone();
+        let changes = stream::once(self.nodes.ready()).flat_map(move |()| pods.subscribe());
         let nodes = self.nodes.clone();
-        s.watch(&*self.pods, move |p: &Pod| {
+        s.deltas(changes.boxed(), move |p: &Pod| {
             let host = node(p).map(|n| nodes.get(&ObjectKey::new("", n)));
             let suspect = match host {
                 None => p.metadata.deletion_timestamp.is_some(),
@@ -96,7 +100,7 @@ impl ControlLoop for PodGcController {
         self.nodes.ready().await;
         let at = now(&cx.env);
         let Key::Pod(key) = key else {
-            lock(&self.missing).retain(|name, _| !self.pods.by_index("node", name).is_empty());
+            lock(&self.missing).retain(|name, _| self.pods.count("node", name) > 0);
             if self.terminated_threshold > 0 {
                 let out = excess_terminal_pods(self.pods.list(), self.terminated_threshold);
                 let deletions = Vec::from_iter(

@@ -7,7 +7,7 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity,
 };
 use luthier_kube::{
-    ParsedQuantity,
+    ParsedQuantity, generation_changed,
     rules::{QosClass, Side, Totals, pod_totals, qos_class},
 };
 
@@ -41,6 +41,17 @@ pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
 
     let totals = pod_totals(pod, Totals::QUOTA, side);
     Some(totals.get(resource).copied().unwrap_or_default())
+}
+
+/// Returns whether an update of a pod can change its usage or its scopes.
+/// [`when`](luthier_kube::ObjectsExt::when) adds the pod's deletion.
+pub(super) fn has_changed(old: &Pod, new: &Pod) -> bool {
+    let differs =
+        |side| pod_totals(old, Totals::QUOTA, side) != pod_totals(new, Totals::QUOTA, side);
+    generation_changed(old, new)
+        || is_terminal(old) != is_terminal(new)
+        || differs(Side::Requests)
+        || differs(Side::Limits)
 }
 
 /// Returns whether a pod matches all scopes of a quota.

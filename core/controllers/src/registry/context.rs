@@ -163,6 +163,6 @@ impl<'a> Scoped<'a> {
     }
 
     pub(super) fn recorder(&self, name: &str) -> Recorder {
-        Recorder::new(&self.env, self.writer.client().clone(), name, "")
+        Recorder::new(&self.env, self.writer.client().clone(), name, "").with_spam_filter()
     }
 }

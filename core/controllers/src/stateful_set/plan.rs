@@ -4,6 +4,7 @@ use crate::{
     int_or_percent::{Round, scaled_value},
     pod_control::{BURST_REPLICAS, condemn},
     pod_status::{available_at, is_available, is_ready, is_terminal, phase},
+    progress::Progress,
 };
 use jiff::Timestamp;
 use k8s_openapi::api::{
@@ -57,6 +58,49 @@ pub(crate) struct Plan {
     pub(crate) status: StatefulSetStatus,
     /// The time at which the next pod becomes available.
     pub(crate) requeue_at: Option<Timestamp>,
+}
+
+impl Plan {
+    /// Returns whether the plan changes neither a pod nor the status.
+    pub(crate) fn is_idle(&self, set: &StatefulSet) -> bool {
+        self.create.is_empty()
+            && self.delete.is_empty()
+            && set.status.as_ref() == Some(&self.status)
+    }
+}
+
+/// Returns whether `new` must replace the stored status at once.
+pub(crate) fn is_urgent(set: &StatefulSet, new: &StatefulSetStatus) -> bool {
+    let Some(old) = &set.status else {
+        return true;
+    };
+
+    // Later plans read these fields to choose the revision of a new pod.
+    let strategy = set.spec.optional().and_then(|s| s.update_strategy.as_ref());
+    let partition = strategy.and_then(|s| s.rolling_update.as_ref()?.partition);
+    let is_updating = new.current_revision != new.update_revision;
+    if old.current_revision != new.current_revision
+        || old.update_revision != new.update_revision
+        || (is_updating && partition.is_none() && old.current_replicas != new.current_replicas)
+    {
+        return true;
+    }
+
+    let progress = |status: &StatefulSetStatus| Progress {
+        observed_generation: status.observed_generation,
+        desired: set.spec.optional().and_then(|s| s.replicas).unwrap_or(1),
+        replicas: status.replicas,
+        // The pods below a partition are as up to date as they are meant to be.
+        updated: status
+            .updated_replicas
+            .unwrap_or(0)
+            .saturating_add(partition.unwrap_or(0))
+            .min(status.replicas),
+        ready: status.ready_replicas.unwrap_or(0),
+        available: status.available_replicas.unwrap_or(0),
+        leaving: 0,
+    };
+    progress(new).is_urgent_after(&progress(old))
 }
 
 /// The names of the current revision (the one being replaced) and of the update revision.

@@ -9,7 +9,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::ResourceExt;
-use luthier_kube::{VersionedField, owned_by};
+use luthier_kube::{ObjectKey, VersionedField, key_of, owned_by};
 
 fn templates(set: &StatefulSet) -> impl Iterator<Item = &PersistentVolumeClaim> {
     let spec = set.spec.optional();
@@ -67,6 +67,18 @@ pub(crate) fn claim_ordinal(set: &StatefulSet, claim: &PersistentVolumeClaim) ->
     let name = claim.metadata.name.as_deref()?;
     templates(set)
         .find_map(|t| ordinal_after(name, &format!("{}-{}", t.name_any(), set.name_any())))
+}
+
+/// Returns the keys of the sets that `claim` could belong to. Its name is `TEMPLATE-SET-ORDINAL`,
+/// and the first two may contain hyphens.
+pub(crate) fn possible_sets(claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
+    let ObjectKey { namespace, name } = key_of(claim);
+    let Some((prefix, _ordinal)) = name.rsplit_once('-') else {
+        return vec![];
+    };
+
+    let names = prefix.match_indices('-').map(|(at, _)| &prefix[at + 1..]);
+    names.map(|set| ObjectKey::new(&namespace, set)).collect()
 }
 
 /// The change that the retention policy requires of a claim's owner references.

@@ -115,7 +115,7 @@ impl VolumeClaims {
         let name = claim.name_any();
         match self
             .writer
-            .create_returning_metadata(&claim, "a pod of the set lacks its claim")
+            .create_returning_version(&claim, "a pod of the set lacks its claim")
             .await
         {
             Ok(_) => {

@@ -130,7 +130,7 @@ impl EphemeralVolumeController {
         };
         match self
             .writer
-            .create_returning_metadata(&claim, "a pod's ephemeral volume lacks its claim")
+            .create_returning_version(&claim, "a pod's ephemeral volume lacks its claim")
             .await
         {
             // If the claim exists, its watch event enqueues the pod.

@@ -1,21 +1,19 @@
 //! The protection controllers: a deleted claim, volume or VolumeAttributesClass stays while it is
 //! in use.
 
-use super::ephemeral::{claim_key, is_owner};
+use super::unused_claims::{UnusedClaims, holds, used};
 use crate::{
     error::{Error, Result},
     finalizers::{is_waiting_for, protect, release},
     live,
-    pod_status::node,
     writer::Writer,
 };
 use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     storage::v1::VolumeAttributesClass,
 };
-use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, key_of};
+use luthier_kube::{KubeSources, ObjectKey, Objects};
 use luthier_macros::async_impl;
 use std::time::Duration;
 
@@ -23,45 +21,12 @@ use std::time::Duration;
 /// object may cause no event.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the keys of the claims that a pod uses. An unscheduled pod uses none yet.
-fn used(pod: &Pod) -> Vec<ObjectKey> {
-    if node(pod).is_none() {
-        return vec![];
-    }
-    let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
-    let names = volumes.filter_map(|v| match (&v.persistent_volume_claim, &v.ephemeral) {
-        (Some(claim), _) => Some(claim.claim_name.clone()),
-        (None, Some(_)) => Some(format!("{}-{}", pod.name_any(), v.name)),
-        _ => None,
-    });
-    let namespace = pod.namespace().unwrap_or_default();
-    names.map(|n| ObjectKey::new(&namespace, n)).collect()
-}
-
-/// Returns whether a pod keeps a claim from being deleted. A claim that the pod owns is free once
-/// the pod has shut down, because the pod may be waiting for it in a foreground deletion. Pods own
-/// their ephemeral claims, and those of a StatefulSet that scales down with `whenScaled: Delete`.
-fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
-    let key = key_of(claim);
-    let shut_down = pod.metadata.deletion_grace_period_seconds == Some(0);
-    let mut volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
-    node(pod).is_some()
-        && !(shut_down && is_owner(pod, claim))
-        && volumes.any(|volume| match &volume.persistent_volume_claim {
-            Some(source) => source.claim_name == key.name,
-            None => {
-                volume.ephemeral.is_some()
-                    && is_owner(pod, claim)
-                    && claim_key(pod, &volume.name) == key
-            }
-        })
-}
-
 /// The controller that removes a terminating claim's finalizer once no pod uses the claim.
 #[derive(Debug)]
 pub(crate) struct PvcProtectionController {
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) pods: Objects<Pod>,
+    pub(crate) unused: UnusedClaims,
     pub(crate) writer: Writer,
 }
 
@@ -75,22 +40,31 @@ impl ControlLoop for PvcProtectionController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.claims).watch(&*self.pods, used);
+        let claims = self.claims.clone();
+        s.objects(&self.claims).watch(&*self.pods, move |pod| {
+            let mut keys = used(pod);
+            keys.retain(|key| {
+                let claim = claims.get(key);
+                claim.is_some_and(|claim| claim.metadata.deletion_timestamp.is_some())
+            });
+            keys
+        });
     }
 
-    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         const FINALIZER: &str = "kubernetes.io/pvc-protection";
         let Some(claim) = self.claims.get(key) else {
             return Ok(Next::Done);
         };
         protect(&self.writer, &*claim, FINALIZER).await?;
         if is_waiting_for(&*claim, FINALIZER) {
-            let holds = |pod: &Pod| holds(pod, &claim);
-            let cached = self.pods.by_index("namespace", &key.namespace);
-            if cached.iter().any(|pod| holds(pod))
-                || !live::list(self.writer.client(), Some(&key.namespace), holds)
+            let cached = self.pods.by_index("luthier/claim", &key.to_string());
+            let client = self.writer.client();
+            if cached.iter().any(|pod| holds(pod, &claim))
+                || !self
+                    .unused
+                    .confirm(&cx.env, client, &self.claims, &claim)
                     .await?
-                    .is_empty()
             {
                 return Ok(Next::After(RECHECK_INTERVAL));
             }

@@ -30,6 +30,8 @@ pub struct Faults {
     pub stale_group: bool,
     /// The controllers' write requests.
     pub writes: Vec<String>,
+    /// The paths of their other requests, except watches.
+    pub reads: Vec<String>,
 }
 
 /// A cluster whose controllers are started by the test. Objects are JSON, addressed by path.
@@ -95,6 +97,8 @@ impl FaultyCluster {
                     let mut faults = faults.lock().unwrap();
                     if request.method() != http::Method::GET {
                         faults.writes.push(format!("{} {path}", request.method()));
+                    } else if !is_watch {
+                        faults.reads.push(path.clone());
                     }
                     (
                         faults.failing.is_some_and(|end| path.ends_with(end)),

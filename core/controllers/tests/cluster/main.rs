@@ -11,6 +11,7 @@ mod local_path;
 mod nodes;
 mod outages;
 mod ownership;
+mod proportion;
 mod reclaiming;
 mod storage;
 mod workload_faults;

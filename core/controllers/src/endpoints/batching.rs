@@ -1,0 +1,129 @@
+//! The pod changes that wake the endpoints controllers, and the batching of their writes.
+//!
+//! While some pods of a Service are starting or terminating, more changes will follow, and those
+//! that do no harm by waiting are published together. Kubernetes has one fixed delay for all
+//! changes, `--endpoint-updates-batch-period`, which is off by default.
+
+use super::backends::{self, addresses, has_managed_endpoints};
+use crate::{
+    pacing::Pacing,
+    pod_status::{is_ready, is_terminal, is_terminating, node, phase},
+    sync::lock,
+};
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use luthier_core::{Ctx, Delta, Sources};
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, key_of};
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+/// The least time between a write and the next one that is not urgent.
+const BATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The cost of building and comparing one endpoint, in the visits that [`Pacing`] counts.
+const VISITS_PER_ENDPOINT: usize = 5;
+
+/// The state by which one controller decides when to publish a Service's endpoints.
+#[derive(Debug, Default)]
+pub(crate) struct Batching {
+    pub(super) pacing: Pacing,
+    /// For each Service without an urgent change, whether a ready endpoint has been published.
+    has_ready: Arc<Mutex<BTreeMap<ObjectKey, bool>>>,
+}
+
+impl Batching {
+    /// Enqueues a Service when it changes, or when its endpoints may have.
+    pub(super) fn sources(
+        &self,
+        sources: &mut Sources<ObjectKey>,
+        services: &Objects<Service>,
+        pods: &Objects<Pod>,
+    ) {
+        let has_ready = self.has_ready.clone();
+        sources.watch(&**services, move |service: &Service| {
+            let key = key_of(service);
+            lock(&has_ready).remove(&key);
+            vec![key]
+        });
+
+        // Traffic must leave a pod that fails or terminates without delay.
+        let has_ready = self.has_ready.clone();
+        let all = services.clone();
+        let mark_urgent = move |delta: &Delta<Pod>| {
+            if let Delta::Upsert { old: Some(old), .. } | Delta::Delete(old) = delta
+                && gets_traffic(old)
+            {
+                for key in services_of(old, &all) {
+                    lock(&has_ready).remove(&key);
+                }
+            }
+        };
+
+        let changes = pods.when(endpoint_changed).subscribe();
+        let all = services.clone();
+        sources.deltas(changes.inspect(mark_urgent).boxed(), move |pod| {
+            services_of(pod, &all)
+        });
+    }
+
+    /// Returns the pods to publish now, or the time for which to wait for further changes.
+    pub(super) fn next_batch(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        service: &Service,
+        pods: &Objects<Pod>,
+    ) -> ControlFlow<Duration, Vec<Arc<Pod>>> {
+        let mut selected = pods.selected_by(service);
+        let has_ready = selected.iter().any(|pod| gets_traffic(pod));
+        let is_changing = |pod: &Arc<Pod>| phase(pod) == "Pending" || is_terminating(pod);
+
+        let can_wait =
+            lock(&self.has_ready).get(key) == Some(&has_ready) && selected.iter().any(is_changing);
+        if can_wait && let Some(wait) = self.pacing.write_delay(cx, key, BATCH_INTERVAL) {
+            self.pacing.record_work(cx, key, selected.len(), 0);
+            return ControlFlow::Break(wait);
+        }
+
+        lock(&self.has_ready).insert(key.clone(), has_ready);
+        let visits = selected.len() * VISITS_PER_ENDPOINT;
+        self.pacing.record_work(cx, key, visits, 0);
+
+        selected.retain(|pod| backends::is_backend(pod));
+        ControlFlow::Continue(selected)
+    }
+
+    /// Drops the state of a Service that was deleted or no longer selects pods.
+    pub(super) fn forget(&self, key: &ObjectKey) {
+        self.pacing.forget(key);
+        lock(&self.has_ready).remove(key);
+    }
+}
+
+fn gets_traffic(pod: &Pod) -> bool {
+    is_ready(pod) && pod.metadata.deletion_timestamp.is_none() && backends::is_backend(pod)
+}
+
+/// Returns the Services of which a pod is an endpoint.
+fn services_of(pod: &Pod, services: &Objects<Service>) -> Vec<ObjectKey> {
+    if !backends::is_backend(pod) {
+        return vec![];
+    }
+
+    let selecting = services.selecting(pod);
+    let managed = selecting.iter().filter(|s| has_managed_endpoints(s));
+    managed.map(|service| key_of(&**service)).collect()
+}
+
+/// Returns whether an update of a pod can change its endpoints, like `podEndpointsChanged` in
+/// `k8s.io/endpointslice/util/controller_utils.go`. Its host name and its ports are immutable.
+fn endpoint_changed(old: &Pod, new: &Pod) -> bool {
+    is_ready(old) != is_ready(new)
+        || is_terminal(old) != is_terminal(new)
+        || node(old) != node(new)
+        || !addresses(old).eq(addresses(new))
+        || old.metadata.labels != new.metadata.labels
+}

@@ -1,0 +1,358 @@
+//! Work in proportion to the change, counted in requests and reconciles.
+
+use crate::{
+    faults::{FaultyCluster, NAMESPACES, PODS, named, pod},
+    harness::TestCluster,
+};
+use k8s_openapi::api::{
+    apps::v1::ReplicaSet,
+    core::v1::{Pod, ResourceQuota, Service},
+    policy::v1::PodDisruptionBudget,
+};
+use luthier_controllers::Options;
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, time::Duration};
+
+const APPS: &str = "/apis/apps/v1/namespaces/default";
+const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
+const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
+const NODES: &str = "/api/v1/nodes";
+const SERVICES: &str = "/api/v1/namespaces/default/services";
+const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+
+/// Returns a workload whose pods have the label `app: NAME`, with `spec` added to its spec.
+fn workload(name: &str, mut spec: Value) -> Value {
+    let labels = json!({ "app": name });
+    spec["selector"] = json!({ "matchLabels": labels });
+    spec["template"]["metadata"] = json!({ "labels": labels });
+    spec["template"]["spec"]["containers"] = json!([{ "name": "c", "image": "none" }]);
+    json!({ "metadata": { "name": name }, "spec": spec })
+}
+
+fn job(name: &str, mut spec: Value) -> Value {
+    spec["manualSelector"] = true.into();
+    spec["template"]["spec"]["restartPolicy"] = "Never".into();
+    workload(name, spec)
+}
+
+fn service(name: &str) -> Value {
+    let spec = json!({ "selector": { "app": name }, "ports": [{ "port": 80 }] });
+    json!({ "metadata": { "name": name }, "spec": spec })
+}
+
+fn name_of(object: &Value) -> &str {
+    object["metadata"]["name"].as_str().unwrap()
+}
+
+/// Starts some controllers, and the node `idle`, on which only the test changes pods.
+async fn start(controllers: &[&str]) -> FaultyCluster {
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.create(NODES, named("idle")).await;
+    let names = controllers.iter().copied().chain(["serviceaccount"]);
+    cluster.run(Options::default().with_controllers(names));
+    cluster.sleep(1).await;
+    cluster
+}
+
+/// Reports a pod as running, with an address that follows from `number`.
+async fn run_pod(cluster: &FaultyCluster, name: &str, number: usize, is_ready: bool) {
+    let ready = json!({ "type": "Ready", "status": if is_ready { "True" } else { "False" } });
+    let ip = format!("10.1.0.{}", number + 1);
+    let status = json!({ "status": { "phase": "Running", "podIP": ip, "conditions": [ready] } });
+    cluster.patch(PODS, &format!("{name}/status"), status).await;
+}
+
+async fn sleep_millis(cluster: &FaultyCluster, millis: u64) {
+    cluster.inner.env.sleep(Duration::from_millis(millis)).await;
+}
+
+/// Returns the number of the controllers' writes whose method and path contain all `parts`.
+fn writes(cluster: &FaultyCluster, parts: &[&str]) -> usize {
+    let has_all = |write: &&String| parts.iter().all(|part| write.contains(part));
+    cluster.faults(|faults| faults.writes.iter().filter(has_all).count())
+}
+
+fn reads(cluster: &FaultyCluster, path: &str) -> usize {
+    cluster.faults(|faults| faults.reads.iter().filter(|read| *read == path).count())
+}
+
+fn forget_requests(cluster: &FaultyCluster) {
+    cluster.faults(|faults| {
+        faults.reads.clear();
+        faults.writes.clear();
+    });
+}
+
+async fn ready_endpoints(cluster: &FaultyCluster) -> usize {
+    let slices = cluster.items(SLICES).await;
+    let lists = slices.iter().filter_map(|s| s["endpoints"].as_array());
+    let ready = lists.flatten().filter(|e| e["conditions"]["ready"] == true);
+    ready.count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn counts_of_starting_pods_are_coalesced_and_the_final_state_is_written_at_once() {
+    let on_node = json!({ "spec": { "nodeName": "idle" } });
+    let deployment = workload("web", json!({ "replicas": 20, "template": on_node }));
+    let parallel =
+        json!({ "replicas": 20, "podManagementPolicy": "Parallel", "template": on_node });
+    let batch = job("web", json!({ "parallelism": 20, "template": on_node }));
+
+    for (collection, object, ready) in [
+        (format!("{APPS}/deployments"), deployment, "readyReplicas"),
+        (
+            format!("{APPS}/statefulsets"),
+            workload("web", parallel),
+            "readyReplicas",
+        ),
+        (JOBS.to_owned(), batch, "ready"),
+    ] {
+        let workloads = ["deployment", "replicaset", "statefulset", "job"];
+        let cluster = start(&[&workloads[..], &["endpoint", "endpointslice"]].concat()).await;
+        let reported = async || cluster.get(&collection, "web").await["status"][ready].take();
+        cluster.create(SERVICES, service("web")).await;
+        cluster.create(&collection, object).await;
+        cluster.sleep(2).await;
+        forget_requests(&cluster);
+
+        let pods = cluster.items(PODS).await;
+        for (number, pod) in pods.iter().enumerate() {
+            run_pod(&cluster, name_of(pod), number, true).await;
+            sleep_millis(&cluster, 20).await;
+
+            if number == 0 {
+                assert_eq!(reported().await, 1, "{collection}");
+                assert_eq!(ready_endpoints(&cluster).await, 1);
+            }
+            if number == 9 {
+                cluster.sleep(2).await;
+                assert_eq!(reported().await, 10, "{collection}");
+                assert_eq!(ready_endpoints(&cluster).await, 10);
+            }
+        }
+
+        assert_eq!(reported().await, 20, "{collection}");
+        assert_eq!(ready_endpoints(&cluster).await, 20);
+        for kind in [
+            "/replicasets/",
+            "/endpointslices/",
+            "/endpoints/",
+            &collection,
+        ] {
+            let count = writes(&cluster, &[kind]);
+            assert!(count <= 4, "{count} writes to {kind} for {collection}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoint_that_fails_is_withdrawn_at_once_while_other_pods_are_starting() {
+    let cluster = start(&["replicaset", "endpointslice"]).await;
+    let spec = json!({ "replicas": 3, "template": { "spec": { "nodeName": "idle" } } });
+    cluster.create(SERVICES, service("web")).await;
+    cluster
+        .create(&format!("{APPS}/replicasets"), workload("web", spec))
+        .await;
+    cluster.sleep(1).await;
+    let pods = cluster.items(PODS).await;
+    run_pod(&cluster, name_of(&pods[0]), 0, true).await;
+    cluster.sleep(1).await;
+
+    for is_ready in [true, false] {
+        run_pod(&cluster, name_of(&pods[1]), 1, is_ready).await;
+        sleep_millis(&cluster, 5).await;
+        assert_eq!(ready_endpoints(&cluster).await, 1 + usize::from(is_ready));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_of_a_large_service_are_batched_and_a_single_one_is_published_at_once() {
+    let cluster = start(&["endpoint", "endpointslice"]).await;
+    for number in 0..200 {
+        let mut pod = pod(&format!("p{number}"), "idle", json!({}));
+        pod["metadata"]["labels"] = json!({ "app": "web" });
+        cluster.create(PODS, pod).await;
+        run_pod(&cluster, &format!("p{number}"), number, true).await;
+    }
+    cluster.create(SERVICES, service("web")).await;
+    cluster.sleep(1).await;
+    forget_requests(&cluster);
+
+    for number in 0..100 {
+        run_pod(&cluster, &format!("p{number}"), number, false).await;
+        sleep_millis(&cluster, 4).await;
+    }
+    cluster.sleep(1).await;
+    assert_eq!(ready_endpoints(&cluster).await, 100);
+    assert!(writes(&cluster, &["/endpoints/"]) <= 15);
+    assert!(writes(&cluster, &["/endpointslices/"]) <= 30);
+
+    run_pod(&cluster, "p0", 0, true).await;
+    sleep_millis(&cluster, 1).await;
+    assert_eq!(ready_endpoints(&cluster).await, 101);
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_that_changes_no_count_and_no_endpoint_wakes_no_controller() {
+    let w = TestCluster::start(1).await;
+    w.create::<Service>(service("web")).await;
+    let set = workload("web", json!({ "replicas": 3 }));
+    w.create::<ReplicaSet>(set).await;
+    let budget = json!({ "minAvailable": 1, "selector": { "matchLabels": { "app": "web" } } });
+    let budget = json!({ "metadata": { "name": "web" }, "spec": budget });
+    w.create::<PodDisruptionBudget>(budget).await;
+    let quota = json!({ "metadata": { "name": "web" }, "spec": { "hard": { "pods": "9" } } });
+    w.create::<ResourceQuota>(quota).await;
+    w.env.sleep(Duration::from_secs(10)).await;
+
+    let reconciles = || {
+        let counts = w.reconciles.lock().unwrap();
+        [
+            "endpoints",
+            "endpointslice",
+            "replicaset",
+            "disruption",
+            "resourcequota",
+        ]
+        .map(|name| counts[format!("{name}-controller").as_str()])
+    };
+    let before = reconciles();
+    for pod in w.list::<Pod>().await {
+        let patch = json!({ "metadata": { "annotations": { "a.test/note": "1" } } });
+        w.patch::<Pod>(&pod.metadata.name.unwrap(), patch).await;
+    }
+    w.env.sleep(Duration::from_secs(1)).await;
+    assert_eq!(reconciles(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_at_rest_makes_no_request_for_any_object() {
+    let cluster = FaultyCluster::idle(2).await;
+    let options = || Options::default().with_cluster_cidrs(["10.42.0.0/16".parse().unwrap()]);
+    let first = cluster.run(options());
+    cluster.sleep(1).await;
+    for kind in ["deployments", "statefulsets", "daemonsets"] {
+        cluster
+            .create(&format!("{APPS}/{kind}"), workload(kind, json!({})))
+            .await;
+        cluster.create(SERVICES, service(kind)).await;
+    }
+    cluster.create(JOBS, job("batch", json!({}))).await;
+    cluster.sleep(10).await;
+    assert_eq!(cluster.items(PODS).await.len(), 5);
+
+    first.cancel();
+    cluster.sleep(1).await;
+    forget_requests(&cluster);
+    cluster.run(options());
+    cluster.sleep(10).await;
+
+    cluster.faults(|faults| {
+        faults
+            .reads
+            .retain(|path| path.contains("/default/") || path.contains("/nodes/"));
+        assert_eq!(faults.reads, [""; 0]);
+        assert_eq!(faults.writes, [""; 0]);
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_of_a_terminating_namespace_are_not_replaced_one_by_one() {
+    let cluster = start(&["replicaset"]).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    cluster.sleep(1).await;
+    let set = workload("web", json!({ "replicas": 10 }));
+    cluster
+        .create("/apis/apps/v1/namespaces/team/replicasets", set)
+        .await;
+    cluster.sleep(1).await;
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(1).await;
+    forget_requests(&cluster);
+
+    let pods = "/api/v1/namespaces/team/pods";
+    for pod in cluster.items(pods).await {
+        cluster.delete(pods, name_of(&pod)).await;
+        sleep_millis(&cluster, 20).await;
+    }
+    assert_eq!(writes(&cluster, &["POST", pods]), 1);
+
+    cluster.sleep(30).await;
+    forget_requests(&cluster);
+    cluster.sleep(30).await;
+    assert_eq!(writes(&cluster, &[]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn orphan_is_adopted_from_among_many_others() {
+    let cluster = start(&["replicaset"]).await;
+    for number in 0..70 {
+        let mut pod = pod(&format!("p{number}"), "idle", json!({}));
+        pod["metadata"]["labels"] = json!({ "app": format!("a{number}") });
+        cluster.create(PODS, pod).await;
+    }
+    cluster
+        .create(&format!("{APPS}/replicasets"), workload("a7", json!({})))
+        .await;
+    cluster.sleep(1).await;
+
+    let adopted = cluster.get(PODS, "p7").await;
+    assert_eq!(adopted["metadata"]["ownerReferences"][0]["name"], "a7");
+    assert_eq!(writes(&cluster, &[PODS]), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_join_one_by_one_get_distinct_ranges_without_a_list_for_each() {
+    let cluster = FaultyCluster::idle(1).await;
+    let ranges = ["10.42.0.0/16".parse().unwrap()];
+    let options = Options::default().with_controllers(["nodeipam"]);
+    cluster.run(options.with_cluster_cidrs(ranges));
+    cluster.sleep(1).await;
+    forget_requests(&cluster);
+
+    for number in 0..10 {
+        cluster
+            .create(NODES, named(&format!("late-{number}")))
+            .await;
+        sleep_millis(&cluster, 100).await;
+    }
+
+    let nodes = cluster.items(NODES).await;
+    let ranges = nodes.iter().filter_map(|n| n["spec"]["podCIDR"].as_str());
+    assert_eq!(BTreeSet::from_iter(ranges).len(), 11);
+    assert_eq!(reads(&cluster, NODES), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn claims_that_are_deleted_together_share_lists_and_a_used_one_stays() {
+    let cluster = FaultyCluster::idle(0).await;
+    let resources = json!({ "requests": { "storage": "1Gi" } });
+    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": resources });
+    for number in 0..40 {
+        let name = format!("c{number}");
+        let metadata = json!({ "name": name, "finalizers": ["kubernetes.io/pvc-protection"] });
+        cluster
+            .create(CLAIMS, json!({ "metadata": metadata, "spec": spec }))
+            .await;
+    }
+    cluster.run(Options::default().with_controllers(["serviceaccount", "pvc-protection"]));
+    cluster.sleep(1).await;
+
+    // The controller learns of the pod only from its lists, and of all deletions at once.
+    cluster.faults(|faults| faults.stale = Some("s"));
+    let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": "c39" } });
+    cluster
+        .create(PODS, pod("user", "idle", json!({ "volumes": [volume] })))
+        .await;
+    for number in 0..40 {
+        cluster.delete(CLAIMS, &format!("c{number}")).await;
+    }
+    forget_requests(&cluster);
+    cluster.faults(|faults| faults.stale = Some("/pods"));
+    cluster.sleep(2).await;
+
+    let left = cluster.items(CLAIMS).await;
+    assert_eq!(Vec::from_iter(left.iter().map(name_of)), ["c39"]);
+    let lists = reads(&cluster, PODS);
+    assert!(lists <= 20, "{lists} lists");
+}
