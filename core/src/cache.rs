@@ -7,12 +7,12 @@ mod untyped;
 use crate::Key;
 use futures::{
     Stream, StreamExt,
-    future::BoxFuture,
+    future::{BoxFuture, ready},
     stream::{self, BoxStream},
 };
 use index::Object;
-use std::{collections::BTreeSet, fmt::Debug, marker::PhantomData, sync::Arc};
-use subscriber::Notification;
+use std::{collections::BTreeSet, fmt::Debug, iter::once, marker::PhantomData, sync::Arc};
+use subscriber::{Merged, Notification};
 use untyped::UntypedCache;
 
 const WRONG_TYPE: &str = "a cache should hold objects of one type";
@@ -65,6 +65,33 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     /// Subscribes to the objects that `index` maps to `value`. An object that stops matching is
     /// delivered as a deletion.
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<T>>;
+    /// Subscribes to all objects, or to those of an index and a value, and leaves out the updates
+    /// for which `matters(old, new)` is false.
+    ///
+    /// [`MemoryCache`] and informers ask about each of the updates that they coalesce, or deliver
+    /// them unasked if there are many. A change that is undone at once thus still wakes a loop,
+    /// which may have read the state in between.
+    fn subscribe_when(
+        &self,
+        index: Option<(&'static str, &str)>,
+        matters: Arc<dyn Fn(&T, &T) -> bool + Send + Sync>,
+    ) -> BoxStream<'static, Delta<T>>
+    where
+        T: Send + Sync + 'static,
+    {
+        let deltas = match index {
+            Some((index, value)) => self.subscribe_index(index, value),
+            None => self.subscribe(),
+        };
+        let passes = move |delta: &Delta<T>| match delta {
+            Delta::Upsert {
+                old: Some(old),
+                new,
+            } => matters(old, new),
+            _ => true,
+        };
+        deltas.filter(move |delta| ready(passes(delta))).boxed()
+    }
     /// Waits until the cache has completed its initial sync.
     fn ready(&self) -> BoxFuture<'static, ()>;
     /// Waits until the cache has caught up with `version`, so that callers can read their own
@@ -115,9 +142,21 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
         cache
     }
 
-    /// Adds the index `name`. `values` returns the index values of an object, and must depend on
-    /// the object alone. The index is built at its first use, and costs nothing before.
+    /// Adds the index `name`. `values` returns the index values of an object.
     pub fn with_index(
+        self,
+        name: &'static str,
+        values: impl Fn(&T) -> Vec<String> + Send + Sync + 'static,
+    ) -> Self {
+        let cache = self.with_lazy_index(name, values);
+        cache.untyped.count(name, ""); // its first use
+        cache
+    }
+
+    /// Adds an index that is built at its first use, and costs nothing before.
+    ///
+    /// That reader calls `values` for all objects, so it must neither panic nor take a lock.
+    pub fn with_lazy_index(
         self,
         name: &'static str,
         values: impl Fn(&T) -> Vec<String> + Send + Sync + 'static,
@@ -177,10 +216,12 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
 
     /// Streams the current keys, then `None` to mark the initial sync, then each changed key.
     pub(crate) fn changed_keys(&self) -> impl Stream<Item = Option<K>> + Send + use<K, T> {
-        self.untyped.subscription(None).map(|change| match change {
-            Notification::Changed(key, ..) => Some(K::clone(&key)),
-            Notification::Synced => None,
-        })
+        self.untyped
+            .subscription(None, false)
+            .map(|change| match change {
+                Notification::Changed(key, ..) => Some(K::clone(&key)),
+                Notification::Synced => None,
+            })
     }
 }
 
@@ -202,14 +243,28 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for MemoryCache<K, T> {
     }
 
     fn subscribe(&self) -> BoxStream<'static, Delta<T>> {
-        self.untyped.subscription(None).map(delta).boxed()
+        self.untyped.subscription(None, false).map(delta).boxed()
     }
 
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<T>> {
         self.untyped
-            .subscription(Some((index, value)))
+            .subscription(Some((index, value)), false)
             .map(delta)
             .boxed()
+    }
+
+    fn subscribe_when(
+        &self,
+        index: Option<(&'static str, &str)>,
+        matters: Arc<dyn Fn(&T, &T) -> bool + Send + Sync>,
+    ) -> BoxStream<'static, Delta<T>> {
+        let passes = move |notification: &Notification<K>| match notification {
+            Notification::Changed(_, change) => any_step(change, &*matters),
+            Notification::Synced => true,
+        };
+        let notifications = self.untyped.subscription(index, true);
+        let wanted = notifications.filter(move |notification| ready(passes(notification)));
+        wanted.map(delta).boxed()
     }
 
     fn ready(&self) -> BoxFuture<'static, ()> {
@@ -229,8 +284,18 @@ fn all_typed<T: Send + Sync + 'static>(objects: Vec<Object>) -> Vec<Arc<T>> {
     objects.into_iter().map(typed).collect()
 }
 
+/// Returns whether any of the merged updates `matters`, or the object was absent on the way.
+fn any_step<T: 'static>(change: &Merged, matters: &dyn Fn(&T, &T) -> bool) -> bool {
+    let states = once(&change.old).chain(&change.steps).chain([&change.new]);
+    let states = states.map(|state| state.as_deref()?.downcast_ref::<T>());
+    states.clone().zip(states.skip(1)).any(|step| match step {
+        (Some(old), Some(new)) => matters(old, new),
+        _ => true,
+    })
+}
+
 fn delta<K, T: Send + Sync + 'static>(notification: Notification<K>) -> Delta<T> {
-    let Notification::Changed(_, old, new) = notification else {
+    let Notification::Changed(_, Merged { old, new, .. }) = notification else {
         return Delta::Synced;
     };
     match (old.map(typed), new.map(typed)) {
@@ -317,10 +382,10 @@ mod tests {
     }
 
     #[test]
-    fn index_is_built_at_its_first_use_and_then_follows_changes() {
+    fn lazy_index_is_built_at_its_first_use_and_then_follows_changes() {
         let calls = Arc::new(AtomicUsize::new(0));
         let counted = calls.clone();
-        let cache = MemoryCache::<u8, u32>::synced().with_index("digits", move |n| {
+        let cache = MemoryCache::<u8, u32>::synced().with_lazy_index("digits", move |n| {
             counted.fetch_add(1, Relaxed);
             n.to_string().chars().map(String::from).collect()
         });
@@ -339,6 +404,24 @@ mod tests {
         assert_eq!(with("2"), [23]);
         assert_eq!(cache.count("digits", "1"), 0);
         assert_eq!(cache.count("digits", "3"), 1);
+    }
+
+    #[test]
+    fn filtered_subscriber_gets_a_change_that_was_undone_before_it_looked() {
+        let cache = MemoryCache::<u8, u32>::synced();
+        cache.put(1, 10);
+        let mut deltas = cache.subscribe_when(None, Arc::new(|old, new| old % 2 != new % 2));
+        assert!(matches!(next(&mut deltas), Some(Delta::Upsert { .. })));
+        assert!(matches!(next(&mut deltas), Some(Delta::Synced)));
+        let mut wakes = |states: &[u32]| {
+            states.iter().for_each(|state| cache.put(1, *state));
+            next(&mut deltas).is_some()
+        };
+
+        assert!(!wakes(&[12, 14, 16]));
+        assert!(wakes(&[17, 18]));
+        assert!(wakes(&[2, 2, 2, 2, 2, 2, 2, 2, 3, 2]));
+        assert!(!wakes(&[4]));
     }
 
     #[tokio::test]

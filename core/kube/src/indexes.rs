@@ -16,31 +16,31 @@ const POD_INDEXES: [PodIndex; 2] = [("node", node), ("luthier/claim", claims)];
 /// Returns an empty cache with the built-in indexes of `K`.
 pub fn indexed<K: CachedResource>() -> MemoryCache<ObjectKey, K> {
     let mut cache = MemoryCache::new()
-        .with_index("namespace", |object: &K| {
+        .with_lazy_index("namespace", |object: &K| {
             Vec::from_iter(object.meta().namespace.clone())
         })
-        .with_index("owner", |object: &K| {
+        .with_lazy_index("owner", |object: &K| {
             let owners = object.meta().owner_references.iter().flatten();
             owners.map(|owner| owner.uid.clone()).collect()
         })
-        .with_index("orphan", |object: &K| match controller_of(object) {
+        .with_lazy_index("orphan", |object: &K| match controller_of(object) {
             Some(_) => vec![],
             None => Vec::from_iter(object.meta().namespace.clone()),
         })
-        .with_index("luthier/uid", |object: &K| {
+        .with_lazy_index("luthier/uid", |object: &K| {
             Vec::from_iter(object.meta().uid.clone())
         })
-        .with_index(LABEL_INDEX, |object: &K| label_values(object.meta()));
+        .with_lazy_index(LABEL_INDEX, |object: &K| label_values(object.meta()));
 
     if selectors::is_built_in(TypeId::of::<K>()) {
-        cache = cache.with_index(SELECTOR_INDEX, |object: &K| {
+        cache = cache.with_lazy_index(SELECTOR_INDEX, |object: &K| {
             selector_values(object.meta(), selectors::of_built_in(object))
         });
     }
 
     if TypeId::of::<K>() == TypeId::of::<Pod>() {
         for (name, values) in POD_INDEXES {
-            cache = cache.with_index(name, move |object: &K| {
+            cache = cache.with_lazy_index(name, move |object: &K| {
                 let pod = (object as &dyn Any).downcast_ref();
                 pod.map(values).unwrap_or_default()
             });

@@ -41,8 +41,9 @@ const METADATA_PREFIX: &str = "metadata ";
 ///   PersistentVolumeClaim, generic ephemeral ones included.
 /// - Those added with [`InformerBuilder::index`](crate::InformerBuilder::index).
 ///
-/// An index is built at its first use. An unknown index panics in a cache from [`Informers::of`]. In the others it yields no objects,
-/// is logged, and fails the health check `unknown-index`.
+/// A built-in index costs nothing before its first use. An unknown index panics in a cache from
+/// [`Informers::of`]. In the others it yields no objects, is logged, and fails the health check
+/// `unknown-index`.
 ///
 /// [`Cache::observed`] takes a `resourceVersion`, such as that of an object just written.
 pub type Objects<K> = Arc<dyn Cache<ObjectKey, K>>;
@@ -161,6 +162,17 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<K>> {
         self.check_index(index);
         self.keep_watching(self.objects.subscribe_index(index, value))
+    }
+
+    fn subscribe_when(
+        &self,
+        index: Option<(&'static str, &str)>,
+        matters: Arc<dyn Fn(&K, &K) -> bool + Send + Sync>,
+    ) -> BoxStream<'static, Delta<K>> {
+        if let Some((index, _)) = index {
+            self.check_index(index);
+        }
+        self.keep_watching(self.objects.subscribe_when(index, matters))
     }
 
     fn ready(&self) -> BoxFuture<'static, ()> {

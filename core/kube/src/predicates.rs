@@ -1,11 +1,7 @@
 //! Predicates that select the updates which wake a loop, and the keys of cached objects.
 
 use crate::{ObjectKey, Objects, key_of};
-use futures::{
-    StreamExt,
-    future::{BoxFuture, ready},
-    stream::BoxStream,
-};
+use futures::{future::BoxFuture, stream::BoxStream};
 use kube::{Resource, ResourceExt};
 use luthier_core::{Cache, Delta};
 use std::{fmt, sync::Arc};
@@ -29,7 +25,8 @@ pub trait ObjectsExt<K> {
     /// `deletionTimestamp` or `finalizers`, so a finalizer works with every predicate.
     ///
     /// # Caveats
-    /// Several updates may arrive as one. Chained calls require all their predicates to hold.
+    /// Several updates may arrive as one, which passes if any of them does, or if they are more
+    /// than five. Chained calls require all their predicates to hold.
     fn when(&self, predicate: impl Fn(&K, &K) -> bool + Send + Sync + 'static) -> Objects<K>;
 
     /// Returns the keys of all objects.
@@ -91,20 +88,6 @@ impl<K> fmt::Debug for Filtered<K> {
     }
 }
 
-impl<K: Resource + Send + Sync + 'static> Filtered<K> {
-    fn filter(&self, deltas: BoxStream<'static, Delta<K>>) -> BoxStream<'static, Delta<K>> {
-        let predicate = self.predicate.clone();
-        let passes = move |delta: &Delta<K>| match delta {
-            Delta::Upsert {
-                old: Some(old),
-                new,
-            } => lifecycle_changed(&**old, &**new) || predicate(old, new),
-            _ => true,
-        };
-        deltas.filter(move |delta| ready(passes(delta))).boxed()
-    }
-}
-
 impl<K: Resource + Send + Sync + 'static> Cache<ObjectKey, K> for Filtered<K> {
     fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
         self.objects.get(key)
@@ -123,11 +106,23 @@ impl<K: Resource + Send + Sync + 'static> Cache<ObjectKey, K> for Filtered<K> {
     }
 
     fn subscribe(&self) -> BoxStream<'static, Delta<K>> {
-        self.filter(self.objects.subscribe())
+        self.subscribe_when(None, Arc::new(|_, _| true))
     }
 
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<K>> {
-        self.filter(self.objects.subscribe_index(index, value))
+        self.subscribe_when(Some((index, value)), Arc::new(|_, _| true))
+    }
+
+    fn subscribe_when(
+        &self,
+        index: Option<(&'static str, &str)>,
+        matters: Arc<dyn Fn(&K, &K) -> bool + Send + Sync>,
+    ) -> BoxStream<'static, Delta<K>> {
+        let predicate = self.predicate.clone();
+        let both = move |old: &K, new: &K| {
+            (lifecycle_changed(old, new) || predicate(old, new)) && matters(old, new)
+        };
+        self.objects.subscribe_when(index, Arc::new(both))
     }
 
     fn ready(&self) -> BoxFuture<'static, ()> {
@@ -142,7 +137,7 @@ impl<K: Resource + Send + Sync + 'static> Cache<ObjectKey, K> for Filtered<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::FutureExt;
+    use futures::{FutureExt, StreamExt};
     use k8s_openapi::api::core::v1::ConfigMap;
     use luthier_core::MemoryCache;
     use serde_json::{Value, json};

@@ -32,8 +32,8 @@ impl Slot {
     }
 }
 
-/// An index that is built at its first use. Informers declare several for every kind, and most
-/// are never read.
+/// An index that is built at its first use. Informers declare several for every kind, and read
+/// few of them.
 pub(super) struct Index<K> {
     values: IndexFn,
     entries: Option<BTreeMap<String, Slots<K>>>,

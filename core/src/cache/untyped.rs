@@ -143,13 +143,18 @@ impl<K: Key> UntypedCache<K> {
         state.update_indexes(&change);
     }
 
-    pub(super) fn subscription(&self, only: Option<(&'static str, &str)>) -> Subscription<K> {
+    pub(super) fn subscription(
+        &self,
+        only: Option<(&'static str, &str)>,
+        keeps_steps: bool,
+    ) -> Subscription<K> {
         let mut state = lock(&self.state);
         let subscriber = Arc::new(match only {
-            None => Subscriber::new(&state.objects),
-            Some((index, value)) => {
-                Subscriber::new(state.indexed(index, value).unwrap_or(&Slots::new()))
-            }
+            None => Subscriber::new(&state.objects, keeps_steps),
+            Some((index, value)) => Subscriber::new(
+                state.indexed(index, value).unwrap_or(&Slots::new()),
+                keeps_steps,
+            ),
         });
         if state.synced {
             subscriber.push_synced();
