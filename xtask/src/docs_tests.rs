@@ -67,6 +67,12 @@ fn every_annotation_and_label_of_luthier_is_in_the_table() {
         "luthier/nodeports",
         "luthier/timelines",
     ];
+    const CACHE_INDEXES: [&str; 4] = [
+        "luthier/claim",
+        "luthier/label",
+        "luthier/selector",
+        "luthier/uid",
+    ];
     let folders = [
         "core",
         "examples/cluster/src",
@@ -85,7 +91,8 @@ fn every_annotation_and_label_of_luthier_is_in_the_table() {
 
     used.retain(|key| {
         let prefix = key.split_inclusive('/').next().unwrap();
-        !listed.contains(key) && !listed.contains(prefix) && !STORE_KEYS.contains(key)
+        let is_other_name = STORE_KEYS.contains(key) || CACHE_INDEXES.contains(key);
+        !listed.contains(key) && !listed.contains(prefix) && !is_other_name
     });
     assert!(
         used.is_empty(),

@@ -111,6 +111,7 @@ mod repair;
 mod requests;
 #[doc(hidden)]
 pub mod rules;
+mod select;
 #[cfg(test)]
 mod selector_tests;
 mod selectors;
@@ -138,7 +139,8 @@ pub use operator::{Operator, Parts};
 pub use pod_group::PodGroup;
 pub use predicates::{ObjectsExt, annotations_changed, generation_changed, labels_changed};
 pub use quantity::ParsedQuantity;
-pub use selectors::{SelectExt, Selects};
+pub use select::SelectExt;
+pub use selectors::Selects;
 pub use sources::KubeSources;
 pub use versions::VersionedField;
 pub use writer::Writer;

@@ -106,6 +106,20 @@ fn service_with_an_empty_selector_selects_nothing() {
     assert!(services.selecting(&*pods.list()[0]).is_empty());
 }
 
+#[test]
+fn expression_with_the_wrong_number_of_values_selects_nothing() {
+    let metadata = json!({ "namespace": "x", "name": "a", "labels": { "a": "1" } });
+    let pods = cache::<Pod>([json!({ "metadata": metadata })]);
+
+    for (operator, values) in [("NotIn", json!([])), ("Exists", json!(["1"]))] {
+        let expression = json!({ "key": "a", "operator": operator, "values": values });
+        let spec = json!({ "selector": { "matchExpressions": [expression] } });
+        let budgets = cache::<PodDisruptionBudget>([json!({ "metadata": metadata, "spec": spec })]);
+        assert!(pods.selected_by(&*budgets.list()[0]).is_empty());
+        assert!(budgets.selecting(&*pods.list()[0]).is_empty());
+    }
+}
+
 static VISITS: AtomicUsize = AtomicUsize::new(0);
 
 /// A Service that counts how often its metadata is read.

@@ -1,7 +1,7 @@
 //! Label selectors, indexed in both directions: from a selector to the objects that it matches,
 //! and from an object to the selectors that match it.
 
-use crate::{Objects, VersionedField, key_of};
+use crate::VersionedField;
 use k8s_openapi::{
     api::{
         apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
@@ -12,11 +12,8 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta},
 };
-use kube::{
-    Resource,
-    core::{Selector, SelectorExt},
-};
-use std::{any::Any, collections::BTreeMap, sync::Arc};
+use kube::Resource;
+use std::{any::Any, collections::BTreeMap};
 
 pub(crate) const LABEL_INDEX: &str = "luthier/label";
 pub(crate) const SELECTOR_INDEX: &str = "luthier/selector";
@@ -33,96 +30,9 @@ pub trait Selects: Resource {
     fn selector(&self) -> Option<LabelSelector>;
 }
 
-/// An extension trait that matches selectors against the caches of [`Informers`](crate::Informers),
-/// without a scan of the namespace.
-///
-/// ```
-/// use k8s_openapi::api::core::v1::{Pod, Service};
-/// use luthier_kube::{ObjectKey, Objects, SelectExt, key_of};
-///
-/// fn backends(pods: &Objects<Pod>, service: &Service) -> usize {
-///     pods.selected_by(service).len()
-/// }
-///
-/// fn services_to_wake(services: &Objects<Service>, pod: &Pod) -> Vec<ObjectKey> {
-///     services.selecting(pod).iter().map(|service| key_of(&**service)).collect()
-/// }
-/// ```
-///
-/// # Caveats
-/// Only `matchLabels` and the operator `In` are indexed. A selector with neither is compared with
-/// each object of its namespace.
-pub trait SelectExt<K> {
-    /// Returns the objects in the namespace of `selecting` that its selector matches, sorted by
-    /// key. It visits the objects with the rarest of the selector's labels.
-    fn selected_by(&self, selecting: &impl Selects) -> Vec<Arc<K>>;
-
-    /// Returns the objects in the namespace of `selected` whose selector matches it, sorted by key.
-    ///
-    /// The cache of a kind of your own needs
-    /// [`index_selectors`](crate::InformerBuilder::index_selectors).
-    fn selecting(&self, selected: &impl Resource) -> Vec<Arc<K>>
-    where
-        K: Selects;
-}
-
-impl<K: Resource + Send + Sync + 'static> SelectExt<K> for Objects<K> {
-    fn selected_by(&self, selecting: &impl Selects) -> Vec<Arc<K>> {
-        selected(self, namespace(selecting.meta()), selecting.selector())
-    }
-
-    fn selecting(&self, selected: &impl Resource) -> Vec<Arc<K>>
-    where
-        K: Selects,
-    {
-        let meta = selected.meta();
-        let has_any = |value: &str| self.count(SELECTOR_INDEX, value) > 0;
-
-        let mut found = vec![];
-        for path in paths_to(meta, &has_any) {
-            found.append(&mut self.by_index(SELECTOR_INDEX, &path));
-        }
-
-        found.retain(|object| parse(object.selector()).is_some_and(|s| s.matches(labels(meta))));
-        found.sort_by(|a, b| a.meta().name.cmp(&b.meta().name));
-        found
-    }
-}
-
-fn selected<K: Resource>(
-    objects: &Objects<K>,
-    within: &str,
-    selector: Option<LabelSelector>,
-) -> Vec<Arc<K>> {
-    let requirements = selector.iter().flat_map(|s| requirements(within, s));
-    let count = |values: &Vec<String>| -> usize {
-        values.iter().map(|v| objects.count(LABEL_INDEX, v)).sum()
-    };
-    let rarest = requirements.min_by_key(count);
-    let Some(selector) = parse(selector) else {
-        return vec![];
-    };
-
-    let mut found = match rarest.as_deref() {
-        Some([value]) => objects.by_index(LABEL_INDEX, value),
-        Some(values) => {
-            let each = values.iter().flat_map(|v| objects.by_index(LABEL_INDEX, v));
-            let by_key = BTreeMap::from_iter(each.map(|object| (key_of(&*object), object)));
-            by_key.into_values().collect()
-        }
-        None if within.is_empty() => objects.list(),
-        None => objects.by_index("namespace", within),
-    };
-
-    found.retain(|object| {
-        namespace(object.meta()) == within && selector.matches(labels(object.meta()))
-    });
-    found
-}
-
 /// Returns, for each indexed requirement of `selector`, the values of the label index of which a
 /// matching object has one.
-fn requirements(namespace: &str, selector: &LabelSelector) -> Vec<Vec<String>> {
+pub(crate) fn requirements(namespace: &str, selector: &LabelSelector) -> Vec<Vec<String>> {
     let equal = selector.match_labels.iter().flatten();
     let equal = equal.map(|(key, value)| vec![label_value(namespace, key, value)]);
     let one_of = sets(selector).map(|(key, values)| {
@@ -183,7 +93,7 @@ pub(crate) fn selector_values(meta: &ObjectMeta, selector: Option<LabelSelector>
 
 /// Returns the paths of the selector index that consist of labels of `meta`. It descends only
 /// where `has_any` finds the mark of a longer path.
-fn paths_to(meta: &ObjectMeta, has_any: &dyn Fn(&str) -> bool) -> Vec<String> {
+pub(crate) fn paths_to(meta: &ObjectMeta, has_any: &dyn Fn(&str) -> bool) -> Vec<String> {
     let mut paths = vec![];
     let mut open = vec![(namespace(meta).to_owned(), labels(meta).iter())];
 
@@ -199,15 +109,11 @@ fn paths_to(meta: &ObjectMeta, has_any: &dyn Fn(&str) -> bool) -> Vec<String> {
     paths
 }
 
-fn parse(selector: Option<LabelSelector>) -> Option<Selector> {
-    selector?.try_into().ok()
-}
-
-fn namespace(meta: &ObjectMeta) -> &str {
+pub(crate) fn namespace(meta: &ObjectMeta) -> &str {
     meta.namespace.as_deref().unwrap_or_default()
 }
 
-fn labels(meta: &ObjectMeta) -> &Labels {
+pub(crate) fn labels(meta: &ObjectMeta) -> &Labels {
     static NONE: Labels = Labels::new();
     meta.labels.as_ref().unwrap_or(&NONE)
 }
