@@ -17,7 +17,7 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     core::{Request, request},
 };
-use luthier_env::{Env, Impact, Task};
+use luthier_env::{Env, Impact, MonotonicTime, Task};
 use spam::SpamFilter;
 use std::{
     collections::BTreeMap,
@@ -37,6 +37,10 @@ const MAX_QUEUED_EVENTS: usize = 1000;
 const MAX_REMEMBERED_EVENTS: usize = 4096;
 /// Timeout for each write, so that a dead connection does not block later events.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time for which events are dropped after their namespace has refused one. It is short,
+/// because the namespace may be created again.
+const TERMINATING_PAUSE: Duration = Duration::from_secs(2);
 
 /// An event recorder, which writes the events that `kubectl describe` shows.
 ///
@@ -215,12 +219,19 @@ async fn write(
     mut queue: mpsc::Receiver<Box<PendingEvent>>,
 ) {
     let mut written: BTreeMap<Digest, Written> = BTreeMap::new();
+    let mut terminating: BTreeMap<String, MonotonicTime> = BTreeMap::new();
     let host = source.host.as_deref().unwrap_or_default();
     let mut rng = env.rng(&format!("events of {:?} {host}", source.component));
     let component = source.component.as_deref().unwrap_or_default();
     let check = env.check("events", format!("events of {component}"), Impact::Advisory);
 
     while let Some(mut pending) = queue.recv().await {
+        // Deleting a namespace causes several events for each pod, and the server refuses them all.
+        terminating.retain(|_, refused_at| env.now() - *refused_at < TERMINATING_PAUSE);
+        if terminating.contains_key(&pending.namespace) {
+            continue;
+        }
+
         let version = std::mem::take(&mut pending.version); // not part of the deduplication key
         let key = digest(&pending);
         let events = Request::new(Event::url_path(&(), Some(&pending.namespace)));
@@ -258,8 +269,9 @@ async fn write(
                 }
                 written.insert(key, Written { suffix, count: 1 });
             }
-            // The namespace is terminating or deleted.
-            Err(e) if e.is_terminating() || e.is_not_found() => {}
+            Err(e) if e.is_terminating() => drop(terminating.insert(pending.namespace, env.now())),
+            // The namespace is deleted.
+            Err(e) if e.is_not_found() => {}
             Err(e) => check.failed(describe(&e)),
         }
     }

@@ -2,7 +2,6 @@ use super::*;
 use http_body_util::{BodyExt, Full};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Value, json};
-use std::convert::Infallible;
 
 /// The method, path and body of each request.
 type Requests = Arc<Mutex<Vec<(http::Method, String, Value)>>>;
@@ -16,8 +15,14 @@ fn recorder(env: &Env) -> (Recorder, Requests) {
             let (head, body) = request.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
             let body = serde_json::from_slice(&body).unwrap();
-            lock(&seen).push((head.method, head.uri.path().to_owned(), body));
-            Ok::<_, Infallible>(http::Response::new(Full::<bytes::Bytes>::default()))
+            let path = head.uri.path();
+            lock(&seen).push((head.method, path.to_owned(), body));
+
+            let causes = json!([{ "reason": "NamespaceTerminating" }]);
+            let refusal = json!({ "code": 403, "details": { "causes": causes } });
+            let code = if path.contains("/ending/") { 403 } else { 200 };
+            let body = Full::new(bytes::Bytes::from(refusal.to_string()));
+            http::Response::builder().status(code).body(body)
         }
     });
     let recorder = Recorder::new(env, Client::new(server, "a"), "test", "");
@@ -47,6 +52,23 @@ async fn repeated_event_raises_the_count_of_the_first() {
         format!("/api/v1/namespaces/a/events/{first}")
     );
     assert_eq!(requests[2].2["count"], 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn terminating_namespace_gets_no_events_for_a_while() {
+    let env = Env::simulated(1);
+    let (recorder, requests) = recorder(&env);
+    let mut ending = object("x");
+    ending.metadata.namespace = Some("ending".to_owned());
+
+    for round in 1..=2 {
+        for reason in ["A", "B", "C"] {
+            recorder.normal(&ending, reason, "");
+        }
+        recorder.normal(&object("y"), "A", "");
+        env.sleep(TERMINATING_PAUSE * 2).await;
+        assert_eq!(lock(&requests).len(), 2 * round);
+    }
 }
 
 #[tokio::test(start_paused = true)]
