@@ -151,7 +151,7 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
 
     /// Returns the object once the cache has the last write to its status, and a writer that
     /// records the next.
-    async fn current(&self, key: &ObjectKey) -> Option<(Arc<K>, Writer)> {
+    async fn current(&self, cx: &Ctx, key: &ObjectKey) -> Option<(Arc<K>, Writer)> {
         let written = lock(&self.written).remove(key).unwrap_or_default();
         let cached = self.objects.get(key)?;
         lock(&self.written).insert(key.clone(), written.clone());
@@ -161,7 +161,7 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
         }
         written.store(0, Relaxed);
         let object = self.objects.get(key)?;
-        let writer = self.writer.tracking(&*object, written);
+        let writer = self.writer.tracking(cx, &*object, written);
         Some((object, writer))
     }
 
@@ -216,8 +216,8 @@ impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
         self.sources.iter().for_each(|add| add(sources));
     }
 
-    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next, Self::Error> {
-        match self.current(key).await {
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next, Self::Error> {
+        match self.current(cx, key).await {
             Some((object, writer)) => self.step(object, writer).await.map_err(Arc::from),
             None => Ok(Next::Done),
         }

@@ -10,7 +10,8 @@ use crate::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::{Client, Error, Resource, ResourceExt, core::TypeMeta, discovery::ApiResource};
-use luthier_env::Env;
+use luthier_core::Ctx;
+use luthier_env::{Cancel, Env};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
@@ -51,6 +52,8 @@ pub struct Writer {
     discovery: Arc<Discovery>,
     /// The UID of an object, and the newest version that a write of its status returned.
     tracked: Option<(String, Arc<AtomicU64>)>,
+    attempt: u32,
+    cancel: Cancel,
 }
 
 impl fmt::Debug for Writer {
@@ -69,12 +72,26 @@ impl Writer {
             manager: manager.into(),
             discovery: Arc::default(),
             tracked: None,
+            attempt: 0,
+            cancel: Cancel::new(),
         }
     }
 
     /// Returns the environment: clock, random numbers and tasks.
     pub fn env(&self) -> &Env {
         &self.env
+    }
+
+    /// Returns how often in a row a [`Controller`](crate::Controller) has failed for this object.
+    /// It is 0 outside a controller.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Waits until the [`Controller`](crate::Controller) is asked to stop, at shutdown or when it
+    /// loses the election. Select on it in a long step. Outside a controller it never ends.
+    pub async fn cancelled(&self) {
+        self.cancel.cancelled().await;
     }
 
     /// Returns the client, for all other requests.
@@ -169,9 +186,17 @@ impl Writer {
         Ok(stored)
     }
 
-    /// Returns a writer that records in `version` its writes to the status of `object`.
-    pub(crate) fn tracking(&self, object: &impl Resource, version: Arc<AtomicU64>) -> Self {
+    /// Returns the writer for one reconcile of `object`. It records in `version` its writes to the
+    /// object's status.
+    pub(crate) fn tracking(
+        &self,
+        cx: &Ctx,
+        object: &impl Resource,
+        version: Arc<AtomicU64>,
+    ) -> Self {
         Self {
+            attempt: cx.attempt,
+            cancel: cx.cancel.clone(),
             tracked: object.meta().uid.clone().map(|uid| (uid, version)),
             ..self.clone()
         }

@@ -6,7 +6,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use luthier::{
     core::{Next, error_chain},
     env::{Cancel, Env},
-    kube::{Controller, ErrorKind, ObjectKey, Operator, Parts, Writer},
+    kube::{Controller, ErrorKind, ObjectKey, Operator, Parts, ReconcileResult, Writer},
     testing::{Identity, Result, TestCluster, secs},
 };
 use std::{net::SocketAddr, sync::Arc};
@@ -192,4 +192,40 @@ async fn endpoints_are_served_on_a_port_and_a_taken_port_fails_the_start() -> Re
     server.stop().await;
     TcpListener::bind(address).await?;
     Ok(())
+}
+
+#[test]
+fn function_sees_its_attempt_and_the_request_to_stop() {
+    async fn succeed_late_and_linger(site: Arc<Site>, writer: Writer) -> ReconcileResult {
+        let count = writer.attempt();
+        if count < 3 {
+            return Err("not yet".into());
+        }
+        writer.apply_status(&*site, SiteStatus { count }).await?;
+        writer.cancelled().await;
+        Ok(Next::Done)
+    }
+
+    api_only().run(1, async |c| {
+        c.install::<Site>().await?;
+        c.apply_object(&site("a", "")).await?;
+        let client = c.client_as("op", Identity::admin());
+        let operator = Operator::new(c.env().clone(), client).with_loop(|parts| {
+            Controller::new(
+                "sites",
+                parts,
+                &parts.informers.all(),
+                succeed_late_and_linger,
+            )
+        });
+        let stop = Cancel::new();
+        let running = c.env().spawn("op", operator.run_until(stop.cancelled()));
+        until_marked(&c, 3).await?;
+
+        let stopped_at = c.env().now();
+        stop.cancel();
+        assert!(running.await??.stragglers.is_empty());
+        assert!(c.env().now() - stopped_at < secs(1));
+        Ok(())
+    });
 }
