@@ -10,10 +10,11 @@ use futures::stream;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{ResourceExt, client::Body};
 use luthier::testing::{
-    Builder, Disturbance, Failure, FailureKind, Identity, Main, Process, Result, TestCluster, secs,
+    Builder, Disturbance, Failure, FailureKind, Identity, Main, Process, Result, TestCluster,
+    is_pod_ready, secs,
 };
 use std::{
     convert::Infallible,
@@ -251,13 +252,18 @@ fn report_names_a_host_that_has_no_mock() {
 }
 
 #[test]
-fn exec_of_main_is_rejected_and_the_report_gives_the_reason() {
-    let result = api_only().try_run(1, async |c| {
+fn main_runs_a_command_in_a_pod() {
+    TestCluster::builder().run(1, async |c| {
+        c.image("db").exec(["id"], "postgres", 0);
+        c.apply_yaml(
+            "{ apiVersion: v1, kind: Pod, metadata: { name: db },
+               spec: { containers: [{ name: db, image: db }] } }",
+        )
+        .await?;
+        c.until::<Pod>("db", is_pod_ready).await?;
         c.process_main("op", Identity::admin(), Main::new(operator::exec));
-        c.settle().await
+        c.until::<ConfigMap>("postgres", |_| true).await.map(drop)
     });
-    let parts = ["501", "cannot use exec"];
-    assert_failure(result, FailureKind::ProcessEnded, &parts);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use kube::{
 };
 use serde_json::json;
 use std::{env, future::pending, io, net::TcpListener, process, sync::Arc, thread, time::Duration};
+use tokio::io::AsyncReadExt;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -102,10 +103,19 @@ pub(super) async fn publish_trailer() -> Result<(), Error> {
     pending().await
 }
 
-/// Runs a command in the pod `db`.
+/// Runs `id` in the pod `db`, and names a ConfigMap after the output.
 #[tokio::main]
 pub(super) async fn exec() -> Result<(), Error> {
-    let pods = Api::<Pod>::default_namespaced(Client::try_default().await?);
-    pods.exec("db", ["id"], &Default::default()).await?;
-    Ok(())
+    let client = Client::try_default().await?;
+    let pods = Api::<Pod>::default_namespaced(client.clone());
+    let mut session = pods.exec("db", ["id"], &Default::default()).await?;
+    let mut stdout = session.stdout().ok_or("no stdout")?;
+    let mut user = String::new();
+    stdout.read_to_string(&mut user).await?;
+
+    let mut map = ConfigMap::default();
+    map.metadata.name = Some(user);
+    let maps = Api::<ConfigMap>::default_namespaced(client);
+    maps.create(&Default::default(), &map).await?;
+    pending().await
 }

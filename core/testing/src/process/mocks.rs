@@ -129,7 +129,7 @@ pub(super) fn parse_host(host: &str) -> Option<String> {
     Some(format!("{name}:{port}"))
 }
 
-pub(super) fn erase<B, E: Into<BoxError>>(answer: Result<Response<B>, E>) -> Answer
+fn erase<B, E: Into<BoxError>>(answer: Result<Response<B>, E>) -> Answer
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {

@@ -3,26 +3,26 @@
 use super::{
     Instance,
     entry::API_HOST,
-    mocks::{self, Answer, erase, erase_body, parse_host},
+    mocks::{self, Answer, erase_body, parse_host},
 };
 use crate::faults::BoxError;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use http::{Request, Response, StatusCode, header};
+use http::{Request, StatusCode, header};
 use http_body_util::BodyExt;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
     service::TowerToHyperService,
 };
-use kube::{Client, client::Body};
+use kube::Client;
 use luthier_sim::interposition::Socket;
 use std::sync::Arc;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, BufReader, copy_bidirectional};
 
 /// The first byte of a TLS handshake (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
-const NO_UPGRADE: &str = "a program of `process_main` cannot use exec, attach or port-forward";
 
 /// The destination of a connection.
 #[derive(Clone)]
@@ -66,7 +66,7 @@ fn serve_http(peer: Peer, socket: BufReader<Socket>) -> BoxFuture<'static, ()> {
     let service = tower::service_fn(move |request: Request<_>| peer.clone().answer(request));
     let service = TowerToHyperService::new(service);
     let server = auto::Builder::new(TokioExecutor::new());
-    let connection = server.serve_connection(TokioIo::new(socket), service);
+    let connection = server.serve_connection_with_upgrades(TokioIo::new(socket), service);
     // An error is a reset, which the program has caused or is meant to see.
     connection.into_owned().map(drop).boxed()
 }
@@ -86,15 +86,25 @@ impl Peer {
                 let call = mocks::call(self.instance, self.host, Request::from_parts(parts, body));
                 return env.spawn("mock", call).await?;
             };
-            if parts.headers.contains_key(header::UPGRADE) {
-                // kube reports only the status.
-                self.instance.note(NO_UPGRADE);
-                let response = Response::builder().status(StatusCode::NOT_IMPLEMENTED);
-                return erase(response.body(Body::from(Bytes::from(NO_UPGRADE))));
-            }
             // The faults read the responses.
             parts.headers.remove(header::ACCEPT_ENCODING);
-            erase(api.send(Request::from_parts(parts, body.into())).await)
+            let near = parts.extensions.remove::<OnUpgrade>();
+            let mut response = api.send(Request::from_parts(parts, body.into())).await?;
+            if let Some(near) = near
+                && response.status() == StatusCode::SWITCHING_PROTOCOLS
+            {
+                let relay = splice(near, hyper::upgrade::on(&mut response));
+                self.instance.env.spawn("stream", relay).detach();
+            }
+            Ok(response.map(erase_body))
         })
+    }
+}
+
+/// Joins the program's connection to the API's, for exec, attach and port-forward.
+async fn splice(near: OnUpgrade, far: OnUpgrade) {
+    if let Ok((near, far)) = futures::future::try_join(near, far).await {
+        // After an error both ends are closed, which is how their users learn of it.
+        drop(copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await);
     }
 }
