@@ -72,13 +72,25 @@ impl CrashPoint {
     }
 }
 
-impl fmt::Display for CrashPoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let side = if self.is_after_write() {
+impl CrashPoint {
+    /// Returns the line for [`Explorer::replay`](crate::Explorer::replay).
+    pub(crate) fn step(&self) -> String {
+        let side = self.side();
+        format!("{}: crash {side} write {}", self.process, self.number)
+    }
+
+    fn side(&self) -> &'static str {
+        if self.is_after_write() {
             "after"
         } else {
             "before"
-        };
+        }
+    }
+}
+
+impl fmt::Display for CrashPoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let side = self.side();
         write!(
             f,
             "{side} write {} of {:?} ({})",
@@ -217,15 +229,19 @@ impl Builder {
             clean.check_repeats(seed, |transcript| attempt(None, TAIL, transcript))?;
 
             // Still a failure: a duplicate that expires would also leave no trace in the end.
-            let later = |crash| attempt(crash, LONG_TAIL, Transcript::default()).ok();
-            let continued = later(None).zip(later(Some(point)));
-            if continued.is_some_and(|(clean, trial)| clean.compare(&trial).is_none()) {
-                return Err(failure.with_note(&format!(
+            let later = |crash| attempt(crash, LONG_TAIL, Transcript::default());
+            let continued = later(None).and_then(|clean| Ok(clean.compare(&later(Some(point))?)));
+            return Err(match continued {
+                Ok(Some(_)) => failure,
+                Ok(None) => failure.with_note(&format!(
                     "The difference is gone {LONG_TAIL:?} later. If a run only waited for a \
                      requeue, end the scenario with `settle_for` and a longer time."
-                )));
-            }
-            return Err(failure);
+                )),
+                Err(other) => failure.with_note(&format!(
+                    "A run that was continued for {LONG_TAIL:?} also failed: {}",
+                    other.message()
+                )),
+            });
         }
         if tested.is_empty() {
             let message = "there is no crash point, because no process wrote anything. Start the \

@@ -69,7 +69,7 @@ impl Builder {
     ///    processes' requests and watch events, and the custom objects that it creates, are recorded.
     /// 2. It runs again with each [`Disturbance`] at each place where that can happen. Then the
     ///    requests that only a disturbed run sent are made to fail, and random disturbances that
-    ///    were harmless alone are combined.
+    ///    were harmless alone are combined, except for changes of a spec.
     /// 3. A run shows a bug if it fails, if it breaks an [invariant](TestCluster::always), if RBAC
     ///    refuses a request, or if it ends in another state than the undisturbed run. The states
     ///    are compared as by [`each_crash_point`](Self::each_crash_point), but a difference in the

@@ -161,7 +161,7 @@ pub(super) fn for_new_requests(trace: &Trace, known: &mut BTreeSet<RequestKind>)
         .collect()
 }
 
-/// Draws plans of several steps. Each has at most one crash, and one change of a spec.
+/// Draws plans of several steps. Each has at most one crash.
 pub(super) fn combinations(steps: &[Step], rng: &mut Rng) -> Vec<Vec<Step>> {
     let mut plans = vec![];
     for _ in 0..steps.len() / STEPS_PER_COMBINATION {
@@ -169,7 +169,7 @@ pub(super) fn combinations(steps: &[Step], rng: &mut Rng) -> Vec<Vec<Step>> {
         for _ in 0..STEPS_IN_COMBINATION {
             let step = &steps[rng.below(steps.len() as u64) as usize];
             let kind = step.disturbance();
-            let is_single = matches!(kind, Disturbance::Crash | Disturbance::SpecChange);
+            let is_single = kind == Disturbance::Crash;
             let clashes = |other: &Step| other == step || is_single && other.disturbance() == kind;
             if step.setbacks() == 1 && !plan.iter().any(clashes) {
                 plan.push(step.clone());

@@ -3,6 +3,8 @@
 use super::{runner::Record, step::Step};
 use std::fmt;
 
+const LISTED_REPEATS: usize = 5;
+
 /// The result of a search. `Display` and `Debug` both write the whole report.
 #[derive(Clone)]
 pub struct Exploration {
@@ -24,8 +26,8 @@ pub struct Finding {
     message: String,
     failed_requests: Vec<String>,
     log: Vec<String>,
-    /// The number of other runs with the same symptom.
-    pub(super) repeats: usize,
+    /// The steps of the other runs with the same symptom.
+    repeats: Vec<String>,
     /// The outcome of a second run of the same steps.
     pub(super) second_run: Option<String>,
 }
@@ -79,9 +81,14 @@ impl Finding {
             message,
             failed_requests: record.failed_requests.clone(),
             log: record.log.clone(),
-            repeats: 0,
+            repeats: vec![],
             second_run: None,
         }
+    }
+
+    pub(super) fn add_repeat(&mut self, plan: &[Step]) {
+        let steps = Vec::from_iter(plan.iter().map(ToString::to_string));
+        self.repeats.push(format!("{steps:?}"));
     }
 }
 
@@ -115,8 +122,12 @@ impl fmt::Display for Finding {
         section(f, "last failed requests", &self.failed_requests)?;
         section(f, "last lines of the log", &self.log)?;
 
-        if self.repeats > 0 {
-            writeln!(f, "other runs that showed the same: {}", self.repeats)?;
+        // Two bugs can have one symptom, and the steps then tell them apart.
+        if !self.repeats.is_empty() {
+            writeln!(f, "other runs that showed the same: {}", self.repeats.len())?;
+        }
+        for steps in self.repeats.iter().take(LISTED_REPEATS) {
+            writeln!(f, "  {steps}")?;
         }
         if let Some(outcome) = &self.second_run {
             writeln!(f, "{outcome}")?;

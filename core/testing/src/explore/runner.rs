@@ -95,10 +95,8 @@ pub(super) struct Symptom {
 pub(super) enum SymptomKind {
     MissingRight,
     Failure,
-    /// Two runs have shown it, since the second was to see whether it would pass.
+    Stall,
     Difference,
-    /// A difference that had no chance to pass.
-    EarlyDifference,
 }
 
 /// The parts of a run that are needed even if its thread panics.
@@ -155,7 +153,7 @@ impl<'a> Baseline<'a> {
         let mut symptoms: Vec<_> = new.map(|right| missing_right(right)).collect();
         symptoms.extend(match result {
             Ok(trial) => self.lasting_difference(plan, &trial, &mut record),
-            Err(failure) => Some(failed(&failure)),
+            Err(failure) => Some(failed(&failure, &record)),
         });
         (symptoms, record)
     }
@@ -191,7 +189,7 @@ impl<'a> Baseline<'a> {
             }
             (Err(failure), longer) => {
                 *record = longer;
-                Some(failed(&failure))
+                Some(failed(&failure, record))
             }
         }
     }
@@ -215,7 +213,6 @@ fn difference(lines: Vec<String>) -> Symptom {
 /// Describes a difference that was not followed further, since the undisturbed run then fails.
 fn early_difference(lines: Vec<String>, failure: &Failure) -> Symptom {
     let mut symptom = difference(lines);
-    symptom.kind = SymptomKind::EarlyDifference;
     symptom.message = format!(
         "{}\nIt may pass with time. That was not checked, because the undisturbed run fails when \
          it is continued for {PATIENCE:?}:\n  {}",
@@ -233,15 +230,23 @@ fn missing_right(right: &str) -> Symptom {
     }
 }
 
-fn failed(failure: &Failure) -> Symptom {
+fn failed(failure: &Failure, record: &Record) -> Symptom {
     let cause = failure.message().lines().next().unwrap_or_default();
-    // A panic starts with its place, where the digits matter.
-    let signature = match failure.kind() {
-        FailureKind::Panic => cause.to_owned(),
+    let signature = match (failure.kind(), record.log.last()) {
+        // A panic starts with its place, where the digits matter.
+        (FailureKind::Panic, _) => cause.to_owned(),
+        // A program has few exit statuses, and prints the reason before it exits.
+        (FailureKind::ProcessEnded, Some(last)) if cause.contains("exit status") => {
+            without_digits(&format!("{cause}\n{last}"))
+        }
         _ => without_digits(cause),
     };
+    let kind = match failure.kind() {
+        FailureKind::Stall => SymptomKind::Stall,
+        _ => SymptomKind::Failure,
+    };
     Symptom {
-        kind: SymptomKind::Failure,
+        kind,
         signature,
         message: failure.message().to_owned(),
     }

@@ -1,7 +1,7 @@
 //! The rounds of a search, its threads, and the shrinking of what it finds.
 
 use super::{
-    Exploration, Explorer, Finding,
+    Disturbance, Exploration, Explorer, Finding,
     candidates::{self, RequestKind},
     rights::Grants,
     runner::{Baseline, Record, Symptom, SymptomKind},
@@ -31,6 +31,8 @@ struct Search<'a> {
     follow_ups: Vec<Vec<Step>>,
     /// The single steps that showed no symptom.
     harmless: Vec<Step>,
+    /// Whether a run has stalled. Its thread may spin for ever, so no further one is risked.
+    has_stalled: bool,
 }
 
 pub(super) fn run(explorer: &Explorer) -> Result<Exploration, Failure> {
@@ -74,6 +76,7 @@ impl<'a> Search<'a> {
             known_requests: BTreeSet::new(),
             follow_ups: vec![],
             harmless: vec![],
+            has_stalled: false,
         };
         search.grants.mark_used(&record.trace);
         candidates::for_new_requests(&record.trace, &mut search.known_requests);
@@ -146,13 +149,16 @@ impl<'a> Search<'a> {
     }
 
     fn has_enough(&self) -> bool {
-        self.exploration.findings.len() >= self.explorer.max_findings
+        self.has_stalled || self.exploration.findings.len() >= self.explorer.max_findings
     }
 
     fn learn(&mut self, plan: &[Step], (symptoms, record): (Vec<Symptom>, Record)) {
         self.exploration.runs += 1;
         self.grants.mark_used(&record.trace);
+        // A change of the spec stands alone. If another step delayed the operator, the scenario
+        // could take the status of the first spec for that of its own.
         if let [step] = plan
+            && step.disturbance() != Disturbance::SpecChange
             && symptoms.is_empty()
             && !record.is_void
         {
@@ -164,18 +170,24 @@ impl<'a> Search<'a> {
         }
         for symptom in symptoms {
             if let Some(index) = self.explained.get(&symptom.signature) {
-                self.exploration.findings[*index].repeats += 1;
+                self.exploration.findings[*index].add_repeat(plan);
             } else if !self.has_enough() {
-                self.add_finding(plan, symptom, &record);
+                self.add_finding(plan, &symptom, &record);
             }
         }
     }
 
-    fn add_finding(&mut self, plan: &[Step], first: Symptom, record: &Record) {
-        let shrunk = self.shrink(plan, &first);
+    fn add_finding(&mut self, plan: &[Step], first: &Symptom, record: &Record) {
+        if first.kind == SymptomKind::Stall {
+            self.has_stalled = true;
+            let finding = Finding::new(plan, record, first.message.clone());
+            return self.exploration.findings.push(finding);
+        }
+
+        let shrunk = self.shrink(plan, first);
         let (plan, symptom, record) = match &shrunk {
             Some((plan, symptom, record)) => (&plan[..], symptom, record),
-            None => (plan, &first, record),
+            None => (plan, first, record),
         };
         let findings = &mut self.exploration.findings;
         let known = self.explained.get(&symptom.signature).copied();
@@ -183,8 +195,7 @@ impl<'a> Search<'a> {
         self.explained.insert(first.signature.clone(), index);
         self.explained.insert(symptom.signature.clone(), index);
         if known.is_some() {
-            findings[index].repeats += 1;
-            return;
+            return findings[index].add_repeat(plan);
         }
 
         let mut finding = Finding::new(plan, record, symptom.message.clone());
@@ -194,14 +205,15 @@ impl<'a> Search<'a> {
 
     /// Describes whether a second run of `plan` shows `symptom` too, or else where it diverges.
     fn confirm(&self, plan: &[Step], symptom: &Symptom, record: &Record) -> String {
-        if symptom.kind != SymptomKind::Difference {
-            let (again, second) = self.baseline.judge(plan);
-            if !again.iter().any(|other| is_alike(symptom, other)) {
-                let explanation = record.transcript.explain(&second.transcript.course(None));
-                return format!("A second run did not show it.\n{explanation}");
-            }
+        let (again, second) = self.baseline.judge(plan);
+        if again
+            .iter()
+            .any(|other| other.signature == symptom.signature)
+        {
+            return "A second run showed it too.".to_owned();
         }
-        "A second run showed it too.".to_owned()
+        let explanation = record.transcript.explain(&second.transcript.course(None));
+        format!("A second run did not show it.\n{explanation}")
     }
 
     /// Returns the simplest plan that still shows the bug, unless that is `plan` itself.
@@ -215,10 +227,10 @@ impl<'a> Search<'a> {
 }
 
 /// Returns whether two symptoms can stand for the same bug. With fewer disturbances, a bug may do
-/// less damage, or end in a difference instead of a timeout.
+/// less damage. Any other change of the symptom may be a second bug, which must not hide the first.
 fn is_alike(symptom: &Symptom, other: &Symptom) -> bool {
-    let is_right = |symptom: &Symptom| symptom.kind == SymptomKind::MissingRight;
-    symptom.signature == other.signature || !is_right(symptom) && !is_right(other)
+    let is_difference = |symptom: &Symptom| symptom.kind == SymptomKind::Difference;
+    symptom.signature == other.signature || is_difference(symptom) && is_difference(other)
 }
 
 /// Returns `plan` without each of its steps in turn, and then with each one made milder.

@@ -151,10 +151,12 @@ impl fmt::Display for Failure {
         match &self.0.crash_point {
             Some(point) => write!(
                 f,
-                " and call `{}({})` on {:?} as soon as it is created.",
+                " and call `{}({})` on {:?} as soon as it is created. A write after the scenario's \
+                 end, or a difference of end states, needs `explore(..).replay([{:?}])`.",
                 point.moment,
                 point.number(),
-                point.process()
+                point.process(),
+                point.step()
             ),
             None => write!(f, "."),
         }?;

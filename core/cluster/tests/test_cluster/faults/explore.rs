@@ -15,7 +15,7 @@ use std::{
     future::pending,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
 };
 
@@ -218,6 +218,62 @@ fn outage_is_shrunk_to_the_fewest_failures_that_do_harm() {
     assert_eq!(exploration.findings().len(), 1, "{exploration}");
     let steps = exploration.findings()[0].steps();
     assert_eq!(steps, ["op: fail create configmaps #1 for 2 attempts"]);
+}
+
+#[test]
+fn bug_of_a_longer_outage_is_not_taken_for_that_of_a_single_failure() {
+    let explorer = api_only().explore(async |c| {
+        c.process("op", Identity::admin(), |client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            let mut failures = 0;
+            while (maps
+                .create(&Default::default(), &config_map("a", failures))
+                .await)
+                .is_err()
+            {
+                failures += 1;
+                assert!(failures < 3, "the operator gives up");
+            }
+            pending::<()>().await;
+        });
+        Ok(())
+    });
+    let explorer = explorer.with_disturbances([Disturbance::FailedRequest]);
+    let parts = [
+        "findings: 2,",
+        "ConfigMap default/a",
+        "the operator gives up",
+    ];
+    assert_reports(&explorer.try_run().unwrap(), &parts);
+}
+
+#[test]
+fn stall_ends_the_search() {
+    static IS_RELEASED: AtomicBool = AtomicBool::new(false);
+
+    let builder = api_only().with_stall_limit(secs(5));
+    let explorer = builder.explore(async |c| {
+        c.process("op", Identity::admin(), |client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            for name in ["a", "b"] {
+                let created = maps.create(&Default::default(), &config_map(name, 1)).await;
+                while created.is_err() && !IS_RELEASED.load(Relaxed) {
+                    std::hint::spin_loop();
+                }
+            }
+            pending::<()>().await;
+        });
+        Ok(())
+    });
+    let explorer = explorer.with_disturbances([Disturbance::FailedRequest]);
+    let exploration = explorer.with_threads(1).try_run();
+    IS_RELEASED.store(true, Relaxed);
+
+    let parts = [
+        "findings: 1, disturbed runs: 1,",
+        "fail create configmaps #1",
+    ];
+    assert_reports(&exploration.unwrap(), &parts);
 }
 
 /// Applies ten ConfigMaps in each of three passes, and ignores the failure of a single write after
