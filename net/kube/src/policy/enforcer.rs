@@ -197,16 +197,15 @@ impl Enforcer {
             sandboxes.clone()
         };
 
-        // Set before the pods are read, so that a change is either read here or passes the filter.
         let policies = self.policies.list();
         let bound = peers.pods.by_index("node", &self.node);
         let bound = bound.iter().map(|pod| key_of(&**pod).namespace);
         let attached = sandboxes
             .values()
             .map(|sandbox| sandbox.pod.namespace.clone());
-        *lock(&peers.interest) = Interest::new(&policies, &bound.chain(attached).collect());
+        let all = peers.read_pods(Interest::new(&policies, &bound.chain(attached).collect()));
 
-        let mut pods = pod_facts(&self.node, sandboxes.values(), peers.pods.list());
+        let mut pods = pod_facts(&self.node, sandboxes.values(), all);
         self.save(sandboxes).await;
         let dns = lock(&self.settings).cluster_dns.clone();
         let dns_set = dns.iter().map(|address| (*address).into()).collect();
@@ -279,6 +278,27 @@ impl Enforcer {
     }
 }
 
+impl Peers {
+    /// Returns all pods, and makes `interest` the filter for their later changes.
+    fn read_pods(&self, mut interest: Interest) -> Vec<Arc<Pod>> {
+        // Held throughout, so that a change is either read here or meets the new filter.
+        let mut current = lock(&self.interest);
+        let pods = self.pods.list();
+        let is_peer =
+            |pod: &&Arc<Pod>| is_peer(&interest, &self.namespaces, &PodFacts::of(pod, ""));
+        let peers = pods.iter().filter(is_peer);
+        interest.compiled = peers.map(|pod| key_of(&**pod)).collect();
+        *current = interest;
+        pods
+    }
+}
+
+fn is_peer(interest: &Interest, namespaces: &Objects<Namespace>, pod: &PodFacts) -> bool {
+    let namespace = namespaces.get(&ObjectKey::new("", &pod.namespace));
+    let labels = namespace.as_ref().and_then(|n| n.metadata.labels.as_ref());
+    interest.includes(pod, labels)
+}
+
 impl PodFilter {
     fn passes(&self, delta: &Delta<Pod>) -> bool {
         let view = |pod: &Pod| {
@@ -300,9 +320,9 @@ impl PodFilter {
     /// Returns whether this node's rules can depend on a version of a pod.
     fn matters(&self, pod: &Pod) -> bool {
         let facts = PodFacts::of(pod, &self.node);
-        let namespace = self.namespaces.get(&ObjectKey::new("", &facts.namespace));
-        let labels = namespace.as_ref().and_then(|n| n.metadata.labels.as_ref());
-        if facts.is_local || lock(&self.interest).includes(&facts, labels) {
+        let interest = lock(&self.interest);
+        let was_peer = interest.compiled.contains(&key_of(pod));
+        if facts.is_local || was_peer || is_peer(&interest, &self.namespaces, &facts) {
             return true;
         }
 

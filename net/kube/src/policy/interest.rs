@@ -11,6 +11,7 @@ use k8s_openapi::{
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use kube::core::{Selector, SelectorExt};
+use luthier_kube::ObjectKey;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The peers of the policies that can select a pod of this node.
@@ -19,6 +20,9 @@ pub(super) struct Interest {
     peers: Vec<(Namespaces, Selector)>,
     /// Whether an egress rule names a port, whose number any pod can define.
     has_named_egress: bool,
+    /// The pods that were peers at the last compilation. It may have read a version that no delta
+    /// shows, because deltas are coalesced.
+    pub(super) compiled: BTreeSet<ObjectKey>,
 }
 
 #[derive(Debug)]
