@@ -20,7 +20,7 @@ use crate::{
     },
     volumes::{self, Storage},
 };
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::{Pod, ResourceRequirements, Service};
 use luthier_env::{Env, WallTime};
 use luthier_kube::{ObjectKey, Objects};
 use luthier_runtime::ContainerRuntime;
@@ -104,10 +104,25 @@ pub(super) async fn prepare(
 }
 
 /// Returns whether two versions of a pod are equal in what a volume can show of them.
+///
+/// They hold the allocated resources, which the grant of a deferred resize changes within one
+/// generation.
 pub(super) fn show_the_same(a: &Pod, b: &Pod) -> bool {
     a.metadata.generation == b.metadata.generation
         && a.metadata.labels == b.metadata.labels
         && a.metadata.annotations == b.metadata.annotations
+        && resources(a).eq(resources(b))
+}
+
+fn resources(pod: &Pod) -> impl Iterator<Item = &Option<ResourceRequirements>> {
+    pod.spec.iter().flat_map(|spec| {
+        let containers = spec
+            .init_containers
+            .iter()
+            .flatten()
+            .chain(&spec.containers);
+        containers.map(|c| &c.resources).chain([&spec.resources])
+    })
 }
 
 /// Returns the watches of the objects that the pod mounts, for [`follow`].

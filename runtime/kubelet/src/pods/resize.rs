@@ -124,9 +124,6 @@ pub(super) fn allocate(
         );
     }
     (resize.allocated, resize.pending) = (Some(allocated.clone()), pending);
-    if is_granted {
-        state.outdate_files(); // downward API volumes show the allocated resources
-    }
     (allocated, is_deferred.then_some(RETRY_PERIOD))
 }
 
