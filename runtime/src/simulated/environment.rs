@@ -12,6 +12,8 @@ use std::{
 const RUN_VARIABLES: u64 = 16;
 
 type Variable = (String, String);
+/// Consecutive variables.
+type Run = Arc<[Variable]>;
 
 /// A store for the environment variables of simulated containers, which any number of runtimes can
 /// [share](super::Simulated::with_environment_pool).
@@ -19,18 +21,17 @@ type Variable = (String, String);
 /// Kubernetes gives a container seven variables or more for each Service in its namespace, which is
 /// most of a simulated container's memory unless equal ones are shared.
 #[derive(Clone, Default)]
-pub struct EnvironmentPool(Arc<Mutex<Runs>>);
+pub struct EnvironmentPool(Arc<Mutex<BTreeSet<Run>>>);
 
-#[derive(Default)]
-struct Runs {
-    all: BTreeSet<Arc<[Variable]>>,
-    /// The size of `all` above which unused runs are dropped.
-    limit: usize,
-}
-
-/// The variables of one container, as runs of consecutive variables.
+/// The variables of one container.
 #[derive(Clone, Debug)]
-pub(super) struct Environment(Arc<[Arc<[Variable]>]>);
+pub(super) struct Environment(Arc<Stored>);
+
+#[derive(Debug)]
+struct Stored {
+    runs: Vec<Run>,
+    pool: EnvironmentPool,
+}
 
 impl fmt::Debug for EnvironmentPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -42,31 +43,37 @@ impl EnvironmentPool {
     pub(super) fn store(&self, variables: &[Variable]) -> Environment {
         // A name decides where a run ends, so one more or another variable changes only its run.
         let ends_run = |(name, _): &Variable| Rng::new(0).fork(name).below(RUN_VARIABLES) == 0;
-        let mut runs = lock(&self.0);
-        let stored = variables.split_inclusive(ends_run);
-        Environment(stored.map(|run| runs.share(run)).collect())
+        let mut known = lock(&self.0);
+        let runs = variables.split_inclusive(ends_run).map(|run| {
+            known.get(run).cloned().unwrap_or_else(|| {
+                let run = Run::from(run);
+                known.insert(run.clone());
+                run
+            })
+        });
+
+        Environment(Arc::new(Stored {
+            runs: runs.collect(),
+            pool: self.clone(),
+        }))
     }
 }
 
-impl Runs {
-    fn share(&mut self, run: &[Variable]) -> Arc<[Variable]> {
-        if let Some(known) = self.all.get(run) {
-            return known.clone();
+impl Drop for Stored {
+    fn drop(&mut self) {
+        let mut known = lock(&self.pool.0);
+        for run in self.runs.drain(..) {
+            // The pool has the other reference.
+            if Arc::strong_count(&run) == 2 {
+                known.remove(&run);
+            }
         }
-        if self.all.len() > self.limit {
-            self.all.retain(|run| Arc::strong_count(run) > 1);
-            self.limit = 2 * self.all.len();
-        }
-
-        let run = Arc::<[Variable]>::from(run);
-        self.all.insert(run.clone());
-        run
     }
 }
 
 impl Environment {
     pub(super) fn variables(&self) -> impl Iterator<Item = &Variable> {
-        self.0.iter().flat_map(|run| run.iter())
+        self.0.runs.iter().flat_map(|run| run.iter())
     }
 }
 
@@ -82,7 +89,7 @@ mod tests {
     }
 
     fn stored_variables(pool: &EnvironmentPool) -> usize {
-        lock(&pool.0).all.iter().map(|run| run.len()).sum()
+        lock(&pool.0).iter().map(|run| run.len()).sum()
     }
 
     #[test]
@@ -98,9 +105,11 @@ mod tests {
     #[test]
     fn variables_of_removed_containers_are_dropped() {
         let pool = EnvironmentPool::default();
-        for pod in 0..1000 {
-            pool.store(&[("POD".to_owned(), pod.to_string())]);
-        }
-        assert!(stored_variables(&pool) < 10);
+        let mut stored = Vec::from_iter((0..20).map(|pod| pool.store(&variables(pod))));
+
+        stored.truncate(1);
+        assert_eq!(stored_variables(&pool), 1001);
+        stored.clear();
+        assert_eq!(stored_variables(&pool), 0);
     }
 }
