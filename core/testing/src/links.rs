@@ -25,14 +25,18 @@ impl Shared {
     /// Cuts `name` off from everything else, or ends that.
     ///
     /// # Panics
-    /// Panics if no master, node or client has that name, or it is a host that shares its caches.
+    /// Panics if no master, node or client has that name, or a host that shares its caches is to be
+    /// cut off.
     #[track_caller]
     pub(super) fn set_isolated(&self, name: &str, isolated: bool) {
         let is_host = self.is_master(name) || self.plan.nodes.iter().any(|node| node.name == name);
-        assert!(
-            !(self.plan.shared_caches && is_host),
-            "cannot partition {name} in a cluster with_shared_caches(); build it without"
-        );
+        if self.plan.shared_caches && is_host {
+            assert!(
+                !isolated,
+                "cannot partition {name} in a cluster with_shared_caches(); build it without"
+            );
+            return;
+        }
 
         let actors = Vec::from_iter(self.state().actors.iter().cloned());
         assert!(
