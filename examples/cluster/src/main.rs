@@ -3,6 +3,7 @@
 
 mod about;
 mod agent;
+mod allocator;
 mod args;
 mod backup;
 mod certificate;
@@ -70,6 +71,7 @@ fn main() -> ExitCode {
     if matches!(invocation.cli.command, Command::Cni) {
         return cni::run();
     }
+    allocator::switch();
     invocation.cli.logging.install();
     // kubectl passes its limit on to editors and plugins.
     if !matches!(invocation.cli.command, Command::Kubectl(_)) {
@@ -90,7 +92,12 @@ fn main() -> ExitCode {
         .build();
     let result = match runtime {
         Ok(runtime) => {
-            let result = runtime.block_on(run(invocation));
+            let result = runtime.block_on(async {
+                let env = luthier::env::Env::real();
+                let release = allocator::release_free_memory(env.clone());
+                env.spawn("release free memory", release).detach();
+                run(invocation).await
+            });
             runtime.shutdown_background();
             result
         }
