@@ -259,7 +259,10 @@ impl Enforcer {
             namespaces: namespaces.clone(),
             interest: interest.clone(),
         };
-        let of_pods = pods.subscribe().map(move |delta| filter.passes(&delta));
+        let node = self.node.clone();
+        let differs = move |old: &Pod, new: &Pod| view(old, &node) != view(new, &node);
+        let of_pods = pods.subscribe_when(None, Arc::new(differs));
+        let of_pods = of_pods.map(move |delta| filter.passes(&delta));
         let mut relevant = stream::select(of_pods, namespaces.subscribe().map(|_| true));
         let changes = self.changes.clone();
         let follower = self.env.spawn("network policy peers", async move {
@@ -284,10 +287,13 @@ impl Peers {
         // Held throughout, so that a change is either read here or meets the new filter.
         let mut current = lock(&self.interest);
         let pods = self.pods.list();
-        let is_peer =
-            |pod: &&Arc<Pod>| is_peer(&interest, &self.namespaces, &PodFacts::of(pod, ""));
-        let peers = pods.iter().filter(is_peer);
-        interest.compiled = peers.map(|pod| key_of(&**pod)).collect();
+        for pod in &pods {
+            let facts = PodFacts::of(pod, "");
+            if is_peer(&interest, &self.namespaces, &facts) {
+                interest.compiled.insert(key_of(&**pod));
+                interest.compiled_addresses.extend(facts.addresses);
+            }
+        }
         *current = interest;
         pods
     }
@@ -299,18 +305,23 @@ fn is_peer(interest: &Interest, namespaces: &Objects<Namespace>, pod: &PodFacts)
     interest.includes(pod, labels)
 }
 
+/// Returns all that a compilation reads of a pod.
+fn view(pod: &Pod, node: &str) -> (PodFacts, Option<String>, bool) {
+    let is_deleted = pod.metadata.deletion_timestamp.is_some();
+    (
+        PodFacts::of(pod, node),
+        pod.metadata.uid.clone(),
+        is_deleted,
+    )
+}
+
 impl PodFilter {
     fn passes(&self, delta: &Delta<Pod>) -> bool {
-        let view = |pod: &Pod| {
-            let is_deleted = pod.metadata.deletion_timestamp.is_some();
-            let uid = pod.metadata.uid.clone();
-            (PodFacts::of(pod, &self.node), uid, is_deleted)
-        };
         match delta {
             Delta::Upsert {
                 old: Some(old),
                 new,
-            } => view(old) != view(new) && (self.matters(old) || self.matters(new)),
+            } => self.matters(old) || self.matters(new),
             Delta::Upsert { old: None, new } => self.matters(new),
             Delta::Delete(old) => self.matters(old),
             _ => true,
@@ -321,7 +332,9 @@ impl PodFilter {
     fn matters(&self, pod: &Pod) -> bool {
         let facts = PodFacts::of(pod, &self.node);
         let interest = lock(&self.interest);
-        let was_peer = interest.compiled.contains(&key_of(pod));
+        let is_compiled = |address| interest.compiled_addresses.contains(address);
+        let was_peer =
+            interest.compiled.contains(&key_of(pod)) || facts.addresses.iter().any(is_compiled);
         if facts.is_local || was_peer || is_peer(&interest, &self.namespaces, &facts) {
             return true;
         }

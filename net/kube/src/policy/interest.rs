@@ -12,7 +12,7 @@ use k8s_openapi::{
 };
 use kube::core::{Selector, SelectorExt};
 use luthier_kube::ObjectKey;
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 /// The peers of the policies that can select a pod of this node.
 #[derive(Debug, Default)]
@@ -23,6 +23,8 @@ pub(super) struct Interest {
     /// The pods that were peers at the last compilation. It may have read a version that no delta
     /// shows, because deltas are coalesced.
     pub(super) compiled: BTreeSet<ObjectKey>,
+    /// The addresses of those pods. No delta reports a pod that is added and deleted at once.
+    pub(super) compiled_addresses: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug)]
