@@ -232,12 +232,11 @@ fn missing_right(right: &str) -> Symptom {
 
 fn failed(failure: &Failure, record: &Record) -> Symptom {
     let cause = failure.message().lines().next().unwrap_or_default();
-    let signature = match (failure.kind(), record.log.last()) {
+    let signature = match failure.kind() {
         // A panic starts with its place, where the digits matter.
-        (FailureKind::Panic, _) => cause.to_owned(),
-        // A program has few exit statuses, and prints the reason before it exits.
-        (FailureKind::ProcessEnded, Some(last)) if cause.contains("exit status") => {
-            without_digits(&format!("{cause}\n{last}"))
+        FailureKind::Panic => cause.to_owned(),
+        FailureKind::ProcessEnded if cause.contains("exit status") => {
+            format!("{cause}\n{}", reason_for_exit(&record.log))
         }
         _ => without_digits(cause),
     };
@@ -249,6 +248,18 @@ fn failed(failure: &Failure, record: &Record) -> Symptom {
         kind,
         signature,
         message: failure.message().to_owned(),
+    }
+}
+
+/// Returns what tells one exit of a program from another with the same status: the place of its
+/// panic, or else its last words.
+fn reason_for_exit(log: &[String]) -> String {
+    let mut places = log
+        .iter()
+        .filter_map(|line| line.split_once("panicked at "));
+    match places.next_back() {
+        Some((_, place)) => place.to_owned(),
+        None => without_digits(log.last().map_or("", String::as_str)),
     }
 }
 

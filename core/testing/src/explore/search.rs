@@ -179,9 +179,7 @@ impl<'a> Search<'a> {
 
     fn add_finding(&mut self, plan: &[Step], first: &Symptom, record: &Record) {
         if first.kind == SymptomKind::Stall {
-            self.has_stalled = true;
-            let finding = Finding::new(plan, record, first.message.clone());
-            return self.exploration.findings.push(finding);
+            return self.add_stall(plan, first, record);
         }
 
         let shrunk = self.shrink(plan, first);
@@ -199,27 +197,46 @@ impl<'a> Search<'a> {
         }
 
         let mut finding = Finding::new(plan, record, symptom.message.clone());
-        finding.second_run = Some(self.confirm(plan, symptom, record));
+        finding.second_run = self.confirm(plan, symptom, record);
         self.exploration.findings.push(finding);
     }
 
+    fn add_stall(&mut self, plan: &[Step], stall: &Symptom, record: &Record) {
+        self.has_stalled = true;
+        let finding = Finding::new(plan, record, stall.message.clone());
+        self.exploration.findings.push(finding);
+    }
+
+    /// Runs a plan that shrinks or confirms a finding. A stall is a finding of its own.
+    fn judge_again(&mut self, plan: &[Step]) -> Option<(Vec<Symptom>, Record)> {
+        if self.has_stalled {
+            return None;
+        }
+        let (symptoms, record) = self.baseline.judge(plan);
+        if let Some(stall) = symptoms.iter().find(|s| s.kind == SymptomKind::Stall) {
+            self.add_stall(plan, stall, &record);
+            return None;
+        }
+        Some((symptoms, record))
+    }
+
     /// Describes whether a second run of `plan` shows `symptom` too, or else where it diverges.
-    fn confirm(&self, plan: &[Step], symptom: &Symptom, record: &Record) -> String {
-        let (again, second) = self.baseline.judge(plan);
+    fn confirm(&mut self, plan: &[Step], symptom: &Symptom, record: &Record) -> Option<String> {
+        let (again, second) = self.judge_again(plan)?;
         if again
             .iter()
             .any(|other| other.signature == symptom.signature)
         {
-            return "A second run showed it too.".to_owned();
+            return Some("A second run showed it too.".to_owned());
         }
         let explanation = record.transcript.explain(&second.transcript.course(None));
-        format!("A second run did not show it.\n{explanation}")
+        Some(format!("A second run did not show it.\n{explanation}"))
     }
 
     /// Returns the simplest plan that still shows the bug, unless that is `plan` itself.
-    fn shrink(&self, plan: &[Step], symptom: &Symptom) -> Option<(Vec<Step>, Symptom, Record)> {
+    fn shrink(&mut self, plan: &[Step], symptom: &Symptom) -> Option<(Vec<Step>, Symptom, Record)> {
         simpler(plan).into_iter().find_map(|plan| {
-            let (symptoms, record) = self.baseline.judge(&plan);
+            let (symptoms, record) = self.judge_again(&plan)?;
             let found = symptoms.into_iter().find(|s| is_alike(symptom, s))?;
             Some(self.shrink(&plan, &found).unwrap_or((plan, found, record)))
         })

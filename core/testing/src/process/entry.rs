@@ -35,7 +35,6 @@ impl TestCluster {
     ///
     /// # Caveats
     /// - It shares the machine's files. Without `/var/run/secrets`, `Config::incluster` fails.
-    /// - Exec, attach and port-forward get the status 501.
     /// - A thread that waits other than through std, mio or parking_lot stops the clock, as with
     ///   the locks of C libraries, or with smol. So does a subprocess, until it ends.
     ///
