@@ -585,7 +585,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lease_expires_even_if_the_grant_call_was_cancelled() {
-        let (env, machine) = (Env::simulated(1), StateMachine::default());
+        let env = Env::simulated(1);
+        let machine = StateMachine::default();
         let sequencer = SlowResponder(machine.clone(), env.clone());
         let store = LocalStore::with(&env, machine, sequencer, Limits::default());
         let grant = store.grant(SECOND * 5, None);
@@ -702,7 +703,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn store_with_other_members_does_not_compact_early() {
-        let (env, machine) = (Env::simulated(1), StateMachine::default());
+        let env = Env::simulated(1);
+        let machine = StateMachine::default();
         let limits = Limits::default().with_early_compaction(EARLY_BYTES);
         let store = LocalStore::with(&env, machine.clone(), Leader(machine), limits);
         assert!(churn(&store, 1, 500).await > 500 << 10);

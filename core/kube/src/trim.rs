@@ -1,4 +1,4 @@
-//! What an informer leaves out of an object, to decode it faster and to keep it smaller.
+//! The removal of `managedFields` and of spare capacity from an informer's objects.
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use serde::{

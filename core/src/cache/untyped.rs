@@ -127,7 +127,7 @@ impl<K: Key> UntypedCache<K> {
     }
 
     pub(super) fn change(&self, key: K, new: Option<Object>) {
-        // Subscribers are told under the lock, so that they get the changes to a key in order.
+        // Push while holding the lock, so that subscribers receive the changes to a key in order.
         let mut state = lock(&self.state);
         let Some(change) = state.store(key, new) else {
             return;
@@ -275,7 +275,7 @@ impl<K: Key> State<K> {
         })
     }
 
-    /// Applies a change to the indexes in use, and tells the subscribers of their values.
+    /// Applies a change to the indexes in use, and pushes it to the subscribers of their values.
     fn update_indexes(&mut self, change: &Change<K>) {
         let in_use = self.indexes.iter_mut();
         for (&name, index) in in_use.filter(|(_, index)| index.is_built()) {

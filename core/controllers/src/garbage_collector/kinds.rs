@@ -317,7 +317,8 @@ impl Kinds {
                 let references = meta.owner_references.iter().flatten();
                 for r in references.filter(|_| meta.deletion_timestamp.is_none()) {
                     let Some(owner) = self.resolve(r) else {
-                        let (name, key) = (kind.served.name(), object.key());
+                        let name = kind.served.name();
+                        let key = object.key();
                         unresolved.push(format!("{} {} in {name} {key}", r.api_version, r.kind));
                         continue;
                     };

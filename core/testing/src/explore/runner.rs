@@ -251,8 +251,7 @@ fn failed(failure: &Failure, record: &Record) -> Symptom {
     }
 }
 
-/// Returns what tells one exit of a program from another with the same status: the place of its
-/// panic, or else its last words.
+/// Returns the location of a program's last panic, or else its last log line without digits.
 fn reason_for_exit(log: &[String]) -> String {
     let mut places = log
         .iter()
