@@ -10,6 +10,7 @@ use crate::{
     error::{Error, Result},
     json,
 };
+use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Client, Resource, ResourceExt,
     api::{
@@ -21,7 +22,7 @@ use kube::{
 use response::Response;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
-use std::fmt::Debug;
+use std::{any::TypeId, fmt::Debug};
 
 /// A Kubernetes resource type whose group, version and kind are known at compile time.
 pub(crate) trait Kind:
@@ -261,7 +262,9 @@ impl Writer {
         reason: &str,
         change: &(dyn Fn(&mut K) -> bool + Sync),
     ) -> Result<Response> {
-        let must_patch = self.missing.update.contains(&&*K::plural(&()));
+        // A cached pod may lack fields (see `Informers::without_fields`), which a PUT would erase.
+        let is_pod = TypeId::of::<K>() == TypeId::of::<Pod>();
+        let must_patch = is_pod || self.missing.update.contains(&&*K::plural(&()));
         let mut copy = cached.clone();
         for left in (0..MAX_UPDATE_ATTEMPTS).rev() {
             let base = must_patch.then(|| value_of(&copy)).transpose()?;
