@@ -59,6 +59,10 @@ impl Extenders {
         Ok(Self(all.into()))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns whether any extender is interested in `pod`.
     pub(crate) fn any_interested(&self, pod: &PodInfo) -> bool {
         self.of(pod).next().is_some()

@@ -107,6 +107,11 @@ impl Profiles {
         self.pod_groups
     }
 
+    /// Returns whether any extender is configured. Extenders receive whole cached pods.
+    pub fn has_extenders(&self) -> bool {
+        !self.extenders.is_empty()
+    }
+
     /// Returns the metrics, shared by every loop that uses these profiles or a clone of them.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
