@@ -108,6 +108,8 @@ pub(crate) struct Chunk {
 const MAX_CHUNK_CHANGES: usize = if cfg!(test) { 8 } else { 512 };
 /// Size at which a new chunk is started.
 const MAX_CHUNK_BYTES: u64 = 1 << 20;
+/// Number of changes at the end of a chunk that are searched one by one.
+const RECENT_CHANGES: usize = if cfg!(test) { 4 } else { 32 };
 
 impl Chunk {
     pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
@@ -167,7 +169,14 @@ impl History {
             .chunks
             .range(self.chunks.partition_point(|c| c.last < revision)..);
         let first = chunks.next().map(|Chunk { changes, .. }| {
-            changes.range(changes.partition_point(|c| c.revision() < revision)..)
+            // Most readers are at the end, and each step of a binary search misses the CPU cache.
+            let is_older = |change: &Change| change.revision() < revision;
+            let mut recent = changes.iter().rev().take(RECENT_CHANGES);
+            let start = match recent.position(is_older) {
+                Some(newer) => changes.len() - newer,
+                None => changes.partition_point(is_older),
+            };
+            changes.range(start..)
         });
         first
             .into_iter()
