@@ -33,6 +33,19 @@ pub struct WalRecord {
     pub life: u64,
 }
 
+/// The tag of a field of [`WalRecord`] that only takes up space. Readers skip it as unknown.
+const PADDING_TAG: u32 = 15;
+
+impl WalRecord {
+    /// Appends `bytes` bytes of padding to an encoded record: none, or between 131 and 16,386.
+    pub(crate) fn pad(encoded: &mut Vec<u8>, bytes: usize) {
+        // The tag takes one byte, and the length two.
+        if let Some(zeros) = bytes.checked_sub(3) {
+            prost::encoding::bytes::encode(PADDING_TAG, &vec![0u8; zeros], encoded);
+        }
+    }
+}
+
 /// One entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
 pub struct LogEntry {
@@ -296,6 +309,20 @@ impl Storage for Entries {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn padding_has_the_requested_size_and_is_skipped() {
+        let record = WalRecord {
+            term: 3,
+            ..WalRecord::default()
+        };
+        for bytes in [0, 511, 1533] {
+            let mut encoded = record.encode_to_vec();
+            WalRecord::pad(&mut encoded, bytes);
+            assert_eq!(encoded.len(), record.encoded_len() + bytes);
+            assert_eq!(WalRecord::decode(&encoded[..]).unwrap(), record);
+        }
+    }
 
     /// Such entries would give the log an older last term, so the member could vote for a candidate
     /// that lacks committed entries.

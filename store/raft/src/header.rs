@@ -8,7 +8,7 @@ use std::io;
 pub(crate) const SECTOR_BYTES: usize = 512;
 /// Bytes written between syncs of a large file, because a commit's sync waits for all earlier
 /// writes to the disk.
-pub(crate) const SYNC_INTERVAL_BYTES: usize = 64 << 10;
+pub(crate) const SYNC_INTERVAL_BYTES: usize = 256 << 10;
 /// The first byte of a header. Non-zero, because an unwritten sector starts with zero.
 const TAG: u8 = 0x48;
 /// The format version that is written. Every older version since the second-to-last release can be

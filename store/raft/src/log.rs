@@ -64,6 +64,8 @@ const MAGIC: [u8; 8] = *b"LUTHRLOG";
 /// Maximum size of the first segment. Small, because a new store waits for it to be filled.
 const MAX_FIRST_SEGMENT_BYTES: u64 = 2 << 20;
 const PAGE_BYTES: usize = 4096;
+/// Capacity that the write buffer keeps after a larger record.
+const MAX_KEPT_BUFFER_BYTES: usize = 256 << 10;
 const FIRST_SECTOR_TAG: u8 = 0x5A;
 const NEXT_SECTOR_TAG: u8 = 0xA5;
 /// Record bytes per sector, after the one-byte tag.
@@ -108,26 +110,23 @@ fn create_segment(
     })
 }
 
-/// Encodes a record as whole sectors.
-fn frame(revision: Revision, body: &[u8]) -> Vec<u8> {
-    let mut head = Vec::with_capacity(RECORD_HEADER_BYTES + body.len());
-    head.extend((body.len() as u32).to_le_bytes());
-    head.extend(revision.0.to_le_bytes());
-    head.extend(crc32fast::hash(body).to_le_bytes());
-    head.extend(crc32fast::hash(&head).to_le_bytes());
-    head.extend(body);
-    let mut out = Vec::with_capacity(framed_len(body.len()) as usize);
-    for part in head.chunks(SECTOR_PAYLOAD_BYTES) {
-        out.push(if out.is_empty() {
-            FIRST_SECTOR_TAG
-        } else {
-            NEXT_SECTOR_TAG
-        });
-        out.extend(part);
-        // Pad the last sector, because only whole sectors are written.
-        out.resize(out.len().next_multiple_of(SECTOR_BYTES), 0);
+/// Encodes a record as whole sectors, and appends them to `out`, which must hold whole sectors.
+fn frame(revision: Revision, body: &[u8], out: &mut Vec<u8>) {
+    out.push(FIRST_SECTOR_TAG);
+    let head = out.len();
+    out.extend((body.len() as u32).to_le_bytes());
+    out.extend(revision.0.to_le_bytes());
+    out.extend(crc32fast::hash(body).to_le_bytes());
+    out.extend(crc32fast::hash(&out[head..]).to_le_bytes());
+
+    let (first, rest) = body.split_at(body.len().min(SECTOR_PAYLOAD_BYTES - RECORD_HEADER_BYTES));
+    out.extend_from_slice(first);
+    for part in rest.chunks(SECTOR_PAYLOAD_BYTES) {
+        out.push(NEXT_SECTOR_TAG);
+        out.extend_from_slice(part);
     }
-    out
+    // Pad the last sector, because only whole sectors are written.
+    out.resize(out.len().next_multiple_of(SECTOR_BYTES), 0);
 }
 
 /// Returns the on-disk size of a record with a body of this length.
@@ -298,6 +297,18 @@ impl Wal {
         self.active.at + framed_len(length) <= self.active.end
     }
 
+    /// Returns the number of bytes to add to a small record of `length` bytes, so that the next one
+    /// of its size need not write two pages. It is 0, or a multiple of a sector's payload.
+    pub(crate) fn padding(&self, length: usize) -> usize {
+        let size = framed_len(length);
+        let end = self.active.at + size;
+        let page_end = end.next_multiple_of(PAGE_BYTES as u64);
+        if size > PAGE_BYTES as u64 / 2 || end + size <= page_end || page_end > self.active.end {
+            return 0;
+        }
+        (page_end - end) as usize / SECTOR_BYTES * SECTOR_PAYLOAD_BYTES
+    }
+
     /// Returns the minimum size of a segment that holds a record of `length` bytes.
     pub(crate) fn needs(length: usize) -> u64 {
         SECTOR_BYTES as u64 + framed_len(length)
@@ -365,7 +376,7 @@ impl Wal {
         body: &[u8],
         last_index: Option<u64>,
     ) -> io::Result<()> {
-        self.active.append(&frame(revision, body))?;
+        self.active.append(revision, body)?;
         self.revision = revision;
         self.last_index = last_index.unwrap_or(self.last_index);
         Ok(())
@@ -421,22 +432,21 @@ fn next_record_revision(data: &[u8], at: usize) -> Option<Revision> {
 }
 
 impl Segment {
-    fn append(&mut self, sectors: &[u8]) -> io::Result<()> {
+    fn append(&mut self, revision: Revision, body: &[u8]) -> io::Result<()> {
         let from = self.at - self.page.len() as u64;
-        let used = self.page.len() + sectors.len();
+        frame(revision, body, &mut self.page);
+        let used = self.page.len();
         let length = used
             .next_multiple_of(PAGE_BYTES)
             .min((self.end - from) as usize);
-        let mut pages = Vec::with_capacity(length);
-        pages.extend_from_slice(&self.page);
-        pages.extend_from_slice(sectors);
-        pages.resize(length, 0);
-        self.file.write_direct(from, &pages)?;
+        self.page.resize(length, 0);
+        self.file.write_direct(from, &self.page)?;
         self.file.sync()?;
-        self.at += sectors.len() as u64;
-        self.page.clear();
-        self.page
-            .extend_from_slice(&pages[used / PAGE_BYTES * PAGE_BYTES..used]);
+
+        self.at = from + used as u64;
+        self.page.truncate(used);
+        self.page.drain(..used / PAGE_BYTES * PAGE_BYTES);
+        self.page.shrink_to(MAX_KEPT_BUFFER_BYTES);
         Ok(())
     }
 

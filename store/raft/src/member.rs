@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod driver;
+mod group_commit;
 mod joining;
 mod storage;
 
@@ -9,6 +10,7 @@ use crate::{
     Input, Node, Options, Output,
     checkpoint::PendingCheckpoint,
     data_dir::DataDir,
+    entries::WalRecord,
     header::io_error,
     log::Wal,
     message::PeerMessage,
@@ -73,6 +75,7 @@ pub(crate) enum Change {
 pub(crate) struct Proposal {
     pub(crate) command: Command,
     pub(crate) encoded: Bytes,
+    pub(crate) submitted: MonotonicTime,
     pub(crate) reply: oneshot::Sender<Result<ApplyResult>>,
     /// The proposal's share of the pending-bytes budget, released with the reply.
     pub(crate) room: OwnedSemaphorePermit,
@@ -425,7 +428,7 @@ impl Member {
         }
         self.arrived = None; // installed or not needed
         if let Some((number, batch)) = out.write {
-            let body = batch.encode_to_vec();
+            let mut body = batch.encode_to_vec();
             let failed = |e| io_error("write", "the log", e);
             if !self.log.fits(body.len()) {
                 self.next_segment(body.len()).await.map_err(failed)?;
@@ -433,6 +436,11 @@ impl Member {
             let last = batch.entries.last().map(|e| e.index);
             let revision = self.machine.status().revision;
             let began = self.env.now();
+            if alone && self.pace.is_idle(began) {
+                // The heartbeats of an idle cluster then write one page each.
+                let padding = self.log.padding(body.len());
+                WalRecord::pad(&mut body, padding);
+            }
             self.log.append(revision, &body, last).map_err(failed)?;
             let now = self.env.now();
             self.counters.log_syncs.record(now - began);

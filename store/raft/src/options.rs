@@ -1,6 +1,7 @@
 //! The settings of a member.
 
 use luthier_store::Limits;
+use std::time::Duration;
 
 /// The options for opening a [`RaftStore`](crate::RaftStore).
 ///
@@ -31,6 +32,12 @@ pub struct Options {
     /// complete within 2 ms of the previous one. Disable it if the runtime must not block when a
     /// fast disk suddenly stalls.
     pub commit_in_place: bool,
+    /// The time for which a single-member store lets concurrent writes gather before it syncs them.
+    /// Defaults to zero.
+    ///
+    /// It trades latency under load for CPU time. A single writer is not delayed, nor is the first
+    /// write to an idle store, and writers that only wait for each other rarely are.
+    pub group_commit_delay: Duration,
 }
 
 impl Default for Options {
@@ -41,6 +48,7 @@ impl Default for Options {
             segment: 8 << 20,
             log: 32 << 20,
             commit_in_place: true,
+            group_commit_delay: Duration::ZERO,
         }
     }
 }
@@ -54,6 +62,11 @@ impl Options {
     /// Sets [`commit_in_place`](Self::commit_in_place).
     pub fn with_commit_in_place(mut self, allowed: bool) -> Self {
         self.commit_in_place = allowed;
+        self
+    }
+    /// Sets [`group_commit_delay`](Self::group_commit_delay).
+    pub fn with_group_commit_delay(mut self, delay: Duration) -> Self {
+        self.group_commit_delay = delay;
         self
     }
     /// Requires the directory to belong to this cluster.

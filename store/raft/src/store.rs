@@ -191,6 +191,7 @@ impl RaftStore {
         // If the thread is gone, this closes `requests`, which is reported below.
         let _ = proceed.send((driver, Box::new(Member::new(env, options, parts))));
         let sequencer = RaftSequencer {
+            env: env.clone(),
             requests,
             parked,
             serial_streak: AtomicU32::new(0),
@@ -307,6 +308,12 @@ impl RaftStore {
         self.member
     }
 
+    /// Returns whether this is the only member. It is `false` before another member, even a
+    /// learner, can receive any of the state.
+    pub fn is_alone(&self) -> bool {
+        self.store.sequencer().alone.load(Ordering::Acquire)
+    }
+
     /// Returns this member's local view of the membership.
     ///
     /// # Errors
@@ -373,6 +380,7 @@ const MAX_INBOX_MESSAGES: usize = 4096;
 /// A [`Sequencer`] that orders commands through Raft.
 #[derive(Debug)]
 struct RaftSequencer {
+    env: Env,
     requests: mpsc::Sender<Request>,
     parked: Parked,
     /// The number of consecutive commands that were submitted while no other was pending.
@@ -451,6 +459,7 @@ impl Sequencer for RaftSequencer {
         let proposal = Proposal {
             command,
             encoded,
+            submitted: self.env.now(),
             reply,
             room: permit.map_err(|_| closed("write"))?,
         };

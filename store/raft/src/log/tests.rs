@@ -79,6 +79,21 @@ fn oversized_record_gets_its_own_segment() {
 }
 
 #[test]
+fn padded_records_of_one_size_never_span_two_pages() {
+    for length in [100, 700, 1200, 1700] {
+        let (mut log, _) = open(&MemoryDisk::new()).expect("failed to create the WAL");
+        for i in 1..=6 {
+            let first_page = log.active.at / PAGE_BYTES as u64;
+            let body = vec![9; length + log.padding(length)];
+            assert!(log.fits(body.len()));
+            log.append(Revision(i), &body, Some(i))
+                .expect("append failed");
+            assert_eq!((log.active.at - 1) / PAGE_BYTES as u64, first_page);
+        }
+    }
+}
+
+#[test]
 fn crash_keeps_synced_records_and_discards_the_torn_one() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
@@ -87,7 +102,9 @@ fn crash_keeps_synced_records_and_discards_the_torn_one() {
         let count = 1 + rng.below(60);
         fill(&mut log, 1, count + 1);
         // One record is being written when the power fails.
-        let sectors = frame(Revision(count + 1), &vec![9; rng.below(9000) as usize]);
+        let body = vec![9; rng.below(9000) as usize];
+        let mut sectors = Vec::new();
+        frame(Revision(count + 1), &body, &mut sectors);
         if log.active.at + sectors.len() as u64 <= log.active.end {
             log.active
                 .file

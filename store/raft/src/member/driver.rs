@@ -5,10 +5,12 @@
 //! it. The thread therefore parks the member while it waits, and such a writer commits on its own
 //! thread, like the leader of a write group in RocksDB.
 
-use super::{Member, Proposal, RECORD_OVERHEAD_BYTES, Request, TaskResult};
+use super::{
+    Member, Proposal, RECORD_OVERHEAD_BYTES, Request, TaskResult, group_commit::GroupCommit,
+};
 use crate::{Input, PeerMessage};
 use futures::{FutureExt, future::FusedFuture};
-use luthier_env::MonotonicTime;
+use luthier_env::{Env, MonotonicTime};
 use luthier_store::{Error, ErrorKind, Result};
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -25,6 +27,8 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const ELECTION_GRACE: Duration = Duration::from_secs(3);
 /// A commit counts as fast if it completes within this interval of the previous one.
 const FAST_COMMIT_INTERVAL: Duration = Duration::from_millis(2);
+/// A member counts as idle if its last commit is this old.
+const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of fast commits after which a single writer commits on its own thread. A slow commit
 /// lowers the count by half this value.
 pub(crate) const INLINE_COMMIT_THRESHOLD: u32 = 16;
@@ -38,6 +42,7 @@ pub(crate) struct Driver {
     done: mpsc::UnboundedReceiver<TaskResult>,
     /// Holds the member while the loop waits.
     slot: Arc<Slot>,
+    groups: GroupCommit,
 }
 
 /// A handle to the member that is usable while its thread is idle.
@@ -72,6 +77,10 @@ impl CommitPace {
         self.last = now;
     }
 
+    pub(super) fn is_idle(&self, now: MonotonicTime) -> bool {
+        now >= self.last + IDLE_COMMIT_INTERVAL
+    }
+
     fn is_fast(&self, now: MonotonicTime) -> bool {
         self.streak >= INLINE_COMMIT_THRESHOLD && now < self.last + FAST_COMMIT_INTERVAL
     }
@@ -88,6 +97,7 @@ impl Driver {
             messages,
             done,
             slot: Arc::default(),
+            groups: GroupCommit::default(),
         }
     }
 
@@ -119,6 +129,10 @@ impl Driver {
             if !store_alive {
                 break;
             }
+            let delay = member.options.group_commit_delay;
+            if !delay.is_zero() && member.node.alone() {
+                self.gather(&member.env, delay, &mut events.requests).await;
+            }
             outcome = member.handle(&mut events).await;
         }
         drop(self.done); // queued results may own files in the directory
@@ -127,6 +141,25 @@ impl Driver {
             .stop(events.requests, self.requests, failure.clone())
             .await;
         failure
+    }
+
+    /// Adds the requests that arrive within `delay`, if [`GroupCommit`] expects writes among them.
+    async fn gather(&mut self, env: &Env, delay: Duration, requests: &mut Vec<Request>) {
+        let writes = submission_times(requests).count();
+        if writes == 0 {
+            return;
+        }
+
+        let began = env.now();
+        if self.groups.should_wait(writes, began) {
+            env.sleep(delay).await;
+            let waiting = std::iter::from_fn(|| self.requests.try_recv().ok());
+            requests.extend(waiting.take(MAX_BATCH_ITEMS));
+            let newest = submission_times(requests).max().unwrap_or(began);
+            self.groups.waited(began, newest, env.now());
+        }
+        self.groups
+            .closed(submission_times(requests).count(), env.now());
     }
 
     fn swap(&self, member: Option<Box<Member>>) -> Option<Box<Member>> {
@@ -151,6 +184,13 @@ impl Driver {
         events.messages.extend(waiting.take(MAX_BATCH_ITEMS));
         store_alive
     }
+}
+
+fn submission_times(requests: &[Request]) -> impl Iterator<Item = MonotonicTime> {
+    requests.iter().filter_map(|request| match request {
+        Request::Submit(proposal) => Some(proposal.submitted),
+        _ => None,
+    })
 }
 
 impl Parked {
