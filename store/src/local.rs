@@ -117,9 +117,9 @@ pub struct Limits {
     pub history: u64,
     /// Bytes of history above which a store without other members compacts early. Unset by default.
     ///
-    /// The older half is then compacted once the history also exceeds a quarter of the size of the
-    /// current keys and values, and every open watch has read that half. This suits a store whose
-    /// only client keeps its own log of changes, as the API server does.
+    /// The older half is then compacted once the history also exceeds a sixteenth of the size of
+    /// the current keys and values, and every open watch has read that half. This suits a store
+    /// whose only client keeps its own log of changes, as the API server does.
     pub early_compaction: Option<u64>,
     /// Maximum bytes of the whole state, including history; see [`Quota`]. Unlimited by default.
     pub quota: Option<u64>,
@@ -682,8 +682,8 @@ mod tests {
         drop(watch);
         assert!(churn(&store, 1, 500).await < 2 * EARLY_BYTES);
 
-        let kept = churn(&store, 2000, 4000).await;
-        assert!((250 << 10..700 << 10).contains(&kept), "{kept}");
+        let kept = churn(&store, 4000, 8000).await;
+        assert!((120 << 10..350 << 10).contains(&kept), "{kept}");
     }
 
     /// A sequencer that is one of several members.

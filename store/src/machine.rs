@@ -60,7 +60,7 @@ const PRUNED_PER_ADDED_CHANGE: u64 = 2;
 /// completion while a writer waits for that CPU.
 const RECLAIM_BATCH_CHUNKS: usize = 2;
 /// A larger state keeps more history, because reading it in pages takes longer.
-const LIVE_BYTES_PER_HISTORY_BYTE: u64 = 4;
+const LIVE_BYTES_PER_HISTORY_BYTE: u64 = 16;
 /// Limits on one batch that a watch copies: changes examined, and bytes copied.
 const WATCH_BATCH_LIMITS: (usize, u64) = (1024, 256 << 10);
 

@@ -12,9 +12,9 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 const COMPACT_REV_KEY: &str = "compact_rev_key";
 
 /// The history above which a store compacts what the API server has read, unless it has other
-/// members. Watches and paged lists are served from the API server's own log, which is smaller.
+/// members. Watches and paged lists are served from the API server's own log.
 #[cfg(feature = "api")]
-const EARLY_COMPACTION_BYTES: u64 = 8 << 20;
+const EARLY_COMPACTION_BYTES: u64 = 2 << 20;
 
 /// Returns the limits of a store that a control plane creates for itself.
 #[cfg(feature = "api")]

@@ -19,6 +19,11 @@ pub fn ephemeral_credentials(env: &Env, address: SocketAddr) -> Result<(ServerTl
     Ok((tls, pki.admin_kubeconfig(address)?))
 }
 
+/// Creates the store that a control plane without a data directory would create.
+pub fn memory_store(env: &Env) -> luthier_store::MemoryStore {
+    crate::compaction::memory_store(env)
+}
+
 /// Changes the controllers' options, whether they are the given or the default ones.
 #[cfg(feature = "controllers")]
 pub fn adjust_controllers(

@@ -10,12 +10,10 @@ use super::{
 use luthier_controllers::Options;
 use luthier_env::Env;
 use luthier_sim::Network;
-use luthier_store::{Limits, MemoryStore, Store};
+use luthier_store::Store;
 use std::{fmt, sync::Arc, time::Duration};
 
 const MAX_MASTERS: usize = 9;
-/// The history above which the store compacts what the masters have read.
-const EARLY_COMPACTION_BYTES: u64 = 8 << 20;
 /// Long enough for the eviction of pods from a dead node, which takes six minutes.
 const VIRTUAL_TIMEOUT: Duration = Duration::from_secs(600);
 const REAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -216,10 +214,7 @@ impl Builder {
         };
         let store = match &self.store {
             Some(create) => create(&env),
-            None => {
-                let limits = Limits::default().with_early_compaction(EARLY_COMPACTION_BYTES);
-                Arc::new(MemoryStore::with_limits(&env, limits))
-            }
+            None => Arc::new(luthier_assembly::kit::memory_store(&env)),
         };
         // The handle exists first, so that a failed or abandoned start leaves nothing running.
         let cluster = TestCluster::new(Shared::new(env, network, store, plan)?, default_timeout);
