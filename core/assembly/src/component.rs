@@ -52,6 +52,8 @@ pub struct ComponentRunner {
     client: Client,
     informers: Informers,
     election: Option<(String, Duration)>,
+    /// Set if the component runs in the process of the API server.
+    pub(crate) server: Option<election::IsSoleServer>,
     lease: ObjectKey,
     metrics: Metrics,
     observer: Option<Observer>,
@@ -84,6 +86,7 @@ impl ComponentRunner {
             client,
             informers,
             election: None,
+            server: None,
             metrics: Metrics::default(),
             observer: None,
             #[cfg(feature = "controllers")]
@@ -132,7 +135,16 @@ impl ComponentRunner {
         let (env, client) = (self.env.clone(), self.client.clone());
         let (lease, candidacy) = (self.lease.clone(), self.election.clone());
         let runner = |client, term: Option<&Leadership>| self.runner(client, term);
-        election::run(env, client, lease, candidacy, cancel, runner).await
+        election::run(
+            env,
+            client,
+            lease,
+            candidacy,
+            self.server.clone(),
+            cancel,
+            runner,
+        )
+        .await
     }
 
     #[cfg(feature = "controllers")]

@@ -1,5 +1,9 @@
 //! Leader election with a `coordination.k8s.io` Lease.
 
+mod sole_server;
+#[cfg(test)]
+mod tests;
+
 use crate::{
     ApiError, ObjectKey,
     reflector::{describe, with_timeout},
@@ -12,8 +16,9 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, api::PostParams};
 use luthier_core::{Elector, Leadership};
-use luthier_env::{Env, Impact, MonotonicTime};
-use std::{fmt::Debug, time::Duration};
+use luthier_env::{Env, Impact, MonotonicTime, WallTime};
+use sole_server::{LONG_TERM, Server};
+use std::{fmt::Debug, sync::Arc, time::Duration};
 
 /// Timeout for releasing a lease, so that an unresponsive server does not block shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,6 +37,17 @@ pub struct LeaseElector {
     key: ObjectKey,
     holder: String,
     term: Duration,
+    server: Option<Server>,
+}
+
+/// A candidate's record of its earlier attempts.
+#[derive(Default)]
+struct Attempts {
+    /// The spec that was last read, and the time at which it was first read.
+    observed: Option<(Option<LeaseSpec>, MonotonicTime)>,
+    /// The time of the last successful write by both clocks, because the monotonic one stops while
+    /// the machine is suspended.
+    written: Option<(MonotonicTime, WallTime)>,
 }
 
 impl LeaseElector {
@@ -45,6 +61,7 @@ impl LeaseElector {
             key,
             holder: holder.into(),
             term: Duration::from_secs(15),
+            server: None,
         }
     }
 
@@ -55,6 +72,33 @@ impl LeaseElector {
             term: term.max(Duration::from_secs(1)),
             ..self
         }
+    }
+
+    /// Declares that this candidate runs in the process of the API server that it uses. While
+    /// `is_sole` returns `true`, no other server can use that server's store, and terms are long.
+    #[doc(hidden)]
+    pub fn in_server(self, is_sole: Arc<dyn Fn() -> bool + Send + Sync>) -> Self {
+        Self {
+            server: Some(Server(is_sole)),
+            ..self
+        }
+    }
+
+    /// Releases a long term that an earlier run of a sole server left behind. Call it instead of
+    /// standing for election, so that candidates outside the server need not wait for its end.
+    #[doc(hidden)]
+    pub async fn release_abandoned(&self) {
+        if !self.is_in_sole_server() {
+            return;
+        }
+        let release = self.release_if(sole_server::is_marked);
+        if let Err(e) = with_timeout(&self.env, RESIGN_TIMEOUT, release).await {
+            tracing::debug!(lease = %self.key, "lease not released: {}", describe(&e));
+        }
+    }
+
+    fn is_in_sole_server(&self) -> bool {
+        self.server.as_ref().is_some_and(Server::is_sole)
     }
 
     fn spec(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
@@ -80,56 +124,79 @@ impl LeaseElector {
     /// Acquires or renews the lease if it is free, held by this candidate or expired.
     async fn try_acquire_or_renew(
         &self,
-        observed: &mut Option<(Option<LeaseSpec>, MonotonicTime)>,
+        attempts: &mut Attempts,
     ) -> Result<Option<Lease>, kube::Error> {
-        let Some(mut lease) = self.api.get_opt(&self.key.name).await? else {
-            let metadata = ObjectMeta {
+        let found = self.api.get_opt(&self.key.name).await?;
+        let now = self.env.now();
+        let wall = self.env.wall();
+        if let Some(lease) = &found {
+            let observed = &mut attempts.observed;
+            observed.take_if(|(spec, _)| *spec != lease.spec);
+            let (_, since) = observed.get_or_insert_with(|| (lease.spec.clone(), now));
+
+            let holder = holder_of(lease);
+            if !holder.is_empty() && holder != self.holder && now - *since < self.patience(lease) {
+                return Ok(None);
+            }
+            let is_fresh = attempts.written.is_some_and(|(then, wall_then)| {
+                let by_wall = Duration::from_nanos(wall.0.saturating_sub(wall_then.0));
+                (now - then).max(by_wall) < LONG_TERM / 2
+            });
+            let is_long = sole_server::is_marked(lease) && self.is_in_sole_server();
+            if holder == self.holder && is_long && is_fresh {
+                return Ok(found);
+            }
+        }
+
+        let written = self.write(found).await?;
+        attempts.written = Some((now, wall));
+        Ok(Some(written))
+    }
+
+    /// Returns the time for which another holder's `lease` must stay unchanged to be taken over.
+    fn patience(&self, lease: &Lease) -> Duration {
+        match &self.server {
+            Some(server) if sole_server::is_marked(lease) && server.is_sole() => Duration::ZERO,
+            Some(_) if sole_server::is_marked(lease) => self.term,
+            _ => term_of(lease),
+        }
+    }
+
+    /// Writes this candidate's claim over the Lease that was `found`, or creates the Lease.
+    async fn write(&self, found: Option<Lease>) -> Result<Lease, kube::Error> {
+        let exists = found.is_some();
+        let mut lease = found.unwrap_or_else(|| Lease {
+            metadata: ObjectMeta {
                 name: Some(self.key.name.clone()),
                 namespace: Some(self.key.namespace.clone()),
                 ..ObjectMeta::default()
-            };
-            let lease = Lease {
-                metadata,
-                spec: Some(self.spec(None)),
-            };
-            return self
-                .api
-                .create(&PostParams::default(), &lease)
-                .await
-                .map(Some);
-        };
-        let now = self.env.now();
-        if observed
-            .as_ref()
-            .is_none_or(|(spec, _)| *spec != lease.spec)
-        {
-            *observed = Some((lease.spec.clone(), now));
-        }
-        let spec = lease.spec.as_ref();
-        let holder = spec
-            .and_then(|s| s.holder_identity.as_deref())
-            .unwrap_or("");
-        let term = Duration::from_secs(
-            spec.and_then(|s| s.lease_duration_seconds)
-                .unwrap_or(0)
-                .max(0) as u64,
-        );
-        let since = observed.as_ref().map_or(now, |(_, since)| *since);
-        if !holder.is_empty() && holder != self.holder && now - since < term {
-            return Ok(None);
-        }
+            },
+            spec: None,
+        });
         lease.spec = Some(self.spec(lease.spec.as_ref()));
-        self.api
-            .replace(&self.key.name, &PostParams::default(), &lease)
-            .await
-            .map(Some)
+        if self.is_in_sole_server() {
+            sole_server::mark(&mut lease);
+        } else {
+            sole_server::unmark(&mut lease);
+        }
+
+        let params = PostParams::default();
+        if exists {
+            self.api.replace(&self.key.name, &params, &lease).await
+        } else {
+            self.api.create(&params, &lease).await
+        }
     }
 
     /// Renews the lease, requested at `acquired_at`, until renewal fails or the term ends.
-    async fn renew_loop(self, acquired_at: MonotonicTime, leadership: Leadership) {
+    async fn renew_loop(
+        self,
+        acquired_at: MonotonicTime,
+        mut attempts: Attempts,
+        leadership: Leadership,
+    ) {
         let lost = leadership.lost;
         let (renew_interval, mut deadline) = (self.term / 5, acquired_at + self.term * 2 / 3);
-        let mut observed = None;
         while !lost.is_cancelled() {
             // A slow request may have used most of the term.
             let pause = renew_interval
@@ -140,7 +207,7 @@ impl LeaseElector {
             }
             let remaining = deadline - self.env.now();
             let requested_at = self.env.now();
-            let renewal = self.try_acquire_or_renew(&mut observed);
+            let renewal = self.try_acquire_or_renew(&mut attempts);
             let renewed = luthier_env::select! {
                 // A renewal that outlived its term would acquire the released lease again.
                 () = lost.cancelled() => return,
@@ -165,18 +232,35 @@ impl LeaseElector {
     }
 
     async fn release(&self) -> Result<(), kube::Error> {
-        let Some(mut lease) = self.api.get_opt(&self.key.name).await? else {
+        let is_held = |lease: &Lease| holder_of(lease) == self.holder;
+        self.release_if(is_held).await
+    }
+
+    async fn release_if(&self, applies: impl Fn(&Lease) -> bool) -> Result<(), kube::Error> {
+        let found = self.api.get_opt(&self.key.name).await?;
+        let Some(mut lease) = found.filter(applies) else {
             return Ok(());
         };
-        let spec = lease.spec.as_mut();
-        let Some(spec) = spec.filter(|s| s.holder_identity.as_deref() == Some(&self.holder)) else {
-            return Ok(());
-        };
-        (spec.holder_identity, spec.lease_duration_seconds) = (Some(String::new()), Some(1));
+        sole_server::unmark(&mut lease);
+        let spec = lease.spec.get_or_insert_default();
+        spec.holder_identity = Some(String::new());
+        spec.lease_duration_seconds = Some(1);
         let params = PostParams::default();
         self.api.replace(&self.key.name, &params, &lease).await?;
         Ok(())
     }
+}
+
+/// Returns the holder of `lease`, which is empty if it is free.
+fn holder_of(lease: &Lease) -> &str {
+    let spec = lease.spec.as_ref();
+    spec.and_then(|s| s.holder_identity.as_deref())
+        .unwrap_or("")
+}
+
+fn term_of(lease: &Lease) -> Duration {
+    let seconds = lease.spec.as_ref().and_then(|s| s.lease_duration_seconds);
+    Duration::from_secs(seconds.unwrap_or(0).max(0) as u64)
 }
 
 fn transitions_of(lease: &Lease) -> u64 {
@@ -188,7 +272,7 @@ fn transitions_of(lease: &Lease) -> u64 {
 impl Elector for LeaseElector {
     async fn elected(&self) -> Leadership {
         let mut rng = self.env.rng(&format!("{} {}", self.key, self.holder));
-        let mut observed = None;
+        let mut attempts = Attempts::default();
         let subject = format!("election by the Lease {}", self.key);
         let check = self.env.check("election", subject, Impact::Unhealthy);
         let limit = self.term * 2 / 3;
@@ -196,7 +280,7 @@ impl Elector for LeaseElector {
             let requested_at = self.env.now();
             match self
                 .env
-                .timeout(limit, self.try_acquire_or_renew(&mut observed))
+                .timeout(limit, self.try_acquire_or_renew(&mut attempts))
                 .await
             {
                 Ok(Ok(Some(lease))) => {
@@ -206,7 +290,8 @@ impl Elector for LeaseElector {
                     self.env
                         .spawn(
                             format!("renew lease {}", self.key),
-                            self.clone().renew_loop(requested_at, term.clone()),
+                            self.clone()
+                                .renew_loop(requested_at, attempts, term.clone()),
                         )
                         .detach();
                     return term;

@@ -1,14 +1,14 @@
 //! The elected parts of a control plane: the controllers, the scheduler and the embedder's loops.
 
-use super::Builder;
-use crate::election::{self, Candidacy};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList;
+use super::{Builder, unread_fields};
+use crate::election::{self, Candidacy, IsSoleServer};
+use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::APIResourceList};
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{
     ControlLoop, Leadership, Metrics, Observer, ReconcileEvent, Runner, ShutdownReport,
 };
 use luthier_env::{Cancel, Env, Task};
-use luthier_kube::{ApiError, Informers, ObjectKey, Parts};
+use luthier_kube::{ApiError, Informers, LeaseElector, ObjectKey, Parts};
 use luthier_pki::CertificateAuthority;
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -18,6 +18,10 @@ use crate::{ComponentRunner, ControlPlaneComponent};
 use luthier_controllers::Options;
 #[cfg(feature = "scheduler")]
 use luthier_sched_kube::Profiles;
+
+/// The names of the Leases of the built-in components. Their users are `system:<name>`.
+const CONTROLLERS: &str = "kube-controller-manager";
+const SCHEDULER: &str = "kube-scheduler";
 
 /// The name of the Lease of the embedder's loops. Their user is `system:<name>`.
 ///
@@ -44,8 +48,12 @@ pub(crate) struct Components {
     #[cfg(feature = "server")]
     pub(crate) load_balancers: Option<AddLoop>,
     pub(crate) election: Option<Candidacy>,
+    /// Set if the server has its own Raft store, and the default election.
+    pub(crate) is_sole_server: Option<IsSoleServer>,
     /// Whether there is a data directory, which implies the election.
     pub(crate) is_durable: bool,
+    /// Whether the built-in loops share the embedder's cache of pods.
+    has_whole_pods: bool,
     observers: Vec<Observer>,
 }
 
@@ -168,7 +176,7 @@ impl Builder {
     /// server and `term` is the lease duration.
     ///
     /// With `data_dir` it is always on, by default with a holder that is unique to the directory
-    /// and a term of 15 s.
+    /// and a term of 15 s, which is 6 minutes while the server is the only member of its Raft store.
     pub fn with_election(self, holder: impl Into<String>, term: Duration) -> Self {
         let holder = holder.into();
         // The holder is sent in a header with each write, and an empty one marks a free Lease.
@@ -187,6 +195,14 @@ impl Builder {
         self.components.election.is_some()
     }
 
+    /// Makes the controllers and the scheduler cache whole pods, not only the fields that they
+    /// read. Use it if you take pods from [`informers`](crate::ControlPlane::informers), as
+    /// simulated nodes do: the process then holds each pod once.
+    pub fn with_whole_pods(mut self) -> Self {
+        self.components.has_whole_pods = true;
+        self
+    }
+
     /// Calls `observer` after every reconcile. Calls add up.
     pub fn with_observer(mut self, observer: Observer) -> Self {
         self.components.observers.push(observer);
@@ -197,14 +213,42 @@ impl Builder {
 impl Components {
     /// Returns whether `start` must make sure that an election can be held.
     pub(super) fn needs_leases(&self) -> bool {
-        let built_in: &[bool] = &[
-            #[cfg(feature = "controllers")]
-            !self.controllers.is_disabled,
-            #[cfg(feature = "scheduler")]
-            !self.scheduler.is_disabled,
-        ];
         self.election.is_some()
-            && (!self.loops.is_empty() || self.is_durable && built_in.contains(&true))
+            && (!self.loops.is_empty() || self.is_durable && !self.built_in().is_empty())
+    }
+
+    /// Returns the names of the built-in components that run.
+    fn built_in(&self) -> Vec<&'static str> {
+        let all: &[(&'static str, bool)] = &[
+            #[cfg(feature = "controllers")]
+            (CONTROLLERS, self.controllers.is_disabled),
+            #[cfg(feature = "scheduler")]
+            (SCHEDULER, self.scheduler.is_disabled),
+        ];
+        let enabled = all.iter().filter(|(_, is_disabled)| !is_disabled);
+        enabled.map(|(name, _)| *name).collect()
+    }
+
+    /// Releases the long terms of the components that an earlier run had and this one lacks,
+    /// because a program outside the server may replace them.
+    fn release_abandoned(&self, env: &Env, api: &ApiServer) -> Option<Task<ShutdownReport>> {
+        let is_sole = self.is_sole_server.as_ref()?;
+        let (holder, _) = self.election.as_ref()?;
+        let mut electors = vec![];
+        for name in [CONTROLLERS, SCHEDULER] {
+            if !self.built_in().contains(&name) {
+                let client = api.client(Identity::new(format!("system:{name}")).component());
+                let lease = ObjectKey::new("kube-system", name);
+                let elector = LeaseElector::new(env.clone(), client, lease, holder);
+                electors.push(elector.in_server(is_sole.clone()));
+            }
+        }
+        Some(env.spawn("abandoned leases", async move {
+            for elector in electors {
+                elector.release_abandoned().await;
+            }
+            ShutdownReport::default()
+        }))
     }
 
     #[cfg(feature = "server")]
@@ -268,7 +312,19 @@ impl Components {
         api
     }
 
-    /// Starts the components. Returns the controllers' informers, and the tasks.
+    /// Returns the handle of `informers` for the built-in loops.
+    fn for_built_in_loops(&self, informers: Informers) -> Informers {
+        #[cfg(feature = "scheduler")]
+        if self.scheduler.given.iter().any(Profiles::has_extenders) {
+            return informers;
+        }
+        if self.has_whole_pods {
+            return informers;
+        }
+        informers.without_fields::<Pod>(unread_fields::of_pods())
+    }
+
+    /// Starts the components. Returns the embedder's informers, and the tasks.
     #[allow(unused_mut, reason = "only some features need it")]
     #[cfg_attr(not(feature = "controllers"), allow(unused_variables))]
     pub(super) fn start(
@@ -283,9 +339,12 @@ impl Components {
         // them, which saves a second copy of every pod.
         let manager = Identity::new("system:kube-controller-manager").component();
         let embedder = Identity::new(format!("system:{LOOPS}")).group("system:masters");
-        let informers = Informers::new(env.clone(), api.client(manager.clone()));
+        let whole = Informers::new(env.clone(), api.client(manager.clone()));
+        #[allow(unused_variables, reason = "only some features have built-in loops")]
+        let informers = self.for_built_in_loops(whole.clone());
+        let mut tasks = Vec::from_iter(self.release_abandoned(env, api));
         let observer = combine(self.observers);
-        let mut tasks = vec![];
+        let server = self.is_sole_server.unwrap_or_else(|| Arc::new(|| false));
 
         #[cfg(any(feature = "controllers", feature = "scheduler"))]
         let spawn = |component: ControlPlaneComponent, identity| {
@@ -294,6 +353,7 @@ impl Components {
                 ComponentRunner::new(env.clone(), component, client, informers.clone())
                     .with_metrics(metrics.clone())
                     .with_observer(observer.clone());
+            runner.server = Some(server.clone());
             if let Some((holder, term)) = &self.election {
                 runner = runner.with_election(holder, *term);
             }
@@ -353,12 +413,13 @@ impl Components {
                 client,
                 lease,
                 self.election.clone(),
+                Some(server.clone()),
                 stop.clone(),
                 runner,
             );
             tasks.push(env.spawn(name, run));
         }
-        (informers.with_client(api.client(embedder)), tasks)
+        (whole.with_client(api.client(embedder)), tasks)
     }
 }
 

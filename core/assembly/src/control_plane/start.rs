@@ -33,6 +33,9 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 /// Duration of the leader-election Leases.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 
+/// The time for which concurrent writes gather. It saves more CPU time than the latency costs.
+const GROUP_COMMIT_DELAY: Duration = Duration::from_millis(1);
+
 const ETCD_CLIENT_PORT: u16 = 2379;
 
 /// Starts the control plane of a builder on which `data_dir` or `listen` was called.
@@ -304,8 +307,10 @@ impl Starting {
                 let port = peer_port.insert(PeerPort::new(env, options, data, &keys, node, slot));
                 let network = port.at_start(options, join).await?;
                 let limits = store::limits(quota, network.is_some());
-                let limits = luthier_store_raft::Options::default().with_limits(limits);
-                let raft = store::open(env, data, limits, network).await?;
+                let tuning = luthier_store_raft::Options::default()
+                    .with_limits(limits)
+                    .with_group_commit_delay(GROUP_COMMIT_DELAY);
+                let raft = store::open(env, data, tuning, network).await?;
                 self.resources.raft.get_or_init(|| raft).clone()
             }
             #[cfg(feature = "etcd")]
@@ -391,11 +396,14 @@ impl Starting {
             // The data directory is claimed, so any earlier holder of the Lease with this identity
             // has stopped.
             let holder = format!("{}_{}", self.name, data.id());
-            builder
-                .components
-                .election
-                .get_or_insert((holder, LEASE_DURATION));
-            builder.components.is_durable = true;
+            let components = &mut builder.components;
+            if components.election.is_none()
+                && let Some(raft) = self.resources.raft.get().cloned()
+            {
+                components.is_sole_server = Some(Arc::new(move || raft.is_alone()));
+            }
+            components.election.get_or_insert((holder, LEASE_DURATION));
+            components.is_durable = true;
         }
         #[cfg(feature = "controllers")]
         {
