@@ -2,7 +2,7 @@
 
 use super::{Errors, Field};
 use ipnet::IpNet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// Parses an address as Kubernetes does before it judges its form: numbers may have leading zeros,
 /// and an IPv4-mapped address is IPv4.
@@ -32,6 +32,9 @@ pub(crate) fn parse_range(text: &str) -> Option<IpNet> {
 /// Validates an address that need not be in canonical form, and returns it if it can be parsed.
 pub(crate) fn address(target: &Field<'_>, errors: &mut Errors) -> Option<IpAddr> {
     let text = target.text();
+    if let Ok(address) = text.parse() {
+        return Some(IpAddr::V4(address));
+    }
     let address = parse(&text);
     match (address, text.parse::<IpAddr>()) {
         (None, _) => errors.invalid(
@@ -95,6 +98,10 @@ pub(crate) fn canonical_range(target: &Field<'_>, errors: &mut Errors) {
 
 /// Warns of an address that is not in canonical form.
 pub(crate) fn address_warnings(target: &Field<'_>, warnings: &mut Vec<String>) {
+    // The strict parser accepts only one form of an IPv4 address.
+    if target.text().parse::<Ipv4Addr>().is_ok() {
+        return;
+    }
     warn_unless(
         target,
         parse(&target.text()).map(|address| address.to_string()),

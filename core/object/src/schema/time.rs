@@ -1,6 +1,6 @@
 //! Canonicalizes timestamps and durations as Kubernetes does.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::{SignedDuration, Timestamp, civil::Date};
 
 /// The elements of an RFC 3339 time, as Go names them in errors.
 const LAYOUT: [(&str, usize); 11] = [
@@ -20,6 +20,31 @@ const LAYOUT: [(&str, usize); 11] = [
 /// Returns the time in UTC with whole seconds or six digits; `None` if it is written so already.
 #[doc(hidden)]
 pub fn normal(text: &str, micro: bool) -> Result<Option<String>, String> {
+    if is_plainly_normal(text.as_bytes(), micro) {
+        return Ok(None);
+    }
+    parse_normal(text, micro)
+}
+
+/// Returns true for nearly every normal time, without parsing it.
+fn is_plainly_normal(text: &[u8], micro: bool) -> bool {
+    let pattern: &[u8] = if micro {
+        b"2000-00-00T00:00:00.000000Z"
+    } else {
+        b"2000-00-00T00:00:00Z"
+    };
+    let fits =
+        |(byte, wanted): (&u8, &u8)| byte == wanted || *wanted == b'0' && byte.is_ascii_digit();
+    if text.len() != pattern.len() || !text.iter().zip(pattern).all(fits) {
+        return false;
+    }
+
+    let pair = |at: usize| ((text[at] - b'0') * 10 + (text[at + 1] - b'0')).cast_signed();
+    let year = i16::from(pair(0)) * 100 + i16::from(pair(2));
+    Date::new(year, pair(5), pair(8)).is_ok() && pair(11) < 24 && pair(14) < 60 && pair(17) < 60
+}
+
+fn parse_normal(text: &str, micro: bool) -> Result<Option<String>, String> {
     let name = if micro {
         "2006-01-02T15:04:05.000000Z07:00"
     } else {
@@ -151,6 +176,24 @@ mod tests {
             normal("yesterday", false).unwrap_err(),
             r#"parsing time "yesterday" as "2006-01-02T15:04:05Z07:00": cannot parse "yesterday" as "2006""#
         );
+    }
+
+    #[test]
+    fn shortcut_for_normal_times_agrees_with_the_parser() {
+        for (time, micro) in [
+            ("2024-02-29T23:59:50Z", false),
+            ("2999-12-31T20:00:09.000000Z", true),
+        ] {
+            assert!(is_plainly_normal(time.as_bytes(), micro));
+            for at in 0..time.len() {
+                for other in "0123456789:-TZ".chars() {
+                    let text = format!("{}{other}{}", &time[..at], &time[at + 1..]);
+                    if is_plainly_normal(text.as_bytes(), micro) {
+                        assert_eq!(parse_normal(&text, micro), Ok(None), "{text}");
+                    }
+                }
+            }
+        }
     }
 
     #[test]

@@ -93,8 +93,9 @@ fn validate_subsets(object: &Field<'_>, loopback: bool, errors: &mut Errors) {
             reachable(&at, loopback, errors);
         }
         let ports = subset.get("ports");
+        let needs_names = ports.len() > 1;
         for port in ports.items() {
-            port_name(&port, ports.len() > 1, errors);
+            port_name(&port, needs_names, errors);
             port_number(&port, errors);
             let protocol = port.get("appProtocol");
             if protocol.exists() {
