@@ -1,11 +1,14 @@
 //! The `pods/eviction` subresource: deletes a pod if its PodDisruptionBudget allows it.
 
+mod budgets;
+
 use super::binding::set_condition;
 use crate::{
     extend::{Context, Extensions, Handler, Input, Outcome, Subresource},
     registry::Call,
-    request::{DeleteOptions, Request, Selector},
+    request::{DeleteOptions, Request},
 };
+use budgets::Budgets;
 use bytes::Bytes;
 use luthier_macros::async_impl;
 use luthier_object::{
@@ -21,20 +24,22 @@ const BUDGETS: (&str, &str, &str) = ("policy", "v1", "poddisruptionbudgets");
 const MAX_DISRUPTED_PODS: usize = 2000;
 
 pub(super) fn install(extensions: &mut Extensions) {
+    let budgets = Arc::new(Budgets::default());
+    extensions.add_observer(budgets.clone());
     extensions.amend(
         "",
         "pods",
         &|pods| match subresource_kind(pods.kind(), "eviction") {
             Some(kind) => pods.with_subresource(
                 "eviction",
-                Subresource::Action(kind.into(), Arc::new(Evictor)),
+                Subresource::Action(kind.into(), Arc::new(Evictor(budgets.clone()))),
             ),
             None => pods,
         },
     );
 }
 
-struct Evictor;
+struct Evictor(Arc<Budgets>);
 
 #[async_impl]
 impl Handler for Evictor {
@@ -74,7 +79,7 @@ impl Handler for Evictor {
         // The budget was chosen for this pod, not for a successor with its name.
         options.uid = Some(found.text(found.root(), &["metadata", "uid"]).into_owned());
         let budgets = match counts(&found) {
-            true => budgets_of(&pod, &found),
+            true => self.0.of(pod.namespace(), &found),
             false => Vec::new(),
         };
         match &budgets[..] {
@@ -115,31 +120,6 @@ impl Handler for Evictor {
         pod.delete_admitted(pod.name(), &options).await?;
         Ok(Outcome::Success(Status::new(201, "", "")))
     }
-}
-
-/// Returns the names of the budgets whose selector matches the pod.
-fn budgets_of(call: &Call, pod: &Tree) -> Vec<String> {
-    let view = call.cx.view();
-    let labels = pod.path(&["metadata", "labels"]);
-    let mut found = Vec::new();
-    for budget in view
-        .resource(BUDGETS.0, BUDGETS.2)
-        .namespace(call.namespace())
-    {
-        let tree = budget.tree();
-        let Some(selector) = tree.path(&["spec", "selector"]) else {
-            continue;
-        };
-        let selector = Selector::of_labels(&tree, selector);
-        let label = |name: &str| {
-            let value = labels.and_then(|l| pod.field_str(l, name));
-            value.map(std::borrow::Cow::into_owned)
-        };
-        if selector.matches_labels(label) {
-            found.push(budget.name().to_owned());
-        }
-    }
-    found
 }
 
 /// Takes one disruption from the budget, or rejects the eviction.
