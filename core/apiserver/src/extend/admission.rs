@@ -25,6 +25,19 @@ pub trait Admission: Send + Sync + 'static {
     /// Returns whether the other methods are called for a write. It is asked for every write.
     fn applies(&self, cx: &Context, review: &Review<'_>) -> bool;
 
+    /// Returns false if [`mutate`](Self::mutate) never does anything, so that it need not be
+    /// called. It is asked once, at the start.
+    #[doc(hidden)]
+    fn mutates(&self) -> bool {
+        true
+    }
+
+    /// Returns the same for [`validate`](Self::validate).
+    #[doc(hidden)]
+    fn validates(&self) -> bool {
+        true
+    }
+
     /// Changes the object, which is `None` for a deletion.
     ///
     /// # Errors

@@ -33,6 +33,10 @@ pub struct Context {
     pub(crate) authenticators: Vec<Arc<dyn Authenticator>>,
     pub(crate) authorizers: Vec<Arc<dyn Authorizer>>,
     pub(crate) admission: Vec<Arc<dyn Admission>>,
+    /// The plugins of `admission` that take part in the first phase, in order.
+    pub(crate) mutating: Vec<Arc<dyn Admission>>,
+    /// Those that take part in the second.
+    pub(crate) validating: Vec<Arc<dyn Admission>>,
     /// Set once the HTTP layer exists.
     pub(crate) connect: OnceLock<Connect>,
     uids: Mutex<Rng>,
@@ -42,6 +46,7 @@ pub struct Context {
 
 impl Context {
     pub(crate) fn new(env: Env, storage: Arc<Storage>, extensions: &Extensions) -> Self {
+        let plugins = || extensions.admission.iter().cloned();
         Self {
             storage,
             catalog: extensions.catalog.clone(),
@@ -51,6 +56,8 @@ impl Context {
             authenticators: extensions.authenticators.clone(),
             authorizers: extensions.authorizers.clone(),
             admission: extensions.admission.clone(),
+            mutating: plugins().filter(|plugin| plugin.mutates()).collect(),
+            validating: plugins().filter(|plugin| plugin.validates()).collect(),
             connect: OnceLock::new(),
             uids: Mutex::new(env.rng("apiserver/uid")),
             suffixes: Mutex::new(env.rng("apiserver/generateName")),

@@ -14,7 +14,7 @@ pub(crate) async fn mutate(
 ) -> Result<()> {
     let mut pass = Reinvocation::default();
     loop {
-        for plugin in &cx.admission {
+        for plugin in &cx.mutating {
             if plugin.applies(cx, review) {
                 offload::stage().await;
                 let verdict = plugin
@@ -32,7 +32,7 @@ pub(crate) async fn mutate(
 
 /// Runs validating admission.
 pub(crate) async fn admit(cx: &Context, review: &Review<'_>, new: Option<&Tree>) -> Result<()> {
-    for plugin in &cx.admission {
+    for plugin in &cx.validating {
         if plugin.applies(cx, review) {
             offload::stage().await;
             let verdict = plugin.validate(cx, review, new).await;

@@ -9,16 +9,35 @@ use crate::{
 };
 use luthier_macros::async_impl;
 use luthier_object::{
+    kinds::BUILTIN,
+    schema,
     status::{Result, Status},
     tree::{NodeId, SyntaxError, Tree, Value},
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 const ENFORCE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 const MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME: &str = "kube-api-access-";
 /// The sources of the projected volume: a renewed token, the cluster CA and the pod's namespace.
 const SOURCES: &str = r#"{"sources":[{"serviceAccountToken":{"expirationSeconds":3607,"path":"token"}},{"configMap":{"name":"kube-root-ca.crt","items":[{"key":"ca.crt","path":"ca.crt"}]}},{"downwardAPI":{"items":[{"path":"namespace","fieldRef":{"apiVersion":"v1","fieldPath":"metadata.namespace"}}]}}],"defaultMode":420}"#;
+/// [`SOURCES`], decoded and defaulted. Both passes skip a copy of it in a pod.
+static PROJECTED: LazyLock<Tree> = LazyLock::new(|| {
+    let pods = BUILTIN
+        .resource("", "v1", "pods")
+        .expect("Pods are built in");
+    let of = pods
+        .schema
+        .path(pods.root, &["spec", "volumes", "projected"]);
+    let of = of.expect("a volume can be projected");
+    let mut tree = Tree::parse(SOURCES.into()).expect("the sources are JSON");
+    schema::decode(&pods.schema, of, &mut tree).expect("the sources fit the schema");
+    schema::fill(&pods.schema, of, &mut tree);
+    tree
+});
 /// The time to wait for the default service account of a new namespace.
 const DEFAULT_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -134,7 +153,7 @@ fn inherit(
     let field = "automountServiceAccountToken";
     let own = pod.get(spec, field).and_then(|at| pod.bool(at));
     if own.unwrap_or_else(|| account.member(field) != Some(b"false")) {
-        mount(cx, pod, spec)?;
+        mount(cx, pod, spec);
     }
     if items(pod, spec, &["imagePullSecrets"]).next().is_none()
         && let Some(secrets) = account.member("imagePullSecrets")
@@ -145,7 +164,7 @@ fn inherit(
 }
 
 /// Mounts the token where no volume is mounted yet.
-fn mount(cx: &Context, pod: &mut Tree, spec: NodeId) -> std::result::Result<(), SyntaxError> {
+fn mount(cx: &Context, pod: &mut Tree, spec: NodeId) {
     let volumes = pod.get(spec, "volumes").into_iter();
     let names = volumes
         .flat_map(|v| pod.items(v))
@@ -177,9 +196,8 @@ fn mount(cx: &Context, pod: &mut Tree, spec: NodeId) -> std::result::Result<(), 
         let volumes = pod.array_at(spec, "volumes");
         let added = pod.push(volumes, Value::Object);
         pod.set(added, "name", volume.as_str());
-        pod.set_json(added, "projected", SOURCES.as_bytes())?;
+        pod.graft(added, "projected", &PROJECTED, PROJECTED.root());
     }
-    Ok(())
 }
 
 fn check_mirror(write: &Write<'_>, pod: &Tree) -> Result<()> {
@@ -276,4 +294,14 @@ fn check_secrets(write: &Write<'_>, pod: &Tree, account: &Object) -> Result<()> 
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sources_of_the_token_volume_are_in_stored_form() {
+        assert_eq!(PROJECTED.to_string(), SOURCES);
+    }
 }

@@ -35,8 +35,11 @@ fn amounts(tree: &Tree, at: NodeId, path: &[&str]) -> Amounts {
 /// Returns the LimitRanges in the namespace of a write.
 fn ranges(cx: &Context, write: &Write<'_>) -> Vec<Tree> {
     let view = cx.view();
-    let ranges = view.resource("", "limitranges").namespace(write.namespace);
-    ranges.map(|r| r.tree()).collect()
+    let all = view.collection("/limitranges");
+    if all.is_empty() {
+        return Vec::new();
+    }
+    all.namespace(write.namespace).map(|r| r.tree()).collect()
 }
 
 fn limits(range: &Tree) -> Vec<NodeId> {

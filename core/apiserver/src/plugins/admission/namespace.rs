@@ -24,6 +24,10 @@ impl Admission for Lifecycle {
         "NamespaceLifecycle"
     }
 
+    fn validates(&self) -> bool {
+        false
+    }
+
     fn applies(&self, _: &Context, review: &Review<'_>) -> bool {
         match review.operation {
             Operation::Delete => is_core(review, "namespaces") && IMMORTAL.contains(&review.name),

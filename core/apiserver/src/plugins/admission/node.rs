@@ -47,6 +47,10 @@ impl Admission for Restriction {
         "NodeRestriction"
     }
 
+    fn validates(&self) -> bool {
+        false
+    }
+
     fn applies(&self, _: &Context, review: &Review<'_>) -> bool {
         review.operation != Operation::Connect && node_of(&review.request.identity).is_some()
     }

@@ -16,8 +16,8 @@ type AsyncCheck = for<'a> fn(&'a Context, &'a Write<'a>, &'a Tree) -> BoxFuture<
 pub(super) struct Plugin {
     name: &'static str,
     applies: fn(&Write<'_>) -> bool,
-    mutation: Mutation,
-    check: Check,
+    mutation: Option<Mutation>,
+    check: Option<Check>,
     async_check: Option<AsyncCheck>,
 }
 
@@ -26,18 +26,24 @@ impl Plugin {
         Self {
             name,
             applies,
-            mutation: |_, _, _| {},
-            check: |_, _, _| Ok(()),
+            mutation: None,
+            check: None,
             async_check: None,
         }
     }
 
     pub(super) const fn with_mutation(self, mutation: Mutation) -> Self {
-        Self { mutation, ..self }
+        Self {
+            mutation: Some(mutation),
+            ..self
+        }
     }
 
     pub(super) const fn with_check(self, check: Check) -> Self {
-        Self { check, ..self }
+        Self {
+            check: Some(check),
+            ..self
+        }
     }
 
     pub(super) const fn with_async_check(self, check: AsyncCheck) -> Self {
@@ -54,6 +60,14 @@ impl Admission for Plugin {
         self.name
     }
 
+    fn mutates(&self) -> bool {
+        self.mutation.is_some()
+    }
+
+    fn validates(&self) -> bool {
+        self.check.is_some() || self.async_check.is_some()
+    }
+
     fn applies(&self, _: &Context, review: &Review<'_>) -> bool {
         matches!(review.operation, Operation::Create | Operation::Update) && (self.applies)(review)
     }
@@ -65,15 +79,17 @@ impl Admission for Plugin {
         new: Option<&mut Tree>,
         _: &mut Reinvocation,
     ) -> Result<()> {
-        if let Some(new) = new {
-            (self.mutation)(cx, review, new);
+        if let Some((mutation, new)) = self.mutation.zip(new) {
+            mutation(cx, review, new);
         }
         Ok(())
     }
 
     async fn validate(&self, cx: &Context, review: &Review<'_>, new: Option<&Tree>) -> Result<()> {
         let Some(new) = new else { return Ok(()) };
-        (self.check)(cx, review, new)?;
+        if let Some(check) = self.check {
+            check(cx, review, new)?;
+        }
         match self.async_check {
             Some(check) => check(cx, review, new).await,
             None => Ok(()),

@@ -47,6 +47,10 @@ impl Admission for DefaultTolerations {
         "DefaultTolerationSeconds"
     }
 
+    fn validates(&self) -> bool {
+        false
+    }
+
     fn applies(&self, _: &Context, review: &Review<'_>) -> bool {
         is_core(review, "pods")
     }

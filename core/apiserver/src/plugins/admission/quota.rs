@@ -50,6 +50,10 @@ impl Admission for ResourceQuota {
         "ResourceQuota"
     }
 
+    fn mutates(&self) -> bool {
+        false
+    }
+
     fn applies(&self, cx: &Context, review: &Review<'_>) -> bool {
         !review.namespace.is_empty()
             && match review.operation {

@@ -74,6 +74,10 @@ impl Admission for ReservedMetadata {
         "ReservedMetadata"
     }
 
+    fn mutates(&self) -> bool {
+        false
+    }
+
     fn applies(&self, _: &Context, review: &Review<'_>) -> bool {
         let resource = resource_of(review);
         let is_concerned = ANNOTATIONS.iter().any(|reserved| reserved.on == resource)

@@ -39,6 +39,10 @@ impl Admission for MutatingPolicies {
         "MutatingAdmissionPolicy"
     }
 
+    fn validates(&self) -> bool {
+        false
+    }
+
     fn applies(&self, cx: &Context, review: &Review<'_>) -> bool {
         self.0.apply_to(cx, review)
     }

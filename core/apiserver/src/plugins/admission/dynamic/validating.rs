@@ -55,6 +55,10 @@ impl Admission for ValidatingPolicies {
         NAME
     }
 
+    fn mutates(&self) -> bool {
+        false
+    }
+
     fn applies(&self, cx: &Context, review: &Review<'_>) -> bool {
         self.0.apply_to(cx, review)
     }

@@ -58,6 +58,14 @@ impl Admission for Webhooks {
         }
     }
 
+    fn mutates(&self) -> bool {
+        self.mutates
+    }
+
+    fn validates(&self) -> bool {
+        !self.mutates
+    }
+
     /// The configurations are exempt, so that a broken webhook can always be removed.
     fn applies(&self, cx: &Context, review: &Review<'_>) -> bool {
         !self.configurations.is_empty(cx) && review.kind.group != GROUP && !is_hidden(cx, review)
@@ -70,9 +78,6 @@ impl Admission for Webhooks {
         mut new: Option<&mut Tree>,
         pass: &mut Reinvocation,
     ) -> Result<()> {
-        if !self.mutates {
-            return Ok(());
-        }
         let all = self.configurations.get(cx).await;
         let mut repeats = Repeats::resume(Owner::Webhooks, pass, new.as_deref());
         let hooks = Vec::from_iter(all.values().flat_map(|(_, hooks)| hooks.iter()));
@@ -113,9 +118,6 @@ impl Admission for Webhooks {
     }
 
     async fn validate(&self, cx: &Context, review: &Review<'_>, new: Option<&Tree>) -> Result<()> {
-        if self.mutates {
-            return Ok(());
-        }
         let all = self.configurations.get(cx).await;
         let (hooks, mut calls) = (
             Vec::from_iter(all.values().flat_map(|(_, hooks)| hooks.iter())),

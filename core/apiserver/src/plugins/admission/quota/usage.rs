@@ -253,9 +253,11 @@ fn charged_pod(view: &View, claim: &Tree) -> Option<Tree> {
     let pod = view
         .get("", "pods", &namespace, &own[0])
         .filter(|pod| pod.uid() == own[1])?;
+    let uid = memchr::memmem::Finder::new(pod.uid());
     let mut others = view
         .resource("resource.k8s.io", "resourceclaims")
-        .namespace(&namespace);
+        .namespace(&namespace)
+        .filter(|other| uid.find(other.metadata()).is_some());
     others
         .all(|other| owner(&other.metadata_tree()).as_ref() != Some(&own))
         .then(|| pod.tree())
