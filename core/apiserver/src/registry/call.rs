@@ -188,6 +188,14 @@ impl Call {
         self.cx.storage.read(&self.resource.collection, &key).await
     }
 
+    /// Returns an object from the cache. It may be stale: an outcome needs a transaction on its
+    /// revision, or a comparison with [`newest`](Self::newest).
+    pub(super) fn cached(&self, name: &str) -> Option<Arc<Object>> {
+        let view = self.cx.view();
+        let all = view.collection(&self.resource.collection);
+        all.get(self.namespace(), name).cloned()
+    }
+
     /// Reads the object in the request's path, in the requested version. Fails with 404 if it is
     /// missing.
     pub(crate) async fn target(&self) -> Result<Tree> {

@@ -34,6 +34,12 @@ struct Step {
     removes: bool,
 }
 
+impl Step {
+    fn has_effect(&self) -> bool {
+        self.mark.is_some() || self.removes
+    }
+}
+
 /// The outcome of a delete request.
 pub(crate) struct Deleted {
     /// The object's last state.
@@ -169,7 +175,13 @@ impl Call {
         admits: bool,
         converts: &mut bool,
     ) -> Result<Deleted> {
-        let (mut found, mut attempts) = (self.newest(name).await?, Attempts::default());
+        // Once the converter has failed, the version of this call is that of the newest object.
+        let mut found = self.cached(name).filter(|_| *converts);
+        let mut may_be_stale = found.is_some();
+        if !may_be_stale {
+            found = self.newest(name).await?;
+        }
+        let mut attempts = Attempts::default();
         // The object as this request marked it. Another client may see the mark and remove it
         // first.
         let mut marked: Option<Tree> = None;
@@ -185,13 +197,25 @@ impl Call {
             let stored = found.as_ref().ok_or_else(|| self.not_found(name))?;
             let object = self.tree(stored).await.inspect_err(|_| *converts = false);
             let (mut object, mut revision) = (object?, stored.revision());
-            if marked.is_none() {
-                self.check_preconditions(name, &object, options)?;
+            let step = async {
+                if marked.is_none() {
+                    self.check_preconditions(name, &object, options)?;
+                }
+                if admits {
+                    self.admit_deletion(name, &object, options).await?;
+                }
+                self.step(&object, options)
+            };
+            let step = step.await;
+            let commits = !options.dry_run && step.as_ref().is_ok_and(Step::has_effect);
+            if !commits && may_be_stale {
+                // No transaction follows that would notice a stale cache.
+                (found, may_be_stale) = (self.newest(name).await?, false);
+                if found.as_deref().map(Object::revision) != Some(revision) {
+                    continue;
+                }
             }
-            if admits {
-                self.admit_deletion(name, &object, options).await?;
-            }
-            let Step { mark, removes } = self.step(&object, options)?;
+            let Step { mark, removes } = step?;
             if options.dry_run {
                 return Ok(Deleted {
                     object: mark.unwrap_or(object),
@@ -207,7 +231,7 @@ impl Call {
                 match self.commit(name, revision, Some(encoded), &claims).await? {
                     Committed::Done(now, _) => (object, revision) = (mark, now),
                     Committed::Otherwise(newer) => {
-                        found = newer;
+                        (found, may_be_stale) = (newer, false);
                         continue;
                     }
                     Committed::Taken => continue,
@@ -220,7 +244,7 @@ impl Call {
                 match self.commit(name, revision, None, &claims).await? {
                     Committed::Done(now, _) => set_revision(&mut object, now),
                     Committed::Otherwise(newer) => {
-                        found = newer;
+                        (found, may_be_stale) = (newer, false);
                         continue;
                     }
                     Committed::Taken => continue,

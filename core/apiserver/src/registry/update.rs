@@ -10,7 +10,7 @@ use super::{
 use crate::{
     offload,
     request::{check_patch_options, check_write_options},
-    storage::{Claims, Committed, Object},
+    storage::{Claims, Committed, Encoded, Object},
 };
 use bytes::Bytes;
 use http::header;
@@ -159,12 +159,7 @@ impl Call {
 
     async fn write(&self, change: &dyn Change) -> Result<Written> {
         let name = self.name();
-        let mut old = self
-            .cx
-            .view()
-            .collection(&self.resource.collection)
-            .get(self.namespace(), name)
-            .cloned();
+        let mut old = self.cached(name);
         let (mut is_newest, mut attempts) = (false, Attempts::default());
         loop {
             attempts.count()?;
@@ -276,29 +271,53 @@ impl Call {
         change: &(dyn Fn(&mut Tree) -> Result<()> + Send + Sync),
     ) -> Result<Tree> {
         let name = self.name();
-        let (mut found, mut attempts) = (self.newest(name).await?, Attempts::default());
+        let mut found = self.cached(name);
+        let mut is_newest = false;
+        let mut attempts = Attempts::default();
         loop {
             attempts.count()?;
-            let object = found.as_ref().ok_or_else(|| self.not_found(name))?;
-            let old = self.tree(object).await?;
-            let mut tree = old.clone();
-            change(&mut tree)?;
-            self.resource.normalize_changes(Some(&old), &mut tree)?;
-            if self.request.dry_run() || tree.equal(tree.root(), &old, old.root()) {
+            let revision = found.as_deref().map_or(0, Object::revision);
+            let modified = self.modified(found.as_deref(), change).await;
+            if !is_newest && !matches!(modified, Ok((_, Some(_)))) {
+                // No transaction follows that would notice a stale cache.
+                (found, is_newest) = (self.newest(name).await?, true);
+                if found.as_deref().map_or(0, Object::revision) != revision {
+                    continue;
+                }
+            }
+            let (mut tree, encoded) = modified?;
+            if encoded.is_none() {
                 return Ok(tree);
             }
-            let encoded = self.encode(name, &tree).await?;
             match self
-                .commit(name, object.revision(), Some(encoded), &Claims::default())
+                .commit(name, revision, encoded, &Claims::default())
                 .await?
             {
                 Committed::Done(revision, _) => {
                     set_revision(&mut tree, revision);
                     return Ok(tree);
                 }
-                Committed::Otherwise(newer) => found = newer,
+                Committed::Otherwise(newer) => (found, is_newest) = (newer, true),
                 Committed::Taken => {}
             }
         }
+    }
+
+    /// Returns the changed object, and its encoding if it is to be stored.
+    async fn modified(
+        &self,
+        stored: Option<&Object>,
+        change: &(dyn Fn(&mut Tree) -> Result<()> + Send + Sync),
+    ) -> Result<(Tree, Option<Encoded>)> {
+        let stored = stored.ok_or_else(|| self.not_found(self.name()))?;
+        let old = self.tree(stored).await?;
+        let mut tree = old.clone();
+        change(&mut tree)?;
+        self.resource.normalize_changes(Some(&old), &mut tree)?;
+        if self.request.dry_run() || tree.equal(tree.root(), &old, old.root()) {
+            return Ok((tree, None));
+        }
+        let encoded = self.encode(self.name(), &tree).await?;
+        Ok((tree, Some(encoded)))
     }
 }

@@ -208,3 +208,26 @@ async fn full_store_fails_healthz_until_writes_have_succeeded_for_30_seconds() {
     create(&api, "b").await;
     assert_eq!(probe(&api, "/healthz").await.0, 200);
 }
+
+#[tokio::test(start_paused = true)]
+async fn deletion_is_judged_by_the_store_while_the_cache_is_behind() {
+    let (env, store, api) = start().await;
+    let other = ApiServer::builder(env.clone(), store.current());
+    let other = other.build().await.unwrap();
+    create(&api, "a").await;
+    create(&api, "b").await;
+    store.0.lock().unwrap().1.cancel();
+
+    let held = json!({"metadata": {"finalizers": ["example.com/hold"]}});
+    let a = write(&other, &format!("PATCH {MAPS}/a"), held.clone()).await;
+    write(&other, &format!("PATCH {MAPS}/b"), held).await;
+    let version = &a["metadata"]["resourceVersion"];
+    let only_newest = json!({"preconditions": {"resourceVersion": version}});
+    for (name, options) in [("a", only_newest), ("b", json!({}))] {
+        let object = write(&api, &format!("DELETE {MAPS}/{name}"), options).await;
+        assert!(
+            object["metadata"]["deletionTimestamp"].is_string(),
+            "{name}"
+        );
+    }
+}
